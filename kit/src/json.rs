@@ -1,7 +1,7 @@
-//! JSON with limits, and the canonical form for helpers.
+//! JSON with limits, and the form with sorted keys in which a site's helper program gets a server's data.
 //!
-//! All decoders of this package use this module. It checks size, nesting and number of values before allocating memory for the
-//! content, and its errors never repeat the content.
+//! All decoders of this package use this module. It checks size, nesting and number of values before
+//! allocating memory for the content, and its errors never repeat the content.
 
 use std::{collections::BTreeMap, fmt, io, marker::PhantomData};
 
@@ -41,15 +41,32 @@ impl Limits {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum JsonError {
+    /// The document exceeds [`Limits::max_bytes`].
     #[error("JSON of {size} bytes exceeds the limit of {limit}")]
-    TooLarge { size: usize, limit: usize },
+    TooLarge {
+        /// Its length, in bytes.
+        size: usize,
+        /// The maximum length, in bytes.
+        limit: usize,
+    },
+    /// The document exceeds [`Limits::max_depth`].
     #[error("JSON is nested deeper than {limit} levels")]
-    TooDeep { limit: usize },
+    TooDeep {
+        /// The maximum nesting of objects and lists.
+        limit: usize,
+    },
+    /// The document exceeds [`Limits::max_items`].
     #[error("JSON has more than {limit} values")]
-    TooMany { limit: usize },
+    TooMany {
+        /// The maximum number of values.
+        limit: usize,
+    },
     /// Numbers are stored without exponent.
     #[error("the exponents of its numbers add more than {limit} digits")]
-    TooManyDigits { limit: usize },
+    TooManyDigits {
+        /// How many digits the exponents of a document of this length may add.
+        limit: usize,
+    },
     /// The document is not valid JSON or has the wrong fields or types.
     #[error("{detail}")]
     Invalid {
@@ -59,13 +76,14 @@ pub enum JsonError {
 }
 
 impl JsonError {
+    /// Converts a parser's error, and leaves out the values that it quotes.
     pub fn invalid(error: &serde_json::Error) -> Self {
         Self::Invalid { detail: describe(error) }
     }
 }
 
-/// Checks `bytes` against `limits` in one pass, without allocating. Passing doesn't mean that the bytes are valid JSON, only
-/// that it is safe to parse them.
+/// Checks `bytes` against `limits` in one pass, without allocating. Passing doesn't mean that the bytes are
+/// valid JSON, only that it is safe to parse them.
 ///
 /// # Errors
 /// [`JsonError::TooLarge`], [`JsonError::TooDeep`] or [`JsonError::TooMany`].
@@ -107,8 +125,8 @@ pub fn check(bytes: &[u8], limits: &Limits) -> Result<(), JsonError> {
     Ok(())
 }
 
-/// Returns `text` as compact JSON with sorted keys. Numbers and strings are not changed, because facts may contain integers
-/// beyond 2^53. If a key is repeated, the last value counts, like in the Choria Provisioner.
+/// Returns `text` as compact JSON with sorted keys. Numbers and strings are not changed, because facts may
+/// contain integers beyond 2^53. If a key is repeated, the last value counts, like in the Choria Provisioner.
 ///
 /// # Errors
 /// `text` exceeds [`Limits::FRAME`], or is not exactly one JSON value ([`JsonError::Invalid`]).
@@ -154,8 +172,8 @@ pub fn object<'de, T: Deserialize<'de>>(bytes: &'de [u8], limits: &Limits) -> Re
         .map_err(|error| JsonError::invalid(&error))
 }
 
-/// Encodes compact JSON into a buffer that is wiped when dropped. Its length is calculated first: if the buffer had to grow,
-/// copies of secrets would remain in memory.
+/// Encodes compact JSON into a buffer that is wiped when dropped. Its length is calculated first: if the
+/// buffer had to grow, copies of secrets would remain in memory.
 pub fn to_secret_bytes<T: Serialize + ?Sized>(value: &T) -> Zeroizing<Vec<u8>> {
     let mut length = Count(0);
     write(&mut length, value);
@@ -227,7 +245,8 @@ impl<T: Serialize> Serialize for Object<T> {
     }
 }
 
-/// The type of a JSON value, determined by its first character: `string`, `number`, `bool`, `null`, `object` or `list`.
+/// The type of a JSON value, determined by its first character: `string`, `number`, `bool`, `null`, `object`
+/// or `list`.
 pub fn type_name(text: &str) -> &'static str {
     match text.trim_ascii_start().as_bytes().first() {
         Some(b'"') => "string",
@@ -240,7 +259,8 @@ pub fn type_name(text: &str) -> &'static str {
     }
 }
 
-/// The parser's message without values from the document. They could be secret, very long, or contain control characters.
+/// The parser's message without values from the document. They could be secret, very long, or contain control
+/// characters.
 fn describe(error: &serde_json::Error) -> String {
     let text = error.to_string();
     let place = format!(" at line {} column {}", error.line(), error.column());

@@ -3,8 +3,8 @@
 /// Maximum length of errors that contain received text, in characters.
 pub const MAX_ERROR_TEXT: usize = 300;
 
-/// Escapes all characters that could move the cursor, break the line or reorder text, and shortens the result to `max`
-/// characters. Shortened text ends with `…`.
+/// Escapes all characters that could move the cursor, break the line or reorder text, and shortens the result
+/// to `max` characters. Shortened text ends with `…`.
 ///
 /// ```
 /// use quartermaster_kit::text::escape_bounded;
@@ -21,6 +21,7 @@ pub fn escape_bounded(text: &str, max: usize) -> String {
     while let Some(character) = characters.next() {
         let width = if is_unsafe(character) { character.escape_default().count() } else { 1 };
         let last = characters.as_str().is_empty();
+        // The last character may take the place that was reserved for `…`.
         if used + width > room && !(last && used + width <= max) {
             if max > 0 {
                 out.push('…');

@@ -25,13 +25,15 @@ pub fn rounded(duration: Duration) -> String {
     }
 }
 
-/// A point in time, in nanoseconds since the Unix epoch. Protocol 2 sends nanoseconds; protocol 1 and tokens use seconds.
+/// A point in time, in nanoseconds since the Unix epoch. Version 2 of Choria's protocol sends nanoseconds;
+/// version 1 and tokens use seconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WallClock {
     nanos: i64,
 }
 
 impl WallClock {
+    /// Negative values are before the Unix epoch.
     pub const fn from_nanos(nanos: i64) -> Self {
         Self { nanos }
     }

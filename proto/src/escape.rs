@@ -6,8 +6,8 @@ pub mod key {
     pub use crate::escape::{esc, unesc};
 }
 
-/// Escapes `text` as a token: `A-Z a-z 0-9 - _ /` are kept, other bytes become `=` and two upper-case hex digits. An empty text
-/// has no valid token; building a key with it fails.
+/// Escapes `text` as a token: `A-Z a-z 0-9 - _ /` are kept, other bytes become `=` and two upper-case hex
+/// digits. An empty text has no valid token; building a key with it fails.
 ///
 /// ```
 /// use quartermaster_proto::escape::esc;
@@ -28,8 +28,8 @@ pub fn esc(text: &str) -> String {
     out
 }
 
-/// Reverses [`esc`]. Returns `None` for anything that [`esc`] can't produce, so that each text has exactly one token:
-/// lower-case hex digits, unnecessary or incomplete escapes, empty tokens, and invalid UTF-8.
+/// Reverses [`esc`]. Returns `None` for anything that [`esc`] can't produce, so that each text has exactly
+/// one token: lower-case hex digits, unnecessary or incomplete escapes, empty tokens, and invalid UTF-8.
 pub fn unesc(token: &str) -> Option<String> {
     let mut bytes = Vec::with_capacity(token.len());
     let mut rest = token.bytes();

@@ -1,5 +1,5 @@
-//! Fuzz targets: functions that process untrusted bytes and check properties of the result. Normal tests run them with a seed
-//! corpus (tests/fuzz_bodies.rs); `make fuzz` runs them with libFuzzer.
+//! Fuzz targets: functions that process untrusted bytes and check properties of the result. Normal tests run
+//! them with a seed corpus (tests/fuzz_bodies.rs); `make fuzz` runs them with libFuzzer.
 #![expect(clippy::missing_panics_doc, reason = "a panic is how a fuzz body reports a finding")]
 
 use quartermaster_kit::json::{self, Limits};
@@ -171,8 +171,9 @@ pub fn helper_reply(bytes: &[u8]) {
     }
 }
 
-/// An inventory loses the two facts of admission and nothing else, and only the key that has signed can come of its evidence.
-/// The bytes are also tried as the signature of evidence that is otherwise right.
+/// Evidence is an SSH signature among the facts that a server reports (its inventory). Taking it and the
+/// invitation out changes nothing else, and only the key that has signed can come of it. The bytes are also
+/// tried as the signature of evidence that is otherwise right.
 pub fn evidence(bytes: &[u8]) {
     let (Ok(text), Ok(name)) = (std::str::from_utf8(bytes), Identity::parse("web1.example.net")) else {
         return;
@@ -215,6 +216,8 @@ pub fn json_sorted(bytes: &[u8]) {
     }
 }
 
+/// Valid names of servers are safe in subjects and logs, ids have one spelling, and versions compare
+/// consistently.
 pub fn names(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
     match Identity::parse(text) {

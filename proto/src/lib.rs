@@ -1,7 +1,7 @@
 //! Choria's protocol and the helper's, without I/O: this package uses no runtime, sockets, clock or files.
 //!
-//! All received data is treated as hostile: limits are checked before allocating, and decoders return errors instead of
-//! panicking.
+//! All received data is treated as hostile: limits are checked before allocating, and decoders return errors
+//! instead of panicking.
 
 pub mod choria;
 mod date;

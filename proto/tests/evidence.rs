@@ -12,6 +12,7 @@ use crate::support::vector;
 const FRESH: &str = "d75a980182b10ab7d54bfed3c964073a0ee172f3daa62325af021a68f707511a";
 /// As `ssh-keygen -l` prints them.
 const ED25519: &str = "SHA256:4jVqgSyGosnXHK3U8v/X8sOhLMNST5oprWTchmZS1Gg";
+const ECDSA: &str = "SHA256:jcJ2m0yBsE6onIcW1jhuKVumOV0ADgN22E8CO9PEDTM";
 const RSA: &str = "SHA256:X+EMv09v7mZ1fHCNhgAgqT8rP5SyUhxxKWigNwtfYAk";
 
 fn fresh() -> FreshKey {
@@ -26,12 +27,10 @@ fn verify(facts: &str, name: &str, fresh: &FreshKey) -> Result<String, EvidenceE
 
 #[test]
 fn host_keys_have_the_fingerprints_of_openssh() {
-    for (kind, expected) in
-        [("ed25519", Ok(ED25519)), ("rsa", Ok(RSA)), ("ecdsa", Err(EvidenceError::Algorithm))]
-    {
+    for (kind, expected) in [("ed25519", ED25519), ("rsa", RSA), ("ecdsa", ECDSA)] {
         for name in ["web1", "web1.example.net", "WEB1.example.net"] {
             let found = verify(&vector(&format!("evidence-{kind}.json")), name, &fresh());
-            assert_eq!(found, expected.clone().map(str::to_owned), "{kind} {name}");
+            assert_eq!(found, Ok(expected.to_owned()), "{kind} {name}");
         }
     }
 }
@@ -39,7 +38,7 @@ fn host_keys_have_the_fingerprints_of_openssh() {
 #[test]
 fn evidence_is_only_good_for_its_key_and_name() {
     let other = FreshKey::of_ed25519(&[7; 32]);
-    for kind in ["ed25519", "rsa"] {
+    for kind in ["ed25519", "rsa", "ecdsa"] {
         let facts = vector(&format!("evidence-{kind}.json"));
         assert_eq!(verify(&facts, "web1", &other), Err(EvidenceError::OtherKey));
         assert!(matches!(verify(&facts, "web", &fresh()), Err(EvidenceError::OtherName(_))));

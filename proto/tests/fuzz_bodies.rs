@@ -1,4 +1,5 @@
-//! Runs every fuzz target over the recorded messages, over malformed inputs, and over malformed inputs in valid envelopes.
+//! Runs every fuzz target over the recorded messages, over malformed inputs, and over malformed inputs in
+//! valid envelopes.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use quartermaster_proto::{
@@ -54,7 +55,8 @@ fn seeds() -> Vec<Vec<u8>> {
     seeds
 }
 
-/// The length of a subject, the subject `CN=web1.example.net`, and the attributes that request this name twice.
+/// The length of a subject, the subject `CN=web1.example.net`, and the attributes that request this name
+/// twice.
 const SIGNED_NAMES: &str = "1d301b3119301706035504030c10776562312e6578616d706c652e6e6574a040303e06092a864886f70d01090e3131302f302d\
     0603551d11042630248210776562312e6578616d706c652e6e65748210776562312e6578616d706c652e6e6574";
 

@@ -1,4 +1,5 @@
-//! Malformed messages. Each kind has crashed a real client or server, and must give an error that names the problem.
+//! Malformed messages. Each kind has crashed a real client or server, and must give an error that names the
+//! problem.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use quartermaster_kit::json::Limits;

@@ -1,4 +1,5 @@
-//! Tests parsers and encoders with recorded messages and random input. One program for all files is much faster to build.
+//! Tests parsers and encoders with recorded messages and random input. One program for all files is much
+//! faster to build.
 #![cfg(test)]
 
 mod evidence;

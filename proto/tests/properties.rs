@@ -85,8 +85,8 @@ prop_compose! {
     }
 }
 
-/// The document as JSON with sorted keys. Each part is serialized separately, because whether `serde_json` sorts the keys of an
-/// object depends on its features.
+/// The document as JSON with sorted keys. Each part is serialized separately, because whether `serde_json`
+/// sorts the keys of an object depends on its features.
 fn by_key(value: &Value) -> String {
     match value {
         Value::Array(items) => format!("[{}]", items.iter().map(by_key).collect::<Vec<_>>().join(",")),

@@ -1,7 +1,8 @@
 //! The duration formats of the Choria Provisioner's configuration files.
 //!
-//! The YAML file accepts `90s`, `1h30m`, `1d`, `2w`, `1M` and `1y`; choria.cfg also accepts a plain number of seconds. A month
-//! has 30 days and a year 365. Weeks, days, months and years are rounded down to whole hours.
+//! The YAML file accepts `90s`, `1h30m`, `1d`, `2w`, `1M` and `1y`; choria.cfg also accepts a plain number of
+//! seconds. A month has 30 days and a year 365. Weeks, days, months and years are rounded down to whole
+//! hours.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -104,8 +105,8 @@ fn parse_part(number: &str, unit: &str) -> Result<Duration, DurationError> {
         _ => None,
     };
     let seconds = if let Some(hours) = hours {
-        // The Choria Provisioner parses these numbers as 32-bit floats and rounds down to whole hours. Do the same to get the
-        // same result.
+        // The Choria Provisioner parses these numbers as 32-bit floats and rounds down to whole hours. Do the
+        // same to get the same result.
         let count: f32 = number.parse().map_err(|_| DurationError::NotANumber(number.to_owned()))?;
         (f64::from(count) * hours).trunc() * HOUR
     } else {

@@ -10,8 +10,8 @@ pub enum Exit {
     Failure,
     /// 2: invalid command line.
     Usage,
-    /// 78: the configuration prevents a service from starting, so a restart would not help. This is `EX_CONFIG` of sysexits.h;
-    /// the packaged systemd units list it in `RestartPreventExitStatus`.
+    /// 78: the configuration prevents a service from starting, so a restart would not help. This is
+    /// `EX_CONFIG` of sysexits.h; the packaged systemd units list it in `RestartPreventExitStatus`.
     Config,
 }
 

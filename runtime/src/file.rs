@@ -1,4 +1,5 @@
-//! Reads files up to a limit, and text as editors save it. Buffers are wiped, because files may contain secrets.
+//! Reads files up to a limit, and text as editors save it. Buffers are wiped, because files may contain
+//! secrets.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read};
@@ -81,6 +82,8 @@ fn decode_wide(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Zeroizing<Strin
     let mut text = Zeroizing::new(String::with_capacity(bytes.len() / 2 * 3));
     let (units, rest) = bytes.as_chunks();
     let characters = char::decode_utf16(units.iter().copied().map(unit)).map(Result::ok);
+
+    // An odd byte at the end counts as one more invalid character.
     for character in characters.chain(rest.first().map(|_| None)) {
         let character = character.ok_or_else(|| NotUnicode { line: text.split('\n').count() })?;
         text.push(character);
@@ -88,7 +91,8 @@ fn decode_wide(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Zeroizing<Strin
     Ok(text)
 }
 
-/// Like [`decode`], but anything else is read as Latin-1. For files whose content is ASCII, except for comments.
+/// Like [`decode`], but anything else is read as Latin-1. For files whose content is ASCII, except for
+/// comments.
 pub fn decode_any(bytes: &[u8]) -> Zeroizing<String> {
     decode(bytes).unwrap_or_else(|_| {
         let mut text = Zeroizing::new(String::with_capacity(bytes.len() * 2));

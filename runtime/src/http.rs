@@ -1,8 +1,9 @@
-//! An HTTP server that slow clients can't block, for the web pages and for everything that Prometheus requests.
+//! An HTTP server that slow clients can't block, for the web pages and for everything that Prometheus
+//! requests.
 //!
-//! The server of actix-web stops accepting connections at its limit. This one closes the oldest connection instead. So a request
-//! that only takes milliseconds is answered, however many slow ones are open. Each connection carries one request, so the age of
-//! a connection is that of its request.
+//! The server of actix-web stops accepting connections at its limit. This one closes the oldest connection
+//! instead. So a request that only takes milliseconds is answered, however many slow ones are open. Each
+//! connection carries one request, so the age of a connection is that of its request.
 
 use std::collections::VecDeque;
 use std::io;
@@ -38,7 +39,8 @@ const HEAD_LIMIT: Duration = Duration::from_secs(10);
 const BODY_LIMIT: Duration = Duration::from_secs(20);
 /// Maximum duration of a connection, for clients that read the response slowly.
 pub const CONNECTION_LIMIT: Duration = Duration::from_mins(2);
-/// How long to read the rest of a refused body, so that the client gets the response instead of a connection reset.
+/// How long to read the rest of a refused body, so that the client gets the response instead of a connection
+/// reset.
 const LINGER: Duration = Duration::from_secs(1);
 /// Delay after a connection could not be accepted, usually because too many files are open.
 const ACCEPT_AGAIN: Duration = Duration::from_millis(200);
@@ -132,8 +134,8 @@ where
     drop(http.call((stream, Some(client))).await);
 }
 
-/// Only allows content from this origin, no inline scripts and no frames. Scripts can only insert markup through one Trusted
-/// Types policy.
+/// Only allows content from this origin, no inline scripts and no frames. Scripts can only insert markup
+/// through one Trusted Types policy.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                       form-action 'self'; base-uri 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; \
                       trusted-types quartermaster";

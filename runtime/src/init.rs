@@ -1,8 +1,8 @@
 //! Runs as process 1, for example in a container without an init program.
 //!
-//! The kernel makes process 1 the parent of every orphaned process and only delivers signals to it that it handles. A provisioner
-//! should do neither job. As process 1 this program therefore starts itself again as a child and only forwards signals, reaps
-//! exited processes and returns the child's exit code.
+//! The kernel makes process 1 the parent of every orphaned process and only delivers signals to it that it
+//! handles. A provisioner should do neither job. As process 1 this program therefore starts itself again as a
+//! child and only forwards signals, reaps exited processes and returns the child's exit code.
 
 use std::ffi::OsString;
 use std::io::{self, Write as _};
@@ -27,8 +27,8 @@ const FORWARDED: [(SignalKind, Signal); 6] = [
     (SignalKind::user_defined2(), Signal::USR2),
 ];
 
-/// If this is process 1, does the work of an init program and returns the exit code; otherwise returns `None` immediately. Call
-/// it first in `main`, before any thread or child exists.
+/// If this is process 1, does the work of an init program and returns the exit code; otherwise returns `None`
+/// immediately. Call it first in `main`, before any thread or child exists.
 pub(crate) fn if_first_process() -> Option<ExitCode> {
     if std::process::id() != 1 {
         return None;
@@ -68,19 +68,20 @@ fn run_as_init(name: &OsString, arguments: Vec<OsString>) -> io::Result<u8> {
     })
 }
 
-/// Starts this program again with the same name and arguments, in its own process group. A terminal sends its signals to the
-/// whole foreground group: in a shared group the child would get each signal twice, and a second interrupt means an immediate
-/// stop.
+/// Starts this program again with the same name and arguments, in its own process group. A terminal sends its
+/// signals to the whole foreground group: in a shared group the child would get each signal twice, and a
+/// second interrupt means an immediate stop.
 fn start(name: &OsString, arguments: Vec<OsString>) -> io::Result<Pid> {
-    // Start it by path, so that process lists show its usual name. If the file was replaced or removed, use the link in /proc.
+    // Start it by path, so that process lists show its usual name. If the file was replaced or removed, use
+    // the link in /proc.
     let path = std::env::current_exe().ok().filter(|path| path.is_file());
     let program = path.unwrap_or_else(|| "/proc/self/exe".into());
     let child = Command::new(program).arg0(name).args(arguments).process_group(0).spawn()?;
     let pid = Pid::from_child(&child);
     let terminal = io::stdin();
     if rustix::termios::isatty(&terminal) {
-        // Without this, the child would be stopped when it reads from the terminal. It fails if this isn't our terminal; then
-        // there is nothing to hand over.
+        // Without this, the child would be stopped when it reads from the terminal. It fails if this isn't
+        // our terminal; then there is nothing to hand over.
         let _ = rustix::termios::tcsetpgrp(&terminal, pid);
     }
     Ok(pid)

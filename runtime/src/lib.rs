@@ -1,11 +1,12 @@
-//! What every program needs: supervision, child processes, logging, the command line, exit codes and the HTTP listener.
-//! It knows nothing of servers, providers or the mesh.
+//! What every program needs: supervision, child processes, logging, the command line, exit codes and the HTTP
+//! listener. It knows nothing of servers, providers or the mesh.
 
 pub mod backoff;
 pub mod child;
 pub mod cli;
 pub mod clock;
 pub mod config;
+pub mod durable;
 pub mod duration;
 pub mod exit;
 pub mod file;

@@ -1,5 +1,5 @@
-//! Reports to the service manager with the protocol of sd_notify(3): ready, reloading, stopping, status and watchdog keep-alives.
-//! Without `NOTIFY_SOCKET` nothing is sent.
+//! Reports to the service manager with the protocol of sd_notify(3): ready, reloading, stopping, status and
+//! watchdog keep-alives. Without `NOTIFY_SOCKET` nothing is sent.
 
 use std::sync::mpsc;
 use std::time::Duration;
@@ -48,8 +48,10 @@ pub struct StatusReporter {
 }
 
 impl StatusReporter {
-    /// Starts the thread if there is a service manager. `status` is called every few seconds and must not block. A keep-alive is
-    /// only sent after a new heartbeat of the supervisor, so that the service manager ends a process whose supervisor hangs.
+    /// Starts the thread if there is a service manager. `status` is called every few seconds and must not
+    /// block. The `heartbeat` is a counter that the supervisor of this process's actors raises regularly. A
+    /// keep-alive is only sent if it has risen, so that the service manager ends a process whose supervisor
+    /// hangs.
     ///
     /// # Errors
     /// The thread cannot be started.

@@ -3,8 +3,8 @@
 use std::io;
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 
-/// A free TCP port of this machine. It is below the range for outgoing connections, so none of these takes it before its program
-/// starts. A UDP socket reserves its number among all callers until this process ends.
+/// A free TCP port of this machine. It is below the range for outgoing connections, so none of these takes it
+/// before its program starts. A UDP socket reserves its number among all callers until this process ends.
 pub fn free_port() -> io::Result<u16> {
     let reserve = |port: &u16| {
         let address = (Ipv4Addr::LOCALHOST, *port);

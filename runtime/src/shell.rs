@@ -1,7 +1,8 @@
-//! Splits the `helper` line like a POSIX shell, without running one.
+//! Splits the setting `helper`, the command line of the site's own program, like a POSIX shell, without
+//! running one.
 //!
-//! It behaves like the Go library of the Choria Provisioner, which differs from the usual crates: `#` doesn't start a comment,
-//! and a trailing backslash is an error.
+//! It behaves like the Go library of the Choria Provisioner, which differs from the usual crates: `#` doesn't
+//! start a comment, and a trailing backslash is an error.
 
 /// Why a command line can't be split.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -16,7 +17,8 @@ pub enum SplitError {
     Backslash,
 }
 
-/// Splits `line` into words at spaces, tabs and newlines. Quotes and backslashes work as in POSIX shells; nothing is expanded.
+/// Splits `line` into words at spaces, tabs and newlines. Quotes and backslashes work as in POSIX shells;
+/// nothing is expanded.
 ///
 /// # Errors
 /// The position of an unclosed quote, or a trailing backslash.

@@ -11,8 +11,8 @@ pub fn near<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) -> Option<
     closest(name, known, ALIKE)
 }
 
-/// Returns the known name that is at most two edits away (one if `name` has at most four characters). Case is ignored. For names
-/// that may be valid although they are not known.
+/// Returns the known name that is at most two edits away (one if `name` has at most four characters). Case is
+/// ignored. For names that may be valid although they are not known.
 pub fn misspells<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     closest(name, known, 1.0)
 }
@@ -22,13 +22,18 @@ fn closest<'a>(name: &str, known: impl IntoIterator<Item = &'a str>, alike: f64)
     let wanted = lower(name);
     let most = if wanted.chars().count() <= 4 { 1 } else { 2 };
     let score = |known: &'a str| {
+        // No likeness exceeds 1, so only edits count then, and the lengths alone can rule a name out.
         if alike >= 1.0 && known.chars().count().abs_diff(name.chars().count()) > most {
             return None;
         }
         let other = lower(known);
         let (edits, likeness) =
             (strsim::osa_distance(&wanted, &other), strsim::jaro_winkler(&wanted, &other));
+
+        // Very short names resemble too many others to go by likeness.
         let is_near = edits <= most || (likeness > alike && wanted.len() > 3);
+
+        // The edits are capped, so that likeness alone ranks the names beyond the limit.
         is_near.then_some((edits.min(most + 1), likeness, known))
     };
     let scored = known.into_iter().filter(|known| *known != name).filter_map(score);

@@ -8,8 +8,8 @@ use quartermaster_kit::text::escape_bounded;
 /// Maximum length of the line that [`chain`] returns, in characters.
 const MAX_ERROR: usize = 500;
 
-/// The error and its causes, joined by `: `, neither escaped nor truncated. Skips a cause whose text already ends its
-/// wrapper's message, as in errors of the NATS library.
+/// The error and its causes, joined by `: `, neither escaped nor truncated. Skips a cause whose text already
+/// ends its wrapper's message, as in errors of the NATS library.
 pub fn causes(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();

@@ -1,6 +1,7 @@
 //! The parts of TLS that need only the key of a certificate.
 //!
-//! rustls parses the whole certificate for them, and refuses version 1 and unknown critical extensions. Go does not.
+//! rustls parses the whole certificate for them, and refuses version 1 and unknown critical extensions. Go
+//! does not, and certificates that work with Choria's Go programs must work here too.
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, aws_lc_rs, verify_tls13_signature_with_raw_key};
@@ -10,6 +11,7 @@ use rustls::{CertificateError, DigitallySignedStruct, SignatureScheme};
 use std::sync::Arc;
 
 fn public_key(certificate: &CertificateDer<'_>) -> Result<SubjectPublicKeyInfoDer<'static>, rustls::Error> {
+    // Only the parser for trust anchors accepts such certificates. Nothing is trusted by using it.
     let anchor = webpki::anchor_from_trusted_cert(certificate).map_err(|_| CertificateError::BadEncoding)?;
     Ok(webpki::spki_for_anchor(&anchor))
 }
@@ -35,7 +37,8 @@ pub fn certified_key(chain: Vec<Vec<u8>>, key: &[u8]) -> Result<CertifiedKey, Ke
     Ok(CertifiedKey::new(chain, key))
 }
 
-/// Accepts any server certificate, like the Choria Provisioner without a CA. The signature of the handshake is still verified.
+/// Accepts any server certificate, like the Choria Provisioner without a CA. The signature of the handshake
+/// is still verified.
 #[derive(Debug)]
 pub struct Unverified {
     provider: Arc<CryptoProvider>,

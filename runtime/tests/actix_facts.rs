@@ -1,5 +1,5 @@
-//! Tests the behaviour of actix 0.13 that our supervision relies on when an actor ends. If a new version changes it, these tests
-//! fail first. Times are exact, because Tokio's clock is paused.
+//! Tests the behaviour of actix 0.13 that our supervision relies on when an actor ends. If a new version
+//! changes it, these tests fail first. Times are exact, because Tokio's clock is paused.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -228,7 +228,8 @@ async fn stopping_and_stopped_also_run_after_a_panic() {
     assert_eq!(entries(&diary), ["started", "stopping", "stopped", "dropped"]);
 }
 
-/// Sends ten messages at once. Returns how many were accepted. The actor runs on the same thread, so it reads none meanwhile.
+/// Sends ten messages at once. Returns how many were accepted. The actor runs on the same thread, so it reads
+/// none meanwhile.
 async fn taken_of_ten(capacity: Option<usize>, mut send: impl FnMut(&actix::Addr<Idle>) -> bool) -> usize {
     let addr = Idle { capacity }.start();
     addr.send(Nothing).await.unwrap();

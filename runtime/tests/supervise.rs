@@ -1,5 +1,5 @@
-//! Forces every kind of ending of a supervised actor and checks the owner's reaction. These tests use several threads and
-//! therefore real time. They wait for published states, never for a fixed time.
+//! Forces every kind of ending of a supervised actor and checks the owner's reaction. These tests use several
+//! threads and therefore real time. They wait for published states, never for a fixed time.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -73,8 +73,8 @@ fn fast() -> RestartPolicy {
     RestartPolicy { first: Duration::from_millis(5), cap: Duration::from_millis(20), at_once: false }
 }
 
-/// Time after which an actor counts as stuck, in tests about stuck actors. In other tests they never do, because a panic may take
-/// long: its backtrace is written before the actor is dropped.
+/// Time after which an actor counts as stuck, in tests about stuck actors. In other tests they never do,
+/// because a panic may take long: its backtrace is written before the actor is dropped.
 const STUCK: Duration = Duration::from_secs(4);
 
 fn watching(stuck_after: Duration) -> OverseerSettings {
@@ -202,7 +202,8 @@ async fn the_late_end_of_an_abandoned_instance_is_ignored() {
     until_running(&handle, "worker", 2).await;
     release_blocked_threads();
     until_closed(&old).await;
-    // The second actor panics and is replaced. If the first one's exit notice had been counted again, there would be a fourth.
+    // The second actor panics and is replaced. If the first one's exit notice had been counted again, there
+    // would be a fourth.
     slot.try_send(Force(Ending::Panic)).unwrap();
     until_running(&handle, "worker", 3).await;
     let seen: Vec<_> = endings.lock().unwrap().iter().map(|e| (e.child.generation, e.cause)).collect();

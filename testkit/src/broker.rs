@@ -109,8 +109,8 @@ impl BrokerOptions {
         self.jetstream()
     }
 
-    /// Joins a cluster with brokers on this machine, given its own and their cluster ports. Clients aren't told about the other
-    /// brokers.
+    /// Joins a cluster with brokers on this machine, given its own and their cluster ports. Clients aren't
+    /// told about the other brokers.
     #[must_use]
     pub fn cluster(mut self, port: u16, others: &[u16]) -> Self {
         self.cluster = Some((port, others.to_vec()));

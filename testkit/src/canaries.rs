@@ -29,12 +29,14 @@ impl Canaries {
             self.text(what, line);
         }
         let der = pem::parse(text).unwrap().into_contents();
-        // An elliptic curve key starts near the beginning of the DER data; in an RSA key, the modulus comes first.
+        // An elliptic curve key starts near the beginning of the DER data; in an RSA key, the modulus comes
+        // first.
         let secret = if der.len() < 300 { &der[38..62] } else { &der[400..424] };
         self.bytes(what, secret);
     }
 
-    /// Fails if any output contains any of the secrets in any form. Searches for all of them in one pass per output.
+    /// Fails if any output contains any of the secrets in any form. Searches for all of them in one pass per
+    /// output.
     pub fn assert_unseen(&self, outputs: &BTreeMap<String, Vec<u8>>) {
         let known: Vec<(String, Vec<u8>)> = self
             .0

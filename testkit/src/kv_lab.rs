@@ -17,7 +17,8 @@ pub const MOUNT: &str = "secret";
 /// The policy from docs/vault.md.
 const POLICY: &str = r#"path "secret/*" { capabilities = ["create", "read", "update", "delete", "list"] }"#;
 
-/// A running server with a key-value engine (version 2), `AppRole` login and a policy for the vault. It is killed on drop.
+/// A running server with a key-value engine (version 2), `AppRole` login and a policy for the vault. It is
+/// killed on drop.
 pub struct KvLab {
     process: Child,
     /// Its address without TLS.

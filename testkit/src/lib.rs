@@ -11,8 +11,10 @@
 pub mod authority;
 pub mod broker;
 pub mod canaries;
+pub mod files;
 pub mod fuzzing;
 pub mod kv_lab;
+pub mod process;
 pub mod require;
 pub mod samples;
 pub mod terminal;

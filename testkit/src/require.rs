@@ -1,7 +1,7 @@
 //! Finds what a test needs, and ends the test if this machine doesn't have it.
 //!
-//! Such a test panics, so no test runner can count it as passed. `tools/run-tests` recognises the message and reports the
-//! test as skipped, or as failed with `QM_REQUIRE_ALL=1`.
+//! Such a test panics, so no test runner can count it as passed. `tools/run-tests` recognises the message and
+//! reports the test as skipped, or as failed with `QM_REQUIRE_ALL=1`.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -54,7 +54,8 @@ pub fn debian_tool(package: &str, program: &str, libraries: &[&str]) -> String {
     success(program, tool.args([package, program]).args(libraries))
 }
 
-/// The path of the oldest nats-server that the manual names for the series `2.10` or `2.11`, or of Debian's for `2.9`.
+/// The path of the oldest nats-server that the manual names for the series `2.10` or `2.11`, or of Debian's
+/// for `2.9`.
 pub fn old_nats_server(series: &str) -> PathBuf {
     if series == "2.9" {
         return debian_tool("nats-server", "nats-server", &[]).into();

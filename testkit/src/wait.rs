@@ -9,7 +9,8 @@ use tokio::time::{Instant, sleep};
 /// Much longer than needed on an idle machine.
 const TIMEOUT: Duration = Duration::from_secs(90);
 
-/// The pause before the next look. It grows with the time waited, because looks of many tests add up to much processor time.
+/// The pause before the next look. It grows with the time waited, because looks of many tests add up to much
+/// processor time.
 fn pause(waited: Duration) -> Duration {
     (waited / 8).clamp(Duration::from_millis(10), Duration::from_millis(200))
 }
@@ -106,7 +107,8 @@ where
     }
 }
 
-/// Fails if `happened` returns a message within this time. For things that must not happen and can't be awaited.
+/// Fails if `happened` returns a message within this time. For things that must not happen and can't be
+/// awaited.
 #[track_caller]
 pub fn never(time: Duration, mut happened: impl FnMut() -> Option<String>) -> impl Future<Output = ()> {
     let caller = Location::caller();

@@ -6,12 +6,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use quartermaster_runtime::file::{SMALL_FILE, read_any_text};
 use quartermaster_runtime::text::causes;
-use reqwest::header::HeaderValue;
+use reqwest::header::{HeaderValue, LINK};
 use reqwest::redirect::Policy;
-use reqwest::{Certificate, Client, Response};
+use reqwest::{Client, Response};
 use url::Url;
 use zeroize::{Zeroize as _, Zeroizing};
 
+use crate::trust::trusting;
 use crate::{HttpLimits, HttpResponse, Method, RequestError, SetupError};
 
 const CONNECT_LIMIT: Duration = Duration::from_secs(2);
@@ -24,7 +25,8 @@ pub struct HttpClient {
 }
 
 impl HttpClient {
-    /// A client for the server at `url`. `ca` is a PEM file with the trusted authorities; without it, those of the system count.
+    /// A client for the server at `url`. `ca` is a PEM file with the trusted authorities, or with the
+    /// server's own certificate. Without it, the authorities of the system count.
     pub fn new(url: &Url, ca: Option<&Path>, limits: HttpLimits) -> Result<Self, SetupError> {
         // Fails if another part of the process has already installed a provider.
         let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
@@ -39,13 +41,10 @@ impl HttpClient {
             let name = || path.display().to_string();
             let pem = read_any_text(path, SMALL_FILE)
                 .map_err(|source| SetupError::File { path: name(), source })?;
-            let found = Certificate::from_pem_bundle(pem.as_bytes()).unwrap_or_default();
-            if found.is_empty() {
-                return Err(SetupError::Certificates { path: name() });
-            }
-            builder = builder.tls_certs_only(found);
+            let tls = trusting(&pem).ok_or_else(|| SetupError::Certificates { path: name() })?;
+            builder = builder.tls_backend_preconfigured(tls);
         } else if url.scheme() == "http" {
-            // The system may have none.
+            // Plain HTTP needs no authorities, so don't load those of the system, which may have none.
             builder = builder.tls_certs_only([]);
         }
         let client = builder.build().map_err(|error| SetupError::Client(causes(&error)))?;
@@ -60,6 +59,28 @@ impl HttpClient {
         headers: &[(&'static str, &str)],
         body: Option<Bytes>,
     ) -> Result<HttpResponse, RequestError> {
+        let response = self.request(method, url, headers, body).await?;
+        Ok((response.status().as_u16(), self.read_body(response).await?))
+    }
+
+    /// Gets one page of a list. Also returns the address of the next page, if a `Link` header has one.
+    pub async fn get_page(
+        &self,
+        url: &Url,
+        headers: &[(&'static str, &str)],
+    ) -> Result<(HttpResponse, Option<String>), RequestError> {
+        let response = self.request(Method::Get, url, headers, None).await?;
+        let next = response.headers().get_all(LINK).iter().find_map(next_link);
+        Ok(((response.status().as_u16(), self.read_body(response).await?), next))
+    }
+
+    async fn request(
+        &self,
+        method: Method,
+        url: &Url,
+        headers: &[(&'static str, &str)],
+        body: Option<Bytes>,
+    ) -> Result<Response, RequestError> {
         let method = match method {
             Method::Get => reqwest::Method::GET,
             Method::Post => reqwest::Method::POST,
@@ -75,12 +96,13 @@ impl HttpClient {
         if let Some(body) = body {
             request = request.header("content-type", "application/json").body(body);
         }
-        let response = request.send().await.map_err(failed)?;
-        Ok((response.status().as_u16(), self.read_body(response).await?))
+        request.send().await.map_err(failed)
     }
 
-    /// Reads the whole body into a buffer that is wiped when dropped. The library's own buffers are wiped where possible.
+    /// Reads the whole body into a buffer that is wiped when dropped. The library's own buffers are wiped
+    /// where possible.
     async fn read_body(&self, mut response: Response) -> Result<Zeroizing<Vec<u8>>, RequestError> {
+        // Reserve the room at once, because a buffer that grows leaves an unwiped copy.
         let room =
             response.content_length().and_then(|length| usize::try_from(length).ok()).unwrap_or(USUAL_BODY);
         let mut body = Zeroizing::new(Vec::with_capacity(room.min(self.max_body)));
@@ -98,6 +120,18 @@ impl HttpClient {
         }
         Ok(body)
     }
+}
+
+/// The address with `rel="next"` (RFC 8288).
+fn next_link(header: &HeaderValue) -> Option<String> {
+    let is_next = |parameter: &str| {
+        let relations = parameter.trim().strip_prefix("rel=").unwrap_or_default();
+        relations.split(['"', ' ']).any(|relation| relation.eq_ignore_ascii_case("next"))
+    };
+
+    let mut links = header.to_str().ok()?.split('<').filter_map(|link| link.split_once('>'));
+    let (address, _) = links.find(|(_, parameters)| parameters.split([';', ',']).any(is_next))?;
+    Some(address.to_owned())
 }
 
 fn failed(error: reqwest::Error) -> RequestError {

@@ -1,10 +1,14 @@
-//! The client for HashiCorp Vault and OpenBao, which the provisioner and the mesh share. [`VaultClient`] logs in and sends
-//! requests; their content is up to the caller. [`HttpClient`] also serves other requests that carry a secret.
+//! The client for HashiCorp Vault and OpenBao, which the provisioner and the mesh share. [`VaultClient`] logs
+//! in and sends requests; their content is up to the caller. [`HttpClient`] also serves other requests that
+//! carry a secret.
 
 mod http;
+mod lease;
 mod session;
+mod trust;
 
 pub use http::HttpClient;
+pub use lease::TokenLife;
 pub use session::{VaultAccess, VaultAuth, VaultClient, error_text};
 
 use std::os::unix::fs::PermissionsExt as _;

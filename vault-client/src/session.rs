@@ -1,16 +1,25 @@
 //! Logs in to Vault or OpenBao, and keeps the token valid.
+//!
+//! The token comes from a file, or from a login with an `AppRole`, which has a role ID and a secret ID. Its
+//! *lease* has the remaining lifetime, and the `facts` that the server has told about it. These are missing
+//! if the server refused to let the token look itself up.
+//!
+//! A renewable token is *due* for `keep_alive` after a third of its lifetime at the latest. It is *running
+//! out* after two thirds, and a request then renews it first.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quartermaster_runtime::clock;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 use url::Url;
 use zeroize::Zeroizing;
 
+use crate::lease::{LastRenewal, OwnToken, TokenLease, TokenLife};
 use crate::{
     HttpClient, HttpLimits, HttpResponse, IsPrivate, Method, RequestError, SetupError, is_confidential,
     read_credential,
@@ -21,11 +30,15 @@ const MAX_BODY: usize = 16 * 1024 * 1024;
 /// Maximum length of the server's messages in errors, in characters.
 const MAX_MESSAGE: usize = 200;
 
-/// The pause after a refused login. It grows up to the longest, because five failures in a row lock a role for 15 minutes.
+/// The pause after a refused login. It grows up to the longest, because five failures in a row lock a role
+/// for 15 minutes.
 const FIRST_PAUSE: Duration = Duration::from_secs(30);
 const LONGEST_PAUSE: Duration = Duration::from_mins(16);
 /// The delays before a request is repeated that the server's quota refused, in milliseconds.
 const QUOTA_DELAYS: [u64; 4] = [100, 300, 600, 1_100];
+/// The bounds of [`VaultClient::keep_alive_interval`].
+const MIN_INTERVAL: Duration = Duration::from_millis(500);
+const MAX_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How to log in. Credentials are read from files at each login and never passed as arguments.
 #[derive(Debug, Clone)]
@@ -52,8 +65,9 @@ pub struct VaultAccess {
     /// PEM file with the trusted certificate authorities. If `None`, those of the system are used.
     pub ca: Option<PathBuf>,
     pub timeout: Duration,
+    /// Decides whether a file with these permissions may hold a credential.
     pub is_private: IsPrivate,
-    /// Whether a token has to be allowed to look itself up. One that isn't is never renewed.
+    /// Whether a token has to be allowed to look itself up.
     pub needs_lookup: bool,
 }
 
@@ -61,7 +75,7 @@ pub struct VaultClient {
     http: HttpClient,
     access: VaultAccess,
     base: Url,
-    session: Mutex<Option<VaultSession>>,
+    session: Mutex<Option<TokenLease>>,
     refused: Mutex<Option<RefusedLogin>>,
 }
 
@@ -71,16 +85,6 @@ struct RefusedLogin {
     error: RequestError,
     at: Instant,
     pause: Duration,
-}
-
-#[derive(Clone)]
-struct VaultSession {
-    token: Arc<Zeroizing<String>>,
-    /// When to renew the token or log in again.
-    until: Option<Instant>,
-    is_renewable: bool,
-    /// How long the token was issued or renewed for, in seconds.
-    life: u64,
 }
 
 #[derive(Serialize)]
@@ -111,7 +115,8 @@ impl VaultClient {
         self.api_url(&[&[self.access.path.as_str()], parts].concat())
     }
 
-    fn api_url(&self, parts: &[&str]) -> Url {
+    /// The address of any path of the API.
+    pub fn api_url(&self, parts: &[&str]) -> Url {
         let mut url = self.base.clone();
         if let Ok(mut path) = url.path_segments_mut() {
             path.pop_if_empty().extend(parts.iter().flat_map(|part| part.split('/')));
@@ -119,7 +124,8 @@ impl VaultClient {
         url
     }
 
-    /// Sends a request. If it is forbidden, logs in again and retries once, because the token may have expired.
+    /// Sends a request. If it is forbidden, logs in again and retries once, because the token may have
+    /// expired.
     pub async fn send(
         &self,
         method: Method,
@@ -131,6 +137,7 @@ impl VaultClient {
         if response.0 != 403 {
             return Ok(response);
         }
+        // Another request may have replaced the token already.
         self.session.lock().await.take_if(|session| session.token == token);
         let token = self.token().await?;
         self.request(method, url, Some(&token), body).await
@@ -157,54 +164,124 @@ impl VaultClient {
         self.http.send(method, url, &headers, body).await
     }
 
+    /// Reads something that the token need not be allowed to read, so a refusal causes no new login.
+    pub async fn get_if_allowed(&self, url: &Url) -> Result<HttpResponse, RequestError> {
+        let token = self.token().await?;
+        self.request(Method::Get, url, Some(&token), None).await
+    }
+
+    /// Needs no token. False if the server doesn't say, as behind a proxy that only passes some paths.
+    pub async fn is_sealed(&self) -> Result<bool, RequestError> {
+        #[derive(Deserialize)]
+        struct SealStatus {
+            sealed: bool,
+        }
+        let (_, body) = self.request(Method::Get, &self.api_url(&["sys", "seal-status"]), None, None).await?;
+        Ok(serde_json::from_slice::<SealStatus>(&body).is_ok_and(|status| status.sealed))
+    }
+
+    /// Renews the token if that is due. Call it again after [`Self::keep_alive_interval`], or an idle token
+    /// expires.
+    pub async fn keep_alive(&self) -> Result<TokenLife, RequestError> {
+        let mut session = self.session.lock().await;
+        let lease = match session.as_ref() {
+            Some(held) => self.replacement(held).await.unwrap_or_else(|| held.clone()),
+            None => self.login().await?,
+        };
+
+        let lease = session.insert(lease);
+        if lease.is_due() {
+            *lease = self.refresh(lease).await?;
+        }
+        Ok(lease.life(clock::now().seconds()))
+    }
+
+    /// It leaves time for several attempts before the token expires.
+    pub async fn keep_alive_interval(&self) -> Duration {
+        match self.session.lock().await.as_ref() {
+            Some(lease) if !lease.left().is_zero() => (lease.ttl / 6).clamp(MIN_INTERVAL, MAX_INTERVAL),
+            _ => MAX_INTERVAL,
+        }
+    }
+
+    /// The token in the file, if that has changed. It is adopted at once, because it would expire unused
+    /// while the old one works.
+    async fn replacement(&self, held: &TokenLease) -> Option<TokenLease> {
+        let VaultAuth::Token { file } = &self.access.auth else { return None };
+        if read_credential(file, self.access.is_private).ok()? == *held.token {
+            return None;
+        }
+
+        // The file may be half written, so a token that the server knows only gives way to another such
+        // token.
+        let new = self.login().await.ok()?;
+        (new.facts.is_some() || held.facts.is_none()).then_some(new)
+    }
+
     /// Returns the session's token. Renews it or logs in again if necessary.
     async fn token(&self) -> Result<Arc<Zeroizing<String>>, RequestError> {
         let mut session = self.session.lock().await;
-        if let Some(held) =
-            session.as_ref().filter(|held| held.until.is_none_or(|until| Instant::now() < until))
-        {
-            return Ok(Arc::clone(&held.token));
-        }
-        if let Some(held) = session.as_ref().filter(|held| held.is_renewable) {
-            let url = self.api_url(&["auth", "token", "renew-self"]);
-            let renewed =
-                self.request(Method::Post, &url, Some(&held.token), Some(Bytes::from_static(b"{}"))).await?;
-            // Near its maximum life, a token is renewed for less and less. An `AppRole` can get a new one.
-            let is_role = matches!(self.access.auth, VaultAuth::AppRole { .. });
-            if let Some(lease) =
-                issued_token(&renewed).ok().filter(|lease| !is_role || lease.life > held.life / 2)
-            {
-                let renewed = VaultSession { until: lease.until, ..held.clone() };
-                return Ok(Arc::clone(&session.insert(renewed).token));
-            }
-        }
-        let made = self.login().await?;
-        Ok(Arc::clone(&session.insert(made).token))
+        let lease = match session.as_ref() {
+            Some(held) if held.is_running_out() => self.refresh(held).await?,
+            Some(held) => return Ok(Arc::clone(&held.token)),
+            None => self.login().await?,
+        };
+        Ok(Arc::clone(&session.insert(lease).token))
     }
 
-    async fn login(&self) -> Result<VaultSession, RequestError> {
+    /// Renews the token, or else logs in again.
+    async fn refresh(&self, held: &TokenLease) -> Result<TokenLease, RequestError> {
+        if held.may_be_renewable() {
+            let url = self.api_url(&["auth", "token", "renew-self"]);
+            let response =
+                self.request(Method::Post, &url, Some(&held.token), Some(Bytes::from_static(b"{}"))).await?;
+
+            // Near its maximum life, a token is renewed for less and less. An `AppRole` can get a new one.
+            let is_role = matches!(self.access.auth, VaultAuth::AppRole { .. });
+            let first_ttl = held.facts.map_or(0, |facts| facts.ttl);
+            if let Ok(TokenLease { since, ttl, .. }) = issued_token(&response)
+                && (!is_role || ttl.as_secs() > first_ttl / 2)
+            {
+                return Ok(TokenLease { since, ttl, renewal: LastRenewal::Granted, ..held.clone() });
+            }
+
+            // Each login may use up a secret ID, so it waits until it is needed.
+            if is_role && !held.is_running_out() {
+                return Ok(TokenLease { renewal: LastRenewal::Refused, ..held.clone() });
+            }
+        }
+
+        let new = self.login().await?;
+        // A token that is `NotTried` is due at once, because only a renewal shows whether renewal works. The
+        // same token must not count as new, or it would be tried on every call.
+        let renewal = if new.token == held.token { LastRenewal::Refused } else { LastRenewal::NotTried };
+        Ok(TokenLease { renewal, ..new })
+    }
+
+    async fn login(&self) -> Result<TokenLease, RequestError> {
         let read = |file| {
             read_credential(file, self.access.is_private).map_err(|error| RequestError(error.to_string()))
         };
         match &self.access.auth {
             VaultAuth::Token { file } => {
-                let token = Arc::new(read(file)?);
+                let token = read(file)?;
                 let url = self.api_url(&["auth", "token", "lookup-self"]);
-                let OwnToken { ttl, renewable } =
-                    match self.request(Method::Get, &url, Some(&token), None).await? {
-                        (403, _) if !self.access.needs_lookup => OwnToken::default(),
-                        (status, body) => own_token(status, &body)?,
-                    };
-                Ok(VaultSession { token, until: renewal_time(ttl), is_renewable: renewable, life: ttl })
+                let facts = match self.request(Method::Get, &url, Some(&token), None).await? {
+                    (403, _) if !self.access.needs_lookup => None,
+                    (status, body) => Some(own_token(status, &body)?),
+                };
+                Ok(TokenLease::new(token, facts))
             }
             VaultAuth::AppRole { mount, role, secret } => {
                 let secret = read(secret)?;
                 let mut refused = self.refused.lock().await;
+                // The pause only applies to the secret that was refused, so a corrected one is tried at once.
                 let last = refused.as_ref().filter(|last| last.secret == secret);
                 if let Some(last) = last.filter(|last| last.at.elapsed() < last.pause) {
                     return Err(last.error.clone());
                 }
                 let pause = last.map_or(FIRST_PAUSE, |last| (last.pause * 6).min(LONGEST_PAUSE));
+                // JSON needs up to six bytes for one. A buffer that grows would leave an unwiped copy.
                 let mut body = Zeroizing::new(Vec::with_capacity(role.len() + secret.len() * 6 + 64));
                 // Writing to a vector cannot fail.
                 let _ = serde_json::to_writer(&mut *body, &AppRole { role_id: role, secret_id: &secret });
@@ -226,11 +303,6 @@ fn base(address: &str) -> Option<Url> {
     (is_plain && is_confidential(&url)).then_some(url)
 }
 
-/// When to renew a token with this lifetime: after two thirds of it. `None` if it doesn't expire.
-fn renewal_time(seconds: u64) -> Option<Instant> {
-    Instant::now().checked_add(Duration::from_secs(seconds) / 3 * 2).filter(|_| seconds > 0)
-}
-
 /// The messages in an error response, in one line.
 pub fn error_text(body: &[u8]) -> String {
     #[derive(Deserialize, Default)]
@@ -241,7 +313,7 @@ pub fn error_text(body: &[u8]) -> String {
     errors.join("; ").chars().filter(|c| !c.is_control()).take(MAX_MESSAGE).collect()
 }
 
-fn issued_token((status, body): &HttpResponse) -> Result<VaultSession, RequestError> {
+fn issued_token((status, body): &HttpResponse) -> Result<TokenLease, RequestError> {
     #[derive(Deserialize)]
     struct LoginReply {
         auth: IssuedToken,
@@ -256,22 +328,13 @@ fn issued_token((status, body): &HttpResponse) -> Result<VaultSession, RequestEr
         renewable: bool,
     }
     match serde_json::from_slice(body) {
-        Ok(LoginReply { auth }) if *status == 200 => Ok(VaultSession {
-            token: Arc::new(Zeroizing::new(auth.client_token)),
-            until: renewal_time(auth.lease_duration),
-            is_renewable: auth.renewable,
-            life: auth.lease_duration,
-        }),
+        Ok(LoginReply { auth }) if *status == 200 => {
+            let facts =
+                OwnToken { ttl: auth.lease_duration, renewable: auth.renewable, ..OwnToken::default() };
+            Ok(TokenLease::new(Zeroizing::new(auth.client_token), Some(facts)))
+        }
         _ => Err(RequestError(format!("the login failed with status {status}"))),
     }
-}
-
-#[derive(Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(default)]
-struct OwnToken {
-    /// Remaining seconds; 0 if the token doesn't expire.
-    ttl: u64,
-    renewable: bool,
 }
 
 fn own_token(status: u16, body: &[u8]) -> Result<OwnToken, RequestError> {
@@ -300,6 +363,6 @@ mod tests {
         let error = own_token(403, br#"{"errors":["permission denied"]}"#).unwrap_err();
         assert!(error.0.ends_with("does not allow auth/token/lookup-self"), "{error}");
         let found = own_token(200, br#"{"data":{"ttl":60,"renewable":true}}"#);
-        assert_eq!(found, Ok(OwnToken { ttl: 60, renewable: true }));
+        assert_eq!(found, Ok(OwnToken { ttl: 60, renewable: true, ..OwnToken::default() }));
     }
 }

@@ -1,5 +1,9 @@
-//! Converts values to declared types, or returns all reasons why that isn't possible. Also wraps values of type `any` inside other
-//! types together with their actual type, `{"value":…,"type":…}`, like the cty library.
+//! Converts values to declared types, or returns all reasons why that isn't possible. Also wraps values of
+//! type `any` inside other types together with their actual type, `{"value":…,"type":…}`, like the cty
+//! library.
+//!
+//! The types are those that a provider program declares in its schema. cty is the Go library behind HCL's
+//! values. Its JSON needs the wrapper wherever the declared type doesn't say how to decode a value.
 
 use std::collections::BTreeMap;
 
@@ -37,6 +41,7 @@ pub fn validate_at(path: Path, ty: &Type, value: &Value) -> Result<Value, Vec<Va
 struct Converter {
     path: Path,
     complaints: Vec<ValidationError>,
+    /// Limits how much strings such as `1e4000` may grow in total when they become numbers.
     digits: DigitBudget,
 }
 
@@ -140,13 +145,15 @@ fn set(items: Vec<Value>) -> Value {
     keyed.into_iter().map(|(_, item)| item).collect()
 }
 
+/// The kind of a value without its article, such as `string`.
 fn found(value: &Value) -> &'static str {
     let kind = value.kind();
     kind.split_once(' ').map_or(kind, |(_, noun)| noun)
 }
 
-/// Prepares `value`, which was converted to `ty`, for sending: wraps every part of type `any` together with its actual type. If
-/// `ty` itself is `any`, the value is not wrapped. Neither is null, because it has no type.
+/// Prepares `value`, which was converted to `ty`, for sending: wraps every part of type `any` together with
+/// its actual type. If `ty` itself is `any`, the value is not wrapped. Neither is null, because it has no
+/// type.
 pub fn wrap_any(ty: &Type, value: Value) -> Value {
     if has_nested_any(ty) { wrap_every_any(ty, &value) } else { value }
 }

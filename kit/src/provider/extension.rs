@@ -1,4 +1,7 @@
 //! Extensions of the protocol, and their negotiation between host and provider.
+//!
+//! A *provider* is a program that runs actions for a *host*, such as Quartermaster. It lists its extensions
+//! in its schema, and the host answers in the request `configure` with those that both support.
 
 use super::json::Part;
 use super::wire::shown;
@@ -40,9 +43,12 @@ pub struct Extensions {
     pub require: Vec<String>,
 }
 
+/// What a host supports. [`HostOffer::agree`] compares it with a provider's [`Extensions`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostOffer {
+    /// The host program, such as `quartermaster`.
     pub name: String,
+    /// The version of that program, not of the protocol.
     pub version: String,
     /// Supported and enabled extensions. [`Extension::MaxInFlight`] is always supported.
     pub extensions: Vec<Extension>,
@@ -55,7 +61,9 @@ pub struct HostOffer {
 /// The result of the negotiation, sent to the provider in `configure`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostHello {
+    /// The host program, such as `quartermaster`. Empty if the host didn't name it.
     pub name: String,
+    /// The version of that program. Empty if the host didn't name it.
     pub version: String,
     /// The version of the protocol.
     pub protocol: String,
@@ -68,6 +76,7 @@ pub struct HostHello {
 }
 
 impl Extensions {
+    /// Whether the provider declares this extension. [`HostHello::has`] tells whether it is active.
     pub fn has(&self, extension: Extension) -> bool {
         match extension {
             Extension::MaxInFlight => self.max_in_flight > 0,

@@ -1,10 +1,11 @@
 //! Parses and encodes the JSON of provider messages.
 //!
-//! We have our own parser because other libraries don't keep all digits of numbers, don't report repeated names, and refuse
-//! incomplete surrogate pairs, which Go replaces with U+FFFD. Its recursion is safe because [`json::check`] limits the nesting first.
+//! We have our own parser because other libraries don't keep all digits of numbers, don't report repeated
+//! names, and refuse incomplete surrogate pairs, which Go replaces with U+FFFD. Its recursion is safe because
+//! [`json::check`] limits the nesting first.
 //!
-//! The encoder calculates the length first, so that messages that are too long are never built, and buffers with secrets never grow,
-//! which would leave copies in memory.
+//! The encoder calculates the length first, so that messages that are too long are never built, and buffers
+//! with secrets never grow, which would leave copies in memory.
 
 use std::collections::btree_map::Entry;
 use std::str::Chars;
@@ -22,10 +23,12 @@ pub enum SyntaxError {
     /// The text is too long, nested too deeply, or contains too many values.
     #[error(transparent)]
     Limit(#[from] JsonError),
+    /// The text doesn't follow the grammar of JSON.
     #[error("{what} at byte {offset}")]
     Grammar {
         /// In bytes, from the start of the text.
         offset: usize,
+        /// The problem, such as `unterminated string`.
         what: &'static str,
     },
     /// A number is invalid or not supported.
@@ -33,6 +36,7 @@ pub enum SyntaxError {
     Number {
         /// In bytes, from the start of the text.
         offset: usize,
+        /// Why the number was refused.
         source: NumberError,
     },
 }
@@ -68,6 +72,8 @@ pub fn parse(text: &str, limits: &Limits) -> Result<Parsed, SyntaxError> {
 struct JsonParser<'a> {
     text: &'a str,
     at: usize,
+    /// Numbers are stored without exponent, so a few bytes of text can become many digits. This limits the
+    /// memory that they take in one document.
     digits: DigitBudget,
     repeated: Option<String>,
     replaced: bool,
@@ -210,8 +216,8 @@ impl<'a> JsonParser<'a> {
         self.fail("unterminated string")
     }
 
-    /// Decodes escapes. The result is never longer than `raw`, so the buffer doesn't grow and leave copies of secrets in
-    /// memory.
+    /// Decodes escapes. The result is never longer than `raw`, so the buffer doesn't grow and leave copies of
+    /// secrets in memory.
     fn unescape(&mut self, raw: &str) -> Result<String, SyntaxError> {
         let mut out = String::with_capacity(raw.len());
         let mut rest = raw;
@@ -245,6 +251,8 @@ impl<'a> JsonParser<'a> {
         if let Some(character) = char::from_u32(first) {
             return Some(character);
         }
+        // `first` is a surrogate. Only a high one (below 0xdc00) that is followed by a low one is a
+        // character.
         let mut ahead = after.clone();
         if first < 0xdc00 && ahead.next() == Some('\\') && ahead.next() == Some('u') {
             let second = hex4(&mut ahead)?;
@@ -390,8 +398,9 @@ impl<'a> Writer<'a> {
         self.close("}");
     }
 
-    /// Writes JSON text on one line: replaces line breaks between values with spaces, and escapes the same characters as
-    /// [`text`](Self::text). Apart from white space, they can only occur inside strings.
+    /// Writes JSON text on one line: replaces line breaks and tabs between values with spaces, and escapes
+    /// the other characters of `is_escaped`, which can only occur inside strings. Unlike
+    /// [`text`](Self::text), it never escapes `<`, `>` and `&`.
     fn json(&mut self, text: &str) {
         // The first bytes of all escaped characters beyond ASCII are 0xc2 and 0xe2.
         let is_plain = |byte: u8| byte >= b' ' && !matches!(byte, 0x7f | 0xc2 | 0xe2);
@@ -450,7 +459,8 @@ impl<'a> Writer<'a> {
     }
 }
 
-/// Control characters, and characters that some runtimes treat as line breaks (next line, line separator, paragraph separator).
+/// Control characters, and characters that some runtimes treat as line breaks (next line, line separator,
+/// paragraph separator).
 const fn is_escaped(character: char) -> bool {
     matches!(character, '\0'..='\u{1f}' | '\u{7f}'..='\u{9f}' | '\u{2028}' | '\u{2029}')
 }

@@ -1,6 +1,11 @@
 //! For programs that are providers, written in Rust. See docs/writing-a-provider.md for an example.
 //!
-//! Most providers call [`main`]. One with other streams calls [`serve`], and one with its own main loop uses [`Responder`].
+//! Most providers call [`main`]. One with other streams calls [`serve`], and one with its own main loop uses
+//! [`Responder`].
+//!
+//! A provider runs actions for its *host*, such as Quartermaster, which sends requests as lines of JSON to
+//! its standard input. Its *schema* declares the actions. An *undo* is a call that it returns with a result,
+//! and that the host makes to reverse the action.
 
 use std::io::{self, BufRead, BufReader, IsTerminal as _, Write};
 use std::process::ExitCode;
@@ -15,36 +20,39 @@ use super::{
 
 const LIMITS: Limits = Limits::PROVIDER;
 
-/// A provider. Calls are made one at a time.
+/// A provider. Calls are made one at a time. The [crate's documentation](crate) has an example.
 pub trait Provider {
     /// The schema as JSON.
     fn schema(&self) -> &'static str;
 
-    /// Configures the provider. Called before the first action, with values that were validated with the schema.
+    /// Configures the provider. Called before the first action, with values that were validated with the
+    /// schema.
     ///
     /// # Errors
     /// Why the configuration can't be used.
     fn configure(&mut self, config: &Members) -> Result<(), ProviderError>;
 
-    /// Runs an action. The attributes were validated with the schema. A returned undo is only sent if the host requested one.
+    /// Runs an action. The attributes were validated with the schema. A returned undo is only sent if the
+    /// host requested one.
     ///
     /// # Errors
     /// Why the action failed completely or partially.
     fn execute(&mut self, call: &Execute) -> Result<Executed, ProviderError>;
 }
 
-/// The main function of a provider. Prints the schema if called with `schema`, explains itself if run in a terminal, and
-/// otherwise handles requests until the input ends.
+/// The main function of a provider. Prints the schema if called with `schema`, explains itself if run in a
+/// terminal, and otherwise handles requests until the input ends.
 ///
-/// Meanwhile standard input is empty and standard output leads to standard error, also for threads and child programs.
+/// Meanwhile standard input is empty and standard output leads to standard error, also for threads and child
+/// programs.
 pub fn main(provider: &mut impl Provider) -> ExitCode {
     let Ok(pipes) = PrivatePipes::take() else { return ExitCode::FAILURE };
     start(provider, std::env::args(), BufReader::new(&pipes.input), pipes.input.is_terminal(), &pipes.output)
         .into()
 }
 
-/// Like [`main`], with the caller's arguments and streams. Returns the exit code. Standard input and output are only redirected
-/// while a method of the provider runs.
+/// Like [`main`], with the caller's arguments and streams. Returns the exit code. Standard input and output
+/// are only redirected while a method of the provider runs.
 pub fn run(
     provider: &mut impl Provider,
     arguments: impl IntoIterator<Item = String>,
@@ -55,7 +63,7 @@ pub fn run(
     start(&mut Shielded(provider), arguments, input, is_terminal, output)
 }
 
-/// Hides the protocol's pipes during each call.
+/// Hides the protocol's pipes during each call, so that a stray print or a child program can't disturb it.
 struct Shielded<'p, P>(&'p mut P);
 
 fn hide_pipes() -> Result<PrivatePipes, ProviderError> {
@@ -139,10 +147,25 @@ pub fn serve(
     }
 }
 
-/// The provider's side of the protocol without I/O: decodes requests, validates them with the schema and encodes the replies.
+/// The provider's side of the protocol without I/O: decodes requests, validates them with the schema and
+/// encodes the replies.
+///
+/// ```
+/// use quartermaster_kit::provider::kit::{HostMessage, Responder};
+///
+/// let schema = r#"{"name": "dns", "version": "1.0.0", "protocol": "1", "actions": {"flush": {}}}"#;
+/// let mut responder = Responder::new(schema)?;
+///
+/// let line = br#"{"id": 1, "method": "configure", "params": {}}"#;
+/// let HostMessage::Configure(id, _config) = responder.receive(line) else { unreachable!() };
+///
+/// let reply = responder.configured(id, Ok(()));
+/// assert_eq!(std::str::from_utf8(&reply)?.trim_end(), r#"{"id":1,"result":{}}"#);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Debug)]
 pub struct Responder {
-    /// As written by its author, because it may contain members that only Orchard uses.
+    /// The schema as written by its author, because it may contain members that only another host uses.
     described: Value,
     schema: Schema,
     is_configured: bool,
@@ -151,6 +174,7 @@ pub struct Responder {
 /// What a provider has to do after a line from its host.
 #[derive(Debug)]
 pub enum HostMessage {
+    /// Send no reply. The line is blank, an unknown notification, or has no readable id.
     Nothing,
     /// Send this reply.
     Answered(EncodedFrame),
@@ -172,6 +196,7 @@ impl Responder {
     pub fn new(schema: &str) -> Result<Self, SchemaError> {
         let described =
             Value::from_json(schema, &LIMITS).map_err(|error| SchemaError::Missing(error.to_string()))?;
+        // An older form wraps the schema as `{"schema": …}`.
         let described = unwrapped(&described).0.clone();
         let schema = Schema::from_value(&described)?.value;
         Ok(Self { described, schema, is_configured: false })
@@ -243,27 +268,32 @@ impl Responder {
             Ok(done) => done,
             Err(error) => return reply(id, Err(error)),
         };
+        // On the wire, a nested value that is declared as `any` is wrapped together with its actual type.
+        // `write_outputs` and `write_undo` add these wrappers.
         if let Some(declared) = self.schema.actions.get(action) {
             done.outputs = declared.write_outputs(done.outputs);
         }
         done.undo = done.undo.filter(|_| undo.is_wanted()).map(|undo| self.schema.write_undo(undo));
+        // The action has taken effect, so the host needs the undo even if the outputs are too large to send.
         let undo = done.undo.clone();
         reply_or_error(id, Body::executed(done), undo)
     }
 }
 
+/// Converts attributes from their form on the wire, and validates them with their declaration.
 fn checked(declared: &Attrs, written: Members) -> Result<Members, ProviderError> {
     declared.check(&declared.read(written)).map_err(|complaints| {
         ProviderError::new(ErrorCode::ValidationFailed, ValidationError::join(&complaints))
     })
 }
 
-/// Encodes a reply. One that the host would refuse is replaced with an error, which keeps the undo if possible.
+/// Encodes a reply. One that the host would refuse is replaced with an error.
 fn reply(id: CallId, result: Result<Body, ProviderError>) -> EncodedFrame {
     let body = result.unwrap_or_else(|error| Body::Error(Box::new(error)));
     reply_or_error(id, body, None)
 }
 
+/// Encodes `body`. If it exceeds the host's limits, encodes an error instead, with `undo` if that fits.
 fn reply_or_error(id: CallId, body: Body, undo: Option<Invocation>) -> EncodedFrame {
     let encode = |body| {
         let frame = encode_reply(&Reply { id, body }, &LIMITS).map_err(|error| error.to_string())?;

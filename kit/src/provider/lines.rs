@@ -1,4 +1,5 @@
-//! Splits the output of a provider into lines of limited length, and parses those on stderr. Only a line feed ends a line.
+//! Splits the output of a provider into lines of limited length, and parses those on stderr. Only a line feed
+//! ends a line.
 
 use bytes::{Bytes, BytesMut};
 
@@ -38,7 +39,8 @@ pub struct Lines {
 }
 
 impl Lines {
-    /// `limit` is the maximum length of a line in bytes, without its end (a line feed, optionally after a carriage return).
+    /// `limit` is the maximum length of a line in bytes, without its end (a line feed, optionally after a
+    /// carriage return).
     pub fn new(limit: usize, overlong: Overlong) -> Self {
         Self { buffer: BytesMut::new(), scanned: 0, limit: limit.max(1), overlong, refused: false }
     }
@@ -55,7 +57,8 @@ impl Lines {
     /// # Errors
     /// [`FrameError::TooLarge`], once, as soon as a line exceeds the limit.
     pub fn next_line(&mut self) -> Option<Result<Bytes, FrameError>> {
-        // Only search up to the limit and a carriage return. This avoids searching a long line again and again.
+        // Only search up to the limit and a carriage return. This avoids searching a long line again and
+        // again.
         let seen = self.buffer.len().min(self.limit + 2);
         let fresh = self.buffer.get(self.scanned..seen).unwrap_or_default();
         let end = fresh.iter().position(|byte| *byte == b'\n').map(|at| self.scanned + at);
@@ -74,7 +77,8 @@ impl Lines {
         }
     }
 
-    /// Returns the rest of the input after the last line feed, or `None` if there is none. Call this at the end of the input.
+    /// Returns the rest of the input after the last line feed, or `None` if there is none. Call this at the
+    /// end of the input.
     ///
     /// # Errors
     /// [`FrameError::TooLarge`].
@@ -90,6 +94,8 @@ impl Lines {
         self.buffer.len()
     }
 
+    /// Removes `end` bytes and the `ending` bytes of the line feed after them. A final carriage return is
+    /// dropped before a line feed and at the end of the input, but not where a long line is split.
     fn take(&mut self, end: usize, ending: usize) -> Bytes {
         let mut line = self.buffer.split_to((end + ending).min(self.buffer.len()));
         line.truncate(end);
@@ -100,7 +106,8 @@ impl Lines {
         line.freeze()
     }
 
-    /// Where to split a line that is too long: at the limit, or up to three bytes before it to avoid splitting a character.
+    /// Where to split a line that is too long: at the limit, or up to three bytes before it to avoid
+    /// splitting a character.
     fn cut(&self) -> usize {
         let continues = |at: usize| self.buffer.get(at).is_some_and(|byte| byte & 0xc0 == 0x80);
         let mut places = (self.limit.saturating_sub(3).max(1)..=self.limit).rev();
@@ -115,19 +122,25 @@ impl Lines {
     }
 }
 
+/// The severity of a log line, in ascending order. Names are read without regard to case.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
+    /// `trace`, or a numeric level below 20.
     Trace,
+    /// `debug`, or a numeric level from 20 to 29.
     Debug,
     /// The default.
     Info,
+    /// `warn` or `warning`, or a numeric level from 40 to 49.
     Warn,
+    /// `error`, `err`, `fatal`, `critical` or `panic`, or a numeric level of 50 or more.
     Error,
 }
 
 /// A parsed line of stderr.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogEvent {
+    /// A line that names none has [`Level::Info`], or [`Level::Error`] during a panic.
     pub level: Level,
     /// Not escaped.
     pub message: String,
@@ -135,8 +148,8 @@ pub struct LogEvent {
     pub fields: Members,
 }
 
-/// Parses the log of one process: JSON objects with `level` and `msg`, prefixes such as `[WARN]`, and panics of Go and Rust.
-/// All other lines are treated as plain text.
+/// Parses the log of one process: JSON objects with `level` and `msg`, prefixes such as `[WARN]`, and panics
+/// of Go and Rust. All other lines are treated as plain text.
 ///
 /// ```
 /// use quartermaster_kit::provider::{Level, LogReader};
@@ -152,6 +165,7 @@ pub struct LogReader {
 }
 
 impl LogReader {
+    /// Parses the next line, with or without its line end. Invalid UTF-8 is replaced with U+FFFD.
     pub fn read(&mut self, line: &[u8]) -> LogEvent {
         let text = String::from_utf8_lossy(line);
         let text = text.trim_end_matches(['\r', '\n']);

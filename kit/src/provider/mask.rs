@@ -1,4 +1,7 @@
 //! Masks secrets in logs, errors, traces and records.
+//!
+//! A program may print a secret in an encoded form. So the text is decoded in each known way, with the
+//! original position of every byte. Where a decoded form contains a secret, those positions are masked.
 
 use std::fmt;
 
@@ -13,7 +16,8 @@ const MASKED: &str = "***";
 const MAX_EXCERPT: usize = 200;
 /// Minimum length of a line to mask separately in secrets with several lines, in bytes.
 const MIN_LINE: usize = 8;
-/// Minimum length of a secret to search for in base64 and hex, in bytes. Shorter ones would match normal words.
+/// Minimum length of a secret to search for in base64 and hex, in bytes. Shorter ones would match normal
+/// words.
 const MIN_ENCODED: usize = 4;
 /// Number of layers of escapes to decode, for example JSON inside a JSON string.
 const LAYERS: usize = 2;
@@ -21,14 +25,15 @@ const LAYERS: usize = 2;
 const WIDEST: usize = 36;
 /// Maximum length of an HTML entity, in bytes.
 const LONGEST_ENTITY: usize = 10;
-/// Longer secrets are split into pieces of this length, in bytes. This limits how far a chunk must overlap the next one.
+/// Longer secrets are split into pieces of this length, in bytes. This limits how far a chunk must overlap
+/// the next one.
 const PIECE: usize = 512;
 /// Number of bytes decoded at a time, to limit the memory for long texts.
 const CHUNK: usize = 256 * 1024;
 
-/// Masks secrets in text: all strings and numbers of the given values, and the longer lines of secrets with several lines. Also
-/// finds secrets that are encoded in base64 or hex, or contain escapes of JSON, URLs or HTML. `true`, `false` and null are not
-/// treated as secrets.
+/// Masks secrets in text: all strings and numbers of the given values, and the longer lines of secrets with
+/// several lines. Also finds secrets that are encoded in base64 or hex, or contain escapes of JSON, URLs or
+/// HTML. `true`, `false` and null are not treated as secrets.
 ///
 /// ```
 /// use quartermaster_kit::provider::{Mask, Value};
@@ -74,7 +79,8 @@ impl Mask {
         self.beginning(text, text.len())
     }
 
-    /// Like [`Mask::text`], for the first `length` bytes. Secrets that begin there are masked even if they end later.
+    /// Like [`Mask::text`], for the first `length` bytes. Secrets that begin there are masked even if they
+    /// end later.
     pub fn beginning(&self, text: &str, length: usize) -> String {
         let length = text.floor_char_boundary(length);
         if self.secrets.is_empty() {
@@ -107,6 +113,8 @@ impl Mask {
         hidden
     }
 
+    /// Marks the secrets in `text` and in its base64 and hex, and repeats that below up to `layers` layers of
+    /// escapes.
     fn look(&self, text: &DecodedText, layers: usize, hidden: &mut [bool]) {
         self.find(text, 1, hidden);
         text.decoded_digits().for_each(|decoded| self.find(&decoded, MIN_ENCODED, hidden));
@@ -133,6 +141,7 @@ impl Mask {
     /// The length of the longest secret at the start of `text`.
     fn longest_at(&self, mut text: &[u8]) -> Option<usize> {
         loop {
+            // A prefix of `text` never sorts after it, so the last secret that doesn't is the best candidate.
             let after = self.secrets.partition_point(|secret| secret.as_slice() <= text);
             let nearest = self.secrets.get(after.checked_sub(1)?)?.as_slice();
             let common = nearest.iter().zip(text).take_while(|(left, right)| left == right).count();
@@ -169,6 +178,7 @@ impl fmt::Debug for Mask {
 
 fn collect(value: &Value, secrets: &mut Vec<Zeroizing<Vec<u8>>>) {
     let mut add = |text: &str| {
+        // The last piece overlaps the one before, because a short rest would match unrelated text.
         let last = text.len().saturating_sub(PIECE);
         for start in (0..text.len()).step_by(PIECE) {
             let rest = text.as_bytes().get(start.min(last)..).unwrap_or_default();
@@ -272,8 +282,8 @@ impl DecodedText {
         out
     }
 
-    /// Decodes all sequences of digits as base64 and hex, with every possible offset. Line breaks inside a sequence are
-    /// ignored.
+    /// Decodes all sequences of digits as base64 and hex, with every possible offset. Line breaks inside a
+    /// sequence are ignored.
     fn decoded_digits(&self) -> impl Iterator<Item = Self> {
         [&BASE64, &HEXADECIMAL].into_iter().flat_map(move |digits| {
             // The number of digits after which a byte starts with a new digit again.
@@ -282,8 +292,12 @@ impl DecodedText {
         })
     }
 
+    /// Ignores the first `skipped` digits of each sequence, because encoded data may directly follow other
+    /// characters that look like digits.
     fn decode_digits(&self, digits: &Digits, skipped: usize) -> Self {
         let mut out = Self::default();
+        // `run` counts the digits in a row. The lowest `bits` bits of `held` belong to the next byte, which
+        // begins at `start` in the original text.
         let (mut run, mut held, mut bits, mut start) = (0, 0_u32, 0, 0);
         for (byte, (from, to)) in self.bytes.iter().zip(&self.places) {
             let Some(digit) = (digits.value_of)(*byte) else {

@@ -1,6 +1,7 @@
 //! The provider protocol: JSON Lines between a host and its providers. See docs/development/protocols.md.
 //!
-//! Suggested reading order: [`Value`]s and [`Type`]s, the [`Schema`] that a provider declares, and the messages.
+//! Suggested reading order: [`Value`]s and [`Type`]s, the [`Schema`] that a provider declares, and the
+//! messages.
 
 mod compat;
 mod convert;

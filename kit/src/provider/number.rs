@@ -5,11 +5,12 @@ use std::str::FromStr;
 
 use crate::json::JsonError;
 
-/// Maximum number of zeros that an exponent can add: `1e4096` is accepted. Without this limit, a short text could become a very
-/// long number.
+/// Maximum number of zeros that an exponent can add: `1e4096` is accepted. Without this limit, a short text
+/// could become a very long number.
 const MAX_ZEROS: i64 = 4_096;
 
-/// A decimal number, stored as text without exponent. All digits are kept, because it is never converted to a float.
+/// A decimal number, stored as text without exponent. All digits are kept, because it is never converted to a
+/// float.
 ///
 /// Numbers are compared by value: `1.50` is stored as `1.50`, but equals `1.5`.
 ///
@@ -32,6 +33,7 @@ pub enum NumberError {
     /// The exponent adds too many zeros.
     #[error("an exponent of more than {MAX_ZEROS} zeros")]
     Exponent,
+    /// A float is infinite or NaN, which JSON can't express.
     #[error("infinity and NaN cannot be represented")]
     NotFinite,
 }
@@ -39,7 +41,8 @@ pub enum NumberError {
 /// How many digits the exponents of one document may add, beyond its own length.
 const MAX_ADDED_DIGITS: usize = 256 * 1024;
 
-/// Counts the digits that exponents add to the numbers of one document.
+/// Counts the digits that exponents add to the numbers of one document. `MAX_ZEROS` only limits each number,
+/// so a small document that repeats `1e4096` could otherwise take a lot of memory.
 pub(super) struct DigitBudget {
     limit: usize,
     used: usize,
@@ -105,6 +108,8 @@ fn expand(parts: &NumberParts<'_>, exponent: &str) -> Result<String, NumberError
     }
     let exponent: i64 = exponent.parse().map_err(|_| NumberError::Exponent)?;
     let length = |text: &str| i64::try_from(text.len()).unwrap_or(i64::MAX);
+    // `point` is the number of digits before the new decimal point. If it lies outside of the written digits,
+    // `missing` zeros fill the gap.
     let point = length(parts.whole).saturating_add(exponent);
     let missing = if point <= 0 { point.saturating_neg() } else { point.saturating_sub(length(&all)).max(0) };
     if missing > MAX_ZEROS {
@@ -127,7 +132,8 @@ fn expand(parts: &NumberParts<'_>, exponent: &str) -> Result<String, NumberError
 }
 
 impl Number {
-    /// The canonical form, without trailing zeros after the decimal point and without `-0`. Equal numbers have the same text.
+    /// The canonical form, without trailing zeros after the decimal point and without `-0`. Equal numbers
+    /// have the same text.
     pub fn normal(&self) -> &str {
         let mut text = &*self.0;
         if text.contains('.') {

@@ -1,4 +1,8 @@
-//! Keeps the protocol's pipes away from everything else in a provider's process, and from the programs that it starts.
+//! Keeps the protocol's pipes away from everything else in a provider's process, and from the programs that
+//! it starts.
+//!
+//! A provider gets its requests on standard input and replies on standard output. A stray print would corrupt
+//! the replies, and a child that reads its input would swallow requests.
 
 use std::fs::File;
 use std::io::{self, Write as _, stderr, stdin, stdout};
@@ -6,8 +10,8 @@ use std::os::fd::AsFd as _;
 
 use rustix::stdio::{dup2_stdin, dup2_stdout};
 
-/// The former standard input and output, which child programs don't inherit. While this value exists, standard input is empty and
-/// standard output leads to standard error.
+/// The former standard input and output, which child programs don't inherit. While this value exists,
+/// standard input is empty and standard output leads to standard error.
 pub(super) struct PrivatePipes {
     pub input: File,
     pub output: File,
@@ -28,7 +32,8 @@ impl PrivatePipes {
 
 impl Drop for PrivatePipes {
     fn drop(&mut self) {
-        // An unfinished line belongs to the log. If the pipes can't be restored, the host sees a provider that has ended.
+        // An unfinished line belongs to the log. If the pipes can't be restored, the host sees a provider
+        // that has ended.
         let _ = stdout().flush();
         let _ = dup2_stdin(&self.input);
         let _ = dup2_stdout(&self.output);

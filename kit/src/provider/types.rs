@@ -1,4 +1,5 @@
-//! Type expressions and their parser.
+//! Type expressions such as `list(string)`, with which a provider program declares the inputs (attributes)
+//! and outputs of its actions, and their parser.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,9 +18,11 @@ use crate::text::escape_bounded;
 /// ```
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub enum Type {
+    /// `string`: text. Numbers and bools are converted to it.
     String,
     /// `number`: integers and decimals of any size.
     Number,
+    /// `bool`: the strings `true`, `false`, `1` and `0` are converted to it.
     Bool,
     /// `any`: any JSON value.
     #[default]
@@ -36,8 +39,10 @@ pub enum Type {
     Object(BTreeMap<String, Field>),
 }
 
+/// The declaration of one member of a [`Type::Object`].
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Field {
+    /// The member's type, without the `optional(…)` around it.
     pub ty: Type,
     /// `optional(T)`: the field can be omitted and is `null` then.
     pub optional: bool,
@@ -105,10 +110,12 @@ const MAX_SHOWN: usize = 40;
 pub struct TypeError {
     /// In characters, from 1. A line break counts as one character.
     pub column: usize,
+    /// What is wrong there, such as `a type is missing`.
     pub message: String,
 }
 
-/// Whether `text` is a valid name of an action, attribute or field: a letter or `_`, followed by letters, digits, `_` and `-`.
+/// Whether `text` is a valid name of an action, attribute or field: a letter or `_`, followed by letters,
+/// digits, `_` and `-`.
 pub fn is_name(text: &str) -> bool {
     text.len() <= MAX_NAME && text.starts_with(is_name_start) && text.chars().all(is_name_part)
 }

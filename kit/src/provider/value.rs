@@ -12,22 +12,40 @@ use crate::text::escape_bounded;
 /// The members of an object, sorted by name.
 pub type Members = BTreeMap<String, Value>;
 
-/// A JSON value. As in JSON, lists, sets and tuples are all lists, and maps and objects are both objects. The declared
-/// [`Type`](super::Type) tells them apart.
+/// A JSON value. As in JSON, lists, sets and tuples are all lists, and maps and objects are both objects. The
+/// declared [`Type`](super::Type) tells them apart.
 ///
 /// Values can be secret: strings are wiped when dropped, and `Debug` only shows types and sizes.
+///
+/// ```
+/// use quartermaster_kit::provider::{Limits, Value};
+///
+/// let record = Value::from_json(r#"{"ttl": 300, "name": "web1"}"#, &Limits::PROVIDER)?;
+///
+/// assert_eq!(record.get("ttl").and_then(Value::as_u64), Some(300));
+/// assert_eq!(record.to_json(), r#"{"name":"web1","ttl":300}"#);
+/// assert_eq!(format!("{record:?}"), "object of 2");
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone, Default, PartialEq, Eq)]
 pub enum Value {
+    /// `null`, which is valid for every type.
     #[default]
     Null,
+    /// `true` or `false`.
     Bool(bool),
+    /// An integer or a decimal, with all its digits.
     Number(Number),
+    /// Text, with its escapes decoded.
     String(Zeroizing<String>),
+    /// A list, a set or a tuple.
     List(Vec<Value>),
+    /// An object or a map. The order in which its members were written is not kept.
     Object(Members),
 }
 
 impl Value {
+    /// An object without members: `{}`.
     pub const fn empty() -> Self {
         Self::Object(Members::new())
     }
@@ -75,36 +93,43 @@ impl Value {
         }
     }
 
+    /// Whether this is `null`. Empty strings, lists and objects are not.
     pub const fn is_null(&self) -> bool {
         matches!(self, Self::Null)
     }
 
+    /// The text, if this is a string. Other values are not converted.
     pub fn as_str(&self) -> Option<&str> {
         if let Self::String(text) = self { Some(text) } else { None }
     }
 
+    /// The value, if this is a bool. The string `"true"` is not one.
     pub const fn as_bool(&self) -> Option<bool> {
         if let Self::Bool(flag) = self { Some(*flag) } else { None }
     }
 
+    /// The value, if this is a number. A string of digits is not one.
     pub const fn as_number(&self) -> Option<&Number> {
         if let Self::Number(number) = self { Some(number) } else { None }
     }
 
+    /// The value, if this is a whole number in the range of `u64`. `2.0` counts as whole.
     pub fn as_u64(&self) -> Option<u64> {
         self.as_number()?.as_u64()
     }
 
+    /// The items, if this is a list, a set or a tuple.
     pub fn as_list(&self) -> Option<&[Value]> {
         if let Self::List(items) = self { Some(items) } else { None }
     }
 
+    /// The members, if this is an object or a map.
     pub const fn as_object(&self) -> Option<&Members> {
         if let Self::Object(members) = self { Some(members) } else { None }
     }
 
-    /// Parses a JSON value and the white space around it. If a name is repeated, the last value counts. Incomplete surrogate
-    /// pairs are replaced with U+FFFD.
+    /// Parses a JSON value and the white space around it. If a name is repeated, the last value counts.
+    /// Incomplete surrogate pairs are replaced with U+FFFD.
     ///
     /// # Errors
     /// [`SyntaxError`], which doesn't repeat the text.
@@ -112,14 +137,14 @@ impl Value {
         parse(text, limits).map(|parsed| parsed.value)
     }
 
-    /// The value as compact JSON: keys are sorted, numbers are not changed, and characters that some runtimes treat as line
-    /// breaks are escaped. The text isn't wiped when dropped.
+    /// The value as compact JSON: keys are sorted, numbers are not changed, and characters that some runtimes
+    /// treat as line breaks are escaped. The text isn't wiped when dropped.
     pub fn to_json(&self) -> String {
         std::mem::take(&mut *write(&Part::Value(self), JsonStyle::Plain, 0))
     }
 
-    /// Like [`Value::to_json`], but with numbers in canonical form. Equal values have the same text, which gives sets a stable
-    /// order and stable digests.
+    /// Like [`Value::to_json`], but with numbers in canonical form. Equal values have the same text, which
+    /// gives sets a stable order and stable digests.
     pub fn to_canonical(&self) -> Zeroizing<String> {
         write(&Part::Value(self), JsonStyle::Canonical, 0)
     }
@@ -268,6 +293,7 @@ impl fmt::Display for Path {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{}{message}", place(path))]
 pub struct ValidationError {
+    /// The part that is invalid; empty for the whole value.
     pub path: Path,
     /// Only contains types and declared names, never the value.
     pub message: String,

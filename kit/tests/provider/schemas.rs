@@ -316,6 +316,20 @@ fn differences_are_told_one_by_one() {
 }
 
 #[test]
+fn differences_hide_sensitive_values() {
+    let schema = |secret: &str, sensitive: bool| {
+        with(&format!(
+            r#""config":{{"x":{{"type":"string","default":"{secret}","x_enum":["{secret}"],"x_sensitive":{sensitive}}}}}"#
+        ))
+    };
+    for (before, after) in [(true, true), (true, false), (false, true)] {
+        let found = schema("secret1", before).differences(&schema("secret2", after));
+        assert_eq!(found[..2], ["`config.x.default` has changed", "`config.x.x_enum` has changed"]);
+        assert!(!found.concat().contains("secret"), "{found:?}");
+    }
+}
+
+#[test]
 fn people_read_a_schema_as_plain_text() {
     let expected = "dns 0.4.1 (protocol 1)
 extensions: cancel, 8 calls at a time

@@ -1,5 +1,9 @@
-//! Typed inputs and outputs of the actions that provisioning uses. Like in the Choria Provisioner, keys of inputs are written in
-//! alphabetical order, and missing optional outputs get defaults.
+//! Typed inputs and outputs of the actions that provisioning uses. Like in the Choria Provisioner, keys of
+//! inputs are written in alphabetical order, and missing optional outputs get defaults.
+//!
+//! The actions are remote calls to a *host*, a Choria server that waits to be provisioned. `token` in each
+//! input is the shared secret by which we prove ourselves to it. The Choria Provisioner is the Go program
+//! that Quartermaster replaces.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -13,12 +17,14 @@ use zeroize::Zeroizing;
 
 use crate::choria::rpc::{RpcError, RpcReply, StatusCode};
 
+/// The inputs of `choria_provision#jwt`, which returns the login that the host has for provisioning.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JwtInput<'a> {
     #[serde(default, borrow)]
     pub token: Cow<'a, str>,
 }
 
+/// The inputs of `choria_provision#gen25519`, which makes the host create the key for its future token.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Gen25519Input<'a> {
     /// Text that the host signs with its new key, at most 64 characters.
@@ -67,12 +73,15 @@ pub struct ConfigureInput<'a> {
     /// Our X25519 public key in hex, sent together with `key`.
     #[serde(borrow)]
     pub ecdh_public: Cow<'a, str>,
+    /// A private key for the host, encrypted with the secret from the X25519 exchange.
     #[serde(borrow)]
     pub key: Cow<'a, str>,
     /// File names ending in `.rego`, and their text.
     pub opa_policies: Cow<'a, BTreeMap<String, String>>,
+    /// The token with which the host logs in once it is configured.
     #[serde(borrow)]
     pub server_jwt: Cow<'a, str>,
+    /// The directory in which the host is to store its TLS files.
     #[serde(borrow)]
     pub ssldir: Cow<'a, str>,
     #[serde(borrow)]
@@ -149,7 +158,7 @@ pub struct JwtReply {
 
 impl fmt::Debug for JwtReply {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The token contains the shared provisioning token in clear text.
+        // `jwt` contains the shared provisioning token in clear text.
         out.debug_struct("JwtReply").field("ecdh_public", &self.ecdh_public).finish_non_exhaustive()
     }
 }

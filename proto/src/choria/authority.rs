@@ -5,15 +5,18 @@ use std::fmt;
 use quartermaster_kit::time::WallClock;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
-    KeyPair, KeyUsagePurpose, PublicKeyData, SerialNumber, SubjectPublicKeyInfo,
+    KeyIdMethod, KeyPair, KeyUsagePurpose, PublicKeyData, SerialNumber, SigningKey as _,
+    SubjectPublicKeyInfo,
 };
 use time::OffsetDateTime;
-use x509_parser::prelude::{FromDer as _, X509Certificate};
+use x509_parser::prelude::{FromDer as _, ParsedExtension, X509Certificate, X509Version};
 
 use super::certificate::{self, CERTIFICATE, armour, blocks};
 
 /// A certificate is valid this many seconds before it was issued, for machines whose clock is behind.
 const BACKDATED: i64 = 300;
+/// The position of the issuer in a certificate, after version, serial number and algorithm.
+const ISSUER_FIELD: usize = 3;
 
 #[derive(Debug, thiserror::Error)]
 pub enum AuthorityError {
@@ -61,7 +64,7 @@ pub struct Authority {
     chain: Vec<Vec<u8>>,
     /// The same without roots, in PEM.
     intermediates: String,
-    /// When the first certificate of the chain expires, in Unix seconds.
+    /// The earliest expiry in the chain, in Unix seconds.
     expires: i64,
 }
 
@@ -83,7 +86,9 @@ impl Authority {
         let chain = certificate::linked(blocks(chain, CERTIFICATE));
         let first = chain.first().ok_or(AuthorityError::NoCertificate)?;
         let (_, own) = X509Certificate::from_der(first).map_err(|_| AuthorityError::NoCertificate)?;
-        if !own.is_ca() {
+        // Version 1 has no extensions, so such a root can't say that it is a CA.
+        let is_old_root = own.version() == X509Version::V1 && own.subject().as_raw() == own.issuer().as_raw();
+        if !own.is_ca() && !is_old_root {
             return Err(AuthorityError::NotAuthority);
         }
         let key = super::pem::private_key(key).map_err(AuthorityError::KeyFile)?;
@@ -91,7 +96,7 @@ impl Authority {
         if own.public_key().subject_public_key.data != key.der_bytes() {
             return Err(AuthorityError::ForeignKey);
         }
-        let issuer = Issuer::from_ca_cert_der(&first.as_slice().into(), key)?;
+        let issuer = unnamed_issuer(&own, key);
         let expires =
             chain.iter().filter_map(|der| Some(certificate::validity(der)?.1)).min().unwrap_or(i64::MAX);
         Ok(Self { issuer, intermediates: certificate::intermediates(&chain), chain, expires })
@@ -114,6 +119,8 @@ impl Authority {
 
     /// Whether its chain allows another authority below it.
     pub fn may_delegate(&self) -> bool {
+        // A path length limits the CAs below a certificate. The new one would be the first below ours, the
+        // second below our issuer's, and so on.
         self.chain.iter().zip(1_u32..).all(|(der, below)| {
             let limit = X509Certificate::from_der(der).ok().and_then(|(_, certificate)| {
                 certificate.basic_constraints().ok()??.value.path_len_constraint
@@ -182,7 +189,8 @@ impl Authority {
         Ok(self.sign(params, key, terms)? + &self.intermediates)
     }
 
-    /// Issues the certificate of a server. Nothing but the key is taken from its request.
+    /// Issues the certificate of a Choria server, which is a TLS client of its broker. Nothing but the key is
+    /// taken from its request.
     pub fn certify(
         &self,
         name: &str,
@@ -209,13 +217,60 @@ impl Authority {
         }
         params.use_authority_key_identifier_extension = true;
         let signed = params.signed_by(key, &self.issuer)?;
-        // The library encodes the issuer's name again, and verifiers compare the bytes.
-        let parse = |der| X509Certificate::from_der(der).ok().map(|(_, certificate)| certificate);
-        let (new, own) = (parse(signed.der().as_ref()), self.chain.first().and_then(|der| parse(der)));
-        let is_linked =
-            new.zip(own).is_some_and(|(new, own)| new.issuer().as_raw() == own.subject().as_raw());
-        if is_linked { Ok(signed.pem()) } else { Err(AuthorityError::Name) }
+        Ok(armour(&self.with_own_name(signed.der())?))
     }
+
+    /// Puts our name into a certificate as its issuer, and signs it again. Verifiers compare the bytes of
+    /// names, and `rcgen` can't write one with repeated or multi-valued parts.
+    fn with_own_name(&self, certificate: &[u8]) -> Result<Vec<u8>, AuthorityError> {
+        let own = self
+            .chain
+            .first()
+            .and_then(|der| certificate::parse(der))
+            .ok_or(AuthorityError::NoCertificate)?;
+        let parts = members(certificate)?;
+        let [content, algorithm, _signature] = parts.as_slice() else { return Err(AuthorityError::Name) };
+
+        let mut fields = members(content)?;
+        *fields.get_mut(ISSUER_FIELD).ok_or(AuthorityError::Name)? = own.subject().as_raw().to_vec();
+        let content = sequence(&fields);
+
+        let signature = self.issuer.key().sign(&content)?;
+        let signature =
+            yasna::construct_der(|writer| writer.write_bitvec_bytes(&signature, signature.len() * 8));
+        Ok(sequence(&[content, algorithm.clone(), signature]))
+    }
+}
+
+/// It has the key and the key's ID of `own`. [`Authority::with_own_name`] adds the name.
+fn unnamed_issuer(own: &X509Certificate<'_>, key: KeyPair) -> Issuer<'static, KeyPair> {
+    let mut params = CertificateParams::default();
+    for extension in own.extensions() {
+        if let ParsedExtension::SubjectKeyIdentifier(id) = extension.parsed_extension() {
+            params.key_identifier_method = KeyIdMethod::PreSpecified(id.0.to_vec());
+        }
+    }
+    Issuer::new(params, key)
+}
+
+/// The encoded members of a DER sequence.
+#[expect(
+    clippy::redundant_closure_for_method_calls,
+    reason = "the method is not generic over both lifetimes"
+)]
+fn members(der: &[u8]) -> Result<Vec<Vec<u8>>, AuthorityError> {
+    yasna::parse_der(der, |reader| reader.collect_sequence_of(|member| member.read_der()))
+        .map_err(|_| AuthorityError::Name)
+}
+
+fn sequence(members: &[Vec<u8>]) -> Vec<u8> {
+    yasna::construct_der(|writer| {
+        writer.write_sequence(|writer| {
+            for member in members {
+                writer.next().write_der(member);
+            }
+        });
+    })
 }
 
 fn params(name: &str, terms: CertificateTerms, latest: i64) -> Result<CertificateParams, AuthorityError> {

@@ -1,4 +1,5 @@
-//! What go-choria requires of a broker's certificate besides a path to a CA: its name, and the properties of its issuers.
+//! What go-choria requires of a broker's certificate besides a path to a CA: its name, and the properties of
+//! its issuers.
 
 use std::net::IpAddr;
 
@@ -14,7 +15,8 @@ const MIN_RSA_BITS: usize = 2048;
 /// Maximum number of names in a message.
 const MAX_NAMES: usize = 5;
 
-/// Why a certificate can't be used, and the cure. The message continues a sentence that names the certificate.
+/// Why a certificate can't be used, and the cure. The message continues a sentence that names the
+/// certificate.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CertificateDefect {
     #[error(
@@ -70,10 +72,12 @@ impl<'a> PeerCertificate<'a> {
         self.0.issuer().as_raw()
     }
 
+    /// Also true for version 2, which has no extensions either.
     pub fn is_version_1(&self) -> bool {
         self.0.version() != X509Version::V3
     }
 
+    /// An extension that can't be read counts too, so that it doesn't make the common name valid.
     pub fn has_alternative_names(&self) -> bool {
         !matches!(self.0.subject_alternative_name(), Ok(None))
     }
@@ -82,8 +86,8 @@ impl<'a> PeerCertificate<'a> {
         short_rsa_key(self.0.public_key()).map_or(Ok(()), |bits| Err(CertificateDefect::ShortKey(bits)))
     }
 
-    /// Compares `host`, a name or an IP address, with the alternative names. With `accepts_common_name`, a certificate without
-    /// any may have the name as its common name.
+    /// Compares `host`, a name or an IP address, with the alternative names. With `accepts_common_name`, a
+    /// certificate without any may have the name as its common name.
     pub fn check_name(&self, host: &str, accepts_common_name: bool) -> Result<(), CertificateDefect> {
         let (host, address) = (host.trim_end_matches('.'), host.parse::<IpAddr>().ok());
         let other = |names| CertificateDefect::OtherName { wanted: host.to_owned(), names };
@@ -107,6 +111,7 @@ impl<'a> PeerCertificate<'a> {
                 GeneralName::DNSName(pattern) if address.is_none() && matches_host(pattern, host) => {
                     return Ok(());
                 }
+                // An address never matches a DNS name. The prefix shows why, even if the two look the same.
                 GeneralName::DNSName(pattern) if address.is_some() => names.push(format!("DNS:{pattern}")),
                 GeneralName::DNSName(pattern) => names.push((*pattern).to_owned()),
                 GeneralName::IPAddress(bytes) => {
@@ -152,6 +157,7 @@ impl<'a> PeerCertificate<'a> {
         let allows = |most: u32| usize::try_from(most).is_ok_and(|most| below <= most);
         let is_authority = match self.0.basic_constraints() {
             Ok(Some(limits)) => limits.value.ca && limits.value.path_len_constraint.is_none_or(allows),
+            // Version 1 has no extensions, so such a certificate can't say that it is a CA.
             Ok(None) => self.is_version_1(),
             Err(_) => false,
         };
@@ -160,7 +166,7 @@ impl<'a> PeerCertificate<'a> {
 }
 
 /// The extensions that Go knows.
-const fn is_handled(extension: &ParsedExtension<'_>) -> bool {
+pub(super) const fn is_handled(extension: &ParsedExtension<'_>) -> bool {
     matches!(
         extension,
         ParsedExtension::KeyUsage(_)
@@ -182,7 +188,7 @@ pub(super) fn short_rsa_key(key: &SubjectPublicKeyInfo<'_>) -> Option<usize> {
     Some(key.modulus.iter().skip_while(|byte| **byte == 0).count() * 8).filter(|bits| *bits < MIN_RSA_BITS)
 }
 
-fn ip_address(bytes: &[u8]) -> Option<IpAddr> {
+pub(super) fn ip_address(bytes: &[u8]) -> Option<IpAddr> {
     <[u8; 4]>::try_from(bytes)
         .map(IpAddr::from)
         .or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from))

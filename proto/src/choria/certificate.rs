@@ -3,11 +3,11 @@
 use std::ops::Range;
 
 use x509_parser::certification_request::X509CertificationRequest;
-use x509_parser::error::X509Error;
 use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use super::pem::{Block, PemError, all_blocks, find_block};
+use super::trust::signature::has_signed;
 
 /// The label of PEM blocks.
 pub const CERTIFICATE: &str = "CERTIFICATE";
@@ -23,7 +23,7 @@ pub fn blocks(pem: &str, label: &str) -> Vec<Vec<u8>> {
 /// The valid certificates of a PEM text. Others are skipped, as in Go.
 ///
 /// # Errors
-/// There is none.
+/// The text has no valid certificate.
 pub fn certificates(pem: &str) -> Result<Vec<Vec<u8>>, PemError> {
     let mut found = blocks(pem, CERTIFICATE);
     found.retain(|der| parse(der).is_some());
@@ -41,7 +41,8 @@ pub fn first_damaged(pem: &str) -> Option<PemError> {
     damaged.map(|(line, _)| PemError::Damaged { line })
 }
 
-/// The name of the authority that has signed the first certificate, and the ID of its key, which may be empty.
+/// The name of the authority that has signed the first certificate, and the ID of its key, which may be
+/// empty.
 pub fn signer(pem: &str) -> Option<(String, Vec<u8>)> {
     let der = blocks(pem, CERTIFICATE).into_iter().next()?;
     let certificate = parse(&der)?;
@@ -68,19 +69,25 @@ pub(crate) fn linked(mut rest: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
     let (mut chain, mut next) = (Vec::new(), (!rest.is_empty()).then_some(0));
     while let Some(index) = next {
         let der = rest.remove(index);
+        // A certificate that names itself as its issuer is a root, and ends the chain.
         let one = parse(&der).filter(|one| one.subject().as_raw() != one.issuer().as_raw());
-        next = one.and_then(|one| {
-            rest.iter().position(|other| parse(other).is_some_and(|other| has_signed(&other, &one)))
-        });
+        next = one.and_then(|one| issuer_position(&one, &rest));
         chain.push(der);
     }
     chain
 }
 
-/// A signature of an unknown kind counts as good.
-fn has_signed(issuer: &X509Certificate<'_>, one: &X509Certificate<'_>) -> bool {
-    issuer.subject().as_raw() == one.issuer().as_raw()
-        && one.verify_signature(Some(issuer.public_key())) != Err(X509Error::SignatureVerificationError)
+/// A bundle may still have the certificate from before a CA was renewed, so the one that lasts longest
+/// counts.
+fn issuer_position(one: &X509Certificate<'_>, bundle: &[Vec<u8>]) -> Option<usize> {
+    let parsed = bundle.iter().enumerate().filter_map(|(index, der)| Some((index, parse(der)?)));
+    let issuers: Vec<_> = parsed.filter(|(_, issuer)| has_signed(issuer, one)).collect();
+    let (_, first) = issuers.first()?;
+
+    // A cross-signed certificate of the same CA has another issuer, and is no renewal. `rev` lets the earlier
+    // one in the bundle win a tie.
+    let versions = issuers.iter().filter(|(_, issuer)| issuer.issuer().as_raw() == first.issuer().as_raw());
+    versions.rev().max_by_key(|(_, issuer)| issuer.validity().not_after.timestamp()).map(|(index, _)| *index)
 }
 
 /// The certificates that aren't roots, in PEM.
@@ -96,8 +103,9 @@ pub fn request_key(csr: &str) -> Option<Vec<u8>> {
     Some(request.certification_request_info.subject_pki.raw.to_vec())
 }
 
-/// Whether the first certificate of `chain` is one of `roots`, or leads to one through the others, all valid at `now` in Unix
-/// seconds. It finds mistakes and decides on no access: a signature of an unknown kind counts as good.
+/// Whether the first certificate of `chain` is one of `roots`, or leads to one through the others, all valid
+/// at `now` in Unix seconds. It finds mistakes and decides on no access: a signature of an unknown kind
+/// counts as good. [`super::trust::verify`] says whether Choria accepts the certificate.
 pub fn leads_to(chain: &[Vec<u8>], roots: &[Vec<u8>], now: i64) -> bool {
     let [chain, roots] =
         [chain, roots].map(|all| all.iter().filter_map(|der| parse(der)).collect::<Vec<_>>());
@@ -197,7 +205,8 @@ pub fn hosts(der: &[u8]) -> Vec<String> {
     extension.iter().flat_map(|names| &names.value.general_names).filter_map(host).collect()
 }
 
-/// `notBefore` and `notAfter` of a DER certificate in Unix seconds. `None` if the certificate can't be parsed.
+/// `notBefore` and `notAfter` of a DER certificate in Unix seconds. `None` if the certificate can't be
+/// parsed.
 pub fn validity(der: &[u8]) -> Option<(i64, i64)> {
     let (_, certificate) = X509Certificate::from_der(der).ok()?;
     let validity = certificate.validity();
@@ -209,7 +218,8 @@ pub fn expiry_dates(pem: &str) -> impl Iterator<Item = i64> {
     blocks(pem, CERTIFICATE).into_iter().filter_map(|der| Some(validity(&der)?.1))
 }
 
-/// The common name of a DER certificate, which is a Choria server's identity. `None` unless there is exactly one.
+/// The common name of a DER certificate, which is a Choria server's identity. `None` unless there is exactly
+/// one.
 pub fn common_name(der: &[u8]) -> Option<String> {
     let (_, certificate) = X509Certificate::from_der(der).ok()?;
     let mut names = certificate.subject().iter_common_name();

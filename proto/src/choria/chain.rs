@@ -1,7 +1,12 @@
 //! The chain of trust, and the server tokens issued with it.
 //!
-//! The organisation's issuer signs the chain issuer (our own client token and its key), and the chain issuer signs server
-//! tokens. The signed data is always ASCII: ids and hex strings, joined by dots.
+//! The organisation's issuer signs the chain issuer (our own client token and its key), and the chain issuer
+//! signs server tokens. The signed data is always ASCII: ids and hex strings, joined by dots.
+//!
+//! The *organisation's issuer* is the Ed25519 key that the whole network trusts, and a *server token* is the
+//! JWT with which a server logs in. The claim `tcs` (trust chain signature) carries the signatures, so the
+//! issuer's public key is enough to verify a token. The *helper*, the site's program that decides on a
+//! server's configuration, can ask for certain claims.
 
 use crate::date::rfc3339;
 use std::collections::BTreeMap;
@@ -79,8 +84,8 @@ impl ChainIssuer {
     /// Reads the chain issuer from the signing token.
     ///
     /// # Errors
-    /// [`ChainError::NoTrustChainSignature`] if the token was not created with `--issuer`, [`ChainError::Missing`] for other
-    /// missing claims.
+    /// [`ChainError::NoTrustChainSignature`] if the token was not created with `--issuer`,
+    /// [`ChainError::Missing`] for other missing claims.
     pub fn from_client(claims: &ClientClaims) -> Result<Self, ChainError> {
         let standard = &claims.standard;
         let missing = |claim| ChainError::Missing { claim };
@@ -127,8 +132,8 @@ pub fn issuer_signature(
     Ok(hex::encode(signature))
 }
 
-/// Verifies the chain from a token up to the organisation's issuer, including the expiry of the token and of its issuer.
-/// Returns the key that must have signed the token. The caller must still verify that signature.
+/// Verifies the chain from a token up to the organisation's issuer, including the expiry of the token and of
+/// its issuer. Returns the key that must have signed the token. The caller must still verify that signature.
 pub fn verify_chain(
     token: &StandardClaims,
     organisation: &[u8; 32],
@@ -172,8 +177,8 @@ pub fn verify_chain(
     Ok(issuer_key)
 }
 
-/// The key that must have signed a server or client token: the chain issuer's key if the token names one and the configured key
-/// is an organisation's Ed25519 key, otherwise the configured key.
+/// The key that must have signed a server or client token: the chain issuer's key if the token names one and
+/// the configured key is an organisation's Ed25519 key, otherwise the configured key.
 pub(crate) fn signer_of(
     token: &StandardClaims,
     configured: &VerifyKey,
@@ -206,7 +211,8 @@ pub const ISSUER_TEXT: &str = "Choria Provisioner";
 /// Requested validities up to this many seconds are treated as mistakes, like in the Choria Provisioner.
 pub const MIN_VALIDITY: i64 = 3600;
 
-/// Seconds between `nbf` and `iat`, so that brokers whose clock is slightly behind accept a new token immediately.
+/// Seconds between `nbf` and `iat`, so that brokers whose clock is slightly behind accept a new token
+/// immediately.
 pub const NOT_BEFORE_SLACK: i64 = 60;
 
 /// The content of a server token.
@@ -214,9 +220,10 @@ pub const NOT_BEFORE_SLACK: i64 = 60;
 pub struct ServerTokenOrder {
     /// The server's identity, as discovered.
     pub identity: String,
-    /// The server's public key from gen25519: 64 hex digits. The server has already proven that it owns the key.
+    /// The server's public key from gen25519: 64 hex digits. The server has already proven that it owns the
+    /// key.
     pub public_key: String,
-    /// Never empty.
+    /// The groups of servers, each with its own subjects, that it may join. Never empty.
     pub collectives: Vec<String>,
     pub ou: String,
     /// `None` if the helper didn't set any.
@@ -229,9 +236,10 @@ pub struct ServerTokenOrder {
 impl ServerTokenOrder {
     /// Creates the order for one server. `public_key` is the key that the server has proven to own.
     ///
-    /// Collectives come from the first of these that is set: the helper's `server_claims`; `collectives` in the `configuration`
-    /// (separated by commas, not trimmed); `choria` if the configuration sets `plugin.security.provider` to `choria`;
-    /// `mcollective`. The organisation is `choria` unless the claims name one.
+    /// Collectives come from the first of these that is set: the helper's `server_claims`; `collectives` in
+    /// the `configuration` (separated by commas, not trimmed); `choria` if the configuration sets
+    /// `plugin.security.provider` to `choria`; `mcollective`. The organisation is `choria` unless the claims
+    /// name one.
     pub fn new(
         identity: &Identity,
         public_key: [u8; 32],
@@ -333,8 +341,9 @@ pub struct IssuedServerToken {
     pub warning: Option<IssueWarning>,
 }
 
-/// Builds and signs a server token. `default_validity` is the configured `server_jwt_validity` in seconds. `random` makes the
-/// token's id unique; the timestamp in the id equals `iat`, as the chain of trust requires.
+/// Builds and signs a server token. `default_validity` is the configured `server_jwt_validity` in seconds.
+/// `random` makes the token's id unique; the timestamp in the id equals `iat`, as the chain of trust
+/// requires.
 pub fn issue_server_token(
     order: &ServerTokenOrder,
     issuer: &TokenIssuer,
@@ -360,6 +369,7 @@ pub fn issue_server_token(
             if iat >= chain.exp {
                 return Err(ChainError::IssuerExpired { at: chain.exp, now: iat }.into());
             }
+            // A token stops verifying when that of its chain issuer expires.
             exp = exp.min(chain.exp);
             (chain.issuer_claim(), Some(chain.trust_signature(&issuer.key, &jti)?), Some(chain.exp))
         }

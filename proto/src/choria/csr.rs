@@ -1,8 +1,9 @@
 //! Checks the certificate requests (PKCS#10) of servers.
 //!
-//! A certificate authority may parse a request differently from this module: OpenSSL finds PEM blocks where other parsers see a
-//! comment, and many authorities copy all requested extensions. Therefore a request may only contain a common name and
-//! alternative names that the site allows. The authority gets exactly the bytes that were checked here, in a new PEM block.
+//! A certificate authority may parse a request differently from this module: OpenSSL finds PEM blocks where
+//! other parsers see a comment, and many authorities copy all requested extensions. Therefore a request may
+//! only contain a common name and alternative names that the site allows. The authority gets exactly the
+//! bytes that were checked here, in a new PEM block.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -50,7 +51,8 @@ const IP_ADDRESS: u8 = 0x87;
 /// What certificate requests may contain at a site.
 #[derive(Debug, Clone, Default)]
 pub struct CsrPolicy {
-    /// Refuses matching names, even if `names` allows them (`cert_deny_list`). Compiled with [`deny_pattern`].
+    /// Refuses matching names, even if `names` allows them (`cert_deny_list`). Compiled with
+    /// [`deny_pattern`].
     pub deny: Vec<Regex>,
     /// Names and addresses that are allowed besides the server's identity (`csr_names`).
     pub names: Vec<String>,
@@ -65,7 +67,8 @@ pub struct CheckedCsr {
     pub public_key: String,
     /// The common name, followed by the alternative names.
     pub names: Vec<String>,
-    /// The same key, as evidence names it.
+    /// The digest of the same key. A machine signs it with its SSH host key to show that the request is its
+    /// own.
     pub fresh: super::evidence::FreshKey,
 }
 
@@ -121,8 +124,8 @@ pub struct DenyPatternError {
     pub source: regex::Error,
 }
 
-/// Compiles a pattern of `cert_deny_list` like the Choria Provisioner: not anchored, ignoring case, and without the optional
-/// slashes around it.
+/// Compiles a pattern of `cert_deny_list` like the Choria Provisioner: not anchored, ignoring case, and
+/// without the optional slashes around it.
 pub fn deny_pattern(pattern: &str) -> Result<Regex, DenyPatternError> {
     let bare = pattern.strip_prefix('/').and_then(|rest| rest.strip_suffix('/')).unwrap_or(pattern);
     RegexBuilder::new(bare)
@@ -148,6 +151,7 @@ pub fn check(text: &str, identity: &Identity, policy: &CsrPolicy) -> Result<Chec
         X509Error::SignatureUnsupportedAlgorithm => CsrError::Algorithm,
         _ => CsrError::ProofOfPossession,
     })?;
+    // The names are read with the strict parser below, which refuses whatever it doesn't understand.
     let [request_parts] = exactly(block.der())?;
     let [info_parts, _algorithm, _signature] = exactly(request_parts.within(SEQUENCE)?)?;
     let [_version, subject, _key, attributes] = exactly(info_parts.within(SEQUENCE)?)?;
@@ -197,8 +201,8 @@ fn only_block(text: &str) -> Result<pem::Block, CsrError> {
     if is_request && is_alone { Ok(block) } else { Err(CsrError::Pem) }
 }
 
-/// Returns the common name if the subject has no other attributes. Other attributes can grant rights, for example
-/// `O=system:masters` in Kubernetes.
+/// Returns the common name if the subject has no other attributes. Other attributes can grant rights, for
+/// example `O=system:masters` in Kubernetes.
 fn common_name(subject: &Element<'_>) -> Option<String> {
     let [set] = exactly(subject.within(SEQUENCE).ok()?).ok()?;
     let [attribute] = exactly(set.within(SET).ok()?).ok()?;
@@ -208,7 +212,8 @@ fn common_name(subject: &Element<'_>) -> Option<String> {
         .then(|| std::str::from_utf8(value.content).ok().map(str::to_owned))?
 }
 
-/// Returns the requested alternative names. Anything not understood here is an error, because other parsers may not skip it.
+/// Returns the requested alternative names. Anything not understood here is an error, because other parsers
+/// may not skip it.
 fn alternative_names(attributes: &[u8]) -> Result<Vec<String>, CsrError> {
     let mut names = Vec::new();
     for attribute in elements(attributes)? {
@@ -263,10 +268,12 @@ impl<'a> Element<'a> {
     }
 }
 
-/// Splits off the first element. Only the DER encoding of its length is accepted, because parsers read other encodings
-/// differently.
+/// Splits off the first element. Only the DER encoding of its length is accepted, because parsers read other
+/// encodings differently.
 fn split_element(der: &[u8]) -> Option<(Element<'_>, &[u8])> {
     let (&[tag, short], rest) = der.split_first_chunk()?;
+    // A byte below 0x80 is the length itself. Otherwise its low bits count the bytes of the length, and DER
+    // demands as few as possible.
     let (length, rest) = if short < 0x80 {
         (usize::from(short), rest)
     } else {
@@ -299,10 +306,12 @@ fn exactly<const N: usize>(der: &[u8]) -> Result<[Element<'_>; N], CsrError> {
     elements(der)?.try_into().map_err(|_| CsrError::Der)
 }
 
-/// Refuses encodings that are valid BER but not DER, at every level: constructed strings, multi-byte tags, and indefinite or
-/// padded lengths.
+/// Refuses encodings that are valid BER but not DER, at every level: constructed strings, multi-byte tags,
+/// and indefinite or padded lengths.
 fn check_encoding(der: &[u8], depth: usize) -> Result<(), CsrError> {
     for element in elements(der)? {
+        // A tag has two bits for its class, one for "constructed" and five for its number, where 0x1f
+        // announces further bytes. Tag 0 ends an indefinite length.
         let (is_universal, has_parts, number) =
             (element.tag & 0xc0 == 0, element.tag & 0x20 != 0, element.tag & 0x1f);
         let is_collection = matches!(element.tag, SEQUENCE | SET);

@@ -1,4 +1,4 @@
-//! Discovery by broadcast.
+//! Discovery by broadcast: Choria servers (hosts) are found by a ping that all of them answer.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 
@@ -8,11 +8,12 @@ pub const AGENT: &str = "discovery";
 /// The whole payload of a discovery reply. It is not JSON.
 pub const PONG: &[u8] = b"pong";
 
-/// The payload of a discovery request in both generations: `ping` in base64. Protocol 2 encodes every payload in base64 again,
-/// and hosts expect this double encoding.
+/// The payload of a discovery request in both versions of Choria's protocol: `ping` in base64. Protocol 2
+/// encodes every payload in base64 again, and hosts expect this double encoding.
 pub const PING: &[u8] = b"cGluZw==";
 
-/// Whether a host accepts this payload as a discovery request: it contains `ping`, after decoding if it is base64.
+/// Whether a host accepts this payload as a discovery request: it contains `ping`, after decoding if it is
+/// base64.
 pub fn is_ping(payload: &[u8]) -> bool {
     let decoded = STANDARD.decode(payload);
     decoded.as_deref().unwrap_or(payload).windows(4).any(|part| part == b"ping")

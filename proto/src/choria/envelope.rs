@@ -1,8 +1,11 @@
-//! The three layers around a payload (transport, secure and message) in both generations.
+//! The three layers around a payload (transport, secure and message) in both generations of Choria's
+//! protocol. A *host* is a Choria server, and an *agent* is the part of it that handles a request. To *seal*
+//! is to wrap in the layers; nothing is encrypted here.
 //!
-//! A request is built in two steps, because the signature covers the exact text of the inner layer: [`request_body`] returns
-//! that text, the owner of the key creates a [`Proof`] for it, and [`seal_request`] combines both. A host opens the result with
-//! [`open_request`]. For replies, use [`seal_reply`] and [`open_reply`].
+//! A request is built in two steps, because the signature covers the exact text of the inner layer:
+//! [`request_body`] returns that text, the owner of the key creates a [`Proof`] for it, and [`seal_request`]
+//! combines both. A host opens the result with [`open_request`]. For replies, use [`seal_reply`] and
+//! [`open_reply`].
 
 mod transport;
 mod v1;
@@ -19,13 +22,16 @@ use zeroize::Zeroizing;
 use crate::choria::filter::Filter;
 use crate::choria::sign::SigningKey;
 
-/// The generation of the Choria protocol. It depends on the network's security provider, and a process uses exactly one.
+/// The generation of the Choria protocol. It depends on the network's security provider, and a process uses
+/// exactly one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Generation {
-    /// Protocol 1: networks with x509 certificates or without signatures. Times in seconds, request ids of 32 characters.
+    /// Protocol 1: networks with x509 certificates or without signatures. Times in seconds, request ids of 32
+    /// characters.
     V1,
-    /// Protocol 2: networks with organisation issuers. Times in nanoseconds, KSUIDs as request ids.
+    /// Protocol 2: networks whose logins are tokens, signed by a key of the organisation (the issuer). Times
+    /// in nanoseconds, KSUIDs as request ids.
     V2,
 }
 
@@ -37,7 +43,7 @@ pub struct Request {
     pub sender: String,
     /// The caller: `choria=<certname>` in protocol 1, the token's `callerid` in protocol 2.
     pub caller: String,
-    /// `provisioning` for provisioning requests.
+    /// The group of hosts that is addressed: `provisioning` for those that wait to be provisioned.
     pub collective: String,
     pub agent: String,
     /// Seconds before and after `time` in which the request is valid.
@@ -157,12 +163,12 @@ pub fn request_body(generation: Generation, request: &Request) -> Result<Zeroizi
     }
 }
 
-/// Combines a request body and its proof into a message. `hop` is an entry of the trace: connected server, own identity,
-/// connected server.
+/// Combines a request body and its proof into a message. `hop` is an entry of the trace: connected server,
+/// own identity, connected server.
 ///
 /// # Errors
-/// [`WireError::ProofKind`] if the proof belongs to the other generation or is missing in protocol 2, which has no unsigned
-/// requests. [`WireError::NotText`] if `body` is not UTF-8 in protocol 1.
+/// [`WireError::ProofKind`] if the proof belongs to the other generation or is missing in protocol 2, which
+/// has no unsigned requests. [`WireError::NotText`] if `body` is not UTF-8 in protocol 1.
 pub fn seal_request(
     generation: Generation,
     body: &[u8],
@@ -188,8 +194,8 @@ pub fn wipe(mut buffer: Zeroizing<Vec<u8>>) {
     zeroize::optimization_barrier(bytes.as_slice());
 }
 
-/// Opens a request like a host does. Checks the schema of every layer, but doesn't verify the proof. Refuses protocol 1 filters
-/// without a list of agents, because hosts never answer them.
+/// Opens a request like a host does. Checks the schema of every layer, but doesn't verify the proof. Refuses
+/// protocol 1 filters without a list of agents, because hosts never answer them.
 ///
 /// # Errors
 /// The first problem found.

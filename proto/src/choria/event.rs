@@ -1,4 +1,5 @@
-//! Lifecycle events in both encodings.
+//! Lifecycle events in both encodings. Choria's processes publish them when they start, stop or change, and a
+//! startup event tells the provisioner that a server (host) waits for it.
 
 use std::{borrow::Cow, fmt};
 
@@ -35,7 +36,8 @@ impl fmt::Display for EventKind {
 pub enum EventFormat {
     /// Inside a CloudEvent 1.0. The default of servers.
     CloudEvent,
-    /// Without an envelope. Used by the provisioner's own startup event, and by servers configured for the old format.
+    /// Without an envelope. Used by the provisioner's own startup event, and by servers configured for the
+    /// old format.
     Choria,
 }
 

@@ -1,10 +1,11 @@
-//! Filters that select the hosts for a request.
+//! Filters that select the hosts (Choria servers) for a request. Each host compares the filter with its own
+//! name, its agents (the plugins that handle requests) and its facts (data about its machine).
 
 use regex::RegexBuilder;
 use serde::{Deserialize, Serialize};
 
-/// The filter of a request. All five lists are always sent, because servers don't answer protocol 1 requests without them. An
-/// empty list matches every host.
+/// The filter of a request. All five lists are always sent, because servers don't answer protocol 1 requests
+/// without them. An empty list matches every host.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Filter {
     /// Conditions on facts. All must match.
@@ -46,8 +47,8 @@ impl Filter {
         Self { agent: vec![agent.to_owned()], ..Self::default() }
     }
 
-    /// Whether the filter matches a host with these agents and this identity. The host is assumed to have no facts or classes,
-    /// so filters on facts, classes or expressions never match.
+    /// Whether the filter matches a host with these agents and this identity. The host is assumed to have no
+    /// facts or classes, so filters on facts, classes or expressions never match.
     pub fn matches(&self, agents: &[&str], identity: &str) -> bool {
         self.fact.is_empty()
             && self.cf_class.is_empty()

@@ -7,8 +7,9 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 /// Maximum length of an identity, in bytes.
 pub const MAX_IDENTITY: usize = 255;
 
-/// The identity of a server: its host name, made of letters, digits, `.`, `-` and `_`. Other characters are refused, because
-/// identities are used in NATS subjects and certificates, and by helpers in file names and command lines. Cloning is cheap.
+/// The identity of a server: its host name, made of letters, digits, `.`, `-` and `_`. Other characters are
+/// refused, because identities are used in NATS subjects and certificates, and by helpers in file names and
+/// command lines. Cloning is cheap.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Identity(Arc<str>);
 
@@ -67,19 +68,22 @@ impl Identity {
 
     /// Whether it matches a pattern in which `*` stands for any text. Case is ignored, as in DNS.
     pub fn matches(&self, pattern: &str) -> bool {
-        let (name, pattern) = (self.0.to_ascii_lowercase(), pattern.to_ascii_lowercase());
-        let mut parts = pattern.split('*');
-        let Some(rest) = parts.next().and_then(|first| name.strip_prefix(first)) else { return false };
-        let Some(last) = parts.next_back() else { return rest.is_empty() };
-        parts
-            .try_fold(rest, |rest, part| Some(rest.split_once(part)?.1))
-            .is_some_and(|rest| rest.ends_with(last))
+        matches_pattern(&self.0, pattern)
     }
 
     /// Whether any name can match this pattern.
     pub fn is_pattern(pattern: &str) -> bool {
         Self::parse(&pattern.replace('*', "x")).is_ok()
     }
+}
+
+pub(super) fn matches_pattern(name: &str, pattern: &str) -> bool {
+    let [name, pattern] = [name, pattern].map(str::to_ascii_lowercase);
+    let mut parts = pattern.split('*');
+    let Some(rest) = parts.next().and_then(|first| name.strip_prefix(first)) else { return false };
+    let Some(last) = parts.next_back() else { return rest.is_empty() };
+
+    parts.try_fold(rest, |rest, part| Some(rest.split_once(part)?.1)).is_some_and(|rest| rest.ends_with(last))
 }
 
 impl fmt::Display for Identity {

@@ -13,7 +13,8 @@ pub struct Ksuid(svix_ksuid::Ksuid);
 pub struct KsuidError;
 
 impl Ksuid {
-    /// Creates an id from a Unix timestamp and random bytes. Timestamps outside the supported years (2014 to 2150) are clamped.
+    /// Creates an id from a Unix timestamp and random bytes. Timestamps outside the supported years (2014
+    /// to 2150) are clamped.
     pub fn new(seconds: i64, random: [u8; 16]) -> Self {
         let since = seconds.saturating_sub(KSUID_EPOCH).clamp(0, i64::from(u32::MAX));
         Self(svix_ksuid::Ksuid::new_raw(u32::try_from(since).unwrap_or(u32::MAX), Some(&random)))
@@ -39,7 +40,8 @@ impl FromStr for Ksuid {
             return Err(KsuidError);
         }
         let read = svix_ksuid::Ksuid::from_base62(text).map_err(|_| KsuidError)?;
-        // The library ignores overflow beyond 20 bytes. Without this check, one id would have several spellings.
+        // The library ignores overflow beyond 20 bytes. Without this check, one id would have several
+        // spellings.
         if read.to_base62() == text { Ok(Self(read)) } else { Err(KsuidError) }
     }
 }

@@ -20,6 +20,7 @@ pub mod rpc;
 pub mod sign;
 pub mod subject;
 pub mod token;
+pub mod trust;
 pub mod version;
 
 pub use envelope::Generation;

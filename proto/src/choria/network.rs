@@ -1,4 +1,8 @@
-//! The tokens and the broker's configuration of a new network.
+//! The tokens and the broker's configuration of a new Choria network.
+//!
+//! Tokens are JWTs. That in provisioning.jwt is built into machine images, and lets a new server connect and
+//! wait for its configuration. In an *issuer network*, all other logins are tokens too, and go back to one
+//! key of the organisation, the issuer. Other networks use certificates.
 
 use std::fmt::Write as _;
 
@@ -21,6 +25,7 @@ pub const PEER_PORT_OFFSET: u16 = 1000;
 pub struct TokenTerms {
     pub now: WallClock,
     pub seconds: Option<i64>,
+    /// The random part of the token's ID.
     pub random: [u8; 16],
 }
 
@@ -42,7 +47,7 @@ impl TokenTerms {
 
 /// The content of provisioning.jwt.
 pub struct ImageToken<'a> {
-    /// The shared provisioning token.
+    /// The shared secret by which the provisioner proves itself to waiting servers.
     pub token: &'a str,
     /// Brokers, separated by commas.
     pub urls: &'a str,
@@ -63,6 +68,10 @@ impl ImageToken<'_> {
             sub: Some(PURPOSE_PROVISIONING.to_owned()),
             ..terms.claims(PURPOSE_PROVISIONING, None)
         };
+        // The short names are Choria's. With `chpd`, a server waits to be provisioned unless its
+        // configuration says otherwise. Left unset are protocol security (`chs`), which current servers
+        // ignore, an SRV domain (`chsrv`), a registration file (`chrd`), and a NATS user and password
+        // (`chusr`, `chpwd`).
         ProvisioningClaims {
             cht: self.token.to_owned(),
             chs: false,
@@ -126,6 +135,7 @@ impl ClientRole {
         terms: TokenTerms,
     ) -> Result<String, IssueError> {
         let may_issue = matches!(self, Self::Signer | Self::SigningProvisioner);
+        // An empty `tcs` makes `renew_client_token` add the signature that allows issuing tokens.
         let claims = ClientClaims {
             callerid: format!("choria={name}"),
             agents: Vec::new(),
@@ -149,6 +159,8 @@ pub fn renew_client_token(
     issuer: &SigningKey,
     terms: TokenTerms,
 ) -> Result<String, IssueError> {
+    // A client may issue tokens if it has a trust chain signature (`tcs`) directly from the issuer, and not
+    // from another such client (`is_chained`). That covers the token's id, so it must be made again.
     let may_issue = old.standard.tcs.is_some() && !old.standard.is_chained();
     let mut standard = terms.claims(PURPOSE_CLIENT, old.standard.public_key.clone());
     if let (true, Some(id), Some(key)) = (may_issue, &standard.jti, &standard.public_key) {
@@ -184,8 +196,8 @@ pub struct BrokerFile<'a> {
     pub listen: Option<&'a str>,
     /// All brokers of the cluster with the ports of their clients. Empty for a single one.
     pub peers: &'a [(String, u16)],
-    /// The folder with its files: `broker.pem` and `broker.key`; with an issuer also `broker.seed` and `broker.jwt`, otherwise
-    /// `ca.pem` and `image.public`, which verifies provisioning.jwt.
+    /// The folder with its files: `broker.pem` and `broker.key`; with an issuer also `broker.seed` and
+    /// `broker.jwt`, otherwise `ca.pem` and `image.public`, which verifies provisioning.jwt.
     pub folder: &'a str,
     pub issuer: Option<[u8; 32]>,
     pub provisioning_password: &'a str,
@@ -213,7 +225,8 @@ impl BrokerFile<'_> {
         if let Some(address) = &self.listen {
             set("plugin.choria.network.listen_address", address);
         }
-        // The default of 2 s is too short when thousands of servers connect at once. Older brokers read no unit.
+        // The default of 2 s is too short when thousands of servers connect at once. Older brokers read no
+        // unit.
         set("plugin.choria.network.tls_timeout", &30);
         set("plugin.choria.network.auth_timeout", &30);
         set("plugin.choria.network.system.user", &"system");

@@ -1,7 +1,7 @@
 //! PEM blocks, and the traditional OpenSSL encryption of private keys.
 //!
-//! Blocks are found here and not by a library, so that every copy of a key can be wiped, and so that a damaged block hides no
-//! other, as in Go.
+//! Blocks are found here and not by a library, so that every copy of a key can be wiped, and so that a
+//! damaged block hides no other, as in Go.
 
 use std::fmt;
 
@@ -185,8 +185,8 @@ pub fn write_block(label: &str, headers: &[(&str, &str)], der: &[u8]) -> Zeroizi
     text
 }
 
-/// Derives the AES key from the password and the salt, which is the first half of the IV. Equals EVP_BytesToKey with MD5 and
-/// one iteration.
+/// Derives the AES key from the password and the salt, which is the first half of the IV. Equals
+/// EVP_BytesToKey with MD5 and one iteration.
 pub fn derive_key(secret: &[u8; 32], iv: &[u8; 16]) -> Zeroizing<[u8; 32]> {
     let (salt, _) = iv.split_at(8);
     let first = Md5::new().chain_update(secret).chain_update(salt).finalize();
@@ -198,7 +198,8 @@ pub fn derive_key(secret: &[u8; 32], iv: &[u8; 16]) -> Zeroizing<[u8; 32]> {
     key
 }
 
-/// Encrypts the first block of `pem_text` with the shared secret. The result is sent as `key` in `configure`.
+/// Encrypts the first block of `pem_text` for a Choria server, which gets it as `key` in the request
+/// `configure`. `shared` is the secret from the X25519 exchange with that server.
 ///
 /// # Errors
 /// [`PemError`] if there is no block, it is not a private key, or it is already encrypted.

@@ -1,4 +1,5 @@
-//! RPC requests and replies: the payload of an envelope.
+//! RPC requests and replies: the payload of a Choria message. A request names an *agent*, which is a plugin
+//! of the host (a Choria server), and one of its actions.
 
 use std::{borrow::Cow, fmt};
 
@@ -76,7 +77,8 @@ pub enum RpcError {
 }
 
 impl RpcError {
-    /// Whether another provisioner holds the host's lock. This is temporary and doesn't indicate a problem with the host.
+    /// Whether another provisioner holds the host's lock. This is temporary and doesn't indicate a problem
+    /// with the host.
     pub fn is_lock_refusal(&self) -> bool {
         matches!(self, Self::Refused { code: StatusCode::Aborted, message } if message == LOCK_REFUSAL)
     }
@@ -171,7 +173,8 @@ pub fn encode_reply(reply: &RpcReply) -> Vec<u8> {
 /// Decodes the payload of a reply, whatever its status. [`super::agents::decode_output`] checks the status.
 ///
 /// # Errors
-/// [`RpcError::Json`] if the payload is not a reply or exceeds [`Limits::FRAME`], [`RpcError::Status`] for an unknown status.
+/// [`RpcError::Json`] if the payload is not a reply or exceeds [`Limits::FRAME`], [`RpcError::Status`] for an
+/// unknown status.
 pub fn decode_reply(payload: &[u8]) -> Result<RpcReply, RpcError> {
     let wire: WireReply<'_> = json::object(payload, &Limits::FRAME).map_err(RpcError::Json)?;
     Ok(RpcReply {

@@ -61,8 +61,8 @@ impl SigningKey {
         Self(KeyPairKind::Ed25519(ed25519_dalek::SigningKey::from_bytes(seed)))
     }
 
-    /// Reads a key file: 64 hex digits are an Ed25519 seed; a private key in PEM (PKCS#1 or PKCS#8) is an RSA key. White
-    /// space around the digits and text around the key are ignored.
+    /// Reads a key file: 64 hex digits are an Ed25519 seed; a private key in PEM (PKCS#1 or PKCS#8) is an RSA
+    /// key. White space around the digits and text around the key are ignored.
     pub fn from_text(text: &str) -> Result<Self, SignError> {
         if text.len() > MAX_KEY_TEXT {
             return Err(SignError::TooLong { bytes: text.len() });
@@ -143,8 +143,8 @@ pub fn rsa_verifies(public_der: &[u8], message: &[u8], signature: &[u8]) -> bool
     UnparsedPublicKey::new(&RSA_PKCS1_2048_8192_SHA256, public_der).verify(message, signature).is_ok()
 }
 
-/// Verifies that a server owns its new key (action gen25519): `signature_hex` must be the signature of `nonce` by `public_hex`.
-/// Returns the public key.
+/// Verifies that a server owns its new key (action gen25519): `signature_hex` must be the signature of
+/// `nonce` by `public_hex`. Returns the public key.
 ///
 /// # Errors
 /// [`SignError::Hex`], [`SignError::WeakKey`] or [`SignError::Mismatch`].

@@ -1,12 +1,34 @@
-//! NATS subjects.
+//! The NATS subjects of Choria. Most begin with a *collective*, the name of a group of hosts (Choria
+//! servers). An *agent* is a plugin of a host that handles requests.
 
 use md5::{Digest as _, Md5};
+use sha2::Sha256;
 
 use super::{event::EventKind, identity::Identity};
 
-/// The prefix of all reply subjects of `caller`: `<collective>.reply.<md5 hex of caller>`. Append `.>` to subscribe.
+/// How a caller's ID becomes a part of its reply subjects.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReplyDigest {
+    Md5,
+    /// The only one that a broker in FIPS mode allows.
+    Sha256,
+}
+
+impl ReplyDigest {
+    /// `<collective>.reply.<digest of caller, in hexadecimal digits>`.
+    pub fn prefix(self, collective: &str, caller: &str) -> String {
+        let digest = match self {
+            Self::Md5 => hex::encode(Md5::digest(caller)),
+            Self::Sha256 => hex::encode(<Sha256 as sha2::Digest>::digest(caller)),
+        };
+        format!("{collective}.reply.{digest}")
+    }
+}
+
+/// The prefix of all reply subjects of `caller`: `<collective>.reply.<md5 hex of caller>`. Append `.>` to
+/// subscribe.
 pub fn reply_prefix(collective: &str, caller: &str) -> String {
-    format!("{collective}.reply.{}", hex::encode(Md5::digest(caller.as_bytes())))
+    ReplyDigest::Md5.prefix(collective, caller)
 }
 
 /// The reply subject of one request: [`reply_prefix`] and the request's id.
@@ -29,8 +51,8 @@ pub fn event(kind: EventKind, component: &str) -> String {
     format!("choria.lifecycle.event.{kind}.{component}")
 }
 
-/// Whether `subject` is valid for publishing: no empty tokens, wildcards, white space, control characters or non-ASCII
-/// characters.
+/// Whether `subject` is valid for publishing: no empty tokens, wildcards, white space, control characters or
+/// non-ASCII characters.
 pub fn is_publishable(subject: &str) -> bool {
     subject.len() <= 1024
         && !subject.is_empty()
@@ -40,12 +62,12 @@ pub fn is_publishable(subject: &str) -> bool {
         })
 }
 
-/// Whether `subject` is the inbox of a NATS client: `_INBOX.…`, or `_INBOX_<name>.…` if the client has its own inbox prefix.
-/// Subjects below `_R_` are used by the broker for replies to requests from another account; it forwards them to that client's
-/// inbox.
+/// Whether `subject` is the inbox of a NATS client: `_INBOX.…`, or `_INBOX_<name>.…` if the client has its
+/// own inbox prefix. Subjects below `_R_` are used by the broker for replies to requests from another
+/// account; it forwards them to that client's inbox.
 ///
-/// Replies must only be published to inboxes. A request can name any reply subject, including subjects that its sender isn't
-/// allowed to publish to, such as those of a stream.
+/// Replies must only be published to inboxes. A request can name any reply subject, including subjects that
+/// its sender isn't allowed to publish to, such as those of a stream.
 pub fn is_inbox(subject: &str) -> bool {
     ["_INBOX.", "_INBOX_", "_R_."].iter().any(|prefix| subject.starts_with(prefix)) && is_publishable(subject)
 }

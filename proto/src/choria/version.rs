@@ -2,8 +2,8 @@
 
 use std::cmp::Ordering;
 
-/// Compares two versions `[epoch:]version[-release]`. Separators other than `-`, `:` and `~` are equivalent, so `1.0` equals
-/// `1_0`. If only one side has a release, it is newer.
+/// Compares two versions `[epoch:]version[-release]`. Separators other than `-`, `:` and `~` are equivalent,
+/// so `1.0` equals `1_0`. If only one side has a release, it is newer.
 pub fn compare(left: &str, right: &str) -> Ordering {
     let (left_epoch, left_version, left_release) = split(left);
     let (right_epoch, right_version, right_release) = split(right);

@@ -1,4 +1,5 @@
-//! Fuzz targets for the provider protocol.
+//! Fuzz targets for the provider protocol: the JSON Lines that we exchange with programs that run actions for
+//! us. Each function takes arbitrary bytes, and panics if the property in its comment doesn't hold.
 
 use quartermaster_kit::provider::{
     Decoded, Frame, Incoming, Limits, Lines, LogReader, Mask, NumberError, Overlong, Reply, Schema,
@@ -8,8 +9,8 @@ use serde::de::IgnoredAny;
 
 use super::assert_printable;
 
-/// Replies stay the same when encoded and decoded again. Interpreting one as the reply to any method returns a result or a
-/// printable error.
+/// Replies stay the same when encoded and decoded again. Interpreting one as the reply to any method returns
+/// a result or a printable error.
 pub fn provider_reply(bytes: &[u8]) {
     let decoded = match decode(bytes, &Limits::PROVIDER) {
         Ok(decoded) => decoded,
@@ -91,8 +92,8 @@ pub fn provider_type(bytes: &[u8]) {
     }
 }
 
-/// Accepts the same JSON as serde_json, except for our own limits. Values stay the same when encoded and decoded again, and
-/// conversion to a type is idempotent.
+/// Accepts the same JSON as serde_json, except for our own limits. Values stay the same when encoded and
+/// decoded again, and conversion to a type is idempotent.
 pub fn provider_value(bytes: &[u8]) {
     const TYPES: [&str; 6] = [
         "string",
@@ -133,8 +134,8 @@ pub fn provider_value(bytes: &[u8]) {
     }
 }
 
-/// The size of the received chunks doesn't affect the resulting lines. No line exceeds the limit, and only line ends are
-/// removed.
+/// The size of the received chunks doesn't affect the resulting lines. No line exceeds the limit, and only
+/// line ends are removed.
 pub fn provider_lines(bytes: &[u8]) {
     // A small limit produces many lines from few bytes. Longer inputs would not test anything new.
     let bytes = bytes.get(..4_096).unwrap_or(bytes);
@@ -170,6 +171,7 @@ pub fn provider_log(bytes: &[u8]) {
     let mask = Mask::new([&Value::from(secret.as_str())]);
     for line in bytes.split(|byte| *byte == b'\n') {
         let shown = mask.text(&log.read(line).message);
+        // Secrets are replaced by `***`, which may itself match one that has a star.
         assert!(secret.is_empty() || secret.contains('*') || !shown.contains(&secret), "{shown:?}");
         let shown = excerpt(line, &mask);
         assert!(!shown.contains(char::is_control), "{shown:?}");

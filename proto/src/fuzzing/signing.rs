@@ -27,11 +27,13 @@ pub fn signing_requests(bytes: &[u8]) {
     }
 }
 
-/// An accepted request with a valid signature only contains the server's own name, also when parsed by another library. The
-/// first byte of the input is the length of the subject; subject and attributes follow.
+/// An accepted request with a valid signature only contains the server's own name, also when parsed by
+/// another library. The first byte of the input is the length of the subject; subject and attributes follow.
 pub fn signed_names(bytes: &[u8]) {
     let Some((length, rest)) = bytes.split_first() else { return };
     let Some((subject, attributes)) = rest.split_at_checked(usize::from(*length)) else { return };
+    // The fuzzer can't guess a signature, so its bytes are put into a request that we sign. In DER, 0x30 is a
+    // sequence, 3 a bit string, and `[2, 1, 0]` the version.
     let key = SigningKey::from_bytes(&[7; 32]);
     let public = der(0x30, &[&ED25519, &der(3, &[&[0], key.verifying_key().as_bytes()])]);
     let info = der(0x30, &[&[2, 1, 0], subject, &public, attributes]);

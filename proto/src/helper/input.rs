@@ -1,5 +1,9 @@
-//! The input of a helper: a JSON object with keys in the same order as from the Choria Provisioner. A helper that is a
-//! provider gets its members as attributes of the action `provision`.
+//! The input of a *helper*, the site's program that decides how a host (a Choria server) is configured.
+//!
+//! It is a JSON object with keys in the same order as from the Choria Provisioner. A helper that is a
+//! *provider*, a long-lived program with a schema of actions, gets its members as attributes of the action
+//! `provision`. Expressions in rules (which decide in place of a helper) and in steps (calls to providers)
+//! see the same values. The *inventory* is what the server reports about itself, including its *facts*.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +30,7 @@ pub struct Features {
     pub upgrades: bool,
     /// Run provider steps before and after `configure`.
     pub steps: bool,
-    /// Bind names to machines, and tell the helper about the machine.
+    /// Tie each name to the SSH host key of one machine, and tell the helper about that machine.
     pub admission: bool,
 }
 
@@ -34,11 +38,11 @@ pub struct Features {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct VerifiedMachine {
-    /// The fingerprint of its host key; `None` if it has shown no valid evidence.
+    /// The fingerprint of its SSH host key; `None` if it has shown no valid signature by one (evidence).
     pub key: Option<MachineKey>,
     /// The kind of that evidence.
     pub evidence: Option<String>,
-    /// The labels of the invitation with which its name was admitted.
+    /// The labels that the operator has put on the invitation, the secret with which it got its name.
     pub labels: BTreeMap<String, String>,
 }
 
@@ -59,8 +63,8 @@ impl VerifiedMachine {
     }
 }
 
-/// Everything that a helper receives about a host. It contains the claims of the host's token, but none of our own tokens, keys
-/// and paths.
+/// Everything that a helper receives about a host. It contains the claims of the host's token, but none of
+/// our own tokens, keys and paths.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HelperInput {
@@ -70,7 +74,8 @@ pub struct HelperInput {
     pub csr: Option<CsrReply>,
     /// Set if issuer enrolment is enabled.
     pub ed25519_pubkey: Option<Gen25519Reply>,
-    /// The inventory: a JSON object with sorted keys ([`json::sorted`]), encoded as text. The helper must decode it again.
+    /// The inventory: a JSON object with sorted keys ([`json::sorted`]), encoded as text. The helper must
+    /// decode it again.
     pub inventory: String,
     /// The verified claims of the host's provisioning token, if it was fetched.
     pub jwt: Option<Box<RawValue>>,
@@ -87,8 +92,8 @@ impl std::fmt::Debug for HelperInput {
 }
 
 impl HelperInput {
-    /// An input with the members that every host has with these features. The checks of schemas and steps, and
-    /// `helper test` take names and types from it.
+    /// An input with the members that every host has with these features. The checks of schemas and steps,
+    /// and `helper test` take names and types from it.
     pub fn example(features: Features) -> Self {
         let text = || "x".to_owned();
         let claims = RawValue::from_string(r#"{"exp":1,"chpd":true,"extensions":{}}"#.to_owned());
@@ -114,14 +119,15 @@ impl HelperInput {
         set.map(|(name, text)| (name, Value::from_json(text.get(), limits).unwrap_or_default())).collect()
     }
 
-    /// The value of `server` in the expressions of steps and rules, as far as `paths` below it need it. `inventory` is JSON, and is
-    /// only parsed for such a path, because it can be large.
+    /// The value of `server` in the expressions of steps and rules, as far as `paths` below it need it.
+    /// `inventory` is JSON, and is only parsed for such a path, because it can be large.
     pub fn server_value<'p>(
         &self,
         inventory: &str,
         paths: impl IntoIterator<Item = &'p [Segment]>,
     ) -> Result<Value, FactsError> {
         let names: Vec<_> = paths.into_iter().map(|path| path.first()).collect();
+        // An empty path refers to all of `server`, and so needs every member.
         let needs = |wanted: &str| {
             names.iter().any(|name| !matches!(name, Some(Segment::Key(name)) if name != wanted))
         };
@@ -143,6 +149,8 @@ impl HelperInput {
             "version".to_owned(),
             parsed.get("version").and_then(Value::as_str).unwrap_or_default().into(),
         );
+        // The facts are only copied if the inventory, which contains them, is needed. Otherwise they are
+        // moved out, and the rest is dropped.
         let facts = if needs("inventory") {
             parsed.get("facts").cloned()
         } else {
@@ -160,7 +168,8 @@ impl HelperInput {
         serde_json::from_str(claims.get("ou")?.get()).ok()
     }
 
-    /// The bytes for the helper's stdin: compact JSON without a final newline, like from the Choria Provisioner.
+    /// The bytes for the helper's stdin: compact JSON without a final newline, like from the Choria
+    /// Provisioner.
     pub fn to_json(&self) -> Vec<u8> {
         std::mem::take(&mut *json::to_secret_bytes(self))
     }
@@ -181,7 +190,8 @@ pub enum FactsError {
 /// The action that decides how a host is provisioned.
 pub const PROVISION: &str = "provision";
 
-/// The attributes of this action: the members of the helper's input. Attributes that are null or not declared are not sent.
+/// The attributes of this action: the members of the helper's input. Attributes that are null or not declared
+/// are not sent.
 pub const ATTRS: [&str; 6] = ["identity", "csr", "ed25519_pubkey", "inventory", "jwt", "machine"];
 
 /// Why a provider with this schema can't be used as a helper with these features. Empty if it can.

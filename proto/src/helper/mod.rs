@@ -1,4 +1,5 @@
-//! The interface of helpers: their input on stdin and their reply on stdout. See docs/development/protocols.md.
+//! The interface of helpers, the programs with which a site decides how each server is configured: their
+//! input on stdin and their reply on stdout. See docs/development/protocols.md.
 
 mod input;
 mod needs;

@@ -1,5 +1,10 @@
-//! What a Choria server needs in order to start, log in and accept requests. `tests/choria/replies.rs` compares this with real
-//! servers.
+//! What a Choria server needs in order to start, log in and accept requests. `tests/choria/replies.rs`
+//! compares this with real servers.
+//!
+//! It judges a *reply*, the configuration that the site's helper program has chosen for a server, before that
+//! is sent. choria.cfg is our own login, from which we know the network. Servers log in with a certificate,
+//! or with a token that goes back to the organisation's key (the *issuer*) and a private key (the *seed*). A
+//! *provider* here is Choria's security plugin: `choria` for tokens, `file` for certificates.
 
 mod certificates;
 mod destination;
@@ -56,7 +61,7 @@ pub struct ServerNetwork {
     pub trust: NetworkTrust,
     /// Whether choria.cfg names its brokers. If not, servers may also find them by Choria's defaults.
     pub lists_brokers: bool,
-    /// Those in which running servers are looked for. Empty if none are.
+    /// The collectives (Choria's groups of servers) in which we look for running servers. Empty if we don't.
     pub collectives: Vec<String>,
 }
 
@@ -256,7 +261,8 @@ impl<'a> Judge<'a> {
         }
     }
 
-    /// Compares the security provider with the kind of our network. Returns false if it certainly can't log in.
+    /// Compares the security provider with the kind of our network. Returns false if it certainly can't log
+    /// in.
     fn provider_may_fit(&mut self, provider: Option<&str>) -> bool {
         let uses_tokens = provider == Some("choria");
         let wanted = match self.network.trust {
@@ -267,6 +273,8 @@ impl<'a> Judge<'a> {
             _ => return true,
         };
 
+        // A server that really gets a token may well log in: our own certificate doesn't prove that the
+        // brokers refuse tokens.
         if uses_tokens && self.server.token_folder.is_some() {
             self.doubt(
                 "the server gets a token, but choria.cfg has a certificate: its brokers must accept tokens"
@@ -278,6 +286,7 @@ impl<'a> Judge<'a> {
         let found =
             provider.map_or_else(|| "not set".to_owned(), |provider| format!("`{}`", shown(provider)));
         self.unfit_here(format!("`{PROVIDER}` is {found}, but must be {wanted}"));
+        // On the brokers of another network it may be right, so the other checks still apply.
         !self.certain.joins_network
     }
 
@@ -287,11 +296,14 @@ impl<'a> Judge<'a> {
             return;
         }
 
+        // With *anonymous TLS*, a process shows no certificate. A server then logs in with a token, while the
+        // setting for clients needs a remote service that signs their requests.
         let has_signer = self.setting("plugin.choria.security.request_signer.url").is_some()
             || self.is_on("plugin.choria.security.request_signer.service");
         if self.is_on(CLIENT_ANONYMOUS) && (provider == Some("choria") || !has_signer) {
             self.unfit(format!("`{CLIENT_ANONYMOUS}` is for clients; the server exits with it"));
         }
+        // Without a certificate from us, it must already have one. The default provider is `puppet`.
         let has_own_files = !self.gets_certificate();
         match provider {
             Some("choria") => self.token(),
@@ -346,6 +358,8 @@ impl<'a> Judge<'a> {
         }
     }
 
+    /// Checks the issuers that the server will trust. Each is named after an organisation, the claim `ou` of
+    /// tokens. That of the server's provisioning.jwt is taken to be ours.
     fn issuers(&mut self, names: &str) {
         let expected = match self.network.trust {
             NetworkTrust::Issuer { public_key } => public_key,
@@ -368,6 +382,7 @@ impl<'a> Judge<'a> {
         }
         let Some(organisation) = organisation else { return };
 
+        // A reply that names another organisation both in the token and among the issuers probably means it.
         let of_token = self.order().ou;
         let joins_other_organisation = of_token != organisation && list(names).any(|name| name == of_token);
         if joins_other_organisation {
@@ -392,6 +407,7 @@ impl<'a> Judge<'a> {
         }
     }
 
+    /// The claims that the server's token would get. Its key doesn't matter here.
     fn order(&self) -> ServerTokenOrder {
         let HelperReply { server_claims, configuration, .. } = self.reply;
         ServerTokenOrder::new(self.server.identity, [0; 32], server_claims.as_ref(), configuration)

@@ -1,10 +1,16 @@
 //! Reads Choria's action policies as far as that is possible without the server.
+//!
+//! A policy says which callers may run which actions on a server. To renew its credentials we *call a server
+//! back* to provisioning mode with the action `reprovision`, so a policy that denies this prevents renewal.
+//! A server gets its policies and settings from the reply of the *helper*, the site's program that decides on
+//! its configuration.
 
 use regex::Regex;
 
 use super::HelperReply;
 
-/// A line that allows or denies actions. Its fields are separated by tabs.
+/// A line that allows or denies actions. Its fields are separated by tabs: `allow` or `deny`, callers,
+/// actions, and the conditions on the server's facts and, optionally, its classes.
 struct PolicyLine<'a> {
     allows: bool,
     callers: &'a str,
@@ -19,6 +25,7 @@ impl<'a> PolicyLine<'a> {
         let [verdict @ ("allow" | "deny"), callers, actions, conditions @ ..] = fields.as_slice() else {
             return None;
         };
+        // Choria ignores a line that is indented or has no field for facts.
         if conditions.is_empty() || line.starts_with('\t') {
             return None;
         }
@@ -31,7 +38,8 @@ impl<'a> PolicyLine<'a> {
         })
     }
 
-    /// `None` if it depends on a group, whose members only the server knows.
+    /// Whether the line applies to this caller. `None` if we can't tell, as with a group, whose members only
+    /// the server knows.
     fn names(&self, caller: Option<&str>) -> Option<bool> {
         if self.callers == "*" {
             return Some(true);
@@ -45,6 +53,7 @@ impl<'a> PolicyLine<'a> {
                 Some(pattern) if Regex::new(pattern).ok()?.is_match(caller) => return Some(true),
                 Some(_) => {}
                 None if word == caller => return Some(true),
+                // Callers look like `choria=NAME`, so another word may be a group.
                 None => has_group |= !word.contains('='),
             }
         }
@@ -65,7 +74,8 @@ pub fn denies_call_back(policy: &str, caller: Option<&str>) -> bool {
             continue;
         }
 
-        // The first line that matches decides.
+        // The first line that matches decides. A denial is only certain if no earlier line may allow the
+        // call, and it doesn't depend on the server's facts or classes.
         match line.names(caller) {
             Some(true) | None if line.allows => return false,
             Some(true) if line.is_unconditional => return true,
@@ -83,10 +93,12 @@ impl HelperReply {
             && provider.is_none_or(|provider| provider.eq_ignore_ascii_case("action_policy"))
     }
 
-    /// The policy that alone decides who may call the server back. `None` if its other files or settings have a say.
+    /// The policy that alone decides who may call the server back. `None` if its other files or settings have
+    /// a say.
     pub fn call_back_policy(&self) -> Option<&str> {
         const UNCONFIGURED: &str = "plugin.actionpolicy.allow_unconfigured";
         let policy = self.action_policies.get("choria_provision.policy")?;
+        // With this setting, Choria allows what no line decides, while `denies_call_back` assumes a denial.
         let allows_unconfigured =
             self.configuration.contains_key(UNCONFIGURED) && !self.disables(UNCONFIGURED);
 

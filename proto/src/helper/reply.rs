@@ -1,4 +1,7 @@
-//! The reply of a helper: a JSON object with its decision and the claims for the server token. Errors name the path of the value.
+//! The reply of a *helper*, the site's program that decides how a host (a Choria server) is configured: a
+//! JSON object with its decision and the claims for the token with which the server will log in. Errors name
+//! the path of the value. Helpers written for the Choria Provisioner, which Quartermaster replaces, must keep
+//! working.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -46,7 +49,7 @@ pub struct HelperReply {
     pub opa_policies: BTreeMap<String, String>,
     /// The version that the host should run; empty for no change.
     pub upgrade: String,
-    /// The version of the data from which the helper decides. A new one starts with canary servers.
+    /// The version of the data from which the helper decides. A new one is tried on a few servers first.
     pub revision: String,
 }
 
@@ -86,8 +89,8 @@ impl fmt::Debug for HelperReply {
     }
 }
 
-/// Decodes a helper's stdout: exactly one JSON object, optionally surrounded by white space. Unknown keys are ignored, and
-/// `null` counts as missing.
+/// Decodes a helper's stdout: exactly one JSON object, optionally surrounded by white space. Unknown keys are
+/// ignored, and `null` counts as missing.
 ///
 /// # Errors
 /// [`HelperReplyError`] with the offset or the key path.
@@ -97,8 +100,8 @@ pub fn decode_reply(bytes: &[u8]) -> Result<HelperReply, HelperReplyError> {
     reply(&ReplyValue::reply(only_object(text)?))
 }
 
-/// Reads the reply of a helper that is a provider: the outputs of its action `provision`. The same rules apply as for
-/// [`decode_reply`].
+/// Reads the reply of a helper that is a provider: the outputs of its action `provision`. The same rules
+/// apply as for [`decode_reply`].
 ///
 /// # Errors
 /// [`HelperReplyError::Type`] with the key path.
@@ -112,7 +115,9 @@ fn reply<'a>(value: &ReplyValue<'a>) -> Result<HelperReply, HelperReplyError> {
     let flag = |key| member(key).map_or(Ok(false), |value| value.bool());
     let text = |key| member(key).map_or(Ok(String::new()), |value| value.string());
     let (defer, shutdown) = (flag("defer")?, flag("shutdown")?);
-    // A helper that defers often lacks values. Only the Choria Provisioner's checks apply to what is never sent.
+    // With `defer` or `shutdown` the maps are never sent, and the helper often lacks values for them. So any
+    // map of strings and nulls passes, as in the Choria Provisioner, and counts as empty if it fails our
+    // checks.
     let map =
         |key, read: fn(&ReplyValue<'a>) -> Result<BTreeMap<String, String>, HelperReplyError>| match member(
             key,
@@ -163,7 +168,8 @@ fn only_object(text: &str) -> Result<&str, HelperReplyError> {
                 Err(HelperReplyError::Trailing { offset: text.len() - after.len() })
             }
         }
-        // Another JSON value: if it is the whole output, the reply has the wrong type. Otherwise it is text before the object.
+        // Another JSON value: if it is the whole output, the reply has the wrong type. Otherwise it is text
+        // before the object.
         Some(Ok(value)) if rest.trim_ascii().is_empty() => Err(HelperReplyError::Type {
             path: "reply".to_owned(),
             expected: "an object",
@@ -177,7 +183,8 @@ fn only_object(text: &str) -> Result<&str, HelperReplyError> {
     }
 }
 
-/// The parser's message without its line and column, because the error already contains the offset in the whole output.
+/// The parser's message without its line and column, because the error already contains the offset in the
+/// whole output.
 fn syntax(error: &serde_json::Error) -> String {
     let detail = JsonError::invalid(error).to_string();
     detail.rsplit_once(" at line ").map_or(detail.clone(), |(what, _)| what.to_owned())
@@ -214,8 +221,8 @@ fn permissions(value: &ReplyValue<'_>) -> Result<ServerPermissions, HelperReplyE
     })
 }
 
-/// Why a helper's reply was refused. Replies contain secrets, so messages only include key names (escaped and shortened) and
-/// short numbers.
+/// Why a helper's reply was refused. Replies contain secrets, so messages only include key names (escaped and
+/// shortened) and short numbers.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum HelperReplyError {
@@ -301,8 +308,8 @@ impl<'a> ReplyValue<'a> {
         self.read("a boolean")
     }
 
-    /// A time in whole seconds. Accepts numbers and strings that contain a number, like the token library of the Choria
-    /// Provisioner.
+    /// A time in whole seconds. Accepts numbers and strings that contain a number, like the token library of
+    /// the Choria Provisioner.
     fn seconds(&self) -> Result<i64, HelperReplyError> {
         const EXPECTED: &str = "a number of seconds since 1970";
         let text = match json::type_name(self.json) {
@@ -333,8 +340,9 @@ impl<'a> ReplyValue<'a> {
         Some(Self { path, json })
     }
 
-    /// Reads the configuration of a server and checks that each setting fits into one line of its configuration file. Line
-    /// breaks at the end of a value are removed, because values are often read from files.
+    /// Reads the configuration of a server and checks that each setting fits into one line of its
+    /// configuration file. Line breaks at the end of a value are removed, because values are often read from
+    /// files.
     fn settings(&self) -> Result<BTreeMap<String, String>, HelperReplyError> {
         let mut settings = self.string_map()?;
         for (key, value) in &mut settings {

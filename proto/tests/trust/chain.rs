@@ -108,8 +108,8 @@ fn the_published_chain_comes_out_byte_for_byte() {
     assert_eq!(t.issexp, Some(IAT + 10 * YEAR));
 }
 
-/// Issues a recorded server token again from its claims and the signing key. Only the not-before time must be replaced, because
-/// we set an earlier one.
+/// Issues a recorded server token again from its claims and the signing key. Only the not-before time must be
+/// replaced, because we set an earlier one.
 #[test]
 fn the_recorded_server_token_is_rebuilt_to_the_identical_bytes() {
     let (configure, _) = recorded::call("v2.jsonl", "configure");

@@ -247,8 +247,8 @@ fn names_cannot_hide_behind_others() {
     refused(web1().extension(SAN, false, &[names.as_slice(), &names].concat()), &[], "not a valid");
 }
 
-/// A request in which one part is replaced by another of the same length. This breaks its signature, but its encoding is checked
-/// first.
+/// A request in which one part is replaced by another of the same length. This breaks its signature, but its
+/// encoding is checked first.
 fn replaced(csr: Csr, from: &[u8], to: &[u8]) -> String {
     let request = STANDARD.decode(body(&csr.pem())).unwrap();
     let at = request.windows(from.len()).position(|window| window == from).unwrap();
@@ -260,7 +260,8 @@ fn a_request_that_is_not_strict_der_is_refused() {
     let refused = |text: &str| assert_eq!(check(text, &identity(NAME), &policy(&[])), Err(CsrError::Der));
     let value = |tag: u8, length: u8| [&[0x55, 4, 3, tag, length], NAME.as_bytes()].concat();
     let name = u8::try_from(NAME.len()).unwrap();
-    // Valid BER, but not DER: a constructed string, an indefinite length, and a length with more bytes than needed.
+    // Valid BER, but not DER: a constructed string, an indefinite length, and a length with more bytes than
+    // needed.
     refused(&replaced(web1(), &value(0x0c, name), &value(0x2c, name)));
     refused(&replaced(web1(), &value(0x0c, name)[..5], &[0x55, 4, 3, 0x0c, 0x80]));
     refused(&replaced(web1(), &value(0x0c, name)[..6], &[0x55, 4, 3, 0x0c, 0x81, name - 1]));
@@ -299,8 +300,9 @@ fn a_request_that_the_sender_does_not_own_is_refused() {
     assert_eq!(check(b"junk"), Err(CsrError::Der));
 }
 
-/// Hides a second request in the first line of the first one. OpenSSL reads lines in chunks of 254 characters and ignores white
-/// space at the end of each, so it finds the hidden block. Other parsers treat it as a part of the first line.
+/// Hides a second request in the first line of the first one. OpenSSL reads lines in chunks of 254 characters
+/// and ignores white space at the end of each, so it finds the hidden block. Other parsers treat it as a part
+/// of the first line.
 fn hidden_in_the_first_line(visible: &str, hidden: &str) -> String {
     let piece = |line: &str| format!("{line:<254}");
     let first = format!("{:<253}x", "-----BEGIN CERTIFICATE REQUEST-----");

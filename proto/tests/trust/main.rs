@@ -1,4 +1,5 @@
-//! Tests of keys, tokens, chains of trust and certificate requests, with recorded data, published test vectors and attacks.
+//! Tests of keys, tokens, chains of trust and certificate requests, with recorded data, published test
+//! vectors and attacks.
 
 #[cfg(test)]
 mod recorded;

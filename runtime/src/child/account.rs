@@ -1,5 +1,6 @@
-//! Acts as another user of this machine. Checks run on a thread of that user. Programs are started with `setpriv` of util-linux: a
-//! thread of this process with the user of a helper would let that helper kill this process.
+//! Acts as another user of this machine. Short checks, such as whether that user can read a file, run on a
+//! thread of that user. Programs are started with `setpriv` of util-linux instead: while a thread of this
+//! process has the user of a program, that program can kill this process.
 
 use std::ffi::OsStr;
 use std::io;
@@ -34,7 +35,8 @@ pub enum AccountError {
 }
 
 impl UnixAccount {
-    /// Finds the account for `USER` or `USER:GROUP`. Without a group, it is the one with the name of the user.
+    /// Finds the account for `USER` or `USER:GROUP`. Without a group, it is the one with the name of the
+    /// user.
     pub fn parse(user: &str) -> Result<Self, AccountError> {
         let (user, group) = user.split_once(':').unwrap_or((user, user));
         Self::find(user, Some(group), &[])
@@ -62,8 +64,8 @@ impl UnixAccount {
         })
     }
 
-    /// Runs `work` as this user, with at most the given capabilities. It runs on its own thread, because Linux credentials are
-    /// per thread. Programs started by `work` inherit them.
+    /// Runs `work` as this user, with at most the given capabilities. It runs on its own thread, because
+    /// Linux credentials are per thread. Programs started by `work` inherit them.
     pub fn act<T: Send>(&self, rights: CapabilitySet, work: impl FnOnce() -> T + Send) -> io::Result<T> {
         if self.uid == geteuid() && self.gid == getegid() {
             return Ok(work());
@@ -80,6 +82,9 @@ impl UnixAccount {
     /// Switches the current thread to this user.
     fn enter(&self, rights: CapabilitySet) -> io::Result<()> {
         let rights = rights & capabilities(None)?.permitted;
+
+        // The user changes last, because that ends the right to change groups. Without this flag, it would
+        // also drop the capabilities that are to stay.
         set_keep_capabilities(true)?;
         set_thread_groups(&self.groups)?;
         set_thread_res_gid(self.gid, self.gid, self.gid)?;
@@ -100,7 +105,8 @@ fn group_id(name: &str) -> Result<Gid, AccountError> {
 /// The program that switches the user. Its error messages start with this name.
 pub const SETPRIV: &str = "setpriv";
 
-/// Builds the command that runs `program` as `USER` or `USER:GROUP` with that user's groups and without capabilities.
+/// Builds the command that runs `program` as `USER` or `USER:GROUP` with that user's groups and without
+/// capabilities.
 pub(crate) fn command_as(user: &str, program: &OsStr) -> Command {
     let (user, group) = user.split_once(':').unwrap_or((user, user));
     let mut command = Command::new(SETPRIV);
@@ -109,11 +115,13 @@ pub(crate) fn command_as(user: &str, program: &OsStr) -> Command {
     command
 }
 
-/// Starts a command of [`command_as`] with the capabilities for switching users, if this process has them. The ambient set
-/// belongs to the thread and is cleared afterwards, so that no other program inherits the capabilities.
+/// Starts a command of [`command_as`] with the capabilities for switching users, if this process has them.
+/// The ambient set belongs to the thread and is cleared afterwards, so that no other program inherits the
+/// capabilities.
 pub(crate) fn spawn_with_rights(command: &mut Command) -> io::Result<Child> {
     for right in [CapabilitySet::SETUID, CapabilitySet::SETGID] {
-        // This fails without the capabilities. Root doesn't need them; for other users, `setpriv` reports the error.
+        // This fails without the capabilities. Root doesn't need them; for other users, `setpriv` reports the
+        // error.
         let _ = configure_capability_in_ambient_set(right, true);
     }
     let child = command.spawn();

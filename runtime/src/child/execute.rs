@@ -1,5 +1,5 @@
-//! Runs a process that reads its input, answers and exits, and turns its standard error into log lines. Dropping the future kills
-//! its process group.
+//! Runs a process that reads its input, answers and exits, and turns its standard error into log lines.
+//! Dropping the future kills its process group.
 
 use std::collections::VecDeque;
 use std::io;
@@ -16,7 +16,8 @@ use super::Launch;
 use super::leader::GroupLeader;
 use super::orphans::Orphans;
 
-/// How long to wait for a process after SIGKILL. It can take long if its file system hangs; then we stop waiting.
+/// How long to wait for a process after SIGKILL. It can take long if its file system hangs; then we stop
+/// waiting.
 pub const KILL_WAIT: Duration = Duration::from_secs(2);
 /// Maximum number of bytes read from a pipe at once.
 const CHUNK: usize = 16 * 1024;
@@ -61,14 +62,15 @@ pub struct RunLimits {
     pub timeout: Duration,
     /// Time between SIGTERM and SIGKILL.
     pub grace: Duration,
-    /// How long to wait for more output after the process has exited while a child of it still holds the pipe.
+    /// How long to wait for more output after the process has exited while a child of it still holds the
+    /// pipe.
     pub pipe_grace: Duration,
     /// Maximum size of its standard output, in bytes.
     pub max_stdout: usize,
 }
 
-/// Runs a program once with `input` as its standard input. Passes its standard error to `log` in lines of limited length and
-/// number. `complete` returns whether the output so far can be a complete answer.
+/// Runs a program once with `input` as its standard input. Passes its standard error to `log` in lines of
+/// limited length and number. `complete` returns whether the output so far can be a complete answer.
 pub async fn execute(
     launch: &Launch,
     limits: &RunLimits,
@@ -78,6 +80,8 @@ pub async fn execute(
     log: impl FnMut(String),
 ) -> Result<Execution, RunError> {
     let deadline = Instant::now() + limits.timeout;
+
+    // When this is dropped, processes of the run that have left its process group are killed too.
     let mark = orphans.begin();
     let (leader, pipes) = GroupLeader::start(launch, &mark, deadline).await.map_err(RunError::Start)?;
     let mut run = ProcessRun {
@@ -126,14 +130,16 @@ impl<S: FnMut(String)> ProcessRun<'_, S> {
     ) -> io::Result<RunEnding> {
         let pipe_grace = self.limits.pipe_grace;
         let in_time = self.serve(deadline, |run| run.success.is_some() || run.has_overflowed).await?;
-        // A child of the process may keep the pipes open. Wait a little for more output, and up to the deadline for the rest of a
-        // reply.
+        // A child of the process may keep the pipes open. Wait a little for more output, and up to the
+        // deadline for the rest of a reply.
         let mut checked = 0;
         while in_time && !self.has_overflowed && !self.is_over() {
             let until = deadline.min(Instant::now() + pipe_grace);
             if self.serve(until, |run| run.is_over() || run.has_overflowed).await? {
                 break;
             }
+
+            // More output is only worth waiting for after a success, and while the answer is incomplete.
             let may_go_on = self.success == Some(true) && self.stdout.is_some() && Instant::now() < deadline;
             let has_grown = self.output.len() > checked;
             checked = self.output.len();
@@ -162,8 +168,8 @@ impl<S: FnMut(String)> ProcessRun<'_, S> {
         self.success.is_some() && self.stdout.is_none() && self.stderr.is_none()
     }
 
-    /// Serves the pipes until `is_done`. Returns false if that takes too long. All pipes are served concurrently: one after the
-    /// other would deadlock when a pipe is full.
+    /// Serves the pipes until `is_done`. Returns false if that takes too long. All pipes are served
+    /// concurrently: one after the other would deadlock when a pipe is full.
     async fn serve(&mut self, until: Instant, is_done: impl Fn(&Self) -> bool) -> io::Result<bool> {
         let mut out = Zeroizing::new(vec![0; CHUNK]);
         let mut err = vec![0; CHUNK];
@@ -253,8 +259,8 @@ impl StderrLines {
         self.keep(bytes);
     }
 
-    /// Handles the end of the stream: logs an unfinished last line and the number of dropped lines. Returns the last lines,
-    /// oldest first.
+    /// Handles the end of the stream: logs an unfinished last line and the number of dropped lines. Returns
+    /// the last lines, oldest first.
     pub fn finish(mut self, log: &mut impl FnMut(String)) -> Vec<String> {
         if !self.line.is_empty() || self.cut > 0 {
             self.end_line(log);
@@ -298,8 +304,8 @@ impl StderrLines {
     }
 }
 
-/// Converts `bytes` to text that is safe for logs and terminals. Replaces invalid UTF-8 and escapes control characters except
-/// tab, and Unicode characters that separate lines or change the text direction.
+/// Converts `bytes` to text that is safe for logs and terminals. Replaces invalid UTF-8 and escapes control
+/// characters except tab, and Unicode characters that separate lines or change the text direction.
 pub fn printable(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for c in String::from_utf8_lossy(bytes).chars() {

@@ -18,7 +18,8 @@ use super::account::{SETPRIV, command_as, spawn_with_rights};
 use super::orphans::{OwnChild, RunMark};
 use super::{Launch, find_program, missing_interpreter};
 
-/// The environment variable that marks every process of a run, so that processes that left the group can be found.
+/// The environment variable that identifies a *run*: one start of a program, with all processes that descend
+/// from it. They inherit it, so that those that left the group can be found.
 pub const MARK: &str = "QUARTERMASTER_RUN";
 
 /// Number of retries if the program file is busy or the process table is full, which often passes quickly.
@@ -35,21 +36,22 @@ pub struct Pipes {
     pub stderr: ChildStderr,
 }
 
-/// The process we started, which leads its own process group. Its pid can't be reused for another group until it is reaped, so
-/// signals are only sent to the group before that.
+/// The process we started, which leads its own process group. Its pid can't be reused for another group until
+/// it is reaped, so signals are only sent to the group before that.
 #[derive(Debug)]
 pub struct GroupLeader {
     pid: Pid,
-    /// Becomes readable when the process has exited. This is a pidfd; nothing is ever read from it. The pipe type is used because
-    /// it can be created from any file descriptor without unsafe code.
+    /// Becomes readable when the process has exited. This is a pidfd; nothing is ever read from it. The pipe
+    /// type is used because it can be created from any file descriptor without unsafe code.
     exit: Option<pipe::Receiver>,
-    /// `None` once it was reaped.
+    /// The process, and the registration that keeps the cleaner of orphans from reaping it. `None` once it
+    /// was reaped.
     child: Option<(Child, OwnChild)>,
 }
 
 impl GroupLeader {
-    /// Starts the process. Retries for a short time, but not beyond `deadline`, if the program file is busy (it is being
-    /// replaced) or the process table is full. The error names a missing interpreter.
+    /// Starts the process. Retries for a short time, but not beyond `deadline`, if the program file is busy
+    /// (it is being replaced) or the process table is full. The error names a missing interpreter.
     pub async fn start(launch: &Launch, mark: &RunMark, deadline: Instant) -> io::Result<(Self, Pipes)> {
         let mut wait = FIRST_START_RETRY;
         for _ in 0..START_RETRIES {
@@ -79,6 +81,8 @@ impl GroupLeader {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
+        // `mark.start` registers the child as ours. To switch the user, it needs capabilities that
+        // `spawn_with_rights` passes on to this child alone.
         let (mut child, own) = mark.start(|| match launch.user {
             Some(_) => spawn_with_rights(&mut command),
             None => command.spawn(),
@@ -102,7 +106,8 @@ impl GroupLeader {
         Ok((leader, pipes))
     }
 
-    /// Waits until the process has exited, without reaping it. Returns whether its exit status was 0. Cancel safe.
+    /// Waits until the process has exited, without reaping it. Returns whether its exit status was 0. Cancel
+    /// safe.
     pub async fn exited(&self) -> io::Result<bool> {
         let options = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT | WaitIdOptions::NOHANG;
         if let Some(exit) = &self.exit {
@@ -139,8 +144,8 @@ impl GroupLeader {
         }
     }
 
-    /// Kills the rest of the group and reaps the process if it has exited. Otherwise, it is reaped later in the background, and
-    /// the status is `None`.
+    /// Kills the rest of the group and reaps the process if it has exited. Otherwise, it is reaped later in
+    /// the background, and the status is `None`.
     pub fn end(mut self) -> io::Result<Option<ExitStatus>> {
         self.kill_and_reap()
     }
@@ -163,8 +168,8 @@ impl Drop for GroupLeader {
     }
 }
 
-/// Waits for a killed process, which may take long if its file system hangs. Uses a thread, since the runtime may be shutting
-/// down.
+/// Waits for a killed process, which may take long if its file system hangs. Uses a thread, since the runtime
+/// may be shutting down.
 fn reap_later(mut child: Child, own: OwnChild) {
     let wait = move || {
         let _ = child.wait();
@@ -177,12 +182,14 @@ fn reap_later(mut child: Child, own: OwnChild) {
     }
 }
 
-/// Adds an explanation if a missing interpreter or a missing `setpriv` caused the error, not a missing program.
+/// Adds an explanation if a missing interpreter or a missing `setpriv` caused the error, not a missing
+/// program.
 fn explained(launch: &Launch, error: io::Error) -> io::Error {
     if error.kind() != io::ErrorKind::NotFound {
         return error;
     }
     if launch.user.is_some() {
+        // With a user, the program that was started is `setpriv`.
         let why = format!("`{SETPRIV}`, which switches the user, is not in the PATH");
         return io::Error::new(error.kind(), why);
     }

@@ -1,7 +1,7 @@
 //! Child processes: each starts in its own process group and is ended together with everything it started.
 //!
-//! [`GroupLeader`] is a process that leads such a group. [`execute()`] runs a process that reads its input, answers and exits.
-//! [`Orphans`] handles processes that leave their group.
+//! [`GroupLeader`] is a process that leads such a group. [`execute()`] runs a process that reads its input,
+//! answers and exits. [`Orphans`] handles processes that leave their group.
 
 mod account;
 mod execute;
@@ -52,8 +52,8 @@ impl fmt::Debug for Launch {
     }
 }
 
-/// Variables that contain or point to our own secrets, and those that systemd uses to communicate with us. Helpers and providers
-/// never get them.
+/// Variables that contain or point to our own secrets, and those that systemd uses to communicate with us.
+/// The site's programs that we run, helpers and providers, never get them.
 pub const WITHHELD_VARIABLES: [&str; 9] = [
     "QUARTERMASTER_*",
     "QM_*",
@@ -84,7 +84,8 @@ pub fn allowed_environment(
     variables.into_iter().filter(|(name, _)| passes(name)).collect()
 }
 
-/// A command for one of the system's own tools, such as `systemctl`. It gets our environment without [`WITHHELD_VARIABLES`].
+/// A command for one of the system's own tools, such as `systemctl`. It gets our environment without
+/// [`WITHHELD_VARIABLES`].
 pub fn system_tool(name: &str) -> std::process::Command {
     let mut command = std::process::Command::new(name);
     command.env_clear().envs(allowed_environment(std::env::vars_os(), &["*"]));
@@ -106,8 +107,8 @@ fn is_executable(file: &Path) -> bool {
     file.is_file() && access(file, Access::EXEC_OK).is_ok()
 }
 
-/// Describes the interpreter of a script that is missing or not executable. Returns `None` for other programs and unreadable
-/// files.
+/// Describes the interpreter of a script that is missing or not executable. Returns `None` for other programs
+/// and unreadable files.
 ///
 /// The kernel reports a missing interpreter as "No such file or directory", as if the script were missing.
 pub fn missing_interpreter(script: &Path, path: &OsStr) -> Option<String> {
@@ -142,6 +143,8 @@ pub fn missing_interpreter(script: &Path, path: &OsStr) -> Option<String> {
 pub fn lacks_interpreter_line(script: &Path) -> bool {
     let mut start = Vec::new();
     let is_read = File::open(script).and_then(|file| file.take(LONGEST_LINE).read_to_end(&mut start)).is_ok();
+
+    // A NUL byte shows a binary program, which needs no such line.
     is_read && !start.starts_with(b"#!") && !start.contains(&0)
 }
 

@@ -1,10 +1,11 @@
-//! Cleans up processes that helpers and providers left behind. A child process may start others that leave its process group, as
-//! daemons do. When their parent has exited, the kernel makes them our children. They are killed when their run is over, and
+//! Cleans up processes that external programs left behind. A *run* is one start of such a program; its
+//! processes inherit a *mark* in their environment. Some may leave its process group, as daemons do. When
+//! their parent has exited, the kernel makes them our children. They are killed when their run is over, and
 //! reaped, so that neither processes nor zombies accumulate.
 //!
-//! Children that this process started itself belong to the code that started them and are only touched by [`Orphans::kill_all`].
-//! They are registered under the same lock under which orphans are examined: the process of a run by [`RunMark::start`], others
-//! by [`Orphans::own`].
+//! Children that this process started itself belong to the code that started them and are only touched by
+//! [`Orphans::kill_all`]. They are registered under the same lock under which orphans are examined: the
+//! process of a run by [`RunMark::start`], others by [`Orphans::own`].
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::process::Child;
@@ -47,8 +48,8 @@ struct OrphanRegistry {
     wake: Condvar,
 }
 
-/// Our own process group and session; 0 if they are outside of our container. Read from `/proc`, since the wrappers of the system
-/// calls don't allow 0.
+/// Our own process group and session; 0 if they are outside of our container. Read from `/proc`, since the
+/// wrappers of the system calls don't allow 0.
 #[derive(Debug, Clone, Copy)]
 struct OwnProcess {
     group: i32,
@@ -64,8 +65,11 @@ impl OwnProcess {
 
 #[derive(Debug, Default)]
 struct OrphanState {
+    /// The number of the next run.
     next: u64,
+    /// The runs that are not over.
     active: BTreeSet<u64>,
+    /// The pids of the registered children.
     own: HashSet<i32>,
     unregistered: HashMap<i32, UnregisteredChild>,
     run_ended: bool,
@@ -95,8 +99,8 @@ impl Orphans {
         }
     }
 
-    /// Makes this process the subreaper of its descendants and starts the thread that handles orphans. Only for daemons, since it
-    /// affects the whole process.
+    /// Makes this process the subreaper of its descendants and starts the thread that handles orphans. Only
+    /// for daemons, since it affects the whole process.
     pub fn adopt() -> io::Result<Self> {
         let this = Self::unadopted();
         set_child_subreaper(Some(getpid()))?;
@@ -115,8 +119,8 @@ impl Orphans {
         RunMark { registry: Arc::clone(&self.registry), run }
     }
 
-    /// Kills and reaps what ended runs left behind, for use before this process exits. Blocks for up to a second, but only
-    /// briefly if there is nothing to do.
+    /// Kills and reaps what ended runs left behind, for use before this process exits. Blocks for up to a
+    /// second, but only briefly if there is nothing to do.
     pub fn sweep(&self) {
         // Children of processes that were just killed may not have been passed to us yet.
         std::thread::sleep(PAUSE);
@@ -126,15 +130,16 @@ impl Orphans {
         }
     }
 
-    /// Kills the process groups of all registered children, for use before this process exits without waiting for their owners.
+    /// Kills the process groups of all registered children, for use before this process exits without waiting
+    /// for their owners.
     pub fn kill_all(&self) {
         for pid in self.registry.lock().own.iter().copied().filter_map(Pid::from_raw) {
             let _ = kill_process_group(pid, Signal::KILL);
         }
     }
 
-    /// Registers a child that other code starts and waits for, until the returned value is dropped. The child has to be started
-    /// within `start`, so that it isn't reaped here first.
+    /// Registers a child that other code starts and waits for, until the returned value is dropped. The child
+    /// has to be started within `start`, so that it isn't reaped here first.
     pub fn own(&self, start: impl FnOnce() -> io::Result<Child>) -> io::Result<(Child, OwnChild)> {
         self.registry.start(start)
     }
@@ -223,8 +228,8 @@ impl OrphanRegistry {
         }
     }
 
-    /// Examines all children once. Returns true if one was killed or reaped: its own children come to us next, so another scan is
-    /// needed soon.
+    /// Examines all children once. Returns true if one was killed or reaped: its own children come to us
+    /// next, so another scan is needed soon.
     fn scan(&self) -> bool {
         let children = child_pids();
         let mut busy = false;
@@ -262,6 +267,8 @@ impl OrphanRegistry {
             run: None,
             before,
         });
+
+        // A mark that was read once is kept, because a zombie has no environment any more.
         child.run = child.run.or(run);
         child.note(seen.defunct, now);
         let child = *child;
@@ -302,7 +309,8 @@ fn choose_action(
     active: &BTreeSet<u64>,
     now: Instant,
 ) -> OrphanAction {
-    // Nothing in this process starts children in another session or in the group of a third process, so this one was adopted.
+    // Nothing in this process starts children in another session or in the group of a third process, so this
+    // one was adopted.
     let adopted = child.run.is_some()
         || stat.session != own.session
         || (stat.group != stat.pid && stat.group != own.group);
@@ -312,6 +320,7 @@ fn choose_action(
     }
     let over = match child.run {
         Some(run) => !active.contains(&run),
+        // Without a mark, it may belong to any run that began before it was first seen.
         None => adopted && active.first().is_none_or(|oldest| *oldest >= child.before),
     };
     if over { OrphanAction::Kill } else { OrphanAction::Leave }
@@ -343,8 +352,8 @@ fn read_stat(pid: i32) -> Option<ProcessStat> {
     parse_stat(pid, &fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
 }
 
-/// The process name is in parentheses and may itself contain parentheses and spaces, so the fields are counted from the last
-/// parenthesis.
+/// The process name is in parentheses and may itself contain parentheses and spaces, so the fields are
+/// counted from the last parenthesis.
 fn parse_stat(pid: i32, text: &str) -> Option<ProcessStat> {
     let (_, fields) = text.rsplit_once(')')?;
     let fields: Vec<&str> = fields.split_ascii_whitespace().collect();
@@ -357,7 +366,8 @@ fn parse_stat(pid: i32, text: &str) -> Option<ProcessStat> {
     })
 }
 
-/// Reads a variable from the initial environment of a process. Returns `None` if it isn't set or not readable.
+/// Reads a variable from the initial environment of a process. Returns `None` if it isn't set or not
+/// readable.
 fn read_variable(pid: i32, name: &[u8]) -> Option<Vec<u8>> {
     let environment = fs::read(format!("/proc/{pid}/environ")).ok()?;
     environment
@@ -371,8 +381,8 @@ mod tests {
 
     const OWN: OwnProcess = OwnProcess { group: 10, session: 10 };
 
-    /// Checks the action for a child with these ids (pid, group, session), zombie state, run mark and active runs, after it was
-    /// in this state for `age`.
+    /// Checks the action for a child with these ids (pid, group, session), zombie state, run mark and active
+    /// runs, after it was in this state for `age`.
     #[track_caller]
     fn check(
         ids: [i32; 3],

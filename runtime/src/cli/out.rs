@@ -11,8 +11,8 @@ use rustix::fs::fstat;
 use crate::telemetry::is_harmful;
 pub use crate::telemetry::say;
 
-/// Writes to standard output until its reader closes it. Later output is discarded; the command continues and its exit code is
-/// unaffected.
+/// Writes to standard output until its reader closes it. Later output is discarded; the command continues and
+/// its exit code is unaffected.
 pub struct Out {
     inner: Box<dyn Write>,
     closed: bool,
@@ -31,11 +31,12 @@ impl Out {
         self.bytes(text.as_bytes());
     }
 
-    /// Writes JSON, or a report with texts of others. Characters that JSON allows but a terminal would obey, such as U+009B and
-    /// U+202E, are written as JSON's escapes.
+    /// Writes JSON, or a report with texts of others. Characters that JSON allows but a terminal would obey,
+    /// such as U+009B and U+202E, are written as JSON's escapes.
     pub fn escaped(&mut self, text: &str) {
         let mut safe = String::with_capacity(text.len());
         for c in text.chars() {
+            // ASCII is left alone: JSON has escaped it in strings, and line feeds between them must stay.
             if c > '~' && is_harmful(c) {
                 let _ = write!(safe, "\\u{:04x}", u32::from(c));
             } else {
@@ -80,6 +81,8 @@ pub fn table(columns: &[&str]) -> Table {
     for column in table.column_iter_mut() {
         column.set_padding((0, 2));
     }
+
+    // Turning the styles off also stops the library from asking for the width, so that is set first.
     if !allows_color(|name| std::env::var(name).ok())
         && let Some(width) = table.width()
     {
@@ -88,8 +91,9 @@ pub fn table(columns: &[&str]) -> Table {
     table
 }
 
-/// Formats a list for standard output, one line per row. Terminals get aligned columns; long texts are truncated and empty
-/// columns hidden. Otherwise, rows contain the whole texts separated by tabs, without a header.
+/// Formats a list for standard output, one line per row. Terminals get aligned columns; long texts are
+/// truncated and empty columns hidden. Otherwise, rows contain the whole texts separated by tabs, without a
+/// header.
 pub fn list(table: Table) -> String {
     list_with_lines(table, 1)
 }
@@ -99,6 +103,8 @@ pub fn list_with_lines(mut table: Table, lines: usize) -> String {
     if table.is_empty() {
         return String::new();
     }
+
+    // Only a terminal has a width.
     let Some(width) = table.width() else {
         let line = |row: &Row| row.cell_iter().map(Cell::content).collect::<Vec<_>>().join("\t");
         return table.row_iter().map(|row| line(row) + "\n").collect();

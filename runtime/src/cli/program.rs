@@ -1,4 +1,5 @@
-//! What all programs share: the setup of the process, log options, grouped help, examples, completions and manual pages.
+//! What all programs share: the setup of the process, log options, grouped help, examples, completions and
+//! manual pages.
 
 use std::ffi::OsString;
 use std::fmt::Write as _;
@@ -23,8 +24,9 @@ pub trait Program: Subcommand {
     const ABOUT: &'static str;
     /// The text after the options in the help.
     const NOTES: &'static str;
-    /// Example command lines, one per line. The help of a command shows those that start with its name. A line `# Heading`
-    /// groups the commands below it in the help of the program. Commands without an example are in the last group.
+    /// Example command lines, one per line. The help of a command shows those that start with its name. A
+    /// line `# Heading` groups the commands below it in the help of the program. Commands without an example
+    /// are in the last group.
     const EXAMPLES: &'static str;
 
     fn run(&self, log: &LogArgs) -> Exit;
@@ -78,22 +80,25 @@ pub struct LogArgs {
 pub fn start<P: Program>() -> ExitCode {
     // First of all, because every command handles secrets, at least a login.
     forbid_core_files();
+
+    // As process 1 of a container, this process only acts as init, and runs the command in a child.
     if let Some(code) = if_first_process() {
         return code;
     }
-    // The capabilities are meant for the service only; without this call, every program it starts would inherit them. Fails on
-    // kernels without ambient capabilities, where there is nothing to clear.
+    // The capabilities are meant for the service only; without this call, every program it starts would
+    // inherit them. Fails on kernels without ambient capabilities, where there is nothing to clear.
     let _ = rustix::thread::clear_ambient_capability_set();
-    // For libraries that use the default provider; our own code always passes one. Fails only if a default is already set.
+    // For libraries that use the default provider; our own code always passes one. Fails only if a default is
+    // already set.
     let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
     run::<P>().into()
 }
 
 /// Keeps the process's memory out of core files, and away from other processes of the same account.
 ///
-/// The limit is 1 byte instead of 0: kernels that pipe core files to a program ignore every limit except 1, which disables core
-/// dumps. A process that is not dumpable never leaves a core file, and only root can read its memory. Programs it starts are
-/// dumpable again.
+/// The limit is 1 byte instead of 0: kernels that pipe core files to a program ignore every limit except 1,
+/// which disables core dumps. A process that is not dumpable never leaves a core file, and only root can read
+/// its memory. Programs it starts are dumpable again.
 fn forbid_core_files() {
     let limit = Rlimit { current: Some(1), maximum: Some(1) };
     if let Err(error) = setrlimit(Resource::Core, limit) {
@@ -118,7 +123,8 @@ fn run<P: Program>() -> Exit {
     let CommandLine { command, log } = match P::parse(&arguments) {
         Ok(parsed) => parsed,
         Err(error) => {
-            // Help and version are successful output. Ignore a failed write: the reader may have closed the output.
+            // Help and version are successful output. Ignore a failed write: the reader may have closed the
+            // output.
             let _ = error.print();
             return if error.use_stderr() { Exit::Usage } else { Exit::Success };
         }
@@ -130,7 +136,8 @@ fn run<P: Program>() -> Exit {
     }
 }
 
-/// Sets up logging for interactive commands: errors and warnings on standard error, with `--debug` everything.
+/// Sets up logging for interactive commands: errors and warnings on standard error, with `--debug`
+/// everything.
 pub fn log_to_stderr(log: &LogArgs) {
     let level = if log.debug { LogLevel::Debug } else { LogLevel::Warn };
     // It can't fail, because it opens no file.
@@ -148,7 +155,8 @@ pub fn definition<P: Program>() -> clap::Command {
     ))
 }
 
-/// Adds examples to the help of each command: those that start with its name, but not with the name of a subcommand.
+/// Adds examples to the help of each command: those that start with its name, but not with the name of a
+/// subcommand.
 fn with_examples(command: clap::Command, name: &str, mut examples: Vec<&str>) -> clap::Command {
     let command = command.mut_subcommands(|sub| {
         let name = format!("{name} {}", sub.get_name());
@@ -166,8 +174,8 @@ fn with_examples(command: clap::Command, name: &str, mut examples: Vec<&str>) ->
     command.after_help(format!("Examples:\n  {}{notes}", examples.join("\n  ")))
 }
 
-/// Returns the commands under their headings, followed by the heading of the options. clap itself supports only one
-/// heading for all commands.
+/// Returns the commands under their headings, followed by the heading of the options. clap itself supports
+/// only one heading for all commands.
 fn grouped(command: &clap::Command, examples: &str) -> String {
     let header = command.get_styles().get_header();
     let help = clap::Command::new("help").about("Explain a command");
@@ -185,6 +193,8 @@ fn grouped(command: &clap::Command, examples: &str) -> String {
         if group.is_empty() {
             continue;
         }
+
+        // A stand-in command with only this group lets clap format the list.
         let mut list = clap::Command::new("list")
             .disable_help_subcommand(true)
             .subcommands(group)
@@ -224,14 +234,16 @@ fn completions(args: &CompletionsArgs, program: &str, out: &mut Out) -> Exit {
     }
     out.bytes(&script);
     if args.shell == Shell::Zsh {
-        // Zsh loads a file from its `fpath` as the body of a function. The first call of that function must complete, too.
+        // Zsh loads a file from its `fpath` as the body of a function. The first call of that function must
+        // complete, too.
         let name = program.replace('-', "_");
         out.text(&format!("[[ $funcstack[1] != _{program} ]] || _clap_dynamic_completer_{name} \"$@\"\n"));
     }
     Exit::Success
 }
 
-/// Prints the manual page, or the manual of all commands as Markdown, or writes one page per command to a directory.
+/// Prints the manual page, or the manual of all commands as Markdown, or writes one page per command to a
+/// directory.
 fn man(args: &ManArgs, command: clap::Command, out: &mut Out) -> Exit {
     let written = if let Some(dir) = &args.dir {
         std::fs::create_dir_all(dir).and_then(|()| clap_mangen::generate_to(command, dir))

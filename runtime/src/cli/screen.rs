@@ -66,7 +66,7 @@ impl Terminal {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Mark {
     Bad,
-    /// Nothing is known to be wrong, but evidence is missing.
+    /// Nothing is known to be wrong, but not everything could be checked.
     Unproven,
     Good,
 }
@@ -92,7 +92,9 @@ impl Mark {
 /// One kind of problem.
 #[derive(Debug, Clone)]
 pub struct ProblemRow {
+    /// How many have this problem.
     pub count: usize,
+    /// The two cells that describe the kind, under the screen's `columns`.
     pub labels: [String; 2],
     pub example: String,
     pub remedy: String,
@@ -102,11 +104,13 @@ pub struct ProblemRow {
 #[derive(Debug, Clone, Default)]
 pub struct Screen {
     pub is_good: bool,
+    /// The headline, which says whether all is well.
     pub verdict: String,
     /// Whose status this is.
     pub context: String,
     /// What is wrong with the whole, each with its remedy.
     pub troubles: Vec<(String, String)>,
+    /// Lines with totals, shown above the table of problems.
     pub counts: Vec<String>,
     /// The headings of a row's count and labels.
     pub columns: [&'static str; 3],
@@ -156,9 +160,12 @@ impl Screen {
         self.render_with(if self.is_good { Mark::Good } else { Mark::Bad }, terminal)
     }
 
-    /// Leaves out the least important entries until the screen fits into `rows`. The command `all` shows them.
+    /// Leaves out the least important entries until the screen fits into `rows`. The command `all` shows
+    /// them.
     pub fn render_within(mut self, mark: Mark, terminal: Terminal, rows: usize, all: &str) -> String {
         let mut text = self.render_with(mark, terminal);
+
+        // If the screen must be rendered again, no single trouble may take up much of it.
         for (trouble, _) in &mut self.troubles {
             *trouble = cut(trouble, 3 * terminal.width);
         }
@@ -187,6 +194,8 @@ impl Screen {
         let style = mark.style();
         let verdict = format!("{} {}", mark.sign(), wrapped(&safe(&self.verdict), 2, terminal));
         let context = safe(&self.context);
+
+        // The context is aligned to the right of the verdict, or goes below it if they would come too close.
         let gap =
             terminal.width.min(110).checked_sub(width(&verdict) + width(&context)).filter(|gap| *gap >= 3);
         let gap = gap.map_or_else(|| "\n  ".to_owned(), |gap| " ".repeat(gap));
@@ -226,6 +235,9 @@ impl Screen {
             [&count.to_string(), first, second, example, remedy].map(|text| plain_text(text, false))
         };
         let rows: Vec<_> = [head].into_iter().chain(self.problems.iter().map(cells)).collect();
+
+        // The widths of the columns. The first three and their gaps are fixed, and examples get the rest.
+        // `beside` is what remains for them if the remedies fit on the same line.
         let [counts, firsts, seconds, examples, remedies] = [0, 1, 2, 3, 4]
             .map(|at| rows.iter().filter_map(|row| row.get(at)).map(|cell| width(cell)).max().unwrap_or(0));
         let room = terminal.width.saturating_sub(counts + firsts + seconds + 8);

@@ -1,4 +1,7 @@
 //! Configuration errors and warnings with file, position, key, description and advice.
+//!
+//! There are two files: the program's own in YAML, and choria.cfg, with Choria's `key = value` lines.
+//! Problems are collected, so that one run reports all of them.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -207,7 +210,8 @@ impl Faults {
         }
     }
 
-    /// Runs `check` and gives this kind to the problems that it adds. Calls may be nested; the innermost applies.
+    /// Runs `check` and gives this kind to the problems that it adds. Calls may be nested; the innermost
+    /// applies.
     pub fn with_kind<T>(&mut self, kind: FaultKind, check: impl FnOnce(&mut Self) -> T) -> T {
         let outer = std::mem::replace(&mut self.kind, kind);
         let result = check(self);
@@ -306,15 +310,15 @@ impl Faults {
     }
 }
 
-/// Replaces everything that follows a secret key on its line by the same number of asterisks, so that positions stay valid. Lines
-/// indented below the key, such as a block scalar, are masked as well. It only looks at the text, so it also works for invalid
-/// files.
+/// Replaces everything that follows a secret key on its line by the same number of asterisks, so that
+/// positions stay valid. Lines indented below the key, such as a block scalar, are masked as well. It only
+/// looks at the text, so it also works for invalid files.
 fn mask_secrets(text: &str, keys: &[&str]) -> String {
     let mut masked = String::with_capacity(text.len());
     let mut block: Option<usize> = None;
     for line in text.split_inclusive('\n') {
         let indent = line.len().saturating_sub(line.trim_start().len());
-        if block.is_some_and(|outer| indent > outer && !line.trim().is_empty()) {
+        if block.is_some_and(|outer| indent > outer || line.trim().is_empty()) {
             push_masked(&mut masked, line);
             continue;
         }
@@ -344,7 +348,8 @@ fn secret_value(line: &str, keys: &[&str]) -> Option<usize> {
     let lower = line.to_ascii_lowercase();
     let mut first: Option<usize> = None;
     for key in keys.iter().copied() {
-        // Keys of the YAML file are written below the name of their section.
+        // Keys of the YAML file are written below the name of their section, so only their last part is on
+        // the line. Those with `plugin.` belong to choria.cfg, which has them in full.
         let key = if key.starts_with("plugin.") { key } else { key.rsplit('.').next().unwrap_or(key) };
         for (at, _) in lower.match_indices(key) {
             let before = lower.get(..at).and_then(|text| text.chars().next_back());
@@ -358,4 +363,13 @@ fn secret_value(line: &str, keys: &[&str]) -> Option<usize> {
         }
     }
     first
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn mask_continues_after_blank_line() {
+        let masked = super::mask_secrets("token: |\n  a\n\n  b\nsite: c\n", &["token"]);
+        assert_eq!(masked, "token:**\n***\n\n***\nsite: c\n");
+    }
 }

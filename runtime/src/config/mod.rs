@@ -1,4 +1,5 @@
-//! Reads YAML configuration. Every package defines its own keys with [`section!`](crate::section); [`setting`] explains how.
+//! Reads YAML configuration. Every package defines its own keys with [`section!`](crate::section);
+//! [`setting`] explains how.
 
 pub mod fault;
 pub mod setting;

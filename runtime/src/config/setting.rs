@@ -1,8 +1,12 @@
 //! How keys of the YAML file are defined.
 //!
-//! `section!` defines a map of the file as a struct with one field for each key: its description, type and default, and optionally
-//! the range of its values and an example. Everything else comes from this definition: reading the file, the view without secrets
-//! (`quartermaster config`), the default file and the reference.
+//! `section!` defines a map of the file as a struct with one field for each key: its description, type and
+//! default, and optionally the range of its values and an example. Everything else comes from this
+//! definition: reading the file, the view without secrets (`quartermaster config`), the default file and the
+//! reference.
+//!
+//! Files of the Choria Provisioner, the Go program that Quartermaster replaces, must keep their meaning. So
+//! keys ignore case, and may be repeated.
 
 use std::ops::RangeBounds;
 
@@ -17,7 +21,8 @@ pub trait SettingType: Sized {
     /// Its name in the reference. Empty for a map with keys of its own.
     const KIND: &'static str;
 
-    /// Converts a value that isn't null. Returns `None` if the default applies, after reporting what is wrong with the value.
+    /// Converts a value that isn't null. Returns `None` if the default applies, after reporting what is wrong
+    /// with the value.
     fn read(key: &str, node: YamlNode, faults: &mut Faults) -> Option<Self>;
 
     /// Reads the keys of a section from a map that has other keys, too.
@@ -35,7 +40,8 @@ pub trait SettingType: Sized {
 /// The definition of a key.
 #[derive(Debug, Clone)]
 pub struct KeyDefinition {
-    /// The full path, such as `retry.first`. A name that the site chooses is `NAME`, and positions in lists are left out.
+    /// The full path, such as `retry.first`. A name that the site chooses is `NAME`, and positions in lists
+    /// are left out.
     pub path: String,
     pub description: String,
     /// The type; empty for a map with keys of its own.
@@ -64,6 +70,7 @@ impl KeyDefinition {
 fn yaml_text(value: &Json) -> String {
     match value {
         Json::String(text) => {
+            // A text needs no quotes if it is read back unchanged, even inside of a list.
             let read = yaml::parse(&format!("[{text}]")).ok().and_then(|document| document.root);
             let is_plain = read.is_some_and(|root| match root.value {
                 YamlValue::List(items) => {
@@ -87,6 +94,7 @@ pub fn add_key<T: SettingType>(
     default: &T,
     example: &'static str,
 ) {
+    // A section with `as ""` has no key of its own: its keys belong to the outer map.
     if key.is_empty() {
         return T::keys(outer, keys);
     }
@@ -97,10 +105,11 @@ pub fn add_key<T: SettingType>(
     T::keys(&own, keys);
 }
 
-/// Defines a map of the YAML file; see the description of this module. Fields after `and` are not keys of the file.
+/// Defines a map of the YAML file; see the description of this module. Fields after `and` are not keys of the
+/// file.
 ///
-/// A field has the name of its key, unless `as "key"` follows it. With `as ""`, it is a section whose keys are in the same map.
-/// That way, the settings of a part are their own section.
+/// A field has the name of its key, unless `as "key"` follows it. With `as ""`, it is a section whose keys
+/// are in the same map. That way, the settings of a part are their own section.
 ///
 /// With only a name and keys, it defines the keys of an existing struct, whose `Default` has their defaults.
 #[macro_export]
@@ -151,6 +160,7 @@ macro_rules! section {
                 fn read_keys(map: &mut Map<'_>) -> Option<Self> {
                     let mut section = Self::default();
                     $(
+                        // The name after `as` if there is one, or else that of the field.
                         let key = [$($written,)? stringify!($key)][0];
                         let value = map.read(key);
                         $( let value = value.filter(|value| map.is_within(key, value, &section.$key, &($range))); )?
@@ -302,6 +312,7 @@ impl<'f> Map<'f> {
     /// Reads the value of `key`. Returns `None` if it is unset, null or invalid.
     pub fn read<T: SettingType>(&mut self, key: &'static str) -> Option<T> {
         if key.is_empty() {
+            // A section with `as ""` has its keys in this same map.
             return T::read_keys(self);
         }
         self.known.push(key);
@@ -313,8 +324,8 @@ impl<'f> Map<'f> {
         T::read(&path, node, self.faults)
     }
 
-    /// Takes all spellings of `key` and returns the value that the Choria Provisioner would use: among equal spellings the last
-    /// in the file, among different ones the last in alphabetical order.
+    /// Takes all spellings of `key` and returns the value that the Choria Provisioner would use: among equal
+    /// spellings the last in the file, among different ones the last in alphabetical order.
     fn take(&mut self, key: &str) -> Option<YamlNode> {
         let (mut found, rest): (Vec<_>, Vec<_>) = std::mem::take(&mut self.entries)
             .into_iter()
@@ -348,6 +359,8 @@ impl<'f> Map<'f> {
                 format!("it is set more than once; this line is used, line {} is ignored", lines.join(", "));
             self.faults.error_if_strict(&path, what, "remove all but one");
         }
+
+        // The problems above point at the key. Later ones are about its value.
         self.faults.locate(&path, node.position(&written));
         Some(node)
     }
@@ -388,8 +401,9 @@ impl<'f> Map<'f> {
     }
 }
 
-/// Finds the known key most similar to `written` and returns its path. Keys of the same map are preferred; others are considered
-/// because a key may be in the wrong place.
+/// Finds the known key most similar to `written` and returns its path. A key with exactly this name in
+/// another map comes first, because it is probably just misplaced. Then come similar keys of the same map,
+/// and last similar ones elsewhere.
 fn nearest(path: &str, known: &[&str], all: &[KeyDefinition], written: &str) -> Option<String> {
     // From other maps, only consider those without names chosen by the site.
     let elsewhere = all.iter().map(|key| key.path.as_str()).filter(|path| path.matches('.').count() < 2);

@@ -1,4 +1,8 @@
-//! The basic types of values in the YAML file.
+//! Reads and shows the basic types of values in the YAML configuration.
+//!
+//! `KIND` is a type's name in the reference of all keys. It is empty for a *section*, a struct with fixed
+//! keys of its own. `read` returns `None` if the default applies. It reports problems to `Faults`, which also
+//! keeps the position of each key, and a copy of the file to quote from, in which secrets are hidden.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
@@ -65,7 +69,8 @@ numbers! { u16 u32 i64 u64 usize NonZeroUsize }
 fn integer(key: &str, node: &YamlNode, faults: &mut Faults) -> Option<i64> {
     match &node.value {
         YamlValue::Integer(number) => Some(*number),
-        // The Choria Provisioner converts YAML to JSON, where `8.0` and `8` are equal.
+        // The Choria Provisioner, whose files must keep working, converts YAML to JSON, where `8.0` and `8`
+        // are equal.
         YamlValue::Float(number) if number.fract() == 0.0 && number.abs() < 1e15 => {
             format!("{number:.0}").parse().ok()
         }
@@ -108,8 +113,10 @@ impl SettingType for SecretString {
         faults.hide(node.place);
         match node.value {
             YamlValue::Text(text) => Some(text.into()),
+            // These are environment variables for a program. All count as secrets, but many are plain numbers
+            // such as a port, which need no quotes.
             YamlValue::Integer(number) if key.contains(".env.set.") => Some(number.to_string().into()),
-            // Without the value.
+            // Not `wrong`, whose message would show the secret.
             other => {
                 let what = format!("it must be text but is {}", other.kind());
                 faults.reject(key, what, "put the value in quotes")
@@ -237,6 +244,7 @@ impl<T: SettingType> SettingType for BTreeMap<String, T> {
     }
 
     fn keys(path: &str, keys: &mut Vec<KeyDefinition>) {
+        // In the reference, the keys of a section need an entry above them. Plain values have no keys.
         if T::KIND.is_empty() {
             let entry = KeyDefinition {
                 path: join(path, "NAME"),
@@ -252,7 +260,8 @@ impl<T: SettingType> SettingType for BTreeMap<String, T> {
     }
 }
 
-/// Reads an entry of a list or map. An empty entry is an empty text or map.
+/// Reads an entry of a list or map. One without a value has no default to fall back on, so it is read as a
+/// section with no keys set, or else as empty text. Only for a provider is null a value of its own.
 fn read_entry<T: SettingType>(
     path: &str,
     place: TextPosition,
@@ -267,7 +276,8 @@ fn read_entry<T: SettingType>(
     T::read(path, node, faults)
 }
 
-/// A value for a provider. Such values may be secret, so they are never shown.
+/// Free-form data for a *provider*, an external program that acts on another system. Such values may be
+/// secret, so they are never shown.
 impl SettingType for ProviderValue {
     const KIND: &'static str = "any";
 
@@ -281,6 +291,7 @@ impl SettingType for ProviderValue {
     }
 }
 
+/// Records the positions of all nested values, so that later checks can point at them.
 fn locate_all(key: &str, node: &YamlNode, faults: &mut Faults) {
     match &node.value {
         YamlValue::Map(entries) => {
@@ -301,8 +312,8 @@ fn locate_all(key: &str, node: &YamlNode, faults: &mut Faults) {
     }
 }
 
-/// Converts a value. Integers keep all digits up to 64 bits; larger numbers are floats, so write them as strings, which convert to
-/// numbers without loss. The last of several equal keys wins.
+/// Converts a value. Integers keep all digits up to 64 bits; larger numbers are floats, so write them as
+/// strings, which convert to numbers without loss. The last of several equal keys wins.
 fn provider_value(value: YamlValue) -> ProviderValue {
     match value {
         YamlValue::Null => ProviderValue::Null,
@@ -329,7 +340,7 @@ impl SettingType for HiddenMembers {
     fn read(key: &str, node: YamlNode, faults: &mut Faults) -> Option<Self> {
         hide_all(&node, faults);
         if !matches!(node.value, YamlValue::Map(_)) {
-            // Without the value.
+            // Not `wrong`, whose message would show the value.
             let what = format!("it must be a map but is {}", node.value.kind());
             return faults.reject(key, what, "write its keys on the following lines, indented with spaces");
         }

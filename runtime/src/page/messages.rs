@@ -16,7 +16,8 @@ fn code(text: &str) -> Markup {
     }
 }
 
-/// A remedy, with the command at its end as code.
+/// Advice on how to fix a problem. All from the first name of a known program on is shown as a command,
+/// unless backticks already mark the code there, or the text must be truncated as a whole.
 pub fn remedy(text: &str) -> Markup {
     let programs = ["systemctl ", "quartermaster ", "quartermaster-mesh "];
     let start = programs.into_iter().filter_map(|program| text.find(program)).min();
@@ -28,7 +29,8 @@ pub fn remedy(text: &str) -> Markup {
     }
 }
 
-/// A message, with the parts between backticks as code. It stays plain text if a backtick has no partner, or if it must be truncated.
+/// A message, with the parts between backticks as code. It stays plain text if a backtick has no partner, or
+/// if it must be truncated.
 pub fn with_code(text: &str) -> Markup {
     if text.len() > MAX_TEXT || text.matches('`').count() % 2 == 1 {
         return html! { (Text(text)) };

@@ -16,7 +16,8 @@ pub const ICON: &str = include_str!("icon.svg");
 /// Maximum length of a value in a page, in bytes. Longer values are truncated.
 const MAX_TEXT: usize = 4 * 1024;
 
-/// Text from outside, in a page. Besides escaping it, this spells out characters that could hide or reorder text, and truncates it.
+/// Text from outside, in a page. Besides escaping it, this spells out characters that could hide or reorder
+/// text, and truncates it.
 #[derive(Debug, Clone, Copy)]
 pub struct Text<T>(pub T);
 
@@ -48,7 +49,8 @@ pub fn document(title: &Markup, kind: &str, body: &Markup) -> Markup {
     }
 }
 
-/// True for characters that could hide or reorder text: control characters, separators and bidirectional marks.
+/// True for characters that could hide or reorder text: control characters, separators and bidirectional
+/// marks.
 fn is_harmful(c: char) -> bool {
     (c.is_control() && c != '\n')
         || matches!(c, '\u{ad}' | '\u{61c}' | '\u{180e}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}'

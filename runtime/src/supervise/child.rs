@@ -1,4 +1,9 @@
-//! How a child is started and when it is restarted. A child is an actor, or a task: background work that answers no messages.
+//! How a child is started and when it is restarted. A child is an actor, or a task: background work that
+//! answers no messages.
+//!
+//! The *owner* is the supervisor. Each start creates a new *instance*, which holds an *exit notice* that
+//! tells the owner when it is dropped. Others reach the current instance through the child's *slot*. A thread
+//! can't be killed, so a stuck instance is *abandoned*: taken out of the slot, and not waited for.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -53,8 +58,8 @@ pub struct ChildSpec<A: Actor<Context = Context<A>>> {
 }
 
 impl<A: Actor<Context = Context<A>>> ChildSpec<A> {
-    /// Creates a child without starting it. The factory runs on the child's thread for each new instance. It has to keep the
-    /// notice in the actor.
+    /// Creates a child without starting it. The factory runs on the child's thread for each new instance. It
+    /// has to keep the notice in the actor.
     pub fn new(
         slot: Slot<A>,
         policy: RestartPolicy,
@@ -139,7 +144,8 @@ where
     }
 }
 
-/// Restarts without a limit. The delay doubles with each ending that isn't preceded by a stable run.
+/// Restarts without a limit. The delay doubles with each ending that isn't preceded by a *stable run*, one of
+/// at least a minute.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RestartPolicy {
     /// The first delay.
@@ -163,8 +169,9 @@ impl RestartPolicy {
         self
     }
 
-    /// The delay of the next start, after this many endings without a stable run between them. `random` is uniform in `[0, 1)`;
-    /// it shortens the delay by up to 50 %, so that children that ended together don't all restart at the same time.
+    /// The delay of the next start, after this many endings without a stable run between them. `random` is
+    /// uniform in `[0, 1)`; it shortens the delay by up to 50 %, so that children that ended together don't
+    /// all restart at the same time.
     pub(super) fn delay(&self, endings: u32, random: f64) -> Duration {
         let delayed = if self.at_once { endings.saturating_sub(1) } else { endings };
         let Some(doublings) = delayed.checked_sub(1) else { return Duration::ZERO };
@@ -178,8 +185,8 @@ const MAILBOX: usize = 4;
 
 /// Creates a child that runs an async function. `run` is called for each start.
 ///
-/// The task fails if its future returns an error or panics, and is replaced if its thread is blocked. The future is dropped when the
-/// task is stopped.
+/// The task fails if its future returns an error or panics, and is replaced if its thread is blocked. The
+/// future is dropped when the task is stopped.
 pub fn task<F>(
     name: &'static str,
     policy: RestartPolicy,

@@ -26,8 +26,8 @@ impl Ending {
 #[rtype(result = "()")]
 pub struct Force(pub Ending);
 
-/// How often the blocked threads of each actix system were released. Each test has its own system and must not release the
-/// threads of others.
+/// How often the blocked threads of each actix system were released. Each test has its own system and must
+/// not release the threads of others.
 static RELEASES: Mutex<BTreeMap<usize, u64>> = Mutex::new(BTreeMap::new());
 static RELEASED: Condvar = Condvar::new();
 

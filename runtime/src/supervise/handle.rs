@@ -1,4 +1,8 @@
-//! The handle of the overseer, and the state of all children that it publishes for the status page and the health checks.
+//! The handle of the overseer, and the state of all children that it publishes for the status page and the
+//! health checks.
+//!
+//! The *overseer* supervises the actors of the process, its *children*. It pings them, and starts a new
+//! *instance* of one that has ended or is stuck.
 
 use std::time::Duration;
 
@@ -38,12 +42,14 @@ impl OverseerHandle {
     /// Waits until the overseer has ended, after a panic or [`OverseerHandle::stop`].
     pub async fn ended(&self) -> OverseerEnded {
         let mut changes = self.snapshot.clone();
+
+        // The overseer has the only sender, so the channel closes when it ends.
         while changes.changed().await.is_ok() {}
         OverseerEnded
     }
 
-    /// Stops all children, the last started first. A child that takes longer than `each` is abandoned. Returns the names of the
-    /// abandoned children, or `None` if the overseer was already gone.
+    /// Stops all children, the last started first. A child that takes longer than `each` is abandoned.
+    /// Returns the names of the abandoned children, or `None` if the overseer was already gone.
     pub async fn stop(&self, each: Duration) -> Option<Vec<&'static str>> {
         self.addr.send(StopAll { each }).await.ok()
     }
@@ -64,7 +70,7 @@ pub enum ChildState {
     Running,
     /// Ended; restarts after the delay, counted from its end.
     Waiting { delay: Duration },
-    /// Its owner is not running. It starts with its owner.
+    /// The child that it depends on is not running. It starts with that one.
     OwnerDown,
     /// Stopped together with the process.
     Retired,
@@ -91,7 +97,7 @@ pub struct ChildSnapshot {
     pub state: ChildState,
     /// Number of ended instances by cause, in the order of [`ExitCause::ALL`].
     pub endings: [u64; 4],
-    /// Explains the last decision; empty before the first.
+    /// Why and with what delay it was last restarted; empty before its first end.
     pub last_decision: String,
 }
 

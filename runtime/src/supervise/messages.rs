@@ -1,4 +1,6 @@
 //! Messages between supervisors and their children, and how a child's end is reported.
+//!
+//! A *child* is a supervised actor, and its *owner* is the supervisor. Each restart creates a new *instance*.
 
 use std::fmt;
 
@@ -16,12 +18,13 @@ pub struct ChildExited {
     pub detail: Option<String>,
 }
 
-/// Liveness check of a child. The answer shows that its mailbox is processed and says whether its own work makes progress.
+/// Liveness check of a child. The answer shows that its mailbox is processed and says whether its own work
+/// makes progress.
 #[derive(Debug, Clone, Copy, Message)]
 #[rtype(result = "Liveness")]
 pub struct Ping;
 
-/// Asks a child to stop now. Draining happens earlier, through the run state.
+/// Asks a child to stop now. It doesn't wait for work in progress, which must have been finished before.
 #[derive(Debug, Clone, Copy, Message)]
 #[rtype(result = "()")]
 pub struct Stop;
@@ -114,14 +117,15 @@ impl Drop for ExitNotice {
 pub enum Liveness {
     /// The mailbox is processed and the child makes progress.
     Alive,
-    /// The mailbox is processed, but the child's own work makes no progress. Contains the reason. The child counts as stuck.
+    /// The mailbox is processed, but the child's own work makes no progress. Contains the reason. The child
+    /// counts as stuck.
     Stalled(String),
 }
 
 /// Implements the messages of supervised actors: `Ping`, `Stop` and, with the feature `testing`, `Force`.
 ///
-/// `supervised!(MyActor)` answers every ping with [`Liveness::Alive`]. `supervised!(MyActor, |me| me.liveness())` lets the actor
-/// report that its own work has stalled.
+/// `supervised!(MyActor)` answers every ping with [`Liveness::Alive`].
+/// `supervised!(MyActor, |me| me.liveness())` lets the actor report that its own work has stalled.
 #[macro_export]
 macro_rules! supervised {
     ($actor:ty) => {

@@ -1,11 +1,16 @@
 //! Supervision of actors: ownership, restarts and monitoring.
 //!
-//! Every actor has one owner, which holds its factory and its [`RestartPolicy`] ([`ChildSpec`]). Everybody else holds a
-//! [`Slot`], which stays valid when the actor is restarted. Each child has a field of type [`ExitNotice`] that reports its end,
-//! even after a panic. A child that no longer answers a [`Ping`] is replaced. The [`Overseer`] owns the top-level actors of the
-//! process, and a [`Watchdog`] thread monitors the overseer.
+//! Every actor has one owner, which holds its factory and its [`RestartPolicy`] ([`ChildSpec`]). Everybody
+//! else holds a [`Slot`], which stays valid when the actor is restarted. Each child has a field of type
+//! [`ExitNotice`] that reports its end, even after a panic. A child that no longer answers a [`Ping`] is
+//! replaced. The [`Overseer`] owns the top-level actors of the process, and a [`Watchdog`] thread monitors
+//! the overseer.
 //!
-//! Background work that answers no messages is a [`task()`]: an async function with a name and a restart policy.
+//! Background work that answers no messages is a [`task()`]: an async function with a name and a restart
+//! policy.
+//!
+//! An *instance* is one run of a child, numbered by its `generation`. A child *below* another starts after
+//! that one and ends with it, and is `OwnerDown` in between. A *retired* child was stopped for good.
 
 mod child;
 #[cfg(feature = "testing")]
@@ -62,8 +67,8 @@ impl Default for OverseerSettings {
     }
 }
 
-/// Supervises children: restarts them according to their policies and replaces stuck ones. Runs on its own thread, so that no child
-/// can block it.
+/// Supervises children: restarts them according to their policies and replaces stuck ones. Runs on its own
+/// thread, so that no child can block it.
 pub struct Overseer {
     settings: OverseerSettings,
     children: Vec<MonitoredChild>,
@@ -95,6 +100,7 @@ impl MonitoredChild {
         let status = ChildSnapshot {
             child: ChildId { name: spec.name(), generation: 0 },
             state: ChildState::OwnerDown,
+            // One count for each `ExitCause`.
             endings: [0; 4],
             last_decision: String::new(),
         };
@@ -106,6 +112,7 @@ impl MonitoredChild {
         matches!(self.status.state, ChildState::Starting | ChildState::Running)
     }
 
+    /// Cuts the instance off from messages and tells its thread to stop, without waiting: it may be blocked.
     fn abandon(&mut self, state: ChildState) {
         self.spec.abandon();
         self.status.state = state;
@@ -143,7 +150,8 @@ impl MonitoredChild {
 }
 
 impl Overseer {
-    /// Starts an overseer on a new thread of the current actix system. It starts the children in the given order.
+    /// Starts an overseer on a new thread of the current actix system. It starts the children in the given
+    /// order.
     pub fn launch(
         settings: OverseerSettings,
         children: Vec<Box<dyn SupervisedChild>>,
@@ -224,7 +232,8 @@ impl Overseer {
                 child.permit = None;
                 return self.publish();
             }
-            // The exit notice usually arrives soon and contains the cause. Decide without it only if the next ping fails too.
+            // The exit notice usually arrives soon and contains the cause. Decide without it only if the next
+            // ping fails too.
             PingOutcome::Gone if !was_closed => return,
             PingOutcome::Gone => (ExitCause::Stopped, "its mailbox was closed unexpectedly".to_owned()),
             PingOutcome::Silent => (ExitCause::Stuck, format!("no response within {}", rounded(limit))),
@@ -239,6 +248,7 @@ impl Overseer {
         if stopping {
             child.abandon(ChildState::Retired);
         } else if child.is_running() {
+            // Only the first report counts. An instance that was given up still sends its exit notice later.
             let delay = child.record_end(cause, detail);
             let ending = ActorEnding { child: id, cause, decision: child.status.last_decision.clone() };
             self.cancel_below(id.name);
@@ -255,6 +265,7 @@ impl Overseer {
             restarts.acquire_owned().await.ok()
         };
         ctx.spawn(ready.into_actor(self).map(move |permit, me, ctx| {
+            // During the delay, the child above this one may have ended, or have started it again.
             let state = me.instance(id).map(|child| child.status.state);
             if matches!(state, Some(ChildState::Waiting { .. })) && !me.stopping {
                 me.start_child(id.name, permit, ctx);
@@ -263,7 +274,8 @@ impl Overseer {
         }));
     }
 
-    /// Asks a child to stop and waits for its exit notice. Returns its name if it was abandoned after the timeout.
+    /// Asks a child to stop and waits for its exit notice. Returns its name if it was abandoned after the
+    /// timeout.
     fn stop_child(
         &mut self,
         name: &'static str,

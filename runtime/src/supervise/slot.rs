@@ -39,9 +39,10 @@ pub enum AskError {
 
 /// The address of an actor that survives restarts. Clones refer to the same actor.
 ///
-/// There are two ways to send, each with its own limit. [`Slot::try_send`] respects the mailbox capacity that the actor sets in
-/// `started` (concurrent senders may exceed it by one message each). [`Slot::ask`] allows at most `max_asks` waiting callers,
-/// since the mailbox capacity doesn't limit handlers that are in progress. A full mailbox doesn't block requests.
+/// There are two ways to send, each with its own limit. [`Slot::try_send`] respects the mailbox capacity that
+/// the actor sets in `started` (concurrent senders may exceed it by one message each). [`Slot::ask`] allows
+/// at most `max_asks` waiting callers, since the mailbox capacity doesn't limit handlers that are in
+/// progress. A full mailbox doesn't block requests.
 pub struct Slot<A: Actor> {
     name: &'static str,
     asks: Arc<Semaphore>,
@@ -71,7 +72,7 @@ impl<A: Actor> Slot<A> {
         self.name
     }
 
-    /// Sets the running actor. Only for its owner.
+    /// Sets the running actor. Only for its owner, the supervisor that restarts it.
     pub fn set(&self, addr: Addr<A>) {
         self.addr.send_replace(Some(addr));
     }
@@ -97,8 +98,8 @@ impl<A: Actor> Slot<A> {
         matches!(tokio::time::timeout(deadline, up).await, Ok(Ok(_)))
     }
 
-    /// Waits for an answer of this instance of the actor. Returns `None` if it has ended or was replaced, for example because its
-    /// thread is blocked.
+    /// Waits for an answer of this instance of the actor. Returns `None` if it has ended or was replaced, for
+    /// example because its thread is blocked.
     pub async fn answer_of<T>(&self, instance: &Addr<A>, mut answer: oneshot::Receiver<T>) -> Option<T> {
         let mut changes = self.addr.subscribe();
         let replaced = async { drop(changes.wait_for(|now| now.as_ref() != Some(instance)).await) };

@@ -1,4 +1,7 @@
 //! A plain thread that ends the process if the overseer makes no progress.
+//!
+//! The *overseer* is the actor that restarts all others. Nothing in the process can restart it, so that is
+//! left to the service manager.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
@@ -45,8 +48,9 @@ pub struct Watchdog {
 }
 
 impl Watchdog {
-    /// Checks the heartbeat at the interval `every`. After `patience` consecutive checks without a new heartbeat, calls `last_resort`
-    /// once on the watchdog thread. It should log the message and exit with an error.
+    /// Checks the heartbeat at the interval `every`. After `patience` consecutive checks without a new
+    /// heartbeat, calls `last_resort` once on the watchdog thread. It should log the message and exit with an
+    /// error.
     ///
     /// Counts checks instead of time, so that a process isn't ended when it wakes up after being suspended.
     pub fn start(

@@ -1,4 +1,5 @@
-//! Formats `tracing` events as log lines. Values are escaped, so that text from hosts, helpers or brokers can't forge lines or fields.
+//! Formats `tracing` events as log lines. Values are escaped, so that text from hosts, helpers or brokers
+//! can't forge lines or fields.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -36,8 +37,9 @@ pub struct LogLayer {
 }
 
 impl LogLayer {
-    /// Writes lines in `format` to `sink`, without events below `level`. For the systemd journal, each line gets a priority prefix,
-    /// and text lines have no time. `host` is the value of that field in lines that don't have one.
+    /// Writes lines in `format` to `sink`, without events below `level`. For the systemd journal, each line
+    /// gets a priority prefix, and text lines have no time. `host` is the value of that field in lines that
+    /// don't have one.
     pub fn new(format: LogFormat, level: LogLevel, sink: Sink, is_journal: bool, host: Option<&str>) -> Self {
         let level = match level {
             LogLevel::Debug => Level::DEBUG,
@@ -63,10 +65,11 @@ impl LogLayer {
         self
     }
 
-    /// Filters events of libraries, whose low levels may even contain credentials: normally only warnings and errors are logged.
-    /// The NATS client logs every failed connection attempt as an error. These are left out, because the link reports them at a
-    /// limited rate.
+    /// Filters events of libraries, whose low levels may even contain credentials: normally only warnings and
+    /// errors are logged. The NATS client logs every failed connection attempt as an error. These are left
+    /// out, because our own code for the connection reports them at a limited rate.
     fn wants(&self, target: &str, level: Level) -> bool {
+        // In `tracing`, a more verbose level is the greater one.
         let limit = if target.starts_with("quartermaster") {
             self.level
         } else if target == "async_nats::connector" && self.level < Level::DEBUG {
@@ -100,6 +103,7 @@ struct LogFields(Vec<(String, FieldValue)>);
 #[derive(Debug, Clone)]
 enum FieldValue {
     Text(String),
+    /// A number or a boolean, which JSON has without quotes.
     Bare(String),
 }
 
@@ -207,6 +211,8 @@ where
         if !self.wants(&target, level) {
             return;
         }
+
+        // The most specific value of a field wins: the event's own, then that of the innermost span.
         let mut fields = LogFields::default();
         if let Some(host) = &self.host {
             fields.set("host", FieldValue::Text(host.clone()));
@@ -298,10 +304,13 @@ struct LineKind {
 }
 
 impl LineLimit {
-    /// Returns `None` if the line must be left out; otherwise the number of lines left out since the last one.
+    /// Returns `None` if the line must be left out; otherwise the number of lines left out since the last
+    /// one.
     fn admit(&self, kind: Identifier, now: Instant) -> Option<u64> {
         let mut kinds = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let kind = kinds.entry(kind).or_insert(LineKind { full: now, left_out: 0 });
+
+        // A token bucket in one timestamp: each line postpones the time at which it is full again.
         let full = kind.full.max(now) + REFILL_EVERY;
         if full > now + REFILL_EVERY * BURST {
             kind.left_out += 1;
@@ -315,8 +324,8 @@ impl LineLimit {
 /// Maximum length of a value in a log line, in bytes. Longer values are truncated.
 const MAX_VALUE: usize = 8 * 1024;
 
-/// True for characters that could end a line, move the cursor or reorder text: control characters, line separators and
-/// bidirectional marks.
+/// True for characters that could end a line, move the cursor or reorder text: control characters, line
+/// separators and bidirectional marks.
 pub(crate) fn is_harmful(c: char) -> bool {
     c.is_control()
         || matches!(c, '\u{2028}' | '\u{2029}' | '\u{200b}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' | '\u{feff}')
@@ -328,7 +337,8 @@ fn bounded(text: &str) -> (&str, usize) {
     (text.get(..end).unwrap_or_default(), text.len().saturating_sub(end))
 }
 
-/// Escapes `text` for a text line. With `quote`, it is quoted if it is empty or contains spaces, quotes, backslashes or `=`.
+/// Escapes `text` for a text line. With `quote`, it is quoted if it is empty or contains spaces, quotes,
+/// backslashes or `=`.
 pub fn plain_text(text: &str, quote: bool) -> String {
     let (shown, _) = bounded(text);
     let quote =

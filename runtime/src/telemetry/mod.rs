@@ -1,7 +1,7 @@
 //! Logging: text for terminals, JSON lines for files. Text received from the network can't forge a line.
 //!
-//! Each event is one line and one write. Every value is escaped, limited in length and has its own key. Lines for the systemd
-//! journal have a priority prefix, and text lines there have no time.
+//! Each event is one line and one write. Every value is escaped, limited in length and has its own key. Lines
+//! for the systemd journal have a priority prefix, and text lines there have no time.
 
 mod layer;
 #[cfg(feature = "otel")]
@@ -57,8 +57,9 @@ pub struct Telemetry {
     traces: Option<self::otel::Traces>,
 }
 
-/// Sets up logging for the whole process, including panics. If `format` is `None`, the format is JSON in a file and
-/// text elsewhere. `host` is the value of that field in lines that don't have one. Fails if the log file can't be opened.
+/// Sets up logging for the whole process, including panics. If `format` is `None`, the format is JSON in a
+/// file and text elsewhere. `host` is the value of that field in lines that don't have one. Fails if the log
+/// file can't be opened.
 pub fn init(
     log: &LogConfig,
     format: Option<LogFormat>,
@@ -120,7 +121,8 @@ impl Telemetry {
         }
     }
 
-    /// Reopens the log file after log rotation. Also tells the service manager, even without a log file.
+    /// Reopens the log file after log rotation. Also tells the service manager, even without a log file,
+    /// because it may be waiting for the end of a reload.
     pub fn reopen(&self) {
         notify::reloading();
         if let Some(file) = &self.file {
@@ -134,8 +136,8 @@ impl Telemetry {
         notify::ready();
     }
 
-    /// Calls [`reopen`](Self::reopen) on each SIGHUP. With neither a log file nor a service manager, SIGHUP keeps its
-    /// default action and ends the process.
+    /// Calls [`reopen`](Self::reopen) on each SIGHUP. With neither a log file nor a service manager, SIGHUP
+    /// keeps its default action and ends the process.
     pub fn reopen_on_hangup(&self) {
         if self.file.is_none() && !notify::is_managed() {
             return;
@@ -166,7 +168,8 @@ fn log_panic(panic: &std::panic::PanicHookInfo<'_>) {
     let what = panic.payload_as_str().unwrap_or_default();
     let place = panic.location().map(ToString::to_string).unwrap_or_default();
     tracing::error!(component = "panic", place, "A part of the program failed unexpectedly: {what}");
-    // A panic of the main thread ends the process. The log may be a file, so also report it on standard error.
+    // A panic of the main thread ends the process. The log may be a file, so also report it on standard
+    // error.
     if std::thread::current().name() == Some("main") {
         say(&format!("error: the program failed unexpectedly at {place}: {what}\n"));
     }

@@ -1,4 +1,5 @@
-//! Exports each cycle as an OpenTelemetry trace with a span per step, using OTLP over HTTP.
+//! Exports each attempt to provision a server as an OpenTelemetry trace with a span per step, using OTLP over
+//! HTTP.
 //!
 //! It is configured with the standard `OTEL_…` environment variables; without an endpoint nothing is sent.
 

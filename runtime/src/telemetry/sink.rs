@@ -1,4 +1,5 @@
-//! Targets for log lines: a file, and the systemd journal, which adds the time itself and reads the priority from a prefix.
+//! Targets for log lines: a file, and the systemd journal, which adds the time itself and reads the priority
+//! from a prefix.
 
 use std::fs::{File, Metadata, OpenOptions};
 use std::io;
@@ -12,7 +13,8 @@ use std::time::{Duration, Instant};
 use rustix::fs::fstat;
 use tracing::Level;
 
-/// Writes one line, including its line feed, with a single write. After an error, the line is lost and logging continues.
+/// Writes one line, including its line feed, with a single write. After an error, the line is lost and
+/// logging continues.
 pub type Sink = Arc<dyn Fn(&str) -> io::Result<()> + Send + Sync>;
 
 /// Mode of new log files: only readable for the owner and group.
@@ -23,8 +25,8 @@ const LOOSE: u32 = 0o027;
 /// Time between two checks whether the path still refers to the open file.
 const CHECK_EVERY: Duration = Duration::from_millis(100);
 
-/// A log file in append mode. It supports log rotation by copying and truncating, and by renaming, which is detected with or
-/// without a signal.
+/// A log file in append mode. It supports log rotation by copying and truncating, and by renaming, which is
+/// detected with or without a signal.
 #[derive(Debug)]
 pub struct LogFile {
     path: PathBuf,
@@ -114,7 +116,8 @@ impl LogFile {
     }
 }
 
-/// systemd sets this variable to the device and inode of the stream that is connected to the journal, separated by a colon.
+/// systemd sets this variable to the device and inode of the stream that is connected to the journal,
+/// separated by a colon.
 const STREAM: &str = "JOURNAL_STREAM";
 
 /// True if this descriptor is connected to the systemd journal.
@@ -150,7 +153,8 @@ pub(crate) fn with_priorities(text: &str) -> String {
         .collect()
 }
 
-/// Writes to standard error and ignores failures. If standard error goes to the systemd journal, the text is logged as an error.
+/// Writes to standard error and ignores failures. If standard error goes to the systemd journal, lines with
+/// an error or a warning get that priority.
 pub fn say(text: &str) {
     let _ = if is_journal(io::stderr()) {
         io::stderr().write_all(with_priorities(text).as_bytes())

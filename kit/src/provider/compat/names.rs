@@ -1,4 +1,5 @@
-//! Earlier names of the Rust kit.
+//! Names that earlier releases of this crate had. They remain so that providers written for those still
+//! compile.
 
 use crate::provider::{
     Body, CallContext, CallId, Decoded, DiagnosticSeverity, EncodeError, EncodedFrame, ErrorCode,

@@ -1,4 +1,8 @@
 //! Earlier forms of schemas, and the texts of which earlier releases computed their digests.
+//!
+//! A schema declares a provider's actions and their attributes. Its digest is stored in lock files and
+//! records of runs to detect changes, so an unchanged schema must still match after an upgrade. Releases are
+//! named by their commit, and *legacy* means the rules of 929d29f.
 
 use zeroize::Zeroizing;
 
@@ -9,8 +13,11 @@ use crate::provider::{AttrSchema, Limits, Schema, Type, Value, Warning, validate
 /// How an attribute was declared, and the rules for its values.
 #[derive(Debug, Clone, Default)]
 pub struct AttrCompat {
+    /// The default as it was written, from which each release's reading of it can be derived.
     pub(in crate::provider) default: Option<Value>,
+    /// Whether it was marked as a file path with the protocol's `path`.
     pub(in crate::provider) has_path: bool,
+    /// Whether it was marked as one with our extension `x_path`.
     pub(in crate::provider) has_x_path: bool,
     pub(in crate::provider) rules: ValueRules,
 }
@@ -25,6 +32,7 @@ impl PartialEq for AttrCompat {
 impl Eq for AttrCompat {}
 
 impl AnyEncoding {
+    /// Wraps values of type `any` as `{"value":…,"type":…}`: those inside other types, none, or all.
     pub(in crate::provider) fn write(self, ty: &Type, value: Value) -> Value {
         match self {
             Self::Nested => wrap_any(ty, value),
@@ -44,6 +52,7 @@ impl AnyEncoding {
 
 /// The schema in the output of the subcommand `schema`, which may be wrapped like the response to `describe`.
 pub fn unwrapped(document: &Value) -> (&Value, Option<Warning>) {
+    // Every schema has `protocol`, so a document with it is no wrapper.
     match document.get("schema").filter(|_| document.get("protocol").is_none()) {
         Some(schema) => (schema, Some(OldForm::WrappedSchema.into())),
         None => (document, None),
@@ -56,8 +65,8 @@ pub fn described(result: &Value) -> Option<(&Value, Option<Warning>)> {
     result.get("schema").map(|schema| (schema, None)).or_else(bare)
 }
 
-/// The value of a default that is JSON in a string. Most strings are valid defaults of the types `string` and `any`, so for
-/// these the JSON must begin with a quote or a bracket.
+/// The value of a default that is JSON in a string. Most strings are valid defaults of the types `string` and
+/// `any`, so for these the JSON must begin with a quote or a bracket.
 pub fn default_in_string(ty: &Type, default: &Value) -> Option<Value> {
     let text = default.as_str().filter(|text| match ty {
         Type::String => text.starts_with('"'),
@@ -103,7 +112,8 @@ impl Schema {
         [self.to_value().to_canonical(), self.canonical_313d80b9(), self.canonical_929d29f()]
     }
 
-    /// SHA-256 of the schema's canonical JSON, as release 313d80b9 computed it. Lock files accept this digest.
+    /// SHA-256 of the schema's canonical JSON, as release 313d80b9 computed it. Lock files accept this
+    /// digest.
     ///
     /// It needs the feature `digest`, which `quartermaster-proto` turns on.
     #[cfg(feature = "digest")]
@@ -113,7 +123,8 @@ impl Schema {
         Sha256::digest(self.canonical_313d80b9().as_bytes()).into()
     }
 
-    /// This release kept defaults as they were written, and ignored `x_path` in the configuration.
+    /// That release kept defaults as they were written, and ignored `x_path` in the configuration. An
+    /// action's attribute with the name `file` is a path without any mark.
     fn canonical_313d80b9(&self) -> Zeroizing<String> {
         let mut schema = self.clone();
         for attr in schema.all_attrs() {
@@ -128,7 +139,8 @@ impl Schema {
         schema.to_value().to_canonical()
     }
 
-    /// This release only knew `x_path`, and put a default into a string if it would otherwise be read as another value.
+    /// That release only knew `x_path`, and put a default into a string if it would otherwise be read as
+    /// another value.
     fn canonical_929d29f(&self) -> Zeroizing<String> {
         let mut schema = self.clone();
         for attr in schema.all_attrs() {

@@ -1,4 +1,9 @@
-//! Earlier forms of requests, results and errors.
+//! Earlier forms of requests, results and errors, so that providers written for earlier releases keep
+//! working.
+//!
+//! An *undo* is the call that a provider returns for reversing an action. It used to be requested with a
+//! boolean, and could be named `inverse` or be a list. Orchard, the program that the protocol comes from, has
+//! none of these forms.
 
 use super::OldForm;
 use crate::provider::json::Part;
@@ -8,12 +13,14 @@ use crate::provider::{
     Request, Value, Warning,
 };
 
-/// The action of an [`Invocation`] that stands for several calls. No schema can declare it, because it isn't a valid name.
+/// The action of an [`Invocation`] that stands for several calls. No schema can declare it, because it isn't
+/// a valid name.
 const SEVERAL: &str = "x/several";
 const CALLS: &str = "calls";
 
 impl Invocation {
-    /// An undo that consists of these calls, which are made in this order. Orchard doesn't accept more than one.
+    /// An undo that consists of these calls, which are made in this order. Orchard doesn't accept more than
+    /// one.
     pub fn all(calls: impl IntoIterator<Item = Self>) -> Option<Self> {
         let mut calls: Vec<Self> = calls.into_iter().flat_map(Self::into_calls).collect();
         if calls.len() < 2 {
@@ -55,6 +62,7 @@ pub fn upgrade_result(mut members: Members, warnings: &mut Vec<Warning>) -> Memb
         warnings.push(OldForm::Inverse.into());
         members.insert("undo".to_owned(), inverse);
     }
+    // Only a result with none of the protocol's members is taken for the outputs themselves.
     if has_undo || members.is_empty() || members.contains_key("outputs") {
         return members;
     }
@@ -74,8 +82,9 @@ pub fn encode_with_boolean_undo(request: &Request, limits: &Limits) -> Result<En
 }
 
 impl ProviderError {
-    /// Whether the provider couldn't decode a request because its member `undo` isn't a boolean. The action hasn't started
-    /// then. The code alone doesn't prove this, because a provider may pass on the `invalid_request` of another service.
+    /// Whether the provider couldn't decode a request because its member `undo` isn't a boolean. The action
+    /// hasn't started then. The code alone doesn't prove this, because a provider may pass on the
+    /// `invalid_request` of another service.
     pub fn wants_boolean_undo(&self) -> bool {
         let text = format!("{} {}", self.message, self.detail.as_deref().unwrap_or_default()).to_lowercase();
         let has = |wanted: &[&str]| {
@@ -85,6 +94,7 @@ impl ProviderError {
             && self.more.state.is_none_or(|state| state == DoneState::None)
             && self.more.undo.is_none()
             && has(&["undo"])
+            // There is no code for this, so the words of the provider's decoder have to tell.
             && (has(&["bool", "boolean"]) || text.contains("`undo` is missing or of another type"))
     }
 }
@@ -94,6 +104,7 @@ impl ErrorCode {
     #[must_use]
     pub fn treated_as(&self) -> Self {
         let Self::Other(code) = self else { return self.clone() };
+        // The earlier names of four codes.
         match &**code {
             "invalid_attrs" => Self::ValidationFailed,
             "invalid_config" => Self::ConfigureFailed,

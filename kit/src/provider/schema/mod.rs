@@ -1,4 +1,8 @@
 //! The schema of a provider, and the validation of attributes and outputs with it.
+//!
+//! A *provider* is a program that runs actions for a *host*, such as Quartermaster or Orchard, where the
+//! protocol comes from. An *undo* is the call that it returns for reversing an action. In messages, a value
+//! of type `any` can have a *wrapper* that names its actual type: `{"value":…,"type":…}`.
 
 mod read;
 mod write;
@@ -15,15 +19,37 @@ use super::{
 };
 use crate::text::escape_bounded;
 
+/// The attributes of a configuration or an action, by name. [`Declared`] checks values against them.
 pub type Attrs = BTreeMap<String, AttrSchema>;
 
+/// What a provider declares about itself: its configuration, its actions and its extensions.
+///
+/// ```
+/// use quartermaster_kit::provider::{Declared as _, Members, Schema, Value};
+///
+/// let printed = br#"{"name": "dns", "version": "1.0.0", "protocol": "1", "actions": {"add": {"attrs": {
+///     "name": {"type": "string", "required": true},
+///     "ttl": {"type": "number", "default": 300}
+/// }}}}"#;
+/// let schema = Schema::from_probe(printed)?.value;
+/// let attrs = &schema.actions["add"].attrs;
+///
+/// let given = Members::from([("name".to_owned(), Value::from("web1"))]);
+/// assert_eq!(attrs.check(&given).unwrap()["ttl"].as_u64(), Some(300));
+///
+/// let errors = attrs.check(&Members::new()).unwrap_err();
+/// assert_eq!(errors[0].to_string(), "`name`: required, expected string");
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Schema {
+    /// What the provider calls itself. A schema with an empty name is refused.
     pub name: String,
     /// Can be any text.
     pub version: String,
     /// Attributes of `configure`.
     pub config: Attrs,
+    /// What `execute` can run, by name.
     pub actions: BTreeMap<String, ActionSchema>,
     /// Declared extensions of the protocol; `None` if there are none.
     pub extensions: Option<Extensions>,
@@ -31,8 +57,10 @@ pub struct Schema {
     pub protocols: Vec<String>,
 }
 
+/// The inputs and outputs of an action, and how a host may call it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ActionSchema {
+    /// What the action does, for people. May be empty.
     pub description: String,
     /// Inputs of the action.
     pub attrs: Attrs,
@@ -51,7 +79,9 @@ pub struct ActionSchema {
 /// An attribute, or the outputs of an action.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AttrSchema {
+    /// The type to which values are converted; `any` if none is declared.
     pub ty: Type,
+    /// Whether the value must not be null. It may only be omitted if there is a default.
     pub required: bool,
     /// As declared. Converted to the type when used.
     pub default: Option<Value>,
@@ -65,6 +95,7 @@ pub struct AttrSchema {
     pub deprecated: Option<String>,
     /// Allowed values, converted to the type. Empty if all values are allowed.
     pub choices: Vec<Value>,
+    /// How the attribute was written, for the rules of earlier releases. Comparisons ignore it.
     pub compat: AttrCompat,
 }
 
@@ -76,12 +107,15 @@ impl AttrSchema {
 }
 
 impl ActionSchema {
-    /// Converts outputs to their declared types and removes the wrappers of `any` values. Missing outputs become null.
+    /// Converts outputs to their declared types and removes the wrappers of `any` values. Missing outputs
+    /// become null.
     ///
     /// # Errors
     /// All differences from the declaration. The action was executed nevertheless.
     pub fn read_outputs(&self, outputs: &Members) -> Result<Members, Vec<ValidationError>> {
         let Some(declared @ AttrSchema { ty, .. }) = &self.outputs else { return Ok(outputs.clone()) };
+        // `is_legacy` is configured for providers of an early release. Their outputs are checked, but neither
+        // completed nor converted.
         let rules = declared.rules();
         let mut outputs = outputs.clone();
         if let Type::Object(fields) = ty
@@ -110,8 +144,8 @@ impl ActionSchema {
 }
 
 impl Schema {
-    /// Validates an undo returned by a provider and removes the wrappers of `any` values from its attributes. Returns a warning
-    /// if it is invalid; Orchard fails the step in this case.
+    /// Validates an undo returned by a provider and removes the wrappers of `any` values from its attributes.
+    /// Returns a warning if it is invalid; Orchard fails the step in this case.
     pub fn read_undo(&self, undo: &mut Invocation) -> Option<Warning> {
         let wrong = |undo: &Invocation, what: String| Warning::BadUndo { action: shown(&undo.action), what };
         let Some(declared) = self.actions.get(&undo.action) else {
@@ -129,18 +163,19 @@ impl Schema {
             Some(declared) => Invocation { attrs: declared.attrs.write(call.attrs), ..call },
             None => call,
         };
+        // One undo can stand for a list of calls, each with its own action and attributes.
         Invocation::all(undo.clone().into_calls().into_iter().map(write)).unwrap_or(undo)
     }
 }
 
 /// Operations on values with declared attributes.
 pub trait Declared {
-    /// Validates values and converts them to their declared types. Missing attributes get their default or are omitted if there
-    /// is none. `null` is kept.
+    /// Validates values and converts them to their declared types. Missing attributes get their default or
+    /// are omitted if there is none. `null` is kept.
     ///
     /// # Errors
-    /// All problems with their paths: missing required attributes, unknown attributes, wrong types, and values that are not
-    /// allowed.
+    /// All problems with their paths: missing required attributes, unknown attributes, wrong types, and
+    /// values that are not allowed.
     fn check(&self, given: &Members) -> Result<Members, Vec<ValidationError>>;
 
     /// Prepares validated values for sending: wraps values of type `any` inside other types.
@@ -187,6 +222,7 @@ impl AttrSchema {
     /// Validates one attribute. Returns `None` if it is omitted.
     fn value(&self, name: &str, given: Option<&Value>) -> Result<Option<Value>, Vec<ValidationError>> {
         let complain = |message: String| Err(vec![ValidationError { path: Path::of(name), message }]);
+        // For providers of an early release, null counts as absent and gets the default.
         let given = given.filter(|given| !(given.is_null() && self.rules().is_legacy));
         match given.or(self.default.as_ref()) {
             None | Some(Value::Null) if self.required => {

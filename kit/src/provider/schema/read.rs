@@ -1,4 +1,8 @@
-//! Decodes and validates schemas.
+//! Decodes and validates schemas, in which provider programs declare their configuration and actions.
+//!
+//! The format comes from Orchard, another program that runs providers; members that begin with `x_` are our
+//! extensions. A *fault* makes the schema invalid. An `OldForm`, which only our earlier releases defined, is
+//! accepted with a warning.
 
 use std::time::Duration;
 
@@ -26,6 +30,7 @@ const MAX_VALUES: usize = 16 << 20;
 pub struct SchemaFault {
     /// Such as `actions.record_create.attrs.ttl`.
     pub place: String,
+    /// What is wrong there, such as `expected a list of strings`.
     pub message: String,
 }
 
@@ -79,6 +84,7 @@ impl Schema {
         match parse(unmarked.unwrap_or(text), &Limits::PROVIDER_SCHEMA) {
             Err(error) => missing(format!("the output is not a single JSON document: {error}")),
             Ok(parsed) => {
+                // The schema may be wrapped as `{"schema": …}`, which is accepted with a warning.
                 let (document, wrapped) = unwrapped(&parsed.value);
                 let mut read = Self::from_value(document)?;
                 read.warnings.extend(wrapped);
@@ -256,8 +262,8 @@ impl SchemaReader {
         let mut attrs = Attrs::new();
         for (name, at) in self.each(at, member) {
             let Some(mut attr) = self.attr(&at, &name) else { continue };
-            // In Orchard, configuration attributes have the member `path`, but an action's attribute is only a path if its name
-            // is `file`. `x_path` is our extension.
+            // In Orchard, configuration attributes have the member `path`, but an action's attribute is only
+            // a path if its name is `file`. `x_path` is our extension.
             attr.compat.has_path = member == "config" && self.flag(&at, "path").unwrap_or_default();
             attr.is_path =
                 attr.compat.has_path || attr.compat.has_x_path || (member != "config" && name == FILE);
@@ -285,6 +291,7 @@ impl SchemaReader {
 
     /// Returns `None` and reports an error if the type is invalid.
     fn attr(&mut self, at: &SchemaObject<'_>, name: &str) -> Option<AttrSchema> {
+        // The limit of memory is exceeded, which `counted` has already reported.
         if self.values > MAX_VALUES {
             return None;
         }
@@ -296,12 +303,14 @@ impl SchemaReader {
         attr.description = self.text(at, "description");
         attr.sensitive = self.flag(at, "x_sensitive").unwrap_or_default();
         attr.deprecated = Some(self.text(at, "x_deprecated")).filter(|text| !text.is_empty());
+        // `compat` keeps what was written, because earlier releases interpreted it differently.
         attr.compat.has_x_path = self.flag(at, "x_path").unwrap_or_default();
         attr.compat.default = at.get("default").cloned();
         attr.default = at.get("default").and_then(|default| self.default(&attr.ty, default));
         let default = attr.default.as_ref().map(|default| validate_at(Path::of(name), &attr.ty, default));
         if let Some(Err(complaints)) = &default {
-            // Only a warning: an invalid default matters only if the attribute is omitted, and causes an error then.
+            // Only a warning: an invalid default matters only if the attribute is omitted, and causes an
+            // error then.
             for complaint in complaints {
                 self.warn(at.inside("default"), &complaint.to_string());
             }
@@ -315,7 +324,8 @@ impl SchemaReader {
         Some(attr)
     }
 
-    /// A string is only decoded if it isn't a valid default as it is.
+    /// Older schemas write a default as JSON in a string, such as `"[1]"`. A string is only decoded if it
+    /// isn't a valid default as it is.
     fn default(&mut self, ty: &Type, default: &Value) -> Option<Value> {
         let is_invalid = |_: &Value| validate_at(Path::default(), ty, default).is_err();
         let Some(decoded) = default_in_string(ty, default).filter(is_invalid) else {
@@ -358,6 +368,7 @@ impl SchemaReader {
                 extensions.max_in_flight = 1;
             }
         }
+        // Every member but these two names an optional feature of the protocol, and says if it is offered.
         let own = ["require", "max_in_flight"];
         for (name, value) in at.members.iter().filter(|(name, _)| !own.contains(&name.as_str())) {
             match value {

@@ -1,17 +1,20 @@
-//! Writes schemas as JSON and as text for people, and describes the differences between two.
+//! Writes schemas as JSON and as text for people, and describes the differences between two. A schema
+//! declares the configuration and the actions of a provider program. Members that begin with `x_` are our
+//! extensions.
 
 use crate::provider::{ActionSchema, AttrSchema, Attrs, Extensions, PROTOCOL, Path, Schema, Segment, Value};
 use crate::text::escape_bounded;
 use crate::time::whole_ms;
 
 impl Schema {
-    /// Encodes the schema as a document without its envelope. Default values are omitted, and types are written in canonical
-    /// form.
+    /// Encodes the schema itself, without `{"schema":…}` around it. Default values are omitted, and types are
+    /// written in canonical form.
     pub fn to_value(&self) -> Value {
         self.to_value_with("path")
     }
 
-    /// `is_path` is the name of the member that marks paths in the configuration.
+    /// `is_path` is the name of the member that marks paths in the configuration. An earlier release wrote
+    /// `x_path`, and its text is still needed to compare digests.
     pub(in crate::provider) fn to_value_with(&self, is_path: &str) -> Value {
         let actions = self.actions.iter().map(|(name, action)| (name.as_str(), action.to_value()));
         object([
@@ -52,6 +55,7 @@ impl ActionSchema {
     fn to_value(&self) -> Value {
         object([
             ("description", text(&self.description)),
+            // The protocol has `path` only in the configuration, so actions always need our extension.
             ("attrs", Some(attrs(&self.attrs, "x_path"))),
             ("outputs", self.outputs.as_ref().map(|outputs| outputs.to_value("x_path"))),
             ("x_idempotent", flag(self.idempotent)),
@@ -92,8 +96,8 @@ impl Extensions {
 const MAX_TEXT: usize = 200;
 
 impl Schema {
-    /// Formats the schema as plain text: name, version, configuration, and actions with their attributes and outputs. Text from
-    /// the provider is escaped and shortened. Sensitive defaults are not shown.
+    /// Formats the schema as plain text: name, version, configuration, and actions with their attributes and
+    /// outputs. Text from the provider is escaped and shortened. Sensitive defaults are not shown.
     pub fn to_text(&self) -> String {
         let mut lines = vec![format!("{} {} (protocol 1)", safe(&self.name), safe(&self.version))];
         if let Some(extensions) = &self.extensions {
@@ -177,7 +181,8 @@ fn safe(text: &str) -> String {
 const MAX_DIFFERENCES: usize = 20;
 
 impl Schema {
-    /// Describes up to twenty differences from `other`, one sentence each. Empty if the schemas are equivalent.
+    /// Describes up to twenty differences from `other`, one sentence each. Empty if the schemas are
+    /// equivalent. The defaults and choices of sensitive attributes are not shown.
     pub fn differences(&self, other: &Self) -> Vec<String> {
         let mut found = Vec::new();
         compare(&mut Path::default(), &self.to_value(), &other.to_value(), &mut found);
@@ -193,9 +198,15 @@ fn compare(path: &mut Path, before: &Value, after: &Value, found: &mut Vec<Strin
         found.push(format!("`{path}` was {}, is {}", json(before), json(after)));
         return;
     };
+
+    let hides_values = is_sensitive(before) || is_sensitive(after);
     for name in old.keys().chain(new.keys().filter(|name| !old.contains_key(*name))) {
         path.0.push(Segment::Key(name.clone()));
+        let is_secret = hides_values && matches!(name.as_str(), "default" | "x_enum");
         match (old.get(name), new.get(name)) {
+            (Some(before), Some(after)) if is_secret && before != after => {
+                found.push(format!("`{path}` has changed"));
+            }
             (Some(before), Some(after)) => compare(path, before, after, found),
             (Some(_), None) => found.push(format!("`{path}` was removed")),
             _ => found.push(format!("`{path}` was added")),
@@ -205,6 +216,11 @@ fn compare(path: &mut Path, before: &Value, after: &Value, found: &mut Vec<Strin
             return;
         }
     }
+}
+
+/// Whether this part of an encoded schema is a sensitive attribute.
+fn is_sensitive(part: &Value) -> bool {
+    part.get("x_sensitive").and_then(Value::as_bool) == Some(true)
 }
 
 fn json(value: &Value) -> String {

@@ -1,4 +1,8 @@
 //! Errors of calls and their codes.
+//!
+//! A *host*, such as Quartermaster, calls the actions of a *provider* program. The code tells it whether it
+//! may retry, and whether there may be something to reverse with an *undo* call. The protocol comes from
+//! Orchard, another host.
 
 use std::fmt;
 use std::time::Duration;
@@ -15,11 +19,22 @@ const MAX_SHOWN: usize = 200;
 
 /// Why a call failed, created by the provider or by the host.
 ///
-/// The message may contain secrets that the provider received. Apply a [`Mask`](crate::provider::Mask) before logging it. `Display` shows
-/// the code and the message, escaped and shortened.
+/// The message may contain secrets that the provider received. Apply a [`Mask`](crate::provider::Mask) before
+/// logging it. `Display` shows the code and the message, escaped and shortened.
+///
+/// ```
+/// use quartermaster_kit::provider::{ErrorCode, ProviderError};
+///
+/// let error = ProviderError::new(ErrorCode::Unavailable, "the zone is locked")
+///     .with_detail("a transfer to ns2 is in progress");
+///
+/// assert!(error.code.may_retry());
+/// assert_eq!(error.to_string(), "unavailable: the zone is locked");
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{code}: {}", escape_bounded(message, MAX_SHOWN))]
 pub struct ProviderError {
+    /// Tells the host whether something may have changed, and whether a retry may succeed.
     pub code: ErrorCode,
     /// A short message, not escaped.
     pub message: String,
@@ -45,14 +60,19 @@ pub struct ErrorExtensions {
 named_enum! {
     /// How much of a failed call was done.
     pub enum DoneState {
+        /// Nothing was changed.
         None = "none",
+        /// Some of the changes were made.
         Partial = "partial",
+        /// All changes were made, although the call failed.
         Done = "done",
     }
 }
 
 named_enum! {
+    /// Whether a [`Diagnostic`] stands in the way of the action.
     pub enum DiagnosticSeverity {
+        /// The action can't run with these attributes.
         Error = "error",
         /// The action works, but may not do what was intended.
         Warning = "warning",
@@ -62,6 +82,7 @@ named_enum! {
 /// A problem with an attribute.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Diagnostic {
+    /// A diagnostic that is received without one is an error.
     pub severity: DiagnosticSeverity,
     /// The attribute; empty for the whole call.
     pub path: Path,
@@ -70,16 +91,19 @@ pub struct Diagnostic {
 }
 
 impl ProviderError {
+    /// An error without detail and extensions. `code` is an [`ErrorCode`] or a [`HostCode`].
     pub fn new(code: impl Into<ErrorCode>, message: impl Into<String>) -> Self {
         Self { code: code.into(), message: message.into(), detail: None, more: Box::default() }
     }
 
+    /// Sets the longer explanation, such as the output of a command. `Display` doesn't show it.
     #[must_use]
     pub fn with_detail(mut self, detail: impl Into<String>) -> Self {
         self.detail = Some(detail.into());
         self
     }
 
+    /// Tells the host how much of the call was done (`x_state`).
     #[must_use]
     pub fn with_state(mut self, state: DoneState) -> Self {
         self.more.state = Some(state);
@@ -109,6 +133,7 @@ impl ProviderError {
             extension_member(members, "x_retry_after_ms", warnings, Value::as_u64).map(Duration::from_millis);
         found.more.state =
             extension_member(members, "x_state", warnings, |value| DoneState::from_name(value.as_str()?));
+        // An early release allowed a list of calls as an undo. `Invocation::all` makes one of them all.
         found.more.undo =
             extension_member(members, "x_undo", warnings, |undo| undo_calls(undo, &mut Vec::new()))
                 .and_then(Invocation::all);
@@ -133,7 +158,8 @@ impl ProviderError {
     }
 }
 
-/// Reads an optional extension member. Returns `None` if it is missing, null or invalid, and adds a warning if it is invalid.
+/// Reads an optional extension member. Returns `None` if it is missing, null or invalid, and adds a warning
+/// if it is invalid.
 fn extension_member<T>(
     members: &Members,
     member: &'static str,
@@ -186,7 +212,9 @@ impl Diagnostic {
 pub enum ErrorCode {
     /// `invalid_request`: the request is malformed or not understood.
     InvalidRequest,
+    /// `unknown_method`: the provider doesn't implement the request's method.
     UnknownMethod,
+    /// `unknown_action`: the provider has no action with this name.
     UnknownAction,
     /// `validation_failed`: a value is missing or invalid. Nothing was changed.
     ValidationFailed,
@@ -210,13 +238,15 @@ pub enum ErrorCode {
     Cancelled,
     /// A provider's own code. Treated like `execute_failed`.
     Other(Box<str>),
-    /// An error created by the host. Providers can't send these codes: when received, they become [`ErrorCode::Other`].
+    /// An error created by the host. Providers can't send these codes: when received, they become
+    /// [`ErrorCode::Other`].
     Host(HostCode),
 }
 
 named_enum! {
     /// Errors created by the host.
     pub enum HostCode {
+        /// The provider's program could not be started.
         SpawnFailed = "host.spawn_failed",
         /// The schema is invalid.
         BadSchema = "host.bad_schema",
@@ -224,7 +254,9 @@ named_enum! {
         UnsupportedProtocol = "host.unsupported_protocol",
         /// The checksum of the executable differs from the pinned one.
         ChecksumMismatch = "host.checksum_mismatch",
+        /// The provider didn't reply in time.
         Timeout = "host.timeout",
+        /// The provider's process ended before it replied.
         Exited = "host.exited",
         /// A line is not a valid message, or a reply doesn't match any call.
         BadFrame = "host.bad_frame",
@@ -295,6 +327,7 @@ impl ErrorCode {
 
     /// Whether the code guarantees that nothing was changed.
     pub fn nothing_done(&self) -> bool {
+        // `treated_as` maps earlier names to today's codes, and a provider's own to `ExecuteFailed`.
         !matches!(
             self.treated_as(),
             Self::ExecuteFailed | Self::InternalError | Self::Cancelled | Self::Host(_)
@@ -310,6 +343,7 @@ impl From<HostCode> for ErrorCode {
 
 impl fmt::Display for ErrorCode {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // A provider's own code must not look like one of the host's in a log.
         let poses_as_host = matches!(self, Self::Other(code) if code.starts_with("host."));
         write!(out, "{}{}", if poses_as_host { "provider:" } else { "" }, escape_bounded(self.as_str(), 60))
     }

@@ -1,6 +1,8 @@
 //! Messages between host and provider, one per line: what all have in common, and how a host decodes them.
 //!
-//! Names that begin with `x_` or `x/` are our extensions, the others are defined by Orchard.
+//! A *provider* is a program that runs actions for a *host*, such as Quartermaster, and a *frame* is one
+//! message. Names that begin with `x_` or `x/` are our extensions. The others are defined by Orchard, another
+//! host.
 
 pub(super) mod error;
 pub(super) mod reply;
@@ -40,6 +42,7 @@ pub type EncodedFrame = Zeroizing<Vec<u8>>;
 /// Why a message couldn't be encoded. Nothing was sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum EncodeError {
+    /// The line would exceed [`Limits::max_bytes`].
     #[error("the frame has {size} bytes, more than the limit of {limit}; it was not sent")]
     TooLarge {
         /// Bytes, without the line feed.
@@ -47,8 +50,14 @@ pub enum EncodeError {
         /// Bytes.
         limit: usize,
     },
+    /// The message would exceed [`Limits::max_depth`].
     #[error("the frame is nested {depth} levels deep, more than the limit of {limit}; it was not sent")]
-    TooDeep { depth: usize, limit: usize },
+    TooDeep {
+        /// Its nesting, including the objects around the values.
+        depth: usize,
+        /// The maximum nesting.
+        limit: usize,
+    },
 }
 
 impl From<EncodeError> for ProviderError {
@@ -77,6 +86,7 @@ fn encode_frame(fields: Vec<(&str, Part<'_>)>, limits: &Limits) -> Result<Encode
 pub enum Frame {
     /// Only white space.
     Blank,
+    /// The result or the error of a call. The host must check whether it has sent that call.
     Reply(Reply),
     /// The progress of a running call. The host must check whether the provider may send it.
     Progress(Progress),
@@ -89,34 +99,48 @@ pub enum Frame {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum FrameError {
+    /// The line exceeds the maximum length.
     #[error("a line of more than {limit} bytes")]
     TooLarge {
         /// Bytes.
         limit: usize,
     },
+    /// The line exceeds [`Limits::max_items`].
     #[error("a line with more than {limit} values")]
     TooMany {
         /// Maximum number of values.
         limit: usize,
     },
+    /// The line is binary data, or text in another encoding.
     #[error("the line is not UTF-8 at byte {offset}")]
     NotUtf8 {
         /// Offset of the first invalid byte.
         offset: usize,
     },
+    /// The line is text that can't be parsed, such as a banner.
     #[error("the line is not JSON: {0}")]
     NotJson(SyntaxError),
+    /// The line is valid JSON, but every message must be an object.
     #[error("the line is {found}, not an object")]
-    NotObject { found: &'static str },
+    NotObject {
+        /// What it is instead, as [`Value::kind`] names it.
+        found: &'static str,
+    },
     /// The id is not a 64-bit integer.
     #[error("the id is {found}, not a 64-bit integer")]
-    BadId { found: &'static str },
+    BadId {
+        /// What it is instead, as [`Value::kind`] names it.
+        found: &'static str,
+    },
     /// A reply without an id.
     #[error("a response without an id")]
     NoId,
     /// The provider sent a request, but only the host can do that.
     #[error("a request with id {id}, but only the host can send requests")]
-    UnexpectedRequest { id: CallId },
+    UnexpectedRequest {
+        /// The id that the provider gave its request.
+        id: CallId,
+    },
     /// The error in a reply has the wrong format.
     #[error("in the error of call {id}, `{member}` has the wrong type")]
     BadError {
@@ -127,7 +151,10 @@ pub enum FrameError {
     },
     /// A reply to a call that was never sent.
     #[error("a response to call {id}, which was never sent")]
-    NotIssued { id: CallId },
+    NotIssued {
+        /// The id in the reply.
+        id: CallId,
+    },
     /// The result doesn't match the called method.
     #[error("{0}")]
     BadResult(String),
@@ -142,8 +169,8 @@ impl FrameError {
         }
     }
 
-    /// Whether the line isn't part of the protocol at all, such as a banner or a log line. With `stray_stdout: log`, such lines
-    /// are tolerated after the handshake.
+    /// Whether the line isn't part of the protocol at all, such as a banner or a log line. With the setting
+    /// `stray_stdout: log`, such lines are tolerated.
     pub const fn is_stray(&self) -> bool {
         matches!(self, Self::NotUtf8 { .. } | Self::NotJson(_) | Self::NotObject { .. })
     }
@@ -237,7 +264,8 @@ fn notification(members: &Members, warnings: &mut Vec<Warning>) -> Frame {
     Frame::Dropped
 }
 
-/// Something that was accepted although it violates the protocol. Should be logged once per kind and provider.
+/// Something that was accepted although it violates the protocol. Should be logged once per kind and
+/// provider.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, thiserror::Error)]
 #[non_exhaustive]
 pub enum Warning {
@@ -252,7 +280,10 @@ pub enum Warning {
     Replaced,
     /// An extension member (`x_…`) has an unknown format and was ignored.
     #[error("`{member}` has an unknown format and was ignored")]
-    Ignored { member: &'static str },
+    Ignored {
+        /// Its name, or `x/progress` for a whole progress report.
+        member: &'static str,
+    },
     /// A result has this member instead of `outputs`.
     #[error("the response has no `outputs`; its member `{name}` is ignored")]
     MissingOutputs {
@@ -270,6 +301,7 @@ pub enum Warning {
     Schema {
         /// Such as `config.retries`.
         place: String,
+        /// What is wrong there.
         message: String,
     },
     /// An undo doesn't match the schema.
@@ -277,6 +309,7 @@ pub enum Warning {
     BadUndo {
         /// Escaped and shortened.
         action: String,
+        /// The mismatch, as the end of a sentence: `which the schema does not declare`.
         what: String,
     },
     /// A form that Orchard doesn't have.
@@ -287,7 +320,9 @@ pub enum Warning {
 /// A decoded value, and deviations that were tolerated.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Decoded<T> {
+    /// It can be used even if there are warnings.
     pub value: T,
+    /// What the sender should correct, for the caller to log.
     pub warnings: Vec<Warning>,
 }
 
@@ -297,6 +332,7 @@ impl<T> Decoded<T> {
         Self { value, warnings: Vec::new() }
     }
 
+    /// Converts the value and keeps the warnings.
     pub fn map<U>(self, change: impl FnOnce(T) -> U) -> Decoded<U> {
         Decoded { value: change(self.value), warnings: self.warnings }
     }

@@ -1,4 +1,7 @@
 //! What a provider sends: replies, their interpretation for each method, and progress reports.
+//!
+//! A *provider* is a program that runs actions for a *host*, such as Quartermaster or Orchard, where the
+//! protocol comes from. With a result it can return an *undo*, the call that reverses the action.
 
 use super::{encode_frame, shown};
 use crate::provider::compat::schema::described;
@@ -9,28 +12,35 @@ use crate::provider::{
     ProviderError, Schema, SchemaError, Value, Warning,
 };
 
+/// A provider's answer to one request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reply {
     /// The id of the request.
     pub id: CallId,
+    /// The result or the error. If a line has both, the error counts.
     pub body: Body,
 }
 
-/// The content of a reply. The host knows which method it called and interprets the reply with the function of the same name.
+/// The content of a reply. The host knows which method it called and interprets the reply with the function
+/// of the same name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Body {
     /// The result; null if the reply has neither `result` nor `error`.
     Result(Value),
+    /// The call failed, and this is the reply's member `error`.
     Error(Box<ProviderError>),
 }
 
-/// The state of an earlier step.
+/// The state of an earlier step (a call of an action), for which a host asks if it has missed the reply.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LookupResult {
     /// Unknown step: it is safe to send it again.
     Absent,
+    /// The step has started and has no result yet.
     Running,
+    /// The step succeeded with these outputs and this undo.
     Done(Executed),
+    /// The step ended with this error. The lookup itself succeeded.
     Failed(Box<ProviderError>),
 }
 
@@ -131,6 +141,7 @@ impl Body {
 
     /// Creates the reply to `execute`. For providers.
     pub fn executed(done: Executed) -> Self {
+        // One `Invocation` can stand for several calls, which are sent as a list.
         let undo = done.undo.map(|undo| ("undo", undo.several().cloned().unwrap_or_else(|| undo.into())));
         Self::Result([("outputs", done.outputs.into())].into_iter().chain(undo).collect())
     }
@@ -157,7 +168,8 @@ pub enum UndoRequest {
     /// No undo. The member `undo` is omitted.
     #[default]
     Never,
-    /// Only if the action has one: `"undo":{"requested":false}`. Orchard sends the equivalent `{}`, which is false in Python.
+    /// Only if the action has one: `"undo":{"requested":false}`. Orchard sends the equivalent `{}`, which is
+    /// false in Python.
     Auto,
     /// Also if the action normally keeps its changes: `"undo":{"requested":true}`.
     Always,
@@ -166,11 +178,26 @@ pub enum UndoRequest {
 /// A call to make later: the undo of an action.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Invocation {
+    /// The name of an action of the same provider.
     pub action: String,
+    /// Its inputs, which must match that action's schema.
     pub attrs: Members,
 }
 
 /// The result of an action.
+///
+/// ```
+/// use quartermaster_kit::provider::{Body, Executed, Invocation, Members, Value};
+///
+/// // The provider has added a record, and says how to remove it.
+/// let record = Members::from([("id".to_owned(), Value::from("r-17"))]);
+/// let undo = Invocation { action: "remove".to_owned(), attrs: record.clone() };
+/// let body = Body::executed(Executed { outputs: record, undo: Some(undo.clone()) });
+///
+/// // The host reads the reply.
+/// assert_eq!(body.execute()?.value.undo, Some(undo));
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Executed {
     /// Not converted to their declared types yet.
@@ -233,6 +260,7 @@ impl Executed {
         let mut warnings = Vec::new();
         let mut members = match result {
             Value::Null => Members::new(),
+            // Older providers send bare outputs, or name the undo `inverse`.
             Value::Object(members) => upgrade_result(members, &mut warnings),
             other => return Err(format!("the result must be an object but is {}", other.kind())),
         };
@@ -264,6 +292,7 @@ impl From<Invocation> for Value {
 /// Sent by the provider: the progress of a running call (extension `progress`).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Progress {
+    /// The id of the request that is being worked on.
     pub id: CallId,
     /// The amount of work done, in any unit.
     pub done: Option<Number>,

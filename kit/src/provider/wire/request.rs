@@ -1,4 +1,8 @@
 //! Requests of the host, for each method: encoding, and decoding for providers.
+//!
+//! A *provider* is a program that runs actions for a *host*, such as Quartermaster or Orchard, where the
+//! protocol comes from. A *step* is one configured call of an action, a *run* is one pass through the steps,
+//! and an *undo* is the call that reverses an action.
 
 use super::{encode_frame, members, shown};
 use crate::provider::json::Part;
@@ -16,14 +20,17 @@ const PING: &str = "x/ping";
 const LOOKUP: &str = "x/lookup";
 const VALIDATE: &str = "x/validate";
 
+/// A message from the host that the provider must answer with one reply.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Request {
+    /// Chosen by the host, and repeated in the reply.
     pub id: CallId,
+    /// The members `method` and `params`.
     pub call: Call,
 }
 
-/// A method and its parameters. Providers without extensions only receive the first four methods, without our extension
-/// members.
+/// A method and its parameters. Providers without extensions only receive the first four methods, without our
+/// extension members.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Call {
     /// Requests the schema.
@@ -48,6 +55,7 @@ pub enum Call {
 /// The provider's configuration. Values are converted to their declared types.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Configure {
+    /// The values of the attributes that the schema declares in `config`.
     pub config: Members,
     /// The active extensions. Only for providers that declare extensions.
     pub host: Option<HostHello>,
@@ -56,7 +64,9 @@ pub struct Configure {
 /// An action to run. Attributes are converted to their declared types.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Execute {
+    /// One of the names in the schema's `actions`.
     pub action: String,
+    /// The action's inputs. An optional one without a default may be missing.
     pub attrs: Members,
     /// Whether the reply should contain an undo.
     pub undo: UndoRequest,
@@ -84,6 +94,7 @@ pub struct CallContext {
 /// An action to check.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Validate {
+    /// One of the names in the schema's `actions`.
     pub action: String,
     /// `null` for values that are not known yet.
     pub attrs: Members,
@@ -108,6 +119,7 @@ pub(in crate::provider) fn encode_call(
 }
 
 impl Call {
+    /// The request's member `method`, such as `execute` or `x/ping`.
     pub const fn method(&self) -> &'static str {
         match self {
             Self::Describe => DESCRIBE,
@@ -159,8 +171,8 @@ impl CallContext {
     }
 }
 
-/// Encodes an action whose attributes are already JSON texts. The caller must have checked that each contains exactly one value of
-/// the declared type.
+/// Encodes an action whose attributes are already JSON texts. The caller must have checked that each contains
+/// exactly one value of the declared type.
 pub fn encode_raw_action(
     id: CallId,
     action: &str,
@@ -177,7 +189,9 @@ pub fn encode_raw_action(
 /// Sent by the host: cancels a running call, which must still be answered (extension `cancel`).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cancel {
+    /// The id of the request to cancel.
     pub id: CallId,
+    /// Why the host gives up, such as `cancelled`. May be empty.
     pub reason: String,
     /// Milliseconds until the process is killed.
     pub grace_ms: u64,
@@ -228,6 +242,7 @@ pub fn decode_incoming(line: &[u8], limits: &Limits) -> Result<Incoming, Request
     let Some((mut members, _)) = members else { return Ok(Incoming::Blank) };
     let params = members.remove("params");
     let method = members.get("method").and_then(Value::as_str);
+    // `None` means invalid. That is reported below, once the id for the reply is known.
     let params = match params {
         None if matches!(method, Some(CONFIGURE | EXECUTE)) => None,
         None | Some(Value::Null) => Some(Members::new()),

@@ -1,4 +1,5 @@
-//! The outermost layer: routing headers, and the secure layer in base64.
+//! The outermost layer of a Choria message, in both versions (generations) of the protocol: routing headers,
+//! and in base64 the *secure* layer, which has the content with its signature or hash.
 
 use std::borrow::Cow;
 
@@ -14,7 +15,8 @@ use crate::choria::subject;
 const V1: &str = "choria:transport:1";
 const V2: &str = "io.choria.protocol.v2.transport";
 
-/// An entry of `seen-by` or `trace`: connected server, own identity, connected server.
+/// An entry of `seen-by` or `trace`, which list who has handled a message: the broker from which it came, the
+/// handler's identity, and the broker to which it went.
 type Hop<'a> = [&'a str; 3];
 
 #[derive(Deserialize)]
@@ -83,6 +85,7 @@ pub(super) fn open(bytes: &[u8]) -> Result<OpenTransport, WireError> {
     Ok(OpenTransport { generation, reply_to, sender, secure })
 }
 
+/// Wraps the secure layer for sending. `data` is serialized empty, and `filled` then puts the content there.
 pub(super) fn seal(
     generation: Generation,
     secure: &[u8],
@@ -106,8 +109,8 @@ pub(super) fn seal(
     std::mem::take(&mut *filled(&frame, secure))
 }
 
-/// Puts bytes as base64 into the first empty string of this JSON. Base64 needs no escapes, and searching it for them would be
-/// the largest part of the work for a request.
+/// Puts bytes as base64 into the first empty string of this JSON. Base64 needs no escapes, and searching it
+/// for them would be the largest part of the work for a request.
 pub(super) fn filled(frame: &[u8], bytes: &[u8]) -> Zeroizing<Vec<u8>> {
     let place = frame.windows(3).position(|three| three == b":\"\"").map_or(0, |at| at + 2);
     let (before, after) = frame.split_at_checked(place).unwrap_or_default();

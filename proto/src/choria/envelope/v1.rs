@@ -1,4 +1,7 @@
-//! Protocol 1: secure and message layers.
+//! The two inner layers of version 1 of Choria's protocol. The *message* layer has the payload with its
+//! sender and time. The *secure* layer holds that as a JSON string, with the signature of a request or the
+//! hash of a reply. Requests are checked against Choria's schema; their signature is only passed on, as a
+//! `Proof`.
 
 use std::borrow::Cow;
 

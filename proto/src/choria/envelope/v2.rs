@@ -1,4 +1,6 @@
-//! Protocol 2: secure and message layers.
+//! The two inner layers of version 2 of Choria's protocol. The *message* layer has the payload with its
+//! sender and time. The *secure* layer holds that in base64, with the signature of a request or the hash of a
+//! reply. Requests are checked against Choria's schema; their signature is only passed on, as a `Proof`.
 
 use std::borrow::Cow;
 
@@ -80,6 +82,8 @@ struct ReplyMessage<'a> {
 }
 
 pub(super) fn request_body(request: &Request) -> Zeroizing<Vec<u8>> {
+    // `message` stays empty here. `filled` puts the base64 into the first empty string, which spares the
+    // search for characters to escape.
     let frame = json::to_secret_bytes(&RequestMessage {
         protocol: REQUEST.into(),
         message: "".into(),
@@ -186,6 +190,8 @@ pub(super) fn open_reply(bytes: &[u8]) -> Result<(Reply, Option<String>), WireEr
     Ok((reply, token))
 }
 
+/// The server's token, if the key that it names has signed `body`. Who issued the token is not verified.
+/// Servers that wait to be provisioned don't sign, so `None` is no error.
 fn signing_token(secure: SecureReply<'_>, body: &[u8]) -> Option<String> {
     let token = secure.sender?.trim().to_owned();
     let signature = STANDARD.decode(secure.signature?).ok()?;

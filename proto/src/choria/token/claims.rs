@@ -1,4 +1,8 @@
-//! Reads the claims of tokens, and reports each claim with a wrong type.
+//! Reads the claims of Choria's JSON Web Tokens, and reports each claim with a wrong type.
+//!
+//! A token's *purpose* says whose login it is: that of a new server in provisioning mode, of a configured
+//! server, or of a client. In a *trust chain*, the organisation's key signs the token of a *chain issuer*,
+//! whose key then signs further tokens.
 
 use std::collections::BTreeMap;
 
@@ -32,7 +36,8 @@ const LIMITS: Limits = Limits { max_bytes: MAX_TOKEN, max_depth: 32, max_items: 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
 pub struct StandardClaims {
     pub purpose: String,
-    /// Trust chain signatures: one, or two joined by a dot.
+    /// Trust chain signatures: the organisation's for the chain issuer, and in a token from that issuer also
+    /// a dot and the issuer's own.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tcs: Option<String>,
     /// The owner's Ed25519 public key: 64 hex digits.
@@ -41,7 +46,7 @@ pub struct StandardClaims {
     /// Expiry of the issuer's own token, in Unix seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub issexp: Option<i64>,
-    /// Issuer: free text, `I-…` or `C-…`.
+    /// Issuer: free text, `I-…` for the organisation's key, or `C-…` for a chain issuer.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub iss: Option<String>,
     /// Provisioning tokens repeat the purpose here.
@@ -77,7 +82,7 @@ impl StandardClaims {
         })
     }
 
-    /// Whether `iss` names a chain issuer.
+    /// Whether `iss` names a chain issuer: a key that the organisation's own key has allowed to sign tokens.
     pub fn is_chained(&self) -> bool {
         self.iss.as_deref().is_some_and(|iss| iss.starts_with(CHAIN_PREFIX))
     }
@@ -90,7 +95,8 @@ impl StandardClaims {
     }
 }
 
-/// Checks that the token is valid at `now`: `nbf` <= `now` < `exp`, without leeway. Missing claims are not checked.
+/// Checks that the token is valid at `now`: `nbf` <= `now` < `exp`, without leeway. Missing claims are not
+/// checked.
 pub(crate) fn check_times(claims: &StandardClaims, now: WallClock) -> Result<(), TokenError> {
     if let Some(at) = claims.exp
         && now >= WallClock::from_seconds(at)
@@ -114,6 +120,7 @@ pub(crate) fn decode(jwt: &str, key: &VerifyKey) -> Result<Claims, TokenError> {
     if !algorithm.parse::<Algorithm>().is_ok_and(|algorithm| key.algorithms().contains(&algorithm)) {
         return Err(TokenError::Algorithm { found: shown(&algorithm), expected: key.accepts() });
     }
+    // The library would read the system's clock. `check_times` uses the time that the caller passes.
     let mut validation = Validation {
         algorithms: key.algorithms(),
         validate_exp: false,

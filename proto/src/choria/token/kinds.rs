@@ -1,5 +1,12 @@
-//! The three kinds of tokens: of a server that wants to be provisioned (provisioning.jwt), of a provisioned server, and of a client
-//! such as the provisioner itself.
+//! The three kinds of tokens: of a server that wants to be provisioned (provisioning.jwt), of a provisioned
+//! server, and of a client such as the provisioner itself.
+//!
+//! The *organisation's issuer* is the key that a network trusts. It signs tokens itself, or allows a *chain
+//! issuer* to. A token from the latter is *chained*: `iss` names that key, `tcs` has the signatures that lead
+//! to the organisation, and `issexp` says when the chain issuer expires.
+//!
+//! `ou` names the organisation. A token's *purpose* says which kind it is, so that one kind can't pass for
+//! another with the same signer.
 
 use std::fmt;
 
@@ -14,8 +21,8 @@ use super::{
 use crate::choria::chain::{self, ChainError};
 use crate::choria::token::shown;
 
-/// The claims of a provisioning token, with the names and the order of the Choria Provisioner. `Debug` shows neither the token
-/// nor the password.
+/// The claims of a provisioning token, with the names and the order of the Choria Provisioner. `Debug` shows
+/// neither the token nor the password.
 #[derive(Clone, Serialize)]
 pub struct ProvisioningClaims {
     /// The shared provisioning token in clear text. Secret.
@@ -36,6 +43,7 @@ pub struct ProvisioningClaims {
     /// Paths of the facts files.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub chf: String,
+    /// NATS user name.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub chusr: String,
     /// NATS password. Secret.
@@ -83,14 +91,15 @@ impl ProvisioningClaims {
             update: claims.flag("update")?,
             standard: StandardClaims::read(claims)?,
         };
+        // A provisioning token may state its purpose in `sub` instead.
         if read.standard.sub.as_deref() != Some(PURPOSE_PROVISIONING) {
             read.standard.check_purpose(PURPOSE_PROVISIONING)?;
         }
         Ok(read)
     }
 
-    /// The claims as JSON, as passed to the helper in `jwt`: compact, in the order of the Choria Provisioner, without empty
-    /// claims.
+    /// The claims as JSON for the helper, the site's program that decides on a server's configuration:
+    /// compact, in the order of the Choria Provisioner, without empty claims.
     ///
     /// # Errors
     /// Never fails in practice: these types can always be encoded.
@@ -100,7 +109,8 @@ impl ProvisioningClaims {
     }
 }
 
-/// A provisioning token with verified signature and purpose. These stay valid, so only the times must be checked on each use.
+/// A provisioning token with verified signature and purpose. These stay valid, so only the times must be
+/// checked on each use.
 #[derive(Debug, Clone)]
 pub struct SignedProvisioning(ProvisioningClaims);
 
@@ -110,8 +120,8 @@ impl SignedProvisioning {
         ProvisioningClaims::read(&decode(jwt, key)?).map(Self)
     }
 
-    /// Returns the claims if the token is valid at `now`. If it has a trust chain signature, its chain issuer must not have
-    /// expired either.
+    /// Returns the claims if the token is valid at `now`. If it has a trust chain signature, its chain issuer
+    /// must not have expired either.
     pub fn at(&self, now: WallClock) -> Result<ProvisioningClaims, TokenError> {
         let Self(claims) = self;
         check_times(&claims.standard, now)?;
@@ -188,9 +198,10 @@ impl ServerClaims {
     }
 }
 
-/// Verifies a server token. `key` must have signed it directly or, if it is the organisation issuer's Ed25519 key, through a
-/// chain issuer.
+/// Verifies a server token. `key` must have signed it directly or, if it is the organisation issuer's Ed25519
+/// key, through a chain issuer.
 pub fn verify_server(jwt: &str, key: &VerifyKey, now: WallClock) -> Result<ServerClaims, TokenError> {
+    // The unverified claims only serve to find the signer's key, whose chain `signer_of` verifies.
     let issuer = StandardClaims::read(&decode_unverified(jwt)?)?;
     if issuer.tcs.is_some() && !issuer.is_chained() {
         return Err(TokenError::Chain(ChainError::NotChained));
@@ -277,13 +288,14 @@ impl ClientClaims {
     }
 }
 
-/// Reads our own client token without verifying its signature or times: only the broker has the key to verify it.
+/// Reads our own client token without verifying its signature or times: only the broker has the key to verify
+/// it.
 pub fn parse_client(jwt: &str) -> Result<ClientClaims, TokenError> {
     ClientClaims::read(&decode_unverified(jwt)?)
 }
 
-/// The public key of the organisation's issuer that stands behind a client token. `candidate` is tried if the token doesn't
-/// name it.
+/// The public key of the organisation's issuer that stands behind a client token. `candidate` is tried if the
+/// token doesn't name it.
 pub fn issuer_of_client(jwt: &str, candidate: Option<&VerifyKey>) -> Option<[u8; 32]> {
     let standard = parse_client(jwt).ok()?.standard;
     let named = standard
@@ -291,6 +303,7 @@ pub fn issuer_of_client(jwt: &str, candidate: Option<&VerifyKey>) -> Option<[u8;
         .as_deref()
         .and_then(|iss| VerifyKey::from_text(iss.strip_prefix(chain::ISSUER_PREFIX)?).ok());
     let key = named.as_ref().or(candidate)?;
+    // As of the time of issue, so that an expired token still shows its issuer.
     let signer = chain::signer_of(&standard, key, WallClock::from_seconds(standard.iat?)).ok()?;
     match (decode(jwt, &signer), key) {
         (Ok(_), VerifyKey::Ed25519(key)) => Some(*key),

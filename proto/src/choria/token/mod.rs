@@ -1,7 +1,7 @@
 //! Choria tokens: provisioning, server and client tokens (JSON Web Tokens).
 //!
-//! The configured key determines the algorithm; tokens with another algorithm in their header are refused. Times are checked
-//! against the time that the caller passes, without leeway.
+//! The configured key determines the algorithm; tokens with another algorithm in their header are refused.
+//! Times are checked against the time that the caller passes, without leeway.
 
 mod claims;
 mod kinds;
@@ -36,8 +36,8 @@ pub enum VerifyKey {
 }
 
 impl VerifyKey {
-    /// Reads a verification key: a PEM `CERTIFICATE` or `PUBLIC KEY` is an RSA key, 64 hex digits are an Ed25519 key. White
-    /// space around the digits and text around the block are ignored.
+    /// Reads a verification key: a PEM `CERTIFICATE` or `PUBLIC KEY` is an RSA key, 64 hex digits are an
+    /// Ed25519 key. White space around the digits and text around the block are ignored.
     pub fn from_text(text: &str) -> Result<Self, TokenError> {
         if text.len() > MAX_KEY_TEXT {
             return Err(TokenError::Key { what: "too long" });

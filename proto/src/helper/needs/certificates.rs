@@ -1,12 +1,20 @@
 //! What a server needs in order to log in with a certificate.
+//!
+//! It judges a *reply*, the configuration and certificates chosen for a Choria server, before that is sent.
+//! `doubt` adds a warning. `unfit` adds an error if we know the network from choria.cfg, our own login, and
+//! `unfit_here` only if the server is also sent to our own brokers. Otherwise both warn.
 
 use super::{Judge, NetworkTrust, ReplyProblems, is_file_in, shown};
+use crate::choria::authority::CertificateUse;
 use crate::choria::certificate::{self, CERTIFICATE, CertificateFacts, blocks};
+use crate::choria::trust::{ChainRefusal, verify};
 
-/// How far the clock of a CA may be ahead, in seconds. The server keeps connecting until its certificate is valid.
+/// How far the clock of a CA may be ahead, in seconds. The server keeps connecting until its certificate is
+/// valid.
 const MAX_CLOCK_LEAD: i64 = 300;
 
 impl Judge<'_> {
+    /// Checks that the settings name the files in which the server will save its key and certificates.
     pub(super) fn certificate_files(&mut self) {
         let (reply, csr) = (self.reply, self.server.csr);
         let folder = csr.map_or(reply.ssldir.as_str(), |csr| &csr.ssldir);
@@ -34,6 +42,8 @@ impl Judge<'_> {
             let path = self.setting(&key(name)).unwrap_or_default();
             match (is_written, is_file_in(path, folder, file)) {
                 (true, true) => {}
+                // The CA may be a file that the machine already has, but the new key and certificate must be
+                // used.
                 (true, false) if name != "ca" => {
                     self.unfit(format!(
                         "`{}` must be `{}/{file}`, where the server saves it",
@@ -41,6 +51,7 @@ impl Judge<'_> {
                         shown(folder)
                     ));
                 }
+                // The setting names the usual file, but no certificate will be saved for the new key.
                 (false, true) if csr.is_some() => {
                     return self.unfit(
                         "the server has a new key, but gets no `certificate`: return one, or add the section `certificates`".to_owned(),
@@ -51,6 +62,8 @@ impl Judge<'_> {
         }
     }
 
+    /// Checks the reply's certificate itself, and then that the server and our broker will trust each other.
+    /// `sent` are the CAs that the server gets, and `ours` those of choria.cfg.
     pub(super) fn certificate(&mut self, now: i64) {
         let reply = self.reply;
         let valid_from = CertificateFacts::first(&reply.certificate).map_or(now, |leaf| leaf.validity.start);
@@ -70,17 +83,28 @@ impl Judge<'_> {
         let is_below = |certificates: &[Vec<u8>], roots: &[Vec<u8>]| {
             certificates.iter().any(|one| certificate::leads_to(std::slice::from_ref(one), roots, now))
         };
+        // Either side may have an intermediate CA where the other has its root.
         if !is_below(&sent, &ours) && !is_below(&ours, &sent) {
             self.unfit_here(
                 "`ca` does not contain the CA of choria.cfg, so the server cannot verify its broker"
                     .to_owned(),
             );
         }
-        if certificate::leads_to(&chain, &ours, now) {
-            return;
+
+        match verify(&chain, &ours, CertificateUse::Client, now) {
+            Ok(()) => return,
+            Err(ChainRefusal::UnknownIssuer) => {}
+            Err(refusal) => return self.unfit_here(format!("the broker refuses `certificate`: {refusal}")),
         }
+
+        // The chain doesn't reach our CA. Either its intermediate is only in `ca`, or it has another CA,
+        // which the broker may trust without our knowledge.
         if certificate::leads_to(&[chain.as_slice(), &sent].concat(), &ours, now) {
             self.unfit_here("the intermediate certificate must follow the server's in `certificate`, or the broker refuses it".to_owned());
+        } else if let Err(refusal @ ChainRefusal::Defect { .. }) =
+            verify(&chain, &sent, CertificateUse::Client, now)
+        {
+            self.unfit_here(format!("even a broker that trusts `ca` refuses `certificate`: {refusal}"));
         } else if certificate::leads_to(&chain, &sent, now) {
             self.doubt(
                 "`certificate` is not from the CA of choria.cfg, so the broker must trust another one"
@@ -94,7 +118,8 @@ impl Judge<'_> {
     }
 }
 
-/// Checks a certificate against the CA certificates that are sent with it, the request and the time. All are PEM.
+/// Checks a certificate against the CA certificates that are sent with it, the request and the time. All are
+/// PEM.
 pub fn judge_certificate(
     certificate: &str,
     ca: &str,

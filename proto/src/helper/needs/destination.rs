@@ -1,4 +1,6 @@
-//! Whether a reply sends its server to brokers whose trust we know.
+//! Whether the configuration that a helper program has chosen for a server (its reply) names the brokers that
+//! we use ourselves. Only then do we know which credentials they accept, and can treat a mismatch as an
+//! error.
 
 use super::{BROKERS, SRV_DOMAIN, list, setting, uses_srv};
 use crate::helper::HelperReply;

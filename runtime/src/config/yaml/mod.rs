@@ -1,15 +1,19 @@
 //! Parses YAML into a tree that records the position of every value.
 //!
-//! `parsers` reads the syntax, `tree` builds the values within limits, and `scalar` gives them their types. Only the first
-//! document is used; aliases and merge keys are resolved.
+//! `parsers` reads the syntax, `tree` builds the values within limits, and `scalar` gives them their types.
+//! Only the first document is used; aliases and merge keys are resolved.
+//!
+//! There are two parsers, and a text that either one reads is accepted. The *strict* one follows YAML 1.2.
+//! The *lenient* one tolerates what the Choria Provisioner does, whose configuration files must keep working.
 
+mod merge;
 mod parsers;
 mod scalar;
 mod tree;
 
 use std::borrow::Cow;
 
-use self::tree::TreeBuilder;
+use self::tree::{Dialect, TreeBuilder};
 use super::fault::TextPosition;
 
 #[derive(Debug, Clone, PartialEq)]
@@ -18,10 +22,28 @@ pub struct YamlNode {
     pub value: YamlValue,
     /// Where the value is written. For an alias, that is at its anchor.
     source: TextPosition,
+    style: ScalarStyle,
+}
+
+/// How a scalar is written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ScalarStyle {
+    /// Its spelling decides its type.
+    Plain,
+    /// In quotes, as a block, or with the tag `!!str`.
+    Text,
+    /// With Ansible's tag `!unsafe`: text that is not a template.
+    Unsafe,
 }
 
 impl YamlNode {
-    /// Turns numbers and booleans into text where YAML would change them, such as `1.10`, `0640` and `no`. `text` is the file.
+    pub const fn style(&self) -> ScalarStyle {
+        self.style
+    }
+
+    /// Turns numbers and booleans into text where YAML would change them, such as `1.10`, `0640` and `no`.
+    /// `text` is the file.
     pub fn keep_as_written(&mut self, text: &str) {
         let usual = match &mut self.value {
             YamlValue::List(items) => return items.iter_mut().for_each(|item| item.keep_as_written(text)),
@@ -43,7 +65,8 @@ impl YamlNode {
         }
     }
 
-    /// Where to report problems with this value of `key`: at the key if the value is empty or on another line.
+    /// Where to report problems with this value of `key`: at the key if the value is empty or on another
+    /// line.
     pub const fn position(&self, key: &YamlKey) -> TextPosition {
         if self.place.line == key.place.line && self.place.length > 0 { self.place } else { key.place }
     }
@@ -115,24 +138,38 @@ pub fn parse(text: &str) -> Result<YamlDocument, YamlError> {
 
 /// Like [`parse`], for data with up to this many values.
 pub fn parse_up_to(text: &str, max_nodes: usize) -> Result<YamlDocument, YamlError> {
+    parse_in(Dialect::Choria, text, max_nodes)
+}
+
+/// Like [`parse_up_to`], for data that is passed on. Unknown tags are errors, and a map's own entries
+/// override those of a merge key.
+pub fn parse_data(text: &str, max_nodes: usize) -> Result<YamlDocument, YamlError> {
+    parse_in(Dialect::Data, text, max_nodes)
+}
+
+fn parse_in(dialect: Dialect, text: &str, max_nodes: usize) -> Result<YamlDocument, YamlError> {
     // Both parsers mishandle a block scalar in a last line without a line end.
     let ended = if text.ends_with('\n') { Cow::Borrowed(text) } else { Cow::Owned(format!("{text}\n")) };
     parsers::check_tag_prefixes(text)?;
-    let mut tree = TreeBuilder::new(text, max_nodes);
-    // The strict parser reads all that is in brackets before it reports the first value, with a hundred bytes for each.
+    let mut tree = TreeBuilder::new(dialect, text, max_nodes);
+    // The strict parser reads all that is in brackets before it reports the first value, with a hundred bytes
+    // for each. So a large text goes to the lenient one first, where the limits apply in time.
     if text.len() > LARGE_TEXT {
         match parsers::read_leniently(&ended, &mut tree) {
             Ok(()) => return Ok(tree.finish()),
+            // After a syntax error, the strict parser may try if the commas show that there are few values.
             Err(error) if error.help.is_none() && text.matches(',').count() <= MAX_NODES => {}
             Err(error) => return Err(parsers::explain(text, error)),
         }
-        tree = TreeBuilder::new(text, max_nodes);
+        tree = TreeBuilder::new(dialect, text, max_nodes);
     }
+
+    // Only a syntax error, which has no `help`, is worth a second parser. The limits are the same for both.
     let strict = match parsers::read_strictly(&ended, &mut tree) {
         Err(error) if error.help.is_none() => error,
         read => return read.map(|()| tree.finish()),
     };
-    tree = TreeBuilder::new(text, max_nodes);
+    tree = TreeBuilder::new(dialect, text, max_nodes);
     match parsers::read_leniently(&ended, &mut tree) {
         Ok(()) => Ok(tree.finish()),
         // What the strict parser stopped at is not the mistake if the other one got past it.

@@ -1,7 +1,8 @@
 //! The two parsers of the syntax.
 //!
-//! saphyr follows YAML 1.2 strictly. The Choria Provisioner uses a port of libyaml, which tolerates much that people write, such as
-//! a closing bracket in the first column or a tab after a colon, and lacks some of YAML 1.2. A file that either one reads is accepted.
+//! saphyr follows YAML 1.2 strictly. The Choria Provisioner uses a port of libyaml, which tolerates much that
+//! people write, such as a closing bracket in the first column or a tab after a colon, and lacks some of YAML
+//! 1.2. A file that either one reads is accepted.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -15,7 +16,8 @@ fn syntax_error(what: &str, place: TextPosition) -> YamlError {
     YamlError { what: format!("invalid YAML: {what}"), place, help: None }
 }
 
-/// Both parsers copy the prefix of a `%TAG` directive into every tag that uses it.
+/// Refuses a long `%TAG` directive. Both parsers copy its prefix into every tag that uses it, so a small file
+/// could take a lot of memory.
 pub(super) fn check_tag_prefixes(text: &str) -> Result<(), YamlError> {
     const MAX_DIRECTIVE: usize = 1024;
     let mut offset = 0;
@@ -33,7 +35,7 @@ pub(super) fn check_tag_prefixes(text: &str) -> Result<(), YamlError> {
 }
 
 pub(super) fn read_strictly(text: &str, tree: &mut TreeBuilder<'_>) -> Result<(), YamlError> {
-    // The parser counts characters.
+    // The parser counts characters, but positions are in bytes.
     let offsets: Vec<usize> =
         if text.is_ascii() { Vec::new() } else { text.char_indices().map(|(at, _)| at).collect() };
     let offset = |mark: Marker| {
@@ -54,14 +56,21 @@ pub(super) fn read_strictly(text: &str, tree: &mut TreeBuilder<'_>) -> Result<()
     while let Some(next) = parser.next_event().filter(|_| !tree.is_done()) {
         let (event, span) = match next {
             Ok(found) => found,
+            // Only the first document is used, so errors after its end don't matter.
             Err(_) if tree.has_ended() => break,
             Err(error) => return Err(syntax_error(error.info(), place(*error.marker(), *error.marker()))),
         };
         let event = match event {
             Event::DocumentStart(_) => YamlEvent::DocumentStart,
             Event::DocumentEnd => YamlEvent::DocumentEnd,
-            Event::SequenceStart(anchor, _) => YamlEvent::List { anchor: named(anchor) },
-            Event::MappingStart(anchor, _) => YamlEvent::Map { anchor: named(anchor) },
+            Event::SequenceStart(anchor, tag) => YamlEvent::List {
+                anchor: named(anchor),
+                tag: tag.map(|tag| format!("{}{}", tag.handle, tag.suffix)),
+            },
+            Event::MappingStart(anchor, tag) => YamlEvent::Map {
+                anchor: named(anchor),
+                tag: tag.map(|tag| format!("{}{}", tag.handle, tag.suffix)),
+            },
             Event::SequenceEnd | Event::MappingEnd => YamlEvent::End,
             Event::Scalar(text, style, anchor, tag) => YamlEvent::Scalar {
                 text: text.into_owned(),
@@ -78,8 +87,9 @@ pub(super) fn read_strictly(text: &str, tree: &mut TreeBuilder<'_>) -> Result<()
     Ok(())
 }
 
-/// Go's library reads `\'` between double quotes as an apostrophe, but ours refuse it. This replaces it by `\a` (bell), which has
-/// the same length and so keeps all positions; the caller turns the bells back. Returns `None` if nothing was replaced.
+/// Go's library reads `\'` between double quotes as an apostrophe, but ours refuse it. This replaces it by
+/// `\a` (bell), which has the same length and so keeps all positions; the caller turns the bells back.
+/// Returns `None` if nothing was replaced.
 fn with_bells_for_apostrophes(text: &str) -> Option<String> {
     const MAX_ESCAPES: usize = 100;
     let first_error = |text: &str| {
@@ -98,6 +108,8 @@ fn with_bells_for_apostrophes(text: &str) -> Option<String> {
     if has_bells || text.len() > super::LARGE_TEXT || !text.contains("\\'") {
         return None;
     }
+
+    // Only the parser knows which `\'` are between double quotes: those at which it fails.
     let mut changed = text.to_owned();
     for _ in 0..MAX_ESCAPES {
         let Some(at) = first_error(&changed).filter(|at| changed.get(*at..at + 2) == Some("\\'")) else {
@@ -127,7 +139,8 @@ pub(super) fn read_leniently(text: &str, tree: &mut TreeBuilder<'_>) -> Result<(
             Ok(Ok(event)) => event,
             _ if tree.has_ended() => break,
             Ok(Err(error)) => {
-                // A scanner's problem is often the end of the file, and its context the quote that was never closed.
+                // A scanner's problem is often the end of the file, and its context the quote that was never
+                // closed.
                 let context =
                     error.context_mark().filter(|_| error.kind() == libyaml_safer::ErrorKind::Scanner);
                 let mark = context.or(error.problem_mark()).unwrap_or(last);
@@ -139,8 +152,8 @@ pub(super) fn read_leniently(text: &str, tree: &mut TreeBuilder<'_>) -> Result<(
         let found = match event.data {
             EventData::DocumentStart { .. } => YamlEvent::DocumentStart,
             EventData::DocumentEnd { .. } => YamlEvent::DocumentEnd,
-            EventData::SequenceStart { anchor, .. } => YamlEvent::List { anchor },
-            EventData::MappingStart { anchor, .. } => YamlEvent::Map { anchor },
+            EventData::SequenceStart { anchor, tag, .. } => YamlEvent::List { anchor, tag },
+            EventData::MappingStart { anchor, tag, .. } => YamlEvent::Map { anchor, tag },
             EventData::SequenceEnd | EventData::MappingEnd => YamlEvent::End,
             EventData::Scalar { anchor, tag, value, style, .. } => YamlEvent::Scalar {
                 text: if with_bells.is_some() { value.replace('\u{7}', "'") } else { value },
@@ -158,8 +171,8 @@ pub(super) fn read_leniently(text: &str, tree: &mut TreeBuilder<'_>) -> Result<(
     Ok(())
 }
 
-/// Tabs are the most common cause of a syntax error, but the parsers rarely mention them. Reports the first line up to the error
-/// that is indented with one.
+/// Tabs are the most common cause of a syntax error, but the parsers rarely mention them. Reports the first
+/// line up to the error that is indented with one. An error with `help` is not about the syntax, and stays.
 pub(super) fn explain(text: &str, error: YamlError) -> YamlError {
     let mut offset = 0;
     for (line, content) in

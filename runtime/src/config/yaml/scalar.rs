@@ -1,15 +1,40 @@
-//! Resolves scalars like the Choria Provisioner's YAML library (YAML 1.1: `yes` and `on` are booleans, `010` is 8, `0x1f` is 31).
+//! Resolves scalars like the Choria Provisioner's YAML library (YAML 1.1: `yes` and `on` are booleans, `010`
+//! is 8, `0x1f` is 31).
+//!
+//! Quartermaster replaces that Go program, so its configuration files must keep their meaning.
 
-use super::YamlValue;
+use super::{ScalarStyle, YamlValue};
 
 /// The beginning of the tags that are written as `!!name`.
-const CORE_TAGS: &str = "tag:yaml.org,2002:";
+pub(super) const CORE_TAGS: &str = "tag:yaml.org,2002:";
 
+/// The value of a scalar. `is_plain` means that it is neither quoted nor a block.
 pub(super) fn resolve(text: String, is_plain: bool, tag: Option<&str>) -> YamlValue {
     match tag.map(|tag| tag.strip_prefix(CORE_TAGS)) {
         Some(Some("int" | "float" | "bool" | "null")) => plain(&text),
         None if is_plain => plain(&text),
         _ => YamlValue::Text(text),
+    }
+}
+
+/// Says whether a scalar's spelling decides its type, or it is text in any case. Returns `None` for a tag
+/// that is unknown, or that would convert the value.
+pub(super) fn style(text: &str, is_plain: bool, tag: Option<&str>) -> Option<ScalarStyle> {
+    let name = match tag {
+        None if is_plain => return Some(ScalarStyle::Plain),
+        None => return Some(ScalarStyle::Text),
+        // Ansible's tag for text that must not be run as a template.
+        Some("!unsafe") => return Some(ScalarStyle::Unsafe),
+        Some(tag) => tag.strip_prefix(CORE_TAGS)?,
+    };
+
+    match (name, plain(text)) {
+        ("str", _) => Some(ScalarStyle::Text),
+        ("int", YamlValue::Integer(_))
+        | ("float", YamlValue::Float(_))
+        | ("bool", YamlValue::Bool(_))
+        | ("null", YamlValue::Null) => is_plain.then_some(ScalarStyle::Plain),
+        _ => None,
     }
 }
 
@@ -33,6 +58,8 @@ fn plain(text: &str) -> YamlValue {
     if let Some(number) = integer(&bare) {
         return YamlValue::Integer(number);
     }
+
+    // Rust would also parse words such as `+inf` and `-nan`, which are text here.
     let digits = bare.trim_start_matches(['+', '-']);
     let is_float = digits.starts_with(|c: char| c.is_ascii_digit() || c == '.')
         && digits.contains(|c: char| c.is_ascii_digit())
@@ -56,6 +83,8 @@ fn integer(text: &str) -> Option<i64> {
         Some(start) if start.starts_with('0') => (digits.get(1..)?, 8),
         _ => (digits, 10),
     };
+
+    // `from_str_radix` would accept a second sign.
     if digits.starts_with(['+', '-']) {
         return None;
     }

@@ -1,22 +1,36 @@
-//! Builds the tree from the events of a parser. Copies count against the limits before they are made.
+//! Builds the tree of a YAML document from the events of a parser. Aliases can make a small file expand
+//! enormously, so copies count against the limits before they are made.
 
 use std::collections::{HashMap, HashSet};
 
-use super::scalar::resolve;
-use super::{TextPosition, YamlDocument, YamlError, YamlKey, YamlNode, YamlValue};
+use super::merge::{Entries, override_entries};
+use super::scalar::{CORE_TAGS, resolve, style};
+use super::{ScalarStyle, TextPosition, YamlDocument, YamlError, YamlKey, YamlNode, YamlValue};
 
 const MAX_DEPTH: usize = 32;
 /// How many bytes of text anchors and aliases may copy, beyond the length of the file.
 const MAX_COPIED: usize = 4 << 20;
 
-/// What both parsers report.
+#[derive(Clone, Copy, Default, PartialEq)]
+pub(super) enum Dialect {
+    /// For configuration, like the library of the Choria Provisioner, whose files must keep their meaning:
+    /// unknown tags are accepted, and a merge key overrides the entries before it.
+    #[default]
+    Choria,
+    /// For [`super::parse_data`]: unknown tags are errors, and a map's own entries override merged ones.
+    Data,
+}
+
+/// What both parsers report: the strict one, and the lenient one for files of the Choria Provisioner.
 pub(super) enum YamlEvent {
     DocumentStart,
     DocumentEnd,
     List {
+        tag: Option<String>,
         anchor: Option<String>,
     },
     Map {
+        tag: Option<String>,
         anchor: Option<String>,
     },
     /// The end of a list or map.
@@ -30,12 +44,28 @@ pub(super) enum YamlEvent {
     Alias(String),
 }
 
+impl YamlEvent {
+    fn unknown_tag(&self) -> Option<&str> {
+        let (tag, is_known) = match self {
+            Self::List { tag: Some(tag), .. } => (tag, tag.strip_prefix(CORE_TAGS) == Some("seq")),
+            Self::Map { tag: Some(tag), .. } => (tag, tag.strip_prefix(CORE_TAGS) == Some("map")),
+            Self::Scalar { tag: Some(tag), text, is_plain, .. } => {
+                (tag, style(text, *is_plain, Some(tag)).is_some())
+            }
+            _ => return None,
+        };
+        (!is_known).then_some(tag.as_str())
+    }
+}
+
 enum OpenNode {
     List(Vec<YamlNode>),
     /// `key` waits for its value; with `true` it is the merge key `<<`.
     Map {
         entries: Vec<(YamlKey, YamlNode)>,
         key: Option<(YamlKey, bool)>,
+        /// From merge keys, with [`Dialect::Data`].
+        merged: Entries,
     },
 }
 
@@ -73,16 +103,20 @@ impl NodeSize {
 pub(super) struct TreeBuilder<'t> {
     /// The file, without a line end that was added for the parsers.
     text: &'t str,
+    /// The lists and maps that have not ended yet, the outermost first, each with its start and its anchor.
     open: Vec<(OpenNode, TextPosition, Option<String>)>,
-    anchors: HashMap<String, (YamlValue, NodeSize, TextPosition)>,
+    anchors: HashMap<String, (YamlNode, NodeSize)>,
+    dialect: Dialect,
     root: Option<YamlNode>,
+    /// The start of a second document, which is not read.
     second: Option<TextPosition>,
     has_ended: bool,
     last_line: usize,
     max_nodes: usize,
     max_copied: usize,
     nodes: usize,
-    /// The nodes of the values that anchors keep, and of the maps that merge keys rearrange.
+    /// The nodes of the values that anchors keep, and of the maps that merge keys rearrange. This bounds the
+    /// work. A node can count several times, so the limit is a multiple of `max_nodes`.
     handled_nodes: usize,
     copied_bytes: usize,
 }
@@ -92,8 +126,14 @@ const fn refusal(what: String, place: TextPosition, help: &'static str) -> YamlE
 }
 
 impl<'t> TreeBuilder<'t> {
-    pub fn new(text: &'t str, max_nodes: usize) -> Self {
-        Self { text, max_nodes, max_copied: text.len().saturating_add(MAX_COPIED), ..Self::default() }
+    pub fn new(dialect: Dialect, text: &'t str, max_nodes: usize) -> Self {
+        Self {
+            dialect,
+            text,
+            max_nodes,
+            max_copied: text.len().saturating_add(MAX_COPIED),
+            ..Self::default()
+        }
     }
 
     /// The first document is complete, so later errors don't matter.
@@ -117,19 +157,31 @@ impl<'t> TreeBuilder<'t> {
 
     pub fn take(&mut self, event: YamlEvent, place: TextPosition) -> Result<(), YamlError> {
         self.last_line = place.line;
+        if self.dialect == Dialect::Data
+            && let Some(tag) = event.unknown_tag()
+        {
+            let what =
+                format!("the tag `{}` is not supported here", tag.replace(CORE_TAGS, "!!").escape_debug());
+            return Err(refusal(what, place, "remove it, or put text that begins with `!` in quotes"));
+        }
+
         match event {
             YamlEvent::DocumentStart => self.second = self.has_ended.then_some(place),
             YamlEvent::DocumentEnd => self.has_ended = true,
-            YamlEvent::List { anchor } => self.begin(OpenNode::List(Vec::new()), place, anchor)?,
-            YamlEvent::Map { anchor } => {
-                self.begin(OpenNode::Map { entries: Vec::new(), key: None }, place, anchor)?;
+            YamlEvent::List { anchor, .. } => self.begin(OpenNode::List(Vec::new()), place, anchor)?,
+            YamlEvent::Map { anchor, .. } => {
+                self.begin(
+                    OpenNode::Map { entries: Vec::new(), key: None, merged: Vec::new() },
+                    place,
+                    anchor,
+                )?;
             }
             YamlEvent::End => match self.open.pop() {
                 Some((OpenNode::List(items), start, anchor)) => {
                     self.add(YamlValue::List(items), start, anchor)?;
                 }
-                Some((OpenNode::Map { entries, .. }, start, anchor)) => {
-                    self.add(YamlValue::Map(entries), start, anchor)?;
+                Some((OpenNode::Map { entries, merged, .. }, start, anchor)) => {
+                    self.add(YamlValue::Map(override_entries(merged, entries)), start, anchor)?;
                 }
                 None => {}
             },
@@ -137,11 +189,18 @@ impl<'t> TreeBuilder<'t> {
                 if self.has_added_line_end(&text, place) {
                     text.pop();
                 }
+                let style = style(&text, is_plain, tag.as_deref()).unwrap_or(ScalarStyle::Text);
+                let node = |text| YamlNode {
+                    place,
+                    value: resolve(text, is_plain, tag.as_deref()),
+                    source: place,
+                    style,
+                };
                 if !self.needs_key() {
-                    return self.add(resolve(text, is_plain, tag.as_deref()), place, anchor);
+                    return self.add_node(node(text), anchor);
                 }
                 if let Some(anchor) = anchor {
-                    self.keep(anchor, &resolve(text.clone(), is_plain, tag.as_deref()), place)?;
+                    self.keep(anchor, &node(text.clone()))?;
                 }
                 let is_merge = is_plain && text == "<<";
                 self.set_key(text, is_merge, place);
@@ -156,6 +215,7 @@ impl<'t> TreeBuilder<'t> {
         Ok(())
     }
 
+    /// Whether a block scalar at the end of the file includes the line feed that was added for the parsers.
     fn has_added_line_end(&self, scalar: &str, place: TextPosition) -> bool {
         let last_line = || self.text.rsplit('\n').next().map(str::trim_start).filter(|line| !line.is_empty());
         place.offset + place.length > self.text.len()
@@ -180,6 +240,9 @@ impl<'t> TreeBuilder<'t> {
         anchor: Option<String>,
     ) -> Result<(), YamlError> {
         self.check(1, place)?;
+
+        // The name now stands for this unfinished value, so an alias inside of it must not find an earlier
+        // one.
         if let Some(anchor) = &anchor {
             self.anchors.remove(anchor);
         }
@@ -203,17 +266,19 @@ impl<'t> TreeBuilder<'t> {
         }
     }
 
-    fn keep(&mut self, anchor: String, value: &YamlValue, place: TextPosition) -> Result<(), YamlError> {
-        let size = NodeSize::of(value);
+    /// Remembers the value of an anchor (`&name`).
+    fn keep(&mut self, anchor: String, node: &YamlNode) -> Result<(), YamlError> {
+        let size = NodeSize::of(&node.value);
         self.handled_nodes += size.nodes;
         self.copied_bytes += size.bytes;
-        self.check(0, place)?;
-        self.anchors.insert(anchor, (value.clone(), size, place));
+        self.check(0, node.place)?;
+        self.anchors.insert(anchor, (node.clone(), size));
         Ok(())
     }
 
+    /// The value of an alias (`*name`). Its `place` becomes that of the alias; `source` stays the anchor's.
     fn copy(&mut self, anchor: &str, place: TextPosition) -> Result<YamlNode, YamlError> {
-        let Some((value, size, source)) = self.anchors.get(anchor) else {
+        let Some((node, size)) = self.anchors.get(anchor) else {
             let what = "this alias refers to no complete value before it".to_owned();
             return Err(refusal(
                 what,
@@ -224,7 +289,7 @@ impl<'t> TreeBuilder<'t> {
         self.nodes += size.nodes;
         self.copied_bytes += size.bytes;
         self.check(size.depth, place)?;
-        Ok(YamlNode { place, value: value.clone(), source: *source })
+        Ok(YamlNode { place, ..node.clone() })
     }
 
     fn add(
@@ -233,7 +298,7 @@ impl<'t> TreeBuilder<'t> {
         place: TextPosition,
         anchor: Option<String>,
     ) -> Result<(), YamlError> {
-        self.add_node(YamlNode { place, value, source: place }, anchor)
+        self.add_node(YamlNode { place, value, source: place, style: ScalarStyle::Plain }, anchor)
     }
 
     fn add_node(&mut self, node: YamlNode, anchor: Option<String>) -> Result<(), YamlError> {
@@ -241,11 +306,15 @@ impl<'t> TreeBuilder<'t> {
         self.nodes += 1;
         self.check(0, place)?;
         if let Some(anchor) = anchor {
-            self.keep(anchor, &node.value, place)?;
+            self.keep(anchor, &node)?;
         }
         match self.open.last_mut() {
             Some((OpenNode::List(items), ..)) => items.push(node),
-            Some((OpenNode::Map { entries, key }, ..)) => match key.take() {
+            Some((OpenNode::Map { entries, key, merged }, ..)) => match key.take() {
+                Some((_, true)) if self.dialect == Dialect::Data => {
+                    // Reversed, because the first map takes precedence, and later entries of `merged` win.
+                    merged.extend(merged_maps(node)?.into_iter().rev().flatten());
+                }
                 Some((_, true)) => {
                     self.handled_nodes += entries.len();
                     merge(entries, node)?;
@@ -262,26 +331,28 @@ impl<'t> TreeBuilder<'t> {
     }
 }
 
-/// Resolves a merge key: inserts the entries of a map, or of each map in a list. Among these, the first one takes precedence.
-fn merge(entries: &mut Vec<(YamlKey, YamlNode)>, node: YamlNode) -> Result<(), YamlError> {
+/// The value of a merge key: a map, or a list of maps.
+fn merged_maps(node: YamlNode) -> Result<Vec<Entries>, YamlError> {
     let maps = match node.value {
         YamlValue::List(maps) => maps,
         _ => vec![node],
     };
+    let entries = |map: YamlNode| match map.value {
+        YamlValue::Map(found) => Ok(found),
+        YamlValue::Null => Ok(Vec::new()),
+        other => {
+            let what = format!("`<<` needs a map, but this is {}", other.kind());
+            Err(refusal(what, map.place, "write `<<: *name` for a map that is marked with `&name`"))
+        }
+    };
+    maps.into_iter().map(entries).collect()
+}
+
+/// Resolves a merge key: inserts the entries of a map, or of each map in a list. Among these, the first one
+/// takes precedence.
+fn merge(entries: &mut Vec<(YamlKey, YamlNode)>, node: YamlNode) -> Result<(), YamlError> {
     let (mut names, mut merged) = (HashSet::new(), Vec::new());
-    for map in maps {
-        let found = match map.value {
-            YamlValue::Map(found) => found,
-            YamlValue::Null => continue,
-            other => {
-                let what = format!("`<<` needs a map, but this is {}", other.kind());
-                return Err(refusal(
-                    what,
-                    map.place,
-                    "write `<<: *name` for a map that is marked with `&name`",
-                ));
-            }
-        };
+    for found in merged_maps(node)? {
         // Within one map, the last entry of a key counts.
         let first_new = merged.len();
         merged.extend(found.into_iter().rev().filter(|(key, _)| names.insert(key.text.clone())));

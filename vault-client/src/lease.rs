@@ -1,0 +1,123 @@
+//! How long a token for HashiCorp Vault lasts, and when to renew it.
+//!
+//! A *lease* is a token with what Vault last said about its lifetime. A background *timer* renews it early,
+//! and a request only does so if it is running out. A *periodic* token can be renewed without end, unless it
+//! has an explicit maximum. Others stop at a maximum of the server.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::Deserialize;
+use tokio::time::Instant;
+use zeroize::Zeroizing;
+
+/// The timer renews at least this often, so that nearly the whole period is left when an outage begins.
+const RENEW_EVERY: Duration = Duration::from_mins(5);
+
+/// What becomes of a token.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum TokenLife {
+    /// It may neither look itself up nor renew itself, or is not valid.
+    Unknown,
+    /// It doesn't expire.
+    Endless,
+    /// Each renewal extends it by this period.
+    Periodic(Duration),
+    /// Renewals extend it so far, but may stop at a maximum that the server doesn't show.
+    Renewed,
+    /// No renewal extends it beyond this time from now.
+    EndsIn(Duration),
+}
+
+/// What a token finds when it looks itself up. All times are in seconds, and 0 if they don't apply.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub(crate) struct OwnToken {
+    pub ttl: u64,
+    pub renewable: bool,
+    pub period: u64,
+    pub creation_ttl: u64,
+    /// Unix time.
+    pub creation_time: i64,
+    pub explicit_max_ttl: u64,
+}
+
+#[derive(Clone)]
+pub(crate) struct TokenLease {
+    pub token: Arc<Zeroizing<String>>,
+    /// As of the login. `None` if the token may not look itself up.
+    pub facts: Option<OwnToken>,
+    /// When the server last said how long it lasts.
+    pub since: Instant,
+    /// Counted from `since`. Zero if it doesn't expire, or if that is unknown.
+    pub ttl: Duration,
+    pub renewal: LastRenewal,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LastRenewal {
+    NotTried,
+    Granted,
+    Refused,
+}
+
+impl TokenLease {
+    pub fn new(token: Zeroizing<String>, facts: Option<OwnToken>) -> Self {
+        Self {
+            token: Arc::new(token),
+            facts,
+            since: Instant::now(),
+            ttl: Duration::from_secs(facts.map_or(0, |facts| facts.ttl)),
+            renewal: LastRenewal::NotTried,
+        }
+    }
+
+    pub fn may_be_renewable(&self) -> bool {
+        self.facts.is_none_or(|facts| facts.renewable)
+    }
+
+    pub fn left(&self) -> Duration {
+        self.ttl.saturating_sub(self.since.elapsed())
+    }
+
+    /// Whether a request has to renew it first.
+    pub fn is_running_out(&self) -> bool {
+        self.left() < self.ttl / 3
+    }
+
+    /// Whether the timer renews it now, or logs in again if it can't be renewed. A new token is renewed at
+    /// once, because only that shows whether renewal works.
+    pub fn is_due(&self) -> bool {
+        if !self.may_be_renewable() {
+            return self.is_running_out();
+        }
+
+        let is_third_used = self.left() < self.ttl / 3 * 2;
+        self.renewal == LastRenewal::NotTried || is_third_used || self.since.elapsed() >= RENEW_EVERY
+    }
+
+    /// Predicts the token's end. Unless its last renewal was granted, only the time that it has left is
+    /// certain. `now` is in Unix seconds.
+    pub fn life(&self, now: i64) -> TokenLife {
+        let is_renewed = self.renewal == LastRenewal::Granted;
+        let Some(facts) = self.facts else {
+            return if is_renewed { TokenLife::Renewed } else { TokenLife::Unknown };
+        };
+
+        // Close to its maximum, a renewal grants less time than the token had at first.
+        let has_reached_maximum = facts.period == 0 && self.ttl.as_secs() < facts.creation_ttl;
+        if self.ttl.is_zero() && facts.creation_ttl == 0 {
+            TokenLife::Endless
+        } else if !is_renewed || has_reached_maximum {
+            TokenLife::EndsIn(self.left())
+        } else if facts.explicit_max_ttl > 0 {
+            let age = u64::try_from(now.saturating_sub(facts.creation_time)).unwrap_or(0);
+            TokenLife::EndsIn(Duration::from_secs(facts.explicit_max_ttl.saturating_sub(age)))
+        } else if facts.period > 0 {
+            TokenLife::Periodic(self.ttl)
+        } else {
+            TokenLife::Renewed
+        }
+    }
+}
