@@ -15,6 +15,7 @@ import json
 import os
 import sys
 import time
+import uuid
 
 TEXT = {"type": "string", "required": True}
 MADE = {"type": "object({id=string,name=string})"}
@@ -62,7 +63,14 @@ def made(key, thing):
 
 
 def execute(params):
-    action, attrs, key = params["action"], params["attrs"], params["x_call"]["key"]
+    action, attrs = params.get("action"), params.get("attrs", {})
+    if not config:
+        return {"error": {"code": "invalid_request", "message": "`configure` must be called before `execute`"}}
+    if action not in SCHEMA["actions"]:
+        return {"error": {"code": "unknown_action", "message": "no such action: %s" % action}}
+
+    # A host without the extension `call_context` sends no key.
+    key = params["x_call"]["key"] if "x_call" in params else uuid.uuid4().hex
     note("begin %s %s" % (action, key))
     hold("before", action)
     if action == "remove":

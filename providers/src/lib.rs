@@ -1,5 +1,5 @@
-//! Providers: long-lived programs that speak JSON Lines. [`provider`] runs them, [`builtin`] has those that need no program, and
-//! [`steps`] calls them in order and undoes what they did.
+//! Providers: long-lived programs that speak JSON Lines. [`provider`] runs them, [`builtin`] has those that
+//! need no program, and [`steps`] calls them in order and undoes what they did.
 
 pub mod builtin;
 pub mod provider;

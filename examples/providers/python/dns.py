@@ -2,6 +2,7 @@
 """A sample provider for DNS records, which it stores in a JSON file."""
 import json
 import os
+import re
 import sys
 
 import provider_kit
@@ -33,6 +34,9 @@ def records(change=lambda records: None):
 def record_create(attrs):
     if attrs["ttl"] < 30:
         raise Failure("validation_failed", "ttl below 30")
+    # The name may come from a server's facts, and `*` would be a wildcard.
+    if not re.fullmatch(r"[\w-]+(\.[\w-]+)*", attrs["name"]):
+        raise Failure("validation_failed", "name is not a host name")
     fqdn = attrs["name"] + "." + attrs["zone"]
     if fqdn in records():
         raise Failure("conflict", fqdn + " is there already")

@@ -1,4 +1,8 @@
 //! `builtin/exec`: runs a program and waits for its end.
+//!
+//! This is a provider inside Quartermaster: it offers the one action in `SCHEMA` to the steps that a site
+//! configures. The command in `undo` is not run now. It is returned as another call of that action, which the
+//! caller makes if the step has to be reversed.
 
 use std::time::Duration;
 
@@ -23,6 +27,7 @@ pub const SCHEMA: &str = r#"{"name":"exec","version":"1.0.0","protocol":"1","con
 const LONGEST: Duration = Duration::from_hours(24 * 7);
 /// Time between SIGTERM and SIGKILL.
 const GRACE: Duration = Duration::from_secs(2);
+/// How long to wait for the rest of the output after the program has exited.
 const PIPE_GRACE: Duration = Duration::from_millis(200);
 /// Maximum size of a program's output, in bytes.
 const MAX_STDOUT: usize = 1024 * 1024;
@@ -37,7 +42,7 @@ impl AsyncProvider for Exec {
     async fn execute(&self, call: Execute, stop: CancellationToken) -> Result<Executed, ProviderError> {
         tokio::select! {
             result = run(&call.attrs, self.surroundings.clone(), &self.log) => result,
-            // Dropping the other future kills the program.
+            // Dropping the other future kills the program, which may have done a part of its work.
             () = stop.cancelled() => {
                 let error = ProviderError::new(ErrorCode::Cancelled, "the program was cancelled");
                 Err(error.with_state(DoneState::Partial))

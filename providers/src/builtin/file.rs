@@ -1,5 +1,8 @@
-//! `builtin/file`: writes files, or lines of files, below one folder, without following symbolic links. For inventories and
-//! similar files.
+//! `builtin/file`: writes files, or lines of files, below one folder, without following symbolic links. For
+//! inventories and similar files.
+//!
+//! This is a provider inside Quartermaster: it offers the actions in `SCHEMA` to the steps that a site
+//! configures. Each action returns its *undo*, the call that the caller makes if the step has to be reversed.
 
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};
@@ -87,6 +90,7 @@ fn act(root: &Path, call: &Execute) -> Result<Executed, ProviderError> {
             let is_repeated = call.context.as_ref().is_some_and(|context| context.attempt > 1);
             line_add(root, path, line()?, copies(&call.attrs, "count")?, is_repeated)
         }
+        // Only actions that `SCHEMA` declares get here.
         _ => line_remove(root, path, line()?, copies(&call.attrs, "keep")?),
     }
 }
@@ -144,7 +148,8 @@ fn line_add(
         let added: String = (before..count).flat_map(|_| [line, "\n"]).collect();
         place.write(&format!("{}{gap}{added}", found.content), found.mode)?;
     }
-    // If the first attempt got no answer, it may have added the last copy.
+    // The undo keeps the copies that were there before. But an earlier attempt of this call, whose answer was
+    // lost, may have added the last one.
     let keep = if is_repeated && before == count { before.saturating_sub(1) } else { before };
     let undo = [("path", path.into()), ("line", line.into()), ("keep", keep.into())];
     Ok(done(&place, before < count, call("line_remove", undo)))
@@ -207,7 +212,8 @@ struct PreviousFile {
 }
 
 impl FileLocation {
-    /// Opens the folder of this path. Missing folders are created if `make` is true, otherwise they are an error.
+    /// Opens the folder of this path. Missing folders are created if `make` is true, otherwise they are an
+    /// error.
     fn open(root: &Path, path: &str, make: bool) -> Result<FileLocation, ProviderError> {
         let mut names = Vec::new();
         for component in Path::new(path).components() {
@@ -217,6 +223,7 @@ impl FileLocation {
             }
         }
         let Some(name) = names.pop() else { return Err(refused("`path` has no file name")) };
+        // The root itself may be a symbolic link, because the site has configured it.
         let mut folder = open(root, FOLDER.difference(OFlags::NOFOLLOW), Mode::empty())
             .map_err(|error| failed(path, error))?;
         for name in names {
@@ -233,6 +240,7 @@ impl FileLocation {
 
     /// Reads the file. Returns `None` if it doesn't exist, and an error if it isn't a regular text file.
     fn read(&self) -> Result<Option<PreviousFile>, ProviderError> {
+        // Without `NONBLOCK`, opening a named pipe would wait for a writer.
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let file = match openat(&self.folder, self.name.as_str(), flags, Mode::empty()) {
             Ok(file) => file,

@@ -1,7 +1,10 @@
-//! Providers that are part of this program. Each runs as a future in place of a process.
+//! Providers that are part of this program. A provider is normally a child process that runs actions for its
+//! *host*, with one line of JSON (a *frame*) for each request and reply. Each of these runs as a future
+//! instead.
 //!
-//! [`Builtin`] lists them. [`serve()`] speaks the provider protocol over two streams for them and for every other [`AsyncProvider`], so
-//! the provider runner uses builtins like processes, and `quartermaster provider builtin` offers them to other programs.
+//! [`Builtin`] lists them. [`serve()`] speaks the provider protocol over two streams for them and for every
+//! other [`AsyncProvider`], so the provider runner uses builtins like processes, and
+//! `quartermaster provider builtin` offers them to other programs.
 
 mod exec;
 mod file;
@@ -62,12 +65,14 @@ impl Builtin {
         }
     }
 
-    /// Whether it starts programs that are named in the configuration, which the policy for provider programs may forbid.
+    /// Whether it starts programs that are named in the configuration, which the policy for provider programs
+    /// may forbid.
     pub const fn starts_programs(self) -> bool {
         matches!(self, Self::Exec)
     }
 
-    /// Answers requests like a process with these streams, until a `shutdown` request or the end of the input.
+    /// Answers requests like a process with these streams, until a `shutdown` request or the end of the
+    /// input.
     ///
     /// # Errors
     /// A stream failed.
@@ -107,7 +112,8 @@ impl fmt::Display for Builtin {
 /// Maximum number of bytes read at once.
 const CHUNK: usize = 64 * 1024;
 
-/// A provider that can run several actions at once. Configuration and attributes were already checked against its schema.
+/// A provider that can run several actions at once. Configuration and attributes were already checked against
+/// its schema.
 pub trait AsyncProvider {
     fn configure(&self, _config: &Members) -> Result<(), ProviderError> {
         Ok(())
@@ -137,8 +143,8 @@ pub enum ServeError {
     Schema(#[from] SchemaError),
 }
 
-/// Answers requests until a `shutdown` request or the end of the input. The futures of actions that are still running are dropped
-/// then.
+/// Answers requests until a `shutdown` request or the end of the input. The futures of actions that are still
+/// running are dropped then.
 ///
 /// # Errors
 /// A stream failed, or a line was too long.
@@ -155,7 +161,8 @@ pub async fn serve(
     let mut stops: HashMap<_, CancellationToken> = HashMap::new();
     loop {
         tokio::select! {
-            // A host that ignores the limit of open calls has to wait.
+            // A host that ignores the limit of open calls has to wait. At the limit itself we still read,
+            // because the next line may cancel a call.
             read = input.read(&mut chunk), if running.len() <= responder.max_in_flight() => {
                 let read = read?;
                 if read == 0 {

@@ -1,4 +1,9 @@
-//! Calls to a provider and their errors. For each method: its request, how the request is encoded, and how the reply is read.
+//! Calls to a provider and their errors. For each method: its request, how the request is encoded, and how
+//! the reply is read.
+//!
+//! A provider is a child process that runs the actions which its schema declares. With a result it can return
+//! an *undo*, the call that reverses the action. Methods that begin with `x/` are optional. Errors with a
+//! `HostCode` come from us, the provider's host.
 
 use std::fmt;
 use std::sync::Arc;
@@ -21,7 +26,8 @@ pub struct ProviderCall {
     pub request: ProviderRequest,
     /// Timeout of this call. `None` uses the timeout of the action or the provider; zero means no timeout.
     pub timeout: Option<Duration>,
-    /// What the call is for, such as a host. Stderr lines of the process are attributed to it while no other call is open there.
+    /// What the call is for, such as a server's name. Stderr lines of the process are attributed to it while
+    /// no other call is open there.
     pub about: Option<Arc<str>>,
 }
 
@@ -33,12 +39,13 @@ pub enum ProviderRequest {
     ExecuteJson(JsonAction),
     /// Ask what became of the call with this key (`x/lookup`). The provider must support it.
     Lookup(String),
-    /// Check these attributes (`x/validate`). The values at these paths are not known yet. The provider must support it.
+    /// Check these attributes (`x/validate`). The values at these paths are not known yet. The provider must
+    /// support it.
     Validate(Execute, Vec<Path>),
 }
 
-/// An action whose attributes are a JSON object in text form. Attributes that the provider doesn't declare are removed. Values
-/// that fit their declared type as they are get passed on without being parsed.
+/// An action whose attributes are a JSON object in text form. Attributes that the provider doesn't declare
+/// are removed. Values that fit their declared type as they are get passed on without being parsed.
 #[derive(Clone, Default)]
 pub struct JsonAction {
     pub action: String,
@@ -131,12 +138,16 @@ impl ProviderCall {
             | ProviderRequest::ExecuteJson(JsonAction { action, .. }) => {
                 session.schema.actions.get(action).and_then(|action| action.timeout).or(timeouts.execute)
             }
+            // These change nothing, and share the limit of `configure`.
             ProviderRequest::Lookup(_) | ProviderRequest::Validate(..) => Some(timeouts.configure),
         };
         self.timeout.or(declared).filter(|limit| !limit.is_zero())
     }
 
     /// Encodes the request. Checks attributes against the schema and registers secrets for masking.
+    ///
+    /// `undo_form` is how this provider is asked for an undo: with an object, with a boolean as older ones
+    /// expect, or never.
     pub(super) fn encode(
         &self,
         id: CallId,
@@ -167,8 +178,8 @@ impl ProviderCall {
         session.encode(&Request { id, call }, undo_form, self.name())
     }
 
-    /// Reads the reply, registers secrets in it for masking, and adds tolerated problems to `warnings`. An error with outcome
-    /// unknown means that the reply doesn't fit the request.
+    /// Reads the reply, registers secrets in it for masking, and adds tolerated problems to `warnings`. An
+    /// error with outcome unknown means that the reply doesn't fit the request.
     pub(super) fn read(
         &self,
         body: Body,
@@ -183,6 +194,7 @@ impl ProviderCall {
             ProviderRequest::Execute(_) | ProviderRequest::ExecuteJson(_) => match body.execute() {
                 Ok(done) => done.map(ProviderReply::Executed),
                 Err(mut error) => {
+                    // A failed action can have an undo too, for the part that was done.
                     warnings.extend(session.read_undo(&mut error.more.undo));
                     return Err(failed(error));
                 }
@@ -210,13 +222,15 @@ impl ProviderCall {
     }
 }
 
+/// What is known about the effect of a call that ended with an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CallOutcome {
     /// The provider never received the call. It is safe to retry.
     NotSent,
     /// The provider reported a failure; its code and state say how much was done.
     Failed,
-    /// The call was sent but not answered. Never retry or undo it automatically, and don't assume that it failed.
+    /// The call was sent but not answered. Never retry or undo it automatically, and don't assume that it
+    /// failed.
     Unknown,
 }
 

@@ -1,4 +1,7 @@
 //! Providers that don't accept an object as the request for an undo.
+//!
+//! In the member `undo` of a request, we ask a provider program to return the call that reverses its action.
+//! The protocol has an object there, but providers that were built for an early release expect `true`.
 
 use quartermaster_kit::provider::{ErrorCode, OldForm, UndoRequest};
 
@@ -17,8 +20,9 @@ pub enum UndoForm {
     Never,
 }
 
-/// Handles the error of a call that was sent with [`UndoForm::Auto`]. Returns true if the provider hasn't started the action and
-/// wants it with a boolean. Adds a hint to other errors that the member `undo` may have caused.
+/// Handles the error of a call that was sent with [`UndoForm::Auto`]. Returns true if the provider hasn't
+/// started the action and wants it with a boolean. Adds a hint to other errors that the member `undo` may
+/// have caused.
 pub(super) fn switch_to_boolean(process: &Connection, call: &ProviderCall, error: &mut CallError) -> bool {
     let has_undo =
         matches!(&call.request, ProviderRequest::Execute(execute) if execute.undo != UndoRequest::Never);

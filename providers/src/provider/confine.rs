@@ -1,4 +1,7 @@
 //! Restrictions for a provider's processes.
+//!
+//! A provider is a site's own program, which we run as a child. To restrict it, we start
+//! `quartermaster provider confined` in its place, which restricts itself and then executes the program.
 
 use std::ffi::OsString;
 

@@ -1,4 +1,9 @@
-//! The connection to one process: writes one request at a time and matches the replies to them.
+//! The connection to one process of a provider: writes one request at a time and matches the replies to them.
+//!
+//! Each message is a *frame*, one line of JSON on the child's standard input or output. A *call* is a request
+//! that we make for a caller, and is *open* until it ends. As the provider's *host* we also have requests of
+//! our own: the handshake, pings and the shutdown.
+//! A *provider* is a child program that runs actions for us, such as creating a DNS record.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -58,7 +63,8 @@ pub enum Phase {
     Starting,
     /// Accepts calls.
     Ready,
-    /// Gets no new calls, because one could not be cancelled. Contains the reason. Another process takes its place.
+    /// Gets no new calls, because one could not be cancelled. Contains the reason. Another process takes its
+    /// place.
     Retired(String),
     /// Gets no new calls, because it is being shut down or has ended.
     Ending,
@@ -92,9 +98,10 @@ pub type Input = Option<Box<dyn AsyncWrite + Unpin>>;
 
 pub struct Connection {
     pub number: ProcessId,
+    /// What all processes of the provider share: settings, secrets to mask, and the receivers of events.
     pub parts: Arc<ProviderParts>,
     status: watch::Sender<ConnectionStatus>,
-    /// Set after `describe`.
+    /// The schema and the agreed extensions. Set after `describe`, the first request of the handshake.
     pub session: OnceCell<ProviderSession>,
     /// How an undo is requested from this process.
     pub undo_form: Cell<UndoForm>,
@@ -109,7 +116,7 @@ pub struct Connection {
     pub last_frame: Cell<Instant>,
     warnings: RefCell<BTreeSet<String>>,
     stderr: RefCell<Stderr>,
-    /// The subject of the open call, for lines on standard error.
+    /// What the only open call is for, such as a server's name. Lines on standard error are logged with it.
     about: RefCell<Option<Arc<str>>>,
 }
 
@@ -198,7 +205,8 @@ impl Connection {
         error
     }
 
-    /// Sends a request of the host itself and waits for its reply. The limit starts when the request was written.
+    /// Sends a request of the host itself and waits for its reply. The limit starts when the request was
+    /// written.
     pub async fn request(
         &self,
         method: &str,
@@ -212,6 +220,7 @@ impl Connection {
         self.expect_reply(id, PendingReply::Request(reply));
         let written = self.write(&mut input, frame).await;
         drop(input);
+        // The outcome describes a caller's call, and a request of the host has sent none.
         let timed_out = |what: &str| self.error(CallOutcome::NotSent, HostCode::Timeout, what);
         if written == FrameWritten::Blocked {
             return Err(timed_out(&self.unread()));
@@ -257,7 +266,7 @@ impl Connection {
     pub(crate) fn fail_calls(&self, error: impl Fn(&str) -> CallError) {
         for pending in self.pending.take().into_iter().flat_map(BTreeMap::into_values) {
             if let PendingReply::Call(open) = pending {
-                // Nobody may wait any more.
+                // This fails if the caller has stopped waiting.
                 let _ = open.reply.send(Err(error(open.call.name())));
             }
         }
@@ -343,7 +352,8 @@ impl Connection {
         let mut chunk = vec![0; CHUNK];
         while let Ok(read @ 1..) = stdout.read(&mut chunk).await {
             lines.push(chunk.get(..read).unwrap_or_default());
-            // Let standard error be read first, so that lines written before a reply are attributed to its call.
+            // Let standard error be read first, so that lines written before a reply are attributed to its
+            // call.
             tokio::task::yield_now().await;
             while let Some(line) = lines.next_line() {
                 let result = line.map_err(|_| {
@@ -357,7 +367,8 @@ impl Connection {
                 }
             }
         }
-        // Output after the last newline counts if it is a complete frame. Otherwise, the process died while writing.
+        // Output after the last newline counts if it is a complete frame. Otherwise, the process died while
+        // writing.
         if let Some(Ok(rest)) = lines.finish()
             && decode(&rest, &self.parts.settings.limits()).is_ok()
             && let Err(fault) = self.line(&rest)
@@ -396,6 +407,7 @@ impl Connection {
             Frame::Blank => return Ok(()),
             Frame::Reply(reply) => self.reply(reply, line)?,
             Frame::Progress(progress) => self.progress(progress),
+            // A notification with an unknown method, of which `decoded.warnings` has told.
             Frame::Dropped => {}
         }
         self.last_frame.set(Instant::now());
@@ -423,6 +435,8 @@ impl Connection {
                 let mut warnings = Vec::new();
                 let result = open.call.read(body, session, &mut warnings);
                 self.warn(warnings);
+                // `read` only gives this outcome if the reply doesn't fit the request, which breaks the
+                // protocol.
                 if let Err(error) = &result
                     && error.outcome == CallOutcome::Unknown
                 {
@@ -435,6 +449,7 @@ impl Connection {
                 // The caller may have left just now.
                 let _ = open.reply.send(result);
             }
+            // We have issued this id, but no longer expect a reply to it.
             _ if (1..=self.last_id.get()).contains(&id.0) => {
                 self.warn([format!("answered call {id} twice; the second reply was ignored")]);
             }

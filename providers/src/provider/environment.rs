@@ -1,4 +1,5 @@
-//! The environment variables of a provider's processes.
+//! The environment variables of a provider's processes. A provider is a site's own program that we run as a
+//! child, and it must not inherit our credentials.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -29,7 +30,8 @@ const CLEAN: [&str; 17] = [
     "all_proxy",
 ];
 
-/// Variables that providers never get, in addition to [`WITHHELD_VARIABLES`]. A `*` at the end matches any suffix.
+/// Variables that providers never get, in addition to [`WITHHELD_VARIABLES`]. A `*` at the end matches any
+/// suffix. The first three may have our login to the broker, and we set `X_PROVIDER_*` ourselves.
 const NOT_FOR_PROVIDERS: [&str; 4] = ["CHORIA_*", "MCOLLECTIVE_*", "NATS_*", "X_PROVIDER_*"];
 
 /// How much of our environment a provider inherits.
@@ -82,7 +84,8 @@ pub(super) fn is_variable(name: &str) -> bool {
         && name.bytes().next().is_some_and(|b| !b.is_ascii_digit())
 }
 
-/// Checks a list of environment variables to pass on. Our own are always left out; it is only an error to list one explicitly.
+/// Checks a list of environment variables to pass on. Our own are always left out; it is only an error to
+/// list one explicitly.
 pub fn check_variables(key: &str, names: &[String], faults: &mut Faults) {
     for (index, name) in names.iter().enumerate() {
         let key = format!("{key}[{index}]");

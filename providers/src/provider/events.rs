@@ -1,5 +1,9 @@
-//! What a provider reports: events for the log and the metrics, its state, a trace of its frames, and the lines on its standard
-//! error, which are masked and limited in length and rate.
+//! What a provider reports: events for the log and the metrics, its state, a trace of its frames, and the
+//! lines on its standard error, which are masked and limited in length and rate.
+//!
+//! A provider is a program that runs actions for us. Its *runner* is the actor that queues the calls and
+//! keeps its processes alive, and a *frame* is one line of JSON between the two. Masking replaces secrets by
+//! `***`.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -72,7 +76,7 @@ impl ProviderEvent {
     }
 }
 
-/// Logs a line of a process. A line about a host gets that host as its component.
+/// Logs a line of a process. A line about a host (a server being provisioned) gets it as its component.
 fn log_line(provider: &str, process: ProcessId, line: &LogLine) {
     macro_rules! log {
         ($level:ident) => {
@@ -168,6 +172,7 @@ pub struct LogLine {
     pub text: String,
     /// The host or other subject, if the line names one or exactly one call was open on the process.
     pub about: Option<Arc<str>>,
+    /// How many lines the rate limit has suppressed, if this line reports that. Otherwise 0.
     pub dropped: u64,
 }
 
@@ -208,6 +213,7 @@ pub struct Stderr {
     masks: Masks,
     prefix: String,
     tail: VecDeque<String>,
+    /// The start of the second whose lines `in_second` counts for the rate limit.
     second: Option<Instant>,
     in_second: u32,
     dropped: u64,

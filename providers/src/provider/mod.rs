@@ -1,7 +1,9 @@
-//! Runs providers: long-lived child processes that speak JSON Lines, with one [`ProviderRunner`] for each provider.
+//! Runs providers: long-lived child processes that speak JSON Lines, with one [`ProviderRunner`] for each
+//! provider.
 //!
-//! `process.rs` is what happens to one process and to one call. `pool.rs` manages the queue and the processes of a provider, `call.rs`
-//! defines the methods. [`probe()`] gets the schema of a program. The frames are defined in [`quartermaster_kit::provider`].
+//! `process.rs` is what happens to one process and to one call. `pool.rs` manages the queue and the processes
+//! of a provider, `call.rs` defines the methods. [`probe()`] gets the schema of a program. The frames are
+//! defined in [`quartermaster_kit::provider`].
 
 mod call;
 mod compat;
@@ -59,6 +61,7 @@ use self::session::Masks;
 /// A handle to a provider. Cheap to clone; stays valid when the runner is restarted.
 #[derive(Debug, Clone)]
 pub struct ProviderHandle {
+    /// Holds the address of the current runner, which changes when its supervisor restarts it.
     slot: Slot<ProviderRunner>,
     parts: Arc<ProviderParts>,
 }
@@ -83,7 +86,7 @@ impl ProviderHandle {
     /// Creates a handle. `position` is the runner's name in the supervision tree. The owner has to supervise
     /// [`ProviderHandle::child`].
     pub fn new(position: &'static str, parts: ProviderParts) -> Self {
-        // Only tests use the slot's requests.
+        // The number limits the requests that are made through the slot, which only tests do.
         Self { slot: Slot::new(position, 16), parts: Arc::new(parts) }
     }
 
@@ -115,7 +118,11 @@ impl ProviderHandle {
         &self.parts.settings.name
     }
 
-    /// The run id that is passed to its processes.
+    pub(crate) fn is_builtin(&self) -> bool {
+        matches!(self.parts.settings.source, ProviderSource::Builtin(_))
+    }
+
+    /// The id that its processes get in `X_PROVIDER_RUN`.
     pub fn run_id(&self) -> &str {
         &self.parts.settings.run
     }
@@ -143,9 +150,9 @@ impl ProviderHandle {
         self.call_until(call, progress, std::future::pending()).await
     }
 
-    /// Makes a call and waits for its result. If `cancelled` completes first, cancels the call and still waits for its result,
-    /// since only that says what was done. This wait is limited by the `cancel` timeout if the provider supports cancelling,
-    /// otherwise by `abandon`.
+    /// Makes a call and waits for its result. If `cancelled` completes first, cancels the call and still
+    /// waits for its result, since only that says what was done. This wait is limited by the `cancel` timeout
+    /// if the provider supports cancelling, otherwise by `abandon`.
     pub(crate) async fn call_until(
         &self,
         call: ProviderCall,
@@ -167,6 +174,7 @@ impl ProviderHandle {
             }
         };
         guard.is_over = true;
+        // Without a result the runner has died, perhaps after it sent the call.
         result.unwrap_or_else(|| Err(self.lost(CallOutcome::Unknown)))
     }
 
@@ -203,7 +211,9 @@ impl ProviderHandle {
 /// What survives a restart of the runner.
 pub struct ProviderParts {
     settings: Arc<ProviderSettings>,
+    /// Cleans up the processes that the provider leaves behind.
     orphans: Orphans,
+    /// The secrets to hide in logs, errors and traces.
     masks: Masks,
     record: ProviderSink,
     trace: Option<TraceSink>,
@@ -230,7 +240,7 @@ impl ProviderParts {
         }
     }
 
-    /// Adds a sink that receives every frame.
+    /// Adds a sink that receives every frame, that is, each line to or from a process.
     #[must_use]
     pub fn traced(mut self, trace: TraceSink) -> Self {
         self.trace = Some(trace);
@@ -297,7 +307,8 @@ async fn run_all(mut tasks: mpsc::UnboundedReceiver<LocalBoxFuture<'static, ()>>
 
 quartermaster_runtime::supervised!(ProviderRunner);
 
-/// What a handle asks of the runner. `do_send` ignores the mailbox capacity; the queue of the pool limits the calls.
+/// What a handle asks of the runner. `do_send` ignores the mailbox capacity; the queue of the pool limits the
+/// calls.
 #[derive(Message)]
 #[rtype(result = "()")]
 enum RunnerCommand {

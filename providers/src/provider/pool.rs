@@ -1,4 +1,12 @@
-//! The calls and processes of one provider: gives queued calls to processes, and starts, restarts and replaces processes.
+//! The calls and processes of one provider: gives queued calls to processes, and starts, restarts and
+//! replaces processes.
+//!
+//! A provider is a program that runs actions for us, and declares them in a *schema* when it starts. A call
+//! is *open* from when a process gets it until it ends. A process that is stuck on a call is *retired*: it
+//! gets no new calls, and its replacement may start while its other calls finish.
+//!
+//! An *eager* provider keeps all its processes running; a *lazy* one starts them as calls wait. The *runner*
+//! is the actor that owns the pool.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -50,11 +58,13 @@ struct PoolState {
     /// The schema of the first process. All later processes have to declare the same.
     schema: Option<Arc<Schema>>,
     queue: VecDeque<QueuedCall>,
+    /// The number of the latest call.
     calls: u64,
     /// Processes that were not dropped yet. One that has crashed stays here until its replacement may start.
     processes: Vec<Rc<Connection>>,
-    /// The number of processes, apart from those that are being replaced.
+    /// How many processes may run, apart from retired ones.
     size: usize,
+    /// The number of the latest process.
     started: ProcessId,
     crashes: Crashes,
     /// Until when the provider is disabled, and why.
@@ -88,7 +98,8 @@ impl QueuedCall {
 
 impl Pool {
     pub fn new(parts: Arc<ProviderParts>, tasks: mpsc::UnboundedSender<LocalBoxFuture<'static, ()>>) -> Self {
-        // With `at_once`, the schema of the first process determines how many are needed.
+        // `at_once` is a number of concurrent calls. How many processes that takes is only known when the
+        // first one has declared its limit.
         let size = if parts.settings.at_once.is_some() { 1 } else { parts.settings.instances.get() };
         let state = PoolState { size, ..PoolState::default() };
         Self { parts, state: RefCell::new(state), tasks, closing: watch::Sender::default() }
@@ -197,7 +208,8 @@ impl Pool {
         self.update();
     }
 
-    /// Gives queued calls to processes, starts processes that are needed, and publishes the load. To be called after each change.
+    /// Gives queued calls to processes, starts processes that are needed, and publishes the load. To be
+    /// called after each change.
     pub fn update(self: &Rc<Self>) {
         self.enable();
         while let Some((process, call)) = self.next_call() {
@@ -218,6 +230,7 @@ impl Pool {
     fn next_call(&self) -> Option<(Rc<Connection>, QueuedCall)> {
         let mut state = self.state.borrow_mut();
         let first = &state.queue.front()?.call;
+        // An action that is declared exclusive runs alone, across all processes. Later calls wait behind it.
         let is_exclusive = state.schema.as_ref().is_some_and(|schema| first.is_exclusive(schema));
         let is_taken = |process: &Rc<Connection>| {
             let status = process.status();
@@ -241,6 +254,7 @@ impl Pool {
         process.change(|status| status.open -= 1);
         match result {
             Some(result) => self.answer(call, result.map_err(|error| process.explained(error))),
+            // The process surely didn't receive the call, so another one can take it.
             None => self.requeue(call),
         }
         self.update();
@@ -253,6 +267,7 @@ impl Pool {
         let now = Instant::now();
         let sent = call.sent.unwrap_or(now);
         let schema = self.schema();
+        // The action becomes a label of metrics, so only the schema's fixed names are reported.
         let is_declared = |action: &&str| schema.is_some_and(|schema| schema.actions.contains_key(*action));
         self.parts.report(ProviderEvent::Called(CallEnded {
             method: call.call.method(),
@@ -289,6 +304,7 @@ impl Pool {
     async fn run(self: Rc<Self>, process: Rc<Connection>) {
         let ending = process::run(&process, &self).await;
         let delay = self.ended(process.number, ending);
+        // A crashed process holds its place during the delay. A retired one has already given it up.
         if process.why_retired().is_none() && !delay.is_zero() {
             process.change(|status| status.phase = Phase::Ending);
             self.publish();
@@ -333,6 +349,7 @@ impl Pool {
                 return Duration::ZERO;
             }
         };
+        // A restart wouldn't cure an error such as an invalid schema or a wrong checksum.
         if error.is_permanent() {
             return self.disable(error);
         }
@@ -347,6 +364,7 @@ impl Pool {
                 }
                 delay
             }
+            // Too many crashes within the restart policy's window.
             Err(crashes) => {
                 let crashes = if crashes == 1 { "1 crash".to_owned() } else { format!("{crashes} crashes") };
                 let window = rounded(restart.window);
@@ -367,7 +385,8 @@ impl Pool {
         let mut state = self.state.borrow_mut();
         state.crashes = Crashes::default();
         state.disabled = Some((Instant::now() + window, error));
-        // Otherwise, the next call starts one.
+        // An eager provider starts again by itself when the wait ends. A lazy one needs no timer, because the
+        // first call after the pause starts a process.
         if self.parts.settings.start == StartMode::Eager { window } else { Duration::ZERO }
     }
 

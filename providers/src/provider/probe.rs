@@ -1,5 +1,9 @@
-//! Gets the schema of a provider without a long-lived process: with the `schema` subcommand, or for programs without it with
-//! `describe` (setting `compat.schema_probe: describe`). Sends no configuration and no secrets, and executes nothing.
+//! Gets the schema of a provider without a long-lived process: with the `schema` subcommand, or for programs
+//! without it with `describe` (setting `compat.schema_probe: describe`). Sends no configuration and no
+//! secrets, and executes nothing.
+//!
+//! A provider is a program that runs actions for us, and its schema lists them with their attributes. A
+//! *builtin* one is part of Quartermaster, so nothing has to be started for it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,6 +30,7 @@ pub struct Probed {
     pub schema: Arc<Schema>,
     /// Problems in the schema that were tolerated.
     pub warnings: Vec<Warning>,
+    /// The schema as the program's own JSON.
     pub printed: Vec<u8>,
 }
 
@@ -68,6 +73,7 @@ pub async fn probe_by_describe(settings: &ProviderSettings, orphans: &Orphans) -
     }
     let probe = ProbeRun { settings, orphans, name: "describe", timeout: settings.timeouts.describe };
     let run = probe.run(&[], REQUESTS, |output| first_result(output).is_some()).await?;
+    // Once the schema has arrived, it doesn't matter how the program ended.
     let Some(result) = first_result(&run.stdout) else {
         probe.check_end(&run)?;
         return Err(probe.failed(ProviderError::new(HostCode::BadFrame, "did not answer"), &run.stderr));
@@ -87,7 +93,8 @@ struct ProbeRun<'a> {
 }
 
 impl ProbeRun<'_> {
-    /// Checks the program and runs it.
+    /// Checks the program and runs it. Its output may stay open after it has exited; `is_complete` says that
+    /// there is no need to wait for more.
     async fn run(
         &self,
         arguments: &[&str],

@@ -1,4 +1,10 @@
-//! What happens to one process, from top to bottom: start, handshake, calls, end. And what happens to one call on it.
+//! What happens to one process, from top to bottom: start, handshake, calls, end. And what happens to one
+//! call on it.
+//!
+//! The process is that of a provider, a program that answers requests in *frames* (lines of JSON). A *fault*
+//! is output that breaks this protocol. A process that is stuck on a call is *retired*: it gets no new calls,
+//! and is killed once its other calls have ended. Errors say `NotSent` if no action can have run, and
+//! `Unknown` if one may have.
 
 use std::cell::Cell;
 use std::convert::Infallible;
@@ -23,7 +29,8 @@ use crate::provider::PingMode;
 
 /// After a process has ended or closed its output, how long to wait for the rest of its output.
 const LINGER: Duration = Duration::from_millis(500);
-/// How long to wait for the exit status of a process that has closed its output. An exiting process closes its pipes first.
+/// How long to wait for the exit status of a process that has closed its output. An exiting process closes
+/// its pipes first.
 const EXIT_LIMIT: Duration = Duration::from_secs(2);
 /// Missed pings in a row after which a process counts as crashed.
 const MAX_MISSED_PINGS: u32 = 3;
@@ -114,7 +121,8 @@ async fn serve(process: &Rc<Connection>, pool: &Rc<Pool>) -> Result<(), ProcessE
     }
 }
 
-/// `describe` and `configure`. If `expected` is given, the process has to declare the same schema.
+/// Asks for the schema (`describe`) and sends the configuration. `expected` is the schema of the provider's
+/// first process. This one has to declare the same, because a call may go to any of them.
 async fn handshake(process: &Connection, expected: Option<Arc<Schema>>) -> Result<(), CallError> {
     let settings = &process.parts.settings;
     let refused = |method: &str, mut error: ProviderError| {
@@ -132,6 +140,7 @@ async fn handshake(process: &Connection, expected: Option<Arc<Schema>>) -> Resul
             return Err(process.error(CallOutcome::NotSent, HostCode::SchemaChanged, &what));
         }
     } else if let Some(probed) = &settings.probed {
+        // `probed` is what the program's subcommand `schema` has printed, if that was run.
         let differences = probed.differences(&schema).into_iter();
         process.warn(differences.map(|difference| {
             format!("its reply to `describe` differs from the output of `schema`: {difference}")
@@ -147,6 +156,7 @@ async fn handshake(process: &Connection, expected: Option<Arc<Schema>>) -> Resul
 /// Sends pings while no call is open. Returns `Ok` if the process was idle for too long.
 async fn keep_alive(process: &Connection, pool: &Rc<Pool>) -> Result<(), CallError> {
     let settings = &process.parts.settings;
+    // With `Probe`, the operator asks for pings although the provider doesn't declare them.
     let sends_pings = settings.compat.ping == PingMode::Probe || process.has(Extension::Ping);
     let mut missed = 0;
     loop {
@@ -226,13 +236,15 @@ async fn failure(process: &Connection) -> ProcessEnding {
         return ProcessEnding::Failed(process.error(CallOutcome::NotSent, HostCode::Exited, &what));
     }
     fail_calls(process, HostCode::Exited, &how);
+    // A retired process was to end anyway, so this doesn't count as a crash.
     match process.why_retired() {
         Some(why) => ProcessEnding::Replaced(why),
         None => ProcessEnding::Failed(process.error(CallOutcome::Unknown, HostCode::Exited, &how)),
     }
 }
 
-/// Asks the process to end. Its input is closed after 3/5 of the time, it gets SIGTERM after 4/5, and the rest is up to the caller.
+/// Asks the process to end. Its input is closed after 3/5 of the time, it gets SIGTERM after 4/5, and the
+/// rest is up to the caller.
 async fn shut_down(process: &Connection, signal: &dyn Fn(Signal)) {
     process.stop_calls();
     let (start, whole) = (Instant::now(), process.parts.settings.timeouts.shutdown);
@@ -260,7 +272,8 @@ fn fail_calls(process: &Connection, code: HostCode, what: &str) {
     process.fail_calls(|name| process.error(CallOutcome::Unknown, code, &format!("{what} during `{name}`")));
 }
 
-/// Makes a call and waits for its end. Returns `None` if the process surely didn't receive it, so that another one can.
+/// Makes a call and waits for its end. Returns `None` if the process surely didn't receive it, so that
+/// another one can.
 pub async fn call(
     process: &Rc<Connection>,
     queued: &mut QueuedCall,
@@ -268,6 +281,8 @@ pub async fn call(
 ) -> Option<Result<ProviderReply, CallError>> {
     let undo_form = process.undo_form.get();
     let mut result = send(process, queued, undo_form, pool).await?;
+    // Older providers only understand a boolean where we ask for an undo, the call that reverses the action.
+    // They refuse our object before they start the action, so it is safe to send the call again.
     if undo_form == UndoForm::Auto
         && let Err(error) = &mut result
         && switch_to_boolean(process, &queued.call, error)
@@ -309,6 +324,7 @@ async fn send(
     let written = process.write(&mut input, frame).await;
     drop(input);
     let lost = || process.error(CallOutcome::Unknown, HostCode::Exited, "ended without a reply");
+    // Unless this returns, the call is being given up. `grace` is how much longer its reply is awaited.
     let (why, grace) = match written {
         FrameWritten::Nothing => {
             process.forget(id);
@@ -330,7 +346,8 @@ async fn send(
                 let cancel = Cancel { id, reason: reason.to_owned(), grace_ms: whole_ms(timeouts.cancel) };
                 let frame = encode_cancel(&cancel, &ANY_SIZE).unwrap_or_default();
                 let process = Rc::clone(process);
-                // Not within this future: a frame has to be written whole, even if the reply arrives meanwhile.
+                // Not within this future: a frame has to be written whole, even if the reply arrives
+                // meanwhile.
                 pool.spawn(async move {
                     let mut input = process.input.lock().await;
                     process.write(&mut input, frame).await;
@@ -345,6 +362,7 @@ async fn send(
     if let Ok(reply) = timeout(grace, &mut replied).await {
         return Some(reply.unwrap_or_else(|_| Err(lost())));
     }
+    // The action may still be running, and only the end of the process can stop it now.
     let what = format!("`{}` {why}", queued.call.name());
     process.retire(&what);
     Some(Err(process.error(CallOutcome::Unknown, HostCode::Timeout, &what)))

@@ -1,4 +1,8 @@
 //! Checks the program of a provider and starts it, or a builtin in its place.
+//!
+//! A provider is a site's own program that runs actions for us. The site can *pin* it to a digest, and limit
+//! which programs may start at all. A *builtin* provider is part of Quartermaster, and runs as a future
+//! behind streams in memory.
 
 use std::ffi::OsString;
 use std::fs::{self, DirBuilder, File, OpenOptions};
@@ -42,6 +46,7 @@ pub struct Process {
 /// Fields are dropped in this order: first the process, then the mark of its run, then its program.
 struct Child {
     leader: GroupLeader,
+    /// While it exists, descendants that have left the process group are not killed as orphans.
     _mark: RunMark,
     _verified: Verified,
 }
@@ -131,7 +136,8 @@ pub async fn verify(settings: &ProviderSettings) -> Result<Verified, CallError> 
     })
 }
 
-/// Builds the command line, including the wrapper and the variables that are always set.
+/// Builds the command line: the launcher that applies restrictions, the site's wrapper (such as a sandbox),
+/// and the program. Adds the variables that are always set.
 pub fn command(settings: &ProviderSettings, program: &Path, arguments: &[&str]) -> Launch {
     let mut command = launcher(&settings.confine)
         .into_iter()
@@ -303,7 +309,8 @@ pub fn schema_digest(schema: &Schema) -> String {
     digest_of_text(&schema.to_value().to_canonical())
 }
 
-/// Whether this or an earlier release computes this digest for the schema. Lock files and run records contain such digests.
+/// Whether this or an earlier release computes this digest for the schema. Lock files and run records contain
+/// such digests.
 pub fn has_schema_digest(schema: &Schema, digest: &str) -> bool {
     schema.canonical_forms().iter().any(|text| digest_of_text(text) == digest)
 }

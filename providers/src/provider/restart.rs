@@ -1,4 +1,5 @@
-//! Restarts of crashed processes.
+//! When a crashed process of a provider (a program that runs actions for us) is started again, and when the
+//! provider is disabled instead.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -47,8 +48,8 @@ section! {
 pub struct Crashes(VecDeque<Instant>);
 
 impl Crashes {
-    /// Counts a crash. Returns the delay before the next start: a random part of a maximum that doubles with each crash. `random` is
-    /// uniform in `[0, 1)`.
+    /// Counts a crash. Returns the delay before the next start: a random part of a maximum that doubles with
+    /// each crash. `random` is uniform in `[0, 1)`.
     ///
     /// # Errors
     /// There were too many crashes. Returns their number.

@@ -1,5 +1,9 @@
-//! What was negotiated with one process: its schema and the extensions of both sides. Checks and converts the values in requests
-//! and replies, and remembers the secrets among them for masking.
+//! What was negotiated with one process: its schema and the extensions of both sides. Checks and converts the
+//! values in requests and replies, and remembers the secrets among them for masking.
+//!
+//! The process is that of a provider, and we are its *host*. Its schema declares its actions and their
+//! attributes. An *undo* is the call that it returns for reversing an action. Masking replaces secrets by
+//! `***` in logs and errors.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -20,8 +24,8 @@ use super::call::{CallError, CallOutcome, JsonAction};
 use super::compat::UndoForm;
 use super::settings::ProviderSettings;
 
-/// Configuration attributes whose names contain one of these are treated as secrets even if the schema doesn't mark them as
-/// sensitive.
+/// Configuration attributes whose names contain one of these are treated as secrets even if the schema
+/// doesn't mark them as sensitive.
 const SECRET_NAMES: [&str; 7] =
     ["password", "passwd", "secret", "token", "private_key", "api_key", "credential"];
 
@@ -74,6 +78,8 @@ impl ProviderSession {
         self.encode(&Request { id, call: Call::Configure(configure) }, UndoForm::Auto, "configure")
     }
 
+    /// Encodes a request as a *frame*, one line of JSON. `undo_form` says how it asks for an undo: normally
+    /// with an object, but some providers only understand `true`. `name` is for the error.
     pub fn encode(
         &self,
         request: &Request,
@@ -84,8 +90,8 @@ impl ProviderSession {
         encode(request, &self.settings.limits()).map_err(|error| self.too_large(error, name))
     }
 
-    /// Prepares an action for sending: checks its attributes against the schema. Attributes of an action that the schema doesn't
-    /// declare are sent unchecked: an undo may use such an action.
+    /// Prepares an action for sending: checks its attributes against the schema. Attributes of an action that
+    /// the schema doesn't declare are sent unchecked: an undo may use such an action.
     pub fn checked(&self, execute: &Execute, limit: Option<Duration>) -> Result<Execute, CallError> {
         let Execute { action, attrs, undo, context } = execute;
         self.mask_attrs(action, attrs);
@@ -113,7 +119,8 @@ impl ProviderSession {
         }
     }
 
-    /// Encodes a [`JsonAction`]. Its attributes are only parsed if some have to be converted or masked.
+    /// Encodes a [`JsonAction`], whose attributes are still JSON text. Those that the schema doesn't declare
+    /// are dropped, and the others are only parsed if some have to be converted or masked.
     pub(crate) fn encode_json_action(
         &self,
         id: CallId,
@@ -131,7 +138,8 @@ impl ProviderSession {
         };
         let mut texts: AttrTexts<'_> =
             serde_json::from_slice(attrs).map_err(|_| refused("the attributes are not a JSON object"))?;
-        // In the input of a helper, null means that the value is absent.
+        // These attributes are the input of a helper, the program that decides on a server's configuration.
+        // There, null means that the value is absent.
         texts.retain(|_, text| text.get() != "null");
         if let Some(attrs) = unchanged(declared, &texts) {
             let context = self.context(context.as_ref(), limit);
@@ -153,8 +161,8 @@ impl ProviderSession {
         )
     }
 
-    /// Checks the undo that a provider returned and registers its secrets for masking. Returns warnings if something is wrong
-    /// with it.
+    /// Checks the undo that a provider returned and registers its secrets for masking. Returns warnings if
+    /// something is wrong with it.
     pub fn read_undo(&self, undo: &mut Option<Invocation>) -> Vec<String> {
         let mut calls = undo.take().map(Invocation::into_calls).unwrap_or_default();
         let mut warnings = Vec::new();
@@ -166,8 +174,8 @@ impl ProviderSession {
         warnings
     }
 
-    /// Converts the outputs to the types in the schema and registers sensitive ones for masking. If they don't match, leaves them
-    /// unchanged and adds a warning, or fails the call if the settings say so.
+    /// Converts the outputs to the types in the schema and registers sensitive ones for masking. If they
+    /// don't match, leaves them unchanged and adds a warning, or fails the call if the settings say so.
     pub fn read_outputs(
         &self,
         action: &str,
@@ -215,7 +223,8 @@ pub fn absolute_paths(declared: &Attrs, values: &mut Members, folder: &Path) {
     }
 }
 
-/// Resolves a relative path against `folder`. A text that starts with a colon, such as `:memory:`, is not a path.
+/// Resolves a relative path against `folder`. A text that starts with a colon, such as `:memory:`, is not a
+/// path.
 pub fn absolute_path(value: Value, folder: &Path) -> Value {
     match value.as_str() {
         Some(path) if !path.is_empty() && !path.starts_with(':') => {
@@ -243,14 +252,17 @@ fn unchanged<'a>(declared: &'a ActionSchema, texts: &AttrTexts<'a>) -> Option<Ve
 /// Whether the attribute accepts this JSON text without parsing it.
 fn accepts(attr: &AttrSchema, text: &str) -> bool {
     let fits = match attr.ty {
+        // With the encoding `Cty`, the value must be wrapped as `{"value":…,"type":…}`.
         Type::Any => attr.rules().any_encoding != AnyEncoding::Cty,
         Type::String => text.starts_with('"'),
         _ => false,
     };
+    // Secrets have to be registered for masking, and choices have to be compared.
     fits && !attr.sensitive && attr.choices.is_empty()
 }
 
-/// The secrets of at least this many calls are remembered, since a provider may mention them long after the call.
+/// The secrets of at least this many calls are remembered, since a provider may mention them long after the
+/// call.
 const REMEMBERED: usize = 256;
 /// Maximum length of text shown in an error, in bytes. A provider's text can be as long as a frame.
 const MAX_SHOWN: usize = 64 * 1024;

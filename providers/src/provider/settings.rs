@@ -1,4 +1,8 @@
 //! The settings of a provider: an entry of `providers`, and what the caller adds to it.
+//!
+//! A provider is a program that runs actions for us, and its *runner* is the actor that manages its
+//! processes. In `section!`, the fields before `and` are keys of the YAML file; those after it are set by
+//! code.
 
 use std::ffi::OsString;
 use std::fmt;
@@ -24,10 +28,11 @@ use serde_json::Value as Json;
 
 use crate::builtin::Builtin;
 
-/// The entry in `providers` that describes the helper if it is a provider.
+/// The entry in `providers` for the helper, the program that decides on each server's configuration, if it
+/// runs as a provider.
 pub const HELPER_PROVIDER: &str = "helper";
-/// Time window in which crashes of a helper are counted, and the pause after too many of them. It is short because servers soon
-/// make their next attempt.
+/// Time window in which crashes of a helper are counted, and the pause after too many of them. It is short
+/// because servers soon make their next attempt.
 pub const HELPER_WINDOW: Duration = Duration::from_mins(1);
 
 section! {
@@ -212,6 +217,7 @@ impl fmt::Debug for ProviderSettings {
 impl ProviderSettings {
     /// What to do if the program doesn't exist.
     pub fn missing_hint(&self) -> Option<&str> {
+        // A space in the file's name suggests that somebody has written a command line as `source`.
         let has_arguments =
             self.program().to_string_lossy().rsplit('/').next().is_some_and(|name| name.contains(' '));
         self.install_hint
@@ -282,6 +288,7 @@ impl ProviderSettings {
             faults.error(&entry, "it has no source", help);
         }
         match &mut self.source {
+            // The missing or invalid source has been reported already.
             ProviderSource::Program(path) if path.as_os_str().is_empty() => {}
             ProviderSource::Program(path) => *path = folder.join(&*path),
             ProviderSource::Builtin(_) => {
@@ -294,6 +301,7 @@ impl ProviderSettings {
             }
         }
         self.cwd = self.cwd.take().map(|cwd| folder.join(cwd));
+        // In the file, zero turns these two limits off.
         self.timeouts.execute = self.timeouts.execute.filter(|limit| !limit.is_zero());
         self.idle_stop = self.idle_stop.filter(|idle| !idle.is_zero());
         check_variables(&key("env.pass"), &self.env.pass, faults);

@@ -111,14 +111,14 @@ impl Fake {
 }
 
 /// A runner whose processes are fakes.
-struct Bench {
+struct RunnerWithFakes {
     handle: ProviderHandle,
     processes: mpsc::UnboundedReceiver<Fake>,
     notes: Arc<Mutex<Vec<String>>>,
     start: Instant,
 }
 
-impl Bench {
+impl RunnerWithFakes {
     fn new(change: impl FnOnce(&mut ProviderSettings)) -> Self {
         if !IS_PAUSED.replace(true) {
             tokio::time::pause();
@@ -179,8 +179,8 @@ impl Bench {
 async fn busy(
     schema: &str,
     change: impl FnOnce(&mut ProviderSettings),
-) -> (Bench, Fake, JoinHandle<(String, u128)>) {
-    let mut bench = Bench::new(change);
+) -> (RunnerWithFakes, Fake, JoinHandle<(String, u128)>) {
+    let mut bench = RunnerWithFakes::new(change);
     let call = bench.call();
     let mut process = bench.ready(schema).await;
     assert_eq!(process.next().await.as_deref(), Some("execute"));
@@ -198,13 +198,13 @@ fn check(end: Result<(String, u128), tokio::task::JoinError>, expected: &str, at
 
 #[actix::test]
 async fn describe_has_five_seconds_and_configure_thirty() {
-    let mut bench = Bench::new(|_| {});
+    let mut bench = RunnerWithFakes::new(|_| {});
     let call = bench.call();
     let mut process = bench.process().await;
     assert_eq!(process.signal(bench.start, Signal::KILL).await, 5_000);
     assert_eq!(call.await.unwrap().0, "host.timeout NotSent");
 
-    let mut bench = Bench::new(|_| {});
+    let mut bench = RunnerWithFakes::new(|_| {});
     let _call = bench.call();
     let mut process = bench.process().await;
     bench.at(4_000).await;
@@ -226,7 +226,7 @@ async fn a_call_times_out_after_ten_minutes_and_its_process_is_replaced() {
 
 #[actix::test]
 async fn the_timeout_of_a_call_starts_when_its_frame_is_written() {
-    let mut bench = Bench::new(|_| {});
+    let mut bench = RunnerWithFakes::new(|_| {});
     let call = bench.call_with(attrs("a".repeat(2 * PIPE).into()));
     let mut process = bench.ready(PLAIN).await;
     bench.at(20_000).await;
@@ -236,7 +236,7 @@ async fn the_timeout_of_a_call_starts_when_its_frame_is_written() {
 
 #[actix::test]
 async fn a_blocked_write_times_out_after_thirty_seconds() {
-    let mut bench = Bench::new(|_| {});
+    let mut bench = RunnerWithFakes::new(|_| {});
     let call = bench.call_with(attrs("a".repeat(20 * PIPE).into()));
     let mut process = bench.ready(PLAIN).await;
     check(call.await, "host.timeout Unknown", 32_000);
@@ -362,7 +362,7 @@ async fn an_answered_shutdown_closes_the_input_at_once() {
 
 #[actix::test]
 async fn after_five_failed_starts_the_provider_is_disabled_for_ten_minutes() {
-    let mut bench = Bench::new(|_| {});
+    let mut bench = RunnerWithFakes::new(|_| {});
     for _ in 0..5 {
         let call = bench.call();
         bench.process().await.exit();
@@ -391,7 +391,7 @@ async fn processes_are_not_restarted_without_calls_or_during_a_shutdown() {
 
 #[actix::test]
 async fn an_invalid_schema_disables_the_provider() {
-    let mut bench = Bench::new(|_| {});
+    let mut bench = RunnerWithFakes::new(|_| {});
     let call = bench.call();
     let mut process = bench.process().await;
     process.say(r#"{"id":1,"result":{"schema":{"name":"p","protocol":"3"}}}"#).await;
@@ -402,7 +402,7 @@ async fn an_invalid_schema_disables_the_provider() {
 
 #[actix::test]
 async fn a_call_that_was_not_written_is_retried() {
-    let mut bench = Bench::new(|_| {});
+    let mut bench = RunnerWithFakes::new(|_| {});
     let calls: Vec<_> = (1..=3).map(|x: i64| bench.call_with(attrs(x.into()))).collect();
     let mut process = bench.ready(FOUR).await;
     // Nothing was written yet.
@@ -420,7 +420,7 @@ async fn a_call_that_was_not_written_is_retried() {
 
 #[actix::test]
 async fn a_partly_written_call_is_not_retried() {
-    let mut bench = Bench::new(|_| {});
+    let mut bench = RunnerWithFakes::new(|_| {});
     let call = bench.call_with(attrs("a".repeat(2 * PIPE).into()));
     let mut process = bench.ready(PLAIN).await;
     sleep(Duration::from_millis(1)).await;
@@ -433,7 +433,7 @@ async fn a_partly_written_call_is_not_retried() {
 
 #[actix::test]
 async fn all_processes_must_declare_the_schema_of_the_first() {
-    let mut bench = Bench::new(|settings| {
+    let mut bench = RunnerWithFakes::new(|settings| {
         settings.start = StartMode::Eager;
         settings.instances = NonZeroUsize::new(3).unwrap();
     });
@@ -464,7 +464,7 @@ async fn the_last_output_is_awaited_for_half_a_second() {
 
 #[actix::test]
 async fn a_cancelled_call_still_returns_its_result() {
-    let cancel_call = |bench: &Bench| {
+    let cancel_call = |bench: &RunnerWithFakes| {
         let handle = bench.handle.clone();
         actix_rt::spawn(async move {
             let call = ProviderCall::execute("do", Members::new());
@@ -473,7 +473,7 @@ async fn a_cancelled_call_still_returns_its_result() {
         })
     };
     // The provider supports cancelling and answers.
-    let mut bench = Bench::new(|_| {});
+    let mut bench = RunnerWithFakes::new(|_| {});
     let call = cancel_call(&bench);
     let mut process = bench.ready(CANCELS).await;
     assert_eq!(process.next().await.as_deref(), Some("execute"));
@@ -481,7 +481,7 @@ async fn a_cancelled_call_still_returns_its_result() {
     process.say(r#"{"id":3,"error":{"code":"cancelled","message":"m","x_state":"none"}}"#).await;
     assert_eq!(call.await.unwrap(), "cancelled Failed");
     // The provider doesn't support cancelling: its answer has two seconds. The second call was never sent.
-    let mut bench = Bench::new(|_| {});
+    let mut bench = RunnerWithFakes::new(|_| {});
     let (call, second) = (cancel_call(&bench), cancel_call(&bench));
     let _process = bench.ready(PLAIN).await;
     assert_eq!(second.await.unwrap(), "cancelled NotSent");

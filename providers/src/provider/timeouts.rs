@@ -1,4 +1,5 @@
-//! How long a provider may take.
+//! How long a provider, a program that runs actions for us, may take to answer each method of its protocol.
+//! The fields that `section!` lists below can be set in the configuration file.
 
 use std::time::Duration;
 
@@ -11,12 +12,13 @@ pub struct Timeouts {
     pub describe: Duration,
     /// From writing the request to the answer. Also applies to `x/lookup` and `x/validate`.
     pub configure: Duration,
-    /// From writing the request to the answer. `None` means no timeout. The timeout of the call or the action takes precedence.
+    /// From writing the request to the answer. `None` means no timeout. The timeout of the call or the action
+    /// takes precedence.
     pub execute: Option<Duration>,
     /// The longest time that one write may be blocked.
     pub write: Duration,
-    /// The whole shutdown. The request is sent at the start, standard input is closed after 3/5, SIGTERM is sent after 4/5 and
-    /// SIGKILL at the end.
+    /// The whole shutdown. The request is sent at the start, standard input is closed after 3/5, SIGTERM is
+    /// sent after 4/5 and SIGKILL at the end.
     pub shutdown: Duration,
     /// How long to wait for the answer to a cancelled call if the provider doesn't support `x/cancel`.
     pub abandon: Duration,

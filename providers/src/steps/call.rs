@@ -1,7 +1,15 @@
 //! One call of a step to its provider, with its attempts, and the interface through which it is made.
 //!
-//! If no answer arrives, its outcome is looked up by the call's key. If the provider doesn't support that, the call is repeated if
-//! the action is idempotent; otherwise an operator must check it.
+//! If no answer arrives, its outcome is looked up by the call's key. If the provider doesn't support that,
+//! the call is repeated if the action is idempotent; otherwise an operator must check it.
+//!
+//! A *step* is one configured action of a provider program, and its *undo* calls reverse it. A record is
+//! written to the log of the steps before and after each attempt, so that the call can be finished after a
+//! crash. That log belongs to one *cycle* (one try at provisioning a server), and a later cycle can take it
+//! over.
+//!
+//! An error has one of three outcomes: `NotSent` (the provider never got the call), `Failed` (it has answered
+//! with the error) and `Unknown` (it was sent, but not answered).
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -45,7 +53,7 @@ pub struct PendingCall {
     pub retry: StepRetry,
     /// The last attempt was sent, but its outcome is unknown.
     pub is_unknown: bool,
-    /// False if its attributes can't be read from the journal, so that the call can't be repeated.
+    /// False if its attributes can't be read from the stored records, so that the call can't be repeated.
     pub is_readable: bool,
 }
 
@@ -100,7 +108,9 @@ impl PendingCall {
         LedgerRecord::Failed { step, error: reason, clean, undo }
     }
 
-    /// Whether this error of a repeated call also tells the outcome of the attempt before.
+    /// Whether this error of a repeated call also tells the outcome of the attempt before. A temporary error
+    /// doesn't, unless the provider says how much was done. For an undo any answer will do, because a failed
+    /// undo stays due.
     fn is_settled_by(&self, error: &CallError) -> bool {
         let is_final = !error.code().may_retry() || error.error.more.state.is_some();
         error.outcome == CallOutcome::Failed && (self.undo_index.is_some() || is_final)
@@ -108,12 +118,15 @@ impl PendingCall {
 }
 
 impl StepContext {
-    /// Makes a call, and repeats it while it certainly had no effect. Returns `None` if another cycle owns the log now.
+    /// Makes a call, and repeats it while it certainly had no effect. Returns `None` if another cycle owns
+    /// the log now.
     pub(super) async fn call(&self, pending: &mut PendingCall) -> Option<CallEnd> {
         let is_undo = pending.undo_index.is_some();
+        // `made` counts all attempts, and `repeats` those that only serve to learn an unknown outcome.
         let (mut made, mut repeats, mut last_error) = (0, 0, String::new());
         let mut sent = None;
         loop {
+            // With no earlier attempt in doubt, `Repeat` simply makes the next one, or the first.
             let known =
                 if pending.is_unknown { self.look_up(pending, repeats).await } else { Lookup::Repeat };
             let answer = match known {
@@ -165,6 +178,8 @@ impl StepContext {
             pending.is_unknown = false;
             let was_sent = error.outcome == CallOutcome::Failed;
             let error = error.error;
+            // `clean`: it certainly had no effect. Only then may a step that reached the provider be retried.
+            // Undos and unsent calls are retried unless that is hopeless.
             let clean = !was_sent || (!is_undo && pending.retry.had_no_effect(&error));
             let may_retry = if was_sent && !is_undo {
                 clean && pending.retry.covers(&error.code)
@@ -183,7 +198,8 @@ impl StepContext {
         }
     }
 
-    /// Ends a call whose attempt is recorded but may not be sent. An unknown outcome of an earlier attempt stays unknown.
+    /// Ends a call whose attempt is recorded but may not be sent. An unknown outcome of an earlier attempt
+    /// stays unknown.
     async fn withdraw(&self, pending: &PendingCall) -> Option<CallEnd> {
         let record = LedgerRecord::NotSent { step: pending.call.step.clone(), index: pending.undo_index };
         (pending.is_unknown || self.write(record).await).then_some(CallEnd::Stopped)
@@ -209,6 +225,7 @@ impl StepContext {
                     }
                     LOOKUP_DELAY
                 }
+                // The provider has no lookup. What remains is to repeat the call, if that is safe.
                 Err(error) if *error.code() == ErrorCode::UnknownMethod => break,
                 Err(error) => {
                     failed += 1;
@@ -299,12 +316,17 @@ pub struct StepCall {
     pub timeout: Option<Duration>,
 }
 
+/// How steps reach their providers.
 pub trait StepPort: Send + Sync {
     fn execute(&self, call: StepCall) -> Boxed<Result<Executed, CallError>>;
     /// Looks up the outcome of the call with this key.
     fn lookup(&self, provider: String, key: String) -> Boxed<Result<LookupResult, CallError>>;
     /// Asks whether an action is idempotent, so that it can be repeated with the same attributes.
     fn repeatable(&self, provider: String, action: String) -> Boxed<Result<bool, CallError>>;
+    /// Whether the provider is part of Quartermaster, so that we know how its attributes are read.
+    fn is_builtin(&self, _provider: &str) -> bool {
+        false
+    }
 }
 
 /// The providers of a site by their names in the configuration.
@@ -340,6 +362,7 @@ impl Providers {
             if !is_undo && let Some(declared) = handle.start().await?.actions.get(&action) {
                 absolute_paths(&declared.attrs, &mut attrs, handle.folder());
             }
+            // A key begins with the id of the run: `RUN/STEP`.
             let run = key.split('/').next().unwrap_or_default().to_owned();
             let context = CallContext { run, step, attempt, key, deadline_ms: None, traceparent: None };
             let request = ProviderRequest::Execute(Execute { action, attrs, undo, context: Some(context) });
@@ -351,6 +374,10 @@ impl Providers {
 }
 
 impl StepPort for Providers {
+    fn is_builtin(&self, provider: &str) -> bool {
+        self.handles.get(provider).is_some_and(ProviderHandle::is_builtin)
+    }
+
     fn execute(&self, call: StepCall) -> Boxed<Result<Executed, CallError>> {
         self.execute_until(call, None, std::future::pending())
     }

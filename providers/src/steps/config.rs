@@ -1,4 +1,7 @@
 //! The `steps` section: provider steps before and after a server is configured.
+//!
+//! A step calls one action of a provider, a program that acts on another system such as DNS. The steps run in
+//! each *cycle*, which is one attempt to provision a server.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

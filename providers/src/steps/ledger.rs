@@ -1,4 +1,10 @@
-//! The state of the steps of one run, computed from their records: what was done, and what must still be undone.
+//! The state of the steps of one run, computed from their records: what was done, and what must still be
+//! undone.
+//!
+//! A *step* calls one action of a provider program, which can return *undo* calls that reverse it. A *run* is
+//! one pass through the configured steps. A record is written before and after each call, and kept on disk in
+//! the *journal*. Attributes, outputs and undos are encrypted there, so they can be unreadable while the rest
+//! is known.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -188,8 +194,9 @@ impl Ledger {
         }
     }
 
-    /// Handles a record of this step that can't be read, for example because a newer version wrote it. The step may
-    /// have been sent, so it is neither sent again nor treated as not executed. An operator must check it.
+    /// Handles a record of this step that can't be read, for example because a newer version wrote it. The
+    /// step may have been sent, so it is neither sent again nor treated as not executed. An operator must
+    /// check it.
     pub fn apply_unreadable(&mut self, step: &str) {
         let error = "its record cannot be read".to_owned();
         let state = EntryState::Failed { clean: false, error, undo: None };
@@ -208,8 +215,8 @@ impl Ledger {
         });
     }
 
-    /// Applies an operator's decision: steps with an unknown or unreadable result count as cleaned up, and undo calls
-    /// with an unknown outcome are sent again.
+    /// Applies an operator's decision: steps with an unknown or unreadable result count as cleaned up, and
+    /// undo calls with an unknown outcome are sent again.
     fn decide(&mut self) {
         for entry in &mut self.entries {
             match &mut entry.state {
@@ -276,18 +283,17 @@ impl Ledger {
         self.entries.iter().find(|entry| entry.step == step)
     }
 
-    /// The outputs of all finished steps; `null` for steps that were skipped or failed.
+    /// The outputs of the steps so far; `null` for those that were skipped, failed or have an unknown outcome.
     pub fn outputs(&self) -> BTreeMap<String, Value> {
         let skipped = self.skipped.iter().map(|step| (step.clone(), Value::Null));
-        let done = self.entries.iter().filter_map(|entry| match &entry.state {
-            EntryState::Done(outputs, _) => {
-                let outputs = outputs.clone().map_or(Value::Null, Value::Object);
-                Some((entry.step.clone(), outputs))
-            }
-            EntryState::Failed { .. } => Some((entry.step.clone(), Value::Null)),
-            EntryState::Sent => None,
+        let sent = self.entries.iter().map(|entry| {
+            let outputs = match &entry.state {
+                EntryState::Done(outputs, _) => outputs.clone().map_or(Value::Null, Value::Object),
+                EntryState::Failed { .. } | EntryState::Sent => Value::Null,
+            };
+            (entry.step.clone(), outputs)
         });
-        skipped.chain(done).collect()
+        skipped.chain(sent).collect()
     }
 
     /// Steps that had an effect, or may have had one, and have no undo. Newest first.
@@ -318,6 +324,7 @@ impl Ledger {
                 EntryState::Done(_, None) | EntryState::Failed { clean: false, undo: None, .. } => {
                     add(&entry.action, UnresolvedReason::Lost);
                 }
+                // It had no effect, so its unreadable undo isn't needed.
                 EntryState::Failed { undo: None, .. } => {}
                 EntryState::Done(_, Some(undos)) | EntryState::Failed { undo: Some(undos), .. } => {
                     for undo in undos {
@@ -348,7 +355,8 @@ struct OwnedLedger {
     ledger: Ledger,
 }
 
-/// A ledger with an owner, such as a cycle of a server. Clones share it. The lock is never held for longer than it takes to read or copy the data.
+/// A ledger with an owner, such as the number of a cycle (one attempt to provision a server). Clones share
+/// it. The lock is never held for longer than it takes to read or copy the data.
 #[derive(Debug, Clone, Default)]
 pub struct StepLog(Arc<Mutex<OwnedLedger>>);
 

@@ -1,13 +1,16 @@
-//! Provider steps: runs them in order, and undoes them in the reverse order if the run fails. A run or an undo that was
+//! Provider steps: runs them in order, and undoes them in the reverse order if the run fails. A *step* calls
+//! one action of a provider program, which can return the calls that undo it. A run or an undo that was
 //! interrupted continues where its records end.
 //!
-//! `call.rs` makes one call, with its retries and unknown outcomes. `record.rs` defines what is written down before and after each
-//! call, and `ledger.rs` computes from it what was done. `expression` evaluates the `${…}` in values. Nothing here knows servers or
-//! files: the fleet runs steps for a server, and `quartermaster steps` runs them from a file.
+//! `call.rs` makes one call, with its retries and unknown outcomes. `record.rs` defines what is written down
+//! before and after each call, and `ledger.rs` computes from it what was done. `expression` evaluates the
+//! `${…}` in values. Nothing here knows servers or files: the fleet runs steps for a server, and
+//! `quartermaster steps` runs them from a file.
 
 mod call;
 mod config;
 mod expression;
+mod inserted;
 mod ledger;
 mod record;
 mod retry;
@@ -17,7 +20,8 @@ mod tests;
 
 pub use call::{Boxed, Providers, StepCall, StepPort};
 pub use config::{OnFailure, StepConfig, StepError, StepsConfig};
-pub use expression::{BinaryOperator, PartialValue, Scope, StepReference, StepTemplate};
+pub use expression::{BinaryOperator, PartialValue, Scope, StepFunction, StepReference, StepTemplate};
+pub use inserted::{Insertion, InsertionError, InsertionProblem, InsertionResult, TracedText, TracedValue};
 pub use ledger::{
     EntryState, Ledger, StepEntry, StepLog, UndoEntry, UndoState, Undos, UnresolvedReason, UnresolvedStep,
 };
@@ -97,8 +101,10 @@ pub struct UndoResult {
 #[derive(Clone)]
 pub struct StepContext {
     pub port: Arc<dyn StepPort>,
+    /// What the records say so far. Only its current owner can add to it.
     pub log: StepLog,
-    /// The number of the cycle. It must own the log.
+    /// The number of the cycle, that is, of this attempt to provision the server. A cycle that replaces it
+    /// takes the log over.
     pub owner: u64,
     pub write: WriteRecord,
     pub stops: StopCheck,
@@ -136,8 +142,8 @@ impl StepContext {
         false
     }
 
-    /// Runs the steps that the log doesn't show as finished. `roots` are the values that steps can refer to, besides the outputs
-    /// of earlier steps. Returns `None` if another cycle owns the log now.
+    /// Runs the steps that the log doesn't show as finished. `roots` are the values that steps can refer to,
+    /// besides the outputs of earlier steps. Returns `None` if another cycle owns the log now.
     pub async fn run(&self, specs: &[StepSpec], roots: Members) -> Option<StepsOutcome> {
         let mut scope = Scope::known(roots);
         for spec in specs {
@@ -157,6 +163,7 @@ impl StepContext {
             let outputs = self.log.look(Ledger::outputs).into_iter();
             scope.steps = outputs.map(|(step, outputs)| (step, PartialValue::Known(outputs))).collect();
             let started = match entry {
+                // It was sent before an interruption, so its outcome has to be found out first.
                 Some(entry) => Ok(Some(PendingCall {
                     retry: spec.retry.clone(),
                     ..sent_earlier(&entry, spec.undo, spec.timeout, spec.tries)
@@ -179,6 +186,7 @@ impl StepContext {
             match self.call(&mut pending).await? {
                 CallEnd::Stopped => return Some(StepsOutcome::Stopped),
                 CallEnd::Failed(error) if !spec.ignore_failure => return Some(failed(error, false)),
+                // `later`: the provider may yet learn the outcome, so no operator is needed.
                 CallEnd::Unknown { why, later } if !spec.ignore_failure => return Some(failed(why, !later)),
                 CallEnd::Done | CallEnd::Failed(_) | CallEnd::Unknown { .. } => {}
             }
@@ -205,6 +213,14 @@ impl StepContext {
         let PartialValue::Known(Value::Object(attrs)) = attrs else {
             return Err("attrs: expected an object".to_owned());
         };
+
+        // Values in `${…}` must not become syntax in a path or command. Only for our own providers do we know
+        // how attributes are read.
+        if self.port.is_builtin(&spec.provider) {
+            inserted::check_attributes(&TracedValue::of(&spec.attrs, scope))
+                .map_err(|error| reason(&format!("attrs: {error}")))?;
+        }
+
         let call = StepCall {
             step: spec.name.clone(),
             provider: spec.provider.clone(),
@@ -226,8 +242,9 @@ impl StepContext {
         }))
     }
 
-    /// Undoes all steps, newest first. Steps with an unknown outcome are resolved first. `tries` is the maximum number of attempts
-    /// per call; `why` is recorded as the reason. Returns `None` if another cycle owns the log now.
+    /// Undoes all steps, newest first. Steps with an unknown outcome are resolved first. `tries` is the
+    /// maximum number of attempts per call; `why` is recorded as the reason. Returns `None` if another cycle
+    /// owns the log now.
     pub async fn undo(&self, why: &str, tries: u32) -> Option<UndoResult> {
         let is_new = self.log.look(|ledger| ledger.undo_reason().is_none() && !ledger.is_empty());
         if is_new && !self.write(LedgerRecord::Undoing { why: why.to_owned() }).await {
@@ -239,6 +256,7 @@ impl StepContext {
         while let Some(mut pending) = self.log.look(|ledger| next_to_undo(ledger, &given_up, tries)) {
             let end = if (self.stops)() { CallEnd::Stopped } else { self.call(&mut pending).await? };
             match end {
+                // Without an `undo_index`, the call has only found out the outcome of the step itself.
                 CallEnd::Done => result.undone += usize::from(pending.undo_index.is_some()),
                 CallEnd::Stopped => {
                     result.stopped = true;
@@ -251,6 +269,7 @@ impl StepContext {
             }
         }
         result.left = self.log.look(Ledger::left);
+        // `Lost`: the stored undo calls can't be read, so trying again won't help.
         let is_lost = result.left.iter().any(|left| left.why == UnresolvedReason::Lost);
         result.asks_operator = is_lost || (result.asks_operator && !result.left.is_empty());
         Some(result)
@@ -280,7 +299,8 @@ fn sent_earlier(entry: &StepEntry, undo: UndoRequest, timeout: Option<Duration>,
     }
 }
 
-/// Returns the next call of an undo: of the newest step that isn't undone, to resolve its outcome or to undo it.
+/// Returns the next call of an undo: of the newest step that isn't undone, to resolve its outcome or to undo
+/// it.
 fn next_to_undo(
     ledger: &Ledger,
     given_up: &BTreeSet<(String, Option<usize>)>,
@@ -291,6 +311,7 @@ fn next_to_undo(
         let undos = match &entry.state {
             EntryState::Sent => {
                 // The step may have to be repeated to find out its outcome. Then its undo is needed.
+                // With 0 tries, a step that turns out to have failed is not tried again.
                 let pending = || sent_earlier(entry, UndoRequest::Auto, None, 0);
                 return is_open(entry, None).then(pending);
             }

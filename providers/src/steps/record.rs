@@ -1,12 +1,17 @@
-//! The records of provider steps: before a call is sent, after its response, and when it is undone. The caller stores
-//! them and encrypts their secrets.
+//! The records of provider steps: before a call is sent, after its response, and when it is undone. The
+//! caller stores them and encrypts their secrets.
+//!
+//! A *step* calls one action of a provider program, and a *run* is one pass through the configured steps.
+//! From these records, a run can be continued or undone after a crash. The fields that serde skips may be
+//! secret; `split` encodes them separately.
 
 use quartermaster_kit::provider::{Invocation, Limits, Members, Value};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 /// Limits for parsing records. The data was already checked when the provider sent it.
-const LIMITS: Limits = Limits { max_bytes: usize::MAX, max_depth: 80, max_items: 10_000_000 };
+const LIMITS: Limits =
+    Limits { max_bytes: usize::MAX, max_depth: Limits::PROVIDER.max_depth, max_items: 10_000_000 };
 
 /// A record. Only values of the types [`Members`] and [`Invocation`] may contain secrets; strings don't.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -16,7 +21,8 @@ pub enum LedgerRecord {
     Began {
         /// The id of the run. All keys start with it.
         run: String,
-        /// Values that later steps refer to, besides the outputs of earlier ones; `None` if they could not be saved.
+        /// Values that later steps refer to, besides the outputs of earlier ones; `None` if they could not be
+        /// saved.
         #[serde(skip)]
         scope: Option<Members>,
     },
@@ -26,7 +32,7 @@ pub enum LedgerRecord {
         /// The provider's name in the configuration.
         provider: String,
         action: String,
-        /// The same for all attempts of this step in this run.
+        /// By this key the provider can look the call up. The same for all attempts of this step in this run.
         key: String,
         /// Number of the attempt, from 1.
         attempt: u32,
@@ -58,7 +64,8 @@ pub enum LedgerRecord {
         #[serde(skip)]
         undo: Option<Vec<Invocation>>,
     },
-    /// A step was skipped: its condition is false, or its attributes could not be evaluated and its failure is ignored.
+    /// A step was skipped: its condition is false, or its attributes could not be evaluated and its failure
+    /// is ignored.
     Skipped {
         step: String,
         /// The error, if there was one. Contains no secrets.
@@ -91,13 +98,15 @@ pub enum LedgerRecord {
         /// Contains no secrets.
         error: String,
     },
-    /// The call of the last `Sent` or `UndoSent` was not sent, because the run was stopped while that record was written.
+    /// The call of the last `Sent` or `UndoSent` was not sent, because the run was stopped while that record
+    /// was written.
     NotSent {
         step: String,
         /// Position among the step's undo calls; `None` for the step itself.
         index: Option<usize>,
     },
-    /// An operator has decided about all unknown outcomes: steps count as not executed, and undo calls are sent again.
+    /// An operator has decided about all unknown outcomes: steps count as not executed, and undo calls are
+    /// sent again.
     Decided,
 }
 
@@ -124,8 +133,8 @@ impl LedgerRecord {
         (open, secret)
     }
 
-    /// Restores a record from both parts. Secrets that can't be read become `None`. Returns `None` if the public part
-    /// is invalid.
+    /// Restores a record from both parts. Secrets that can't be read become `None`. Returns `None` if the
+    /// public part is invalid.
     pub fn join(open: &str, secret: Option<&str>) -> Option<Self> {
         let mut record: Self = serde_json::from_str(open).ok()?;
         let secret = secret.and_then(|secret| Value::from_json(secret, &LIMITS).ok());

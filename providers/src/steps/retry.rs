@@ -1,4 +1,5 @@
-//! When a call that had no effect is made again, and after what delay.
+//! When a step's call to its provider program is made again, and after what delay. A failed step is only
+//! repeated if it had no effect.
 
 use std::time::Duration;
 
@@ -13,8 +14,8 @@ pub struct StepRetry {
     pub base: Duration,
     /// The longest delay after any attempt.
     pub max: Duration,
-    /// The errors after which a step is retried; `None` uses those that the protocol defines as temporary. A listed error counts
-    /// as having had no effect, unless the provider says otherwise.
+    /// The errors after which a step is retried; `None` uses those that the protocol defines as temporary. A
+    /// listed error counts as having had no effect, unless the provider says otherwise.
     pub codes: Option<Vec<ErrorCode>>,
 }
 
@@ -22,8 +23,8 @@ impl StepRetry {
     pub const DEFAULT: Self =
         Self { base: Duration::from_secs(1), max: Duration::from_secs(30), codes: None };
 
-    /// The delay after `made` attempts, unless the provider specifies one. It is random, so that many calls are not retried at
-    /// the same time.
+    /// The delay after `made` attempts, unless the provider specifies one. It is random, so that many calls
+    /// are not retried at the same time.
     pub(super) fn delay(&self, made: u32) -> Duration {
         let longest = Backoff { first: self.base, cap: self.max }.delay(made.saturating_sub(1));
         longest.mul_f64(rand::rng().random())
@@ -38,6 +39,8 @@ impl StepRetry {
     pub(super) fn had_no_effect(&self, error: &ProviderError) -> bool {
         let by_code =
             error.code.nothing_done() || self.codes.iter().flatten().any(|code| *code == error.code);
+        // What the provider says about its progress overrides the code. If it returns a call to undo its
+        // work, it has changed something.
         let nothing_done = error.more.state.map_or(by_code, |state| state == DoneState::None);
         nothing_done && error.more.undo.is_none()
     }

@@ -1,14 +1,19 @@
-//! Selects the values that the steps after `configure` need, and the secrets to hide in error messages.
+//! Selects the values that steps need, and the secrets to hide in their error messages.
+//!
+//! Steps are calls to provider programs while a server is provisioned. They refer to values by paths that
+//! begin with a *root*, such as `server` or `helper`. The latter is the reply of the program that decides on
+//! the server's configuration, and any string in it may be a key or a password.
 
 use quartermaster_kit::provider::{Mask, Members, Segment, Value};
 
 use super::expression::StepReference;
 
-/// Minimum length of a secret in the helper's reply, in bytes. Hiding short values such as `yes` would make error
-/// messages unreadable.
+/// Minimum length of a secret in the helper's reply, in bytes. Hiding short values such as `yes` would make
+/// error messages unreadable.
 const SHORTEST_SECRET: usize = 5;
 
-/// Returns the part of `roots` that these references use.
+/// Returns the part of `roots` that these references use. The whole can be large, and what the later steps
+/// need has to be saved, so that they can continue after a restart.
 pub fn pruned<'r>(roots: &Members, references: impl IntoIterator<Item = &'r StepReference>) -> Members {
     let mut kept = Members::new();
     for reference in references {

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use quartermaster_providers::provider::CallOutcome;
 
-use super::support::{Bench, limited, provider, shown};
+use super::support::{RunningProvider, limited, provider, shown};
 
 /// A provider that is only started once.
-fn once(text: &str) -> Bench {
+fn once(text: &str) -> RunningProvider {
     let site = provider(text).with(|settings| settings.restart.limit = 1);
     site.run()
 }

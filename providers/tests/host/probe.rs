@@ -7,10 +7,11 @@ use quartermaster_providers::provider::{
     CallError, CallOutcome, PinMode, Probed, ProgramDigest, ProviderSource, digest, probe,
 };
 use quartermaster_runtime::child::Orphans;
+use quartermaster_testkit::files::write_program;
 
-use super::support::{Site, limited, provider, write_program};
+use super::support::{PythonProvider, limited, provider};
 
-async fn probed(site: &Site) -> Result<Probed, CallError> {
+async fn probed(site: &PythonProvider) -> Result<Probed, CallError> {
     limited(probe(&site.settings, &Orphans::unadopted())).await
 }
 
@@ -59,7 +60,7 @@ async fn a_hanging_schema_subcommand_is_killed() {
 const GOOD: &str = "if sys.argv[1:]: print(json.dumps(LOOSE))\nelse: serve(LOOSE, lambda id, params: ok(id))";
 
 /// The error code of both a start and a probe; `None` if both succeed.
-async fn refusal(site: Site) -> Option<String> {
+async fn refusal(site: PythonProvider) -> Option<String> {
     let site = site.with(|settings| settings.timeouts.schema = Duration::from_secs(30));
     let first = probed(&site).await.err().map(|error| error.code().to_string());
     let bench = site.run();
@@ -87,7 +88,7 @@ async fn a_private_copy_protects_from_replaced_programs() {
     let site = provider("");
     let python = fs::read_to_string(site.settings.program()).unwrap().lines().next().unwrap().to_owned();
     let kit = "import sys, os; sys.path.insert(0, os.environ['KIT'])\nfrom kit import *";
-    write_program(site.settings.program(), &format!("{python}\n{kit}\n{text}\n"));
+    write_program(site.settings.program(), format!("{python}\n{kit}\n{text}\n"));
     let pinned = digest(site.settings.program()).unwrap();
     let program = site.settings.program().to_owned();
     let folder = site.dir.path().as_os_str().to_owned();

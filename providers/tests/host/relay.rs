@@ -3,7 +3,7 @@
 use quartermaster_providers::provider::{CallError, CallOutcome, JsonAction, ProviderCall, ProviderRequest};
 use zeroize::Zeroizing;
 
-use super::support::{Bench, json, limited, provider};
+use super::support::{RunningProvider, json, limited, provider};
 
 /// A provider whose action `do` declares these attributes, written in Python.
 fn declaring(attrs: &str) -> String {
@@ -13,7 +13,7 @@ fn declaring(attrs: &str) -> String {
     )
 }
 
-async fn relay(bench: &Bench, attrs: &str) -> Result<String, CallError> {
+async fn relay(bench: &RunningProvider, attrs: &str) -> Result<String, CallError> {
     let attrs = Zeroizing::new(attrs.as_bytes().to_vec());
     let relayed = JsonAction { action: "do".to_owned(), attrs, context: None };
     let call = ProviderCall::new(ProviderRequest::ExecuteJson(relayed));

@@ -1,4 +1,5 @@
-//! Tests crashes of providers: calls with unknown outcome, restarts, the restart limit, and several processes of one provider.
+//! Tests crashes of providers: calls with unknown outcome, restarts, the restart limit, and several processes
+//! of one provider.
 
 use std::num::NonZeroUsize;
 use std::time::Duration;
@@ -6,7 +7,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use quartermaster_providers::provider::{CallOutcome, ProviderCall, ProviderEvent, ProviderSource};
 
-use super::support::{Bench, eventually, json, limited, members, provider, shown};
+use super::support::{RunningProvider, eventually, json, limited, members, provider, shown};
 
 #[actix::test]
 async fn after_a_crash_the_outcome_is_unknown_and_a_new_process_starts() {
@@ -108,7 +109,7 @@ serve(schema, execute)
 "#;
     let site = provider(text);
     let bench = site.run();
-    let alone = |bench: &Bench| {
+    let alone = |bench: &RunningProvider| {
         let handle = bench.handle.clone();
         async move { limited(handle.execute("alone", super::support::members("{}"))).await }
     };

@@ -2,7 +2,6 @@
 
 pub use quartermaster_testkit::wait::eventually;
 use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -13,6 +12,7 @@ use quartermaster_providers::provider::{
     ProviderSettings, TraceLine,
 };
 use quartermaster_runtime::child::Orphans;
+use quartermaster_testkit::files::write_program;
 use quartermaster_testkit::require;
 use tempfile::TempDir;
 
@@ -20,13 +20,13 @@ use tempfile::TempDir;
 pub const LIMIT: Duration = Duration::from_mins(4);
 
 /// A provider's program in its own directory, and its settings.
-pub struct Site {
+pub struct PythonProvider {
     pub dir: TempDir,
     pub settings: ProviderSettings,
 }
 
 /// A provider that runs this Python code.
-pub fn provider(text: &str) -> Site {
+pub fn provider(text: &str) -> PythonProvider {
     let python = require::python();
     let dir = TempDir::new().unwrap();
     fs::write(dir.path().join("kit.py"), include_str!("kit.py")).unwrap();
@@ -39,23 +39,18 @@ pub fn provider(text: &str) -> Site {
     settings.restart.max = Duration::from_millis(100);
     // An interpreter starts slowly on a busy machine.
     settings.timeouts.describe = Duration::from_secs(30);
-    Site { dir, settings }
-}
-
-pub fn write_program(path: &Path, text: &str) {
-    fs::write(path, text).unwrap();
-    fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
+    PythonProvider { dir, settings }
 }
 
 /// A runner with its handle and all its facts.
-pub struct Bench {
+pub struct RunningProvider {
     pub dir: TempDir,
     pub handle: ProviderHandle,
     pub facts: Arc<Mutex<Vec<ProviderEvent>>>,
     pub trace: Arc<Mutex<Vec<TraceLine>>>,
 }
 
-impl Site {
+impl PythonProvider {
     /// Sets the configuration.
     pub fn config(mut self, config: &str) -> Self {
         self.settings.config.0 = members(config);
@@ -68,18 +63,18 @@ impl Site {
         self
     }
 
-    pub fn run(self) -> Bench {
+    pub fn run(self) -> RunningProvider {
         let facts: Arc<Mutex<Vec<ProviderEvent>>> = Arc::default();
         let trace: Arc<Mutex<Vec<TraceLine>>> = Arc::default();
         let (into, traced) = (Arc::clone(&facts), Arc::clone(&trace));
         let record = Arc::new(move |fact| into.lock().unwrap().push(fact));
         let parts = ProviderParts::new(self.settings, record, Orphans::unadopted())
             .traced(Arc::new(move |line| traced.lock().unwrap().push(line)));
-        Bench { dir: self.dir, handle: ProviderHandle::start_alone(parts), facts, trace }
+        RunningProvider { dir: self.dir, handle: ProviderHandle::start_alone(parts), facts, trace }
     }
 }
 
-impl Bench {
+impl RunningProvider {
     /// All lines that the provider received.
     pub fn received(&self) -> Vec<String> {
         self.file("received").lines().map(str::to_owned).collect()

@@ -1,5 +1,5 @@
-//! Tests that values are transferred unchanged (numbers, sets, maps, nulls and `any`), all forms of undo, and the order and
-//! number of replies.
+//! Tests that values are transferred unchanged (numbers, sets, maps, nulls and `any`), all forms of undo, and
+//! the order and number of replies.
 
 use std::time::Duration;
 
@@ -7,7 +7,9 @@ use futures::future::join_all;
 use quartermaster_kit::provider::Executed;
 use quartermaster_providers::provider::{CallError, absolute_path};
 
-use super::support::{Bench, Site, executed, json, limited, members, provider, shown, undoable, value};
+use super::support::{
+    PythonProvider, RunningProvider, executed, json, limited, members, provider, shown, undoable, value,
+};
 
 /// Returns what it received without parsing it, because Python would convert numbers to floats.
 const MIRROR: &str = r#"
@@ -21,7 +23,7 @@ for line in sys.stdin:
     else: ok(frame["id"])
 "#;
 
-fn mirror(attrs: &str) -> Site {
+fn mirror(attrs: &str) -> PythonProvider {
     let schema = format!(
         r#"SCHEMA = {{"name":"m","version":"1","protocol":"1","actions":{{"do":{{"attrs":{attrs},"outputs":{{"type":"any"}}}}}}}}"#
     );
@@ -29,7 +31,7 @@ fn mirror(attrs: &str) -> Site {
 }
 
 /// The returned value of these attributes.
-async fn back(bench: &Bench, attrs: &str) -> Result<String, CallError> {
+async fn back(bench: &RunningProvider, attrs: &str) -> Result<String, CallError> {
     let outputs = limited(bench.handle.execute("do", members(attrs))).await?.outputs;
     Ok(outputs["got"].to_json())
 }

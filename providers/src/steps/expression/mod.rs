@@ -1,12 +1,18 @@
 //! Values with references in `${…}`, as written in the configuration file, and their evaluation.
 //!
-//! `parse.rs` reads them. While some of the referenced values are only known by their type, the result is a [`PartialValue`]
-//! (`partial.rs`), so types can be checked before any step runs.
+//! `parse.rs` reads them. While some of the referenced values are only known by their type, the result is a
+//! [`PartialValue`] (`partial.rs`), so types can be checked before any step runs.
+//!
+//! A reference begins with a *root*, such as `server` (the server being provisioned), `helper` (the decision
+//! on its configuration) or `steps` (the outputs of the provider actions that ran before).
 
+mod cell;
+mod function;
 mod parse;
 mod partial;
 mod text;
 
+pub use function::StepFunction;
 pub use partial::PartialValue;
 
 use std::cmp::Ordering;
@@ -36,6 +42,7 @@ pub enum StepTemplate {
     /// `try(…)`: the first argument that has a value.
     Try(Vec<StepTemplate>),
     Binary(BinaryOperator, Box<[StepTemplate; 2]>),
+    Call(StepFunction, Vec<StepTemplate>),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,7 +60,7 @@ pub enum BinaryOperator {
 /// A reference such as `steps.record.addresses[0]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StepReference {
-    /// The first element is `server`, `helper` or `steps`.
+    /// The first element is the root.
     pub path: Vec<Segment>,
 }
 
@@ -119,12 +126,29 @@ impl StepTemplate {
     pub fn parts(&self) -> Vec<&Self> {
         match self {
             Self::Literal(_) | Self::Reference(_) => Vec::new(),
-            Self::Text(parts) | Self::List(parts) | Self::Try(parts) => parts.iter().collect(),
+            Self::Text(parts) | Self::List(parts) | Self::Try(parts) | Self::Call(_, parts) => {
+                parts.iter().collect()
+            }
             Self::Object(members) => members.values().collect(),
             Self::ComputedObject(members) => members.iter().flatten().collect(),
             Self::Conditional(parts) => parts.iter().collect(),
             Self::Not(inner) => vec![inner],
             Self::Binary(_, both) => both.iter().collect(),
+        }
+    }
+
+    /// Like [`Self::parts`], to change them.
+    pub fn parts_mut(&mut self) -> Vec<&mut Self> {
+        match self {
+            Self::Literal(_) | Self::Reference(_) => Vec::new(),
+            Self::Text(parts) | Self::List(parts) | Self::Try(parts) | Self::Call(_, parts) => {
+                parts.iter_mut().collect()
+            }
+            Self::Object(members) => members.values_mut().collect(),
+            Self::ComputedObject(members) => members.iter_mut().flatten().collect(),
+            Self::Conditional(parts) => parts.iter_mut().collect(),
+            Self::Not(inner) => vec![inner],
+            Self::Binary(_, both) => both.iter_mut().collect(),
         }
     }
 }
@@ -149,7 +173,8 @@ fn complain(message: impl Into<String>) -> Vec<ValidationError> {
     vec![ValidationError { path: Path::default(), message: message.into() }]
 }
 
-/// Collects the parts of a list or an object. If some have errors, returns the errors of all parts, with their paths.
+/// Collects the parts of a list or an object. If some have errors, returns the errors of all parts, with
+/// their paths.
 fn collect<T>(parts: impl IntoIterator<Item = (Segment, Checked<T>)>) -> Checked<Vec<T>> {
     let (mut found, mut complaints) = (Vec::new(), Vec::new());
     for (segment, part) in parts {
@@ -167,9 +192,10 @@ fn collect<T>(parts: impl IntoIterator<Item = (Segment, Checked<T>)>) -> Checked
 /// The values that expressions can refer to.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Scope {
-    /// `server` and `helper`.
+    /// The values of all roots but `steps`, such as `server` and `helper`.
     pub roots: BTreeMap<String, PartialValue>,
-    /// Outputs of earlier steps; null for a step without outputs, because it was skipped or its failure was ignored.
+    /// Outputs of earlier steps; null for a step without outputs, because it was skipped or its failure was
+    /// ignored.
     pub steps: BTreeMap<String, PartialValue>,
 }
 
@@ -188,6 +214,7 @@ impl Scope {
                     let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
                     format!("no earlier step has this name; known: {known}")
                 })?;
+                // A step without outputs is null, and so is every path below it.
                 outputs.at(path, true)
             }
             [Segment::Key(root), path @ ..] if root != "steps" => {
@@ -226,6 +253,7 @@ impl StepTemplate {
             Self::Not(inner) => Ok(known_flag(inner.flag(scope)?.map(|flag| !flag))),
             Self::Try(items) => first_with_value(items, scope),
             Self::Binary(operator, both) => binary(*operator, both, scope).map(known_flag),
+            Self::Call(function, arguments) => function.evaluate(arguments, scope),
         }
     }
 
@@ -234,6 +262,7 @@ impl StepTemplate {
     /// # Errors
     /// Like [`Self::evaluate`], and if the result is neither true nor false.
     pub fn condition(&self, scope: &Scope) -> Checked<Option<bool>> {
+        // A plain string is probably an expression without its `${…}`, so the error says that.
         if let Self::Literal(Value::String(_)) = self {
             let error = |_| complain("expected true, false or an expression in `${…}`");
             return self.flag(scope).map_err(error);
@@ -251,7 +280,8 @@ impl StepTemplate {
         Ok(number.and_then(|number| number.as_number().cloned()))
     }
 
-    /// Evaluates to a value of this type. Returns `None` if it isn't known yet, and the error `expected` if it can't be converted.
+    /// Evaluates to a value of this type. Returns `None` if it isn't known yet, and the error `expected` if
+    /// it can't be converted.
     fn converted(&self, scope: &Scope, ty: &Type, expected: &str) -> Checked<Option<Value>> {
         let converted = match self.evaluate(scope)? {
             PartialValue::Known(Value::Null) => None,
@@ -295,7 +325,8 @@ fn computed_object(members: &[[StepTemplate; 2]], scope: &Scope) -> Checked<Part
     Ok(if has_unknown_name { PartialValue::Unknown(Type::Any) } else { PartialValue::object(object) })
 }
 
-/// Returns the first argument that has a value. One that isn't known yet may turn out to have none, so the next one may be used.
+/// Returns the first argument that has a value. One that isn't known yet may turn out to have none, so the
+/// next one may be used.
 fn first_with_value(items: &[StepTemplate], scope: &Scope) -> Checked<PartialValue> {
     let (mut found, mut error) = (Vec::new(), complain("`try` needs an argument"));
     for item in items {
@@ -307,6 +338,9 @@ fn first_with_value(items: &[StepTemplate], scope: &Scope) -> Checked<PartialVal
                     break;
                 }
             }
+            // `try` covers missing values. If a function refuses a value that exists, going on would silently
+            // replace that value with the default.
+            Err(complaints) if function::refuses_value(item, scope) => return Err(complaints),
             Err(complaints) => error = complaints,
         }
     }
@@ -326,6 +360,7 @@ fn one_of(values: &[PartialValue]) -> PartialValue {
 fn binary(operator: BinaryOperator, both: &[StepTemplate; 2], scope: &Scope) -> Checked<Option<bool>> {
     let [left, right] = both;
     if let BinaryOperator::And | BinaryOperator::Or = operator {
+        // The value with which one side decides the result: true for `||`, false for `&&`.
         let decides = operator == BinaryOperator::Or;
         let left = left.flag(scope)?;
         // The right side isn't evaluated if the left one decides, which allows `a.b == null || a.b.c > 1`.
@@ -355,6 +390,7 @@ fn binary(operator: BinaryOperator, both: &[StepTemplate; 2], scope: &Scope) -> 
 /// Compares two numbers of any size exactly.
 fn compare(left: &Number, right: &Number) -> Ordering {
     let (left, right) = (left.normal(), right.normal());
+    // The normal form has no padding zeros, so a longer whole part is larger, and the rest compares as text.
     let size = |number: &str| {
         let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
         (whole.len(), whole.to_owned(), fraction.to_owned())

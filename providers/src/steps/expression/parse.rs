@@ -6,7 +6,7 @@ use quartermaster_kit::provider::{Number, Segment, Value};
 use quartermaster_kit::text::escape_bounded;
 
 use super::text::{Piece, dedent, join, push_literal};
-use super::{BinaryOperator, REPEATED_NAME, StepReference, StepTemplate};
+use super::{BinaryOperator, REPEATED_NAME, StepFunction, StepReference, StepTemplate};
 
 /// Maximum nesting of values, and of operators. Ensures that no string can overflow the stack.
 const MAX_DEPTH: usize = 100;
@@ -25,8 +25,8 @@ const OPERATORS: [&[(&str, BinaryOperator)]; 4] = [
     ],
 ];
 
-/// Parses a string. If it consists of a single `${…}`, the result keeps the type of that expression. `roots` are the allowed
-/// first names of references.
+/// Parses a string. If it consists of a single `${…}`, the result keeps the type of that expression. `roots`
+/// are the allowed first names of references.
 ///
 /// # Errors
 /// Describes invalid or unsupported syntax. Contains no literals, which may be secret.
@@ -49,7 +49,8 @@ struct Parser<'t> {
     rest: &'t str,
     /// The number of values around the current one.
     depth: usize,
-    /// The length of `rest` after the latest white space that contained a line break.
+    /// The length of `rest` after the latest white space that contained a line break. While `rest` still has
+    /// this length, the parser is at the first token of a line.
     line_start: Option<usize>,
 }
 
@@ -213,6 +214,7 @@ impl<'t> Parser<'t> {
         loop {
             let word = self.word(|next| next.is_ascii_alphanumeric());
             let has_sign = word.ends_with(['e', 'E']) && (self.take_here("-") || self.take_here("+"));
+            // Go on after an exponent's sign or a decimal point. `...` belongs to the call around the number.
             if !has_sign && (self.rest.starts_with("...") || !self.take_here(".")) {
                 return all.strip_suffix(self.rest).unwrap_or(all);
             }
@@ -235,6 +237,7 @@ impl<'t> Parser<'t> {
             } else {
                 computed.push([name, value]);
             }
+            // A line break separates members like a comma.
             if !self.take(",") && self.line_start != Some(self.rest.len()) {
                 self.expect("}")?;
                 break;
@@ -247,7 +250,8 @@ impl<'t> Parser<'t> {
         Ok(StepTemplate::ComputedObject(computed))
     }
 
-    /// Parses the name of an object's member: a single word stands for itself, everything else is an expression.
+    /// Parses the name of an object's member: a single word stands for itself, everything else is an
+    /// expression.
     fn member_name(&mut self) -> Result<StepTemplate, String> {
         let start = self.rest;
         if let Ok(name) = self.name() {
@@ -260,7 +264,7 @@ impl<'t> Parser<'t> {
         self.expression()
     }
 
-    /// Parses a constant, a reference or a call of `try`.
+    /// Parses a constant, a reference or a call.
     fn named(&mut self) -> Result<StepTemplate, String> {
         let name = self.name()?;
         match name {
@@ -270,10 +274,7 @@ impl<'t> Parser<'t> {
         }
         // In an object, a `(` after a reference can begin the name of the next member.
         if !self.roots.contains(&name) && self.take("(") {
-            return match name {
-                "try" => self.items(")").map(StepTemplate::Try),
-                _ => Err(format!("the function `{}` is not supported", escape_bounded(name, SHOWN))),
-            };
+            return self.call(name);
         }
         if !self.roots.contains(&name) {
             let name = escape_bounded(name, SHOWN);
@@ -293,6 +294,27 @@ impl<'t> Parser<'t> {
         }
     }
 
+    /// Parses a call after its `(`, and an index that follows it.
+    fn call(&mut self, name: &str) -> Result<StepTemplate, String> {
+        if name == "try" {
+            return self.items(")").map(StepTemplate::Try);
+        }
+        let Some(function) = StepFunction::named(name) else {
+            return Err(format!("the function `{}` is not supported", escape_bounded(name, SHOWN)));
+        };
+
+        let call = function.call(self.items(")")?)?;
+        if !self.take("[") {
+            return Ok(call);
+        }
+
+        let Segment::Index(index) = self.index()? else {
+            return Err("the index after a call must be a number".to_owned());
+        };
+        self.expect("]")?;
+        Ok(StepTemplate::Call(StepFunction::Item(index), vec![call]))
+    }
+
     /// Parses what follows a `.`: a name, or an index as in `list.0`.
     fn member(&mut self) -> Result<Segment, String> {
         if !self.at_digit() {
@@ -309,6 +331,7 @@ impl<'t> Parser<'t> {
             }
         } else {
             let digits = self.number();
+            // A whole number may also be written as `1.0` or `1e2`.
             let index = digits.parse().ok().or_else(|| digits.parse::<Number>().ok()?.normal().parse().ok());
             index.map(Segment::Index)
         };
@@ -403,7 +426,8 @@ impl<'t> Parser<'t> {
     }
 }
 
-/// Accepts all visible characters beyond ASCII, because names in many scripts contain marks that aren't letters.
+/// Accepts all visible characters beyond ASCII, because names in many scripts contain marks that aren't
+/// letters.
 fn continues_name(next: char) -> bool {
     next.is_alphanumeric() || matches!(next, '_' | '-') || !(next.is_ascii() || next.is_whitespace())
 }

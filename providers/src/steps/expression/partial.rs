@@ -1,4 +1,7 @@
 //! Values that are only partly known, and the check of their types.
+//!
+//! Expressions in the configuration are checked before anything runs. At that time, a value such as the
+//! output of an earlier step is only known by its declared type.
 
 use std::collections::BTreeMap;
 
@@ -59,7 +62,8 @@ impl PartialValue {
         }
     }
 
-    /// Returns the part at this path. With `null_has_parts`, every part of null is null.
+    /// Returns the part at this path. With `null_has_parts`, every part of null is null, as needed for the
+    /// outputs of a step that was skipped.
     pub(super) fn at(&self, path: &[Segment], null_has_parts: bool) -> Result<Self, String> {
         let Self::Known(value) = self else {
             return path.iter().try_fold(self.ty(), part_of).map(Self::Unknown);
@@ -106,6 +110,7 @@ impl PartialValue {
             (Self::Object(members), Type::Object(fields)) => {
                 collect(checked_fields(members, fields)).map(drop)
             }
+            // All items have one type, so one check covers them. `[0]` and `*` stand for any in the error.
             (Self::Unknown(Type::List(from) | Type::Set(from)), Type::List(to) | Type::Set(to)) => {
                 collect([(Segment::Index(0), unknown(from).check(to))]).map(drop)
             }
@@ -136,8 +141,8 @@ fn checked_fields(
     unknown.chain(known).map(|(name, checked)| (Segment::Key(name.clone()), checked)).collect()
 }
 
-/// Whether some values of the type `from` can be converted to `to`. Both are single values, or collections whose parts are only
-/// known later.
+/// Whether some values of the type `from` can be converted to `to`. Both are single values, or collections
+/// whose parts are only known later.
 const fn may_convert(from: &Type, to: &Type) -> bool {
     matches!(
         (from, to),

@@ -1,4 +1,7 @@
 //! The pieces of a string with `${…}`, and the rules for the white space between them.
+//!
+//! The parser of expressions collects the pieces of a string or of a *heredoc* (`<<NAME`, a text of several
+//! lines), and joins them into a template that is evaluated later.
 
 use super::StepTemplate;
 
@@ -18,7 +21,8 @@ pub(super) fn push_literal(pieces: &mut Vec<Piece>, text: &str) {
     }
 }
 
-/// Joins the pieces. A single `${…}` keeps the type of its expression; with trimmed white space around it, it is a string.
+/// Joins the pieces. A single `${…}` keeps the type of its expression; with trimmed white space around it, it
+/// is a string.
 pub(super) fn join(pieces: Vec<Piece>) -> StepTemplate {
     let mut parts = Vec::new();
     let mut trims_start = false;
@@ -49,6 +53,7 @@ pub(super) fn dedent(pieces: &mut [Piece]) {
         let Piece::Literal(text) = piece else { continue };
         let plain = text.replace("\r\n", "\n");
         let lines = plain.split('\n').enumerate().map(|(number, line)| {
+            // Any literal but the first follows a `${…}`, so it begins in the middle of a line.
             let continues_line = position > 0 && number == 0;
             line.chars().skip(if continues_line { 0 } else { indent }).collect::<String>()
         });
@@ -68,6 +73,7 @@ fn indentation(pieces: &[Piece]) -> Option<usize> {
                     .extend(lines.map(|line| line.chars().take_while(|next| next.is_whitespace()).count()));
                 starts_line = text.ends_with('\n');
             }
+            // A line that begins with `${…}` has no indentation.
             Piece::Expression { .. } if starts_line => return Some(0),
             Piece::Expression { .. } => {}
         }

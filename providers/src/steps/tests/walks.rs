@@ -162,6 +162,21 @@ async fn conditions_and_references_decide_what_is_sent() {
     assert_eq!((step.as_str(), error.as_str()), ("wrong", "attrs: `x`: `steps.a.none`: it does not exist"));
 }
 
+#[tokio::test(start_paused = true)]
+async fn ignored_unknown_outcome_has_null_outputs() {
+    let world = World::new(Skill::Plain);
+    world.live(&["a"]).await.unwrap();
+    // Without its last record, the step was sent and has no result.
+    world.state().journal.pop();
+
+    let mut specs = specs(&["a", "b"]);
+    specs[0].ignore_failure = true;
+    specs[1].when = Some(StepTemplate::read(&"${steps.a.id == null}".into()).unwrap());
+    assert_eq!(world.context().run(&specs, Members::new()).await, Some(StepsOutcome::AllDone));
+    assert_eq!(world.state().log, ["+r/a", "+r/b"]);
+    assert_eq!(world.ledger().outputs()["a"], Value::Null);
+}
+
 #[test]
 fn an_undo_that_cannot_be_read_is_reported() {
     let mut ledger = Ledger::default();
@@ -213,4 +228,15 @@ async fn an_outcome_stays_unknown_after_a_stop_during_the_journal_entry_of_its_r
     let undone = stopped_while_writing(&world).undo("a test", 3).await.unwrap();
     assert_eq!(undone.left[0].why, UnresolvedReason::Unknown);
     assert_eq!(world.recover().await.undone, 1);
+}
+
+#[test]
+fn deep_outputs_survive_restart() {
+    let deep = (0..120).fold(Value::Null, |inner, _| [inner].into_iter().collect());
+    let mut outputs = Members::new();
+    outputs.insert("deep".to_owned(), deep);
+    let record = LedgerRecord::Ok { step: "a".to_owned(), ms: 1, outputs: Some(outputs), undo: None };
+
+    let (open, secret) = record.split();
+    assert_eq!(LedgerRecord::join(&open, Some(&secret.unwrap())), Some(record));
 }
