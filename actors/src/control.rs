@@ -1,5 +1,10 @@
-//! The run state: whether this instance may work. Only [`ControlHandle`] changes it. Everybody reads it from a watch
-//! channel before each step, so that changes aren't delayed by full queues.
+//! The run state: whether this instance may work. Only [`ControlHandle`] changes it. Everybody reads it from
+//! a watch channel before each step, so that changes aren't delayed by full queues.
+//!
+//! Operators pause and drain an instance, and in a cluster the election puts it on standby. A *cycle*
+//! provisions one server. A server is *called back* when we send it into provisioning mode again, for example
+//! to renew its certificate. It is out of service until its cycle ends, so a pause doesn't stop that cycle.
+//! The *helper* is the site's program that a cycle runs to decide what its server (or *host*) gets.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,7 +21,7 @@ use crate::metrics::Recorder;
 pub use crate::model::PausedBy;
 
 /// How long to wait until a pause is on disk.
-const STORE_LIMIT: Duration = Duration::from_secs(5);
+const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Whether this instance may work. Cheap to clone.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,14 +30,15 @@ pub struct RunState {
     pub paused: Option<Arc<PausedBy>>,
     /// False while another instance is the leader. Always true without an election.
     pub leading: bool,
-    /// When leadership ends if it isn't renewed; `None` without an election. Checked on every read, so that a process that was
-    /// suspended doesn't act as the leader before it learns that it no longer is.
+    /// When leadership ends if it isn't renewed; `None` without an election. Checked on every read, so that a
+    /// process that was suspended doesn't act as the leader before it learns that it no longer is.
     pub leading_until: Option<LeadingUntil>,
     /// Set by a stop or drain: no new hosts are accepted.
     pub draining: bool,
     /// Set when the time for running cycles is over: no more helpers are started.
     pub ending: bool,
-    /// Set while servers that were called back are not configured yet. Helpers then run for them even during a pause.
+    /// Set while servers that were called back are not configured yet. Helpers then run for them even during
+    /// a pause.
     pub has_called: bool,
 }
 
@@ -49,18 +55,23 @@ impl RunState {
         }
     }
 
-    /// Whether an operator has paused the instance, or another one is the leader. Then no discovery may start, and no cycle but
-    /// that of a server that was called back. An automatic pause only withholds the slots of new machines.
+    /// Whether an operator has paused the instance, or another one is the leader. Then no discovery may
+    /// start, and no cycle but that of a server that was called back. The automatic pause, which begins when
+    /// too many configured servers don't come up, doesn't count: it only keeps new machines from being
+    /// configured.
     pub fn is_paused(&self) -> bool {
-        (self.paused.is_some() && !self.is_paused_automatically()) || !self.is_responsible()
+        let is_paused_by_operator = self.paused.is_some() && !self.is_paused_automatically();
+        is_paused_by_operator || !self.is_responsible()
     }
 
-    /// Whether a cycle that has not configured its server must end. A call is a commitment, like `configure`.
+    /// Whether a cycle that has not configured its server must end. If the server was called back, only the
+    /// loss of leadership ends it.
     pub(crate) fn stops_cycle(&self, is_called: bool) -> bool {
         if is_called { !self.is_responsible() } else { self.is_paused() }
     }
 
-    /// The gauge `choria_provisioner_paused`. The Choria Provisioner also calls an instance on standby "paused".
+    /// The gauge `choria_provisioner_paused`. The Choria Provisioner also calls an instance on standby
+    /// "paused".
     fn shows_paused(&self) -> bool {
         self.paused.is_some() || !self.is_responsible()
     }
@@ -74,19 +85,22 @@ impl RunState {
         self.paused.as_ref().is_some_and(|pause| pause.automatic)
     }
 
-    /// Whether leadership has expired, so that another instance may be the leader. Then nothing may be sent, not even the
-    /// remaining steps of a cycle between configure and restart.
+    /// Whether leadership has expired, so that another instance may be the leader. Then nothing may be sent,
+    /// not even the remaining steps of a cycle between configure and restart.
     pub fn has_lapsed(&self) -> bool {
         self.leading_until.as_ref().is_some_and(LeadingUntil::has_passed)
     }
 
     /// Whether helpers may be started.
     pub(crate) fn starts_helpers(&self) -> bool {
-        (!self.is_paused() || (self.has_called && self.is_responsible())) && !self.ending
+        if self.ending {
+            return false;
+        }
+        !self.is_paused() || (self.has_called && self.is_responsible())
     }
 
-    /// Whether a host that is between configure and restart may be finished. This is permitted while a pause is in
-    /// force.
+    /// Whether a host that is between configure and restart may be finished. This is permitted while a pause
+    /// is in force.
     pub(crate) fn finishes(&self) -> bool {
         self.is_responsible() && !self.draining
     }
@@ -99,8 +113,8 @@ impl RunState {
 
 pub type RunStateReceiver = watch::Receiver<RunState>;
 
-/// The deadline of a leadership that is renewed regularly. Clones share it. Uses the monotonic clock, which continues while the
-/// process is stopped.
+/// The deadline of a leadership that is renewed regularly. Clones share it. Uses the monotonic clock, which
+/// continues while the process is stopped.
 #[derive(Debug, Clone)]
 pub struct LeadingUntil {
     base: Instant,
@@ -171,9 +185,11 @@ impl ControlHandle {
 
     fn change(&self, change: impl FnOnce(&mut RunState)) {
         self.state.send_if_modified(|state| {
-            let (before, was_paused) = (state.clone(), state.shows_paused());
+            let before = state.clone();
+            let was_paused = state.shows_paused();
             change(state);
-            // While the state is locked, so that the metric always shows the last change.
+
+            // Record this while the state is locked, so that the metric always shows the last change.
             if state.shows_paused() != was_paused {
                 self.recorder.paused(!was_paused);
             }
@@ -181,17 +197,19 @@ impl ControlHandle {
         });
     }
 
-    /// Pauses the instance: no new cycles start, and running ones end at their next safe point. `now` is the Unix time in seconds.
-    /// Takes effect immediately. Returns true when the pause is also on disk, and false if it can't be stored.
+    /// Pauses the instance: no new cycles start, and running ones end at their next safe point. `now` is the
+    /// Unix time in seconds. Takes effect immediately. Returns true when the pause is also on disk, and false
+    /// if it can't be stored.
     pub async fn pause(&self, who: String, why: String, now: i64) -> bool {
         self.set_pause(Some(PausedBy { who, why, since: now, automatic: false })).await
     }
 
-    /// Shows why new machines are held back, or that they no longer are. An operator's pause stays. It is not stored, because it
-    /// follows from the servers' records.
+    /// Shows why new machines are held back, or that they no longer are. An operator's pause stays. It is not
+    /// stored, because it follows from what is stored of each server: whether it came up.
     pub(crate) fn pause_automatically(&self, why: Option<String>, since: i64) {
         let pause =
             why.map(|why| PausedBy { who: "staged provisioning".to_owned(), why, since, automatic: true });
+
         self.change(|state| {
             if state.paused.is_none() || state.is_paused_automatically() {
                 state.paused = pause.map(Arc::new);
@@ -199,6 +217,7 @@ impl ControlHandle {
         });
     }
 
+    /// Sets [`RunState::has_called`], which lets servers that were called back finish during a pause.
     pub(crate) fn finish_called(&self, has_called: bool) {
         // Nobody is woken: helpers read it when they start.
         self.state.send_if_modified(|state| {
@@ -213,8 +232,9 @@ impl ControlHandle {
 
     async fn set_pause(&self, pause: Option<PausedBy>) -> bool {
         self.change(|state| state.paused = pause.clone().map(Arc::new));
+
         let what = if pause.is_some() { "the pause" } else { "the resume" };
-        let is_saved = timeout(STORE_LIMIT, self.journal.pause(pause)).await.unwrap_or(false);
+        let is_saved = timeout(STORE_TIMEOUT, self.journal.pause(pause)).await.unwrap_or(false);
         if !is_saved {
             tracing::warn!("{what} is not saved on disk and will be lost at a restart");
         }
@@ -231,9 +251,12 @@ impl ControlHandle {
         self.change(|state| state.draining = true);
     }
 
-    /// Also starts no more helpers: the time for running cycles is over.
+    /// Drains, and also starts no more helpers: the time for running cycles is over.
     pub fn end(&self) {
-        self.change(|state| (state.draining, state.ending) = (true, true));
+        self.change(|state| {
+            state.draining = true;
+            state.ending = true;
+        });
     }
 }
 

@@ -1,4 +1,6 @@
-//! The actors of the fleet provisioner, one folder each.
+//! The actors of the fleet provisioner, one folder each. Together they find the Choria servers that wait at a
+//! broker, ask the site's helper program or rules what each should become, send it its configuration and
+//! credentials, and check that it comes up.
 //!
 //! The supervision tree (owner, then owned):
 //! ```text
@@ -13,6 +15,7 @@
 //!           └─ HostProvisioner ×N
 //! ```
 
+mod mirror;
 mod stored;
 
 pub mod model;

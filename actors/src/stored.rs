@@ -1,6 +1,8 @@
-//! The format of the values that the instances of a cluster share on the broker: claims, the operators' orders and the records of
-//! servers. Each is a JSON object with the member `format`. Instances that don't know this member ignore it and leave it out,
-//! so a value without it has today's format.
+//! The format of the values that the instances of a cluster share on the broker, such as who works on a
+//! server, and its state. During an upgrade, instances of different versions read them.
+//!
+//! Each is a JSON object with the member `format`. Instances that don't know this member ignore it and leave
+//! it out, so a value without it has today's format.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -33,7 +35,7 @@ pub fn encode(value: &impl Serialize) -> Result<Vec<u8>, serde_json::Error> {
     encode_as(value, FORMAT)
 }
 
-/// The same for a kind of value that has a format of its own.
+/// Like [`encode`], for a kind of value that has a format of its own.
 pub fn encode_as(value: &impl Serialize, format: u64) -> Result<Vec<u8>, serde_json::Error> {
     serde_json::to_vec(&Versioned { value, format })
 }
@@ -43,9 +45,19 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, StoredError> {
     decode_up_to(bytes, FORMAT)
 }
 
+/// Like [`decode`], for a kind of value whose latest known format is `newest`.
 pub fn decode_up_to<T: DeserializeOwned>(bytes: &[u8], newest: u64) -> Result<T, StoredError> {
-    match serde_json::from_slice(bytes).map_err(StoredError::Invalid)? {
-        Version { format: Some(format) } if format > newest => Err(StoredError::Newer(format)),
-        Version { .. } => serde_json::from_slice(bytes).map_err(StoredError::Invalid),
+    // Our own values end with their format, so they need only be parsed once.
+    if bytes.ends_with(format!(r#","format":{newest}}}"#).as_bytes()) {
+        return serde_json::from_slice(bytes).map_err(StoredError::Invalid);
     }
+
+    let version: Version = serde_json::from_slice(bytes).map_err(StoredError::Invalid)?;
+    if let Some(format) = version.format
+        && format > newest
+    {
+        return Err(StoredError::Newer(format));
+    }
+
+    serde_json::from_slice(bytes).map_err(StoredError::Invalid)
 }

@@ -1,11 +1,12 @@
-//! Tests every rule of the helper contract with real processes: what a helper receives, what it may do, and how its errors are
-//! reported.
+//! Tests every rule of the helper contract with real processes: what a helper receives, what it may do, and
+//! how its errors are reported.
 
 use std::fs;
 use std::time::Duration;
 
-use crate::helper_support::{Seen, alive_in, eventually, script, write_program};
+use crate::helper_support::{Seen, alive_in, eventually, script};
 use quartermaster_actors::helper::{HelperError, HelperSettings, Orphans, RunEnding, execute};
+use quartermaster_testkit::files::{write_program, write_script};
 
 const SHORT: Duration = Duration::from_secs(3);
 /// Much longer than any of these runs, and much shorter than their helpers sleep.
@@ -56,7 +57,7 @@ async fn arguments_are_passed_without_a_shell() {
 async fn a_program_path_with_a_space_works() {
     let mut script = script("");
     let path = script.file("my helper");
-    write_program(&path, &format!("#!/bin/sh\n{ANSWER}\n"));
+    write_script(&path, ANSWER);
     script.settings.program = path.to_str().unwrap().to_owned();
     answered(&script.run(b"{}").await);
 }

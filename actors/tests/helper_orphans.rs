@@ -1,5 +1,5 @@
-//! Tests that helpers leave no processes, zombies or file descriptors, even if they leave their process group. A single test,
-//! because it changes the whole process and counts its children.
+//! Tests that helpers leave no processes, zombies or file descriptors, even if they leave their process
+//! group. A single test, because it changes the whole process and counts its children.
 
 #[cfg(test)]
 mod helper_support;
@@ -34,14 +34,15 @@ case $line in
   *9.*) (setsid sh -c 'trap "" TERM; sleep 600' &) ; trap '' TERM; sleep 600 ;;
 esac"#;
 
-struct Bench {
+/// A runner for the script `KINDS`.
+struct OrphaningHelper {
     script: Script,
     handle: HelperHandle,
     _state: watch::Sender<RunState>,
 }
 
 #[cfg(test)]
-impl Bench {
+impl OrphaningHelper {
     fn start(orphans: Orphans) -> Self {
         let mut script = script(KINDS).within(Duration::from_secs(3));
         script.settings.grace = Duration::from_millis(50);
@@ -66,7 +67,7 @@ impl Bench {
 #[actix::test]
 async fn five_hundred_runs_leave_no_process_no_defunct_entry_and_no_descriptor() {
     let orphans = Orphans::adopt().unwrap();
-    let bench = Bench::start(orphans.clone());
+    let bench = OrphaningHelper::start(orphans.clone());
     // A child process of other code that exits at once but is waited for later. It is registered.
     let (mut neighbour, entry) = orphans.own(|| Command::new("true").spawn()).unwrap();
 

@@ -1,7 +1,6 @@
 //! Tests a long-running helper (provider) with the helper runner.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,6 +12,7 @@ use quartermaster_actors::metrics::Recorder;
 use quartermaster_proto::choria::Identity;
 use quartermaster_providers::provider::{ProviderHandle, ProviderParts, ProviderSettings};
 use quartermaster_runtime::child::Orphans;
+use quartermaster_testkit::files::set_mode;
 use quartermaster_testkit::require;
 use quartermaster_testkit::wait::eventually;
 use tempfile::TempDir;
@@ -33,7 +33,7 @@ impl Helper {
         fs::write(dir.path().join("kit.py"), include_str!("../../providers/tests/host/kit.py")).unwrap();
         fs::write(&program, format!("#!{} -Ss\nfrom kit import *\n{code}\n", require::python().display()))
             .unwrap();
-        fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
+        set_mode(&program, 0o755);
         let mut settings = ProviderSettings::new("dns", program).with_environment();
         settings.restart.min = Duration::from_hours(24 * 365);
         settings.restart.max = settings.restart.min;

@@ -1,4 +1,5 @@
-//! Tests the helper runner with small shell scripts: slots, queue, pause, and what its endings mean for waiting callers.
+//! Tests the helper runner with small shell scripts: slots, queue, pause, and what its endings mean for
+//! waiting callers.
 
 use std::fs;
 use std::sync::Arc;
@@ -26,7 +27,7 @@ const SHORT: Duration = Duration::from_secs(3);
 const LIMIT: Duration = Duration::from_mins(2);
 
 /// A runner with its owner and the messages that it logged.
-struct Bench {
+struct SupervisedRunner {
     script: Script,
     handle: HelperHandle,
     overseer: OverseerHandle,
@@ -37,7 +38,7 @@ struct Bench {
 type Running = JoinHandle<Result<HelperRun, FailedRun>>;
 
 #[cfg(test)]
-impl Bench {
+impl SupervisedRunner {
     fn start(script: Script) -> Self {
         // On a busy machine, printing a panic with its backtrace blocks the thread for seconds.
         Self::stuck_after(script, Duration::from_secs(20))
@@ -115,7 +116,7 @@ fn with_slots(mut script: Script, slots: usize, queue: usize) -> Script {
 
 #[actix::test]
 async fn a_run_is_recorded_with_its_stderr() {
-    let bench = Bench::start(script(&format!("echo looking >&2; {ANSWER}"))).up().await;
+    let bench = SupervisedRunner::start(script(&format!("echo looking >&2; {ANSWER}"))).up().await;
     let run = bench.run("web1.example.net").await.unwrap();
     assert!(run.reply.defer);
     assert_eq!(run.stderr_tail, ["looking"]);
@@ -125,7 +126,7 @@ async fn a_run_is_recorded_with_its_stderr() {
 
 #[actix::test]
 async fn a_run_that_times_out_records_its_whole_duration() {
-    let bench = Bench::start(script("sleep 600").within(SHORT)).up().await;
+    let bench = SupervisedRunner::start(script("sleep 600").within(SHORT)).up().await;
     let FailedRun { error, took } = bench.ask("a1").await.unwrap().unwrap_err();
     let error = error.chain();
     assert!(took >= SHORT && error.contains("did not finish within 3 s"), "{took:?} {error}");
@@ -138,7 +139,7 @@ async fn the_duration_of_a_failed_run_excludes_the_queue() {
     let script = script(
         "read line; case $line in *'\"w'*) while ! test -e $HELPER_DIR/go; do sleep 0.02; done;; esac; exit 3",
     );
-    let bench = Bench::start(with_slots(script.within(LIMIT), 1, 10)).up().await;
+    let bench = SupervisedRunner::start(with_slots(script.within(LIMIT), 1, 10)).up().await;
     let first = bench.ask("w1");
     bench.running(1).await;
     let asked = Instant::now();
@@ -155,7 +156,7 @@ async fn the_duration_of_a_failed_run_excludes_the_queue() {
 
 #[actix::test]
 async fn starting_is_retried_while_the_file_is_missing() {
-    let bench = Bench::start(script(ANSWER)).up().await;
+    let bench = SupervisedRunner::start(script(ANSWER)).up().await;
     let (file, aside) = (bench.script.file("helper.sh"), bench.script.file("aside"));
     fs::rename(&file, &aside).unwrap();
     let run = bench.ask("a1");
@@ -169,7 +170,7 @@ async fn starting_is_retried_while_the_file_is_missing() {
 
 #[actix::test]
 async fn a_paused_instance_starts_no_helper() {
-    let bench = Bench::start(script(&format!("touch $HELPER_DIR/started; {ANSWER}"))).up().await;
+    let bench = SupervisedRunner::start(script(&format!("touch $HELPER_DIR/started; {ANSWER}"))).up().await;
     let by = PausedBy { who: "op".into(), why: "repair".into(), since: 0, automatic: false };
     let paused = RunState { paused: Some(Arc::new(by)), ..RunState::working() };
     let standby = RunState { leading: false, ..RunState::working() };
@@ -191,7 +192,7 @@ async fn a_paused_instance_starts_no_helper() {
 
 #[actix::test]
 async fn a_pause_rejects_queued_runs_and_lets_running_ones_finish() {
-    let bench = Bench::start(with_slots(waiting(), 1, 10)).up().await;
+    let bench = SupervisedRunner::start(with_slots(waiting(), 1, 10)).up().await;
     let running = bench.ask("w1");
     bench.running(1).await;
     let queued = bench.ask("b1");
@@ -205,7 +206,7 @@ async fn a_pause_rejects_queued_runs_and_lets_running_ones_finish() {
 
 #[actix::test]
 async fn runs_are_started_in_order_within_the_slots() {
-    let bench = Bench::start(with_slots(waiting(), 1, 100)).up().await;
+    let bench = SupervisedRunner::start(with_slots(waiting(), 1, 100)).up().await;
     let mut runs = vec![bench.ask("w0")];
     bench.running(1).await;
     for number in 0..20 {
@@ -226,7 +227,7 @@ async fn runs_are_started_in_order_within_the_slots() {
 
 #[actix::test]
 async fn a_full_queue_rejects_runs_at_once() {
-    let bench = Bench::start(with_slots(waiting(), 2, 3)).up().await;
+    let bench = SupervisedRunner::start(with_slots(waiting(), 2, 3)).up().await;
     let mut runs: Vec<Running> = (0..2).map(|n| bench.ask(&format!("w{n}"))).collect();
     bench.running(2).await;
     runs.extend((2..5).map(|n| bench.ask(&format!("w{n}"))));
@@ -244,7 +245,7 @@ async fn a_full_queue_rejects_runs_at_once() {
 #[actix::test]
 async fn many_runs_at_once_are_queued() {
     // A new actor's mailbox is small until its thread has started it.
-    let bench = Bench::start(with_slots(script(ANSWER), 8, 100)).up().await;
+    let bench = SupervisedRunner::start(with_slots(script(ANSWER), 8, 100)).up().await;
     let runs: Vec<Running> = (0..100).map(|n| bench.ask(&format!("b{n}"))).collect();
     for run in runs {
         run.await.unwrap().unwrap();
@@ -256,7 +257,7 @@ async fn many_runs_at_once_are_queued() {
 async fn dropped_callers_free_their_place_and_stop_their_run() {
     // Much longer than the test, so that only the caller can end the run.
     let script = waiting().within(Duration::from_mins(10));
-    let bench = Bench::start(with_slots(script, 1, 1)).up().await;
+    let bench = SupervisedRunner::start(with_slots(script, 1, 1)).up().await;
     let left = bench.ask("w1");
     bench.running(1).await;
     let queued = bench.ask("w2");
@@ -275,7 +276,7 @@ async fn dropped_callers_free_their_place_and_stop_their_run() {
 async fn slow_runs_time_out_while_others_finish() {
     let script =
         script(&format!("read line; case $line in *'\"a'*) sleep 30;; esac; {ANSWER}")).within(SHORT);
-    let bench = Bench::start(with_slots(script, 4, 100)).up().await;
+    let bench = SupervisedRunner::start(with_slots(script, 4, 100)).up().await;
     let (mut slow, mut quick) = (Vec::new(), Vec::new());
     for number in 0..20 {
         slow.push(bench.ask(&format!("a{number}")));
@@ -297,7 +298,7 @@ async fn slow_runs_time_out_while_others_finish() {
 async fn a_panic_only_affects_its_run_and_frees_the_slot() {
     let script =
         script(&format!("read line; echo hello >&2; case $line in *'\"a'*) sleep 600;; esac; {ANSWER}"));
-    let bench = Bench::start(with_slots(script, 1, 10)).up().await;
+    let bench = SupervisedRunner::start(with_slots(script, 1, 10)).up().await;
     let addr = bench.handle.slot().addr().unwrap();
     addr.send(PanicInRun(Identity::parse("a1").unwrap())).await.unwrap();
     let (hit, next) = (bench.ask("a1"), bench.ask("b2"));
@@ -310,7 +311,8 @@ async fn a_panic_only_affects_its_run_and_frees_the_slot() {
 
 #[actix::test]
 async fn after_the_runner_ends_no_caller_waits_and_no_process_is_left() {
-    let bench = Bench::stuck_after(with_slots(waiting(), 1, 10), Duration::from_secs(5)).up().await;
+    let bench =
+        SupervisedRunner::stuck_after(with_slots(waiting(), 1, 10), Duration::from_secs(5)).up().await;
     for ending in Ending::ALL {
         let before = bench.handle.slot().addr().unwrap();
         let (running, queued) = (bench.ask("w1"), bench.ask("w2"));
@@ -338,7 +340,7 @@ async fn after_the_runner_ends_no_caller_waits_and_no_process_is_left() {
 
 #[actix::test]
 async fn runs_fail_at_once_without_a_runner() {
-    let bench = Bench::start(script(ANSWER)).up().await;
+    let bench = SupervisedRunner::start(script(ANSWER)).up().await;
     let handle = bench.handle.clone();
     bench.stop().await;
     let run = RunHelper { identity: Identity::parse("a1").unwrap(), input: Vec::new() };
@@ -347,7 +349,7 @@ async fn runs_fail_at_once_without_a_runner() {
 
 #[actix::test]
 async fn stopping_the_runner_ends_its_processes() {
-    let bench = Bench::start(with_slots(waiting(), 4, 10)).up().await;
+    let bench = SupervisedRunner::start(with_slots(waiting(), 4, 10)).up().await;
     let runs: Vec<Running> = (0..4).map(|n| bench.ask(&format!("w{n}"))).collect();
     bench.running(4).await;
     // A run counts before its process exists.

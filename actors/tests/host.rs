@@ -1,5 +1,5 @@
-//! Tests the cycle of one host with a simulated host and paused time: how it ends, what remains, and that it never configures a
-//! host it no longer owns.
+//! Tests the cycle of one host with a simulated host and paused time: how it ends, what remains, and that it
+//! never configures a host it no longer owns.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -73,7 +73,8 @@ impl Handler<CycleReport> for Owner {
     }
 }
 
-struct Bench {
+/// A running `HostProvisioner` with a fake server and a fake helper.
+struct SimulatedCycle {
     hosts: FakeFleet,
     helper: FakeHelper,
     run_state: watch::Sender<RunState>,
@@ -95,7 +96,7 @@ impl LinkPort for WatchedLink {
     }
 }
 
-impl Bench {
+impl SimulatedCycle {
     fn start(host: FakeHost, helper: FakeHelper) -> Self {
         Self::start_with(host, helper, Features::default(), |context| context)
     }
@@ -179,7 +180,7 @@ fn slow() -> FakeHelper {
 #[tokio::test(start_paused = true)]
 async fn a_host_is_provisioned_and_its_owner_hears_every_stage_once() {
     run_local(async {
-        let bench = Bench::start(FakeHost::default(), FakeHelper::configuring());
+        let bench = SimulatedCycle::start(FakeHost::default(), FakeHelper::configuring());
         bench.gone().await;
         let stages = [Told::Answered, Told::Finished("provisioned"), Told::Exited(ExitCause::Stopped)];
         assert_eq!(bench.told(), stages);
@@ -192,7 +193,7 @@ async fn a_host_is_provisioned_and_its_owner_hears_every_stage_once() {
 #[tokio::test(start_paused = true)]
 async fn a_cycle_that_was_replaced_neither_configures_nor_reports() {
     run_local(async {
-        let bench = Bench::start(FakeHost::default(), FakeHelper::configuring());
+        let bench = SimulatedCycle::start(FakeHost::default(), FakeHelper::configuring());
         bench.commitment.clone().revoke();
         bench.gone().await;
         assert_eq!(bench.told(), [Told::Answered, Told::Exited(ExitCause::Stopped)]);
@@ -205,7 +206,7 @@ async fn a_cycle_that_was_replaced_neither_configures_nor_reports() {
 async fn repeated_configure_sends_what_was_committed() {
     run_local(async {
         let host = FakeHost { configure_fails: 3, ..FakeHost::default() };
-        let bench = Bench::start(host, FakeHelper::configuring());
+        let bench = SimulatedCycle::start(host, FakeHelper::configuring());
         bench.gone().await;
         assert_eq!(bench.configured_and_restarted(), (1, 1));
         assert_eq!(bench.asked(), 1);
@@ -217,7 +218,7 @@ async fn repeated_configure_sends_what_was_committed() {
 async fn a_host_that_does_not_answer_is_reported_silent_before_it_fails() {
     run_local(async {
         let host = FakeHost { vanished: true, ..FakeHost::default() };
-        let bench = Bench::start(host, FakeHelper::configuring());
+        let bench = SimulatedCycle::start(host, FakeHelper::configuring());
         bench.gone().await;
         let stages = [Told::Silent, Told::Finished("inventory"), Told::Exited(ExitCause::Stopped)];
         assert_eq!(bench.told(), stages);
@@ -229,7 +230,7 @@ async fn a_host_that_does_not_answer_is_reported_silent_before_it_fails() {
 #[tokio::test(start_paused = true)]
 async fn asked_to_stop_a_cycle_does_not_wait_for_its_helper() {
     run_local(async {
-        let bench = Bench::start(FakeHost::default(), slow());
+        let bench = SimulatedCycle::start(FakeHost::default(), slow());
         bench.in_helper().await;
         bench.addr.do_send(StopCycle);
         assert!(bench.gone().await < Duration::from_secs(1));
@@ -244,7 +245,7 @@ async fn asked_to_stop_a_cycle_does_not_wait_for_its_helper() {
 async fn asked_to_stop_between_configure_and_restart_a_cycle_goes_on_to_the_restart() {
     run_local(async {
         let host = FakeHost { configure_fails: 2, ..FakeHost::default() };
-        let bench = Bench::start(host, FakeHelper::configuring());
+        let bench = SimulatedCycle::start(host, FakeHelper::configuring());
         while bench.asked() == 0 {
             sleep(Duration::from_millis(1)).await;
         }
@@ -260,7 +261,7 @@ async fn asked_to_stop_between_configure_and_restart_a_cycle_goes_on_to_the_rest
 #[tokio::test(start_paused = true)]
 async fn a_pause_while_the_helper_runs_ends_the_cycle_before_configure() {
     run_local(async {
-        let bench = Bench::start(FakeHost::default(), slow());
+        let bench = SimulatedCycle::start(FakeHost::default(), slow());
         bench.in_helper().await;
         bench.run_state.send_modify(|state| state.leading = false);
         bench.gone().await;
@@ -270,7 +271,8 @@ async fn a_pause_while_the_helper_runs_ends_the_cycle_before_configure() {
     .await;
 }
 
-/// A network with keys and tokens, in which a request for a key that timed out long ago reaches the server after `configure`.
+/// A network with keys and tokens, in which a request for a key that timed out long ago reaches the server
+/// after `configure`.
 #[derive(Clone)]
 struct LateKey(FakeFleet);
 
@@ -316,11 +318,12 @@ impl VaultPort for LateKey {
 async fn while_a_configured_host_gets_another_key_a_cut_off_cycle_starts_over() {
     run_local(async {
         let features = Features { ed25519: true, ..Features::default() };
-        let bench = Bench::start_with(FakeHost::default(), FakeHelper::configuring(), features, |context| {
-            let link = LateKey(FakeFleet::default());
-            link.0.add(NAME, FakeHost::default());
-            CycleContext { vault: Arc::new(link.clone()), link: Arc::new(link), ..context }
-        });
+        let bench =
+            SimulatedCycle::start_with(FakeHost::default(), FakeHelper::configuring(), features, |context| {
+                let link = LateKey(FakeFleet::default());
+                link.0.add(NAME, FakeHost::default());
+                CycleContext { vault: Arc::new(link.clone()), link: Arc::new(link), ..context }
+            });
         bench.gone().await;
         assert!(bench.told().contains(&Told::Finished("provisioned")), "{:?}", bench.told());
         let commits: Vec<_> = bench
@@ -343,7 +346,7 @@ async fn while_a_configured_host_gets_another_key_a_cut_off_cycle_starts_over() 
 
 async fn ends(ending: Ending, cause: ExitCause) {
     run_local(async {
-        let bench = Bench::start(FakeHost::default(), slow());
+        let bench = SimulatedCycle::start(FakeHost::default(), slow());
         bench.in_helper().await;
         bench.addr.do_send(Force(ending));
         assert!(bench.gone().await < Duration::from_secs(1));

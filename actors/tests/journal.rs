@@ -17,7 +17,8 @@ use tempfile::TempDir;
 
 const SOON: Duration = Duration::from_secs(20);
 
-struct Bench {
+/// A journal in a temporary folder, whose keeper an overseer restarts.
+struct SupervisedJournal {
     journal: JournalHandle,
     overseer: OverseerHandle,
     recorder: Recorder,
@@ -34,7 +35,7 @@ fn started(cycle: u64) -> CycleStarted {
     CycleStarted { cycle, attempt: 1, at_ms: 5, server }
 }
 
-impl Bench {
+impl SupervisedJournal {
     fn start() -> Self {
         let home = tempfile::tempdir().unwrap();
         let recorder = Recorder::new("test").unwrap();
@@ -99,7 +100,7 @@ fn found(path: &Path) -> Vec<String> {
 
 #[actix::test]
 async fn when_a_step_may_be_taken_its_intent_is_on_the_disk() {
-    let bench = Bench::start();
+    let bench = SupervisedJournal::start();
     bench.commit("web1", 1).await;
     assert_eq!(bench.on_disk(), ["web1"]);
     let pause = PausedBy { who: "ann".into(), why: String::new(), since: 3, automatic: false };
@@ -110,7 +111,7 @@ async fn when_a_step_may_be_taken_its_intent_is_on_the_disk() {
 
 #[actix::test]
 async fn many_that_wait_share_a_commit() {
-    let bench = Bench::start();
+    let bench = SupervisedJournal::start();
     bench.until(|bench| bench.journal.slot().is_up()).await;
     let names: Vec<_> = (0..200).map(|number| format!("web{number}")).collect();
     futures::future::join_all((1..).zip(&names).map(|(cycle, name)| bench.commit(name, cycle))).await;
@@ -127,7 +128,7 @@ async fn many_that_wait_share_a_commit() {
 #[actix::test]
 async fn however_the_keeper_ends_nothing_is_lost_and_nobody_waits_for_ever() {
     for ending in [Ending::Stop, Ending::Panic, Ending::PanicInFuture, Ending::Hang, Ending::BlockThread] {
-        let bench = Bench::start();
+        let bench = SupervisedJournal::start();
         bench.commit("web1", 1).await;
         bench.until(|bench| bench.journal.slot().is_up()).await;
         bench.journal.slot().addr().unwrap().do_send(Force(ending));
@@ -159,7 +160,7 @@ async fn in_memory_nobody_waits_and_the_history_is_kept() {
 
 #[actix::test]
 async fn an_orderly_stop_writes_the_entries_that_nobody_waits_for() {
-    let bench = Bench::start();
+    let bench = SupervisedJournal::start();
     bench.commit("web1", 1).await;
     bench.journal.forget(&id("web1"));
     bench.overseer.stop(SOON).await;

@@ -1,4 +1,10 @@
-//! What is stored of names, invitations and host keys.
+//! The values by which *admission* decides which machine may have a server's name: one for each name, each
+//! *invitation* (a secret that lets machines take new names), and each host key that was removed.
+//!
+//! A name is *bound* to the host key of its machine. A machine that loses its name may keep running under it,
+//! so the entry remembers that machine: as a [`Vacancy`] until the next one is admitted, and then as part of
+//! a [`Successor`]. These types are written as JSON to the local journal and to the bucket that instances
+//! share.
 
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::evidence::{MachineKey, MachineMark};
@@ -6,8 +12,8 @@ use serde::{Deserialize, Serialize};
 
 use super::verdict::{NameBinding, NameInvitation};
 
-/// The format of values that version 0.2.0 would misread. It neither uses nor overwrites them, so it admits no
-/// machine under a removed name.
+/// The format of values that version 0.2.0 would misread. It neither uses nor overwrites them, so it admits
+/// no machine under a removed name.
 pub(super) const FORMAT: u64 = 3;
 /// The format of all other values. They lack the members of format 3, or can do without them.
 const SHARED_FORMAT: u64 = 2;
@@ -21,6 +27,7 @@ pub(super) enum AdmissionValue {
     Invitation(InvitationEntry),
     /// A host key. The entry stays when its removal has ended, so that an old copy can't bring that back.
     Key {
+        /// `None` once its removal has ended.
         removal: Option<Removal>,
     },
     /// A host key whose entry in the journal can't be read. It counts as revoked.
@@ -28,19 +35,21 @@ pub(super) enum AdmissionValue {
     UnreadableKey,
 }
 
+/// Who has a name, and who had it before.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct NameEntry {
+    /// The host key to which the name is bound, or until when any machine may take the name.
     #[serde(flatten)]
     pub binding: NameBinding,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub vacancy: Option<Box<Vacancy>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub successor: Option<Box<Successor>>,
-    /// The machine's other name, if the helper has renamed it.
+    /// The machine's other name, if its configuration has renamed it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub alias: Option<Identity>,
-    /// The name as its machine spells it, if that came with an ephemeral invitation.
+    /// The name as its machine spells it, if that is *ephemeral*: it loses the name when it stays away.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ephemeral: Option<Identity>,
     /// When the entry is deleted, in Unix seconds. Until then it tells other instances that the name is free.
@@ -53,7 +62,7 @@ pub(super) struct NameEntry {
 pub(super) struct Vacancy {
     /// Its host key; `None` if the name was not bound.
     pub key: Option<MachineKey>,
-    /// `None` if it has lost the name through `accept`.
+    /// `None` if it has lost the name because an operator gave that to another machine, with `accept`.
     pub removal: Option<Removal>,
 }
 
@@ -62,19 +71,24 @@ pub(super) struct Vacancy {
 pub(super) struct Successor {
     /// When it was admitted, in Unix seconds. Older tokens are those of other machines.
     pub since: i64,
-    /// `None` unless its running server has the evidence among its facts.
+    /// A piece of its host key among its server's facts, by which requests can exclude the earlier machines.
+    /// `None` if the running server lacks that fact.
     pub mark: Option<MachineMark>,
     /// The latest removal of an earlier machine.
     pub removal: Option<Removal>,
 }
 
+/// An operator's removal of a machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Removal {
     pub name: Identity,
     pub key: Option<MachineKey>,
+    /// When it was removed, in Unix milliseconds.
     pub at_ms: i64,
+    /// Who removed it. `why` is the reason that they gave.
     pub by: String,
     pub why: String,
+    /// True if not even a new invitation admits the machine again.
     pub is_revoked: bool,
     /// Expiry of the machine's token or certificate, in Unix seconds.
     pub expires: Option<i64>,
@@ -85,20 +99,24 @@ pub(super) struct Removal {
 pub(super) struct InvitationEntry {
     #[serde(flatten)]
     pub terms: NameInvitation,
-    /// 0 if an earlier release has written it. Then it counts as older than all removals.
+    /// When it was created, in Unix milliseconds. It is 0 if an earlier release has written it, and then
+    /// counts as older than all removals.
     pub created_ms: i64,
+    /// The machines that it admits are ephemeral.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_ephemeral: bool,
 }
 
 impl AdmissionValue {
+    /// The format with which the value is written: the oldest one whose readers understand it.
     pub fn format(&self) -> u64 {
-        let is_new = match self {
+        let needs_new_format = match self {
             Self::Name(entry) => entry.removal().is_some() || entry.ephemeral.is_some(),
             Self::Invitation(invitation) => invitation.is_ephemeral,
             Self::Key { .. } | Self::UnreadableKey => true,
         };
-        if is_new { FORMAT } else { SHARED_FORMAT }
+
+        if needs_new_format { FORMAT } else { SHARED_FORMAT }
     }
 
     /// Whether it is to be deleted. `now` is in Unix seconds.
@@ -125,15 +143,17 @@ impl NameEntry {
         self.vacancy.as_ref()?.removal.as_ref()
     }
 
+    /// The latest removal after which another machine was admitted.
     pub fn earlier_removal(&self) -> Option<&Removal> {
         self.successor.as_ref()?.removal.as_ref()
     }
 
-    /// Whether the name is bound, or open after `accept --without-key`.
+    /// Whether the name is bound, or open to the next machine that comes after `accept --without-key`.
     pub const fn is_given(&self, now: i64) -> bool {
         self.binding.key.is_some() || now < self.binding.open_until
     }
 
+    /// Whether its machine was removed, and the name has not been given to any machine since.
     pub fn is_removed(&self, now: i64) -> bool {
         self.removal().is_some() && !self.is_given(now)
     }

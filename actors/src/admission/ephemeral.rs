@@ -1,4 +1,10 @@
-//! The names of machines that came with an ephemeral invitation. The census says which of them are away.
+//! Frees the names of *ephemeral* machines, which are expected to come and go. Other names stay bound to
+//! their machine's host key. A machine is ephemeral if its invitation, the secret that got it the name, says
+//! so.
+//!
+//! The census, which pings running servers, reports such a machine as *away* when it has been silent for long
+//! enough. From then on, another ephemeral machine may take its name. Who is away is kept in memory only,
+//! while `release` frees a name in the store.
 
 use std::collections::HashMap;
 use std::sync::{MutexGuard, PoisonError};
@@ -11,7 +17,7 @@ use super::{Admissions, Applicant, BucketError, name_key};
 
 impl Admissions {
     fn away(&self) -> MutexGuard<'_, HashMap<String, MachineKey>> {
-        // Every change is one call.
+        // Every change is a single call, so a panic can't leave the map half changed.
         self.away.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -22,8 +28,10 @@ impl Admissions {
     pub(crate) fn ephemeral_machines(&self) -> Vec<(Identity, MachineKey)> {
         let mut machines = Vec::new();
         self.store.for_each(|_, value| {
-            if let AdmissionValue::Name(NameEntry { ephemeral: Some(name), binding, .. }) = value {
-                machines.extend(binding.key.clone().map(|key| (name.clone(), key)));
+            if let AdmissionValue::Name(NameEntry { ephemeral: Some(name), binding, .. }) = value
+                && let Some(key) = &binding.key
+            {
+                machines.push((name.clone(), key.clone()));
             }
         });
         machines
@@ -31,28 +39,32 @@ impl Admissions {
 
     /// Lets others have the name of this machine. Returns false if they could before.
     pub(crate) fn note_away(&self, name: &Identity, key: &MachineKey) -> bool {
-        self.away().insert(name_key(name), key.clone()).as_ref() != Some(key)
+        let previous = self.away().insert(name_key(name), key.clone());
+        previous.as_ref() != Some(key)
     }
 
     pub(crate) fn note_present(&self, name: &Identity) {
         self.away().remove(&name_key(name));
     }
 
-    /// The name as its machine spells it, if that is away.
+    /// If the name's machine is away, returns the name as that machine spells it. The case may differ.
     pub(crate) fn away_as(&self, name: &Identity) -> Option<Identity> {
         let is_away = self.away().contains_key(&name_key(name));
         if is_away { self.entry(name).ephemeral } else { None }
     }
 
-    /// The key of the other ephemeral machine that has this entry, if it is away.
+    /// The key of the ephemeral machine that has this entry, if it is away and is not the `applicant`, the
+    /// machine that now asks for the name.
     pub(super) fn absent_owner(&self, applicant: &Applicant, entry: &NameEntry) -> Option<MachineKey> {
-        let away = self.away().get(&name_key(&applicant.name))?.clone();
-        let is_owner = entry.ephemeral.is_some() && entry.binding.key.as_ref() == Some(&away);
-        (is_owner && applicant.key.as_ref() != Ok(&away)).then_some(away)
+        let absent_key = self.away().get(&name_key(&applicant.name))?.clone();
+
+        let is_owner = entry.ephemeral.is_some() && entry.binding.key.as_ref() == Some(&absent_key);
+        let is_applicant = applicant.key.as_ref() == Ok(&absent_key);
+        if is_owner && !is_applicant { Some(absent_key) } else { None }
     }
 
-    /// Frees the name, unless it has passed to another machine or an operator has decided about it. Its entry is
-    /// deleted after `keep_for` seconds.
+    /// Frees the name, unless it has passed to another machine or an operator has decided about it, which
+    /// clears `ephemeral`. Its entry is deleted after `keep_for` seconds.
     pub(crate) async fn release(
         &self,
         name: &Identity,
@@ -67,15 +79,18 @@ impl Admissions {
 
             let mut entry = NameEntry::default();
             match old.earlier_removal() {
-                // That machine may still run under the name.
+                // An operator has removed an earlier machine, which may still run under the name. So the
+                // entry stays, with a vacancy that remembers that machine.
                 Some(removal) => {
                     let vacancy = Vacancy { key: removal.key.clone(), removal: Some(removal.clone()) };
                     entry.vacancy = Some(Box::new(vacancy));
                 }
+                // Until its deletion, the empty entry tells other instances that the name is free.
                 None => entry.kept_until = Some(self.store.now().saturating_add(keep_for)),
             }
             Ok(Some(AdmissionValue::Name(entry)))
         };
+
         self.store.change(&name_key(name), free).await
     }
 }

@@ -1,14 +1,20 @@
-//! A name belongs to one machine. See docs/admission.md.
+//! Admission makes sure that a name belongs to one machine, by *binding* the name to the machine's host key.
+//! An operator's *invitation* lets a machine take a new name. See docs/admission.md.
 //!
-//! `verdict.rs` decides whether a machine gets a name, `store.rs` keeps the bindings and invitations, and `orders.rs` has what
-//! operators do with them. A cycle asks twice: `Admissions::examine` before its helper runs, and `Admissions::admit` before it
-//! issues a credential. So a machine that the helper turns down binds no name and uses no invitation.
+//! `verdict.rs` decides whether a machine gets a name, `store.rs` keeps the bindings and invitations, and
+//! `orders.rs` has what operators do with them. A *cycle* (attempt to provision) asks twice: `examine` before
+//! the site's *helper* decides what the machine gets, and `admit` before it issues a credential. So a machine
+//! that the helper turns down binds no name and uses no invitation.
 //!
-//! Machines lose names in `removal.rs` and `ephemeral.rs`. They may keep running, and `succession.rs` tells them
-//! from the next machine with the name. See docs/removal.md.
+//! Machines lose names in `removal.rs` and `ephemeral.rs`. They may keep running, and `succession.rs` tells
+//! them from the next machine with the name. See docs/admission.md#remove-machines.
+//!
+//! An *ephemeral* machine loses its name when it stays away. A running server is *called back* when we send
+//! it into provisioning mode again. The *applicant* is the machine that asks for a name.
 
 mod entry;
 mod ephemeral;
+mod host_keys;
 mod orders;
 mod removal;
 mod settings;
@@ -21,8 +27,10 @@ mod verdict;
 pub use orders::{Acceptance, InvitationView, ListedInvitation, OrderError, new_invitation};
 pub use removal::{RemovalOrder, RemovedMachine};
 pub use settings::{AdmissionSettings, EVIDENCE_WITHIN, EvidenceRequirement, NewNames};
-pub use store::{AdmissionBucket, BucketError};
+pub use store::AdmissionBucket;
 pub use verdict::{Applicant, Labels, NameBinding, NameInvitation, PendingReason};
+
+pub use crate::mirror::BucketError;
 
 use std::collections::HashMap;
 use std::sync::Mutex;
@@ -31,12 +39,13 @@ use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::evidence::{InvitationDigest, MachineKey, MachineMark};
 use quartermaster_runtime::clock::Clock;
 
-use self::entry::{AdmissionValue, InvitationEntry, NameEntry, as_invitation};
+use self::entry::{AdmissionValue, InvitationEntry, NameEntry, Removal, as_invitation};
 use self::removal::host_key;
 use self::store::{AdmissionStore, INVITATION, NAME};
 use self::verdict::AdmittedAs;
 use crate::journal::JournalHandle;
 use crate::metrics::Recorder;
+use crate::mirror::BucketCopy;
 
 /// Maximum number of names and invitations.
 const MAX_ENTRIES: usize = 1_000_000;
@@ -54,7 +63,7 @@ pub enum NotAdmitted {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Refusal {
     NotAdmitted(NotAdmitted),
-    /// With the reason for operators.
+    /// The machine may be one that was removed. Contains the reason for operators.
     Removed(String),
 }
 
@@ -72,8 +81,11 @@ impl From<BucketError> for Refusal {
 
 /// What a machine that is admitted gets.
 struct Grant {
+    /// Whether it has the name's key (`Owner`), uses an invitation (`Invited`), or needs neither.
     admitted: AdmittedAs,
+    /// What an operator has said about the machine, for the helper to read.
     labels: Labels,
+    /// It loses the name when it stays away.
     is_ephemeral: bool,
     /// The invitation that it shows, if that is valid for it.
     invitation: Option<InvitationEntry>,
@@ -85,13 +97,14 @@ struct Grant {
 pub struct Admissions {
     pub settings: AdmissionSettings,
     store: AdmissionStore,
-    /// Cycles count their uses one by one, because all but one of concurrent writes would have to be repeated.
+    /// Held while a cycle counts its use of an invitation. Without it, all but one of the concurrent writes
+    /// would have to be repeated.
     counting: tokio::sync::Mutex<()>,
     /// The ephemeral machines that have been silent for so long that others may have their names.
     away: Mutex<HashMap<String, MachineKey>>,
 }
 
-/// Certificates and the mesh don't tell names apart by case.
+/// The key of a name in the store. It is in lower case, because certificates and the mesh ignore case.
 fn name_key(name: &Identity) -> String {
     format!("{NAME}{}", name.as_str().to_ascii_lowercase())
 }
@@ -113,9 +126,16 @@ impl Admissions {
         Self { settings, store, counting: tokio::sync::Mutex::default(), away: Mutex::default() }
     }
 
-    /// Keeps the bucket and the journal equal. Never ends.
-    pub(crate) async fn run(&self) {
-        self.store.run().await;
+    /// Keeps the bucket that instances share and the local journal equal, and never ends. If `is_watched` is
+    /// true, the caller delivers the bucket's changes to [`Self::copy_of`].
+    pub(crate) async fn run(&self, is_watched: bool) {
+        self.store.run(is_watched).await;
+    }
+
+    /// The bindings and invitations, if they are shared in this bucket.
+    pub(crate) fn copy_of(&self, bucket: &str) -> Option<&dyn BucketCopy> {
+        let own = self.store.bucket.as_ref()?.mirrored();
+        if own.spec.name == bucket { Some(&self.store) } else { None }
     }
 
     pub fn binding(&self, name: &Identity) -> NameBinding {
@@ -134,36 +154,49 @@ impl Admissions {
 
     /// Returns the labels that the machine would have. Changes nothing.
     pub(crate) async fn examine(&self, applicant: &Applicant) -> Result<Labels, Refusal> {
-        let keys = [Some(name_key(&applicant.name)), applicant.key.as_ref().ok().map(host_key)];
-        let reads: Vec<_> = keys.iter().flatten().map(|key| self.store.refresh(key)).collect();
+        let mut keys = vec![name_key(&applicant.name)];
+        if let Ok(key) = &applicant.key {
+            // The entry of the host key says whether its machine was removed.
+            keys.push(host_key(key));
+        }
+        let reads: Vec<_> = keys.iter().map(|key| self.store.refresh(key)).collect();
         futures::future::try_join_all(reads).await?;
 
         let entry = self.entry(&applicant.name);
-        if let Some(digest) = &applicant.invitation
-            && (entry.binding.key.is_none() || entry.ephemeral.is_some())
-        {
+        let may_be_free = entry.binding.key.is_none() || entry.ephemeral.is_some();
+        if may_be_free && let Some(digest) = &applicant.invitation {
             self.store.refresh(&invitation_key(digest)).await?;
         }
+
         Ok(self.judge(applicant)?.labels)
     }
 
+    /// Decides with this instance's copy of the entries, without asking the bucket.
     fn judge(&self, applicant: &Applicant) -> Result<Grant, Refusal> {
         let now = self.store.now();
         let entry = self.entry(&applicant.name);
-        let shown = applicant.invitation.as_ref().and_then(|digest| self.store.get(&invitation_key(digest)));
-        let shown = as_invitation(shown.as_ref());
-        let valid = shown.filter(|it| applicant.key.is_ok() && it.terms.check(&applicant.name, now).is_ok());
 
+        let stored = applicant.invitation.as_ref().and_then(|digest| self.store.get(&invitation_key(digest)));
+        let shown = as_invitation(stored.as_ref());
+        // An invitation only counts with evidence, the proof of a host key to which the name can be bound.
+        let has_evidence = applicant.key.is_ok();
+        let valid =
+            shown.filter(|invitation| has_evidence && invitation.terms.check(&applicant.name, now).is_ok());
+
+        // These two keep out machines that an operator has removed.
         self.check_key(applicant, &entry, valid)?;
         self.check_name(applicant, &entry, valid)?;
 
+        // With an ephemeral invitation, the name of an ephemeral machine that is away is judged as if it
+        // were free.
         let is_ephemeral = valid.is_some_and(|invitation| invitation.is_ephemeral);
         let replaces = if is_ephemeral { self.absent_owner(applicant, &entry) } else { None };
         let mut binding = if replaces.is_some() { NameBinding::default() } else { entry.binding.clone() };
         // An ephemeral machine that was forgotten and then called back must not become a permanent one.
         binding.is_called = self.is_called(applicant, &entry) && !is_ephemeral;
 
-        let admitted = applicant.judge(&self.settings, &binding, shown.map(|it| &it.terms), now)?;
+        let terms = shown.map(|invitation| &invitation.terms);
+        let admitted = applicant.judge(&self.settings, &binding, terms, now)?;
         if admitted != AdmittedAs::Owner && self.store.len() >= MAX_ENTRIES {
             return Err(PendingReason::Full.into());
         }
@@ -175,15 +208,20 @@ impl Admissions {
         Ok(Grant { admitted, labels, is_ephemeral, invitation: valid.cloned(), replaces })
     }
 
-    /// Whether a call-back vouches for the machine.
+    /// Whether the machine is expected, because its server was called back into provisioning mode.
     fn is_called(&self, applicant: &Applicant, entry: &NameEntry) -> bool {
-        // Nobody else can write to a journal.
+        // `applicant.is_called` comes from the server's stored record. In a bucket, that may be forged, so
+        // our authenticated entry has to agree. Without a bucket, the record is in the journal, to which
+        // nobody else can write.
         let is_authentic = entry.binding.is_called || self.store.bucket.is_none();
         applicant.is_called && is_authentic && entry.removal().is_none()
     }
 
-    /// Counts the machine's invitation and binds its name, and also the one that the helper gives it. `labels` are those that the
-    /// helper has seen; returns false if they have changed since. Its running server will answer to `mark`.
+    /// Counts the use of the machine's invitation and binds its name. If the helper gives it another name,
+    /// `serves_as`, that is bound too. `mark` is a piece of its host key among its facts, by which requests
+    /// can tell its running server from earlier machines with the name.
+    ///
+    /// `labels` are those that the helper has seen. Returns false, and does nothing, if they have changed.
     pub(crate) async fn admit(
         &self,
         applicant: &Applicant,
@@ -208,17 +246,21 @@ impl Admissions {
         if let (AdmittedAs::Invited, Some(digest)) = (grant.admitted, &applicant.invitation) {
             self.count_use(digest, &applicant.name).await?;
         }
+
         self.bind(applicant, &grant, &applicant.name, other_name, mark).await?;
         if let Some(name) = other_name {
             self.bind(applicant, &grant, name, Some(&applicant.name), mark).await?;
         }
 
+        // The key of a removed machine is barred. A newer invitation lifts that, unless it was revoked.
         if let (Ok(key), Some(invitation)) = (&applicant.key, &grant.invitation)
             && self.is_barred(key)
         {
-            self.end_removal(key, |removal| !removal.is_revoked && removal.precedes(Some(invitation)))
-                .await?;
+            let is_invited_again =
+                |removal: &Removal| !removal.is_revoked && removal.precedes(Some(invitation));
+            self.end_removal(key, is_invited_again).await?;
         }
+
         Ok(true)
     }
 
@@ -230,7 +272,7 @@ impl Admissions {
             Ok(Some(AdmissionValue::Invitation(invitation)))
         };
 
-        let _alone = self.counting.lock().await;
+        let _guard = self.counting.lock().await;
         self.store.change(&invitation_key(digest), count).await.map(drop)
     }
 
@@ -239,9 +281,14 @@ impl Admissions {
         self.check_name(applicant, entry, grant.invitation.as_ref())?;
 
         let takes_over = entry.ephemeral.is_some() && entry.binding.key == grant.replaces;
-        if takes_over { Ok(()) } else { Ok(may_bind(&entry.binding, applicant)?) }
+        if !takes_over {
+            may_bind(&entry.binding, applicant)?;
+        }
+        Ok(())
     }
 
+    /// Binds `name` to the machine's host key. Without a key, it only records that the name is in use again.
+    /// `alias` is the machine's other name, if the helper renames it.
     async fn bind(
         &self,
         applicant: &Applicant,
@@ -250,11 +297,14 @@ impl Admissions {
         alias: Option<&Identity>,
         mark: Option<&MachineMark>,
     ) -> Result<(), Refusal> {
-        let bound = |old: &NameEntry| {
+        let updated = |old: &NameEntry| {
+            // The vacancy remembers a machine that has lost the name. It ends here, and `successor` keeps
+            // what tells the new machine from that one.
             let successor = old.successor_after(applicant, mark, self.store.now());
             let Ok(key) = &applicant.key else {
                 return NameEntry { vacancy: None, successor, ..old.clone() };
             };
+
             NameEntry {
                 binding: NameBinding {
                     key: Some(key.clone()),
@@ -269,16 +319,18 @@ impl Admissions {
         };
 
         let known = self.entry(name);
-        if bound(&known) == known {
+        if updated(&known) == known {
             return Ok(());
         }
 
         let bind = |value: Option<&AdmissionValue>| {
             let old = NameEntry::of(value);
             self.check_grant(applicant, grant, &old)?;
-            Ok::<_, Refusal>(Some(AdmissionValue::Name(bound(&old))))
+            Ok::<_, Refusal>(Some(AdmissionValue::Name(updated(&old))))
         };
-        if self.store.change(&name_key(name), bind).await?
+        let has_changed = self.store.change(&name_key(name), bind).await?;
+
+        if has_changed
             && let Ok(key) = &applicant.key
             && known.binding.key.as_ref() != Some(key)
         {
@@ -289,27 +341,37 @@ impl Admissions {
 
     /// Notes that a server is about to be called back, so that it is admitted although its name is not bound.
     pub(crate) async fn note_call(&self, name: &Identity) -> Result<(), BucketError> {
+        // Without a bucket the server's record is trusted, and a bound name is admitted by its key.
         if self.store.bucket.is_none() || self.binding(name).key.is_some() {
             return Ok(());
         }
 
         let call = |value: Option<&AdmissionValue>| {
             let mut entry = NameEntry::of(value);
-            let is_needed = entry.binding.key.is_none() && entry.removal().is_none();
+            if entry.binding.key.is_some() || entry.removal().is_some() {
+                return Ok(None);
+            }
+
             entry.binding.is_called = true;
-            Ok(is_needed.then_some(AdmissionValue::Name(entry)))
+            Ok(Some(AdmissionValue::Name(entry)))
         };
+
         self.store.change(&name_key(name), call).await.map(drop)
     }
 
-    /// Ends what lets a machine without a key in, because the server serves or was forgotten.
+    /// Ends the exceptions that admit a machine without a key: a call-back and `accept --without-key`. They
+    /// are no longer needed when the server serves or was forgotten.
     pub(crate) fn close(&self, name: &Identity) {
         self.store.tidy(&name_key(name), |value| {
             let mut entry = NameEntry::of(Some(value));
-            let was_open = entry.binding.is_called || entry.binding.open_until > 0;
+            let is_open = entry.binding.is_called || entry.binding.open_until > 0;
+            if !is_open {
+                return None;
+            }
+
             entry.binding.is_called = false;
             entry.binding.open_until = 0;
-            was_open.then_some(AdmissionValue::Name(entry))
+            Some(AdmissionValue::Name(entry))
         });
     }
 
@@ -319,6 +381,7 @@ impl Admissions {
     }
 }
 
+/// Fails if the name is bound to a key that the machine has not proven.
 fn may_bind(binding: &NameBinding, applicant: &Applicant) -> Result<(), PendingReason> {
     match (&binding.key, &applicant.key) {
         (Some(bound), Ok(shown)) if bound != shown => Err(PendingReason::OtherKey(bound.clone())),

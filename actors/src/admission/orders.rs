@@ -1,4 +1,11 @@
-//! What operators do with names and invitations.
+//! Carries out the commands by which operators decide which machines get names: `invite`, `uninvite` and
+//! `accept`.
+//!
+//! An *invitation* is a secret with which a number of machines may take new names; only its digest is stored.
+//! To *accept* a machine is to *bind* a name to its host key directly, so that no other machine gets it.
+//! `removal.rs` takes names away, and *bars* the keys of their machines.
+
+use std::cmp::Reverse;
 
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::evidence::{InvitationDigest, MachineKey};
@@ -7,8 +14,9 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use zeroize::Zeroizing;
 
+use super::BucketError;
 use super::entry::{AdmissionValue, InvitationEntry, NameEntry, Vacancy, as_invitation};
-use super::store::{BucketError, INVITATION};
+use super::store::INVITATION;
 use super::verdict::{Labels, NameBinding, NameInvitation};
 use super::{Admissions, MAX_ENTRIES, invitation_key, name_key};
 
@@ -64,7 +72,7 @@ pub struct ListedInvitation {
 pub struct Acceptance {
     /// `None`: the next machine that comes.
     pub key: Option<MachineKey>,
-    /// `None`: the name keeps its labels.
+    /// What the site's rules learn about the machine. `None`: the name keeps its labels.
     pub labels: Option<Labels>,
     /// A server has got credentials under the name.
     pub is_in_use: bool,
@@ -79,7 +87,8 @@ impl InvitationView {
 
 /// The secret of a new invitation, and its digest.
 pub fn new_invitation() -> (Zeroizing<String>, InvitationDigest) {
-    let secret = Zeroizing::new(hex::encode(Zeroizing::new(rand::rng().random::<[u8; 32]>()).as_slice()));
+    let bytes = Zeroizing::new(rand::rng().random::<[u8; 32]>());
+    let secret = Zeroizing::new(hex::encode(bytes.as_slice()));
     let digest = InvitationDigest::of(&secret);
     (secret, digest)
 }
@@ -94,7 +103,7 @@ impl Admissions {
         self.store_invitation(digest, new, false).await
     }
 
-    /// The same for machines that come and go.
+    /// Like [`Self::invite`], for machines that lose their names when they stay away.
     pub async fn invite_ephemeral(
         &self,
         digest: &InvitationDigest,
@@ -115,12 +124,16 @@ impl Admissions {
 
         let key = invitation_key(digest);
         let new = InvitationEntry { terms, created_ms: self.store.now_ms(), is_ephemeral };
-        let create =
-            |old: Option<&AdmissionValue>| Ok(old.is_none().then(|| AdmissionValue::Invitation(new.clone())));
+        let create = |old: Option<&AdmissionValue>| match old {
+            Some(_) => Ok(None),
+            None => Ok(Some(AdmissionValue::Invitation(new.clone()))),
+        };
         self.store.change::<OrderError>(&key, create).await?;
 
+        // Another instance may have stored it first.
         let stored = self.store.get(&key);
-        Ok(InvitationView::new(digest.as_str(), &as_invitation(stored.as_ref()).unwrap_or(&new).terms))
+        let invitation = as_invitation(stored.as_ref()).unwrap_or(&new);
+        Ok(InvitationView::new(digest.as_str(), &invitation.terms))
     }
 
     /// The invitations that can still admit a machine. The one that expires last comes first.
@@ -128,7 +141,7 @@ impl Admissions {
         self.listed_invitations().into_iter().map(|listed| listed.invitation).collect()
     }
 
-    /// The same, with their kinds.
+    /// Like [`Self::invitations`], and also says which of them are ephemeral.
     pub fn listed_invitations(&self) -> Vec<ListedInvitation> {
         let now = self.store.now();
         let mut valid = Vec::new();
@@ -136,25 +149,33 @@ impl Admissions {
             let AdmissionValue::Invitation(InvitationEntry { terms, is_ephemeral, .. }) = value else {
                 return;
             };
-            if !terms.is_cancelled && terms.expires > now && terms.used < terms.uses {
+
+            let can_admit = !terms.is_cancelled && terms.expires > now && terms.used < terms.uses;
+            if can_admit {
                 let invitation = InvitationView::new(key.trim_start_matches(INVITATION), terms);
                 valid.push(ListedInvitation { invitation, ephemeral: *is_ephemeral });
             }
         });
 
-        valid.sort_by_cached_key(|it| (std::cmp::Reverse(it.invitation.expires), it.invitation.id.clone()));
+        valid.sort_by_cached_key(|listed| (Reverse(listed.invitation.expires), listed.invitation.id.clone()));
         valid
     }
 
     /// Cancels the invitation with this ID. Returns `None` if there is none, otherwise whether it has changed.
     pub async fn uninvite(&self, id: &str) -> Result<Option<bool>, OrderError> {
-        let (mut found, start) = (None, format!("{INVITATION}{id}"));
+        if id.len() < ID_LENGTH {
+            return Ok(None);
+        }
+
+        let prefix = format!("{INVITATION}{id}");
+        let mut found = None;
         self.store.for_each(|key, _| {
-            if id.len() >= ID_LENGTH && key.starts_with(&start) {
+            if key.starts_with(&prefix) {
                 found = Some(key.to_owned());
             }
         });
         let Some(key) = found else { return Ok(None) };
+
         let cancel = |value: Option<&AdmissionValue>| {
             let Some(mut invitation) = as_invitation(value).cloned() else { return Ok(None) };
             invitation.terms.is_cancelled = true;
@@ -168,7 +189,8 @@ impl Admissions {
         self.accept_machine(name, Acceptance { key, ..Acceptance::default() }).await
     }
 
-    /// Gives the name to a machine for good, and ends the removal of its key.
+    /// Gives the name to a machine permanently, and ends the removal of its key. Returns whether anything has
+    /// changed.
     pub async fn accept_machine(&self, name: &Identity, order: Acceptance) -> Result<bool, OrderError> {
         let Acceptance { key, labels, is_in_use } = order;
         let open_until = if key.is_some() { 0 } else { self.store.now() + OPEN_FOR };
@@ -179,7 +201,11 @@ impl Admissions {
 
         let bind = |value: Option<&AdmissionValue>| {
             let old = NameEntry::of(value);
-            let displaces = old.binding.key != key && (old.binding.key.is_some() || is_in_use);
+
+            // A machine that loses the name may keep running under it. A `Vacancy` records its key until
+            // another machine is admitted, so that what answers under the name isn't taken for the new owner.
+            let has_machine = old.binding.key.is_some() || is_in_use;
+            let displaces = has_machine && old.binding.key != key;
             let vacancy = match old.vacancy {
                 // The machine that has lost the name gets it back.
                 Some(vacancy) if key.is_some() && vacancy.key == key => None,
@@ -188,18 +214,18 @@ impl Admissions {
             };
 
             let labels = labels.clone().unwrap_or(old.binding.labels);
+            // `is_called` would say that we have sent the name's server back into provisioning mode.
             let binding = NameBinding { key: key.clone(), labels, open_until, is_called: false };
-            Ok::<_, OrderError>(Some(AdmissionValue::Name(NameEntry {
-                binding,
-                vacancy,
-                ephemeral: None,
-                ..old
-            })))
+            let entry = NameEntry { binding, vacancy, ephemeral: None, ..old };
+            Ok::<_, OrderError>(Some(AdmissionValue::Name(entry)))
         };
-        Ok(self.store.change(&name_key(name), bind).await? || was_barred)
+
+        let has_changed = self.store.change(&name_key(name), bind).await?;
+        Ok(has_changed || was_barred)
     }
 
-    /// Waits until all changes are on disk. Returns false if a restart of this instance would lose them.
+    /// Waits until all changes are on disk. Returns false if a restart of this instance would lose them. With
+    /// a bucket that instances share, it would read them from there.
     pub async fn saved(&self) -> bool {
         self.store.journal.flushed().await || self.store.bucket.is_some()
     }

@@ -1,7 +1,16 @@
 //! Removes machines, and keeps them out.
 //!
-//! A removal is stored twice. The name's entry keeps the census and call-backs away from the running machine,
-//! and the entry of the host key follows the machine to other names.
+//! A name is *bound* to the host key of its machine, and an *invitation* is an operator's secret with which
+//! machines take new names. The host key of a removed machine is *barred*: the machine comes back only with
+//! an invitation that is newer than its removal, or if an operator accepts it. If it was also *revoked*, no
+//! invitation admits it.
+//!
+//! A removal is stored twice. The name's entry gets a *vacancy*, which lasts until the next machine is
+//! admitted, so that the removed one is neither listed nor renewed while it keeps running. The entry of the
+//! host key follows the machine to other names.
+//!
+//! When the next machine is admitted, the entry notes it as the *successor*, and keeps the removal as its
+//! `earlier_removal`. An *applicant* is a machine that asks for a name.
 
 use std::collections::BTreeMap;
 
@@ -11,8 +20,9 @@ use quartermaster_runtime::clock::rfc3339;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use super::BucketError;
 use super::entry::{AdmissionValue, InvitationEntry, NameEntry, Removal, Vacancy};
-use super::store::{BucketError, HOST_KEY, NAME};
+use super::store::{HOST_KEY, NAME};
 use super::{Admissions, Applicant, OrderError, Refusal, name_key};
 
 /// An operator's order to remove the machine that has a name.
@@ -49,9 +59,24 @@ pub struct RemovedMachine {
     pub expires: Option<i64>,
 }
 
-/// A fingerprint has characters that a bucket's keys can't have.
+/// The key of a host key's entry in the store. It is encoded, because a fingerprint has characters that a
+/// bucket's keys can't have.
 pub(super) fn host_key(key: &MachineKey) -> String {
     format!("{HOST_KEY}{}", hex::encode(key.to_string()))
+}
+
+impl RemovedMachine {
+    fn from_removal(removal: Removal) -> Self {
+        Self {
+            name: removal.name.to_string(),
+            key: removal.key.map(|key| key.to_string()),
+            revoked: removal.is_revoked,
+            at: removal.at_ms / 1000,
+            by: removal.by,
+            why: removal.why,
+            expires: removal.expires,
+        }
+    }
 }
 
 impl Removal {
@@ -66,12 +91,45 @@ impl Removal {
         Refusal::Removed(format!("{name} was removed by {by} at {time} ({why}), and {consequence}"))
     }
 
+    /// The removal to store if there is an `earlier` one of the same machine.
+    ///
     /// All instances get the same order, and an operator may repeat it. Only a stricter one changes anything.
     fn after(&self, earlier: Option<&Self>) -> Self {
         match earlier {
             Some(earlier) if earlier.is_revoked || !self.is_revoked => earlier.clone(),
             Some(earlier) => Self { expires: self.expires.or(earlier.expires), ..self.clone() },
             None => self.clone(),
+        }
+    }
+
+    /// The entry of the machine's name after this removal.
+    fn apply_to(&self, mut old: NameEntry) -> NameEntry {
+        let is_replaced = old.binding.key.is_some() && old.binding.key != self.key;
+        if is_replaced {
+            // The name stays with its replacement, which may not have come yet.
+            if let Some(vacancy) = &mut old.vacancy
+                && vacancy.key == self.key
+            {
+                vacancy.removal = Some(self.after(vacancy.removal.as_ref()));
+            }
+            return old;
+        }
+
+        // A revocation is never weakened, but the plain removal of another machine is replaced.
+        let earlier = old.removal().filter(|earlier| earlier.is_revoked || earlier.key == self.key);
+        // If an operator has already given the name to this machine, the existing vacancy is that of its
+        // predecessor, and keeps that one's key.
+        let vacancy = Vacancy {
+            removal: Some(self.after(earlier)),
+            key: old.vacancy.map_or(old.binding.key, |vacancy| vacancy.key),
+        };
+
+        // The binding is dropped. `successor` stays, because earlier machines may still run under the name.
+        NameEntry {
+            vacancy: Some(Box::new(vacancy)),
+            successor: old.successor,
+            alias: old.alias,
+            ..NameEntry::default()
         }
     }
 }
@@ -93,6 +151,7 @@ impl Admissions {
             }
             _ => return Ok(()),
         };
+
         if removal.is_revoked {
             return Err(removal.refusal("this machine's host key is revoked"));
         }
@@ -102,10 +161,12 @@ impl Admissions {
         if is_owner || removal.precedes(invitation) {
             return Ok(());
         }
+
         Err(removal.refusal("this machine has its host key and no newer invitation"))
     }
 
-    /// Refuses a machine that may be the one that was removed from this name. Doesn't lock the store.
+    /// Refuses a machine that may be the one that was removed from this name. It must not lock the store,
+    /// because it also runs inside a change.
     pub(super) fn check_name(
         &self,
         applicant: &Applicant,
@@ -113,19 +174,24 @@ impl Admissions {
         invitation: Option<&InvitationEntry>,
     ) -> Result<(), Refusal> {
         let Some(removal) = entry.removal().or_else(|| entry.earlier_removal()) else { return Ok(()) };
-        if entry.is_given(self.store.now())
+
+        // The name has been given out again, we have called its present server back into provisioning mode,
+        // or an operator has invited the machine since.
+        let is_permitted = entry.is_given(self.store.now())
             || self.is_called(applicant, entry)
-            || removal.precedes(invitation)
-        {
+            || removal.precedes(invitation);
+        if is_permitted {
             return Ok(());
         }
 
-        let is_another =
+        // After a revocation, another key proves nothing: a thief can make one, and has the machine's
+        // invitation.
+        let has_other_key =
             matches!((&removal.key, &applicant.key), (Some(removed), Ok(shown)) if removed != shown);
-        // A thief can make a new host key, and has the machine's invitation.
-        if is_another && !removal.is_revoked {
+        if has_other_key && !removal.is_revoked {
             return Ok(());
         }
+
         Err(removal.refusal("this may be the same machine: it needs evidence and a newer invitation"))
     }
 
@@ -147,6 +213,7 @@ impl Admissions {
     /// Removes a machine, even if its name is not bound. Returns false if that was done before.
     pub async fn remove_machine(&self, name: &Identity, order: RemovalOrder) -> Result<bool, OrderError> {
         self.refresh(name).await?;
+
         let RemovalOrder { by, why, revokes, key, expires } = order;
         let key = key.or_else(|| self.last_key(name));
         let removal = Removal {
@@ -163,31 +230,15 @@ impl Admissions {
         let has_barred = self.bar_key(&removal).await?;
 
         let vacate = |value: Option<&AdmissionValue>| {
-            let mut old = NameEntry::of(value);
-            if old.binding.key.is_some() && old.binding.key != removal.key {
-                // The name stays with its replacement, which may not have come yet.
-                if let Some(vacancy) = old.vacancy.as_mut().filter(|vacancy| vacancy.key == removal.key) {
-                    vacancy.removal = Some(removal.after(vacancy.removal.as_ref()));
-                }
-                return Ok(Some(AdmissionValue::Name(old)));
-            }
-
-            let earlier = old.removal().filter(|earlier| earlier.is_revoked || earlier.key == removal.key);
-            let vacancy = Vacancy {
-                removal: Some(removal.after(earlier)),
-                key: old.vacancy.map_or(old.binding.key, |vacancy| vacancy.key),
-            };
-            let entry = NameEntry {
-                vacancy: Some(Box::new(vacancy)),
-                successor: old.successor,
-                alias: old.alias,
-                ..NameEntry::default()
-            };
+            let entry = removal.apply_to(NameEntry::of(value));
             Ok::<_, OrderError>(Some(AdmissionValue::Name(entry)))
         };
-        Ok(self.store.change(&name_key(name), vacate).await? || has_barred)
+        let has_vacated = self.store.change(&name_key(name), vacate).await?;
+
+        Ok(has_vacated || has_barred)
     }
 
+    /// Stores the removal under the machine's host key, if that is known. Returns whether the entry has changed.
     async fn bar_key(&self, removal: &Removal) -> Result<bool, BucketError> {
         let Some(key) = &removal.key else { return Ok(false) };
         let is_owner = self.binding(&removal.name).key == removal.key;
@@ -197,13 +248,18 @@ impl Admissions {
                 Some(AdmissionValue::Key { removal }) => removal.as_ref(),
                 _ => None,
             };
-            // If it has kept this name since it lost another, it may have got further invitations.
-            let earlier = earlier.filter(|it| it.is_revoked || it.name == removal.name || !is_owner);
+
+            // A machine that has kept this name since it lost another may have got further invitations. Then
+            // the new removal replaces the earlier one, so that these don't admit it.
+            let earlier =
+                earlier.filter(|earlier| earlier.is_revoked || earlier.name == removal.name || !is_owner);
             Ok(Some(AdmissionValue::Key { removal: Some(removal.after(earlier)) }))
         };
+
         self.store.change(&host_key(key), bar).await
     }
 
+    /// Ends the removal of a host key, if `may_end` agrees. Returns whether the entry has changed.
     pub(super) async fn end_removal(
         &self,
         key: &MachineKey,
@@ -212,10 +268,13 @@ impl Admissions {
         let end = |value: Option<&AdmissionValue>| {
             let ends = match value {
                 Some(AdmissionValue::Key { removal }) => removal.as_ref().is_some_and(&may_end),
-                other => other.is_some(),
+                // An unreadable entry has no removal that could be checked.
+                Some(_) => true,
+                None => false,
             };
             Ok(ends.then_some(AdmissionValue::Key { removal: None }))
         };
+
         self.store.change(&host_key(key), end).await
     }
 
@@ -225,7 +284,7 @@ impl Admissions {
         entry.binding.key.clone().or_else(|| entry.removal()?.key.clone())
     }
 
-    /// The other name of a machine that the helper has renamed.
+    /// The other name of a machine whose configuration has renamed it.
     pub fn alias(&self, name: &Identity) -> Option<Identity> {
         self.entry(name).alias
     }
@@ -249,6 +308,7 @@ impl Admissions {
     pub fn names(&self) -> Vec<(Identity, Option<MachineKey>)> {
         let mut names = Vec::new();
         self.store.for_each(|key, value| {
+            // An entry with `kept_until` only tells other instances that the name is free.
             if let AdmissionValue::Name(NameEntry { binding, kept_until: None, .. }) = value
                 && let Some(Ok(name)) = key.strip_prefix(NAME).map(Identity::parse)
             {
@@ -265,41 +325,36 @@ impl Admissions {
         self.store.for_each(|_, value| {
             if let AdmissionValue::Name(entry) = value
                 && entry.is_removed(now)
+                && let Some(removal) = entry.removal()
             {
-                names.extend(entry.removal().map(|removal| removal.name.clone()));
+                names.push(removal.name.clone());
             }
         });
         names
     }
 
-    /// The latest removal comes first.
+    /// The machines that were removed and have not been admitted since. The latest removal comes first.
     pub fn removed(&self) -> Vec<RemovedMachine> {
         let mut of_keys = Vec::new();
         let mut of_names = Vec::new();
         self.store.for_each(|_, value| match value {
             AdmissionValue::Name(entry) => {
-                of_names.extend(entry.removal().into_iter().chain(entry.earlier_removal()).cloned());
+                of_names.extend(entry.removal().cloned());
+                of_names.extend(entry.earlier_removal().cloned());
             }
             AdmissionValue::Key { removal } => of_keys.extend(removal.clone()),
             AdmissionValue::Invitation(_) | AdmissionValue::UnreadableKey => {}
         });
+
+        // Skip machines that were admitted again: the entry of their former name may still have the removal.
         of_names.retain(|removal| removal.key.as_ref().is_none_or(|key| self.is_barred(key)));
 
+        // Of the two copies of a removal, that of the host key counts.
         let mut unique = BTreeMap::new();
-        for Removal { name, key, at_ms, by, why, is_revoked, expires } in of_keys.into_iter().chain(of_names)
-        {
-            let key = key.map(|key| key.to_string());
-            let place = unique.entry((name.as_str().to_ascii_lowercase(), key.clone()));
-            let name = name.to_string();
-            place.or_insert(RemovedMachine {
-                name,
-                key,
-                revoked: is_revoked,
-                at: at_ms / 1000,
-                by,
-                why,
-                expires,
-            });
+        for removal in of_keys.into_iter().chain(of_names) {
+            let name = removal.name.as_str().to_ascii_lowercase();
+            let machine = RemovedMachine::from_removal(removal);
+            unique.entry((name, machine.key.clone())).or_insert(machine);
         }
 
         let mut all: Vec<_> = unique.into_values().collect();

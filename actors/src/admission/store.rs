@@ -1,16 +1,16 @@
-//! Where bindings and invitations are kept: in the journal of every instance, and for several instances also in their bucket.
+//! Stores which host key each name is *bound* to, the *invitations* with which machines take new names, and
+//! the keys of removed machines. Every instance has them in its journal on disk; several also share a bucket.
 //!
-//! Running servers may be able to write to the bucket. So a value there only counts if it is authenticated and has a higher version
-//! than our copy. In place of any other, and of one that has disappeared, our copy is written back.
+//! Running servers may be able to write to the bucket. So a value there only counts if it is authenticated
+//! and has a higher version than our copy. In place of any other, and of one that has disappeared, our copy
+//! is written back.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::num::NonZeroU32;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use aws_lc_rs::{hmac, pbkdf2};
-use futures::future::join_all;
-use futures::{FutureExt as _, StreamExt as _};
 use quartermaster_runtime::clock::Clock;
 use secrecy::{ExposeSecret as _, SecretString};
 use serde::{Deserialize, Serialize};
@@ -22,32 +22,36 @@ use zeroize::Zeroizing;
 use super::entry::{AdmissionValue, FORMAT, NameEntry};
 use super::verdict::NameBinding;
 use crate::journal::JournalHandle;
-use crate::link::{BucketSpec, CasFault, CasKey, KvSeen, LinkHandle, watch_rebuilding};
+use crate::link::{BucketSpec, LinkHandle};
 use crate::metrics::Recorder;
+use crate::mirror::{BucketCopy, BucketError, MirroredBucket, in_batches, write_back};
 use crate::stored::{StoredError, decode_up_to, encode_as};
 
-/// Keys in the journal and in the bucket. A name in lower case, a digest or an encoded fingerprint follows.
+/// Prefixes of the keys in the journal and in the bucket. A name in lower case, a digest or an encoded
+/// fingerprint follows.
 pub(super) const NAME: &str = "admission.name.";
 pub(super) const INVITATION: &str = "admission.invitation.";
 pub(super) const HOST_KEY: &str = "admission.key.";
 const ALL: &str = "admission.";
 /// Timeout of one request to the broker.
 const TIMEOUT: Duration = Duration::from_secs(3);
-/// Maximum number of concurrent requests.
-const BATCH: usize = 128;
-/// How often a change is tried while others write the same key.
-const MAX_TRIES: usize = 50;
-/// A new watch has delivered all values if it stays quiet for this long.
-const QUIET: Duration = Duration::from_secs(1);
-/// No watch reports a purge, so the whole bucket is read again: after this time, and for each entry a little later.
+/// How long changes are collected before they are written. It also slows down two instances with different
+/// secrets, which keep overwriting each other's values.
+const GATHER: Duration = Duration::from_millis(250);
+/// No watch reports a purge, so the whole bucket is read again: after this time, and for each entry a little
+/// later.
 const REREAD_EVERY: Duration = Duration::from_secs(10);
 const REREAD_PER_ENTRY: Duration = Duration::from_millis(10);
-/// The secret may be a password, and every server may read values that were authenticated with it.
-const STRETCHING: NonZeroU32 = NonZeroU32::MIN.saturating_add(99_999);
+/// 100,000 iterations make guessing slow. The secret may be a password, and every server may read values that
+/// were authenticated with it.
+const PBKDF2_ITERATIONS: NonZeroU32 = NonZeroU32::MIN.saturating_add(99_999);
+/// The version of a value that is missing, forged or unreadable. Every real version is higher.
+const NO_VERSION: i64 = 0;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct AdmissionEntry {
-    /// Of two entries, the one with the higher version counts. 0: ours could not be read.
+    /// Of two entries, the one with the higher version counts. It is [`NO_VERSION`] if ours could not be
+    /// read.
     version: i64,
     #[serde(flatten)]
     value: AdmissionValue,
@@ -70,14 +74,15 @@ pub struct AdmissionBucket {
 
 impl AdmissionBucket {
     pub fn new(link: LinkHandle, spec: BucketSpec, secret: &SecretString) -> Self {
-        let (mut key, secret) = (Zeroizing::new([0; 32]), secret.expose_secret().as_bytes());
+        let mut key = Zeroizing::new([0; 32]);
         pbkdf2::derive(
             pbkdf2::PBKDF2_HMAC_SHA256,
-            STRETCHING,
+            PBKDF2_ITERATIONS,
             b"quartermaster admission",
-            secret,
+            secret.expose_secret().as_bytes(),
             key.as_mut(),
         );
+
         Self { link, spec, key: hmac::Key::new(hmac::HMAC_SHA256, key.as_ref()) }
     }
 
@@ -90,26 +95,14 @@ impl AdmissionBucket {
     /// Returns `None` unless an instance has written this value under this key.
     fn verify(&self, key: &str, value: &[u8]) -> Option<Result<AdmissionEntry, StoredError>> {
         let SignedEntry { entry, mac } = serde_json::from_slice(value).ok()?;
-        hmac::verify(&self.key, format!("{key}\n{entry}").as_bytes(), &hex::decode(mac).ok()?).ok()?;
+        let mac = hex::decode(mac).ok()?;
+        hmac::verify(&self.key, format!("{key}\n{entry}").as_bytes(), &mac).ok()?;
+
         Some(decode_up_to(entry.get().as_bytes(), FORMAT))
     }
 
-    fn place(&self, key: &str) -> CasKey {
-        CasKey { prefix: String::new(), bucket: self.spec.name.clone(), key: key.to_owned() }
-    }
-
-    fn failed(&self, error: &dyn std::fmt::Display) -> BucketError {
-        BucketError(format!("bucket {}: {error}", self.spec.name))
-    }
-
-    /// The sequence number and the value of a key. Creates the bucket if it is missing.
-    async fn read(&self, key: &str) -> Result<(u64, Vec<u8>), BucketError> {
-        let mut read = self.link.cas_read(&self.place(key), TIMEOUT).await;
-        if matches!(read, Err(CasFault::NoBucket { .. })) {
-            self.link.open_bucket(&self.spec, TIMEOUT).await.map_err(|error| self.failed(&error))?;
-            read = self.link.cas_read(&self.place(key), TIMEOUT).await;
-        }
-        Ok(read.map_err(|error| self.failed(&error))?.unwrap_or_default())
+    pub(super) const fn mirrored(&self) -> MirroredBucket<'_> {
+        MirroredBucket { link: &self.link, spec: &self.spec, request_timeout: TIMEOUT }
     }
 }
 
@@ -117,25 +110,36 @@ fn as_json(entry: &AdmissionEntry) -> Result<Box<RawValue>, serde_json::Error> {
     serde_json::from_slice(&encode_as(entry, entry.value.format())?)
 }
 
-/// A name may be bound and a host key revoked, so neither must become free.
+/// The value that stands in for an unreadable entry. The name may have been bound or the host key revoked, so
+/// neither may become free.
 fn in_place_of_unreadable(key: &str) -> Option<AdmissionValue> {
     if key.starts_with(NAME) {
         let binding = NameBinding { key: Some(super::MachineKey::unknown()), ..NameBinding::default() };
         return Some(AdmissionValue::Name(NameEntry { binding, ..NameEntry::default() }));
     }
+
     key.starts_with(HOST_KEY).then_some(AdmissionValue::UnreadableKey)
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct BucketError(pub String);
+/// Why an entry is written to the bucket.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum WriteCause {
+    Changed,
+    /// The bucket has an earlier version.
+    Older,
+    /// The bucket has no value that counts.
+    Lost {
+        is_forged: bool,
+    },
+}
 
 #[derive(Default)]
 struct StoreState {
     entries: HashMap<String, AdmissionEntry>,
     /// The keys whose value in the bucket may be older than ours.
     unwritten: BTreeSet<String>,
-    /// The keys of the names whose machine or labels have changed since they were last taken.
+    /// The keys of the names whose machine or *labels* (values that operators give a machine for the site's
+    /// rules) have changed since they were last taken. Predictions of what these servers would get are stale.
     rebound: BTreeSet<String>,
 }
 
@@ -159,15 +163,18 @@ impl AdmissionStore {
         let mut state = StoreState::default();
         for (key, text) in journal.texts(ALL) {
             match decode_up_to::<AdmissionEntry>(text.as_bytes(), FORMAT) {
-                Ok(entry) => drop(state.entries.insert(key, entry)),
+                Ok(entry) => {
+                    state.entries.insert(key, entry);
+                }
                 Err(error) => {
                     recorder.admission_unreadable(&key, &error.to_string());
                     if let Some(value) = in_place_of_unreadable(&key) {
-                        state.entries.insert(key, AdmissionEntry { version: 0, value });
+                        state.entries.insert(key, AdmissionEntry { version: NO_VERSION, value });
                     }
                 }
             }
         }
+
         Self { state: Mutex::new(state), unwritten_changed: Notify::new(), bucket, journal, recorder, clock }
     }
 
@@ -193,30 +200,36 @@ impl AdmissionStore {
         self.lock().entries.get(key).map(|entry| entry.value.clone())
     }
 
-    pub fn for_each(&self, mut each: impl FnMut(&str, &AdmissionValue)) {
-        self.lock().entries.iter().for_each(|(key, entry)| each(key, &entry.value));
+    /// Visits all entries. The store is locked meanwhile, so `visit` must not read or change its entries.
+    pub fn for_each(&self, mut visit: impl FnMut(&str, &AdmissionValue)) {
+        for (key, entry) in &self.lock().entries {
+            visit(key, &entry.value);
+        }
     }
 
+    /// Expired invitations and freed names are only kept for a while.
     fn is_outdated(&self, value: &AdmissionValue) -> bool {
         value.is_outdated(self.now())
     }
 
     /// Takes over an entry, unless ours is newer.
     fn keep(&self, state: &mut StoreState, key: &str, entry: AdmissionEntry) {
-        let is_news = state.entries.get(key).is_none_or(|own| own.version <= entry.version && *own != entry);
-        let is_of_use = !self.is_outdated(&entry.value) || state.entries.contains_key(key);
-        if is_news
-            && is_of_use
-            && let Ok(json) = as_json(&entry)
-        {
-            self.journal.put(key.to_owned(), &json);
-            let new = NameEntry::of(Some(&entry.value)).binding;
-            let old = state.entries.insert(key.to_owned(), entry);
+        let is_update =
+            state.entries.get(key).is_none_or(|own| own.version <= entry.version && *own != entry);
+        // An outdated entry may replace ours, but must not come back after it was dropped.
+        let was_dropped = self.is_outdated(&entry.value) && !state.entries.contains_key(key);
+        if !is_update || was_dropped {
+            return;
+        }
 
-            let old = NameEntry::of(old.as_ref().map(|old| &old.value)).binding;
-            if old.key != new.key || old.labels != new.labels {
-                state.rebound.insert(key.to_owned());
-            }
+        let Ok(json) = as_json(&entry) else { return };
+        self.journal.put(key.to_owned(), &json);
+
+        let new = NameEntry::of(Some(&entry.value)).binding;
+        let replaced = state.entries.insert(key.to_owned(), entry);
+        let old = NameEntry::of(replaced.as_ref().map(|replaced| &replaced.value)).binding;
+        if old.key != new.key || old.labels != new.labels {
+            state.rebound.insert(key.to_owned());
         }
     }
 
@@ -224,10 +237,12 @@ impl AdmissionStore {
         std::mem::take(&mut self.lock().rebound)
     }
 
-    /// Handles a value of the bucket, and returns its version; 0 if it doesn't count.
-    fn found(&self, bucket: &AdmissionBucket, key: &str, value: &[u8]) -> Result<i64, BucketError> {
-        let Some(entry) = bucket.verify(key, value) else { return Ok(0) };
-        let entry = entry.map_err(|error| bucket.failed(&format_args!("key {key}: {error}")))?;
+    /// Merges a value of the bucket into our copy. Returns its version, or [`NO_VERSION`] if it isn't
+    /// authentic.
+    fn merge(&self, bucket: &AdmissionBucket, key: &str, value: &[u8]) -> Result<i64, BucketError> {
+        let Some(entry) = bucket.verify(key, value) else { return Ok(NO_VERSION) };
+        let entry = entry.map_err(|error| bucket.mirrored().failed(&format_args!("key {key}: {error}")))?;
+
         let version = entry.version;
         self.keep(&mut self.lock(), key, entry);
         Ok(version)
@@ -236,61 +251,86 @@ impl AdmissionStore {
     /// Learns what other instances have just written to a key.
     pub async fn refresh(&self, key: &str) -> Result<(), BucketError> {
         let Some(bucket) = &self.bucket else { return Ok(()) };
-        self.found(bucket, key, &bucket.read(key).await?.1).map(drop)
+
+        let (_, value) = bucket.mirrored().read(key).await?;
+        self.merge(bucket, key, &value)?;
+        Ok(())
     }
 
-    /// Changes the latest value of a key in one step, unless `edit` returns `None`. Returns whether it has changed.
+    /// Changes the latest value of a key in one step, unless `edit` returns `None`. Returns whether it has
+    /// changed.
+    ///
+    /// `edit` runs while the store is locked, and again if another instance has written the key in between.
+    /// Even if it changes nothing, our entry is written to a bucket that lacks it.
     pub async fn change<E: From<BucketError>>(
         &self,
         key: &str,
         mut edit: impl FnMut(Option<&AdmissionValue>) -> Result<Option<AdmissionValue>, E>,
     ) -> Result<bool, E> {
-        let mut next = |state: &StoreState| {
-            let own = state.entries.get(key);
-            let version = own.map_or(0, |own| own.version.saturating_add(1)).max(self.now_ms());
-            let value =
-                edit(own.map(|own| &own.value))?.filter(|new| own.is_none_or(|own| own.value != *new));
-            Ok::<_, E>(value.map(|value| AdmissionEntry { version, value }))
-        };
         let Some(bucket) = &self.bucket else {
             let state = &mut *self.lock();
-            return Ok(next(state)?.map(|entry| self.keep(state, key, entry)).is_some());
-        };
-        for _ in 0..MAX_TRIES {
-            let (sequence, value) = bucket.read(key).await?;
-            let stored = self.found(bucket, key, &value)?;
-            let (new, lacking) = {
-                let state = self.lock();
-                (next(&state)?, state.entries.get(key).filter(|own| own.version > stored).cloned())
+            let Some(entry) = self.next_entry::<E>(state.entries.get(key), &mut edit)? else {
+                return Ok(false);
             };
-            let is_changed = new.is_some();
-            let Some(entry) = new.or(lacking) else { return Ok(false) };
-            let signed = bucket.sign(key, &entry).map_err(|error| bucket.failed(&error))?;
-            match bucket.link.cas_write(&bucket.place(key), &signed, sequence, TIMEOUT).await {
-                Err(CasFault::Conflict { .. }) => {}
-                Err(error) => return Err(bucket.failed(&error).into()),
-                Ok(_) => {
-                    if !is_changed && stored == 0 {
-                        self.recorder.admission_restored(key, !value.is_empty());
-                    }
-                    self.keep(&mut self.lock(), key, entry);
-                    return Ok(is_changed);
-                }
-            }
+            self.keep(state, key, entry);
+            return Ok(true);
+        };
+
+        let mut written = None;
+        let change = |value: &[u8]| {
+            let stored_version = self.merge(bucket, key, value)?;
+            let state = self.lock();
+            let own = state.entries.get(key);
+
+            let edited = self.next_entry::<E>(own, &mut edit)?;
+            let unwritten = own.filter(|own| own.version > stored_version);
+            written = match (edited, unwritten) {
+                (Some(new), _) => Some((new, WriteCause::Changed)),
+                (None, Some(own)) if stored_version > NO_VERSION => Some((own.clone(), WriteCause::Older)),
+                (None, Some(own)) => Some((own.clone(), WriteCause::Lost { is_forged: !value.is_empty() })),
+                (None, None) => None,
+            };
+
+            let signed = written.as_ref().map(|(entry, _)| bucket.sign(key, entry)).transpose();
+            signed.map_err(|error| E::from(bucket.mirrored().failed(&error)))
+        };
+        bucket.mirrored().update::<E>(key, None, change).await?;
+
+        let Some((entry, cause)) = written else { return Ok(false) };
+        if let WriteCause::Lost { is_forged } = cause {
+            self.recorder.admission_restored(key, is_forged);
         }
-        Err(bucket.failed(&format_args!("key {key} keeps being changed by somebody else")).into())
+        self.keep(&mut self.lock(), key, entry);
+        Ok(cause == WriteCause::Changed)
     }
 
-    /// Changes a value here, and in the bucket soon. Any [`Self::change`] of another instance in the meantime wins.
+    /// Applies `edit` to our entry, and gives the result a higher version. Returns `None` if nothing changes.
+    fn next_entry<E>(
+        &self,
+        own: Option<&AdmissionEntry>,
+        edit: impl FnOnce(Option<&AdmissionValue>) -> Result<Option<AdmissionValue>, E>,
+    ) -> Result<Option<AdmissionEntry>, E> {
+        // The version is the time of the change, unless this clock is behind that of the last writer.
+        let min_version = own.map_or(NO_VERSION, |own| own.version.saturating_add(1));
+        let version = min_version.max(self.now_ms());
+
+        let old = own.map(|own| &own.value);
+        match edit(old)? {
+            Some(value) if old != Some(&value) => Ok(Some(AdmissionEntry { version, value })),
+            _ => Ok(None),
+        }
+    }
+
+    /// Changes a value here, and in the bucket soon. Any [`Self::change`] of another instance in the meantime
+    /// wins. That is because the version only grows by one here, and there it becomes the current time.
     pub fn tidy(&self, key: &str, edit: impl FnOnce(&AdmissionValue) -> Option<AdmissionValue>) {
         let state = &mut *self.lock();
-        let edited = |own: &AdmissionEntry| {
-            Some(AdmissionEntry { version: own.version + 1, value: edit(&own.value)? })
-        };
-        if let Some(entry) = state.entries.get(key).and_then(edited) {
-            self.keep(state, key, entry);
-            self.write_soon(state, key);
-        }
+        let Some(own) = state.entries.get(key) else { return };
+        let Some(value) = edit(&own.value) else { return };
+
+        let entry = AdmissionEntry { version: own.version + 1, value };
+        self.keep(state, key, entry);
+        self.write_soon(state, key);
     }
 
     fn write_soon(&self, state: &mut StoreState, key: &str) {
@@ -300,74 +340,48 @@ impl AdmissionStore {
         }
     }
 
-    /// Keeps the bucket and our copies equal, and drops outdated entries. Never ends.
-    pub async fn run(&self) {
-        let read = async {
+    /// Keeps the bucket and our copies equal, and drops outdated entries. Never ends. If `is_watched` is
+    /// true, the caller watches the bucket and delivers its changes through [`BucketCopy`].
+    pub async fn run(&self, is_watched: bool) {
+        let bucket = self.bucket.as_ref().map(AdmissionBucket::mirrored);
+        let keys = format!("{ALL}>");
+
+        let review = async {
             loop {
                 self.drop_outdated().await;
+
                 let period = REREAD_EVERY + REREAD_PER_ENTRY * u32::try_from(self.len()).unwrap_or(u32::MAX);
-                let follow = match &self.bucket {
-                    Some(bucket) => self.follow(bucket).left_future(),
-                    None => std::future::pending().right_future(),
-                };
-                let _ = timeout(period, follow).await;
+                sleep(period).await;
+                if let Some(bucket) = bucket {
+                    let _ = timeout(period, bucket.reread(&keys, self)).await;
+                }
             }
         };
-        tokio::join!(read, self.write_back());
+        let Some(bucket) = bucket else { return review.await };
+
+        let follow = async {
+            if !is_watched {
+                bucket.follow(&keys, &[self]).await;
+            }
+        };
+
+        // Failures are not reported here: the records of servers are in the same bucket, and report them.
+        let write = write_back(&self.unwritten_changed, GATHER, async || {
+            let unwritten: Vec<_> = self.lock().unwritten.iter().cloned().collect();
+            in_batches(&unwritten, |key| self.write_entry(key)).await
+        });
+        tokio::join!(review, follow, write);
     }
 
-    /// Reads all values, finds those that the bucket lacks, and then follows its changes.
-    async fn follow(&self, bucket: &AdmissionBucket) {
-        let mut changes = watch_rebuilding(bucket.link.watch_client(), &bucket.spec.name, format!("{ALL}>"));
-        let all_keys = || Some(self.lock().entries.keys().cloned().collect::<BTreeSet<_>>());
-        let mut unseen = all_keys();
-        loop {
-            let is_complete = match timeout(QUIET, changes.next()).await {
-                Ok(Some(KvSeen::Entry(entry))) => {
-                    let stored = self.found(bucket, &entry.key, &entry.value).unwrap_or(i64::MAX);
-                    let state = &mut *self.lock();
-                    if state.entries.get(&entry.key).is_some_and(|own| own.version > stored) {
-                        self.write_soon(state, &entry.key);
-                    }
-                    if let Some(unseen) = &mut unseen {
-                        unseen.remove(&entry.key);
-                    }
-                    entry.delta == 0
-                }
-                Ok(Some(KvSeen::Rebuilt { .. })) => {
-                    unseen = all_keys();
-                    false
-                }
-                Ok(None) => return,
-                Err(_) => bucket.link.is_connected(),
-            };
-            for key in unseen.take_if(|_| is_complete).unwrap_or_default() {
-                self.write_soon(&mut self.lock(), &key);
-            }
-        }
-    }
+    /// Writes our entry, unless the bucket has it or a newer one.
+    async fn write_entry(&self, key: &str) -> Result<(), BucketError> {
+        self.lock().unwritten.remove(key);
 
-    async fn write_back(&self) {
-        loop {
-            let keys: Vec<_> = {
-                let unwritten = &mut self.lock().unwritten;
-                std::iter::from_fn(|| unwritten.pop_first()).take(BATCH).collect()
-            };
-            if keys.is_empty() {
-                self.unwritten_changed.notified().await;
-                // Two instances with different secrets overwrite each other's values.
-                sleep(QUIET / 4).await;
-            }
-            let results =
-                join_all(keys.iter().map(|key| self.change::<BucketError>(key, |_| Ok(None)))).await;
-            let failed: Vec<_> =
-                keys.into_iter().zip(results).filter(|(_, result)| result.is_err()).collect();
-            // The records are in the same bucket, and report what is wrong with it.
-            if !failed.is_empty() {
-                self.lock().unwritten.extend(failed.into_iter().map(|(key, _)| key));
-                sleep(QUIET).await;
-            }
+        let written = self.change::<BucketError>(key, |_| Ok(None)).await;
+        if written.is_err() {
+            self.lock().unwritten.insert(key.to_owned());
         }
+        written.map(drop)
     }
 
     async fn drop_outdated(&self) {
@@ -376,16 +390,41 @@ impl AdmissionStore {
         for (key, _) in &outdated {
             self.journal.delete(key);
         }
+
         let Some(bucket) = &self.bucket else { return };
         for (key, _) in outdated {
-            let Ok((sequence, value)) = bucket.read(&key).await else { return };
-            let is_used_again = self.found(bucket, &key, &value).is_err() || self.get(&key).is_some();
+            let Ok((sequence, value)) = bucket.mirrored().read(&key).await else { return };
+            let is_used_again = self.merge(bucket, &key, &value).is_err() || self.get(&key).is_some();
             if is_used_again {
                 continue;
             }
 
-            // A value that stays is ignored because of its date.
-            drop(bucket.link.purge_key(&bucket.spec.name, &key, sequence, TIMEOUT).await);
+            // If this fails, the value stays in the bucket, and is ignored because it is outdated.
+            drop(bucket.mirrored().purge(&key, sequence).await);
         }
+    }
+}
+
+impl BucketCopy for AdmissionStore {
+    fn delivered(&self, key: &str, _: u64, value: &[u8]) {
+        let Some(bucket) = &self.bucket else { return };
+        if !key.starts_with(ALL) {
+            return;
+        }
+
+        // A value of a newer format is left alone.
+        let Ok(stored_version) = self.merge(bucket, key, value) else { return };
+
+        let state = &mut *self.lock();
+        if state.entries.get(key).is_some_and(|own| own.version > stored_version) {
+            self.write_soon(state, key);
+        }
+    }
+
+    /// `keys` are all that the bucket has. Our other entries are missing there, and are written back.
+    fn compare(&self, keys: &HashSet<String>) {
+        let StoreState { entries, unwritten, .. } = &mut *self.lock();
+        unwritten.extend(entries.keys().filter(|key| !keys.contains(*key)).cloned());
+        self.unwritten_changed.notify_one();
     }
 }

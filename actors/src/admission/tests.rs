@@ -201,10 +201,11 @@ async fn stored_values_open_and_unreadable_ones_keep_their_name() {
     assert_eq!(admissions.invitations().iter().map(|it| (it.used, it.uses)).collect::<Vec<_>>(), [(2, 3)]);
 }
 
-/// The table of docs/removal.md, for machines that claim to be called back.
+/// The table of docs/admission.md#remove-machines, for machines that claim to be called back.
 #[tokio::test]
 async fn removed_machines_need_a_newer_invitation() {
-    // The removed key, `--revoke`, the name and key that come, and the result with an older and a newer invitation.
+    // The removed key, `--revoke`, the name and key that come, and the result with an older and a newer
+    // invitation.
     for row @ (removed, revokes, text, shown, expected) in [
         (Some(1), false, "WEB1", Some(1), [false, true]),
         (Some(1), false, "web2", Some(1), [false, true]),
@@ -275,4 +276,21 @@ async fn ephemeral_successor_does_not_end_a_removal() {
 
     assert_eq!(admissions.release(&web1, &key(2), 60).await, Ok(true));
     assert!(admissions.is_removed(&web1));
+}
+
+#[tokio::test]
+async fn known_key_stands_for_the_machine() {
+    let (admissions, _) = in_memory(AdmissionSettings::default());
+    let keys = [1, 2, 3].map(key);
+    let deciding = async |text: &str| admissions.deciding_key(&name(text), &keys).await.unwrap().unwrap();
+    admissions.accept(&name("web1"), Some(key(2))).await.unwrap();
+    admissions.accept(&name("old"), Some(key(3))).await.unwrap();
+    assert_eq!([deciding("web1").await, deciding("new").await], [key(2), key(1)]);
+
+    admissions.remove(&name("old")).await.unwrap();
+    assert_eq!([deciding("web1").await, deciding("new").await], [key(2), key(3)]);
+
+    let order = RemovalOrder { revokes: true, ..RemovalOrder::default() };
+    admissions.remove_machine(&name("old"), order).await.unwrap();
+    assert_eq!(deciding("web1").await, key(3));
 }

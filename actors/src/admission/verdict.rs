@@ -1,4 +1,9 @@
 //! Decides whether a machine gets the name that it claims. It has no side effects. Times are Unix seconds.
+//!
+//! A name that is *bound* to a host key goes only to the machine that proves this key; the proof is its
+//! *evidence*. A new name needs an *invitation*, a secret from an operator, unless the settings or an
+//! operator allow it, or we have *called* the running server *back* into provisioning mode. A machine that is
+//! not admitted is *pending*: it waits for an operator.
 
 use std::collections::BTreeMap;
 
@@ -9,9 +14,11 @@ use serde::{Deserialize, Serialize};
 
 use super::settings::{AdmissionSettings, EvidenceRequirement, NewNames};
 
+/// What an operator has said about a machine, for the site's rules to read.
 pub type Labels = BTreeMap<String, String>;
 
-/// What is known of a name. After `remove` it is empty, but it stays, so that an old copy can't bring the binding back.
+/// What is known of a name. After `remove` it is empty, but it stays, so that an old copy can't bring the
+/// binding back.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NameBinding {
@@ -19,18 +26,23 @@ pub struct NameBinding {
     pub key: Option<MachineKey>,
     /// From the invitation with which it was admitted, or from `accept`.
     pub labels: Labels,
-    /// An operator has accepted a machine without a key. Until this time, or until it serves, any machine gets the name.
+    /// An operator has accepted a machine without a key. Until this time, or until it serves, any machine
+    /// gets the name.
     pub open_until: i64,
-    /// An instance has called its server back. The server's record says so too, but running servers may be able to forge that.
+    /// An instance has called its server back. The server's record (its stored state) says so too, but
+    /// running servers may be able to forge that.
     pub is_called: bool,
 }
 
+/// The terms of an invitation, which lets machines take new names.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NameInvitation {
     /// The names for which it is valid; `*` stands for any text.
     pub pattern: String,
+    /// Number of machines that it may admit.
     pub uses: u32,
+    /// Number of machines that it has admitted.
     pub used: u32,
     pub expires: i64,
     pub labels: Labels,
@@ -44,6 +56,7 @@ pub struct NameInvitation {
 #[derive(Debug, Clone)]
 pub struct Applicant {
     pub name: Identity,
+    /// The host key that it has proven, or why it has proven none.
     pub key: Result<MachineKey, EvidenceError>,
     pub invitation: Option<InvitationDigest>,
     /// Its record says that it was called back.
@@ -95,19 +108,28 @@ impl PendingReason {
 }
 
 impl NameInvitation {
+    /// Checks whether the invitation admits a machine with this name now.
     pub(super) fn check(&self, name: &Identity, now: i64) -> Result<(), PendingReason> {
-        match self {
-            Self { is_cancelled: true, .. } => Err(PendingReason::Cancelled),
-            Self { expires, .. } if *expires <= now => Err(PendingReason::Expired(*expires)),
-            Self { pattern, .. } if !name.matches(pattern) => Err(PendingReason::OtherNames(pattern.clone())),
-            Self { uses, used, .. } if used >= uses => Err(PendingReason::UsedUp),
-            Self { .. } => Ok(()),
+        if self.is_cancelled {
+            return Err(PendingReason::Cancelled);
         }
+        if self.expires <= now {
+            return Err(PendingReason::Expired(self.expires));
+        }
+        if !name.matches(&self.pattern) {
+            return Err(PendingReason::OtherNames(self.pattern.clone()));
+        }
+        if self.used >= self.uses {
+            return Err(PendingReason::UsedUp);
+        }
+
+        Ok(())
     }
 }
 
 impl Applicant {
-    /// The labels with which it would be admitted after a call. `serves_as` is the name that its reply gives it.
+    /// The labels with which the machine would be admitted if it were called back. `serves_as` is the name
+    /// that its new configuration gives it, with the binding of that name.
     pub(crate) fn judge_call(
         &self,
         settings: &AdmissionSettings,
@@ -115,6 +137,7 @@ impl Applicant {
         serves_as: Option<(&Identity, NameBinding)>,
     ) -> Result<Labels, PendingReason> {
         let binding = NameBinding { is_called: true, ..binding };
+        // The latest possible time makes sure that the result doesn't rely on `open_until`.
         self.judge(settings, &binding, None, i64::MAX)?;
 
         if let Some((name, other)) = serves_as {
@@ -123,7 +146,8 @@ impl Applicant {
         Ok(binding.labels)
     }
 
-    /// The table of docs/admission.md. `invitation` is the one that it shows, if that is known.
+    /// Implements the table in docs/admission.md. `invitation` is the one that the machine shows, if it is
+    /// stored.
     pub(super) fn judge(
         &self,
         settings: &AdmissionSettings,
@@ -131,30 +155,31 @@ impl Applicant {
         invitation: Option<&NameInvitation>,
         now: i64,
     ) -> Result<AdmittedAs, PendingReason> {
-        let is_open = settings.new == NewNames::Anyone;
+        let admits_anyone = settings.new == NewNames::Anyone;
+        let needs_no_evidence = admits_anyone && settings.machine_keys == EvidenceRequirement::Optional;
+        let is_called_back = self.is_called && binding.is_called;
+        let is_accepted = now < binding.open_until;
+
         match (&binding.key, &self.key) {
             (Some(bound), Ok(shown)) if bound == shown => Ok(AdmittedAs::Owner),
             (Some(bound), Ok(_)) => Err(PendingReason::OtherKey(bound.clone())),
             (Some(bound), Err(error)) => Err(PendingReason::Unproven(bound.clone(), error.clone())),
-            (None, _) if (self.is_called && binding.is_called) || now < binding.open_until => {
-                Ok(AdmittedAs::Permitted)
-            }
-            (None, Err(_)) if is_open && settings.machine_keys == EvidenceRequirement::Optional => {
-                Ok(AdmittedAs::Permitted)
-            }
+            (None, _) if is_called_back || is_accepted => Ok(AdmittedAs::Permitted),
+            (None, Err(_)) if needs_no_evidence => Ok(AdmittedAs::Permitted),
             (None, Err(error)) => Err(PendingReason::NoEvidence(error.clone())),
-            (None, Ok(_)) => {
-                let invited = match (invitation, &self.invitation) {
-                    (Some(invitation), _) => invitation.check(&self.name, now),
-                    (None, Some(_)) => Err(PendingReason::UnknownInvitation),
-                    (None, None) => Err(PendingReason::NotInvited),
-                };
-                match invited {
-                    Ok(()) => Ok(AdmittedAs::Invited),
-                    Err(_) if is_open => Ok(AdmittedAs::Permitted),
-                    Err(reason) => Err(reason),
-                }
-            }
+            (None, Ok(_)) => match self.check_invitation(invitation, now) {
+                Ok(()) => Ok(AdmittedAs::Invited),
+                Err(_) if admits_anyone => Ok(AdmittedAs::Permitted),
+                Err(reason) => Err(reason),
+            },
+        }
+    }
+
+    fn check_invitation(&self, stored: Option<&NameInvitation>, now: i64) -> Result<(), PendingReason> {
+        match stored {
+            Some(invitation) => invitation.check(&self.name, now),
+            None if self.invitation.is_some() => Err(PendingReason::UnknownInvitation),
+            None => Err(PendingReason::NotInvited),
         }
     }
 }

@@ -1,8 +1,12 @@
-//! Decides which instance takes which host, based on the keys it has seen. Does no I/O: time is an argument.
+//! Decides which instance of a cluster provisions which host. Does no I/O: time is an argument.
 //!
-//! Rendezvous hashing assigns each host to one of the running instances, which takes it at once. The others remember the host and
-//! take it if the first instance hasn't started after a while and they have free capacity. This only distributes the work evenly
-//! and avoids conflicts. That no host is provisioned twice is ensured by the compare-and-set on its key.
+//! Instances share a bucket whose values expire. It has a key for each running instance (*member*), and one
+//! for each host that an instance has *claimed* for itself. This file works from the values seen so far.
+//!
+//! Rendezvous hashing assigns each host to one of the running instances, which takes it at once. The others
+//! remember the host and take it if the first instance hasn't started after a while and they have free
+//! capacity. This only distributes the work evenly and avoids conflicts. That no host is provisioned twice is
+//! ensured by the compare-and-set on its key.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
@@ -12,7 +16,8 @@ use tokio::time::Instant;
 
 use super::lease::{ClaimRecord, RecordState};
 
-/// How long another instance has to start with its own hosts before an instance with free capacity takes them.
+/// How long another instance has to start with its own hosts before an instance with free capacity takes
+/// them.
 const HEAD_START: Duration = Duration::from_secs(3);
 /// How long a host that was told to restart may still answer discovery.
 const RESTART_GRACE: Duration = Duration::from_secs(15);
@@ -21,15 +26,17 @@ const RESTART_GRACE: Duration = Duration::from_secs(15);
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct KnownHost {
     record: ClaimRecord,
+    /// The revision of the value.
     seq: u64,
+    /// When the value arrived. Its TTL is counted from then.
     heard: Instant,
 }
 
 /// A remembered host that is assigned to another instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Remembered {
-    since: Instant,
-    seen: Instant,
+    first_seen: Instant,
+    last_seen: Instant,
 }
 
 /// What to do with a discovered host.
@@ -57,29 +64,34 @@ pub enum Claimable {
 /// The view of one instance.
 #[derive(Debug)]
 pub struct Assignments {
-    own: String,
+    /// The identity of this instance.
+    identity: String,
+    /// Identifies this process, and so tells its claims from those before a restart.
     life: String,
+    /// How long a value stays in the bucket.
     ttl: Duration,
-    most: usize,
-    interval: Duration,
+    max_kept: usize,
+    discovery_interval: Duration,
     hosts: HashMap<Identity, KnownHost>,
+    /// The other instances that take part, and when each last said so.
     members: BTreeMap<String, Instant>,
+    /// The hosts that this instance has discovered and leaves to others for now.
     kept: HashMap<Identity, Remembered>,
-    /// The hosts in `kept` in a pseudorandom order that differs for each instance, so that two instances rarely try to take the
-    /// same host.
+    /// The hosts in `kept` in a pseudorandom order that differs for each instance, so that two instances
+    /// rarely try to take the same host.
     order: BTreeSet<(u64, Identity)>,
 }
 
 impl Assignments {
-    /// Creates the assignments of the instance `own`. `life` identifies its process. Remembers at most `most` hosts of other instances,
-    /// each for two `interval`s after it was last discovered.
-    pub fn new(own: &str, life: &str, most: usize, interval: Duration) -> Self {
+    /// Creates the assignments of one instance, whose process `life` identifies. It remembers at most
+    /// `max_kept` hosts of other instances, each for two discovery intervals after it was last discovered.
+    pub fn new(identity: &str, life: &str, max_kept: usize, discovery_interval: Duration) -> Self {
         Self {
-            own: own.to_owned(),
+            identity: identity.to_owned(),
             life: life.to_owned(),
             ttl: Duration::from_mins(1),
-            most,
-            interval,
+            max_kept,
+            discovery_interval,
             hosts: HashMap::new(),
             members: BTreeMap::new(),
             kept: HashMap::new(),
@@ -99,50 +111,51 @@ impl Assignments {
 
     /// All running instances, including this one.
     pub fn members(&self, now: Instant) -> Vec<String> {
-        let mut members: Vec<_> = self.present(now).map(str::to_owned).collect();
-        if !members.contains(&self.own) {
-            members.push(self.own.clone());
+        let mut members: Vec<_> = self.live_members(now).map(str::to_owned).collect();
+        if !members.contains(&self.identity) {
+            members.push(self.identity.clone());
         }
         members.sort_unstable();
         members
     }
 
-    fn present(&self, now: Instant) -> impl Iterator<Item = &str> {
+    /// The instances whose key has not expired.
+    fn live_members(&self, now: Instant) -> impl Iterator<Item = &str> {
         let alive = move |heard: &Instant| now < *heard + self.ttl;
         self.members.iter().filter(move |(_, heard)| alive(heard)).map(|(name, _)| name.as_str())
     }
 
     /// Handles a host discovered in provisioning mode.
     pub fn assign(&mut self, host: &Identity, now: Instant) -> ClaimAssignment {
-        match self.other(host, now) {
-            Some((RecordState::Done, heard)) if now < heard + RESTART_GRACE => return ClaimAssignment::Done,
-            None if self.is_first(host, now) => {
+        match self.foreign_claim(host, now) {
+            Some((RecordState::Done, heard)) if now < heard + RESTART_GRACE => ClaimAssignment::Done,
+            None if self.is_assigned_here(host, now) => {
                 self.drop_kept(host);
-                return ClaimAssignment::Ours;
+                ClaimAssignment::Ours
             }
-            Some(_) | None => {}
+            Some(_) | None => self.keep(host, now),
         }
-        self.keep(host, now)
     }
 
     /// Remembers a host of another instance.
     pub fn keep(&mut self, host: &Identity, now: Instant) -> ClaimAssignment {
         if let Some(kept) = self.kept.get_mut(host) {
-            kept.seen = now;
+            kept.last_seen = now;
             return ClaimAssignment::Theirs;
         }
-        if self.kept.len() >= self.most {
+        if self.kept.len() >= self.max_kept {
             return ClaimAssignment::Full;
         }
-        self.kept.insert(host.clone(), Remembered { since: now, seen: now });
-        self.order.insert((weight(&self.own, host.as_str()), host.clone()));
+
+        self.kept.insert(host.clone(), Remembered { first_seen: now, last_seen: now });
+        self.order.insert((weight(&self.identity, host.as_str()), host.clone()));
         ClaimAssignment::Theirs
     }
 
     /// Forgets a host of another instance.
     pub(crate) fn drop_kept(&mut self, host: &Identity) {
         if self.kept.remove(host).is_some() {
-            self.order.remove(&(weight(&self.own, host.as_str()), host.clone()));
+            self.order.remove(&(weight(&self.identity, host.as_str()), host.clone()));
         }
     }
 
@@ -152,21 +165,26 @@ impl Assignments {
         self.order.retain(|(_, host)| !select(host));
     }
 
-    /// Handles a new value of a host's key. Returns true if another instance has finished the host, so that this one should drop
-    /// it.
+    /// Handles a new value of a host's key. Returns true if another instance has finished the host, so that
+    /// this one should drop it.
     pub fn update(&mut self, host: &Identity, record: &ClaimRecord, seq: u64, now: Instant) -> bool {
-        if self.hosts.get(host).is_some_and(|known| known.seq >= seq && now < known.heard + self.ttl) {
+        let is_outdated =
+            self.hosts.get(host).is_some_and(|known| known.seq >= seq && now < known.heard + self.ttl);
+        if is_outdated {
             return false;
         }
+
         self.hosts.insert(host.clone(), KnownHost { record: record.clone(), seq, heard: now });
-        let done = self.other(host, now).is_some_and(|(state, _)| state == RecordState::Done);
+
+        let done = self.foreign_claim(host, now).is_some_and(|(state, _)| state == RecordState::Done);
         if done {
             self.drop_kept(host);
         }
         done
     }
 
-    /// Handles a new value of another instance's key.
+    /// Handles a new value of another instance's key. `Unknown` is a state that a newer version has written;
+    /// its instance counts as running.
     pub fn update_member(&mut self, name: &str, record: &ClaimRecord, now: Instant) {
         if matches!(record.state, RecordState::Member | RecordState::Unknown) {
             self.members.insert(name.to_owned(), now);
@@ -175,76 +193,106 @@ impl Assignments {
         }
     }
 
-    /// Whether this instance may try to claim the host. `resumed` means that its journal contains an unfinished cycle from before
-    /// a restart.
+    /// Whether this instance may try to claim the host. `resumed` means that it continues an attempt from
+    /// before its restart. It may then take its own claim back even if that is `Committed`, which says that
+    /// the host may be configured already.
     pub(crate) fn claimable(&self, host: &Identity, resumed: bool, now: Instant) -> Claimable {
         let known = self.hosts.get(host);
-        let left = |KnownHost { record, .. }: &KnownHost| {
-            record.by == self.own && record.state == RecordState::Committed
-        };
-        if self.other(host, now).is_some() && !(resumed && known.is_some_and(left)) {
+        let was_committed_here = known.is_some_and(|KnownHost { record, .. }| {
+            record.by == self.identity && record.state == RecordState::Committed
+        });
+        let resumes_own_claim = resumed && was_committed_here;
+        if self.foreign_claim(host, now).is_some() && !resumes_own_claim {
             return Claimable::Taken;
         }
+
         let known = known.filter(|known| now < known.heard + self.ttl);
         Claimable::After(known.map_or(0, |known| known.seq))
     }
 
-    /// Takes up to `room` remembered hosts. At most `help` of them may still be assigned to other instances, so that an instance
-    /// that is slow for a moment doesn't lose all its work.
-    pub(crate) fn take_over(&mut self, room: usize, mut help: usize, now: Instant) -> Vec<Identity> {
-        for (host, _) in self.kept.extract_if(|_, kept| now >= kept.seen + 2 * self.interval) {
-            self.order.remove(&(weight(&self.own, host.as_str()), host));
-        }
-        self.hosts.retain(|_, known| now < known.heard + self.ttl);
+    /// Takes up to `capacity` remembered hosts. At most `max_foreign` of them may still be assigned to other
+    /// instances, so that an instance that is slow for a moment doesn't lose all its work.
+    pub(crate) fn take_over(&mut self, capacity: usize, max_foreign: usize, now: Instant) -> Vec<Identity> {
+        self.drop_expired(now);
 
-        let mut due = |host: &Identity| {
-            if self.other(host, now).is_some() {
-                return false;
+        let mut taken = Vec::new();
+        let mut foreign = 0;
+        for (_, host) in &self.order {
+            if taken.len() >= capacity {
+                break;
             }
-            if self.is_first(host, now) {
-                return true;
+            if self.foreign_claim(host, now).is_some() {
+                continue;
             }
-            let helps = help > 0 && self.kept.get(host).is_some_and(|kept| now >= kept.since + HEAD_START);
-            help -= usize::from(helps);
-            helps
-        };
-        let hosts = self.order.iter().map(|(_, host)| host);
-        let taken: Vec<_> = hosts.filter(|host| due(host)).take(room).cloned().collect();
+
+            if self.is_assigned_here(host, now) {
+                taken.push(host.clone());
+            } else if foreign < max_foreign && self.is_head_start_over(host, now) {
+                foreign += 1;
+                taken.push(host.clone());
+            }
+        }
+
         for host in &taken {
             self.drop_kept(host);
         }
         taken
     }
 
-    /// The state that another instance set for the host, and when. If this instance set it before a restart, it counts as
-    /// another's only if the host was finished or may have been configured: then the host gets the TTL of the claim to come up.
-    fn other(&self, host: &Identity, now: Instant) -> Option<(RecordState, Instant)> {
+    /// Forgets the hosts that are no longer discovered, and the values that have expired in the bucket.
+    fn drop_expired(&mut self, now: Instant) {
+        for (host, _) in self.kept.extract_if(|_, kept| now >= kept.last_seen + 2 * self.discovery_interval) {
+            self.order.remove(&(weight(&self.identity, host.as_str()), host));
+        }
+
+        self.hosts.retain(|_, known| now < known.heard + self.ttl);
+    }
+
+    fn is_head_start_over(&self, host: &Identity, now: Instant) -> bool {
+        self.kept.get(host).is_some_and(|kept| now >= kept.first_seen + HEAD_START)
+    }
+
+    /// The state that another instance set for the host, and when. If this instance set it before a restart,
+    /// it counts as another's only if the host was finished or may have been configured: then the host gets
+    /// the TTL of the claim to come up.
+    fn foreign_claim(&self, host: &Identity, now: Instant) -> Option<(RecordState, Instant)> {
         let KnownHost { record, heard, .. } = self.hosts.get(host)?;
-        let theirs = match record.state {
+        let is_foreign = match record.state {
             RecordState::Free | RecordState::Member => false,
+            // `Unknown` is a state of a newer version, whose instance may be working on the host.
             RecordState::Done | RecordState::Committed | RecordState::Unknown => {
-                (&record.by, &record.life) != (&self.own, &self.life)
+                record.by != self.identity || record.life != self.life
             }
-            RecordState::Working | RecordState::Resting => record.by != self.own,
+            // `Resting`: an attempt has failed, and the same instance will retry.
+            RecordState::Working | RecordState::Resting => record.by != self.identity,
         };
-        (theirs && now < *heard + self.ttl).then_some((record.state, *heard))
+
+        if is_foreign && now < *heard + self.ttl { Some((record.state, *heard)) } else { None }
     }
 
     /// Whether the host is assigned to this instance.
-    fn is_first(&self, host: &Identity, now: Instant) -> bool {
-        let own = weight(&self.own, host.as_str());
-        let rivals = self.present(now).filter(|name| *name != self.own);
-        rivals.map(|name| (weight(name, host.as_str()), name)).all(|rival| rival < (own, self.own.as_str()))
+    fn is_assigned_here(&self, host: &Identity, now: Instant) -> bool {
+        // If two weights are equal, the names decide.
+        let own_rank = (weight(&self.identity, host.as_str()), self.identity.as_str());
+
+        let mut others = self.live_members(now).filter(|name| *name != self.identity);
+        others.all(|name| (weight(name, host.as_str()), name) < own_rank)
     }
 }
 
-/// The rendezvous hash of an instance and a host: the instance with the highest value gets the host. All instances must compute
-/// the same value. FNV-1a with a final mix, so that similar names give very different values.
+/// The rendezvous hash of an instance and a host: the instance with the highest value gets the host. All
+/// instances must compute the same value. FNV-1a with a final mix, so that similar names give very different
+/// values.
 fn weight(member: &str, host: &str) -> u64 {
-    let bytes = member.bytes().chain([0]).chain(host.bytes());
-    let hash = bytes.fold(0xcbf2_9ce4_8422_2325, |hash: u64, byte| {
-        (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
-    });
+    const FNV_OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
+    const FNV_PRIME: u64 = 0x0100_0000_01b3;
+
+    let mut hash = FNV_OFFSET_BASIS;
+    for byte in member.bytes().chain([0]).chain(host.bytes()) {
+        hash = (hash ^ u64::from(byte)).wrapping_mul(FNV_PRIME);
+    }
+
+    // The final mix is that of SplitMix64.
     let hash = (hash ^ (hash >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let hash = (hash ^ (hash >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     hash ^ (hash >> 31)

@@ -1,4 +1,12 @@
-//! The actor that keeps the claims: opens and watches the bucket, renews claims, and takes over servers of other instances.
+//! The actor that keeps the claims: opens and watches the bucket, renews claims, and takes over servers of
+//! other instances.
+//!
+//! A *claim* is an instance's exclusive right to provision one host. It is a key in a bucket whose values
+//! expire, so it has to be renewed. Each instance also renews a *member* key, which tells the others that it
+//! takes part.
+//!
+//! The *assignments* spread the hosts over the members, and remember those left to others. The *fleet* is
+//! this instance's queue of hosts, which runs a *cycle* (an attempt to provision) for each.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -9,6 +17,7 @@ use std::time::Duration;
 use actix::{Actor, ActorFutureExt, AsyncContext, Context, Handler, Message, ResponseFuture, WrapFuture};
 use futures::StreamExt as _;
 use quartermaster_kit::time::rounded;
+use quartermaster_proto::choria::Identity;
 use quartermaster_runtime::supervise::ExitNotice;
 use tokio::sync::watch;
 use tokio::time::{Instant, Interval, MissedTickBehavior, sleep};
@@ -25,9 +34,9 @@ const MAILBOX: usize = 16_384;
 /// Interval of renewing claims and looking for hosts to take over.
 const ROUND: Duration = Duration::from_secs(1);
 /// Delay between two attempts to open the bucket.
-const REOPEN: Duration = Duration::from_secs(2);
+const REOPEN_DELAY: Duration = Duration::from_secs(2);
 /// How long to read the keys of other instances after opening the bucket before claiming any host.
-const SETTLE: Duration = Duration::from_secs(1);
+const SETTLE_DELAY: Duration = Duration::from_secs(1);
 /// So many failed writes in a row are reported.
 const MAX_FAILURES: u64 = 2;
 /// Maximum number of concurrent renewals.
@@ -50,6 +59,7 @@ struct ClaimWorker {
     ttl: Cell<Option<Duration>>,
     /// Revision of this instance's own `member` key.
     member_seq: Cell<u64>,
+    /// Why the bucket can't be used at present.
     trouble: RefCell<Option<String>>,
     /// When each other instance last wrote its key. One that is paused does so too.
     heard: RefCell<HashMap<String, Instant>>,
@@ -59,30 +69,36 @@ struct ClaimWorker {
 
 impl ClaimWorker {
     async fn run(self: Rc<Self>) {
-        let use_bucket = async {
-            let ttl = loop {
-                match self.open_bucket().await {
-                    Ok(ttl) => break ttl,
-                    Err(trouble) => self.report(Some(trouble)),
-                }
-                sleep(REOPEN).await;
-            };
-            self.ttl.set(Some(ttl));
-            self.shared.assignments().set_ttl(ttl);
-            let allow_claims = async {
-                sleep(SETTLE).await;
-                self.report(None);
-                self.shared.ttl.send_replace(Some(ttl));
-            };
-            tokio::join!(self.watch_bucket(), self.announce(ttl), self.renew_claims(ttl), allow_claims);
+        tokio::join!(self.use_bucket(), self.take_over_hosts());
+    }
+
+    /// Waits until the bucket can be opened, and then runs the loops that need it.
+    async fn use_bucket(&self) {
+        let ttl = loop {
+            match self.open_bucket().await {
+                Ok(ttl) => break ttl,
+                Err(trouble) => self.report(Some(trouble)),
+            }
+            sleep(REOPEN_DELAY).await;
         };
-        tokio::join!(use_bucket, self.take_over_hosts());
+        self.ttl.set(Some(ttl));
+        self.shared.assignments().set_ttl(ttl);
+
+        // Cycles only claim hosts once `shared.ttl` is set. The delay lets the watch read the existing keys
+        // first.
+        let allow_claims = async {
+            sleep(SETTLE_DELAY).await;
+            self.report(None);
+            self.shared.ttl.send_replace(Some(ttl));
+        };
+        tokio::join!(self.watch_bucket(), self.announce(ttl), self.renew_claims(ttl), allow_claims);
     }
 
     /// Opens or creates the bucket and returns its TTL.
     async fn open_bucket(&self) -> Result<Duration, String> {
         let ClaimSettings { link, bucket, limit, .. } = &self.shared.settings;
         let name = &bucket.name;
+
         let opened = if link.is_connected() {
             link.open_bucket(bucket, *limit).await
         } else {
@@ -90,6 +106,7 @@ impl ClaimWorker {
         };
         let BucketFound { ttl, replicas, made } =
             opened.map_err(|fault| format!("bucket {name}: {fault}"))?;
+
         if ttl < MIN_TTL {
             return Err(format!(
                 "bucket {name} has a TTL of {}, which is too short for claims; create it again with: {}",
@@ -97,6 +114,7 @@ impl ClaimWorker {
                 bucket.command(replicas)
             ));
         }
+
         if made {
             tracing::info!(component = "claim", bucket = name, replicas, "Created the bucket for claims");
         } else if ttl != bucket.ttl {
@@ -108,14 +126,16 @@ impl ClaimWorker {
                 rounded(bucket.ttl)
             );
         }
+
         Ok(ttl)
     }
 
     /// Keeps the assignments up to date with the keys of all instances.
     async fn watch_bucket(&self) {
-        let ClaimSettings { link, bucket, identity, fleet, .. } = &self.shared.settings;
+        let ClaimSettings { link, bucket, identity, .. } = &self.shared.settings;
         let mut changes = watch_values(link.watch_client(), &bucket.name);
         let mut has_warned = false;
+
         while let Some(change) = changes.next().await {
             let entry = match change {
                 Ok(entry) => entry,
@@ -124,34 +144,49 @@ impl ClaimWorker {
                     continue;
                 }
             };
+
             let Some(record) = ClaimRecord::parse(&entry.value) else { continue };
-            if record.state == RecordState::Unknown && !std::mem::replace(&mut has_warned, true) {
+            if record.state == RecordState::Unknown && !has_warned {
+                has_warned = true;
                 tracing::warn!(
                     component = "claim",
                     key = entry.key,
                     "a claim is invalid or has a newer format; its server is left to the instance that claimed it"
                 );
             }
-            let now = Instant::now();
+
             match subject_of(&entry.key) {
-                Some(Subject::Host(host)) => {
-                    let done = self.shared.assignments().update(&host, &record, entry.revision, now);
-                    // Ignore a full mailbox: the fleet finds out when it tries to claim the host.
-                    if done {
-                        let _ = fleet.noticed(SeenHost::Elsewhere(host));
-                    } else if record.state == RecordState::Resting && record.by != *identity {
-                        let _ = fleet.noticed(SeenHost::RetriedElsewhere(host));
-                    }
-                }
-                Some(Subject::Member(name)) if name != *identity => {
-                    self.shared.assignments().update_member(&name, &record, now);
-                    let ttl = self.shared.ttl.borrow().unwrap_or(self.shared.settings.bucket.ttl);
-                    self.shared.attendance.expect_by(&name, now + ttl);
-                    self.heard.borrow_mut().insert(name, now);
-                }
+                Some(Subject::Host(host)) => self.host_changed(host, &record, entry.revision),
+                Some(Subject::Member(name)) if name != *identity => self.member_changed(name, &record),
                 Some(Subject::Member(_)) | None => {}
             }
         }
+    }
+
+    /// Handles a new value of a host's key, and tells the fleet if another instance has dealt with the host.
+    fn host_changed(&self, host: Identity, record: &ClaimRecord, revision: u64) {
+        let ClaimSettings { identity, fleet, .. } = &self.shared.settings;
+        let now = Instant::now();
+        let is_done_elsewhere = self.shared.assignments().update(&host, record, revision, now);
+
+        // Ignore a full mailbox: the fleet finds out when it tries to claim the host.
+        if is_done_elsewhere {
+            let _ = fleet.noticed(SeenHost::Elsewhere(host));
+        } else if record.state == RecordState::Resting && record.by != *identity {
+            // `Resting`: the other instance's attempt has failed, and it will retry.
+            let _ = fleet.noticed(SeenHost::RetriedElsewhere(host));
+        }
+    }
+
+    /// Handles a new value of another instance's key.
+    fn member_changed(&self, name: String, record: &ClaimRecord) {
+        let now = Instant::now();
+        self.shared.assignments().update_member(&name, record, now);
+
+        // `attendance` counts the other instance as missing if it isn't heard again before its key expires.
+        let ttl = self.shared.ttl.borrow().unwrap_or(self.shared.settings.bucket.ttl);
+        self.shared.attendance.expect_by(&name, now + ttl);
+        self.heard.borrow_mut().insert(name, now);
     }
 
     /// Keeps the key of this instance up to date: present, or absent while it is paused or stopping.
@@ -160,22 +195,32 @@ impl ClaimWorker {
         let mut failures = 0_u64;
         let mut announced: Option<(RecordState, Instant)> = None;
         let mut rounds = rounds();
+
         loop {
             rounds.tick().await;
-            let works = run_state.borrow().admits();
-            let state = if works { RecordState::Member } else { RecordState::Free };
+
+            let is_working = run_state.borrow().admits();
+            let state = if is_working { RecordState::Member } else { RecordState::Free };
             let now = Instant::now();
-            if announced.is_some_and(|(last, at)| last == state && now < at + ttl / 4) {
+            let is_up_to_date = announced.is_some_and(|(last, at)| last == state && now < at + ttl / 4);
+            if is_up_to_date {
                 continue;
             }
+
+            // The first write may find no key, or the one that this instance wrote before a restart, which
+            // `Unfinished` allows. `Own` only replaces what this process wrote, so a second writer is
+            // noticed.
             let overwrite = if announced.is_none() { Overwrite::Unfinished } else { Overwrite::Own };
             let written = self.write_member(state, overwrite).await;
             if !matches!(written, ClaimWritten::Failed(_)) {
                 failures = 0;
                 self.report(None);
             }
+
             match written {
                 ClaimWritten::Yes => announced = Some((state, now)),
+                // The key has a value that we may not replace. If that names us, another process has our
+                // identity.
                 ClaimWritten::Other(record, _) => {
                     if record.is_some_and(|record| record.by == *identity) {
                         self.duplicate.set(Some(Instant::now() + ttl));
@@ -196,7 +241,9 @@ impl ClaimWorker {
     }
 
     async fn write_member(&self, state: RecordState, overwrite: Overwrite) -> ClaimWritten {
-        let (key, mut seq) = (member_key(&self.shared.settings.identity), self.member_seq.get());
+        let key = member_key(&self.shared.settings.identity);
+        let mut seq = self.member_seq.get();
+
         let written = self.shared.write(key, state, overwrite, &mut seq).await;
         self.member_seq.set(seq);
         written
@@ -204,10 +251,16 @@ impl ClaimWorker {
 
     async fn renew_claims(&self, ttl: Duration) {
         let renew = |lease: Arc<Lease>| async move {
-            if !lease.renew(&self.shared, ttl).await && lease.note_loss() {
+            if lease.renew(&self.shared, ttl).await {
+                return;
+            }
+
+            let is_new_loss = lease.note_loss();
+            if is_new_loss {
                 self.shared.settings.recorder.claim_lost(lease.host.as_str());
             }
         };
+
         let mut rounds = rounds();
         loop {
             rounds.tick().await;
@@ -217,43 +270,68 @@ impl ClaimWorker {
 
     /// Passes remembered hosts to the fleet if the instance they were assigned to doesn't take them.
     async fn take_over_hosts(&self) {
-        let ClaimSettings { in_flight, help, fleet, .. } = &self.shared.settings;
         loop {
             sleep(ROUND).await;
+
             if self.shared.may_work() {
-                let counts = fleet.snapshot().counts;
-                let room = in_flight.saturating_sub(counts.waiting + counts.provisioning - counts.silent);
-                let hosts = self.shared.assignments().take_over(room, *help, Instant::now());
-                for host in hosts {
-                    if fleet.noticed(SeenHost::Answered(host.clone())).is_err() {
-                        self.shared.assignments().keep(&host, Instant::now());
-                    }
-                }
+                self.fill_free_capacity();
             }
-            let is_silent = |_: &String, heard: &mut Instant| Some(heard.elapsed()) > self.ttl.get();
-            if self.heard.borrow_mut().extract_if(is_silent).count() > 0 {
-                // If the mailbox is full, each server is shown again with its next attempt.
-                let _ = fleet.noticed(SeenHost::InstanceGone);
-            }
+            self.forget_silent_instances();
             self.publish();
+        }
+    }
+
+    /// Gives the fleet as many remembered hosts as it has room for. At most `max_foreign` of them may still
+    /// be assigned to others, so that an instance that is slow for a moment doesn't lose all its work. A host
+    /// that doesn't fit into the fleet's mailbox is remembered again.
+    fn fill_free_capacity(&self) {
+        let ClaimSettings { in_flight, help: max_foreign, fleet, .. } = &self.shared.settings;
+        let counts = fleet.snapshot().counts;
+        // Cycles whose host doesn't answer (`silent`) don't count against the limit `in_flight`.
+        let busy = counts.waiting + counts.provisioning - counts.silent;
+        let capacity = in_flight.saturating_sub(busy);
+
+        let hosts = self.shared.assignments().take_over(capacity, *max_foreign, Instant::now());
+        for host in hosts {
+            let sent = fleet.noticed(SeenHost::Answered(host.clone()));
+            if sent.is_err() {
+                self.shared.assignments().keep(&host, Instant::now());
+            }
+        }
+    }
+
+    /// Tells the fleet when the key of another instance has expired. The fleet then shows operators the
+    /// failing servers that it had left to that instance.
+    fn forget_silent_instances(&self) {
+        let is_silent =
+            |_: &String, heard: &mut Instant| self.ttl.get().is_none_or(|ttl| heard.elapsed() > ttl);
+        let forgotten = self.heard.borrow_mut().extract_if(is_silent).count();
+
+        if forgotten > 0 {
+            // If the mailbox is full, each server is shown again with its next attempt.
+            let _ = self.shared.settings.fleet.noticed(SeenHost::InstanceGone);
         }
     }
 
     /// Sets the reason why claims don't work. Logs each problem once.
     fn report(&self, trouble: Option<String>) {
         let before = self.trouble.replace(trouble.clone());
-        if let Some(trouble) = trouble.filter(|new| before.as_ref() != Some(new)) {
+        if trouble != before
+            && let Some(trouble) = trouble
+        {
             tracing::warn!(component = "claim", "cannot claim servers: {trouble}");
         }
         self.publish();
     }
 
+    /// Updates the metrics and the snapshot that the handle returns.
     fn publish(&self) {
         let ClaimSettings { link, bucket, identity, recorder, .. } = &self.shared.settings;
         let kept = self.shared.assignments().kept();
         let members = self.shared.assignments().members(Instant::now());
         let held = self.shared.leases().values().filter(|held| held.ended.is_none()).count();
         recorder.claims_counted(held, kept, members.len());
+
         let trouble = match self.trouble.borrow().clone() {
             // The bucket may use its own connection, so report here if it is lost.
             None if !link.is_connected() => {
@@ -264,6 +342,7 @@ impl ClaimWorker {
             )),
             trouble => trouble,
         };
+
         self.shared.published.send_replace(ClaimSnapshot { held, kept, members, trouble });
     }
 }
@@ -279,6 +358,7 @@ impl ClaimKeeper {
     pub(super) fn new(shared: Arc<ClaimShared>, notice: ExitNotice) -> Self {
         // An earlier instance of this actor may have opened the bucket, but its content has to be read again.
         shared.ttl.send_replace(None);
+
         let worker = ClaimWorker {
             shared,
             ttl: Cell::new(None),
@@ -305,6 +385,7 @@ impl Actor for ClaimKeeper {
 #[rtype(result = "()")]
 pub(super) struct ClaimEnded {
     pub lease: Arc<Lease>,
+    /// The number of the cycle, from [`Lease::next_round`].
     pub round: u64,
     /// The state to write to the bucket.
     pub state: RecordState,
@@ -316,9 +397,12 @@ impl Handler<ClaimEnded> for ClaimKeeper {
     fn handle(&mut self, ClaimEnded { lease, round, state }: ClaimEnded, ctx: &mut Self::Context) {
         let Some(ttl) = self.worker.ttl.get() else { return };
         self.ending.send_modify(|ending| *ending += 1);
+
         let shared = Arc::clone(&self.worker.shared);
         let ended = async move { lease.end(&shared, state, round, ttl).await };
-        ctx.spawn(ended.into_actor(self).map(|(), me, _| me.ending.send_modify(|ending| *ending -= 1)));
+        ctx.spawn(
+            ended.into_actor(self).map(|(), keeper, _| keeper.ending.send_modify(|ending| *ending -= 1)),
+        );
     }
 }
 
@@ -333,6 +417,7 @@ impl Handler<LeaveCluster> for ClaimKeeper {
     fn handle(&mut self, _: LeaveCluster, _: &mut Self::Context) -> Self::Result {
         let mut ending = self.ending.subscribe();
         let worker = Rc::clone(&self.worker);
+
         Box::pin(async move {
             // Fails only if the actor has ended, and this future with it.
             drop(ending.wait_for(|ending| *ending == 0).await);

@@ -1,7 +1,12 @@
-//! The claim of one host, and how it is written to the bucket.
+//! The claim of one host, and how it is written to the bucket. A claim is an instance's exclusive right to
+//! provision the host. It is taken by compare-and-set, and expires with the bucket's TTL unless it is
+//! renewed.
 //!
-//! There is one key for each host (`host.<name>`) and one for each instance (`member.<name>`); the values are JSON. All instances
-//! have to write exactly the same format.
+//! There is one key for each host (`host.<name>`) and one for each instance (`member.<name>`); the values are
+//! JSON. All instances have to write exactly the same format.
+//!
+//! A claim covers one *cycle*, an attempt to provision the host. The cycle is *committed* once the host may
+//! have received its configuration.
 
 use std::sync::PoisonError;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -19,17 +24,20 @@ use crate::link::{CasFault, CasKey};
 use crate::stored;
 
 /// Delay between two attempts to write if the broker reports an error or doesn't answer.
-const AGAIN: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// How often a write is tried while the key has an unexpected revision.
+const MAX_WRITE_ATTEMPTS: usize = 3;
 
 /// Which values may be overwritten, besides those that this process wrote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Overwrite {
     /// No others.
     Own,
-    /// Missing and free keys, and unfinished claims from before a restart of this instance, unless the host may have been
-    /// configured.
+    /// Missing and free keys, and unfinished claims from before a restart of this instance, unless the host
+    /// may have been configured.
     Unfinished,
-    /// Like `Unfinished`, and also claims whose host may have been configured.
+    /// Like `Unfinished`, and also claims whose host may have been configured. It is for a cycle that knows
+    /// how far the earlier process got, and so won't configure the host twice.
     Resumed,
 }
 
@@ -37,7 +45,8 @@ pub(super) enum Overwrite {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum ClaimWritten {
     Yes,
-    /// The key has a value that may not be overwritten. Contains the record, if there is one, and its revision.
+    /// The key has a value that may not be overwritten. Contains the record, if there is one, and its
+    /// revision.
     Other(Option<ClaimRecord>, u64),
     /// The write failed, or its result is unknown. Contains the reason.
     Failed(String),
@@ -47,12 +56,17 @@ impl Overwrite {
     /// Whether `new` may replace `old`, which is `None` if the key is missing or deleted.
     fn permits(self, old: Option<&ClaimRecord>, new: &ClaimRecord) -> bool {
         let Some(old) = old else { return self != Self::Own };
+
         let is_same_instance = old.by == new.by;
-        if is_same_instance && old.life == new.life {
+        let is_same_process = is_same_instance && old.life == new.life;
+        if is_same_process {
             return true;
         }
+        if self == Self::Own {
+            return false;
+        }
+
         match old.state {
-            _ if self == Self::Own => false,
             RecordState::Free => true,
             RecordState::Working | RecordState::Resting | RecordState::Member => is_same_instance,
             RecordState::Committed => is_same_instance && self == Self::Resumed,
@@ -62,7 +76,8 @@ impl Overwrite {
 }
 
 impl ClaimShared {
-    /// Writes a key if `overwrite` permits it. `seq` is the expected revision of the key; it is updated to the actual one.
+    /// Writes a key if `overwrite` permits it. `seq` is the expected revision of the key; it is updated to
+    /// the actual one.
     pub(super) async fn write(
         &self,
         key: String,
@@ -73,7 +88,8 @@ impl ClaimShared {
         let ClaimSettings { link, bucket, identity, limit, .. } = &self.settings;
         let key = CasKey { prefix: String::new(), bucket: bucket.name.clone(), key };
         let record = ClaimRecord { by: identity.clone(), life: self.life.clone(), state };
-        for _ in 0..3 {
+
+        for _ in 0..MAX_WRITE_ATTEMPTS {
             match link.cas_write(&key, &record.to_bytes(), *seq, *limit).await {
                 Ok(written) => {
                     *seq = written;
@@ -82,6 +98,8 @@ impl ClaimShared {
                 Err(CasFault::Conflict { .. }) => {}
                 Err(fault) => return ClaimWritten::Failed(fault.to_string()),
             }
+
+            // The key has another revision than expected. Its value decides whether to try again.
             let (revision, old) = match link.cas_read(&key, *limit).await {
                 Ok(Some((revision, value))) => (revision, ClaimRecord::parse(&value)),
                 Ok(None) => (0, None),
@@ -92,6 +110,7 @@ impl ClaimShared {
             }
             *seq = revision;
         }
+
         ClaimWritten::Failed("the key keeps being changed by another client".to_owned())
     }
 }
@@ -104,10 +123,13 @@ pub(super) struct Lease {
     seq: Mutex<u64>,
     /// Counts the cycles of the host, so that the end of one can't release the claim of the next.
     round: AtomicU64,
+    /// Until when the claim is certain to be in the bucket.
     until: LeadingUntil,
+    /// Set when a renewal finds that the key is no longer ours.
     lost: AtomicBool,
+    /// False while a loss of the claim would still have to be reported.
     is_loss_noted: AtomicBool,
-    /// That of the latest cycle.
+    /// Says whether the latest cycle may have configured the host.
     commitment: std::sync::Mutex<Commitment>,
 }
 
@@ -115,7 +137,6 @@ impl Lease {
     pub(super) fn new(host: &Identity) -> Self {
         Self {
             host: host.clone(),
-
             seq: Mutex::new(0),
             round: AtomicU64::new(0),
             until: LeadingUntil::new(),
@@ -140,11 +161,12 @@ impl Lease {
         *seq = after.max(*seq);
         self.lost.store(false, Ordering::SeqCst);
         *self.commitment.lock().unwrap_or_else(PoisonError::into_inner) = commitment;
+
         let sent = Instant::now();
         let written = shared.write(host_key(&self.host), RecordState::Working, overwrite, &mut seq).await;
         if written == ClaimWritten::Yes {
             self.is_loss_noted.store(false, Ordering::SeqCst);
-            self.until.extend(sent + ttl * 3 / 4);
+            self.extend_validity(sent, ttl);
         }
         written
     }
@@ -156,18 +178,24 @@ impl Lease {
             let state = if self.is_committed() { RecordState::Committed } else { RecordState::Working };
             let written =
                 shared.write(host_key(&self.host), state, Overwrite::Own, &mut *self.seq.lock().await).await;
+
             match written {
-                ClaimWritten::Yes => self.until.extend(sent + ttl * 3 / 4),
+                ClaimWritten::Yes => self.extend_validity(sent, ttl),
                 ClaimWritten::Other(..) => self.lost.store(true, Ordering::SeqCst),
                 // Retry while the claim is valid: the JetStream cluster may be electing a new leader.
                 ClaimWritten::Failed(_) if self.holds() => {
-                    tokio::time::sleep(AGAIN).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                     continue;
                 }
                 ClaimWritten::Failed(_) => {}
             }
             return self.holds();
         }
+    }
+
+    /// Counts from when the write was sent, and leaves a quarter of the TTL as a safety margin.
+    fn extend_validity(&self, sent: Instant, ttl: Duration) {
+        self.until.extend(sent + ttl * 3 / 4);
     }
 
     /// Starts the next cycle of the host and returns its number.
@@ -181,14 +209,17 @@ impl Lease {
         if self.round.load(Ordering::SeqCst) != round {
             return;
         }
-        let end = Instant::now() + ttl;
-        while let ClaimWritten::Failed(_) =
-            shared.write(host_key(&self.host), state, Overwrite::Own, &mut seq).await
-        {
-            if Instant::now() >= end {
+
+        // After one TTL the claim has expired anyway.
+        let deadline = Instant::now() + ttl;
+        loop {
+            let written = shared.write(host_key(&self.host), state, Overwrite::Own, &mut seq).await;
+            let has_failed = matches!(written, ClaimWritten::Failed(_));
+            if !has_failed || Instant::now() >= deadline {
                 return;
             }
-            tokio::time::sleep(AGAIN).await;
+
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
@@ -197,7 +228,8 @@ impl Lease {
         !self.lost.load(Ordering::SeqCst) && !self.has_expired()
     }
 
-    /// Returns true once for each claim that was held.
+    /// Notes that the claim is lost. Returns true only once for each claim that was held, so that its loss is
+    /// reported once.
     pub(super) fn note_loss(&self) -> bool {
         !self.is_loss_noted.swap(true, Ordering::SeqCst)
     }
@@ -246,12 +278,14 @@ pub enum RecordState {
 pub struct ClaimRecord {
     /// The identity of the instance that wrote it.
     pub by: String,
-    /// Identifies the process of the instance, so that a restarted instance recognizes its claims from before.
+    /// Identifies the process of the instance, so that a restarted instance recognizes its claims from
+    /// before.
     pub life: String,
     /// The state of the host or instance.
     pub state: RecordState,
 }
 
+/// What a key of the bucket is about.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Subject {
     Host(Identity),
@@ -264,11 +298,15 @@ impl ClaimRecord {
         stored::encode(self).unwrap_or_default()
     }
 
-    /// Parses a value. Returns `None` for an empty value (a deleted key) and a record with the state `Unknown` for one that
-    /// is invalid or has a newer format.
+    /// Parses a value. Returns `None` for an empty value (a deleted key) and a record with the state
+    /// `Unknown` for one that is invalid or has a newer format.
     pub fn parse(bytes: &[u8]) -> Option<Self> {
-        let unknown = |_| Self { by: String::new(), life: String::new(), state: RecordState::Unknown };
-        (!bytes.is_empty()).then(|| stored::decode(bytes).unwrap_or_else(unknown))
+        if bytes.is_empty() {
+            return None;
+        }
+
+        let unknown = Self { by: String::new(), life: String::new(), state: RecordState::Unknown };
+        Some(stored::decode(bytes).unwrap_or(unknown))
     }
 }
 
@@ -282,11 +320,12 @@ pub fn member_key(identity: &str) -> String {
 
 /// Parses a key. Returns `None` for keys that are not ours.
 pub(crate) fn subject_of(key: &str) -> Option<Subject> {
-    match (key.strip_prefix(HOST), key.strip_prefix(MEMBER)) {
-        (Some(host), _) => Some(Subject::Host(Identity::parse(host).ok()?)),
-        (_, Some(member)) => Some(Subject::Member(member.to_owned())),
-        _ => None,
+    if let Some(host) = key.strip_prefix(HOST) {
+        return Identity::parse(host).ok().map(Subject::Host);
     }
+
+    let member = key.strip_prefix(MEMBER)?;
+    Some(Subject::Member(member.to_owned()))
 }
 
 #[cfg(test)]

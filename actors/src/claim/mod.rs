@@ -1,5 +1,10 @@
-//! Claims let several instances work at the same time. An instance claims a host with a compare-and-set on the host's key in a
-//! JetStream bucket whose values expire.
+//! Claims let several instances work at the same time. An instance claims a host with a compare-and-set on
+//! the host's key in a JetStream bucket whose values expire.
+//!
+//! [`ClaimHandle`] stands between discovery and the *fleet*, this instance's queue of hosts, and passes on
+//! those that `assignments.rs` gives to this instance. Each *cycle* (attempt to provision a host) then takes
+//! its claim through the handle. A *lease* (`lease.rs`) writes the claims of one host, and the actor in
+//! `keeper.rs` renews them.
 
 mod assignments;
 mod keeper;
@@ -31,10 +36,10 @@ use crate::link::{BucketSpec, LinkHandle};
 use crate::metrics::Recorder;
 use crate::model::Attendance;
 
-/// Only a shutdown sends requests.
+/// Maximum number of open requests to the actor. Only a shutdown sends any.
 const MAX_ASKS: usize = 16;
 /// Delay between two attempts to claim a host while the bucket can't be written.
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Clone)]
 pub struct ClaimSettings {
@@ -69,6 +74,7 @@ pub struct ClaimHandle {
 /// The exclusive right to provision one host. Dropping it, even after a panic, releases the claim.
 struct Claim {
     lease: Arc<Lease>,
+    /// Tells this cycle from later ones of the same host, which share the lease.
     round: u64,
     shared: Arc<ClaimShared>,
     ended: AtomicBool,
@@ -115,61 +121,81 @@ impl ClaimHandle {
         self.shared.slot.ask(LeaveCluster, limit).await.is_ok()
     }
 
+    /// Claims the host, and retries for as long as the bucket can't be written. Returns `None` if another
+    /// instance has it. `resumed` says that the cycle continues one from before a restart. `commitment`
+    /// tells, as the cycle goes on, whether the host may be configured already.
     async fn claim(self, host: Identity, resumed: bool, commitment: Commitment) -> Option<Claim> {
-        let mut ttl = self.shared.ttl.subscribe();
+        let mut bucket_ttl = self.shared.ttl.subscribe();
         loop {
-            let ttl = (*ttl.wait_for(Option::is_some).await.ok()?)?;
+            // The TTL is set once the bucket is ready.
+            let ready = *bucket_ttl.wait_for(Option::is_some).await.ok()?;
+            let ttl = ready?;
+
+            // `after` is the last known revision of the host's key, which the compare-and-set expects.
             let claimable = self.shared.assignments().claimable(&host, resumed, Instant::now());
-            let Claimable::After(after) = claimable else { return self.contended(&host) };
+            let Claimable::After(after) = claimable else {
+                self.note_contention(&host);
+                return None;
+            };
+
+            // The guard exists before the write, so that it also releases a claim whose write was
+            // interrupted.
             let lease = self.shared.begin(&host);
             let claim = Claim {
                 round: lease.next_round(),
                 lease,
                 shared: Arc::clone(&self.shared),
-
                 ended: AtomicBool::new(false),
             };
+
             match claim.lease.claim(&self.shared, after, resumed, commitment.clone(), ttl).await {
                 ClaimWritten::Yes => return Some(claim),
                 ClaimWritten::Other(record, seq) => {
+                    // The key is not ours, so dropping the guard must not write to it.
                     claim.ended.store(true, Ordering::SeqCst);
                     self.shared.end(&claim.lease);
+
                     if let Some(record) = record {
                         self.shared.assignments().update(&host, &record, seq, Instant::now());
                     }
-                    return self.contended(&host);
+                    self.note_contention(&host);
+                    return None;
                 }
                 ClaimWritten::Failed(why) => {
                     tracing::debug!(component = "claim", host = %host, "could not claim the server: {why}");
-                    tokio::time::sleep(AGAIN).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
             }
         }
     }
 
-    fn contended(&self, host: &Identity) -> Option<Claim> {
+    /// Remembers a host that another instance has claimed, in case that instance doesn't finish it.
+    fn note_contention(&self, host: &Identity) {
         self.shared.settings.recorder.claim_contended(host.as_str());
         self.shared.assignments().keep(host, Instant::now());
-        None
     }
 }
 
 impl SeenPort for ClaimHandle {
-    /// Handles a discovered host: passes it to the fleet if it is assigned to this instance, otherwise remembers it.
+    /// Handles a discovered host: passes it to the fleet if it is assigned to this instance, otherwise
+    /// remembers it.
     fn noticed(&self, seen: SeenHost) -> Result<(), SendRefused> {
         let now = Instant::now();
         let assignment = match &seen {
             SeenHost::Answered(host) | SeenHost::Started(host, ..) => {
-                let may = self.shared.may_work();
+                let may_work = self.shared.may_work();
                 let mut assignments = self.shared.assignments();
-                if may { assignments.assign(host, now) } else { assignments.keep(host, now) }
+                if may_work { assignments.assign(host, now) } else { assignments.keep(host, now) }
             }
             SeenHost::Serves(host) => {
+                // It has come up as an ordinary server, so there is nothing left to take over.
                 self.shared.assignments().drop_kept(host);
                 ClaimAssignment::Ours
             }
+            // All other news is not about a newly discovered host, and always goes to the fleet.
             _ => ClaimAssignment::Ours,
         };
+
         match assignment {
             ClaimAssignment::Ours => return self.shared.settings.fleet.noticed(seen),
             ClaimAssignment::Full => self.shared.settings.recorder.sighting_dropped("queue"),
@@ -199,10 +225,13 @@ impl ClaimPort for ClaimHandle {
 }
 
 impl Claim {
+    /// Has the actor write the final state to the bucket. Only the first call counts.
     fn finish(&self, state: RecordState) {
-        if self.ended.swap(true, Ordering::SeqCst) {
+        let had_ended = self.ended.swap(true, Ordering::SeqCst);
+        if had_ended {
             return;
         }
+
         self.shared.end(&self.lease);
         let ended = ClaimEnded { lease: Arc::clone(&self.lease), round: self.round, state };
         // If this fails, the claim expires.
@@ -222,7 +251,9 @@ impl ClaimedHost for Claim {
     }
 
     fn confirm(&self) -> Boxed<bool> {
-        let (lease, shared) = (Arc::clone(&self.lease), Arc::clone(&self.shared));
+        let lease = Arc::clone(&self.lease);
+        let shared = Arc::clone(&self.shared);
+
         Box::pin(async move {
             let Some(ttl) = *shared.ttl.borrow() else { return false };
             lease.renew(&shared, ttl).await
@@ -230,9 +261,12 @@ impl ClaimedHost for Claim {
     }
 
     fn end(&self, how: ClaimEnd) {
-        // After a freeze, the cycle may end before the keeper has tried to renew its claim.
-        if self.lease.has_expired() && self.lease.note_loss() {
-            self.shared.settings.recorder.claim_lost(self.lease.host.as_str());
+        // If the process was suspended, the cycle may end before the keeper has tried to renew its claim.
+        if self.lease.has_expired() {
+            let is_new_loss = self.lease.note_loss();
+            if is_new_loss {
+                self.shared.settings.recorder.claim_lost(self.lease.host.as_str());
+            }
         }
 
         self.finish(match how {
@@ -245,13 +279,17 @@ impl ClaimedHost for Claim {
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        self.finish(if self.lease.is_committed() { RecordState::Resting } else { RecordState::Free });
+        // A host that may be configured stays with this instance, which has to restart it. `Resting` keeps
+        // other instances away until the key expires.
+        let state = if self.lease.is_committed() { RecordState::Resting } else { RecordState::Free };
+        self.finish(state);
     }
 }
 
 /// The state of the claims of this instance.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ClaimSnapshot {
+    /// Number of claims whose cycle is running.
     pub held: usize,
     /// Remembered hosts that are assigned to other instances.
     pub kept: usize,
@@ -273,6 +311,7 @@ struct ClaimShared {
     settings: ClaimSettings,
     /// Identifies this process in the values it writes.
     life: String,
+    /// The address of the actor, which stays valid when that restarts.
     slot: Slot<ClaimKeeper>,
     /// The TTL of the bucket. `None` until the bucket is open and its content was read.
     ttl: watch::Sender<Option<Duration>>,
@@ -289,7 +328,8 @@ impl ClaimShared {
     }
 
     fn assignments(&self) -> MutexGuard<'_, Assignments> {
-        // A panic can't leave the assignments in a harmful state: in the worst case, another instance takes a host.
+        // A panic can't leave the assignments in a harmful state: in the worst case, another instance takes a
+        // host.
         self.assignments.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -316,10 +356,12 @@ impl ClaimShared {
         }
     }
 
-    /// Returns the claims to renew. Forgets those whose cycle ended at least two TTLs ago.
+    /// Returns the claims to renew. Forgets those whose cycle ended at least two TTLs ago. Until then their
+    /// value may be in the bucket, and the host's next cycle needs the revision of that write.
     fn due(&self, ttl: Duration) -> Vec<Arc<Lease>> {
         let mut leases = self.leases();
         leases.retain(|_, held| held.ended.is_none_or(|ended| ended.elapsed() < 2 * ttl));
+
         let due = leases.values().filter(|held| held.ended.is_none() && held.lease.is_due(ttl));
         due.map(|held| Arc::clone(&held.lease)).collect()
     }

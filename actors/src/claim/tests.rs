@@ -10,7 +10,7 @@ const TTL: Duration = Duration::from_mins(1);
 const INTERVAL: Duration = Duration::from_mins(1);
 
 /// The assignments of p1 in a cluster of p1, p2 and p3, with a manual clock.
-struct Bench {
+struct ClockedAssignments {
     assignments: Assignments,
     now: Instant,
     seq: u64,
@@ -24,7 +24,7 @@ fn says(by: &str, state: RecordState) -> ClaimRecord {
     ClaimRecord { by: by.to_owned(), life: format!("life of {by}"), state }
 }
 
-impl Bench {
+impl ClockedAssignments {
     fn among(members: &[&str]) -> Self {
         Self::of("p1", members)
     }
@@ -71,7 +71,12 @@ fn hosts_are_distributed_evenly() {
     let names = ["p1", "p2", "p3"];
     let mut benches: Vec<_> = names
         .iter()
-        .map(|own| Bench::of(own, &names.iter().filter(|name| *name != own).copied().collect::<Vec<_>>()))
+        .map(|own| {
+            ClockedAssignments::of(
+                own,
+                &names.iter().filter(|name| *name != own).copied().collect::<Vec<_>>(),
+            )
+        })
         .collect();
     let mut shares = [0_usize; 3];
     for number in 0..900 {
@@ -85,13 +90,13 @@ fn hosts_are_distributed_evenly() {
 
 #[test]
 fn a_single_instance_takes_every_host() {
-    let mut bench = Bench::among(&[]);
+    let mut bench = ClockedAssignments::among(&[]);
     assert!((1..100).all(|number| bench.notice(&host(number)) == ClaimAssignment::Ours));
 }
 
 #[test]
 fn hosts_of_others_are_taken_over_after_a_while_if_there_is_room() {
-    let mut bench = Bench::three();
+    let mut bench = ClockedAssignments::three();
     let theirs = bench.host_of(false);
     assert_eq!(bench.taken(9), []);
     bench.pass(3);
@@ -108,7 +113,7 @@ fn hosts_of_others_are_taken_over_after_a_while_if_there_is_room() {
 
 #[test]
 fn unreadable_claims_count_until_they_expire() {
-    let mut bench = Bench::among(&[]);
+    let mut bench = ClockedAssignments::among(&[]);
     let unknown = ClaimRecord::parse(br#"{"v":2}"#).unwrap();
     bench.assignments.update(&host(1), &unknown, 1, bench.now);
     assert_eq!(bench.assignments.claimable(&host(1), true, bench.now), Claimable::Taken);
@@ -118,7 +123,7 @@ fn unreadable_claims_count_until_they_expire() {
 
 #[test]
 fn claims_expire_without_renewal() {
-    let mut bench = Bench::three();
+    let mut bench = ClockedAssignments::three();
     let theirs = bench.host_of(false);
     bench.update(&theirs, "p2", RecordState::Working);
     assert_eq!(bench.assignments.claimable(&theirs, false, bench.now), Claimable::Taken);
@@ -132,7 +137,7 @@ fn claims_expire_without_renewal() {
 
 #[test]
 fn hosts_finished_by_another_instance_are_dropped() {
-    let mut bench = Bench::three();
+    let mut bench = ClockedAssignments::three();
     let ours = bench.host_of(true);
     assert!(bench.update(&ours, "p2", RecordState::Done), "whoever has it in a queue shall drop it");
     assert_eq!(bench.notice(&ours), ClaimAssignment::Done, "it answers until it is down");
@@ -145,7 +150,7 @@ fn hosts_finished_by_another_instance_are_dropped() {
 
 #[test]
 fn a_restarted_instance_keeps_its_unfinished_claims_and_finished_hosts() {
-    let mut bench = Bench::three();
+    let mut bench = ClockedAssignments::three();
     let host = bench.host_of(true);
     let earlier = |state| ClaimRecord { by: "p1".to_owned(), life: "earlier".to_owned(), state };
     assert!(!bench.assignments.update(&host, &earlier(RecordState::Working), 7, bench.now));
@@ -173,7 +178,7 @@ fn a_restarted_instance_keeps_its_unfinished_claims_and_finished_hosts() {
 
 #[test]
 fn outdated_updates_are_ignored() {
-    let mut bench = Bench::three();
+    let mut bench = ClockedAssignments::three();
     let host = bench.host_of(true);
     bench.assignments.update(&host, &says("p2", RecordState::Free), 9, bench.now);
     bench.assignments.update(&host, &says("p2", RecordState::Working), 8, bench.now);
@@ -182,13 +187,13 @@ fn outdated_updates_are_ignored() {
 
 #[test]
 fn hosts_of_a_stopped_instance_are_redistributed_at_once() {
-    let mut bench = Bench::among(&["p2"]);
+    let mut bench = ClockedAssignments::among(&["p2"]);
     let theirs = bench.host_of(false);
     assert_eq!(bench.assignments.members(bench.now), ["p1", "p2"]);
     bench.assignments.update_member("p2", &says("p2", RecordState::Free), bench.now);
     assert_eq!(bench.assignments.members(bench.now), ["p1"]);
     assert_eq!(bench.taken(9), std::slice::from_ref(&theirs));
-    let mut bench = Bench::among(&["p2"]);
+    let mut bench = ClockedAssignments::among(&["p2"]);
     bench.notice(&theirs);
     bench.pass(60);
     assert_eq!(bench.assignments.members(bench.now), ["p1"]);
@@ -197,7 +202,7 @@ fn hosts_of_a_stopped_instance_are_redistributed_at_once() {
 
 #[test]
 fn remembered_hosts_are_dropped_when_not_discovered_again() {
-    let mut bench = Bench::three();
+    let mut bench = ClockedAssignments::three();
     let theirs = bench.host_of(false);
     bench.pass(59);
     bench.notice(&theirs);
@@ -211,7 +216,7 @@ fn remembered_hosts_are_dropped_when_not_discovered_again() {
 
 #[test]
 fn the_number_of_remembered_hosts_is_limited() {
-    let mut bench = Bench::three();
+    let mut bench = ClockedAssignments::three();
     let kept = (0..5000).filter(|number| bench.notice(&host(*number)) == ClaimAssignment::Theirs).count();
     assert_eq!((kept, bench.assignments.kept()), (1000, 1000));
     assert_eq!(bench.assignments.keep(&host(9999), bench.now), ClaimAssignment::Full);
@@ -219,7 +224,7 @@ fn the_number_of_remembered_hosts_is_limited() {
 
 #[test]
 fn hosts_taken_from_running_instances_are_limited() {
-    let mut bench = Bench::among(&["p2"]);
+    let mut bench = ClockedAssignments::among(&["p2"]);
     let theirs = (0..200).filter(|number| bench.notice(&host(*number)) == ClaimAssignment::Theirs).count();
     bench.pass(3);
     assert_eq!(bench.assignments.take_over(50, 2, bench.now).len(), 2);

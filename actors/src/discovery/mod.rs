@@ -1,5 +1,8 @@
-//! Finds hosts with periodic discovery broadcasts and with the lifecycle events that servers publish. Only reports what was
-//! seen; the fleet decides what to do. `plan.rs` decides when to send a broadcast.
+//! Finds hosts in *provisioning mode*, in which a Choria server waits for its configuration. It uses periodic
+//! broadcasts, called *discoveries*, and the lifecycle events that servers publish.
+//!
+//! It only reports what was seen. The *fleet*, the actor that queues hosts for provisioning, decides what to
+//! do. `plan.rs` decides when to send a broadcast.
 
 mod plan;
 #[cfg(test)]
@@ -26,18 +29,21 @@ use crate::metrics::Recorder;
 
 /// The component name in events of ordinary servers.
 const SERVER: &str = "server";
-/// Mailbox capacity for events and commands. Senders count rejected messages; the next discovery finds the missed hosts.
+/// Mailbox capacity for events and commands. Senders count rejected messages; the next discovery finds the
+/// missed hosts.
 const MAILBOX: usize = 16_384;
 
+/// News of a host for the fleet. This file reports the first three kinds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SeenHost {
     /// The host answered a discovery broadcast.
     Answered(Identity),
-    /// The host started in provisioning mode. Contains a digest of the event's id and its timestamp.
+    /// The host started in provisioning mode. Contains a digest of the event's id and its timestamp, by which
+    /// the fleet recognizes a repeated or outdated event.
     Started(Identity, u64, i64),
     /// An event says that the host has started as an ordinary server.
     Serves(Identity),
-    /// The host's record has become `serving`.
+    /// The host is now known to have come up as an ordinary server.
     Confirmed(Identity),
     /// Another instance has tried the host, and will retry it.
     RetriedElsewhere(Identity),
@@ -47,11 +53,13 @@ pub enum SeenHost {
     Elsewhere(Identity),
     /// The host was told to return to provisioning mode.
     CalledBack(Identity),
-    /// The host was called back or has updated itself, and has answered a ping in provisioning mode.
+    /// The host was told to return to provisioning mode or to update itself, and has answered a ping in that
+    /// mode.
     Returned(Identity),
 }
 
-/// Receives what is seen of servers: the fleet, or in a cluster that shares the work, first the claims.
+/// Receives what is seen of servers: the fleet, or in a cluster that shares the work, first the actor that
+/// decides which instance takes a server.
 pub trait SeenPort: Send + Sync {
     /// Fails if the fleet's mailbox is full.
     fn noticed(&self, seen: SeenHost) -> Result<(), SendRefused>;
@@ -59,7 +67,8 @@ pub trait SeenPort: Send + Sync {
 
 /// Sends discovery broadcasts.
 pub trait DiscoveryPort: Send + Sync {
-    /// Sends one broadcast and calls `each` for every host as soon as it answers. Returns the number of hosts.
+    /// Sends one broadcast and calls `each` for every host as soon as it answers. Returns the number of
+    /// hosts.
     fn broadcast(&self, each: Arc<dyn Fn(Identity) + Send + Sync>) -> Boxed<Result<usize, String>>;
     /// Completes when a connection to the broker is established.
     fn connected(&self) -> Boxed<()>;
@@ -103,6 +112,7 @@ pub struct DiscoverySettings {
     pub recorder: Recorder,
 }
 
+/// The actor that sends discovery broadcasts and reads lifecycle events.
 pub struct Discoverer {
     settings: DiscoverySettings,
     plan: DiscoveryPlan,
@@ -116,6 +126,7 @@ impl Discoverer {
         Self { settings, plan, timer: None, _notice: notice }
     }
 
+    /// Passes an input to the plan, and does what the plan decides.
     fn feed(&mut self, input: DiscoveryInput, ctx: &mut Context<Self>) {
         let paused = !self.settings.run_state.borrow().admits();
         match self.plan.handle(input, paused, Instant::now().into_std()) {
@@ -123,6 +134,7 @@ impl Discoverer {
             Effect::ReportPaused => self.settings.recorder.discovery_skipped(),
             Effect::Nothing => {}
         }
+
         self.set_timer(ctx);
     }
 
@@ -130,6 +142,7 @@ impl Discoverer {
         if let Some(old) = self.timer.take() {
             ctx.cancel_future(old);
         }
+
         let wait = self.plan.due().saturating_duration_since(Instant::now().into_std());
         self.timer = Some(ctx.run_later(wait, |me, ctx| me.feed(DiscoveryInput::Due, ctx)));
     }
@@ -137,12 +150,15 @@ impl Discoverer {
     fn start_discovery(&self, cause: &'static str, ctx: &mut Context<Self>) {
         tracing::debug!(cause, "started a discovery");
         let began = Instant::now();
-        let (seen, recorder) = (Arc::clone(&self.settings.seen), self.settings.recorder.clone());
+
+        let seen = Arc::clone(&self.settings.seen);
+        let recorder = self.settings.recorder.clone();
         let each = Arc::new(move |identity| {
             if seen.noticed(SeenHost::Answered(identity)).is_err() {
                 recorder.sighting_dropped("discovery");
             }
         });
+
         let broadcast = self.settings.link.broadcast(each).into_actor(self);
         ctx.spawn(broadcast.map(move |result, me, ctx| {
             let ok = result.is_ok();
@@ -154,17 +170,20 @@ impl Discoverer {
         }));
     }
 
-    /// Starts a discovery whenever the instance may work again. `watch_link` does the same for new connections.
+    /// Starts a discovery whenever the instance may work again. `watch_link` does the same for new
+    /// connections.
     fn watch(&self, ctx: &mut Context<Self>) {
         let mut run_state = self.settings.run_state.clone();
         let changed = async move { run_state.changed().await.is_ok() };
         ctx.spawn(changed.into_actor(self).map(|alive, me, ctx| {
-            if alive {
-                if me.settings.run_state.borrow_and_update().admits() {
-                    me.feed(DiscoveryInput::Requested("resumed"), ctx);
-                }
-                me.watch(ctx);
+            if !alive {
+                return;
             }
+
+            if me.settings.run_state.borrow_and_update().admits() {
+                me.feed(DiscoveryInput::Requested("resumed"), ctx);
+            }
+            me.watch(ctx);
         }));
     }
 
@@ -215,9 +234,16 @@ impl Handler<EventArrived> for Discoverer {
             Ok(None) => return,
             Err(error) => return self.settings.recorder.event_rejected(&chain(&error)),
         };
-        if matches!(seen, SeenHost::Started(..)) && self.plan.note_start() {
-            self.set_timer(ctx);
+
+        // The event may be forged, or others may have been lost, so the plan brings the next discovery
+        // forward.
+        if matches!(seen, SeenHost::Started(..)) {
+            let is_due_sooner = self.plan.note_start();
+            if is_due_sooner {
+                self.set_timer(ctx);
+            }
         }
+
         if self.settings.seen.noticed(seen).is_err() {
             self.settings.recorder.sighting_dropped("events");
         }
@@ -237,10 +263,12 @@ enum EventRefused {
     Identity(#[from] IdentityError),
 }
 
-/// Reads a lifecycle event; `None` if it doesn't concern the fleet. `component` is that of hosts in provisioning mode.
+/// Reads a lifecycle event; `None` if it doesn't concern the fleet. `component` is that of hosts in
+/// provisioning mode.
 fn read_event(bytes: &[u8], component: &str) -> Result<Option<SeenHost>, EventRefused> {
     let event = event::decode(bytes)?;
     let provisioning = event.component == component;
+
     Ok(match event.kind {
         EventKind::Startup if provisioning => {
             let mut digest = DefaultHasher::new();

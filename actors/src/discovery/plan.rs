@@ -1,5 +1,5 @@
-//! Decides when to send a discovery broadcast: at regular intervals, on request and after failures. Requests during a discovery
-//! are combined into one.
+//! Decides when to send a *discovery*, the broadcast that finds the servers that wait to be provisioned: at
+//! regular intervals, on request and after failures. Requests during a discovery are combined into one.
 
 use std::time::{Duration, Instant};
 
@@ -8,8 +8,8 @@ use quartermaster_runtime::backoff::Backoff;
 /// The delay after a failed discovery. It doubles with each further failure, up to the interval.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// After a startup event, the next discovery happens within this fraction of the interval (1/4): the event may be forged, or
-/// others may have been lost.
+/// After a startup event, the next discovery happens within this fraction of the interval (1/4): the event
+/// may be forged, or others may have been lost.
 const SOONER: u32 = 4;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,6 +40,7 @@ pub enum Effect {
 pub struct DiscoveryPlan {
     interval: Duration,
     is_running: bool,
+    /// The reason of the first request that is waiting for a discovery.
     requested: Option<&'static str>,
     failures: u32,
     last_start: Option<Instant>,
@@ -59,7 +60,9 @@ impl DiscoveryPlan {
 
     /// Handles the startup event of a server. Returns true if [`Self::due`] is earlier now.
     pub(crate) fn note_start(&mut self) -> bool {
-        let due = self.last_start.map_or(self.due, |last_start| last_start + self.interval / SOONER);
+        let Some(last_start) = self.last_start else { return false };
+
+        let due = last_start + self.interval / SOONER;
         let sooner = due < self.due;
         self.due = self.due.min(due);
         sooner
@@ -90,16 +93,14 @@ impl DiscoveryPlan {
                 }
             }
         }
+
         if self.is_running || paused {
             return Effect::Nothing;
         }
-        match self.requested.take() {
-            Some(cause) => {
-                self.is_running = true;
-                self.last_start = Some(now);
-                Effect::Start(cause)
-            }
-            None => Effect::Nothing,
-        }
+
+        let Some(cause) = self.requested.take() else { return Effect::Nothing };
+        self.is_running = true;
+        self.last_start = Some(now);
+        Effect::Start(cause)
     }
 }

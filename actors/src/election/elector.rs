@@ -1,5 +1,13 @@
-//! The task that takes part in the leader election: sends the requests of the plan to the broker and reports changes of
-//! leadership.
+//! The task that takes part in the leader election: sends the requests of the plan to the broker and reports
+//! changes of leadership.
+//!
+//! The leader is the instance that keeps renewing a key in a bucket. [`ElectionPlan`] decides, without I/O,
+//! when to write that key. This task also listens to the writes of the others, to learn who leads.
+//!
+//! Each write names the revision that it replaces (`after`, 0 for a missing key), so only one of several
+//! competing writes succeeds. An instance leads after two successes in a row, because the connection may be
+//! lost right after the first. All delays between attempts are multiplied by `scale`, which is 1 outside of
+//! tests.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,20 +22,24 @@ use super::{ElectionShared, ElectionSnapshot, ElectionState, ElectorSettings, Kn
 use crate::link::{CasKey, ReceivedMessage, listen, retry_wait};
 
 /// Delay between the second successful write and acting as the leader.
-const SETTLE: Duration = Duration::from_millis(200);
+const SETTLE_DELAY: Duration = Duration::from_millis(200);
 
-/// The longest random delay before the first attempt, so that instances started together don't compete at the same time.
+/// The longest random delay before the first attempt, so that instances started together don't compete at the
+/// same time.
 const MAX_SPLAY: Duration = Duration::from_secs(5);
 
-/// The last entry of the backoff table that candidates use: 5 s. A failed attempt costs the broker almost nothing, and longer
-/// delays would only extend the time without a leader.
-const LAST_ENTRY: usize = 10;
+/// The last entry of the backoff table that candidates use: 5 s. A failed attempt costs the broker almost
+/// nothing, and longer delays would only extend the time without a leader.
+const LAST_BACKOFF_ENTRY: usize = 10;
 
 /// A candidate makes at least two attempts in this time.
 const HEARD_WITHIN: Duration = Duration::from_secs(15);
 
 /// Timeout for telling the other instances that they may take over.
 const OFFER_WITHIN: Duration = Duration::from_secs(1);
+
+/// The length to which the names of other instances are truncated.
+const MAX_NAME: usize = 255;
 
 /// Sent by a stopping leader to the other Quartermaster instances.
 #[derive(serde::Serialize, serde::Deserialize)]
@@ -45,10 +57,12 @@ pub(super) async fn take_part(shared: Arc<ElectionShared>) -> Result<(), String>
     let ElectorSettings { key, link, control, scale, .. } = &shared.settings;
     // An earlier run of this task may have been the leader, but this one has won nothing yet.
     control.lead(false);
+
     let mut elector = Elector { shared: &shared, plan: ElectionPlan::new(), leader: None, is_asking: false };
     let mut leaving = shared.leaving.subscribe();
     let mut messages = listen(link.watch_client(), vec![key.subject(), offer_subject(key)]);
     let mut next = due_after(MAX_SPLAY.mul_f64(rand::random::<f64>() * scale));
+
     loop {
         tokio::select! {
             biased;
@@ -56,14 +70,18 @@ pub(super) async fn take_part(shared: Arc<ElectionShared>) -> Result<(), String>
             _ = leaving.wait_for(|leaving| *leaving), if !elector.is_asking => break,
             input = &mut next => next = elector.step(input),
             Some(message) = messages.next() => {
-                if elector.handle_message(&message) && !elector.is_asking {
+                let should_campaign = elector.handle_message(&message);
+                if should_campaign && !elector.is_asking {
                     next = elector.step(PlanInput::Due);
                 }
             }
         }
     }
-    shared.handed_over.send_replace(Some(elector.resign().await));
-    // The status still shows who leads. This stream never ends.
+
+    let has_notified = elector.resign().await;
+    shared.handed_over.send_replace(Some(has_notified));
+
+    // Keep listening, so that the status still shows who leads. This stream never ends.
     while let Some(message) = messages.next().await {
         elector.handle_message(&message);
     }
@@ -83,23 +101,28 @@ impl<'a> Elector<'a> {
     fn step(&mut self, input: PlanInput) -> NextInput<'a> {
         let ElectorSettings { key, value, limit, scale, link, control, until, recorder } =
             &self.shared.settings;
+
         let PlanOutput { request, wake, lead } = self.plan.handle(input, Instant::now().into_std());
         match lead {
             Some(true) => recorder.leadership_won(),
             Some(false) => recorder.leadership_lost(),
             None => {}
         }
-        // Do this before anybody learns that this instance leads.
+
+        // This instance may only act as the leader `until` this deadline, so it has to be extended before
+        // anybody learns that it leads.
         if let Some(end) = self.plan.holds_until() {
             until.extend(end.into());
         }
         control.lead(self.plan.leads());
         self.publish();
+
         self.is_asking = request.is_some();
         match request {
             Some(BucketRequest::Open) => link.cas_ttl(key, *limit).map(PlanInput::Opened).boxed_local(),
             Some(BucketRequest::Write { after }) => {
-                recorder.campaigned(self.plan.state() != ElectionState::Candidate);
+                let is_renewal = self.plan.state() != ElectionState::Candidate;
+                recorder.campaigned(is_renewal);
                 link.cas_write(key, value.as_bytes(), after, *limit).map(PlanInput::Written).boxed_local()
             }
             None => {
@@ -110,17 +133,20 @@ impl<'a> Elector<'a> {
         }
     }
 
-    /// Gives up leadership and tells the other instances the revision that they have to overwrite. Returns false if that fails.
-    /// The key is not deleted: for instances of the Choria Provisioner, it expires as usual.
+    /// Gives up leadership and tells the other instances the revision that they have to overwrite. Returns
+    /// false if that fails. The key is not deleted: for instances of the Choria Provisioner, it expires as
+    /// usual.
     async fn resign(&mut self) -> bool {
         let ElectorSettings { key, value, link, control, recorder, .. } = &self.shared.settings;
-        let led = self.plan.leads();
+        let was_leader = self.plan.leads();
         let Some(seq) = self.plan.resign() else { return true };
+
         control.lead(false);
         self.publish();
-        if led {
+        if was_leader {
             recorder.leadership_handed_over();
         }
+
         let offer = serde_json::to_vec(&Offer { by: value.clone(), seq }).unwrap_or_default();
         link.publish_and_flush(offer_subject(key), offer, OFFER_WITHIN).await
     }
@@ -129,15 +155,13 @@ impl<'a> Elector<'a> {
     fn handle_message(&mut self, message: &ReceivedMessage) -> bool {
         let ElectorSettings { key, value, .. } = &self.shared.settings;
         if message.subject == offer_subject(key) {
-            let offer = serde_json::from_slice::<Offer>(&message.payload).ok();
-            let Some(Offer { by, seq }) = offer.filter(|offer| offer.by != *value) else { return false };
-            let by = escape_bounded(&by, 255);
-            tracing::info!(component = "election", by, "the leader is stopping and hands over leadership");
-            return self.plan.offer(seq);
+            return self.handle_offer(&message.payload);
         }
 
-        let name = escape_bounded(&String::from_utf8_lossy(&message.payload), 255);
-        if !name.is_empty() && message.payload != value.as_bytes() {
+        let name = escape_bounded(&String::from_utf8_lossy(&message.payload), MAX_NAME);
+        let is_other_instance = !name.is_empty() && message.payload != value.as_bytes();
+        if is_other_instance {
+            // If it isn't heard again by then, operators see it listed as missing.
             self.shared.attendance.expect_by(&name, Instant::now() + self.plan.ttl().max(HEARD_WITHIN));
         }
 
@@ -148,13 +172,27 @@ impl<'a> Elector<'a> {
         false
     }
 
+    /// Handles the offer of a stopping leader. Returns true if this instance should try to take over.
+    fn handle_offer(&mut self, payload: &[u8]) -> bool {
+        let Ok(Offer { by, seq }) = serde_json::from_slice::<Offer>(payload) else { return false };
+        let is_own = by == self.shared.settings.value;
+        if is_own {
+            return false;
+        }
+
+        let by = escape_bounded(&by, MAX_NAME);
+        tracing::info!(component = "election", by, "the leader is stopping and hands over leadership");
+        self.plan.offer(seq)
+    }
+
     /// Handles a renewal of the leader's key.
     fn handle_renewal(&mut self, name: &str) {
         let ElectorSettings { value, recorder, .. } = &self.shared.settings;
         let now = Instant::now();
         self.plan.hear(now.into_std());
-        let own = name == value;
-        let known = KnownLeader::heard(self.leader.as_ref(), name, own, self.plan.ttl(), now);
+
+        let is_own = name == value;
+        let known = KnownLeader::heard(self.leader.as_ref(), name, is_own, self.plan.ttl(), now);
         let is_new = known.is_new(self.leader.as_ref());
         recorder.leader_heard(&known.name, is_new, known.since, known.heard + known.ttl);
         self.leader = Some(known);
@@ -165,9 +203,11 @@ impl<'a> Elector<'a> {
     fn publish(&self) {
         let snapshot = &self.shared.snapshot;
         let trouble = self.plan.trouble();
-        if let Some(trouble) = trouble.filter(|new| snapshot.borrow().trouble.as_deref() != Some(*new)) {
+        let has_changed = snapshot.borrow().trouble.as_deref() != trouble;
+        if has_changed && let Some(trouble) = trouble {
             tracing::warn!(component = "election", "the leader election does not work: {trouble}");
         }
+
         snapshot.send_replace(ElectionSnapshot {
             state: self.plan.state(),
             campaigns: self.plan.campaigns(),
@@ -188,11 +228,12 @@ fn due_after<'a>(wait: Duration) -> NextInput<'a> {
     tokio::time::sleep(wait).map(|()| PlanInput::Due).boxed_local()
 }
 
-/// Converts a wait of the plan to a duration. `random` is uniform over the range of `u32`.
+/// Converts a wait of the plan to a duration, with the backoff table that is also used for reconnects.
+/// `random` is uniform over the range of `u32`.
 pub(super) fn wait_for(wait: PlanWait, random: u32) -> Duration {
     match wait {
-        PlanWait::Settle => SETTLE,
-        PlanWait::Table(entry) => retry_wait(entry.min(LAST_ENTRY), random),
+        PlanWait::Settle => SETTLE_DELAY,
+        PlanWait::Table(entry) => retry_wait(entry.min(LAST_BACKOFF_ENTRY), random),
         PlanWait::None => Duration::ZERO,
     }
 }

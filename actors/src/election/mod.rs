@@ -1,7 +1,9 @@
-//! Leader election among several instances, compatible with the Choria Provisioner: the leader is the instance that keeps
-//! renewing a key in a bucket. Instances of the Choria Provisioner may take part in the same election. A leader that stops tells
-//! the other Quartermaster instances the revision of its last write, so that one of them can take over without waiting for the
-//! key to expire.
+//! Leader election among several instances, compatible with the Choria Provisioner: the leader is the
+//! instance that keeps renewing a key in a bucket. Instances of the Choria Provisioner may take part in the
+//! same election. A leader that stops tells the other Quartermaster instances the revision of its last write,
+//! so that one of them can take over without waiting for the key to expire.
+//!
+//! This file has the handle and what it reports. `plan.rs` has the rules, and `elector.rs` runs them.
 
 mod elector;
 mod plan;
@@ -58,7 +60,9 @@ impl ElectorSettings {
             bucket: "CHORIA_LEADER_ELECTION".to_owned(),
             key: "provisioner".to_owned(),
         };
+        // A character has up to four bytes.
         let value = identity.chars().take(MAX_VALUE / 4).collect();
+
         Self { key, value, limit: Duration::from_secs(5), scale: 1.0, link, control, until, recorder }
     }
 }
@@ -67,6 +71,7 @@ impl ElectorSettings {
 struct ElectionShared {
     settings: ElectorSettings,
     snapshot: watch::Sender<ElectionSnapshot>,
+    /// By when each other instance has to be heard again, or else counts as missing.
     attendance: Attendance,
     /// Tells the task to hand over. Has a receiver only while the task runs.
     leaving: watch::Sender<bool>,
@@ -96,11 +101,15 @@ impl ElectionHandle {
         task("election", policy, move || elector::take_part(Arc::clone(&shared)))
     }
 
-    /// Gives up leadership, if held, and stops taking part. Returns false if the other instances could not be notified.
+    /// Gives up leadership, if held, and stops taking part. Returns false if the other instances could not be
+    /// notified.
     pub async fn hand_over(&self, limit: Duration) -> bool {
-        if self.0.leaving.send(true).is_err() {
+        let requested = self.0.leaving.send(true);
+        if requested.is_err() {
+            // The task is not running.
             return false;
         }
+
         let mut handed_over = self.0.handed_over.subscribe();
         let answer = tokio::time::timeout(limit, handed_over.wait_for(Option::is_some)).await;
         matches!(answer, Ok(Ok(notified)) if *notified == Some(true))
@@ -123,7 +132,8 @@ pub enum ElectionState {
     /// Tries to become the leader.
     #[default]
     Candidate,
-    /// Has written the key but doesn't act as the leader yet.
+    /// Has written the key once. It only leads after a second write, because the connection may be lost right
+    /// after the first.
     Winning,
     /// Acts as the leader.
     Leader,
@@ -168,8 +178,11 @@ impl KnownLeader {
     /// Updates the known leader after a renewal by `name`.
     #[must_use]
     fn heard(known: Option<&Self>, name: &str, own: bool, ttl: Duration, now: Instant) -> Self {
-        let since =
-            known.filter(|known| known.name == name && known.is_current(now)).map(|known| known.since);
-        Self { name: name.to_owned(), own, since: since.unwrap_or(now), heard: now, ttl }
+        let since = match known {
+            Some(known) if known.name == name && known.is_current(now) => known.since,
+            _ => now,
+        };
+
+        Self { name: name.to_owned(), own, since, heard: now, ttl }
     }
 }

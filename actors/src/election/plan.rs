@@ -1,13 +1,15 @@
-//! The rules of the election. Does no I/O: time is an argument.
+//! The rules of the leader election, in which instances compete for one key in a bucket whose values expire.
+//! This is a state machine without I/O: `elector.rs` makes the requests, and passes in results and the time.
 //!
-//! An instance leads after two successful writes in a row, until the first write that fails. It needs two because the connection
-//! may be lost right after the first.
+//! An instance leads after two successful writes in a row, until the first write that fails. It needs two
+//! because the connection may be lost right after the first.
 //!
-//! A candidate creates the key, which works once the last leader's value has expired. In two cases it replaces the last write
-//! instead, naming its revision, so that a write by anybody else in between leads to a conflict:
+//! A candidate creates the key, which works once the last leader's value has expired. In two cases it
+//! replaces the last write instead, naming its revision, so that a write by anybody else in between leads to
+//! a conflict:
 //! - After a failure other than a conflict, the key may still hold the candidate's own write.
-//! - When the value has expired, the broker may have put a delete marker in its place (`subject_delete_marker_ttl` of the
-//!   stream). The marker blocks creation until it expires as well.
+//! - When the value has expired, the broker may have put a delete marker in its place
+//!   (`subject_delete_marker_ttl` of the stream). The marker blocks creation until it expires as well.
 
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
@@ -37,6 +39,7 @@ pub enum PlanWait {
 /// An event for the plan.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PlanInput {
+    /// The wait that the plan asked for is over.
     Due,
     /// The TTL of the bucket, or why it could not be read.
     Opened(Result<Duration, CasFault>),
@@ -86,12 +89,17 @@ pub struct ElectionPlan {
     phase: ElectionPhase,
     /// The revision that the next write replaces. If `None`, the key is created.
     seq: Option<u64>,
-    tries: usize,
+    /// Number of failures since the last successful write. It selects the backoff.
+    failures: usize,
     campaigns: u64,
     ttl: Duration,
-    asked: Option<Instant>,
+    /// When the latest write was sent.
+    sent_at: Option<Instant>,
+    /// When the last successful write was sent. A failure clears it.
     last_write: Option<Instant>,
+    /// The revision of a stopping leader's last write. It may be replaced without waiting for its expiry.
     offered: Option<u64>,
+    /// Since when no leader was heard.
     quiet_since: Option<Instant>,
     trouble: Option<String>,
 }
@@ -102,10 +110,10 @@ impl ElectionPlan {
         Self {
             phase: ElectionPhase::Unopened,
             seq: None,
-            tries: 0,
+            failures: 0,
             campaigns: 0,
             ttl: Duration::from_mins(1),
-            asked: None,
+            sent_at: None,
             last_write: None,
             offered: None,
             quiet_since: None,
@@ -125,7 +133,8 @@ impl ElectionPlan {
         self.state() == ElectionState::Leader
     }
 
-    /// Until when no other instance can get the key: three quarters of the TTL, counted from when the last write was sent.
+    /// Until when no other instance can get the key: three quarters of the TTL, counted from when the last
+    /// write was sent.
     pub(crate) fn holds_until(&self) -> Option<Instant> {
         self.last_write.map(|at| at + self.ttl * 3 / 4)
     }
@@ -145,14 +154,15 @@ impl ElectionPlan {
         self.ttl
     }
 
-    /// Handles the announcement of a stopping leader. `seq` is the revision of its last write; whoever replaces it becomes the
-    /// leader. Returns true if the next attempt should be made at once.
+    /// Handles the announcement of a stopping leader. `seq` is the revision of its last write; whoever
+    /// replaces it becomes the leader. Returns true if the next attempt should be made at once.
     pub fn offer(&mut self, seq: u64) -> bool {
-        let wanted = self.phase <= ElectionPhase::Candidate;
-        if wanted {
-            self.offered = Some(seq);
+        if self.holds_key() {
+            return false;
         }
-        wanted
+
+        self.offered = Some(seq);
+        true
     }
 
     /// Handles a renewal by the leader.
@@ -160,12 +170,16 @@ impl ElectionPlan {
         self.quiet_since = Some(now);
     }
 
-    /// Gives up leadership. Returns the revision of the last write for the other instances, or `None` if the key isn't ours.
+    /// Gives up leadership. Returns the revision of the last write for the other instances, or `None` if the
+    /// key isn't ours.
     pub(crate) fn resign(&mut self) -> Option<u64> {
-        let seq = self.seq.take().filter(|_| self.phase >= ElectionPhase::Won);
+        let last_revision = if self.holds_key() { self.seq } else { None };
+
+        self.seq = None;
         self.phase = ElectionPhase::Candidate;
         self.last_write = None;
-        seq
+
+        last_revision
     }
 
     /// Handles an input and returns the next step.
@@ -189,10 +203,12 @@ impl ElectionPlan {
     }
 
     fn due(&mut self, now: Instant) -> PlanOutput {
-        // If the process was suspended or the thread blocked, the last write may be so old that another instance leads by now.
+        // If the process was suspended or the thread blocked, the last write may be so old that another
+        // instance leads by now.
         if self.is_stale(now) {
             return self.failed(&suspended(), now);
         }
+
         let after = match self.phase {
             ElectionPhase::Unopened => {
                 return PlanOutput { request: Some(BucketRequest::Open), wake: None, lead: None };
@@ -207,67 +223,95 @@ impl ElectionPlan {
             }
             ElectionPhase::Won | ElectionPhase::Leading => self.seq,
         };
-        self.asked = Some(now);
+
+        self.sent_at = Some(now);
         let after = after.unwrap_or(0);
         PlanOutput { request: Some(BucketRequest::Write { after }), wake: None, lead: None }
     }
 
     fn written(&mut self, seq: u64, now: Instant) -> PlanOutput {
-        self.tries = 0;
+        self.failures = 0;
         self.trouble = None;
         self.quiet_since = None;
+
         // Count from when it was sent: the response may have been waiting while this process was suspended.
-        self.last_write = Some(self.asked.unwrap_or(now));
+        self.last_write = Some(self.sent_at.unwrap_or(now));
         self.seq = Some(seq);
         self.phase = match self.phase {
             ElectionPhase::Unopened | ElectionPhase::Candidate => ElectionPhase::Won,
             ElectionPhase::Won | ElectionPhase::Settling => ElectionPhase::Settling,
             ElectionPhase::Leading => ElectionPhase::Leading,
         };
-        let wake = if self.phase == ElectionPhase::Settling { PlanWait::Settle } else { PlanWait::Table(0) };
+
         if self.is_stale(now) {
             return self.failed(&suspended(), now);
         }
+
+        let wake = if self.phase == ElectionPhase::Settling { PlanWait::Settle } else { PlanWait::Table(0) };
         PlanOutput { request: None, wake: Some(wake), lead: None }
     }
 
     fn failed(&mut self, fault: &CasFault, now: Instant) -> PlanOutput {
-        let led = self.leads();
-        (self.phase, self.trouble) = match fault {
-            CasFault::Conflict { last } => {
-                let quiet = now.saturating_duration_since(*self.quiet_since.get_or_insert(now));
-                // The last leader's value has expired, so the last write is a delete marker. If a leader is alive but can't be
-                // heard, it has renewed the key before the next attempt, which then ends in a conflict.
-                self.seq = last.filter(|_| quiet > self.ttl);
-                (ElectionPhase::Candidate, self.overdue(quiet))
-            }
+        let lead = if self.leads() { Some(false) } else { None };
+
+        match fault {
+            CasFault::Conflict { last } => self.handle_conflict(*last, now),
+            // The write may have got lost on its way, so `seq` is kept for the next attempt.
             CasFault::Other(_) if self.phase != ElectionPhase::Unopened => {
-                (ElectionPhase::Candidate, Some(fault.to_string()))
+                self.phase = ElectionPhase::Candidate;
+                self.trouble = Some(fault.to_string());
             }
             CasFault::NoBucket { .. } | CasFault::Other(_) => {
-                (ElectionPhase::Unopened, Some(fault.to_string()))
+                self.phase = ElectionPhase::Unopened;
+                self.trouble = Some(fault.to_string());
             }
-        };
+        }
         self.last_write = None;
-        self.tries = self.tries.saturating_add(1);
-        let wake = if self.offered.is_some() { PlanWait::None } else { PlanWait::Table(self.tries) };
-        PlanOutput { request: None, wake: Some(wake), lead: led.then_some(false) }
+        self.failures = self.failures.saturating_add(1);
+
+        let wake = if self.offered.is_some() { PlanWait::None } else { PlanWait::Table(self.failures) };
+        PlanOutput { request: None, wake: Some(wake), lead }
     }
 
-    /// Describes the problem if the key still exists although no leader was heard for `quiet`, which is longer than the TTL.
+    /// Handles a write that found another revision than it expected. The broker may say which one it found.
+    fn handle_conflict(&mut self, last_revision: Option<u64>, now: Instant) {
+        let quiet_since = *self.quiet_since.get_or_insert(now);
+        let quiet = now.saturating_duration_since(quiet_since);
+
+        // If the last leader's value has expired, the last write is a delete marker. A leader that is alive
+        // but can't be heard renews the key before the next attempt, which then ends in a conflict.
+        let has_expired = quiet > self.ttl;
+        self.seq = if has_expired { last_revision } else { None };
+
+        self.phase = ElectionPhase::Candidate;
+        self.trouble = self.overdue(quiet);
+    }
+
+    /// Describes the problem if the key still exists although no leader was heard for `quiet`, which is
+    /// longer than the TTL.
     fn overdue(&self, quiet: Duration) -> Option<String> {
-        (quiet > self.ttl + OVERDUE).then(|| {
-            let (quiet, ttl) = (quiet.as_secs(), self.ttl.as_secs());
-            format!(
-                "no leader has been active for {quiet} s, but the key of the last one still exists although \
-                 it should expire after {ttl} s; check the bucket on every broker"
-            )
-        })
+        let tolerated = self.ttl + OVERDUE;
+        if quiet <= tolerated {
+            return None;
+        }
+
+        // The text must not change while the problem lasts, because each new text is logged.
+        let tolerated = tolerated.as_secs();
+        let ttl = self.ttl.as_secs();
+        Some(format!(
+            "no leader has been active for over {tolerated} s, but the key of the last one still exists \
+             although it should expire after {ttl} s; check the bucket on every broker"
+        ))
+    }
+
+    /// Whether this instance has won the key, even if it doesn't act as the leader yet.
+    fn holds_key(&self) -> bool {
+        self.phase >= ElectionPhase::Won
     }
 
     /// Whether the last write is so old that the key may expire soon.
     fn is_stale(&self, now: Instant) -> bool {
-        self.phase >= ElectionPhase::Won && self.holds_until().is_some_and(|until| now >= until)
+        self.holds_key() && self.holds_until().is_some_and(|until| now >= until)
     }
 }
 

@@ -5,12 +5,13 @@ use super::plan::{BucketRequest, ElectionPlan, PlanInput, PlanOutput, PlanWait};
 use super::{ElectionState, KnownLeader};
 use crate::link::CasFault;
 
-struct Bench {
+/// The election plan of one instance, with a manual clock.
+struct ClockedElection {
     plan: ElectionPlan,
     now: Instant,
 }
 
-impl Bench {
+impl ClockedElection {
     /// An instance that has opened a bucket with a TTL of one minute and is about to write.
     fn candidate() -> Self {
         let mut bench = Self { plan: ElectionPlan::new(), now: Instant::now() };
@@ -53,7 +54,7 @@ fn timeout() -> CasFault {
 
 #[test]
 fn leadership_needs_two_writes_and_a_delay() {
-    let mut bench = Bench::candidate();
+    let mut bench = ClockedElection::candidate();
     let first = bench.feed(PlanInput::Written(Ok(7)));
     assert_eq!((first.lead, first.wake), (None, Some(PlanWait::Table(0))));
     assert_eq!(bench.plan.state(), ElectionState::Winning);
@@ -68,7 +69,7 @@ fn leadership_needs_two_writes_and_a_delay() {
 
 #[test]
 fn a_leader_renews_from_its_own_revision() {
-    let mut bench = Bench::leader();
+    let mut bench = ClockedElection::leader();
     for seq in 8..12 {
         assert_eq!(bench.feed(PlanInput::Due).request, Some(BucketRequest::Write { after: seq }));
         let step = bench.feed(PlanInput::Written(Ok(seq + 1)));
@@ -79,7 +80,7 @@ fn a_leader_renews_from_its_own_revision() {
 #[test]
 fn any_failed_write_ends_leadership_at_once() {
     for fault in [conflict(), timeout(), CasFault::NoBucket { bucket: "B".to_owned() }] {
-        let mut bench = Bench::leader();
+        let mut bench = ClockedElection::leader();
         bench.feed(PlanInput::Due);
         assert_eq!(bench.fail(fault.clone()).lead, Some(false), "{fault:?}");
         assert!(!bench.plan.leads());
@@ -88,7 +89,7 @@ fn any_failed_write_ends_leadership_at_once() {
 
 #[test]
 fn after_a_conflict_a_lost_leader_is_an_ordinary_candidate() {
-    let mut bench = Bench::leader();
+    let mut bench = ClockedElection::leader();
     bench.feed(PlanInput::Due);
     bench.fail(conflict());
     assert_eq!(bench.feed(PlanInput::Due).request, Some(BucketRequest::Write { after: 0 }));
@@ -96,12 +97,12 @@ fn after_a_conflict_a_lost_leader_is_an_ordinary_candidate() {
 
 #[test]
 fn after_a_timeout_the_own_revision_is_replaced_but_two_writes_are_needed_again() {
-    let mut bench = Bench::leader();
+    let mut bench = ClockedElection::leader();
     bench.feed(PlanInput::Due);
     bench.fail(timeout());
     assert_eq!(bench.feed(PlanInput::Due).request, Some(BucketRequest::Write { after: 8 }));
     assert_eq!(bench.feed(PlanInput::Written(Ok(9))).lead, None, "one write is not enough again");
-    let mut bench = Bench::leader();
+    let mut bench = ClockedElection::leader();
     bench.feed(PlanInput::Due);
     bench.fail(timeout());
     bench.feed(PlanInput::Due);
@@ -115,7 +116,7 @@ fn after_a_timeout_the_own_revision_is_replaced_but_two_writes_are_needed_again(
 
 #[test]
 fn the_backoff_of_candidates_grows() {
-    let mut bench = Bench::candidate();
+    let mut bench = ClockedElection::candidate();
     for tries in 1..=50 {
         assert_eq!(bench.fail(conflict()).wake, Some(PlanWait::Table(tries)));
         bench.feed(PlanInput::Due);
@@ -126,7 +127,7 @@ fn the_backoff_of_candidates_grows() {
 
 #[test]
 fn a_missing_bucket_is_reported_and_retried() {
-    let mut bench = Bench { plan: ElectionPlan::new(), now: Instant::now() };
+    let mut bench = ClockedElection { plan: ElectionPlan::new(), now: Instant::now() };
     bench.feed(PlanInput::Due);
     bench.feed(PlanInput::Opened(Err(CasFault::NoBucket { bucket: "CHORIA_LEADER_ELECTION".to_owned() })));
     assert!(bench.plan.trouble().is_some_and(|trouble| trouble.contains("CHORIA_LEADER_ELECTION")));
@@ -137,7 +138,7 @@ fn a_missing_bucket_is_reported_and_retried() {
 
 #[test]
 fn the_own_revision_survives_a_missing_bucket() {
-    let mut bench = Bench::leader();
+    let mut bench = ClockedElection::leader();
     bench.feed(PlanInput::Due);
     bench.fail(CasFault::NoBucket { bucket: "B".to_owned() });
     bench.feed(PlanInput::Due);
@@ -147,10 +148,10 @@ fn the_own_revision_survives_a_missing_bucket() {
 
 #[test]
 fn a_suspended_leader_gives_up_before_its_next_write() {
-    let mut bench = Bench::leader();
+    let mut bench = ClockedElection::leader();
     bench.now += Duration::from_secs(44);
     assert_eq!(bench.feed(PlanInput::Due).lead, None, "still within three quarters of the minute");
-    let mut bench = Bench::leader();
+    let mut bench = ClockedElection::leader();
     bench.now += Duration::from_secs(45);
     let step = bench.feed(PlanInput::Due);
     assert_eq!((step.lead, step.request), (Some(false), None));
@@ -158,7 +159,7 @@ fn a_suspended_leader_gives_up_before_its_next_write() {
 
 #[test]
 fn the_lease_starts_when_the_write_was_sent() {
-    let mut bench = Bench::leader();
+    let mut bench = ClockedElection::leader();
     bench.feed(PlanInput::Due);
     let asked = bench.now;
     bench.now += Duration::from_mins(2);
@@ -170,7 +171,7 @@ fn the_lease_starts_when_the_write_was_sent() {
 #[test]
 fn a_bucket_without_a_usable_ttl_is_rejected() {
     for ttl in [Duration::ZERO, Duration::from_hours(2)] {
-        let mut bench = Bench { plan: ElectionPlan::new(), now: Instant::now() };
+        let mut bench = ClockedElection { plan: ElectionPlan::new(), now: Instant::now() };
         bench.feed(PlanInput::Due);
         assert_eq!(bench.feed(PlanInput::Opened(Ok(ttl))).request, None);
         assert!(bench.plan.trouble().is_some_and(|trouble| trouble.contains("the bucket has a TTL of")));
@@ -193,7 +194,7 @@ fn candidates_try_at_least_every_five_seconds_on_average() {
 
 #[test]
 fn an_offer_is_accepted_with_the_offered_revision() {
-    let mut bench = Bench::candidate();
+    let mut bench = ClockedElection::candidate();
     bench.fail(conflict());
     assert!(bench.plan.offer(41), "nothing is under way, so now");
     assert_eq!(bench.feed(PlanInput::Due).request, Some(BucketRequest::Write { after: 41 }));
@@ -203,7 +204,7 @@ fn an_offer_is_accepted_with_the_offered_revision() {
 
 #[test]
 fn an_offer_during_a_write_is_accepted_right_after_it() {
-    let mut bench = Bench::candidate();
+    let mut bench = ClockedElection::candidate();
     bench.plan.offer(41);
     assert_eq!(bench.fail(conflict()).wake, Some(PlanWait::None));
     assert_eq!(bench.feed(PlanInput::Due).request, Some(BucketRequest::Write { after: 41 }));
@@ -213,16 +214,16 @@ fn an_offer_during_a_write_is_accepted_right_after_it() {
 
 #[test]
 fn a_leader_ignores_offers_and_resigns_once() {
-    let mut bench = Bench::leader();
+    let mut bench = ClockedElection::leader();
     assert!(!bench.plan.offer(41));
     assert_eq!(bench.plan.resign(), Some(8));
     assert_eq!((bench.plan.resign(), bench.plan.leads()), (None, false));
-    assert_eq!(Bench::candidate().plan.resign(), None);
+    assert_eq!(ClockedElection::candidate().plan.resign(), None);
 }
 
 #[test]
 fn a_delete_marker_is_replaced_after_the_ttl() {
-    let mut bench = Bench::candidate();
+    let mut bench = ClockedElection::candidate();
     bench.plan.hear(bench.now);
     bench.now += Duration::from_mins(1);
     bench.fail(conflict());
@@ -245,7 +246,7 @@ fn a_delete_marker_is_replaced_after_the_ttl() {
 
 #[test]
 fn a_key_that_does_not_expire_is_reported() {
-    let mut bench = Bench::candidate();
+    let mut bench = ClockedElection::candidate();
     let mut fail_after = |seconds| {
         bench.now += Duration::from_secs(seconds);
         bench.fail(conflict());
@@ -253,7 +254,9 @@ fn a_key_that_does_not_expire_is_reported() {
     };
     assert_eq!(fail_after(0), None);
     assert_eq!(fail_after(90), None, "a minute of life and half a minute of margin");
-    assert!(fail_after(1).is_some_and(|said| said.contains("no leader has been active for 91 s")));
+    let trouble = fail_after(1).unwrap();
+    assert!(trouble.contains("no leader has been active for over 90 s"), "{trouble}");
+    assert_eq!(fail_after(5), Some(trouble), "another text would be logged again");
     bench.plan.hear(bench.now);
     bench.fail(conflict());
     assert_eq!(bench.plan.trouble(), None);

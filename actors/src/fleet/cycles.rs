@@ -1,4 +1,9 @@
 //! Starts the actors of cycles, monitors them and their threads, and handles their results.
+//!
+//! A *cycle* is one attempt to provision one server, and runs in a [`HostProvisioner`]. These actors share a
+//! few threads. The *keeper*, which owns them, pings both, and retries the server if its actor or thread
+//! stops answering. The *roster* holds each waiting server's state and decides whose cycle starts, and the
+//! *journal* keeps that on disk.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -9,6 +14,7 @@ use actix::{Actor, ActorFutureExt, Addr, AsyncContext, Context, Handler};
 use actix_rt::Arbiter;
 use futures::future::join_all;
 use quartermaster_proto::choria::Identity;
+use quartermaster_providers::steps::StepLog;
 use quartermaster_runtime::supervise::{ChildExited, ChildId, ExitCause, ExitNotice, Ping};
 use rand::RngExt;
 use tokio::time::{sleep, timeout};
@@ -23,27 +29,33 @@ use crate::model::{CycleError, CycleOutcome};
 const MISSED_PINGS: u32 = 3;
 
 impl FleetKeeper {
+    /// Starts the cycle that the roster has let in with this `admission`.
     pub(super) fn start_cycle(&mut self, admission: Admission, ctx: &mut Context<Self>) {
         let Admission { identity, cycle, attempt, decision, commitment, waited } = admission;
         let context = self.settings.cycles.clone();
         let clocks = self.clocks();
+
         let (server, steps) = {
             let mut roster = self.roster();
-            // Create a step log in the roster only if steps are enabled. Otherwise use an existing one.
-            let known = roster.get(&identity).and_then(|entry| entry.steps.clone());
-            let steps = match known {
+            let existing = roster.get(&identity).and_then(|entry| entry.steps.clone());
+            let steps = match existing {
+                Some(log) => log,
                 None if context.settings.features.steps => roster.step_log(&identity),
-                known => known.unwrap_or_default(),
+                None => StepLog::default(),
             };
             (roster.saved(&identity, clocks), steps)
         };
+
         if let Some(server) = server {
             let started = CycleStarted { cycle, attempt, at_ms: clocks.wall_ms, server };
             context.journal.change(|journal| journal.start_cycle(identity.clone(), started));
         }
-        // One span per cycle. All log messages of the cycle are inside it, so they contain the host and the attempt.
+
+        // One span per cycle. All log messages of the cycle are inside it, so they contain the host and the
+        // attempt.
         let span = tracing::info_span!(parent: None, "cycle", host = %identity, attempt);
         span.in_scope(|| context.recorder.cycle_started(identity.as_str(), attempt, waited));
+
         let progress = CycleProgress::default();
         let address = ctx.address();
         let notice =
@@ -59,19 +71,28 @@ impl FleetKeeper {
             owner: address.recipient(),
             span: span.clone(),
         };
-        let thread = self.next_thread.checked_rem(self.threads.len()).unwrap_or_default();
+
+        let (addr, thread) = self.spawn_provisioner(start, notice);
+        self.running.insert(cycle, RunningCycle { addr, thread, unanswered: 0, progress, span });
+    }
+
+    /// Starts a cycle's actor on the next thread in turn. Also returns the number of that thread, which is 0
+    /// for the keeper's own.
+    fn spawn_provisioner(&mut self, start: CycleStart, notice: ExitNotice) -> (Addr<HostProvisioner>, u64) {
+        let index = self.next_thread.checked_rem(self.threads.len()).unwrap_or_default();
         self.next_thread = self.next_thread.wrapping_add(1);
-        let (addr, thread) = match self.threads.get(thread) {
+
+        match self.threads.get(index) {
             Some(thread) => {
                 let start = move |_: &mut Context<_>| HostProvisioner::new(start, notice);
                 (HostProvisioner::start_in_arbiter(&thread.arbiter.handle(), start), thread.number)
             }
             None => (HostProvisioner::new(start, notice).start(), 0),
-        };
-        self.running.insert(cycle, RunningCycle { addr, thread, unanswered: 0, progress, span });
+        }
     }
 
-    /// Handles the end of a cycle. `running` is `None` if the roster has replaced it.
+    /// Handles the end of a cycle. `running` is `None` if the cycle was already given up, for example because
+    /// it was stuck. Its late result is then ignored.
     fn end_cycle(
         &mut self,
         cycle: u64,
@@ -82,6 +103,7 @@ impl FleetKeeper {
         if let Some(RunningCycle { span, progress, .. }) = running {
             span.in_scope(|| self.record_end(cycle, &progress, outcome));
         }
+
         if !self.was_leading {
             // Another instance is the leader now, so this one must not continue the server later.
             self.forget_idle();
@@ -110,21 +132,29 @@ impl FleetKeeper {
         });
     }
 
-    /// Reports finished and abandoned provider steps to the journal and the log.
+    /// Reports finished and abandoned provider steps to the journal and the log. These steps change other
+    /// systems, such as DNS, and are stored for as long as they may have to be undone.
     pub(super) fn record_finished_steps(&self) {
         let finished = self.roster().take_finished_steps();
         let abandoned = self.roster().take_abandoned_steps();
         let context = &self.settings.cycles;
+
         if !finished.is_empty() {
-            context.journal.change(|journal| finished.iter().for_each(|host| journal.drop_steps(host)));
+            context.journal.change(|journal| {
+                for host in &finished {
+                    journal.drop_steps(host);
+                }
+            });
         }
+
         for AbandonedSteps { host, left } in abandoned {
-            for left in left {
-                context.recorder.step_given_up(host.as_str(), &left.to_string());
+            for step in left {
+                context.recorder.step_given_up(host.as_str(), &step.to_string());
             }
         }
     }
 
+    /// Tells the part that follows servers after their `configure` how the cycle has ended.
     pub(super) fn report_to_rollout(&self, identity: &Identity, outcome: &CycleOutcome) {
         let may_be_configured = self.roster().get(identity).is_some_and(RosterEntry::must_continue);
         self.rollout().census.cycle_ended(identity, outcome, may_be_configured);
@@ -132,40 +162,47 @@ impl FleetKeeper {
 
     /// Records the result of a cycle in the roster, the journal and the log.
     fn record_end(&self, cycle: u64, progress: &CycleProgress, outcome: CycleOutcome) {
-        let (now, random) = (now(), rand::rng().random());
-        // The helper's message for a deferral is not an error of the step.
+        let now = now();
+        let random = rand::rng().random();
+        // If the site's rules have only put the server off, their message is not an error of the step.
         progress.close(outcome.error().map(CycleError::message).as_deref(), now);
-        let (identity, attempt, began, after) = {
-            let mut roster = self.roster();
-            let Some(identity) = roster.host_of(cycle).cloned() else { return };
-            let Some(entry) = roster.get(&identity) else { return };
-            let (attempt, began) = (entry.attempt(), entry.state.since());
-            let after = roster.finish(cycle, outcome.clone(), now, random);
-            roster.complete_failure(&identity, progress, now);
-            (identity, attempt, began, after)
-        };
+
+        let mut roster = self.roster();
+        let Some(identity) = roster.host_of(cycle).cloned() else { return };
+        let Some(entry) = roster.get(&identity) else { return };
+        let attempt = entry.attempt();
+        let took = now.duration_since(entry.state.since());
+        let after = roster.finish(cycle, outcome.clone(), now, random);
+        roster.complete_failure(&identity, progress, now);
+        drop(roster);
+
         self.report_to_rollout(&identity, &outcome);
+
         let clocks = self.clocks();
-        let (journal, recorder) = (&self.settings.cycles.journal, &self.settings.cycles.recorder);
-        let (retry_in, serves) = match after {
+        let journal = &self.settings.cycles.journal;
+        let recorder = &self.settings.cycles.recorder;
+        let retry_in = match after {
+            // The roster no longer has this cycle.
             AfterCycle::Unknown => return,
+            // It did not answer and may not exist, so no attempt is recorded.
             AfterCycle::Gone => {
                 recorder.host_aged_out(identity.as_str());
                 return journal.change(|journal| journal.drop_vanished(identity, cycle));
             }
+            // It was refused its name, and too many such machines are listed already.
             AfterCycle::Unlisted => {
                 recorder.pending_dropped();
-                recorder.cycle_ended(identity.as_str(), &outcome, attempt, now.duration_since(began), None);
+                recorder.cycle_ended(identity.as_str(), &outcome, attempt, took, None);
                 return journal.change(|journal| journal.drop_vanished(identity, cycle));
             }
-            AfterCycle::Done { serves } => (None, serves),
-            AfterCycle::Retry { retry_in } => (retry_in, false),
-            AfterCycle::Requeued | AfterCycle::Elsewhere => (None, false),
+            AfterCycle::Retry { retry_in } => retry_in,
+            AfterCycle::Done { .. } | AfterCycle::Requeued | AfterCycle::Elsewhere => None,
         };
+
         if let Some(details) = progress.take_details() {
             journal.save_details(&identity, details);
         }
-        let took = now.duration_since(began);
+
         let record = AttemptRecord {
             ending: outcome.result(),
             cause: outcome.cause().map(str::to_owned),
@@ -174,27 +211,34 @@ impl FleetKeeper {
         };
         let saved = self.roster().saved(&identity, clocks);
         journal.change(|journal| journal.end_cycle(identity.clone(), &record, saved, clocks.wall_ms));
-        // Only after the cycle's end is recorded: otherwise the journal could contain an unfinished cycle without its
-        // steps.
+
+        // Only after the cycle's end is recorded: otherwise the journal could contain an unfinished cycle
+        // without its steps.
         self.record_finished_steps();
-        // The server may have started with its new configuration while the cycle was still waiting for a reply.
-        let is_done = matches!(after, AfterCycle::Done { .. }) && outcome.error().is_some();
-        let outcome = if is_done { CycleOutcome::AlreadyServing } else { outcome };
-        let (is_provisioned, is_failed) = (outcome == CycleOutcome::Provisioned, outcome.error().is_some());
-        self.settings.publish.send_if_modified(|snapshot| {
-            snapshot.provisioned += u64::from(is_provisioned);
-            snapshot.failed += u64::from(is_failed);
-            is_provisioned || is_failed
-        });
+
+        // The server may have started with its new configuration while the cycle was still waiting for a
+        // reply.
+        let serves_despite_error = matches!(after, AfterCycle::Done { .. }) && outcome.error().is_some();
+        let outcome = if serves_despite_error { CycleOutcome::AlreadyServing } else { outcome };
+
+        self.count_outcome(&outcome);
         recorder.cycle_ended(identity.as_str(), &outcome, attempt, took, retry_in);
-        if serves {
+        if matches!(after, AfterCycle::Done { serves: true }) {
             recorder.host_confirmed(identity.as_str(), took);
         }
     }
 
-    pub(super) fn ping_hosts(&mut self, ctx: &mut Context<Self>) {
-        // Not an interval: after this process was frozen, that would catch up without leaving time for replies.
-        ctx.run_later(self.settings.host_ping_every, Self::ping_hosts);
+    /// Adds the end of a cycle to the published counters.
+    fn count_outcome(&self, outcome: &CycleOutcome) {
+        if *outcome == CycleOutcome::Provisioned {
+            self.settings.publish.send_modify(|snapshot| snapshot.provisioned += 1);
+        } else if outcome.error().is_some() {
+            self.settings.publish.send_modify(|snapshot| snapshot.failed += 1);
+        }
+    }
+
+    /// Pings all threads, and replaces those that are blocked. Returns the numbers of the replaced threads.
+    fn ping_threads(&mut self) -> Vec<u64> {
         let mut blocked = Vec::new();
         for thread in &mut self.threads {
             if thread.is_blocked() {
@@ -207,6 +251,16 @@ impl FleetKeeper {
             }
             thread.ping();
         }
+
+        blocked
+    }
+
+    /// Ends the cycles whose actor or thread has stopped answering, and pings the others.
+    pub(super) fn ping_hosts(&mut self, ctx: &mut Context<Self>) {
+        // An interval timer would catch up after this process was frozen, and leave no time for replies.
+        ctx.run_later(self.settings.host_ping_every, Self::ping_hosts);
+
+        let blocked = self.ping_threads();
         let is_stuck =
             |running: &RunningCycle| running.unanswered >= MISSED_PINGS || blocked.contains(&running.thread);
         // Remove all of them before ending the first one, because ending a cycle can start new ones.
@@ -214,6 +268,7 @@ impl FleetKeeper {
         for (cycle, running) in stuck {
             self.lose_cycle(cycle, running, ExitCause::Stuck, ctx);
         }
+
         for (&cycle, running) in &mut self.running {
             running.unanswered += 1;
             ctx.spawn(wrap_future(running.addr.send(Ping)).map(move |answer, me: &mut Self, _| {
@@ -230,11 +285,13 @@ impl Handler<CycleReport> for FleetKeeper {
 
     fn handle(&mut self, CycleReport { cycle, event }: CycleReport, ctx: &mut Self::Context) {
         match event {
+            // The server is slow to answer, so another cycle may start while this one waits.
             CycleEvent::Silent => {
                 self.roster().went_silent(cycle);
                 self.roster_changed(ctx);
             }
             CycleEvent::Answered => self.roster().answered(cycle),
+            // The machine may have the name that it claims. This is unrelated to the roster's `Admission`.
             CycleEvent::Admitted => {
                 self.roster().admitted(cycle);
                 self.roster_changed(ctx);
@@ -260,12 +317,14 @@ impl Handler<ChildExited> for FleetKeeper {
     }
 }
 
-/// A thread that is shared by the actors of several cycles. It is pinged separately, because one blocked actor does not
-/// mean that the thread is blocked.
+/// A thread that is shared by the actors of several cycles. It is pinged separately, because one blocked
+/// actor does not mean that the thread is blocked.
 pub(super) struct HostThread {
     pub(super) number: u64,
     arbiter: Arbiter,
+    /// The number of the last ping that the thread has handled.
     answered: Arc<AtomicU32>,
+    /// The number of the last ping that was sent.
     asked: u32,
 }
 
@@ -274,8 +333,8 @@ impl HostThread {
         Self { number, arbiter: Arbiter::new(), answered: Arc::new(AtomicU32::new(0)), asked: 0 }
     }
 
-    /// Stops the thread when all these cycles have ended. Checks them once per `every`, and does not wait for cycles
-    /// that stopped responding.
+    /// Stops the thread when all these cycles have ended. Checks them once per `every`, and does not wait for
+    /// cycles that stopped responding.
     pub(super) fn stop_after(&self, cycles: Vec<Addr<HostProvisioner>>, every: Duration) {
         // Fails only if the thread has already ended.
         let _ = self.arbiter.spawn(async move {
@@ -291,13 +350,16 @@ impl HostThread {
                 });
                 left = join_all(pings).await.into_iter().flatten().collect();
             }
+
             Arbiter::current().stop();
         });
     }
 
     fn ping(&mut self) {
         self.asked = self.asked.wrapping_add(1);
-        let (answered, asked) = (Arc::clone(&self.answered), self.asked);
+        let answered = Arc::clone(&self.answered);
+        let asked = self.asked;
+
         // Fails only if the thread has ended. It then counts as blocked.
         let _ = self.arbiter.spawn_fn(move || answered.store(asked, Ordering::Relaxed));
     }

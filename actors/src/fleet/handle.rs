@@ -1,4 +1,9 @@
-//! The cloneable handle of the [`FleetKeeper`].
+//! The cloneable handle of the [`FleetKeeper`], the actor that lists the servers in provisioning mode (its
+//! *roster*) and runs their *cycles*, the attempts to provision them.
+//!
+//! Other parts use it to query the fleet, pass on operators' commands and report sightings. Each call sends a
+//! closure that runs inside the keeper. Commands for many servers are split into batches, so that they don't
+//! block it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -81,8 +86,8 @@ impl FleetHandle {
         self.call(move |keeper, _| keeper.host(&identity)).await
     }
 
-    /// Returns what may need attention: the server that has waited longest, the slowest step, and the failures by
-    /// cause.
+    /// Returns what may need attention: the server that has waited longest, the slowest step, and the
+    /// failures by cause.
     pub async fn overview(&self) -> Result<FleetOverview, AskError> {
         self.call(|keeper, _| keeper.overview()).await
     }
@@ -97,7 +102,8 @@ impl FleetHandle {
         self.call(move |keeper, ctx| keeper.retry(&identity, ctx)).await
     }
 
-    /// Asks the machine with this name again if it is pending, and returns what it has shown.
+    /// Asks the machine with this name again if it is *pending*, which means that it was refused the name.
+    /// Returns the host key that it has shown.
     pub async fn retry_pending(&self, identity: Identity) -> Result<Option<BindingView>, AskError> {
         self.call(move |keeper, ctx| keeper.retry_pending(&identity, ctx)).await
     }
@@ -113,7 +119,8 @@ impl FleetHandle {
         .await
     }
 
-    /// Removes a server and its history, unless its cycle is between `configure` and the restart.
+    /// Removes a server and its history, unless its cycle is between `configure` and the restart. The server
+    /// would be left configured but never restarted if it were removed then.
     pub async fn forget(&self, identity: Identity) -> Result<ForgetOutcome, AskError> {
         self.call(move |keeper, ctx| {
             let outcome = keeper.forget(&identity, ctx);
@@ -136,9 +143,12 @@ impl FleetHandle {
         .await
     }
 
-    /// Forgets the servers that match, except those between `configure` and the restart. Returns their number.
+    /// Forgets the servers that match, except those between `configure` and the restart. Returns their
+    /// number.
     pub async fn forget_all(&self, mut query: HostQuery) -> Result<usize, AskError> {
-        // Only the instance that lists a server knows its state and cause, so the name decides here.
+        // In a cluster, we also remember waiting servers that another instance lists, and would take them
+        // over once that has forgotten them. Only it knows their state and cause, so the name decides here.
+        // Serving and absent servers don't wait, so a query for them selects none of these.
         if !matches!(query.state, Some(HostState::Serving | HostState::Absent)) {
             let pattern = query.pattern.clone();
             let select = move |host: &Identity| pattern.as_ref().is_none_or(|pattern| host.matches(pattern));
@@ -151,16 +161,19 @@ impl FleetHandle {
             let asked = query.clone();
             let forget = move |keeper: &mut FleetKeeper, ctx: &mut Context<FleetKeeper>| {
                 let HostPage { hosts, next, .. } = keeper.hosts(&asked);
-                (
-                    hosts
-                        .iter()
-                        .filter(|host| keeper.forget(&host.identity, ctx) == ForgetOutcome::Forgotten)
-                        .count(),
-                    next,
-                )
+                let mut count = 0_usize;
+                for host in &hosts {
+                    let outcome = keeper.forget(&host.identity, ctx);
+                    if outcome == ForgetOutcome::Forgotten {
+                        count += 1;
+                    }
+                }
+                (count, next)
             };
+
             let (count, next) = self.call(forget).await?;
             forgotten += count;
+
             let Some(next) = next else { return Ok(forgotten) };
             query.after = Some(next.to_string());
         }
@@ -173,8 +186,8 @@ impl SeenPort for FleetHandle {
     }
 }
 
-/// Retries servers until a batch isn't full. If the keeper stops responding after the first batch, returns what it has
-/// already done.
+/// Retries servers until a batch isn't full. If the keeper stops responding after the first batch, returns
+/// what it has already done.
 async fn in_batches<F>(ask: impl Fn() -> F + Send) -> Result<RetriedHosts, AskError>
 where
     F: Future<Output = Result<RetriedHosts, AskError>> + Send,

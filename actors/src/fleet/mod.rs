@@ -1,8 +1,12 @@
-//! The servers in provisioning mode, and the scheduling of their cycles. From its `configure` on, a server's state is in its record
-//! (`crate::rollout`); `recorded.rs` joins the two for operators.
+//! The servers in provisioning mode, and the scheduling of their *cycles*, the attempts to provision them.
 //!
-//! The [`Roster`] makes the decisions and has no side effects. The [`FleetKeeper`] carries them out: it starts and owns one
-//! [`HostProvisioner`] per cycle.
+//! The [`Roster`] lists these servers, makes the decisions and has no side effects. The [`FleetKeeper`]
+//! carries them out: it starts and owns one [`HostProvisioner`] per cycle, and saves the roster in the
+//! *journal* on disk. If instances elect a leader, only that one starts cycles, and the others are
+//! *standbys*.
+//!
+//! From its `configure` on, a server's state is in its stored *record* (`crate::rollout`); `recorded.rs`
+//! joins roster and records for operators.
 
 mod cycles;
 mod handle;
@@ -47,13 +51,15 @@ pub use crate::journal::Clocks;
 #[doc(hidden)]
 pub use crate::model::{Counts, HostState};
 
-/// Mailbox capacity. Senders count the sightings that don't fit; the next discovery finds those servers again.
+/// Mailbox capacity. Senders count the *sightings* (news of a waiting server) that don't fit; the next
+/// discovery finds those servers again.
 const MAILBOX: usize = 65_536;
 /// Default interval for checking that the cycles' actors respond.
 pub const HOST_PING_EVERY: Duration = Duration::from_secs(10);
 /// Maximum number of roster entries handled per timer event.
 const TIMEOUT_BATCH: usize = 1000;
-/// Longer than an election takes with the settings of a Choria broker.
+/// How long a standby keeps the servers that it has restored from its journal. This is longer than an
+/// election takes with the settings of a Choria broker.
 const STANDBY_MEMORY: Duration = Duration::from_secs(90);
 
 /// Parameters of a [`FleetKeeper`].
@@ -61,8 +67,8 @@ const STANDBY_MEMORY: Duration = Duration::from_secs(90);
 pub struct FleetSettings {
     /// What all cycles use. The keeper uses the same journal, recorder, run state and clock.
     pub cycles: CycleContext,
-    /// Number of threads for the cycles' actors. With 0, they run on the keeper's own thread, as tests with paused time
-    /// require.
+    /// Number of threads for the cycles' actors. With 0, they run on the keeper's own thread, as tests with
+    /// paused time require.
     pub threads: usize,
     /// Interval for checking that the cycles' actors respond.
     pub host_ping_every: Duration,
@@ -85,7 +91,7 @@ pub struct FleetSnapshot {
     pub failed: u64,
     /// Sightings dropped because the queue was full.
     pub turned_away: u64,
-    /// True if any server was seen after its restart. Otherwise an unconfirmed server may well be running.
+    /// True if any server was seen after its restart. Otherwise one that was not seen may well be running.
     pub sees_restarts: bool,
 }
 
@@ -99,39 +105,49 @@ impl SharedRoster {
         Self(Arc::new(Mutex::new(Roster::new(settings))))
     }
 
-    /// Creates a roster from the contents of the journal, and completes the records from the rows of earlier releases.
+    /// Creates a roster from the contents of the journal, and completes the records from the rows of earlier
+    /// releases.
     pub fn restored(settings: RosterSettings, found: RestoredState, records: &Rollout, wall_ms: i64) -> Self {
         let mut roster = Roster::new(settings);
         let clocks = Clocks { now: now(), wall_ms };
         roster.count_cycles_from(found.next_cycle);
+
         for host in found.hosts {
             records.complete(&host.host, host.server.state);
             roster.restore(host, clocks);
         }
+        // Provider steps change other systems, such as DNS. They have to be undone even if nothing else is
+        // known of their server.
         for (host, ledger) in found.only_steps {
             roster.restore_only_steps(host, ledger, clocks.now);
         }
+
         Self(Arc::new(Mutex::new(roster)))
     }
 
     fn lock(&self) -> MutexGuard<'_, Roster> {
-        // After a panic, the roster is still usable. At worst, a server is in a state that ends with a timeout.
+        // After a panic, the roster is still usable. At worst, a server is in a state that ends with a
+        // timeout.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 struct RunningCycle {
     addr: Addr<HostProvisioner>,
+    /// The number of its [`HostThread`], or 0 if it runs on the keeper's thread.
     thread: u64,
+    /// The number of pings since its last answer.
     unanswered: u32,
     progress: CycleProgress,
     span: tracing::Span,
 }
 
+/// The actor that starts cycles as the roster decides, records their results and answers queries.
 pub struct FleetKeeper {
     settings: FleetSettings,
-    /// Its number in the roster.
+    /// Which of the roster's successive keepers this is. Only the latest may start cycles.
     number: u64,
+    /// The running cycles, by their number.
     running: HashMap<u64, RunningCycle>,
     threads: Vec<HostThread>,
     next_thread: usize,
@@ -140,6 +156,7 @@ pub struct FleetKeeper {
     was_leading: bool,
     /// Whether the journal has room for the entries of new cycles.
     room: watch::Receiver<bool>,
+    /// The last count of all servers, including those that only have a record.
     recount: Recount,
     /// Tells that the roster has changed since the last count.
     needs_recount: Arc<Notify>,
@@ -178,27 +195,38 @@ impl FleetKeeper {
     fn admit(&self, now: Instant) -> Option<Admission> {
         let state = self.settings.cycles.run_state.borrow();
         let mut roster = self.roster();
+
         // A keeper that was stuck may still handle a message after it has been replaced.
         if roster.keeper() != self.number {
-            None
-        } else if state.admits() {
-            roster.admit(now)
-        } else {
-            let unfinished = state.finishes().then(|| roster.admit_unfinished(now)).flatten();
-            unfinished.or_else(|| {
-                (state.has_called && state.starts_helpers()).then(|| roster.admit_returned(now)).flatten()
-            })
+            return None;
         }
+        if state.admits() {
+            return roster.admit(now);
+        }
+
+        // An instance that takes no new servers, as during a pause, may still finish interrupted cycles. It
+        // also provisions the servers that it has called back into provisioning mode, since they are out of
+        // service.
+        if state.finishes()
+            && let Some(admission) = roster.admit_unfinished(now)
+        {
+            return Some(admission);
+        }
+        if state.has_called && state.starts_helpers() {
+            return roster.admit_returned(now);
+        }
+        None
     }
 
-    /// Starts all cycles that may start, publishes the counters and sets the timer. Must be called after every change
-    /// of the roster.
+    /// Starts all cycles that may start, publishes the counters and sets the timer. Must be called after
+    /// every change of the roster.
     fn roster_changed(&mut self, ctx: &mut Context<Self>) {
         let now = now();
         while *self.room.borrow() {
             let Some(admission) = self.admit(now) else { break };
             self.start_cycle(admission, ctx);
         }
+
         self.record_events();
         self.record_finished_steps();
         self.publish();
@@ -211,9 +239,11 @@ impl FleetKeeper {
         let (events, removed) = {
             let mut roster = self.roster();
             let mut removed = roster.take_removed();
+            // A server may have been added again since its removal.
             removed.retain(|host| roster.get(host).is_none());
             (roster.take_events(), removed)
         };
+
         for event in events {
             let (RosterEvent::Released(host) | RosterEvent::AgedOut(host)) = &event;
             self.save_server(host);
@@ -221,6 +251,9 @@ impl FleetKeeper {
                 self.settings.cycles.recorder.host_aged_out(host.as_str());
             }
         }
+
+        // An instance that can't ask running servers hears no more of these, so their records are only kept
+        // if they have an expiry date.
         for host in removed {
             self.rollout().records.release(&host);
         }
@@ -229,12 +262,15 @@ impl FleetKeeper {
     fn publish(&self) {
         let counts = self.recount.with(self.roster().counts());
         let sees_restarts = self.recount.sees_restarts;
+
         let changed = self.settings.publish.send_if_modified(|snapshot| {
-            let changed = (snapshot.counts, snapshot.sees_restarts) != (counts, sees_restarts);
-            (snapshot.counts, snapshot.sees_restarts) = (counts, sees_restarts);
+            let changed = snapshot.counts != counts || snapshot.sees_restarts != sees_restarts;
+            snapshot.counts = counts;
+            snapshot.sees_restarts = sees_restarts;
             snapshot.shared = self.recount.shared;
             changed
         });
+
         if changed {
             self.settings.cycles.recorder.fleet_counted(counts);
         }
@@ -245,9 +281,11 @@ impl FleetKeeper {
         if self.timer.as_ref().map(|(when, _)| *when) == due {
             return;
         }
+
         if let Some((_, timer)) = self.timer.take() {
             ctx.cancel_future(timer);
         }
+
         if let Some(when) = due {
             let wait = when.saturating_duration_since(now());
             let timer = ctx.run_later(wait, |me, ctx| {
@@ -265,17 +303,18 @@ impl FleetKeeper {
 
     /// Writes the current state of a server to the journal.
     fn save_server(&self, identity: &Identity) {
-        // First record which provider steps are finished. Otherwise the journal could contain steps without their
-        // server.
+        // First record which provider steps are finished. Otherwise the journal could contain steps without
+        // their server.
         self.record_finished_steps();
         let server = self.roster().saved(identity, self.clocks());
         self.settings.cycles.journal.change(|journal| journal.save(identity.clone(), server));
     }
 
-    /// Starts waiting cycles when this instance may work again or the journal has room again. Empties the queue when
-    /// this instance loses leadership.
+    /// Starts waiting cycles when this instance may work again or the journal has room again. Empties the
+    /// queue when this instance loses leadership.
     fn watch(&self, ctx: &mut Context<Self>) {
-        let (mut run_state, mut room) = (self.settings.cycles.run_state.clone(), self.room.clone());
+        let mut run_state = self.settings.cycles.run_state.clone();
+        let mut room = self.room.clone();
         let changed = async move {
             let changed = tokio::select! {
                 changed = run_state.changed() => changed,
@@ -283,16 +322,19 @@ impl FleetKeeper {
             };
             changed.is_ok()
         };
+
         ctx.spawn(changed.into_actor(self).map(|alive, me, ctx| {
             if !alive {
                 return;
             }
+
             me.room.mark_unchanged();
             let leading = me.settings.cycles.run_state.borrow_and_update().leading;
             if me.was_leading && !leading {
                 me.forget_idle();
             }
             me.was_leading = leading;
+
             me.roster_changed(ctx);
             me.watch(ctx);
         }));
@@ -304,15 +346,9 @@ impl FleetKeeper {
             running.addr.do_send(StopCycle);
         }
     }
-}
 
-impl Actor for FleetKeeper {
-    type Context = Context<Self>;
-
-    fn started(&mut self, ctx: &mut Self::Context) {
-        ctx.set_mailbox_capacity(MAILBOX);
-        self.threads = (1..).take(self.settings.threads).map(HostThread::start).collect();
-        self.threads_started = self.threads.last().map_or(0, |thread| thread.number);
+    /// Becomes the roster's keeper, and records the cycles of an earlier keeper as interrupted.
+    fn take_over_roster(&mut self) {
         let lost = {
             let mut roster = self.settings.roster.lock();
             let lost = roster.recover(now());
@@ -325,6 +361,7 @@ impl Actor for FleetKeeper {
                 "provisioning was interrupted by an internal error and starts again"
             );
         }
+
         let clocks = self.clocks();
         for (cycle, identity) in lost {
             self.report_to_rollout(&identity, &CycleOutcome::Interrupted);
@@ -332,8 +369,21 @@ impl Actor for FleetKeeper {
             let journal = &self.settings.cycles.journal;
             journal.change(|journal| journal.lose_cycle(identity, cycle, server, clocks.wall_ms));
         }
+    }
+}
+
+impl Actor for FleetKeeper {
+    type Context = Context<Self>;
+
+    fn started(&mut self, ctx: &mut Self::Context) {
+        ctx.set_mailbox_capacity(MAILBOX);
+        self.threads = (1..).take(self.settings.threads).map(HostThread::start).collect();
+        self.threads_started = self.threads.last().map_or(0, |thread| thread.number);
+        self.take_over_roster();
+
         ctx.run_later(self.settings.host_ping_every, Self::ping_hosts);
         self.keep_counting(ctx);
+
         // What a standby has restored from its journal is only of use if it leads soon.
         ctx.run_later(STANDBY_MEMORY, |me, ctx| {
             if !me.was_leading {
@@ -341,6 +391,7 @@ impl Actor for FleetKeeper {
                 me.roster_changed(ctx);
             }
         });
+
         self.watch(ctx);
         self.roster_changed(ctx);
     }
@@ -349,11 +400,12 @@ impl Actor for FleetKeeper {
 impl Drop for FleetKeeper {
     fn drop(&mut self) {
         self.end_cycles();
-        // Those cycles finish on a thread that is not used for anything else.
+
+        // A cycle that has configured its server must still restart it, so its thread outlives the keeper.
         let every = self.settings.host_ping_every;
         for thread in self.threads.drain(..) {
-            let on_it = self.running.values().filter(|running| running.thread == thread.number);
-            thread.stop_after(on_it.map(|running| running.addr.clone()).collect(), every);
+            let cycles = self.running.values().filter(|running| running.thread == thread.number);
+            thread.stop_after(cycles.map(|running| running.addr.clone()).collect(), every);
         }
     }
 }

@@ -1,4 +1,8 @@
-//! The servers that need attention, grouped by reason.
+//! Groups the servers that need attention by reason, for the operator's overview.
+//!
+//! These are servers whose provisioning fails, that are *pending* (refused their name until an operator
+//! accepts them), or that are *unconfirmed* (not seen since their restart). The first two kinds are in the
+//! *roster*, the list of servers in provisioning mode. Each group has one example, with advice on what to do.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -24,8 +28,10 @@ impl FleetKeeper {
                 groups.entry(failure.reason()).or_default().push((host, failure));
             }
         }
+
         let problems = groups.into_iter().filter_map(|(reason, hosts)| {
-            // The example is the server that has had the problem longest, so that it doesn't change with each attempt.
+            // The example is the server that has had the problem longest, so that it doesn't change with each
+            // attempt.
             let (host, failure) = *hosts.iter().min_by_key(|(host, failure)| (failure.since, *host))?;
             Some(Problem {
                 hosts: hosts.len(),
@@ -39,13 +45,18 @@ impl FleetKeeper {
 
     /// An instance that can't see running servers can't tell whether the unconfirmed ones have a problem.
     fn unconfirmed(&self) -> Option<Problem> {
+        // The cached count saves visiting every server if none is unconfirmed.
         if !self.recount.sees_restarts || self.recount.with(self.roster().counts()).unconfirmed == 0 {
             return None;
         }
+
         let mut hosts = Vec::new();
         self.for_each_host(&self.roster(), |host, state, _| {
-            hosts.extend((state == HostState::Unconfirmed).then(|| host.clone()));
+            if state == HostState::Unconfirmed {
+                hosts.push(host.clone());
+            }
         });
+
         let example = self.host(hosts.iter().min()?)?;
         let advice =
             Advice::new(FailureReason::Unconfirmed, &example.note.unwrap_or_default(), &example.identity);

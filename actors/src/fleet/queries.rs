@@ -1,4 +1,12 @@
-//! Queries about the fleet, and operator commands.
+//! Answers operators' queries and commands: list, retry and forget servers.
+//!
+//! They arrive through [`super::FleetHandle`] at the *keeper*, the actor that runs the *cycles* (attempts to
+//! provision a server). The view of a server combines its entry in the *roster*, which covers provisioning
+//! mode, with its stored *record*, which covers the time from its `configure` on.
+//!
+//! An entry is *hidden* if another instance has tried the server since, and lists it. A machine is *pending*
+//! if it was refused the name that it claims, and a server is *unconfirmed* if it was not seen after its
+//! restart.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -22,21 +30,35 @@ use crate::model::HostState;
 impl FleetKeeper {
     fn view(&self, identity: &Identity, entry: &RosterEntry, now: Instant) -> HostView {
         let since = |then: Instant| whole_ms(now.saturating_duration_since(then));
+
         let running = match entry.state {
             ServerState::Provisioning { cycle, .. } => self.running.get(&cycle),
             _ => None,
         };
         let step = running.and_then(|running| running.progress.current());
-        let (record, wall_ms) = (self.rollout().records.record(identity), (self.settings.cycles.wall_ms)());
+
+        let record = self.rollout().records.record(identity);
+        let wall_ms = (self.settings.cycles.wall_ms)();
         let state = shown_state(entry, || record.as_ref().map(|record| record.state));
-        let age = |then: i64| u64::try_from(wall_ms.saturating_sub(then)).unwrap_or(0);
-        let deciding = record.as_ref().filter(|_| entry.state.name() != Some(state) && !entry.is_asked_again);
+
+        let mut note = None;
+        let mut in_state_ms = since(entry.state.since());
+        let mut last_seen_ms = since(entry.history.last_seen);
+        // If the state that is shown comes from the record, so do the note and the times. A pending machine
+        // that is being asked again also shows another state than its entry's, but not because of a record.
+        let is_state_from_record = entry.state.name() != Some(state) && !entry.is_asked_again;
+        if is_state_from_record && let Some(record) = &record {
+            note = record.note.as_deref();
+            in_state_ms = age_ms(record.since, wall_ms);
+            last_seen_ms = last_seen_ms.min(age_ms(record.seen, wall_ms));
+        }
+
         HostView {
             identity: identity.clone(),
             state,
             result: entry.state.result(),
-            note: deciding.and_then(|record| record.note.clone()).or_else(|| self.note(entry, state)),
-            in_state_ms: deciding.map_or(since(entry.state.since()), |record| age(record.since)),
+            note: note.map(str::to_owned).or_else(|| self.note(entry, state)),
+            in_state_ms,
             attempt: entry.attempt(),
             failures: entry.history.failures,
             step: step.as_ref().map(|step| step.name.to_string()),
@@ -53,15 +75,9 @@ impl FleetKeeper {
                 _ => None,
             },
             first_seen_ms: since(entry.history.first_seen),
-            last_seen_ms: deciding
-                .map_or(u64::MAX, |record| age(record.seen))
-                .min(since(entry.history.last_seen)),
+            last_seen_ms,
             credential: record.and_then(|record| record.credential),
-            machine: self.rollout().admissions().map(|admissions| {
-                let NameBinding { key, labels, .. } = admissions.binding(identity);
-                let pending_key = entry.refusal().and(entry.shown_key.as_ref()).map(ToString::to_string);
-                BindingView { key: key.map(|key| key.to_string()), labels, pending_key }
-            }),
+            machine: self.binding_view(identity, entry),
             failure: entry.last_failure().map(|failure| FailureView {
                 cause: failure.cause.to_string(),
                 error: failure.error.clone(),
@@ -70,6 +86,19 @@ impl FleetKeeper {
                 helper: failure.helper.clone(),
             }),
         }
+    }
+
+    /// The host key that owns the name, and that of a pending machine. `None` if the site doesn't tie names
+    /// to keys.
+    fn binding_view(&self, identity: &Identity, entry: &RosterEntry) -> Option<BindingView> {
+        let NameBinding { key, labels, .. } = self.rollout().admissions()?.binding(identity);
+        let pending_key = if entry.refusal().is_some() { entry.shown_key.as_ref() } else { None };
+
+        Some(BindingView {
+            key: key.map(|key| key.to_string()),
+            labels,
+            pending_key: pending_key.map(ToString::to_string),
+        })
     }
 
     /// A short explanation of the server's state, if its record has none.
@@ -85,6 +114,7 @@ impl FleetKeeper {
             ServerState::Left { how: Departure::Told(LastCommand::Update), .. } => {
                 "not seen since its update started"
             }
+            // Not seeing a server only means something if we have seen others after their restarts.
             ServerState::Left { .. } if self.recount.sees_restarts => crate::rollout::NOT_SEEN,
             ServerState::Left { .. } => CANNOT_CONFIRM,
             _ if state == HostState::Pending => return entry.refusal().map(|refusal| refusal.error.clone()),
@@ -110,6 +140,7 @@ impl FleetKeeper {
                 example: self.view(identity, roster.get(identity)?, now),
             })
         });
+
         let mut groups: Vec<_> = groups.collect();
         groups.sort_by_key(|group| std::cmp::Reverse(group.hosts));
         groups
@@ -121,6 +152,7 @@ impl FleetKeeper {
             Some((roster.host_of(*cycle)?, step))
         });
         let (identity, step) = steps.min_by_key(|(_, step)| step.began)?;
+
         Some(SlowestStep {
             identity: identity.clone(),
             step: step.name.to_string(),
@@ -130,25 +162,37 @@ impl FleetKeeper {
     }
 
     pub(super) fn hosts(&self, query: &HostQuery) -> HostPage {
-        let (first, total) = query.select(|each| self.for_each_host(&self.roster(), each));
-        let hosts = first.iter().filter_map(|host| self.host(host)).collect();
+        let (names, total) = query.select(|each| self.for_each_host(&self.roster(), each));
+        let hosts = names.iter().filter_map(|host| self.host(host)).collect();
         self.page(hosts, total, query, |_| true)
     }
 
     pub(super) fn hosts_among(&self, names: &BTreeSet<Identity>, query: &HostQuery) -> HostPage {
-        let (mut hosts, mut total) = (Vec::new(), 0);
+        let mut hosts = Vec::new();
+        let mut total = 0;
+
         for host in names.iter().filter_map(|name| self.host(name)) {
-            let causes = host.failure.as_ref().map(|failure| [&*failure.cause, &*failure.advice.reason]);
-            if query.matches(&host.identity, host.state, causes.as_slice().as_flattened()) {
-                total += 1;
-                if hosts.len() < query.page_size() && Some(host.identity.as_str()) > query.after.as_deref() {
-                    hosts.push(host);
+            let is_match = match &host.failure {
+                Some(failure) => {
+                    query.matches(&host.identity, host.state, &[&*failure.cause, &*failure.advice.reason])
                 }
+                None => query.matches(&host.identity, host.state, &[]),
+            };
+            if !is_match {
+                continue;
+            }
+
+            total += 1;
+            if hosts.len() < query.page_size() && query.is_after_cursor(&host.identity) {
+                hosts.push(host);
             }
         }
+
         self.page(hosts, total, query, |host| names.contains(host))
     }
 
+    /// Completes a page with the number of matches among the shared records, so that the pages of several
+    /// instances can be joined without counting those twice.
     fn page(
         &self,
         hosts: Vec<HostView>,
@@ -158,8 +202,11 @@ impl FleetKeeper {
     ) -> HostPage {
         let mut shared = 0;
         self.for_each_shared(|host, state| {
-            shared += usize::from(is_among(host) && query.matches(host, state, &[]));
+            if is_among(host) && query.matches(host, state, &[]) {
+                shared += 1;
+            }
         });
+
         HostPage { next: query.next(&hosts), hosts, total, shared }
     }
 
@@ -168,15 +215,17 @@ impl FleetKeeper {
         if let Some(entry) = self.roster().get(identity).filter(|entry| !entry.is_hidden) {
             return Some(self.view(identity, entry, now));
         }
+
+        // The roster doesn't list the server, so an empty entry stands in for it.
         let record = self.rollout().records.record(identity)?;
-        let age = |then: i64| u64::try_from(wall_ms.saturating_sub(then)).unwrap_or(0);
+
         let unwatched = "only its credentials are known; it is not monitored";
         let is_unwatched = record.state == HostState::Unconfirmed;
         Some(HostView {
             result: None,
             note: record.note.or_else(|| is_unwatched.then(|| unwatched.to_owned())),
-            first_seen_ms: age(record.since.min(record.seen)),
-            last_seen_ms: age(record.seen),
+            first_seen_ms: age_ms(record.since.min(record.seen), wall_ms),
+            last_seen_ms: age_ms(record.seen, wall_ms),
             ..self.view(identity, &RosterEntry::new(now), now)
         })
     }
@@ -185,6 +234,7 @@ impl FleetKeeper {
         let now = now();
         let problems = self.problems(now);
         let roster = self.roster();
+
         FleetOverview {
             problems,
             counts: self.recount.with(roster.counts()),
@@ -204,6 +254,7 @@ impl FleetKeeper {
             let ServerState::Provisioning { cycle, since, .. } = entry.state else { return None };
             (entry.attempt(), cycle, since)
         };
+
         let clocks = self.clocks();
         let took = clocks.now.saturating_duration_since(since);
         Some(self.running.get(&cycle)?.progress.attempt(attempt, cycle, took, clocks))
@@ -216,18 +267,21 @@ impl FleetKeeper {
         is_known
     }
 
-    /// Retries up to `most` servers that fail with this cause and last failed before this time.
+    /// Retries up to `limit` servers that fail with this cause and last failed before this time.
     pub(super) fn retry_cause(
         &mut self,
         cause: &str,
         before: Instant,
-        most: usize,
+        limit: usize,
         ctx: &mut Context<Self>,
     ) -> RetriedHosts {
-        let (hosts, undecided) = self.roster().failing_for(cause, before, most);
+        // The `undecided` ones are only counted. They have left changes on other systems that were not
+        // undone, so an operator has to retry them one by one.
+        let (hosts, undecided) = self.roster().failing_for(cause, before, limit);
         for identity in &hosts {
             self.requeue(identity);
         }
+
         self.roster_changed(ctx);
         RetriedHosts { hosts: hosts.len(), undecided, unfinished: false }
     }
@@ -238,31 +292,41 @@ impl FleetKeeper {
         identity: &Identity,
         ctx: &mut Context<Self>,
     ) -> Option<BindingView> {
-        self.roster().get(identity)?.refusal()?;
+        let is_pending = self.roster().get(identity).is_some_and(|entry| entry.refusal().is_some());
+        if !is_pending {
+            return None;
+        }
+
         let machine = self.roster().get(identity).and_then(|entry| self.view(identity, entry, now()).machine);
         self.retry(identity, ctx);
         machine
     }
 
+    /// Queues a server at an operator's request. If a step on another system, such as DNS, has an unknown
+    /// outcome, the request also says that the operator has checked it. Returns false if the server is
+    /// unknown.
     fn requeue(&self, identity: &Identity) -> bool {
-        let (decided, is_known) = {
-            let mut roster = self.roster();
-            (roster.decide_steps(identity), roster.retry(identity, now()))
-        };
+        let mut roster = self.roster();
+        let decided = roster.decide_steps(identity);
+        let is_known = roster.retry(identity, now());
+        drop(roster);
+
         let context = &self.settings.cycles;
         if decided {
             context.journal.add_step(identity, &LedgerRecord::Decided);
             context.recorder.step_recorded(identity.as_str(), &LedgerRecord::Decided, &Ledger::default());
         }
+
         if is_known {
             self.save_server(identity);
         }
         is_known
     }
 
-    /// Drops the selected servers that another instance lists. Otherwise this one would take them over as soon
-    /// as the other has forgotten them. Discovery finds those again that still wait.
+    /// Drops the selected servers that another instance lists. Otherwise this one would take them over as
+    /// soon as the other has forgotten them. Discovery finds those again that still wait.
     pub(super) fn forget_unlisted(&mut self, select: &dyn Fn(&Identity) -> bool, ctx: &mut Context<Self>) {
+        // A claim locks a server against other instances. Only instances that work at the same time have any.
         let Some(claims) = &self.settings.cycles.claims else { return };
         claims.forget(select);
 
@@ -278,28 +342,36 @@ impl FleetKeeper {
         self.roster_changed(ctx);
     }
 
-    /// Removes a server and its history, unless its cycle is between `configure` and the restart. If a pending or failing
-    /// machine has the name of a running server, the record of that server stays.
+    /// Removes a server and its history, unless its cycle is between `configure` and the restart. If a
+    /// pending or failing machine has the name of a running server, the record of that server stays.
     pub(super) fn forget(&mut self, identity: &Identity, ctx: &mut Context<Self>) -> ForgetOutcome {
         let has_problem = self.roster().get(identity).is_some_and(|entry| entry.problem().is_some());
-        let name_is_serving = has_problem
-            && self
-                .rollout()
-                .records
-                .record(identity)
-                .is_some_and(|record| record.state == HostState::Serving);
+        let records = &self.rollout().records;
+        let name_is_serving =
+            has_problem && records.record(identity).is_some_and(|record| record.state == HostState::Serving);
+
         let (mut outcome, ended) = self.roster().forget(identity);
-        if let Some(running) = ended.and_then(|cycle| self.running.remove(&cycle)) {
+        if let Some(cycle) = ended
+            && let Some(running) = self.running.remove(&cycle)
+        {
             running.addr.do_send(StopCycle);
         }
+
         if outcome != ForgetOutcome::Committed {
             let context = &self.settings.cycles;
-            let had_credential = !name_is_serving && context.rollout.forget(identity);
-            if context.journal.forget(identity) || had_credential {
+            let had_credential = if name_is_serving { false } else { context.rollout.forget(identity) };
+            let had_history = context.journal.forget(identity);
+            if had_history || had_credential {
                 outcome = ForgetOutcome::Forgotten;
             }
         }
+
         self.roster_changed(ctx);
         outcome
     }
+}
+
+/// The milliseconds between two wall-clock times, or 0 if `then_ms` is in the future.
+fn age_ms(then_ms: i64, now_ms: i64) -> u64 {
+    u64::try_from(now_ms.saturating_sub(then_ms)).unwrap_or(0)
 }

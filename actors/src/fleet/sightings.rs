@@ -1,7 +1,12 @@
-//! What the keeper does with news about a server.
+//! Handles news about a server in the *keeper*, the actor that runs the *cycles* (attempts to provision).
 //!
-//! The roster never decides that a server serves. A startup event goes to the records (`Serves`), and they report back when they
-//! have confirmed the server (`Confirmed`).
+//! Its *roster* lists the servers in provisioning mode, and never decides that a server serves. That is up to
+//! the *rollout*, which keeps a *record* of each configured server and whose `census` pings it. A startup
+//! event goes there (`Serves`), and the rollout reports back when it has confirmed the server (`Confirmed`).
+//!
+//! Three kinds of news show a server in provisioning mode: it has `Started` there, `Answered` a discovery, or
+//! `Returned` after we told it to. `CalledBack` only says that it was told. `Elsewhere` means that another
+//! instance has provisioned it. A server whose state is `Left` has left provisioning mode, or is about to.
 
 use std::time::{Duration, Instant};
 
@@ -19,8 +24,8 @@ impl FleetKeeper {
         let now = now();
         let has_changed = match seen {
             SeenHost::Started(host, event, stamp) => {
-                let wall = (self.settings.cycles.wall_ms)().div_euclid(1000);
-                self.seen_waiting(&host, Sighting::Started { event, stamp, now: wall }, now)
+                let unix_seconds = (self.settings.cycles.wall_ms)().div_euclid(1000);
+                self.seen_waiting(&host, Sighting::Started { event, stamp, now: unix_seconds }, now)
             }
             SeenHost::Returned(host) if self.is_called(&host) => {
                 self.roster().returned(&host, now);
@@ -37,6 +42,8 @@ impl FleetKeeper {
                 true
             }
             SeenHost::Serves(host) => {
+                // Events can be forged, so the census wants to know whether one of our cycles may have
+                // configured the server without saying so, for example after a lost reply.
                 let may_have_left = self.roster().get(&host).is_some_and(RosterEntry::may_have_left);
                 self.rollout().census.announced(&host, may_have_left);
                 self.drop_if_serving(&host)
@@ -45,15 +52,19 @@ impl FleetKeeper {
             SeenHost::Elsewhere(host) => self.provisioned_elsewhere(&host),
             SeenHost::RetriedElsewhere(host) => self.roster().retried_elsewhere(&host),
             SeenHost::InstanceGone => {
+                // Failing servers were hidden here while another instance retried and listed them.
                 self.roster().show_all();
                 true
             }
         };
+
         if has_changed {
             self.roster_changed(ctx);
         }
     }
 
+    /// Whether we have called the running server back into provisioning mode, and this instance has to
+    /// provision it.
     fn is_called(&self, host: &Identity) -> bool {
         let is_responsible = self.settings.cycles.run_state.borrow().is_responsible();
         is_responsible && self.rollout().expects(host)
@@ -62,18 +73,23 @@ impl FleetKeeper {
     /// Handles a server in provisioning mode. Returns whether the roster has changed.
     fn seen_waiting(&self, host: &Identity, sighting: Sighting, now: Instant) -> bool {
         let recorder = &self.settings.cycles.recorder;
+        // A paused or stopping instance ignores new servers, but not those that we took out of service.
         if self.is_called(host) {
             self.roster().called_back(host, now);
         } else if !self.settings.cycles.run_state.borrow().admits() {
             return false;
         }
-        let (served_for, sees_restarts) =
-            (self.rollout().records.served_for(host), self.rollout().records.sees_restarts());
-        let standing = Standing { served_for, sees_restarts };
+
+        // The roster needs to know whether the server has served, and whether this instance sees restarts at
+        // all. Only then does a missing confirmation mean something.
+        let records = &self.rollout().records;
+        let standing =
+            Standing { served_for: records.served_for(host), sees_restarts: records.sees_restarts() };
         let outcome = self.roster().notice(host, sighting, standing, now, rand::rng().random());
         if outcome == SightingOutcome::Queued {
             self.rollout().census.queued(host);
         }
+
         match outcome {
             SightingOutcome::Queued if sighting == Sighting::Answered => {
                 recorder.host_discovered(host.as_str());
@@ -89,6 +105,7 @@ impl FleetKeeper {
                 return false;
             }
             SightingOutcome::Known | SightingOutcome::Replayed => return false,
+            // It is still in provisioning mode after its restart, so its last cycle has failed after all.
             SightingOutcome::CameBack { attempt, retry_in } => {
                 self.rollout().census.came_back(host);
                 self.save_server(host);
@@ -102,16 +119,20 @@ impl FleetKeeper {
 
     /// Handles a server whose record has become `serving`. Returns whether the roster has changed.
     fn confirmed(&mut self, host: &Identity, now: Instant) -> bool {
-        let row = |keeper: &Self| keeper.roster().get(host).map(|entry| (entry.state, entry.must_continue()));
-        let before = row(self);
-        if matches!(before, Some((ServerState::Left { .. }, _)))
-            && !self.rollout().records.is_changed_here(host)
-        {
+        let saved_state =
+            |keeper: &Self| keeper.roster().get(host).map(|entry| (entry.state, entry.must_continue()));
+        let before = saved_state(self);
+
+        let has_left = matches!(before, Some((ServerState::Left { .. }, _)));
+        // Another instance has made its latest change, so that one reports the success.
+        if has_left && !self.rollout().records.is_changed_here(host) {
             return false;
         }
+
         let took = self.roster().confirm(host, now);
         let Some(took) = took else { return self.drop_if_serving(host) };
-        if row(self) != before {
+
+        if saved_state(self) != before {
             self.save_server(host);
         }
         self.settings.cycles.recorder.host_confirmed(host.as_str(), took);
@@ -121,22 +142,35 @@ impl FleetKeeper {
     /// Removes a server that has been confirmed, but is still in the queue or in a cycle.
     fn drop_if_serving(&mut self, host: &Identity) -> bool {
         let state = self.roster().get(host).map(|entry| entry.state);
-        matches!(state, Some(ServerState::Waiting { .. } | ServerState::Provisioning { .. }))
-            && self.rollout().records.sees_servers()
-            && self.rollout().state(host) == Some(HostState::Serving)
-            && self.provisioned_elsewhere(host)
+        if !matches!(state, Some(ServerState::Waiting { .. } | ServerState::Provisioning { .. })) {
+            return false;
+        }
+
+        let rollout = self.rollout();
+        // Unless we can ping running servers, the record may be out of date and the server really waiting.
+        let is_serving = rollout.records.sees_servers() && rollout.state(host) == Some(HostState::Serving);
+        if !is_serving {
+            return false;
+        }
+
+        self.provisioned_elsewhere(host)
     }
 
+    /// Removes a server that no longer needs this instance, unless a cycle here is already at work on it.
     /// Returns false if the server is not in the roster.
     pub(super) fn provisioned_elsewhere(&mut self, host: &Identity) -> bool {
         if self.roster().get(host).is_none() {
             return false;
         }
+
         let ended = self.roster().provisioned_elsewhere(host);
-        if let Some((cycle, running)) = ended.and_then(|cycle| self.running.remove_entry(&cycle)) {
+        if let Some(cycle) = ended
+            && let Some(running) = self.running.remove(&cycle)
+        {
             running.addr.do_send(StopCycle);
             self.settings.cycles.journal.change(|journal| journal.drop_vanished(host.clone(), cycle));
         }
+
         self.save_server(host);
         true
     }

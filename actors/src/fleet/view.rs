@@ -1,4 +1,13 @@
-//! The states of servers, and the queries for servers with their results, as published by the API and all other interfaces.
+//! The states of servers, and the queries for servers with their results, as published by the API and all
+//! other interfaces.
+//!
+//! *Host* and *server* mean the same. The *cause* of a failure mostly names the step, and its *reason* what
+//! went wrong. A name is *bound* to the host key of its machine, *evidence* is the proof of such a key, and a
+//! machine that is refused its name is *pending*. The site's *helper* decides what a server gets.
+//! A server is *stranded* if its credentials have expired, or if it has not served since we changed it.
+//!
+//! In a cluster, each instance knows its own servers in provisioning mode, while all may share the *records*
+//! of configured ones. The `join` methods merge their answers without counting those twice.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -68,7 +77,15 @@ impl HostQuery {
 
     /// Where the page after these hosts begins.
     pub(super) fn next(&self, hosts: &[HostView]) -> Option<Identity> {
-        hosts.last().map(|host| host.identity.clone()).filter(|_| hosts.len() >= self.page_size())
+        if hosts.len() < self.page_size() {
+            return None;
+        }
+        hosts.last().map(|host| host.identity.clone())
+    }
+
+    /// Whether the name sorts after those of the previous pages.
+    pub(super) fn is_after_cursor(&self, host: &Identity) -> bool {
+        self.after.as_deref().is_none_or(|after| host.as_str() > after)
     }
 
     /// The names on the page, and the number of all matches. `list` has to pass every server with its state and causes.
@@ -76,29 +93,36 @@ impl HostQuery {
         &self,
         list: impl FnOnce(&mut dyn FnMut(&Identity, HostState, &[&str])),
     ) -> (Vec<Identity>, usize) {
-        let (mut first, mut total) = (BTreeSet::new(), 0);
-        list(&mut |host, state, cause| {
-            if !self.matches(host, state, cause) {
+        let mut page = BTreeSet::new();
+        let mut total = 0;
+
+        list(&mut |host, state, causes| {
+            if !self.matches(host, state, causes) {
                 return;
             }
             total += 1;
-            let has_room = first.len() < self.page_size() || first.last().is_some_and(|last| host < last);
-            if has_room && Some(host.as_str()) > self.after.as_deref() {
-                first.insert(host.clone());
-                if first.len() > self.page_size() {
-                    first.pop_last();
+
+            // Servers arrive in any order, so a name may displace the last one of a full page.
+            let fits = page.len() < self.page_size() || page.last().is_some_and(|last| host < last);
+            if fits && self.is_after_cursor(host) {
+                page.insert(host.clone());
+                if page.len() > self.page_size() {
+                    page.pop_last();
                 }
             }
         });
-        (first.into_iter().collect(), total)
+
+        (page.into_iter().collect(), total)
     }
 
-    /// `causes`: the cause and the reason for which the server is failing.
+    /// Whether a server passes the filters. `causes` has the cause and the reason for which it is failing.
     pub(super) fn matches(&self, identity: &Identity, state: HostState, causes: &[&str]) -> bool {
+        // Some states count as a reason by themselves.
         let of_state = match state {
             HostState::Deferred => Some(state.name()),
             _ => FailureReason::of_state(state).map(FailureReason::name),
         };
+
         self.state.is_none_or(|wanted| wanted == state)
             && self.any_of.is_none_or(|wanted| wanted.contains(&state))
             && self.cause.as_deref().is_none_or(|wanted| causes.contains(&wanted) || Some(wanted) == of_state)
@@ -126,16 +150,23 @@ pub struct HostPage {
 impl HostPage {
     /// Adds the pages of other instances for the same query.
     pub fn join(&mut self, others: Vec<Self>, query: &HostQuery) {
-        let (mut total, mut shared) = (self.total, 0_usize);
+        let mut total = self.total;
+        let mut shared = 0_usize;
         let mut is_whole = query.after.is_none() && self.next.is_none();
         for other in others {
-            (total, shared) = (total.saturating_add(other.total), shared.saturating_add(other.shared));
+            total = total.saturating_add(other.total);
+            shared = shared.saturating_add(other.shared);
             is_whole &= other.next.is_none();
             self.hosts.extend(other.hosts);
         }
+
         self.hosts.sort_by(|a, b| (&a.identity, a.rank()).cmp(&(&b.identity, b.rank())));
         self.hosts.dedup_by(|a, b| a.identity == b.identity);
+
+        // If the pages hold all matches, count them. Otherwise subtract the shared records, which every
+        // instance has counted.
         self.total = if is_whole { self.hosts.len() } else { total.saturating_sub(shared) };
+
         self.hosts.truncate(query.page_size());
         self.next = query.next(&self.hosts);
     }
@@ -197,19 +228,28 @@ pub struct BindingView {
 impl HostView {
     /// The command that admits a pending host. There is none if it claims a bound name without evidence, as an impostor would.
     pub fn accept_command(&self) -> Option<String> {
-        let machine =
-            self.machine.as_ref().filter(|machine| machine.pending_key.is_some() || machine.key.is_none());
-        let key = machine.filter(|_| self.state == HostState::Pending)?.pending_key.as_ref();
-        let key = key.map_or_else(|| "--without-key".to_owned(), |key| format!("--key {key}"));
+        if self.state != HostState::Pending {
+            return None;
+        }
+
+        let machine = self.machine.as_ref()?;
+        let key = match &machine.pending_key {
+            Some(key) => format!("--key {key}"),
+            None if machine.key.is_none() => "--without-key".to_owned(),
+            None => return None,
+        };
         Some(format!("quartermaster accept {} {key} --why checked", self.identity))
     }
 
     /// Of several instances that list a server, the one with the lowest rank knows most: it works on it, or has done so.
     pub fn rank(&self) -> impl Ord + use<> {
+        // Every instance knows these states from the shared records.
         let is_recorded = matches!(
             self.state,
             HostState::Restarting | HostState::Serving | HostState::Unconfirmed | HostState::Absent
         );
+
+        // The most important criterion comes first, and `false` sorts before `true`.
         (is_recorded, self.state != HostState::Provisioning, self.failure.is_none(), self.result.is_none())
     }
 }
@@ -249,8 +289,12 @@ pub struct Advice {
 
 impl Advice {
     pub fn new(reason: FailureReason, error: &str, host: &Identity) -> Self {
-        let (detail, remedy) = (reason.detail(error), reason.remedy(host.as_str()));
-        Self { reason: reason.name().to_owned(), detail, remedy, runbook: reason.runbook() }
+        Self {
+            reason: reason.name().to_owned(),
+            detail: reason.detail(error),
+            remedy: reason.remedy(host.as_str()),
+            runbook: reason.runbook(),
+        }
     }
 }
 
@@ -292,11 +336,19 @@ impl FleetOverview {
         if other.problems.is_empty() {
             other.problems = other.failures.iter().map(FailureGroup::problem).collect();
         }
+
         let oldest = self.oldest_waiting.take().into_iter().chain(other.oldest_waiting);
         self.oldest_waiting = oldest.max_by_key(|oldest| oldest.waited_ms);
+
         let slowest = self.slowest_step.take().into_iter().chain(other.slowest_step);
         self.slowest_step = slowest.max_by_key(|slowest| slowest.took_ms);
-        for group in other.failures {
+
+        self.join_failures(other.failures);
+        self.join_problems(other.problems);
+    }
+
+    fn join_failures(&mut self, groups: Vec<FailureGroup>) {
+        for group in groups {
             match self.failures.iter_mut().find(|own| own.cause == group.cause) {
                 Some(own) => {
                     own.hosts = own.hosts.saturating_add(group.hosts);
@@ -305,8 +357,12 @@ impl FleetOverview {
                 None => self.failures.push(group),
             }
         }
+
         self.failures.sort_by_key(|group| std::cmp::Reverse(group.hosts));
-        for problem in other.problems {
+    }
+
+    fn join_problems(&mut self, problems: Vec<Problem>) {
+        for problem in problems {
             match self.problems.iter_mut().find(|own| own.advice.reason == problem.advice.reason) {
                 Some(own) => {
                     own.hosts = own.hosts.saturating_add(problem.hosts);
@@ -315,12 +371,14 @@ impl FleetOverview {
                 None => self.problems.push(problem),
             }
         }
+
         // Instances that share their records report the same hosts.
-        for problem in
-            self.problems.iter_mut().filter(|one| one.advice.reason == FailureReason::Unconfirmed.name())
-        {
-            problem.hosts = problem.hosts.min(self.counts.unconfirmed);
+        for problem in &mut self.problems {
+            if problem.advice.reason == FailureReason::Unconfirmed.name() {
+                problem.hosts = problem.hosts.min(self.counts.unconfirmed);
+            }
         }
+
         self.problems.retain(|problem| problem.hosts > 0);
         self.problems.sort_by_key(|problem| std::cmp::Reverse(problem.hosts));
     }

@@ -1,7 +1,9 @@
-//! Runs the site's helper once per host. Each run is a process that reads its input from standard input and writes the reply to
-//! standard output, a call to a provider that keeps running, or an evaluation of the site's rules.
+//! Runs the site's *helper*, which decides how a host is configured. Each run is a process that reads its
+//! input from standard input and writes the reply to standard output, a call to a *provider* (a program that
+//! keeps running and answers many calls), or an evaluation of the site's file of rules.
 //!
-//! [`HelperRunner`] manages the slots and the queue, [`execute()`] is one run, and [`quartermaster_runtime::child`] handles the process. The
+//! Each run needs one of a fixed number of *slots*, and waits in a queue until it gets one. [`HelperRunner`]
+//! manages both, [`execute()`] is one run, and [`quartermaster_runtime::child`] handles the process. The
 //! content of the reply is not interpreted here.
 
 mod run;
@@ -67,7 +69,8 @@ section! {
 }
 
 impl HelperSettings {
-    /// Settings with default limits: one slot, a queue of 1,024 runs, and our own environment without our secrets.
+    /// Settings with default limits: one slot, a queue of 1,024 runs, and our own environment without our
+    /// secrets.
     pub fn new(program: impl Into<String>, arguments: Vec<String>) -> Self {
         let environment = allowed_environment(std::env::vars_os(), &["*"]);
         Self { program: program.into(), arguments, environment, ..Self::default() }
@@ -127,7 +130,8 @@ pub struct HelperHandle {
 impl HelperHandle {
     /// Creates a handle. Its owner has to supervise [`HelperHandle::child`].
     pub fn new(parts: HelperParts) -> Self {
-        // This `Slot` holds the actor's address and is unrelated to `HelperSettings::slots`. Only tests use its request limit.
+        // This `Slot` holds the actor's address and is unrelated to `HelperSettings::slots`. Only tests use
+        // its request limit.
         Self { slot: Slot::new("helper", 16), parts: Arc::new(parts) }
     }
 
@@ -150,21 +154,25 @@ impl HelperHandle {
         })
     }
 
-    /// Runs the helper once and waits for its result. Calls get their slots in order; then the run takes at most the configured
-    /// timeout plus a grace period. Dropping the future removes the run from the queue or stops it.
+    /// Runs the helper once and waits for its result. Calls get their slots in order; then the run takes at
+    /// most the configured timeout plus a grace period. Dropping the future removes the run from the queue or
+    /// stops it.
     pub async fn run(&self, run: RunHelper) -> Result<HelperRun, FailedRun> {
-        // This limits the queue. The permit belongs to the caller, so it isn't lost if the runner is replaced.
+        // This limits the queue. The permit belongs to the caller, so it isn't lost if the runner is
+        // replaced.
         let Ok(_place) = self.parts.places.try_acquire() else {
             let settings = &self.parts.settings;
-            let (program, queued) = (settings.program.clone(), settings.queue);
-            return Err(HelperError::QueueFull { program, queued }.into());
+            let error = HelperError::QueueFull { program: settings.program.clone(), queued: settings.queue };
+            return Err(error.into());
         };
-        let asked = self.slot.addr().ok_or(HelperError::Down)?;
+
+        let runner = self.slot.addr().ok_or(HelperError::Down)?;
         let (answer, answered) = oneshot::channel();
         let input = Zeroizing::new(run.input);
         let cycle = tracing::Span::current();
-        asked.do_send(QueueRun { identity: run.identity, input, since: Instant::now(), cycle, answer });
-        self.slot.answer_of(&asked, answered).await.unwrap_or(Err(HelperError::Lost.into()))
+        runner.do_send(QueueRun { identity: run.identity, input, since: Instant::now(), cycle, answer });
+
+        self.slot.answer_of(&runner, answered).await.unwrap_or(Err(HelperError::Lost.into()))
     }
 
     /// The current state of the runner. Doesn't ask the actor and never waits for it.

@@ -1,4 +1,7 @@
-//! One run of the helper and its errors. A run is a process or a call to a provider; dropping the future ends it.
+//! One run of the *helper*, the site's program that decides how a host is configured, and its errors.
+//!
+//! A run is a new process, or a call if the helper is a *provider*: a program that keeps running and answers
+//! many calls. Dropping the future ends the run.
 
 use std::io;
 use std::os::unix::process::ExitStatusExt as _;
@@ -23,8 +26,8 @@ use crate::rules::RulesError;
 /// How often a paused instance checks whether the provider's process is still running.
 const PAUSED_POLL: Duration = Duration::from_millis(500);
 
-/// Runs the helper once with `input` as its standard input. Passes its standard error to `log` in lines of limited length and
-/// number. The timeout starts with this call.
+/// Runs the helper once with `input` as its standard input. Passes its standard error to `log` in lines of
+/// limited length and number. The timeout starts with this call.
 pub async fn execute(
     settings: &HelperSettings,
     orphans: &Orphans,
@@ -44,6 +47,8 @@ pub async fn execute(
         pipe_grace: settings.pipe_grace,
         max_stdout: settings.max_stdout,
     };
+
+    // A child of the helper may keep the pipe open after the helper's exit. A whole reply ends that wait.
     let complete = |output: &[u8]| decode_reply(output).is_ok();
     child::execute(&launch, &limits, orphans, input, complete, log).await.map_err(|error| {
         let program = settings.program.clone();
@@ -55,10 +60,12 @@ pub async fn execute(
 }
 
 impl HelperSettings {
-    /// Returns the reply if the run was successful: the helper exited with status 0 and wrote exactly one JSON object.
+    /// Returns the reply if the run was successful: the helper exited with status 0 and wrote exactly one
+    /// JSON object.
     pub fn reply_of(&self, run: &Execution) -> Result<HelperReply, HelperError> {
         let program = self.program.clone();
         let stderr = run.stderr.clone();
+
         match run.ending {
             RunEnding::TimedOut => {
                 return Err(HelperError::TimedOut { program, after: self.timeout, stderr });
@@ -68,12 +75,15 @@ impl HelperSettings {
             }
             RunEnding::Ended => {}
         }
+
+        // A helper of another user is started through `setpriv`, which reports a failed start on stderr.
         if self.user.is_some()
             && run.stdout.is_empty()
             && let Some(reason) = stderr.last().filter(|line| line.starts_with(SETPRIV))
         {
             return Err(HelperError::Start { program, source: io::Error::other(reason.clone()) });
         }
+
         match run.status.map(|status| (status.code(), status.signal())) {
             Some((Some(0), _)) => {}
             Some((Some(code), _)) => return Err(HelperError::Exited { program, code, stderr }),
@@ -85,6 +95,7 @@ impl HelperSettings {
                 return Err(HelperError::Follow { program, source });
             }
         }
+
         if run.stdout.is_empty() {
             return Err(HelperError::Silent { program, stderr });
         }
@@ -92,13 +103,15 @@ impl HelperSettings {
     }
 }
 
-/// The longest possible duration of a run with these settings: the timeout and the waits after SIGTERM and SIGKILL.
+/// The longest possible duration of a run with these settings: the timeout and the waits after SIGTERM and
+/// SIGKILL.
 pub fn longest(settings: &HelperSettings) -> Duration {
     settings.timeout + settings.grace + settings.pipe_grace + KILL_WAIT
 }
 
-/// Asks the provider for the decision about one host. The timeout starts when the provider has received the call: if its process
-/// is being restarted, the host waits. If this instance is paused meanwhile, no process is started and the call fails.
+/// Asks the provider for the decision about one host. The timeout starts when the provider has received the
+/// call: if its process is being restarted, the host waits. If this instance is paused meanwhile, no process
+/// is started and the call fails.
 pub(super) async fn provision(
     settings: &HelperSettings,
     provider: &ProviderHandle,
@@ -119,12 +132,14 @@ pub(super) async fn provision(
         context: Some(context),
     });
     let call = ProviderCall { request, timeout: Some(settings.timeout), about: Some(host.into()) };
+
     let answer = tokio::select! {
         answer = provider.call(call, None) => answer,
         () = paused_without_process(provider, run_state.clone()) => {
             return Err(HelperError::Paused { program: settings.program.clone() });
         }
     };
+
     let done = answer.map_err(|error| failed(settings, error))?.executed().ok_or(HelperError::Lost)?;
     reply_of_outputs(&Value::Object(done.outputs)).map_err(|source| HelperError::Reply {
         program: settings.program.clone(),
@@ -147,12 +162,15 @@ async fn paused_without_process(provider: &ProviderHandle, mut run_state: RunSta
     }
 }
 
+/// Converts the error of a call. One with a *host code* was raised by us, as the host of the provider's
+/// process, and not by the provider. An `Unknown` outcome means that the provider may have acted.
 fn failed(settings: &HelperSettings, mut error: CallError) -> HelperError {
     let program = settings.program.clone();
     let stderr = std::mem::take(&mut error.stderr);
     if matches!((error.outcome, error.host_code()), (CallOutcome::Unknown, Some(HostCode::Timeout))) {
         return HelperError::TimedOut { program, after: settings.timeout, stderr };
     }
+
     if error.host_code().is_some() {
         // The detail may quote standard output, which contains secrets of the host.
         error.error.detail = None;
@@ -160,8 +178,8 @@ fn failed(settings: &HelperSettings, mut error: CallError) -> HelperError {
     HelperError::Provider { program, source: error, stderr }
 }
 
-/// Why a helper run gave no reply. `program` is the configured path. No text contains the helper's standard output, which may be
-/// secret.
+/// Why a helper run gave no reply. `program` is the configured path. No text contains the helper's standard
+/// output, which may be secret.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum HelperError {

@@ -1,4 +1,8 @@
-//! Runs helpers: each run waits for its turn and for a free slot.
+//! Runs helpers, in the order of the requests. A semaphore of *slots* limits how many run at once.
+//!
+//! The *helper* decides how a server is configured. It is a program that is started for each run, a
+//! *provider* (a program that keeps running and answers calls), or the site's file of rules. Requests come
+//! from [`super::HelperHandle`], and each becomes a task of the [`HelperRunner`] actor.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -54,9 +58,25 @@ impl HelperParts {
         orphans: Orphans,
     ) -> Self {
         let places = settings.slots.get().saturating_add(settings.queue).min(Semaphore::MAX_PERMITS);
-        let places = Semaphore::new(places);
-        let (running, queued) = (RunCounter::default(), RunCounter::default());
-        Self { settings, run_state, recorder, orphans, running, queued, kind: HelperKind::Process, places }
+
+        Self {
+            settings,
+            run_state,
+            recorder,
+            orphans,
+            running: RunCounter::default(),
+            queued: RunCounter::default(),
+            kind: HelperKind::Process,
+            places: Semaphore::new(places),
+        }
+    }
+
+    fn check_not_paused(&self) -> Result<(), HelperError> {
+        if self.run_state.borrow().starts_helpers() {
+            Ok(())
+        } else {
+            Err(HelperError::Paused { program: self.settings.program.clone() })
+        }
     }
 
     /// Uses a provider as the helper: each run is a call to it.
@@ -85,20 +105,20 @@ pub struct QueueRun {
     pub identity: Identity,
     pub input: Zeroizing<Vec<u8>>,
     pub since: Instant,
-    /// The tracing span of the provisioning cycle.
+    /// The tracing span of the caller's attempt to provision the server.
     pub cycle: tracing::Span,
     pub answer: oneshot::Sender<Result<HelperRun, FailedRun>>,
 }
 
-/// A fail point: the run for this host panics when its helper writes its first line to standard error, while its process is
-/// running.
+/// A fail point: the run for this host panics when its helper writes its first line to standard error, while
+/// its process is running.
 #[cfg(feature = "testing")]
 #[derive(Debug, Clone, Message)]
 #[rtype(result = "()")]
 pub struct PanicInRun(pub Identity);
 
-/// The helper runner. Each run is a separate task, so a panic only affects that run. Dropping the runner ends the tasks and kills
-/// their process groups.
+/// The helper runner. Each run is a separate task, so a panic only affects that run. Dropping the runner ends
+/// the tasks and kills their process groups.
 pub struct HelperRunner {
     parts: Arc<HelperParts>,
     slots: Arc<Semaphore>,
@@ -121,6 +141,7 @@ impl Actor for HelperRunner {
 
     fn started(&mut self, _: &mut Self::Context) {
         if let HelperKind::Rules(rules) = &self.parts.kind {
+            // This task reads the rules again when their files change.
             self.runs.spawn_local(Arc::clone(rules).watch());
         }
     }
@@ -132,11 +153,14 @@ impl Handler<QueueRun> for HelperRunner {
     type Result = ();
 
     fn handle(&mut self, run: QueueRun, _: &mut Self::Context) {
+        // Finished tasks stay in the set until they are joined.
         while self.runs.try_join_next().is_some() {}
+
         let must_panic = self.panic_for.take_if(|host| *host == run.identity).is_some();
 
         let cycle = run.cycle.clone();
-        let (parts, slots) = (Arc::clone(&self.parts), Arc::clone(&self.slots));
+        let parts = Arc::clone(&self.parts);
+        let slots = Arc::clone(&self.slots);
         self.runs.spawn_local(wait_and_run(parts, slots, run, must_panic).instrument(cycle));
     }
 }
@@ -158,6 +182,7 @@ async fn wait_and_run(parts: Arc<HelperParts>, slots: Arc<Semaphore>, mut run: Q
         () = run.answer.closed() => return,
     };
     drop(queued);
+
     // Boxed, so that waiting runs need little memory.
     Box::pin(serve(&parts, run, must_panic)).await;
     drop(slot);
@@ -168,16 +193,19 @@ async fn serve(parts: &HelperParts, mut run: QueueRun, must_panic: bool) {
     let started = Instant::now();
     let waited = started.duration_since(run.since);
     let host = run.identity.to_string();
+
     let running = parts.running.enter();
     let input = std::mem::take(&mut run.input);
     let result = tokio::select! {
         result = perform(parts, &host, input, must_panic) => result,
         () = run.answer.closed() => return,
     };
+
     let took = started.elapsed();
     let error = result.as_ref().err().map(HelperError::chain);
     parts.recorder.helper_ended(&host, took, waited, error.as_deref());
     drop(running);
+
     let exited = matches!(parts.kind, HelperKind::Process);
     let answer = match result {
         Ok((reply, stderr_tail)) => Ok(HelperRun { reply, exited, took, waited, stderr_tail }),
@@ -186,6 +214,8 @@ async fn serve(parts: &HelperParts, mut run: QueueRun, must_panic: bool) {
     let _ = run.answer.send(answer);
 }
 
+/// Returns the helper's reply and the lines that explain it: the end of a program's standard error, or the
+/// rules that have matched.
 async fn perform(
     parts: &HelperParts,
     host: &str,
@@ -193,37 +223,46 @@ async fn perform(
     must_panic: bool,
 ) -> Result<(HelperReply, Vec<String>), HelperError> {
     let settings = &parts.settings;
-    let check_not_paused = || {
-        let may_start = parts.run_state.borrow().starts_helpers();
-        if may_start { Ok(()) } else { Err(HelperError::Paused { program: settings.program.clone() }) }
-    };
-    check_not_paused()?;
+    parts.check_not_paused()?;
+
     match &parts.kind {
-        HelperKind::Process => {}
+        HelperKind::Process => run_process(parts, host, &input, must_panic).await,
         HelperKind::Provider(provider) => {
             fail_point(must_panic);
             let reply = provision(settings, provider, &parts.run_state, host, input).await?;
-            return Ok((reply, Vec::new()));
+            Ok((reply, Vec::new()))
         }
         HelperKind::Rules(rules) => {
             let RulesDecision { verdicts, reply } = rules.decide(&input).await;
             let matched = verdicts.iter().filter(|verdict| verdict.matches).map(ToString::to_string);
-            return Ok((reply?.reply, matched.collect()));
+            Ok((reply?.reply, matched.collect()))
         }
     }
+}
+
+/// Runs the helper as a process. A failed start is retried for [`START_RETRY_LIMIT`].
+async fn run_process(
+    parts: &HelperParts,
+    host: &str,
+    input: &[u8],
+    must_panic: bool,
+) -> Result<(HelperReply, Vec<String>), HelperError> {
+    let settings = &parts.settings;
     let retry_until = Instant::now() + START_RETRY_LIMIT;
+
     loop {
         let log = |line: String| {
             fail_point(must_panic);
             parts.recorder.helper_said(host, &line);
         };
-        let run = execute(settings, &parts.orphans, &input, log).await;
+        let run = execute(settings, &parts.orphans, input, log).await;
         let result = run.and_then(|run| Ok((settings.reply_of(&run)?, run.stderr)));
         if !matches!(result, Err(HelperError::Start { .. })) || Instant::now() >= retry_until {
             return result;
         }
+
         sleep(START_RETRY_DELAY).await;
-        check_not_paused()?;
+        parts.check_not_paused()?;
     }
 }
 

@@ -1,12 +1,17 @@
 //! Whether a server may be configured already, and what is then left to do.
+//!
+//! A *cycle*, one attempt to provision the server, *commits* just before it sends `configure`. From then on,
+//! the server has to be restarted, by this cycle or the next one. The *roster* lists the servers and
+//! schedules their cycles. When it ends or replaces a cycle, it *revokes* the commitment, so that the old
+//! cycle can't change what the next one sees.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use zeroize::Zeroizing;
 
-/// The input of `configure` as JSON, without the site's token. If the reply is lost, the next cycle sends the same data
-/// again. `Debug` does not print the content, because it contains secrets.
+/// The input of `configure` as JSON, without the site's token. If the reply is lost, the next cycle sends the
+/// same data again. `Debug` does not print the content, because it contains secrets.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Material(Arc<Zeroizing<String>>);
 
@@ -36,7 +41,7 @@ pub enum Resume {
         /// The restart may have been sent already, so a missing reply is not a failure.
         sent: bool,
     },
-    /// Only undo the provider steps of the earlier cycle.
+    /// Only undo what the earlier cycle has done on other systems, such as DNS.
     Undo,
 }
 
@@ -46,7 +51,8 @@ enum CommitmentState {
     #[default]
     Open,
     Resume(Resume),
-    /// The server is configured for a key that it no longer has. The cycle must not stop, but the next one would start over.
+    /// The server is configured for a key that it no longer has. The cycle must not stop, but the next one
+    /// would start over.
     Outdated,
 }
 
@@ -62,8 +68,10 @@ impl Shared {
     }
 }
 
-/// The one place that knows whether a server may be configured already. The server's entry in the roster owns it, and lends it
-/// to the running cycle and its claim. The journal and the claim's key are written from it.
+/// The one place that knows whether a server may be configured already.
+///
+/// The server's entry in the roster owns it, and lends it to the running cycle and to its claim, which keeps
+/// other instances off the server. The journal and the claim's key are written from it.
 #[derive(Debug, Clone, Default)]
 pub struct Commitment(Arc<Mutex<Shared>>);
 
@@ -75,7 +83,7 @@ impl Commitment {
     }
 
     fn lock(&self) -> MutexGuard<'_, Shared> {
-        // Every change is one assignment.
+        // Every change is one assignment, so a panic can't leave the state half changed.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -102,12 +110,13 @@ impl Commitment {
         self.lock().progress = resume.map_or(CommitmentState::Open, CommitmentState::Resume);
     }
 
-    /// Records that the cycle is about to change its server, and where the next one continues if it is interrupted. Returns
-    /// false if the roster has replaced the cycle, so that another one may be running.
+    /// Records that the cycle is about to change its server, and where the next one continues if it is
+    /// interrupted. Returns false if the roster has replaced the cycle, so that another one may be running.
     pub fn commit(&self, resume: Option<Resume>) -> bool {
         let shared = &mut *self.lock();
         match resume {
             Some(resume) => shared.progress = CommitmentState::Resume(resume),
+            // A request such as that for a new key invalidates the configuration that was sent.
             None if shared.must_continue() => shared.progress = CommitmentState::Outdated,
             None => {}
         }
@@ -124,22 +133,26 @@ impl Commitment {
         self.revoke_if(|shared| !shared.must_continue())
     }
 
-    fn revoke_if(&mut self, may: impl FnOnce(&Shared) -> bool) -> bool {
+    fn revoke_if(&mut self, is_allowed: impl FnOnce(&Shared) -> bool) -> bool {
         let mut shared = self.lock();
-        if !may(&shared) {
+        if !is_allowed(&shared) {
             return false;
         }
-        // A cycle that has configured its server still restarts it.
-        let left = match shared.progress {
+
+        // A cycle that has configured its server still restarts it. `Outdated` keeps `is_made` true for that
+        // cycle, while the point to resume from moves to the new commitment.
+        let old_cycle_state = match shared.progress {
             CommitmentState::Open | CommitmentState::Resume(Resume::Undo) => CommitmentState::Open,
             CommitmentState::Resume(_) | CommitmentState::Outdated => CommitmentState::Outdated,
         };
         shared.is_revoked = true;
-        let resume = match std::mem::replace(&mut shared.progress, left) {
+        let resume = match std::mem::replace(&mut shared.progress, old_cycle_state) {
             CommitmentState::Resume(resume) => Some(resume),
             CommitmentState::Open | CommitmentState::Outdated => None,
         };
         drop(shared);
+
+        // The old cycle keeps the revoked state, and the roster continues with a separate one.
         *self = Self::new(resume);
         true
     }

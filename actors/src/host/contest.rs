@@ -1,8 +1,12 @@
-//! Lets a cycle go on with the right machine when several wait in provisioning mode under one name.
+//! Lets a *cycle*, one attempt to provision a server, go on with the right machine when several wait in
+//! provisioning mode under one name. Their different replies raise the cycle's `conflict`.
 //!
-//! All of them hear every request, but Choria drops those whose filter doesn't match its facts. So the cycle
-//! starts again with a filter on the evidence of one machine. Admission verifies that evidence as always, and
-//! a machine that ignores the filter only causes another conflict.
+//! A name may be *bound* to the SSH host key of the machine that owns it. Each machine has *evidence* among
+//! its facts, a signature by its host keys. Its *mark* is a line of that signature with a part of the key.
+//!
+//! All machines hear every request, but Choria drops those whose filter doesn't match its facts. So the cycle
+//! starts again with a filter on the mark of one machine. It then verifies that evidence as always, and a
+//! machine that ignores the filter only causes another conflict.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -27,8 +31,11 @@ impl Cycle {
     /// Returns true if the cycle has stopped because of another machine, and can start again without it.
     pub(super) async fn settle_contest(&mut self, stop: &CycleStop) -> bool {
         let Some(admissions) = self.context.rollout.admissions() else { return false };
+        // Only a name's history gives a reason to prefer one machine. Either it is bound, or it is vacant: an
+        // operator has taken it from a machine, which may now compete with its replacement.
         let is_claimed =
             admissions.binding(&self.identity).key.is_some() || admissions.is_vacant(&self.identity);
+        // Nothing may have been changed yet, on the server or on other systems, and we only choose once.
         let can_restart =
             !self.is_committed() && !self.steps_open && self.conflict.addressee().mark.is_none();
         if !is_claimed || !can_restart {
@@ -36,11 +43,13 @@ impl Cycle {
         }
 
         match stop {
+            // `Pending`: the machine that answered first was refused the name.
             CycleStop::Failed(CycleError::Conflict) | CycleStop::End(CycleOutcome::Pending(_)) => {}
             // A machine with an old provisioning.jwt ends the cycle with its first reply.
             CycleStop::Failed(CycleError::Call { .. } | CycleError::Token(_)) => sleep(OTHERS_WITHIN).await,
             _ => return false,
         }
+        // Give up if only one machine has answered, or if another instance may have taken the server over.
         if !self.conflict.is_raised() || self.has_lost_authority() {
             return false;
         }
@@ -48,6 +57,7 @@ impl Cycle {
         let Ok(Some((key, mark))) = self.unless_stopped(self.choose_machine(admissions)).await else {
             return false;
         };
+
         self.context.recorder.machine_singled_out(self.identity.as_str(), &key.to_string());
         self.conflict = self.conflict.addressed(Addressee { mark: Some(mark), issued_since: None });
         self.server = ServerData::default();
@@ -55,34 +65,42 @@ impl Cycle {
         true
     }
 
-    /// The machine with the bound key, or else the only one with evidence that was not removed.
+    /// The machine with the bound key. If none shows it in time, the only machine with evidence whose keys
+    /// are not *barred*, as those of a machine are that an operator has removed.
     async fn choose_machine(&self, admissions: &Admissions) -> Option<(MachineKey, MachineMark)> {
         let bound = admissions.binding(&self.identity).key;
         self.ask_for_keys().await;
 
-        let end = Instant::now() + admissions.settings.evidence_within;
+        let deadline = Instant::now() + admissions.settings.evidence_within;
         let replies = ConflictFlag::collecting();
         let mut others = BTreeMap::new();
         loop {
-            let is_last = end <= Instant::now();
+            let is_last = deadline <= Instant::now();
             let first = self.ask_all(INVENTORY, "{}".to_owned().into(), &replies).await?;
 
             for payload in std::iter::once(first).chain(replies.take_collected()) {
-                let Some((key, mark)) = claim(&payload) else { continue };
-                if bound.as_ref() == Some(&key) {
-                    return Some((key, mark));
+                let Some(facts) = admission_facts(&payload) else { continue };
+                let Some((key, mark)) = facts.claim() else { continue };
+
+                let keys = facts.claimed_keys();
+                if let Some(bound) = &bound
+                    && keys.contains(bound)
+                {
+                    return Some((bound.clone(), mark));
                 }
-                if !admissions.is_barred(&key) {
+                if !keys.iter().any(|key| admissions.is_barred(key)) {
                     others.insert(key.to_string(), (key, mark));
                 }
             }
+
             if is_last {
                 return if others.len() == 1 { others.into_values().next() } else { None };
             }
         }
     }
 
-    /// A new machine has no evidence until its server has made a key.
+    /// Evidence signs a key that the server has just made, so a new machine has none until we ask for one.
+    /// While the provisioning token is being replaced, each machine may expect either token.
     async fn ask_for_keys(&self) {
         let settings = &self.context.settings;
         if let Some(previous) = settings.previous() {
@@ -118,7 +136,7 @@ impl Cycle {
     }
 }
 
-fn claim(payload: &[u8]) -> Option<(MachineKey, MachineMark)> {
+fn admission_facts(payload: &[u8]) -> Option<AdmissionFacts> {
     let mut inventory: InventoryReply = decode_output(&rpc::decode_reply(payload).ok()?).ok()?;
-    AdmissionFacts::take_from(&mut inventory.raw).claim()
+    Some(AdmissionFacts::take_from(&mut inventory.raw))
 }

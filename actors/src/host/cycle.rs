@@ -1,4 +1,11 @@
 //! One server's cycle: its state, how it ends, and the code shared by all remote calls.
+//!
+//! A *cycle* is one attempt to provision a server; `provision.rs` has its steps. It can stop after any step
+//! until it is *committed*, which means that `configure` may have been sent. After that, a pause no longer
+//! stops it, but a loss of *authority* does: the instance's leadership has expired, or its *claim*, the lock
+//! that keeps other instances off the server.
+//!
+//! The *roster* lists the waiting servers, runs a limited number of cycles at once, and replaces stuck ones.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +34,7 @@ use crate::journal::Intent;
 use crate::link::{AgentCall, ConflictFlag, LinkError};
 use crate::model::{CallFailure, CycleError, CycleOutcome, RemoteAction, Step, WRONG_TOKEN};
 
-/// How long to wait for the first answer before the roster gives the server's slot to another one.
+/// How long to wait for the first answer before the roster lets another cycle start in this one's place.
 const CONTACT_PATIENCE: Duration = Duration::from_secs(2);
 /// Maximum length of the recorded reason of a failed attempt, in characters.
 const MAX_REASON: usize = 300;
@@ -44,21 +51,25 @@ pub(super) struct Cycle {
     pub(super) context: CycleContext,
     pub(super) commitment: Commitment,
     pub(super) progress: CycleProgress,
-    /// The log of the provider steps for this server.
+    /// The log of the *provider steps* for this server, which change other systems, such as DNS.
     pub(super) steps: StepLog,
     owner: Recipient<CycleReport>,
     /// Cancelled to end the cycle at its next safe point.
     pub(super) stop: CancellationToken,
+    /// Raised when one request gets two different replies, as from two machines with this name.
     pub(super) conflict: ConflictFlag,
     pub(super) claim: Option<Arc<dyn ClaimedHost>>,
     /// 32 random hexadecimal digits that the server signs with its key.
     pub(super) nonce: String,
 
     pub(super) server: ServerData,
+    /// What the site's rules or helper program want the server to get.
     pub(super) decision: Option<Arc<HelperReply>>,
-    /// We have called the server back, so a pause doesn't stop the cycle.
+    /// We have taken the server out of service by calling it back into provisioning mode, so a pause doesn't
+    /// stop the cycle.
     pub(super) is_called: bool,
-    /// `configure` has had no reply, or the server hasn't confirmed its restart. Otherwise the next cycle starts over.
+    /// `configure` has had no reply, or the server hasn't confirmed its restart. The next cycle then
+    /// continues with that request; without this flag, it starts over.
     pub(super) is_unfinished: bool,
     /// True if providers may have done something that must be undone if the cycle fails.
     pub(super) steps_open: bool,
@@ -119,7 +130,9 @@ impl Cycle {
     pub(super) fn new(start: CycleStart, stop: CancellationToken) -> Self {
         let CycleStart { identity, number, context, decision, commitment, progress, steps, owner, span } =
             start;
+        // From now on, an earlier cycle that is still running can't write to the log.
         steps.give_to(number);
+
         Self {
             is_called: context.rollout.expects(&identity),
             steps_open: !steps.look(Ledger::is_empty),
@@ -144,6 +157,7 @@ impl Cycle {
     /// Runs the cycle and reports its end, unless the roster has replaced it.
     pub(super) async fn run(mut self) {
         if let Some(claims) = self.context.claims.clone() {
+            // In both cases, a claim from before a restart of this instance is taken over at once.
             let is_resumed = self.commitment.resume().is_some() || self.is_called;
             let claim = claims.take(self.identity.clone(), is_resumed, self.commitment.clone());
             match self.unless_stopped(claim).await {
@@ -153,6 +167,7 @@ impl Cycle {
                 Err(_) => return self.finish(CycleOutcome::Interrupted),
             }
         }
+
         let outcome = match self.provision_with_current_key().await {
             Ok(outcome) | Err(CycleStop::End(outcome)) => outcome,
             Err(CycleStop::Failed(error)) => CycleOutcome::Failed(error),
@@ -166,6 +181,7 @@ impl Cycle {
                 return;
             }
         };
+
         if let Some(outcome) = self.undo_unless_done(outcome).await {
             self.finish(outcome);
         }
@@ -179,36 +195,52 @@ impl Cycle {
             self.context.recorder.shutdown_requested(self.identity.as_str(), message);
         }
         if self.is_unfinished {
+            // The request may have worked without a reply, so begin to look for the running server.
             self.context.rollout.census.may_serve_soon(&self.identity);
         }
+
         // Once the claim has expired, another instance may have started over, so nothing is left to finish.
         let has_expired = self.claim.as_ref().is_some_and(|claim| claim.has_expired());
         if let Some(claim) = self.claim {
             claim.end(claim_end(&outcome));
         }
-        // The decision can't be reused if it depends on a key or certificate request, because the next cycle creates
-        // new ones.
+
+        // If another provisioner held the server's lock (`Busy`), the next cycle reuses the decision. It
+        // can't if that depends on a key or certificate request, because the next cycle creates new ones.
         let Features { pki, ed25519, .. } = *self.context.settings.features;
-        let decision = self.decision.filter(|_| outcome == CycleOutcome::Busy && !pki && !ed25519);
+        let is_reusable = outcome == CycleOutcome::Busy && !pki && !ed25519;
+        let decision = if is_reusable { self.decision } else { None };
+
         let end = CycleEnd { outcome, unfinished: self.is_unfinished && !has_expired, decision };
         self.owner.do_send(CycleReport { cycle: self.number, event: CycleEvent::Ended(end) });
     }
 
-    /// Starts over if a delayed request replaces the server's key.
-    async fn provision_with_current_key(&mut self) -> Result<CycleOutcome, CycleStop> {
-        let (owner, cycle) = (self.owner.clone(), self.number);
+    fn start_contact_timer(&mut self) {
+        let owner = self.owner.clone();
+        let cycle = self.number;
+
         let timer = tokio::spawn(async move {
             sleep(CONTACT_PATIENCE).await;
             owner.do_send(CycleReport { cycle, event: CycleEvent::Silent });
         });
         self.contact_timer = Some(timer.abort_handle());
-        let (mut resume, mut replaced_keys) = (self.commitment.resume(), 0);
+    }
+
+    /// Provisions the server. Starts over if a delayed request replaces its key, or if several machines
+    /// answer and one of them can be singled out.
+    async fn provision_with_current_key(&mut self) -> Result<CycleOutcome, CycleStop> {
+        self.start_contact_timer();
+
+        let mut resume = self.commitment.resume();
+        let mut replaced_keys = 0;
         loop {
             match self.provision(resume.take()).await {
-                // Provider steps may have used the old key, so they are undone first, and the next cycle starts over.
+                // Provider steps may have used the old key, so they are undone first, and the next cycle
+                // starts over.
                 Err(CycleStop::KeyReplaced) if !self.steps_open && replaced_keys < MAX_REPLACED_KEYS => {
                     replaced_keys += 1;
-                    (self.server.key, self.decision) = (None, None);
+                    self.server.key = None;
+                    self.decision = None;
                 }
                 result => {
                     if let Err(stop) = &result
@@ -216,6 +248,8 @@ impl Cycle {
                     {
                         continue;
                     }
+
+                    // This lets `helper test` use what the server has reported, even if the cycle has failed.
                     self.keep_input();
                     return result;
                 }
@@ -235,17 +269,22 @@ impl Cycle {
         self.is_unfinished = is_unfinished && self.is_committed();
     }
 
-    /// True if this instance must not even finish what it started, because another one may be working on the server.
+    /// True if this instance must not even finish what it started, because another one may be working on the
+    /// server.
     pub(super) fn has_lost_authority(&self) -> bool {
         self.context.run_state.borrow().has_lapsed()
             || self.claim.as_ref().is_some_and(|claim| claim.has_expired())
     }
 
     fn check_authority(&self) -> Result<(), CycleStop> {
-        match (self.has_lost_authority(), self.is_committed()) {
-            (false, _) => Ok(()),
-            (true, true) => Err(CycleError::AuthorityLost.into()),
-            (true, false) => Err(CycleOutcome::Interrupted.into()),
+        if !self.has_lost_authority() {
+            return Ok(());
+        }
+
+        if self.is_committed() {
+            Err(CycleError::AuthorityLost.into())
+        } else {
+            Err(CycleOutcome::Interrupted.into())
         }
     }
 
@@ -256,12 +295,14 @@ impl Cycle {
 
     /// Starts a step, if the cycle may continue.
     pub(super) fn enter(&mut self, step: Step) -> Result<(), CycleStop> {
+        // A configured server needs its restart even if the cycle ends before that request is sent.
         self.set_unfinished(step == Step::Restart);
         self.enter_try(step, 1, None)
     }
 
     fn enter_try(&self, step: Step, number: u32, error: Option<&str>) -> Result<(), CycleStop> {
         self.check_authority()?;
+
         if !self.is_committed() {
             if self.conflict.is_raised() {
                 return Err(CycleError::Conflict.into());
@@ -273,6 +314,7 @@ impl Cycle {
         if self.key_is_replaced() {
             return Err(CycleStop::KeyReplaced);
         }
+
         self.progress.note(step, number, error, Instant::now().into_std());
         Ok(())
     }
@@ -282,6 +324,7 @@ impl Cycle {
         if self.is_committed() {
             return Ok(work.await);
         }
+
         tokio::select! {
             biased;
             () = self.stop.cancelled() => Err(CycleOutcome::Interrupted.into()),
@@ -289,8 +332,8 @@ impl Cycle {
         }
     }
 
-    /// Calls the server until it gives a valid reply or all attempts have failed. `unfinished` is what the next cycle
-    /// has to finish if this one is interrupted after the request was sent.
+    /// Calls the server until it gives a valid reply or all attempts have failed. `unfinished` is what the
+    /// next cycle has to finish if this one is interrupted after the request was sent.
     pub(super) async fn call<T: ActionOutput>(
         &mut self,
         action: RemoteAction,
@@ -299,8 +342,11 @@ impl Cycle {
     ) -> Result<T, CycleStop> {
         let RemoteAction { step, tries, .. } = action;
         self.set_unfinished(step == Step::Restart);
+
         let mut last_error: Option<String> = None;
-        let (mut number, mut was_sent) = (0, false);
+        let mut number = 0;
+        let mut was_sent = false;
+
         loop {
             number += 1;
             self.enter_try(step, number, last_error.as_deref())?;
@@ -311,17 +357,22 @@ impl Cycle {
                     self.record_intent(step, unfinished.as_ref()).await?;
                 }
             }
+
             let FailedAttempt { reason, can_retry, kind, may_have_arrived } =
                 match self.request(action, input).await? {
                     Ok(output) => return Ok(output),
                     Err(failed) => failed,
                 };
+
             // An earlier attempt may have reached the server, even if a later one was not sent.
             if may_have_arrived && action.changes_server {
                 self.set_unfinished(true);
             }
             // A reply that is an error or invalid also shows that the request was sent.
             was_sent |= may_have_arrived || kind != CallFailure::Disconnected;
+
+            // `may_be_gone` is set if an earlier cycle has sent the restart. Silence then most likely means
+            // that it worked; if not, discovery finds the server again.
             if kind == CallFailure::NoReply && action.may_be_gone {
                 return Err(CycleOutcome::AlreadyServing.into());
             }
@@ -332,6 +383,7 @@ impl Cycle {
             if is_last || !can_retry {
                 return Err(CycleError::Call { step, tries: number, reason, kind }.into());
             }
+
             let reason = escape_bounded(&reason, MAX_REASON);
             self.progress.note(step, number, Some(&reason), Instant::now().into_std());
             last_error = Some(reason);
@@ -340,7 +392,8 @@ impl Cycle {
         }
     }
 
-    /// Writes to the journal that the server is about to be changed, and checks that this cycle may still change it.
+    /// Writes to the journal that the server is about to be changed, and checks that this cycle may still
+    /// change it.
     async fn record_intent(&self, step: Step, unfinished: Option<&Resume>) -> Result<(), CycleStop> {
         let at_ms = (self.context.wall_ms)();
         let material = match unfinished {
@@ -354,13 +407,16 @@ impl Cycle {
             helper: self.progress.helper(),
         };
         self.context.journal.intend(&self.identity, self.number, intent, material).await;
+
         // Check everything else after the write, because the disk may be slow.
         let is_ours = self.commitment.commit(unfinished.cloned());
         // A configured server is restarted even if the roster has replaced this cycle.
         if step == Step::Configure && !is_ours {
             return Err(CycleStop::Replaced);
         }
-        // A restart only finishes the cycle, so it does not need a confirmed claim, only one that can't have expired.
+
+        // A restart only finishes the cycle, so it does not need a confirmed claim, only one that can't have
+        // expired.
         if step != Step::Restart
             && let Some(claim) = &self.claim
             && !claim.confirm().await
@@ -376,33 +432,43 @@ impl Cycle {
         self.commitment.commit(Some(Resume::Restart { sent: false }));
     }
 
-    /// Sends one request and decodes the reply.
+    /// Sends one request and decodes the reply. The outer error ends the cycle, the inner one only this try.
     async fn request<T: ActionOutput>(
         &mut self,
         action: RemoteAction,
         input: &Zeroizing<String>,
     ) -> Result<Result<T, FailedAttempt>, CycleStop> {
         let RemoteAction { agent, name, .. } = action;
-        let (identity, conflict) = (self.identity.clone(), self.conflict.clone());
-        let call = AgentCall { identity, agent, action: name, data: input.clone(), conflict };
+        let call = AgentCall {
+            identity: self.identity.clone(),
+            agent,
+            action: name,
+            data: input.clone(),
+            conflict: self.conflict.clone(),
+        };
+
         let span = info_span!("step", step = name);
         let began = Instant::now();
         let reply = self.context.link.call(call).instrument(span.clone());
         let reply = if action.changes_server { reply.await } else { self.unless_stopped(reply).await? };
         let reply = reply.map_err(FailedAttempt::from);
+
         span.in_scope(|| {
             let error = reply.as_ref().err().map(|failed| failed.reason.as_str());
             self.context.recorder.call_ended(self.identity.as_str(), agent, name, began.elapsed(), error);
         });
+
         let payload = match reply {
             Ok(payload) => payload,
             Err(failed) => return Ok(Err(failed)),
         };
+
         self.set_unfinished(false);
         if let Some(timer) = self.contact_timer.take() {
             timer.abort();
             self.report(CycleEvent::Answered);
         }
+
         match rpc::decode_reply(&payload).and_then(|reply| decode_output(&reply)) {
             Ok(output) => Ok(Ok(output)),
             Err(error) => self.refused(action, &error).map(Err),
@@ -420,6 +486,7 @@ impl Cycle {
         if error.is_lock_refusal() {
             return Err(CycleOutcome::Busy.into());
         }
+
         let (kind, reason, can_retry) = match error {
             RpcError::Refused { message, .. }
                 if message.contains(NOT_PROVISIONING) && (action.may_be_gone || !self.is_committed()) =>
@@ -427,7 +494,8 @@ impl Cycle {
                 return Err(CycleOutcome::AlreadyServing.into());
             }
             RpcError::Refused { message, .. } => {
-                // Choria has no status code for this. A retry would only add another line to the server's log.
+                // Choria has no status code for this. A retry would only add another line to the server's
+                // log.
                 let has_other_token = message.contains(WRONG_TOKEN);
                 let kind = if has_other_token { CallFailure::WrongToken } else { CallFailure::Refused };
                 (kind, format!("the server refused: {message}"), !has_other_token)

@@ -1,4 +1,8 @@
-//! What follows from a helper's reply. It has no side effects, so that `helper test` shows exactly what a cycle does.
+//! What follows from a helper's reply. It has no side effects, so that the command `helper test` shows
+//! exactly what provisioning does.
+//!
+//! The *helper* is the site's program or rules. This file reads what it wants for a server, and builds the
+//! Choria requests that carry that out: `release_update`, `configure` and `restart`.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -15,6 +19,7 @@ const RESTART_SPLAY: u32 = 1;
 /// What the helper wants for a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HelperWish {
+    /// Leave it waiting, and ask again later.
     Defer,
     Shutdown,
     /// Configure it, unless it is upgraded first.
@@ -43,8 +48,8 @@ pub struct ServerSoftware<'a> {
     pub is_upgradable: bool,
 }
 
-/// The `release_update` request for this reply, or why the update is impossible. `None` if the reply names no other
-/// version; versions are compared by RPM's rules.
+/// The `release_update` request for this reply, or why the update is impossible. `None` if the reply names no
+/// other version; versions are compared by RPM's rules.
 pub fn update_request<'a>(
     reply: &'a HelperReply,
     server: ServerSoftware<'_>,
@@ -56,6 +61,7 @@ pub fn update_request<'a>(
     if wanted.is_empty() || (is_known && version::compare(wanted, server.version) == Ordering::Equal) {
         return None;
     }
+
     Some(match repository {
         None => Err("upgrades_repository is not configured"),
         Some(_) if !is_known => Err("its inventory has no version"),
@@ -66,17 +72,22 @@ pub fn update_request<'a>(
     })
 }
 
-/// The parts of a `configure` request that don't come from the helper. Each is empty if the server doesn't get it.
+/// The parts of a `configure` request that don't come from the helper. Each is empty if the server doesn't
+/// get it.
 #[derive(Clone, Copy)]
 pub struct OwnParts<'a> {
+    /// The JWT with which the server will log in.
     pub server_token: &'a str,
+    /// The helper's private key for the server, encrypted with a secret from a Diffie-Hellman exchange.
     pub encrypted_key: &'a str,
+    /// Our public key of that exchange.
     pub ecdh_public: &'a str,
-    /// The site's provisioning token.
+    /// The site's provisioning token: the shared secret without which a server refuses our requests.
     pub token: &'a str,
 }
 
 /// The `configure` request for this reply. `csr_directory` is set if the server sent a certificate request.
+/// Its private key is then in that directory, so the certificate goes there, whatever the helper says.
 pub fn configure_request<'a>(
     reply: &'a HelperReply,
     config: &'a str,

@@ -1,4 +1,5 @@
-//! One server's provisioning cycle, and the actor that runs it, which the fleet can stop, monitor and replace.
+//! A *cycle*, which is one attempt to provision one server, and the actor that runs it. Its owner is the
+//! fleet actor, which keeps the waiting servers in its *roster*, and can stop, monitor and replace cycles.
 //!
 //! `provision.rs` contains the steps and their sequence, and `cycle.rs` the code that all steps share.
 
@@ -63,13 +64,15 @@ pub use quartermaster_providers::steps::Boxed;
 pub struct CycleContext {
     pub settings: Arc<CycleSettings>,
     pub link: Arc<dyn LinkPort>,
+    /// The site's rules or program, which decide what a server gets.
     pub helper: Arc<dyn HelperPort>,
     pub vault: Arc<dyn VaultPort>,
     pub journal: JournalHandle,
-    /// `None` if only one instance works at a time.
+    /// Locks a server against other instances. `None` if only one instance works at a time.
     pub claims: Option<Arc<dyn ClaimPort>>,
-    /// Runs provider steps; `None` if none are configured.
+    /// Runs provider steps, which change other systems such as DNS; `None` if none are configured.
     pub steps: Option<Arc<dyn StepPort>>,
+    /// Permits each `configure`, and follows the server afterwards.
     pub rollout: Arc<Rollout>,
     pub run_state: RunStateReceiver,
     pub recorder: Recorder,
@@ -85,7 +88,7 @@ pub struct CycleStart {
     pub context: CycleContext,
     /// The helper's decision from an earlier cycle, if it can be reused.
     pub decision: Option<Arc<HelperReply>>,
-    /// Also has what an interrupted earlier cycle left to finish.
+    /// Whether the server may be configured already, and what an interrupted earlier cycle left to finish.
     pub commitment: Commitment,
     /// Where the cycle publishes its progress.
     pub progress: CycleProgress,
@@ -108,8 +111,11 @@ pub struct HostProvisioner {
 impl HostProvisioner {
     /// `notice` tells the owner when the actor ends, including by a panic.
     pub fn new(start: CycleStart, notice: ExitNotice) -> Self {
-        let (stop, span) = (CancellationToken::new(), start.span.clone());
-        Self { cycle: Some((Cycle::new(start, stop.clone()), span)), stop, _notice: notice }
+        let stop = CancellationToken::new();
+        let span = start.span.clone();
+        let cycle = Cycle::new(start, stop.clone());
+
+        Self { cycle: Some((cycle, span)), stop, _notice: notice }
     }
 }
 
@@ -143,11 +149,12 @@ pub struct CycleReport {
 
 #[derive(Debug)]
 pub enum CycleEvent {
-    /// The server has not answered its first call soon, or its evidence is awaited.
+    /// The server has not answered its first call soon, or its *evidence* is awaited: the proof of its
+    /// machine's host key. Another cycle may start meanwhile.
     Silent,
     /// The server has answered for the first time, or the wait for its evidence is over.
     Answered,
-    /// The machine may have its name.
+    /// The machine is allowed to use the name that it claims.
     Admitted,
     Ended(CycleEnd),
 }
@@ -156,10 +163,10 @@ pub enum CycleEvent {
 #[derive(Debug)]
 pub struct CycleEnd {
     pub outcome: CycleOutcome,
-    /// True if the next cycle has to finish something: the last request changes the server and got no reply, or the
-    /// server has not confirmed its restart.
+    /// True if the next cycle has to finish something: the last request changes the server and got no reply,
+    /// or the server has not confirmed its restart.
     pub unfinished: bool,
-    /// The helper's decision for a server that was busy, if it can be reused.
+    /// The helper's decision for a server that another provisioner had locked, if it can be reused.
     pub decision: Option<Arc<HelperReply>>,
 }
 

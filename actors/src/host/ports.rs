@@ -1,4 +1,5 @@
-//! The interfaces through which a cycle uses the other actors. Tests replace them with fakes.
+//! The interfaces through which a *cycle*, one attempt to provision a server, uses the other actors. Tests
+//! replace them with fakes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,6 +22,7 @@ use crate::model::{FailureReason, RetryRule};
 use crate::rules::Rules;
 use crate::vault::{IssuedCertificate, SealedKey, VaultError, VaultHandle};
 
+/// Reaches servers through the broker.
 pub trait LinkPort: Send + Sync {
     /// Calls a server and returns the payload of its reply. Completes within the agent's timeout.
     fn call(&self, call: AgentCall) -> Boxed<Result<Vec<u8>, LinkError>>;
@@ -33,12 +35,13 @@ impl LinkPort for LinkHandle {
     }
 }
 
-/// Runs the site's helper.
+/// Runs the site's *helper*: the program or rules that decide what a server gets.
 pub trait HelperPort: Send + Sync {
-    /// Runs the helper for a server once a slot is free.
+    /// Runs the helper for a server, after waiting if too many runs are in progress.
     fn run(&self, identity: Identity, input: Vec<u8>) -> Boxed<HelperAnswer>;
 
-    /// Whether it consists of rules that refer to `machine`.
+    /// Whether it consists of rules that refer to `machine`. The cycle then has to verify the machine's host
+    /// key first.
     fn reads_machine(&self) -> bool {
         false
     }
@@ -102,6 +105,7 @@ impl HelperPort for HelperHandle {
 fn failed_run(error: &HelperError, took: Duration) -> Option<HelperRecord> {
     let (exit, ending) = match error {
         HelperError::Paused { .. } | HelperError::QueueFull { .. } | HelperError::Down => return None,
+        // A provider is a program that keeps running and answers calls, so there is no exit status.
         HelperError::Provider { source, .. } => match source.outcome {
             CallOutcome::NotSent => return None,
             CallOutcome::Failed => (None, format!("answered with the error {}", source.code())),
@@ -117,6 +121,7 @@ fn failed_run(error: &HelperError, took: Duration) -> Option<HelperRecord> {
         HelperError::Start { .. } => (None, "could not be started".to_owned()),
         HelperError::Follow { .. } | HelperError::Lost => (None, "was lost".to_owned()),
     };
+
     Some(HelperRecord { exit, ending, took_ms: whole_ms(took), stderr: error.stderr().to_vec() })
 }
 
@@ -137,18 +142,24 @@ impl From<VaultError> for TokenRefusal {
     }
 }
 
+/// Does the work that needs the site's keys, so that a cycle never holds them.
 pub trait VaultPort: Send + Sync {
     /// Verifies a provisioning token.
     fn verify(&self, jwt: String) -> Boxed<Result<Box<ProvisioningClaims>, String>>;
+
     /// Like [`Self::verify`]. By default, every refused token counts as invalid.
     fn verify_with_reason(&self, jwt: String) -> Boxed<Result<Box<ProvisioningClaims>, TokenRefusal>> {
         let verified = self.verify(jwt);
         let invalid = |message| TokenRefusal { reason: FailureReason::InvalidJwt, message };
         Box::pin(async move { verified.await.map_err(invalid) })
     }
+
+    /// Signs a server's token.
     fn issue(&self, order: Box<ServerTokenOrder>) -> Boxed<Result<SecretString, String>>;
+
     /// Signs a certificate for the key in this request.
     fn certify(&self, name: Identity, csr: String) -> Boxed<Result<IssuedCertificate, String>>;
+
     /// Encrypts a private key, so that only the server can read it.
     fn seal(&self, pem: SecretString, host_public: String) -> Boxed<Result<SealedKey, String>>;
 }
@@ -173,7 +184,10 @@ impl VaultPort for VaultHandle {
 
     fn certify(&self, name: Identity, csr: String) -> Boxed<Result<IssuedCertificate, String>> {
         let handle = self.clone();
-        Box::pin(async move { Self::certify(&handle, name, csr).await.map_err(|error| chain(&error)) })
+        Box::pin(async move {
+            let verdict = handle.certify_or_refuse(name, csr).await.map_err(|error| chain(&error))?;
+            verdict.map_err(|refusal| format!("the broker would refuse it: {refusal}"))
+        })
     }
 
     fn seal(&self, pem: SecretString, host_public: String) -> Boxed<Result<SealedKey, String>> {
@@ -207,10 +221,12 @@ pub trait ClaimedHost: Send + Sync {
     fn end(&self, how: ClaimEnd);
 }
 
+/// Claims servers in a cluster whose instances share the work.
 pub trait ClaimPort: Send + Sync {
-    /// Claims a server. Returns `None` if another instance has claimed it. Waits while claims can't be made. `resumed`
-    /// is true if the journal knows how far an earlier run of this instance got; a claim left by that run is then taken
-    /// over at once. The claim tells other instances of the `commitment`.
+    /// Claims a server. Returns `None` if another instance has claimed it. Waits while claims can't be made.
+    /// `resumed` is true if the journal knows how far an earlier run of this instance got; a claim left by
+    /// that run is then taken over at once. The claim tells other instances of the `commitment`: whether the
+    /// server may be configured already.
     fn take(
         &self,
         identity: Identity,

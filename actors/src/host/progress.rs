@@ -1,5 +1,8 @@
-//! The progress of a cycle. The cycle's actor writes it; its owner and queries read it, even after the actor has ended.
-//! The lock is never held for longer than it takes to copy the data.
+//! The progress of a *cycle*, one attempt to provision a server: its own steps, and the site's *provider
+//! steps*, which change other systems such as DNS and are undone after a failure.
+//!
+//! The cycle's actor writes it; its owner and queries read it, even after the actor has ended. The lock is
+//! never held for longer than it takes to copy the data.
 
 use std::borrow::Cow;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -32,6 +35,25 @@ pub struct StepProgress {
     pub error: Option<String>,
 }
 
+impl StepProgress {
+    fn new(name: Cow<'static, str>, began: Instant) -> Self {
+        Self { name, tries: 0, began, took: None, error: None }
+    }
+
+    fn start_try(&mut self) {
+        self.tries += 1;
+        self.took = None;
+    }
+
+    /// Ends the step. Without an error, that of an earlier try is kept.
+    fn end(&mut self, error: Option<&str>, now: Instant) {
+        self.took = Some(now.duration_since(self.began));
+        if let Some(error) = error {
+            self.error = Some(error.to_owned());
+        }
+    }
+}
+
 #[derive(Debug, Default)]
 struct ProgressData {
     steps: Vec<StepProgress>,
@@ -52,20 +74,24 @@ impl CycleProgress {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records that the cycle is in attempt `tries` of this step; `error` is the error of the previous attempt.
+    /// Records that the cycle is in attempt `tries` of this step; `error` is the error of the previous
+    /// attempt.
     pub fn note(&self, step: Step, tries: u32, error: Option<&str>, now: Instant) {
         let mut progress = self.lock();
-        match progress.steps.last_mut() {
-            Some(last) if last.name == step.name() && last.took.is_none() => {
-                last.tries = tries;
-                last.error = error.map(ToOwned::to_owned);
+        if let Some(running) = progress.steps.last_mut()
+            && running.took.is_none()
+        {
+            if running.name == step.name() {
+                running.tries = tries;
+                running.error = error.map(ToOwned::to_owned);
                 return;
             }
-            Some(last) => last.took = last.took.or_else(|| Some(now.duration_since(last.began))),
-            None => {}
+            running.end(None, now);
         }
+
         if progress.steps.len() < MAX_STEPS {
-            let (name, error) = (Cow::Borrowed(step.name()), error.map(ToOwned::to_owned));
+            let name = Cow::Borrowed(step.name());
+            let error = error.map(ToOwned::to_owned);
             progress.steps.push(StepProgress { name, tries, began: now, took: None, error });
         }
     }
@@ -75,8 +101,7 @@ impl CycleProgress {
         if let Some(last) = self.lock().steps.last_mut()
             && last.took.is_none()
         {
-            last.took = Some(now.duration_since(last.began));
-            last.error = error.map(ToOwned::to_owned).or_else(|| last.error.take());
+            last.end(error, now);
         }
     }
 
@@ -90,7 +115,9 @@ impl CycleProgress {
             LedgerRecord::Undone { step, .. } => (UNDO, step, true, None),
             LedgerRecord::UndoFailed { step, error, .. } => (UNDO, step, true, Some(error.as_str())),
             LedgerRecord::NotSent { step, index } => {
-                (if index.is_some() { UNDO } else { STEP }, step, true, Some("stopped before it was sent"))
+                // Only the calls of an undo have an index.
+                let prefix = if index.is_some() { UNDO } else { STEP };
+                (prefix, step, true, Some("stopped before it was sent"))
             }
             LedgerRecord::Began { .. }
             | LedgerRecord::Skipped { .. }
@@ -99,26 +126,27 @@ impl CycleProgress {
                 return;
             }
         };
+
         let name = format!("{prefix}{step}");
+        let update = |step: &mut StepProgress| {
+            if ended {
+                step.end(error, now);
+            } else {
+                step.start_try();
+            }
+        };
+
         let mut progress = self.lock();
-        let is_full = progress.provider_steps.len() >= MAX_PROVIDER_STEPS;
-        let known = progress.provider_steps.iter_mut().rev().find(|step| step.name == name);
-        match known {
-            Some(known) => {
-                known.tries += u32::from(!ended);
-                known.took = ended.then(|| now.duration_since(known.began));
-                known.error = error.map(str::to_owned).or_else(|| known.error.take());
-            }
-            None if !is_full => {
-                let (tries, took) = (u32::from(!ended), ended.then_some(Duration::ZERO));
-                let (name, error) = (Cow::Owned(name), error.map(str::to_owned));
-                progress.provider_steps.push(StepProgress { name, tries, began: now, took, error });
-            }
-            None => {}
+        if let Some(known) = progress.provider_steps.iter_mut().rev().find(|step| step.name == name) {
+            update(known);
+        } else if progress.provider_steps.len() < MAX_PROVIDER_STEPS {
+            let mut step = StepProgress::new(Cow::Owned(name), now);
+            update(&mut step);
+            progress.provider_steps.push(step);
         }
     }
 
-    /// Stores the record of the helper run.
+    /// Stores how the helper has run, the site's program that decides what the server gets.
     pub(crate) fn note_helper(&self, helper: Option<HelperRecord>) {
         self.lock().helper = helper;
     }
@@ -175,6 +203,7 @@ impl CycleProgress {
             took_ms: whole_ms(step.took.unwrap_or_else(|| now.duration_since(step.began))),
             error: step.error.clone(),
         };
+
         let mut records: Vec<StepRecord> =
             progress.steps.iter().chain(&progress.provider_steps).map(record).collect();
         // Stable, so the order of the cycle's own steps does not change.

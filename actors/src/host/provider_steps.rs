@@ -1,4 +1,12 @@
-//! Runs and undoes the provider steps of a cycle.
+//! Runs and undoes the provider steps of a *cycle*, which is one attempt to provision a server.
+//!
+//! A *provider step* changes something outside of the server, such as a DNS record, before or after
+//! `configure`. Steps refer to values below the *roots* `server`, `helper` and `machine`. Each step is
+//! written to the server's *ledger*, so that it can be undone if provisioning fails, even by a later process.
+//!
+//! A cycle is *committed* once `configure` may have been sent. It has lost its *authority* if this instance's
+//! leadership or its claim on the server has expired. It must then do nothing more, not even undo, because
+//! another instance may be at work.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,30 +33,44 @@ const MAX_LEFT: usize = 300;
 /// Up to this many bytes, a cycle keeps all values of its server, so that an error can name those that exist.
 const KEPT_WHOLE: usize = 1 << 20;
 
+/// Whether provider steps are being executed or undone.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum StepDirection {
+    Forward,
+    Undo,
+}
+
 impl Cycle {
     /// Runs the provider steps before or after `configure`.
     pub(super) async fn run_steps(&mut self, place: Step) -> Result<(), CycleStop> {
         if !self.context.settings.features.steps {
             return Ok(());
         }
+
         self.enter(place)?;
+        // From here on, providers may do something that has to be undone if the cycle fails.
         self.steps_open = true;
         let steps = &self.context.settings.steps;
         let specs = if place == Step::Before { &steps.before } else { &steps.after };
         let specs = Arc::clone(specs);
+
         // A cycle that continues an earlier one uses the values that were saved then.
-        let known = self.server.inventory.is_some().then(|| self.roots()).transpose()?;
-        let known = known.or_else(|| self.steps.look(|ledger| ledger.scope().cloned())).unwrap_or_default();
-        let Some(context) = self.step_context(true, mask(&known)) else { return Ok(()) };
-        // Once per cycle, before any request to a provider: save the values that the steps after `configure` need.
+        let known = if self.server.inventory.is_some() { self.roots()? } else { self.saved_roots() };
+        let Some(context) = self.step_context(StepDirection::Forward, mask(&known)) else { return Ok(()) };
+
+        // Once per cycle, before any request to a provider: save the values that the steps after `configure`
+        // need.
         if place == Step::Before || self.steps.look(|ledger| ledger.run().is_empty()) {
             let random = hex::encode(rand::rng().random::<[u8; 4]>());
             let run = format!("{}.{}.{random}", self.identity, self.number);
             let scope = Some(pruned(&known, references(&self.context.settings.steps.after)));
-            if !context.write(LedgerRecord::Began { run, scope }).await {
+            let is_written = context.write(LedgerRecord::Began { run, scope }).await;
+            // Only the server's latest cycle may write to the ledger.
+            if !is_written {
                 return Err(CycleStop::Replaced);
             }
         }
+
         match context.run(&specs, known).instrument(info_span!("step", step = place.name())).await {
             None => Err(CycleStop::Replaced),
             Some(StepsOutcome::AllDone) => Ok(()),
@@ -63,25 +85,29 @@ impl Cycle {
         }
     }
 
-    /// Only undoes what an earlier cycle left behind.
+    /// Only undoes what an earlier cycle left behind. `undo_unless_done` does the work when this cycle ends.
     pub(super) fn only_undo(&mut self) -> CycleOutcome {
         self.steps_open = true;
         if self.has_lost_authority() { CycleOutcome::Interrupted } else { CycleOutcome::Undone }
     }
 
-    /// Undoes the provider steps, unless the server is provisioned or the next cycle continues this one. Returns how
-    /// the cycle ends, or `None` if the roster has replaced it.
+    /// Undoes the provider steps, unless the server is provisioned or the next cycle continues this one.
+    /// Returns how the cycle ends, or `None` if a newer cycle has replaced it.
     pub(super) async fn undo_unless_done(&mut self, outcome: CycleOutcome) -> Option<CycleOutcome> {
         if self.key_is_replaced() {
-            // The server was configured with a token for the old key, so a restart alone is not enough in the next
-            // cycle.
+            // The server was configured with a token for the old key, so a restart alone is not enough in the
+            // next cycle.
             self.set_unfinished(false);
         }
+
+        // A cycle is unfinished if `configure` or the restart had no reply. The next one then goes on from
+        // there, so the steps stay in effect.
         let continues = self.is_unfinished && outcome.error().is_some();
-        if !self.steps_open || continues || self.has_lost_authority() || outcome == CycleOutcome::Provisioned
-        {
+        let needs_undo = self.steps_open && !continues && outcome != CycleOutcome::Provisioned;
+        if !needs_undo || self.has_lost_authority() {
             return Some(outcome);
         }
+
         self.progress.note(Step::Undo, 1, None, Instant::now().into_std());
         let why = outcome.message().unwrap_or_else(|| outcome.result().name().to_owned());
         let result = self.undo(&why).await?;
@@ -92,63 +118,93 @@ impl Cycle {
         if result.left.is_empty() {
             return Some(outcome);
         }
+
         let left: Vec<String> = result.left.iter().map(ToString::to_string).collect();
         let left = escape_bounded(&left.join("; "), MAX_LEFT);
-        let (first, asks_operator) = (outcome.message(), result.asks_operator);
-        Some(CycleOutcome::Failed(CycleError::NotUndone { first, left, asks_operator }))
+        let error =
+            CycleError::NotUndone { first: outcome.message(), left, asks_operator: result.asks_operator };
+        Some(CycleOutcome::Failed(error))
     }
 
-    /// Returns `None` if the roster has replaced this cycle.
+    /// Returns `None` if a newer cycle has replaced this one.
     async fn undo(&self, why: &str) -> Option<UndoResult> {
-        let known = self.steps.look(|ledger| ledger.scope().cloned()).unwrap_or_default();
-        let Some(context) = self.step_context(false, mask(&known)) else {
+        let known = self.saved_roots();
+        let Some(context) = self.step_context(StepDirection::Undo, mask(&known)) else {
             return Some(UndoResult { stopped: true, ..UndoResult::default() });
         };
+
         let result =
             context.undo(why, UNDO_TRIES).instrument(info_span!("step", step = Step::Undo.name())).await?;
-        for left in result.left.iter().filter(|_| !result.stopped) {
+        if result.stopped {
+            return Some(result);
+        }
+
+        for left in &result.left {
             let asks_operator = left.asks_operator();
             self.context.recorder.step_left(self.identity.as_str(), &left.to_string(), asks_operator);
         }
         Some(result)
     }
 
-    /// Creates the context for running steps; `None` without providers. If `forward` is true, a pause stops the steps
-    /// too.
-    fn step_context(&self, forward: bool, mask: Mask) -> Option<StepContext> {
+    /// Creates the context for running steps; `None` without providers.
+    fn step_context(&self, direction: StepDirection, mask: Mask) -> Option<StepContext> {
         let port = self.context.steps.clone()?;
-        let (journal, identity) = (self.context.journal.clone(), self.identity.clone());
-        let wall_ms = self.context.wall_ms;
+
+        let journal = self.context.journal.clone();
+        let identity = self.identity.clone();
         let write: WriteRecord = Arc::new(move |record| {
-            let (journal, identity) = (journal.clone(), identity.clone());
+            let journal = journal.clone();
+            let identity = identity.clone();
             Box::pin(async move { journal.commit_step(&identity, &record).await })
         });
-        let (recorder, host) = (self.context.recorder.clone(), self.identity.to_string());
+
+        let recorder = self.context.recorder.clone();
+        let host = self.identity.to_string();
         let progress = self.progress.clone();
-        let told = Arc::new(move |record: &LedgerRecord, ledger: &Ledger| {
+        let on_record = Arc::new(move |record: &LedgerRecord, ledger: &Ledger| {
             progress.note_record(record, Instant::now().into_std());
             recorder.step_recorded(&host, record, ledger);
         });
-        let (log, owner, stops) = (self.steps.clone(), self.number, self.stops(forward));
-        let mask = Arc::new(move |text: &str| mask.text(text));
-        Some(StepContext { port, log, owner, write, stops, told, mask, wall_ms })
+
+        Some(StepContext {
+            port,
+            log: self.steps.clone(),
+            owner: self.number,
+            write,
+            stops: self.stops(direction),
+            told: on_record,
+            mask: Arc::new(move |text: &str| mask.text(text)),
+            wall_ms: self.context.wall_ms,
+        })
     }
 
-    /// Returns a function that tells whether no further step may start. Neither the steps after `configure` nor an undo
-    /// are stopped by a pause.
-    fn stops(&self, forward: bool) -> StopCheck {
-        let (run_state, claim, stop) =
-            (self.context.run_state.clone(), self.claim.clone(), self.stop.clone());
-        let (may_pause, is_called) = (forward && !self.is_committed(), self.is_called);
-        let may_stop = !forward || may_pause;
+    /// Returns a function that tells whether no further step may start. Neither the steps after `configure`
+    /// nor an undo are stopped by a pause. Nor are those of a server that we have called back out of service
+    /// (`is_called`).
+    fn stops(&self, direction: StepDirection) -> StopCheck {
+        let run_state = self.context.run_state.clone();
+        let claim = self.claim.clone();
+        let stop = self.stop.clone();
+        let is_called = self.is_called;
+
+        let may_pause = direction == StepDirection::Forward && !self.is_committed();
+        let may_stop = direction == StepDirection::Undo || may_pause;
+
         Arc::new(move || {
-            let (state, claim) = (run_state.borrow(), claim.as_deref());
+            let state = run_state.borrow();
+            let claim = claim.as_deref();
+
             let lost_authority =
                 state.has_lapsed() || claim.is_some_and(super::ports::ClaimedHost::has_expired);
             let paused =
                 may_pause && (state.stops_cycle(is_called) || claim.is_some_and(|claim| !claim.holds()));
             lost_authority || paused || (may_stop && stop.is_cancelled())
         })
+    }
+
+    /// The values that were saved in the ledger when its steps began.
+    fn saved_roots(&self) -> Members {
+        self.steps.look(|ledger| ledger.scope().cloned()).unwrap_or_default()
     }
 
     /// The values that steps can refer to.
@@ -158,8 +214,11 @@ impl Cycle {
             let steps = &self.context.settings.steps;
             roots = pruned(&roots, references(&steps.before).chain(references(&steps.after)));
         }
+
         roots.insert("helper".to_owned(), self.helper_root());
-        roots.extend(self.server.machine.as_ref().map(|machine| ("machine".to_owned(), machine.value())));
+        if let Some(machine) = &self.server.machine {
+            roots.insert("machine".to_owned(), machine.value());
+        }
         Ok(roots)
     }
 
@@ -169,15 +228,18 @@ impl Cycle {
         let paths = references(&steps.before)
             .chain(references(&steps.after))
             .filter_map(|reference| reference.below("server"));
+
         let server = self.server_input(String::new())?.server_value(inventory.unwrap_or_default(), paths);
         server.map_err(|error| CycleError::InvalidReply { step: Step::Inventory, reason: error.to_string() })
     }
 
+    /// What the site's rules or helper program have decided for the server.
     fn helper_root(&self) -> Value {
         let Some(reply) = self.decision.as_deref() else { return Value::empty() };
         let map = |map: &BTreeMap<String, String>| -> Value {
             map.iter().map(|(name, text)| (name.clone(), Value::from(text.as_str()))).collect()
         };
+
         [
             ("defer", reply.defer.into()),
             ("shutdown", reply.shutdown.into()),

@@ -1,5 +1,15 @@
-//! The sequence of steps that takes a server from provisioning mode to service. [`Cycle::provision`] shows the whole
-//! sequence; each step is a function below it.
+//! The sequence of steps that takes a server from provisioning mode to service. [`Cycle::provision`] shows
+//! the whole sequence; each step is a function below it.
+//!
+//! A *cycle* is one attempt at this sequence, and the *helper* is the site's program or rules that decide
+//! what the server gets. A *server* is the Choria program, known only by the name that it claims. The
+//! *machine* on which it runs proves who it is by *evidence* among the facts: a signature of the server's new
+//! key by the machine's SSH host keys. From that, *admission* decides whether the machine may have the name.
+//!
+//! The *site's token* is the shared secret that servers expect in our requests. The *provisioning token*
+//! (provisioning.jwt) is a waiting server's login, and the *server token* is the one that we issue for its
+//! service. The last argument of `call` and `call_with_token` says where the next cycle continues if this one
+//! is interrupted after the request was sent.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +22,7 @@ use quartermaster_proto::choria::agents::{
 };
 use quartermaster_proto::choria::chain::ServerTokenOrder;
 use quartermaster_proto::choria::csr::CheckedCsr;
-use quartermaster_proto::choria::evidence::{AdmissionFacts, FreshKey, MachineMark};
+use quartermaster_proto::choria::evidence::{AdmissionFacts, FreshKey, MachineKey, MachineMark};
 use quartermaster_proto::choria::sign;
 use quartermaster_proto::choria::token::ProvisioningClaims;
 use quartermaster_proto::helper::{HelperInput, HelperReply, VerifiedMachine};
@@ -39,7 +49,7 @@ use crate::vault::{IssuedCertificate, SealedKey};
 const MAX_MESSAGE: usize = 300;
 /// Maximum length of the helper's `revision`, in characters.
 const MAX_REVISION: usize = 64;
-/// A shorter wait for a slot is not shown as a step.
+/// A shorter wait in `take_slot` is not shown as a step.
 const SHORT_WAIT: Duration = Duration::from_secs(1);
 
 /// What the server has sent in this cycle.
@@ -48,8 +58,9 @@ pub(super) struct ServerData {
     /// The verified provisioning token.
     pub(super) claims: Option<Box<ProvisioningClaims>>,
     pub(super) provisioning_jwt: Zeroizing<String>,
+    /// It has refused the site's earlier token, which is still in use while the site changes to a new one.
     pub(super) refuses_previous_token: bool,
-    /// The helper's input is complete, and not in the server's record.
+    /// The helper's input is complete, and has not been stored with the server's state.
     pub(super) has_unrecorded_input: bool,
     /// We have signed its certificate.
     pub(super) is_certified: bool,
@@ -57,10 +68,14 @@ pub(super) struct ServerData {
     pub(super) key: Option<ServerKey>,
     pub(super) inventory: Option<InventoryReply>,
     pub(super) csr: Option<CsrReply>,
+    /// The key in its certificate request, which its machine's evidence can sign.
     pub(super) csr_key: Option<FreshKey>,
     /// What its machine has shown, and what follows from that. `None` if nothing depends on it.
     pub(super) applicant: Option<Applicant>,
     pub(super) machine: Option<VerifiedMachine>,
+    /// All host keys that the machine has proven. `applicant` has the one by which admission decides.
+    pub(super) host_keys: Vec<MachineKey>,
+    /// A piece of the evidence, by which requests can single this machine out.
     pub(super) mark: Option<MachineMark>,
 }
 
@@ -68,8 +83,10 @@ pub(super) struct ServerData {
 pub(super) struct ServerKey {
     /// The fields that are passed to the helper.
     pub(super) reply: Gen25519Reply,
+    /// The public key, whose possession the server has proven by signing our nonce.
     pub(super) proven: [u8; 32],
-    /// Number of late replies to `gen25519` when the server created this key. Each of them had replaced an earlier key.
+    /// Number of late replies to `gen25519` when the server created this key. Each of them had replaced an
+    /// earlier key.
     late: usize,
 }
 
@@ -82,8 +99,11 @@ impl Cycle {
             Some(Resume::Configure(material)) => return self.configure_and_restart(material).await,
             Some(Resume::Restart { sent }) => return self.finish_configured(sent).await,
         }
+
         let features = self.context.settings.features;
+        // This begins to look for a running server of the same name. The result is only awaited further down.
         let duplicate = self.context.rollout.census.check_duplicate(&self.identity);
+
         // The verified token remains valid if only the key must be replaced.
         if features.jwt && self.server.claims.is_none() {
             self.jwt().await?;
@@ -91,7 +111,8 @@ impl Cycle {
         if features.ed25519 {
             self.gen25519().await?;
         }
-        // Evidence names the new key, so it can only be among the facts afterwards.
+
+        // Evidence signs the key from `gen25519` or `gencsr`, so it can only be among the facts afterwards.
         let needs_evidence = self.needs_evidence();
         if !needs_evidence {
             self.inventory().await?;
@@ -103,41 +124,52 @@ impl Cycle {
             self.identify_machine().await?;
         }
         self.refuse_duplicate(duplicate).await?;
-        // Not before, or another machine could replace the facts of the one that has the name.
+
+        // Keep the facts only now, or another machine could replace those of the one that has the name.
         if let Some(inventory) = &self.server.inventory {
             self.progress.note_details(ServerDetails::reported(inventory, (self.context.wall_ms)() / 1000));
         }
         self.server.has_unrecorded_input = true;
+
         let digest = self.context.rollout.digest();
         let decision = self.ask_helper().await?;
         if HelperWish::of(&decision)? == HelperWish::Shutdown {
             return self.shutdown(&decision.msg).await;
         }
+
         let upgrades = features.upgrades && self.update_request(&decision).is_some();
         // The reply only has to work if the server isn't upgraded first.
         if !upgrades {
             self.check_reply(&decision)?;
         }
+        // Only now is the name tied to the host key, so a machine that the helper turns down takes none.
         self.bind_name(&decision).await?;
+
         let decision = self.with_certificate(decision).await?;
         let server_token = if features.ed25519 { Some(self.issue_token(&decision).await?) } else { None };
         let key = match &decision.key {
             Some(pem) => Some(self.encrypt_key(pem).await?),
             None => None,
         };
+
         self.take_slot(digest, &decision, server_token.as_ref()).await?;
+        // An update ends the cycle, and a later one configures the new version. If an optional update fails,
+        // the reply is sent after all, and needs the check that was skipped above.
         if upgrades {
             if self.update(&decision).await? {
                 return Ok(CycleOutcome::Updating);
             }
             self.check_reply(&decision)?;
         }
+
+        // The site's own steps change other systems, such as DNS.
         self.run_steps(Step::Before).await?;
         let material = self.material(&decision, server_token.as_ref(), key.as_ref());
         self.configure_and_restart(material).await
     }
 
     async fn configure_and_restart(&mut self, material: Material) -> Result<CycleOutcome, CycleStop> {
+        // The machine may have lost its name since it was admitted, and must then get no configuration.
         self.check_name_is_kept().await?;
         self.configure(material).await?;
         self.finish_configured(false).await
@@ -158,12 +190,16 @@ impl Cycle {
         if reply.jwt.is_empty() {
             return Err(CycleError::Token("it sent no token".to_owned()).into());
         }
+
         self.server.ecdh_public = reply.ecdh_public;
         self.server.provisioning_jwt = reply.jwt.clone().into();
+
         let verified =
             self.context.vault.verify_with_reason(reply.jwt).instrument(info_span!("step", step = "token"));
         let claims = self.unless_stopped(verified).await?.map_err(|refusal| self.token_refused(refusal))?;
         self.check_token(&claims)?;
+
+        // `chpd` says that the server enters provisioning mode by default.
         if !claims.chpd {
             static WARNED: std::sync::Once = std::sync::Once::new();
             WARNED.call_once(|| tracing::warn!("provisioning.jwt was made without --default, so servers with it may not start after they are called back"));
@@ -181,6 +217,7 @@ impl Cycle {
         let mut reply: Gen25519Reply = self.call_with_token(GEN25519, input, None).await?;
         let proven = sign::verify_nonce(&reply.public_key, &nonce, &reply.signature)
             .map_err(|error| CycleError::KeyProof(error.to_string()))?;
+
         // The signature check ignores case; pass the lowercase form to the helper.
         reply.public_key.make_ascii_lowercase();
         reply.signature.make_ascii_lowercase();
@@ -188,13 +225,15 @@ impl Cycle {
         Ok(())
     }
 
-    /// Whether the server has replaced the key that this cycle uses. Each `gen25519` request replaces the key, and a
-    /// request that timed out can still reach the server, for example when a suspended broker resumes.
+    /// Whether the server has replaced the key that this cycle uses. Each `gen25519` request replaces the
+    /// key, and a request that timed out can still reach the server, for example when a suspended broker
+    /// resumes.
     pub(super) fn key_is_replaced(&self) -> bool {
         self.server.key.as_ref().is_some_and(|key| self.conflict.late(GEN25519.name) > key.late)
     }
 
-    /// Fetches the server's facts and version. Returns those of admission, which nothing else may see.
+    /// Fetches the server's facts and version. Takes out and returns the evidence and the machine's secret
+    /// invitation, which only admission may see.
     pub(super) async fn inventory(&mut self) -> Result<AdmissionFacts, CycleStop> {
         let mut reply: InventoryReply = self.call(INVENTORY, &Zeroizing::new("{}".to_owned()), None).await?;
         let facts = AdmissionFacts::take_from(&mut reply.raw);
@@ -213,6 +252,7 @@ impl Cycle {
             .to_json()
         };
         let reply: CsrReply = self.call_with_token(GENCSR, input, None).await?;
+
         let CheckedCsr { csr, public_key, fresh, .. } =
             self.context.settings.check_csr(&self.identity, &reply.csr)?;
         self.server.csr = Some(CsrReply { csr, public_key, ssldir: reply.ssldir });
@@ -220,18 +260,20 @@ impl Cycle {
         Ok(())
     }
 
-    /// Asks the site's helper how to configure the server. Reuses the decision of an earlier cycle that found the
-    /// server busy.
+    /// Asks the site's helper how to configure the server. Reuses the decision of an earlier cycle that found
+    /// the server locked by another provisioner.
     async fn ask_helper(&mut self) -> Result<Arc<HelperReply>, CycleStop> {
         if let Some(decision) = &self.decision {
             return Ok(Arc::clone(decision));
         }
+
         self.enter(Step::Helper)?;
         let input = self.helper_input()?;
         let run = self.context.helper.run(self.identity.clone(), input);
         let HelperAnswer { decision, run } =
             self.unless_stopped(run.instrument(info_span!("step", step = "helper"))).await?;
         self.progress.note_helper(run);
+
         let decision = match decision {
             Ok(decision) => Arc::<HelperReply>::from(decision),
             Err(HelperFailure::Paused) => return Err(CycleOutcome::Interrupted.into()),
@@ -239,6 +281,7 @@ impl Cycle {
                 return Err(CycleError::Helper { reason, retry }.into());
             }
         };
+
         if HelperWish::of(&decision)? == HelperWish::Defer {
             return Err(CycleOutcome::Deferred { message: escape_bounded(&decision.msg, MAX_MESSAGE) }.into());
         }
@@ -247,24 +290,28 @@ impl Cycle {
     }
 
     fn helper_input(&self) -> Result<Vec<u8>, CycleStop> {
-        let inventory = self.server.inventory.as_ref().map(|inventory| json::sorted(inventory.raw.get()));
-        let inventory = inventory
-            .transpose()
-            .map_err(|error| CycleError::InvalidReply { step: Step::Inventory, reason: error.to_string() })?;
-        Ok(self.server_input(inventory.unwrap_or_default())?.to_json())
+        let inventory = match &self.server.inventory {
+            Some(inventory) => json::sorted(inventory.raw.get()).map_err(|error| {
+                CycleError::InvalidReply { step: Step::Inventory, reason: error.to_string() }
+            })?,
+            None => String::new(),
+        };
+
+        Ok(self.server_input(inventory)?.to_json())
     }
 
     /// What the helper and the provider steps learn about the server.
     pub(super) fn server_input(&self, inventory: String) -> Result<HelperInput, CycleError> {
         let claims = self.server.claims.as_ref().map(|claims| claims.helper_json());
-        let is_for_helper = self.context.settings.features.admission || self.context.helper.reads_machine();
+        let shows_machine = self.context.settings.features.admission || self.context.helper.reads_machine();
+
         Ok(HelperInput {
             identity: self.identity.to_string(),
             csr: self.server.csr.clone(),
             ed25519_pubkey: self.server.key.as_ref().map(|key| key.reply.clone()),
             inventory,
             jwt: claims.transpose().map_err(|error| CycleError::Token(error.to_string()))?,
-            machine: self.server.machine.clone().filter(|_| is_for_helper),
+            machine: if shows_machine { self.server.machine.clone() } else { None },
         })
     }
 
@@ -286,7 +333,8 @@ impl Cycle {
     async fn shutdown(&mut self, reason: &str) -> Result<CycleOutcome, CycleStop> {
         let input = |cycle: &Self| ShutdownInput { token: cycle.token().into() }.to_json();
         match self.call_with_token::<MessageReply>(SHUTDOWN, input, None).await {
-            // The server may stop before it has sent its reply. If it is still running, discovery finds it again.
+            // The server may stop before it has sent its reply. If it is still running, discovery finds it
+            // again.
             Ok(_) | Err(CycleStop::Failed(CycleError::Call { kind: CallFailure::NoReply, .. })) => {
                 Ok(CycleOutcome::ShutDown { message: escape_bounded(reason, MAX_MESSAGE) })
             }
@@ -294,7 +342,8 @@ impl Cycle {
         }
     }
 
-    /// Ends the cycle if the reply has no configuration, and with `strict` if the server would not come into service with it.
+    /// Ends the cycle if the reply has no configuration, and with `strict` if the server would not come into
+    /// service with it.
     fn check_reply(&self, decision: &HelperReply) -> Result<(), CycleError> {
         let recipient = ReplyRecipient {
             identity: &self.identity,
@@ -304,7 +353,8 @@ impl Cycle {
         };
         let now = (self.context.wall_ms)() / 1000;
 
-        // After its last call, it is here to wait until the reply is corrected.
+        // A server that is about to expire is called back into provisioning mode even if a dry run predicts a
+        // failure. It is safe there, so even without `strict` it waits until the reply is corrected.
         if self.context.rollout.records.is_failure_foreseen(&self.identity) {
             self.context.settings.require_fit(decision, recipient, now)?;
         }
@@ -314,14 +364,17 @@ impl Cycle {
     /// Adds a certificate if the reply has none and the site lets Quartermaster sign.
     async fn with_certificate(&mut self, decision: Arc<HelperReply>) -> Result<Arc<HelperReply>, CycleStop> {
         let certifies = self.context.settings.certifies(&self.identity, &decision)?;
-        let Some(csr) = self.server.csr.as_ref().filter(|_| certifies).map(|csr| csr.csr.clone()) else {
-            return Ok(decision);
+        let csr = match &self.server.csr {
+            Some(request) if certifies => request.csr.clone(),
+            _ => return Ok(decision),
         };
+
         self.enter(Step::Certificate)?;
         let issued = self.context.vault.certify(self.identity.clone(), csr);
         let issued = self.unless_stopped(issued.instrument(info_span!("step", step = "certificate"))).await?;
         let IssuedCertificate { certificate, ca } = issued.map_err(CycleError::Certificate)?;
         self.server.is_certified = true;
+
         let mut decision = Arc::unwrap_or_clone(decision);
         decision.certificate = certificate;
         if decision.ca.is_empty() {
@@ -336,6 +389,7 @@ impl Cycle {
             let reason = "the server has not proven possession of a key".to_owned();
             return Err(CycleError::ServerToken(reason).into());
         };
+
         let HelperReply { server_claims, configuration, .. } = decision;
         let order = ServerTokenOrder::new(&self.identity, proven, server_claims.as_ref(), configuration);
         let issued = self.context.vault.issue(Box::new(order));
@@ -351,13 +405,15 @@ impl Cycle {
             let reason = "the server sent no ECDH key; set `features.jwt: true` to request one".to_owned();
             return Err(CycleError::SealKey(reason).into());
         }
+
         let sealed = self.context.vault.seal(pem.clone(), self.server.ecdh_public.clone());
         let sealed = self.unless_stopped(sealed.instrument(info_span!("step", step = "seal_key"))).await?;
         Ok(sealed.map_err(CycleError::SealKey)?)
     }
 
-    /// Waits until staging permits another unconfirmed server. `revision` is the digest of helper and configuration from
-    /// before the helper ran.
+    /// Waits for the permission to configure the server. *Staging* limits how many servers are configured but
+    /// not yet seen serving, so that a mistake reaches only a few. It judges each *revision* separately:
+    /// `revision` is the digest of helper and configuration from before the helper ran.
     async fn take_slot(
         &mut self,
         mut revision: String,
@@ -365,50 +421,70 @@ impl Cycle {
         token: Option<&SecretString>,
     ) -> Result<(), CycleStop> {
         let rollout = Arc::clone(&self.context.rollout);
-        // If the helper was replaced in the meantime, staging sends the server back to the new one.
-        let replaced = Some(rollout.digest()).filter(|digest| *digest != revision).unwrap_or_default();
-        for part in [replaced, escape_bounded(&decision.revision, MAX_REVISION)] {
-            if !part.is_empty() {
-                revision = format!("{revision}+{part}");
-            }
+
+        // If the helper was replaced in the meantime, either version may have decided, so the revision names
+        // both. Staging drops a waiting request whose revision doesn't begin with the current digest, and the
+        // next cycle then asks the new helper.
+        let current_digest = rollout.digest();
+        if current_digest != revision && !current_digest.is_empty() {
+            revision = format!("{revision}+{current_digest}");
         }
+        let helper_revision = escape_bounded(&decision.revision, MAX_REVISION);
+        if !helper_revision.is_empty() {
+            revision = format!("{revision}+{helper_revision}");
+        }
+
         let token = token.map(SecretString::expose_secret);
         let credential = ServerCredential::new(decision, token, self.server.claims.as_deref());
+        // A server that was called back just before its certificate expires waits in provisioning mode if the
+        // new one would lock it out just as soon.
         if rollout.renewal.should_keep_waiting(&self.identity, &credential) {
             let message = "its new certificate would expire as soon as the old one: renew the CA".to_owned();
             return Err(CycleOutcome::Deferred { message }.into());
         }
 
-        let mut change = PlannedChange::new(revision, credential, token.filter(|_| decision.signs_replies()));
+        // The server's record keeps the token's digest to recognize its replies, and a snapshot of this cycle
+        // for later dry runs.
+        let signing_token = if decision.signs_replies() { token } else { None };
+        let mut change = PlannedChange::new(revision, credential, signing_token);
         change.serves_as = decision.serves_as();
         change.snapshot = self.snapshot(decision, token).await;
+        // This fails if the same reply has already locked the server out twice.
         self.examine_return(decision, &mut change)?;
+
         let host = self.identity.clone();
         let mut slot = Box::pin(rollout.staging.take_slot(&host, change));
-        let is_granted =
-            if let Ok(granted) = self.unless_stopped(tokio::time::timeout(SHORT_WAIT, &mut slot)).await? {
-                granted
-            } else {
-                self.enter(Step::Staging)?;
-                self.unless_stopped(slot).await?
-            };
+        let first_wait = self.unless_stopped(tokio::time::timeout(SHORT_WAIT, &mut slot)).await?;
+        let is_granted = if let Ok(granted) = first_wait {
+            granted
+        } else {
+            self.enter(Step::Staging)?;
+            self.unless_stopped(slot).await?
+        };
         if is_granted { Ok(()) } else { Err(CycleOutcome::Interrupted.into()) }
     }
 
-    /// The input of `release_update`, or why the update is impossible. `None` if the helper wants no other version.
+    /// The input of `release_update`, or why the update is impossible. `None` if the helper wants no other
+    /// version.
     fn update_request(&self, decision: &HelperReply) -> Option<Result<Zeroizing<String>, &'static str>> {
-        let software = self.server.inventory.as_ref().map_or_else(ServerSoftware::default, |inventory| {
-            ServerSoftware { version: &inventory.version, is_upgradable: inventory.upgradable }
-        });
+        let software = match &self.server.inventory {
+            Some(inventory) => {
+                ServerSoftware { version: &inventory.version, is_upgradable: inventory.upgradable }
+            }
+            None => ServerSoftware::default(),
+        };
+
         let request = update_request(decision, software, self.context.settings.repository(), self.token())?;
         Some(request.map(|input| input.to_json()))
     }
 
-    /// Updates the server's software. Returns false if the helper wants no other version, or if the update failed and
-    /// updates are optional.
+    /// Updates the server's software. Returns false if the helper wants no other version, or if the update
+    /// failed and updates are optional.
     async fn update(&mut self, decision: &HelperReply) -> Result<bool, CycleStop> {
         let Some(request) = self.update_request(decision) else { return Ok(false) };
         self.enter(Step::Update)?;
+
+        // The input is built for each attempt, because a retry may use the site's other token.
         let input = |cycle: &Self| cycle.update_request(decision).and_then(Result::ok).unwrap_or_default();
         let reason = match request {
             Err(reason) => reason.to_owned(),
@@ -418,6 +494,7 @@ impl Cycle {
                 Err(stop) => return Err(stop),
             },
         };
+
         let error = CycleError::Update { version: decision.upgrade.clone(), reason };
         if self.context.settings.upgrades_optional {
             tracing::warn!(host = %self.identity, "{error}; continuing, because upgrades are optional");
@@ -426,8 +503,8 @@ impl Cycle {
         Err(error.into())
     }
 
-    /// Builds the input of `configure`, without the site's token. It is built only once, so that all attempts send the
-    /// same data, including those of later cycles.
+    /// Builds the input of `configure`, without the site's token. It is built only once, so that all attempts
+    /// send the same data, including those of later cycles.
     fn material(
         &self,
         decision: &HelperReply,
@@ -451,14 +528,17 @@ impl Cycle {
             let reason = format!("its saved decision cannot be read: {error}");
             CycleError::Helper { reason, retry: RetryRule::Backoff }
         })?;
+
         let request =
             |cycle: &Self| ConfigureInput { token: cycle.token().into(), ..input.clone() }.to_json();
         let sent = ServerDetails::sent(&input);
         self.call_with_token::<MessageReply>(CONFIGURE, request, Some(Resume::Configure(material.clone())))
             .await?;
-        let (reported, sent_at) =
-            (self.progress.take_details().unwrap_or_default(), Some((self.context.wall_ms)() / 1000));
+
+        let reported = self.progress.take_details().unwrap_or_default();
+        let sent_at = Some((self.context.wall_ms)() / 1000);
         self.progress.note_details(ServerDetails { sent_at, sent, ..reported });
+
         if self.key_is_replaced() {
             // The configuration contains a token for a key that the server no longer has.
             return Err(CycleStop::KeyReplaced);
@@ -467,13 +547,14 @@ impl Cycle {
         Ok(())
     }
 
-    /// Restarts the server, which then leaves provisioning mode. `sent_before`: an earlier cycle may have sent the
-    /// restart already.
+    /// Restarts the server, which then leaves provisioning mode. `sent_before`: an earlier cycle may have
+    /// sent the restart already.
     async fn restart(&mut self, sent_before: bool) -> Result<CycleOutcome, CycleStop> {
         let input = |cycle: &Self| restart_request(cycle.token()).to_json();
         self.context.rollout.census.may_serve_soon(&self.identity);
-        // If an earlier cycle restarted the server, it is most likely no longer in provisioning mode and won't reply.
-        // If it still is, discovery finds it again.
+
+        // If an earlier cycle restarted the server, it is most likely no longer in provisioning mode and
+        // won't reply. If it still is, discovery finds it again.
         let action = RemoteAction { may_be_gone: sent_before, ..RESTART };
         match self.call_with_token::<MessageReply>(action, input, Some(Resume::Restart { sent: true })).await
         {

@@ -1,4 +1,8 @@
-//! Refuses replies with which a server would not come into service, or remembers them for a warning.
+//! Checks whether a server would come into service with the configuration in the helper's reply.
+//!
+//! The *helper* is the site's program or rules that decide what a server gets. A reply with which the server
+//! would not come up is *unfit*. With the setting `strict`, such a reply fails the attempt to provision it.
+//! Otherwise it is sent, and remembered for a warning in `status`.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -23,8 +27,15 @@ const REMEMBERED: i64 = 24 * 60 * 60;
 pub struct ReplyCheck {
     network: Arc<KnownNetwork>,
     is_strict: bool,
-    /// Servers whose last reply was sent in spite of a problem, with its time in Unix seconds.
-    unfit: Mutex<BTreeMap<Identity, (i64, String)>>,
+    /// Servers whose last reply was sent in spite of a problem.
+    unfit: Mutex<BTreeMap<Identity, SentUnfitReply>>,
+}
+
+#[derive(Debug)]
+struct SentUnfitReply {
+    /// In Unix seconds.
+    at: i64,
+    problem: String,
 }
 
 impl ReplyCheck {
@@ -32,11 +43,12 @@ impl ReplyCheck {
         Self { network, is_strict, unfit: Mutex::default() }
     }
 
-    /// For `status`. `now` is in Unix seconds.
+    /// The warning about the latest unfit reply, for `status`. `now` is in Unix seconds.
     pub fn warning(&self, now: i64) -> Option<String> {
         let mut unfit = self.unfit.lock().unwrap_or_else(PoisonError::into_inner);
-        unfit.retain(|_, (at, _)| now.saturating_sub(*at) < REMEMBERED);
-        let (name, (_, problem)) = unfit.iter().max_by_key(|(_, (at, _))| at)?;
+        unfit.retain(|_, reply| now.saturating_sub(reply.at) < REMEMBERED);
+
+        let (name, SentUnfitReply { problem, .. }) = unfit.iter().max_by_key(|(_, reply)| reply.at)?;
         let others = match unfit.len() {
             1 => String::new(),
             count => format!(" ({count} servers in all)"),
@@ -51,14 +63,18 @@ impl ReplyCheck {
 #[derive(Clone, Copy)]
 pub struct ReplyRecipient<'a> {
     pub identity: &'a Identity,
+    /// Its new key, for a network whose logins are tokens.
     pub key: Option<&'a Gen25519Reply>,
+    /// Its certificate request, for a network whose logins are certificates.
     pub csr: Option<&'a CsrReply>,
+    /// The contents of its provisioning.jwt, with which it logs in to be provisioned.
     pub claims: Option<&'a ProvisioningClaims>,
 }
 
 enum Fitness {
     Fit,
-    /// It is only a problem if the reply's brokers are ours under another name.
+    /// The problem depends on something that we don't know, such as whether the reply's brokers are ours
+    /// under another name.
     Doubtful(String),
     Unfit(String),
 }
@@ -77,7 +93,7 @@ impl CycleSettings {
         }
     }
 
-    /// The same with `strict`. Otherwise the problem is remembered for a warning.
+    /// With `strict`, fails like [`Self::require_fit`]. Otherwise the problem is remembered for a warning.
     pub(super) fn check_reply(
         &self,
         reply: &HelperReply,
@@ -91,14 +107,16 @@ impl CycleSettings {
 
         let mut unfit = self.replies.unfit.lock().unwrap_or_else(PoisonError::into_inner);
         match fitness {
-            Fitness::Fit | Fitness::Doubtful(_) => drop(unfit.remove(server.identity)),
+            Fitness::Fit | Fitness::Doubtful(_) => {
+                unfit.remove(server.identity);
+            }
             Fitness::Unfit(problem) if self.replies.is_strict => return Err(CycleError::UnfitReply(problem)),
             Fitness::Unfit(problem) => {
                 tracing::warn!(host = %server.identity, "it will probably not come into service: {problem}");
                 if unfit.len() >= MAX_UNFIT {
                     unfit.pop_first();
                 }
-                unfit.insert(server.identity.clone(), (now, problem));
+                unfit.insert(server.identity.clone(), SentUnfitReply { at: now, problem });
             }
         }
         Ok(())
@@ -113,6 +131,7 @@ impl CycleSettings {
         if reply.configuration.is_empty() {
             return Err(CycleError::EmptyConfiguration);
         }
+
         let target = ReplyTarget {
             identity: server.identity,
             token_folder: server.key.map(|key| key.directory.as_str()),
@@ -122,16 +141,21 @@ impl CycleSettings {
         };
 
         let network = self.replies.network.current();
+        // Without knowing whether logins use certificates or tokens, there is nothing to judge the reply by.
         if network.trust == NetworkTrust::Unknown {
             return Ok(Fitness::Fit);
         }
 
+        // Our CA or issuer only matters if the reply names our brokers. With the claim `chpd`, a server stays
+        // in provisioning mode unless its configuration forbids that. Here, false means "not known".
         let certain = ServerCertainties {
             joins_network: self.replies.network.is_destination_of(reply),
             provisions_by_default: server.claims.is_some_and(|claims| claims.chpd),
         };
         let problem_given =
             |certain| judge_reply_given(reply, &target, &network, certain, now).errors.into_iter().next();
+
+        // A problem that only appears when the uncertain facts are assumed to be true is a doubt.
         Ok(match problem_given(certain) {
             Some(problem) => Fitness::Unfit(problem),
             None if certain == ServerCertainties::ALL => Fitness::Fit,

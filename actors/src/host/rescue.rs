@@ -1,4 +1,9 @@
 //! Tells staging about a server that may have been rescued.
+//!
+//! In a *rescue*, a script returns a server to provisioning mode, because its configuration or expired
+//! credentials have locked it out. Staging, which limits how many servers a bad configuration can reach,
+//! compares the old and the new *reply* (what the site's rules or helper give the server), so that the same
+//! mistake isn't simply sent again. Each reply is summarized in an encrypted *snapshot*.
 
 use quartermaster_proto::helper::HelperReply;
 
@@ -11,7 +16,8 @@ use crate::snapshot::SealedSnapshot;
 const STATUS_FILE: &str = "plugin.choria.status_file_path";
 
 impl Cycle {
-    /// Adds the rescue to the change, and ends the cycle if this reply would only lock the server out again.
+    /// Adds the rescue to the planned change, and fails this attempt to provision the server if the reply
+    /// would only lock it out again.
     pub(super) fn examine_return(
         &self,
         reply: &HelperReply,
@@ -22,11 +28,14 @@ impl Cycle {
         }
 
         let rollout = &self.context.rollout;
+        // The rehearser, which makes dry runs from snapshots, has their keys.
         let open = |sealed: &SealedSnapshot| {
             rollout.outlook.rehearser_for_records()?.keys().open(&self.identity, sealed)
         };
-        let differs = |old: &SealedSnapshot, new: &SealedSnapshot| {
-            open(old).zip(open(new)).is_some_and(|(old, new)| old.sent != new.sent)
+        let differs = |old: &SealedSnapshot, new: &SealedSnapshot| match (open(old), open(new)) {
+            (Some(old), Some(new)) => old.sent != new.sent,
+            // A reply only counts as corrected if that can be seen.
+            _ => false,
         };
 
         let examined = rollout.staging.examine_return(&self.identity, change, differs);

@@ -1,4 +1,8 @@
-//! The settings of all cycles.
+//! The settings of all *cycles*, the attempts to provision a server. The *helper* is the site's program or
+//! rules, whose reply says what a server gets.
+//!
+//! `section!` defines a struct together with its configuration keys; fields after `and` are not keys. `(+)`
+//! marks a key that the Choria Provisioner doesn't have.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
@@ -39,6 +43,7 @@ section! {
         steps: SiteSteps = SiteSteps::default();
         /// `certificates.names`; `None` if Quartermaster signs no certificates.
         certified_names: Option<Vec<String>> = None;
+        // Checks whether a server would come into service with the helper's reply.
         replies: Arc<ReplyCheck> = Arc::default();
     }
 }
@@ -54,8 +59,10 @@ impl CycleSettings {
         token == self.token.expose_secret() || Some(token) == self.previous()
     }
 
-    /// Whether Quartermaster signs the certificate for this reply. Fails if the server's name may not get one.
+    /// Whether Quartermaster signs the certificate for this reply. Fails if the server's name may not get
+    /// one.
     pub fn certifies(&self, name: &Identity, reply: &HelperReply) -> Result<bool, CycleError> {
+        // We sign the server's own key, which is of no use if the helper sends it another one.
         let is_needed =
             reply.certificate.is_empty() && reply.key.is_none() && !reply.configuration.is_empty();
         Ok(is_needed && self.may_certify(name)?)
@@ -89,7 +96,7 @@ impl CycleSettings {
     }
 }
 
-/// The provider steps of a cycle, in order.
+/// The site's steps on other systems, such as DNS, in order.
 #[derive(Debug, Clone, Default)]
 pub struct SiteSteps {
     /// Steps before `configure`.
@@ -98,7 +105,8 @@ pub struct SiteSteps {
     pub after: Arc<[StepSpec]>,
 }
 
-/// The section `features`. [`Features`] belongs to the helper's protocol, which knows nothing of configuration files.
+/// The section `features`. [`Features`] belongs to the helper's protocol, which knows nothing of
+/// configuration files.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct FeatureKeys(pub Features);
 

@@ -1,4 +1,9 @@
-//! Keeps what a cycle has learned of its server, for rehearsals and `helper test`.
+//! Keeps what a *cycle*, one attempt to provision a server, has learned of it. Rehearsals need that, and so
+//! does `helper test`, which tries the site's rules or helper program on a real server's input.
+//!
+//! A *snapshot* has what the server reported and what it was sent, and is encrypted into its *record*, the
+//! stored state of the server. A *rehearsal* later repeats the cycle's decisions on it, without touching the
+//! server.
 
 use quartermaster_proto::helper::{HelperInput, HelperReply};
 
@@ -6,6 +11,7 @@ use super::cycle::Cycle;
 use crate::snapshot::{SealedSnapshot, SentParts, ServerSnapshot, Signer};
 
 impl Cycle {
+    /// A snapshot with only what the server has reported.
     fn reported(&self) -> ServerSnapshot {
         let server = &self.server;
         let mut snapshot = ServerSnapshot::default();
@@ -27,7 +33,9 @@ impl Cycle {
         snapshot
     }
 
-    /// The snapshot for the record of a server that is about to get this reply and this token.
+    /// The snapshot for the record of a server that is about to get this reply and this token. `None` if no
+    /// rehearsal could make use of it: we can't send servers back into provisioning mode, and a helper
+    /// program decides, which rehearsals never run.
     pub(super) async fn snapshot(
         &mut self,
         reply: &HelperReply,
@@ -39,13 +47,18 @@ impl Cycle {
         let mut snapshot = self.reported();
         snapshot.sent = SentParts::of(reply);
         snapshot.sent.set_signer(token.and_then(Signer::of_token));
+        // Whether its certificate is from us, and not from the helper.
         snapshot.is_certified = self.server.is_certified;
+        // The action policy that says who may send it back into provisioning mode.
         snapshot.policy = reply.call_back_policy().map(str::to_owned);
+        // Note whether its provisioning.jwt leads to our brokers. That only matters if we can reach running
+        // servers, and so send this one back into provisioning mode.
         if let Some(claims) = &self.server.claims
             && self.context.rollout.records.sees_servers()
         {
             snapshot.route = rehearser.route(claims).await;
         }
+        // All snapshots are kept in memory, so their total size is limited.
         if !outlook.has_room_for_facts() {
             snapshot.drop_facts();
         }
@@ -54,7 +67,8 @@ impl Cycle {
         rehearser.keys().seal(&self.identity, snapshot)
     }
 
-    /// Keeps the helper's input for a while, unless the server's record has it.
+    /// Keeps the helper's input for a while, unless the server's record has it. So `helper test` also finds
+    /// that of a server that was not configured.
     pub(super) fn keep_input(&self) {
         if self.server.has_unrecorded_input {
             self.context.rollout.outlook.keep_recent(&self.identity, self.reported());

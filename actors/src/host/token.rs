@@ -1,7 +1,9 @@
-//! Finds the provisioning token that a server accepts, while the site has two.
+//! Finds the provisioning token that a server accepts, while the site has two because it is replacing one.
+//! The token is a shared secret in the server's provisioning.jwt (the claim `cht`), and authorizes our
+//! requests.
 //!
-//! Choria reads the token when it starts, and its provisioning.jwt may have been replaced at any time. So no record
-//! can tell which one it expects.
+//! Choria reads the token when it starts, and its provisioning.jwt may have been replaced at any time. So no
+//! record can tell which one it expects.
 
 use quartermaster_proto::choria::agents::ActionOutput;
 use quartermaster_proto::choria::token::ProvisioningClaims;
@@ -13,7 +15,8 @@ use super::cycle::{Cycle, CycleStop};
 use crate::model::{CallFailure, CycleError, RemoteAction, Step};
 
 impl Cycle {
-    /// The previous token comes first, because Choria logs each token that it refuses.
+    /// The token to send next. The previous one comes first, because Choria logs each token that it refuses,
+    /// and the new one must stay out of those logs.
     pub(super) fn token(&self) -> &str {
         let settings = &self.context.settings;
         match settings.previous() {
@@ -42,6 +45,8 @@ impl Cycle {
         self.call(action, &request, unfinished).await
     }
 
+    /// With `jwt_verify_token`, refuses a provisioning.jwt that has none of the site's tokens.
+    ///
     /// Brokers accept every provisioning.jwt that was ever signed, and a hostile machine accepts any token.
     pub(super) fn check_token(&self, claims: &ProvisioningClaims) -> Result<(), CycleError> {
         let settings = &self.context.settings;

@@ -1,5 +1,9 @@
-//! The records of attempts, as stored in the journal and published by all interfaces, and the history of each host, which is
-//! limited by number, size and age.
+//! The history of the attempts to provision each host, which is limited by number, size and age. The same
+//! records are stored in the journal, an instance's state on disk, and shown to operators.
+//!
+//! An attempt is also called a *cycle*. Cycles are numbered across all hosts, so that number is the key here.
+//! An attempt is *lost* if the process or its actor ended during it. Methods that remove attempts return
+//! their numbers, so that the caller can delete them on disk too.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -97,7 +101,9 @@ impl Default for HistoryLimits {
 #[derive(Debug, Default)]
 pub struct AttemptHistory {
     limits: HistoryLimits,
+    /// By the number of their cycle, so the oldest comes first.
     attempts: BTreeMap<u64, StoredAttempt>,
+    /// The cycles of each host's attempts, in ascending order.
     of_host: HashMap<Identity, Vec<u64>>,
     bytes: usize,
 }
@@ -118,6 +124,7 @@ impl AttemptHistory {
     pub fn add(&mut self, host: &Identity, attempt: &AttemptRecord, now_ms: i64) -> Vec<u64> {
         let Ok(json) = serde_json::to_string(attempt) else { return Vec::new() };
         self.put(host, attempt.cycle, attempt.began_ms, json);
+
         let mut gone = Vec::new();
         while let Some(cycles) = self.of_host.get(host)
             && cycles.len() > self.limits.of_one
@@ -125,6 +132,7 @@ impl AttemptHistory {
         {
             self.drop_one(oldest, &mut gone);
         }
+
         gone.append(&mut self.expire(now_ms));
         gone
     }
@@ -133,6 +141,7 @@ impl AttemptHistory {
     pub fn put(&mut self, host: &Identity, cycle: u64, began_ms: i64, json: String) {
         let stored = StoredAttempt { host: host.clone(), began_ms, json: json.into_boxed_str() };
         self.bytes = self.bytes.saturating_add(stored.json.len());
+
         if let Some(before) = self.attempts.insert(cycle, stored) {
             self.bytes = self.bytes.saturating_sub(before.json.len());
         } else {
@@ -163,8 +172,9 @@ impl AttemptHistory {
     pub fn forget(&mut self, host: &Identity) -> Vec<u64> {
         let cycles = self.of_host.remove(host).unwrap_or_default();
         for cycle in &cycles {
-            let gone = self.attempts.remove(cycle).map_or(0, |stored| stored.json.len());
-            self.bytes = self.bytes.saturating_sub(gone);
+            if let Some(stored) = self.attempts.remove(cycle) {
+                self.bytes = self.bytes.saturating_sub(stored.json.len());
+            }
         }
         cycles
     }
@@ -172,11 +182,13 @@ impl AttemptHistory {
     /// Removes attempts that exceed the limits for all hosts. Returns their cycles.
     pub fn expire(&mut self, now_ms: i64) -> Vec<u64> {
         let mut gone = Vec::new();
-        while let Some((cycle, stored)) = self.attempts.first_key_value()
-            && (self.attempts.len() > self.limits.of_all
-                || self.bytes > self.limits.bytes
-                || now_ms.saturating_sub(stored.began_ms) > self.limits.age_ms)
-        {
+        while let Some((cycle, oldest)) = self.attempts.first_key_value() {
+            let is_over_limit = self.attempts.len() > self.limits.of_all || self.bytes > self.limits.bytes;
+            let is_too_old = now_ms.saturating_sub(oldest.began_ms) > self.limits.age_ms;
+            if !is_over_limit && !is_too_old {
+                break;
+            }
+
             self.drop_one(*cycle, &mut gone);
         }
         gone
@@ -186,6 +198,7 @@ impl AttemptHistory {
         let Some(stored) = self.attempts.remove(&cycle) else { return };
         self.bytes = self.bytes.saturating_sub(stored.json.len());
         gone.push(cycle);
+
         if let Some(cycles) = self.of_host.get_mut(&stored.host) {
             cycles.retain(|known| *known != cycle);
             if cycles.is_empty() {

@@ -1,4 +1,8 @@
 //! What a server has reported and what it was sent, without secrets. Only operators read it.
+//!
+//! The *facts* are the JSON with which a Choria server describes itself, and `configure` is the request that
+//! gives it its settings and credentials. Both are kept as one value for each server in the journal, an
+//! instance's state on disk.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -72,22 +76,30 @@ pub struct ServerDetails {
 }
 
 impl ServerDetails {
+    /// Flattens the facts of an inventory into dotted names, and redacts those that may be secret.
     pub(crate) fn reported(inventory: &InventoryReply, at: i64) -> Self {
         #[derive(Deserialize)]
         struct Outputs {
             facts: serde_json::Map<String, Value>,
         }
+
         let outputs = serde_json::from_str::<Outputs>(inventory.raw.get());
-        let mut open: VecDeque<_> =
+        let mut queue: VecDeque<_> =
             outputs.map(|outputs| outputs.facts).unwrap_or_default().into_iter().collect();
         let mut details =
             Self { at, version: escape_bounded(&inventory.version, MAX_TEXT), ..Self::default() };
         let mut room = MAX_LIST;
+
         // Level by level, because deeply nested facts matter least.
-        while let Some((name, value)) = open.pop_front() {
+        while let Some((name, value)) = queue.pop_front() {
+            if room == 0 {
+                details.more_facts += 1;
+                continue;
+            }
+
             let text = match value {
-                _ if room == 0 => String::new(),
                 _ if is_secret_name(&name) => REDACTED.to_owned(),
+                // A pair such as `{"name": "DB_PASSWORD", "value": …}`.
                 Value::Object(fields)
                     if fields.get("name").and_then(Value::as_str).is_some_and(is_secret_name) =>
                 {
@@ -95,12 +107,12 @@ impl ServerDetails {
                 }
                 Value::Object(fields) => {
                     let name = escape_bounded(&name, MAX_TEXT);
-                    open.extend(fields.into_iter().map(|(key, value)| (format!("{name}.{key}"), value)));
+                    queue.extend(fields.into_iter().map(|(key, value)| (format!("{name}.{key}"), value)));
                     continue;
                 }
                 Value::Array(items) if items.iter().any(|item| item.is_object() || item.is_array()) => {
                     let name = escape_bounded(&name, MAX_TEXT);
-                    open.extend(
+                    queue.extend(
                         items.into_iter().enumerate().map(|(at, item)| (format!("{name}.{at}"), item)),
                     );
                     continue;
@@ -108,13 +120,16 @@ impl ServerDetails {
                 Value::String(text) => text,
                 other => other.to_string(),
             };
-            details.more_facts += usize::from(!add(&mut details.facts, &mut room, &name, &text));
+            add(&mut details.facts, &mut room, &name, &text);
         }
         details
     }
 
+    /// Summarises a `configure` request: the sizes of credentials, the names of policies, and the settings.
     pub(crate) fn sent(input: &ConfigureInput<'_>) -> BTreeMap<String, String> {
-        let (mut sent, mut room) = (BTreeMap::new(), MAX_LIST);
+        let mut sent = BTreeMap::new();
+        let mut room = MAX_LIST;
+
         let parts = [
             ("(CA)", &input.ca),
             ("(certificate)", &input.certificate),
@@ -124,20 +139,21 @@ impl ServerDetails {
         for (name, text) in parts.into_iter().filter(|(_, text)| !text.is_empty()) {
             add(&mut sent, &mut room, name, &format!("{} bytes", text.len()));
         }
-        for (name, files) in
-            [("(action policies)", &input.action_policies), ("(OPA policies)", &input.opa_policies)]
-        {
+
+        let policies =
+            [("(action policies)", &input.action_policies), ("(OPA policies)", &input.opa_policies)];
+        for (name, files) in policies {
             if !files.is_empty() {
                 add(&mut sent, &mut room, name, &files.keys().cloned().collect::<Vec<_>>().join(" "));
             }
         }
+
         let settings: BTreeMap<String, &serde_json::value::RawValue> =
             serde_json::from_str(&input.config).unwrap_or_default();
         for (name, value) in settings {
-            let shown = OPEN_SETTINGS
-                .contains(&name.as_str())
-                .then(|| serde_json::from_str::<String>(value.get()).ok());
-            add(&mut sent, &mut room, &name, shown.flatten().as_deref().unwrap_or(REDACTED));
+            let is_open = OPEN_SETTINGS.contains(&name.as_str());
+            let shown = if is_open { serde_json::from_str::<String>(value.get()).ok() } else { None };
+            add(&mut sent, &mut room, &name, shown.as_deref().unwrap_or(REDACTED));
         }
         sent
     }
@@ -161,17 +177,15 @@ pub fn is_open_setting(name: &str, value: &str) -> bool {
 }
 
 /// Adds an entry if there is room, and redacts its value if that looks secret.
-fn add(list: &mut BTreeMap<String, String>, room: &mut usize, name: &str, text: &str) -> bool {
+fn add(list: &mut BTreeMap<String, String>, room: &mut usize, name: &str, text: &str) {
     if *room == 0 {
-        return false;
+        return;
     }
-    let (name, text) = (
-        escape_bounded(name, MAX_TEXT),
-        escape_bounded(if looks_secret(text) { REDACTED } else { text }, MAX_TEXT),
-    );
+
+    let name = escape_bounded(name, MAX_TEXT);
+    let text = escape_bounded(if looks_secret(text) { REDACTED } else { text }, MAX_TEXT);
     *room = room.saturating_sub(name.len() + text.len());
     list.insert(name, text);
-    true
 }
 
 impl Journal {
@@ -180,21 +194,27 @@ impl Journal {
     }
 
     /// Removes the oldest details until the others fit.
-    fn limit_details(&mut self, most: usize) {
+    fn limit_details(&mut self, max_bytes: usize) {
         let all = || self.values.range(PREFIX.to_owned()..).take_while(|(key, _)| key.starts_with(PREFIX));
         let mut size: usize = all().map(|(_, text)| text.len()).sum();
-        if size <= most {
+        if size <= max_bytes {
             return;
         }
+
         // Each text begins with its time, so the oldest sorts first.
         let mut oldest: Vec<_> = all().map(|(key, text)| (text, key)).collect();
         oldest.sort_unstable();
-        let surplus = oldest.into_iter().take_while(|(text, _)| {
-            let is_over = size > most;
+
+        let mut surplus = Vec::new();
+        for (text, key) in oldest {
+            if size <= max_bytes {
+                break;
+            }
             size -= text.len();
-            is_over
-        });
-        for key in surplus.map(|(_, key)| key.clone()).collect::<Vec<_>>() {
+            surplus.push(key.clone());
+        }
+
+        for key in surplus {
             self.set_value(key, None);
         }
     }
@@ -205,16 +225,22 @@ impl JournalHandle {
         serde_json::from_str(self.lock().journal.values.get(&format!("{PREFIX}{host}"))?).ok()
     }
 
-    /// Saves what a cycle has learned. The part that it lacks stays as it was.
+    /// Saves what an attempt to provision the host has learned. It may have ended before `configure`, or have
+    /// resumed an earlier one without asking for facts, so the part that it lacks stays as it was.
     pub(crate) fn save_details(&self, host: &Identity, new: ServerDetails) {
-        let old = (new.at == 0 || new.sent_at.is_none()).then(|| self.details(host)).flatten();
+        let has_facts = new.at != 0;
+        let is_complete = has_facts && new.sent_at.is_some();
+        let old = if is_complete { None } else { self.details(host) };
+
         let details = match old {
-            Some(old) if new.at == 0 => ServerDetails { sent: new.sent, sent_at: new.sent_at, ..old },
+            Some(old) if !has_facts => ServerDetails { sent: new.sent, sent_at: new.sent_at, ..old },
             Some(old) => ServerDetails { sent: old.sent, sent_at: old.sent_at, ..new },
             None => new,
         };
         let Ok(text) = serde_json::to_string(&details) else { return };
+
         self.change(|journal| {
+            // `details_room` counts down the bytes until the next check, which has to visit all servers.
             journal.details_room = journal.details_room.saturating_sub(text.len());
             journal.set_value(format!("{PREFIX}{host}"), Some(text));
             if journal.details_room == 0 {

@@ -1,4 +1,8 @@
-//! What the journal stores of a server and of its running cycle. Times are in Unix milliseconds; [`Clocks`] converts them.
+//! What the journal stores of a server and of its running *cycle*, so that a restarted process can continue.
+//!
+//! A cycle is one attempt to provision a server: the site's *helper* decides on a configuration, the request
+//! `configure` delivers it, and a restart takes the server out of *provisioning mode*, in which it has
+//! waited. Times are in Unix milliseconds; [`Clocks`] converts them.
 
 use std::borrow::Cow;
 use std::time::{Duration, Instant};
@@ -18,7 +22,8 @@ pub struct CycleStarted {
     pub server: SavedServer,
 }
 
-/// A step that is about to change the server.
+/// A step that is about to change the server. It is stored first, so that it is known after a crash what may
+/// have happened.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Intent {
     pub step: String,
@@ -28,7 +33,7 @@ pub struct Intent {
     pub helper: Option<HelperRecord>,
 }
 
-/// A server as the roster knows it.
+/// A server's entry in the *roster*, the list in memory of the servers that an instance works on.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SavedServer {
     pub state: SavedState,
@@ -38,13 +43,14 @@ pub struct SavedServer {
     pub unfinished: Option<Unfinished>,
 }
 
-/// When a server was seen, and how its attempts failed. `T` is a point in time: Unix milliseconds in the journal, and an
-/// `Instant` in the roster.
+/// When a server was seen, and how its attempts failed. `T` is a point in time: Unix milliseconds in the
+/// journal, and an `Instant` in the roster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerHistory<T> {
     /// Number of consecutive failed attempts.
     pub failures: u32,
-    /// Number of attempts since the last success that were interrupted by a restart of the instance or of the keeper.
+    /// Number of attempts since the last success that were interrupted by a restart of the instance or of the
+    /// actor that keeps the roster.
     #[serde(default)]
     pub lost: u32,
     /// Time of the first of the consecutive failures.
@@ -56,7 +62,7 @@ pub struct ServerHistory<T> {
     pub first_seen: T,
     #[serde(rename = "last_seen_ms")]
     pub last_seen: T,
-    /// Digest and timestamp of the newest startup event.
+    /// Digest and timestamp of the newest startup event, to recognize repeated and outdated ones.
     pub newest_event: Option<(u64, i64)>,
 }
 
@@ -65,7 +71,7 @@ pub struct ServerHistory<T> {
 pub struct AttemptFailure<T> {
     /// One of a fixed set of causes, also used as a metric label.
     pub cause: Cow<'static, str>,
-    /// What has happened. `None` for a deferral.
+    /// What has happened. `None` if the helper has *deferred* the server, that is, put it off until later.
     pub reason: Option<FailureReason>,
     /// The full error message, limited in length and without control characters.
     pub error: String,
@@ -122,8 +128,8 @@ impl<T: Copy> ServerHistory<T> {
     }
 }
 
-/// The last command sent to a server that ends its process. The server takes a while to execute it, and still answers
-/// discovery until then.
+/// The last command sent to a server that ends its process. The server takes a while to execute it, and still
+/// answers discovery until then.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum LastCommand {
@@ -142,11 +148,14 @@ pub enum LastCommand {
 pub enum SavedState {
     /// Waiting in the queue, or in a cycle.
     Waiting,
-    /// Told to restart, update itself or shut down. Its record has the result. `began_ms` is the start of its cycle.
+    /// Told to restart, update itself or shut down. Whether it came up is stored separately, by the module
+    /// `rollout`. `began_ms` is the start of its cycle.
     Restarting { command: LastCommand, since_ms: i64, began_ms: i64 },
-    /// It has reported that it left provisioning mode. In the rows of earlier releases also: an event has shown that.
+    /// It has reported that it left provisioning mode. In the rows of earlier releases also: an event has
+    /// shown that.
     Serving { since_ms: i64, by_event: bool },
-    /// It has disappeared with an unfinished cycle. In the rows of earlier releases also: it was not seen in time.
+    /// It has disappeared with an unfinished cycle. In the rows of earlier releases also: it was not seen in
+    /// time.
     Unconfirmed { command: LastCommand, since_ms: i64, began_ms: i64 },
     /// Waiting for the next attempt.
     Retrying { since_ms: i64, until_ms: i64, began_ms: i64, deferred: bool },
@@ -176,6 +185,7 @@ pub struct Clocks {
 }
 
 impl Clocks {
+    /// Converts an instant to Unix milliseconds.
     pub fn wall(self, then: Instant) -> i64 {
         let ms = |duration: Duration| i64::try_from(duration.as_millis()).unwrap_or(i64::MAX);
         match then.checked_duration_since(self.now) {
@@ -184,7 +194,8 @@ impl Clocks {
         }
     }
 
-    /// Converts a time in the past. A time in the future becomes now; it means that the wall clock was set back.
+    /// Converts a time in the past. A time in the future becomes now; it means that the wall clock was set
+    /// back.
     pub fn past(self, wall_ms: i64) -> Instant {
         let ago = u64::try_from(self.wall_ms.saturating_sub(wall_ms)).unwrap_or(0);
         self.now.checked_sub(Duration::from_millis(ago)).unwrap_or(self.now)

@@ -1,10 +1,15 @@
-//! The state folder with its lock, the journal, its encryption key, and renamed unusable journals.
+//! The state folder: its lock, the *journal* (the database with what an instance must remember across
+//! restarts), and the key that encrypts the secrets in it.
+//!
+//! A damaged journal or a full disk must not stop provisioning. The file is then *set aside* under another
+//! name, and the instance works from memory until it can write a new one.
 
-use std::fs::{DirBuilder, File, OpenOptions, Permissions, TryLockError};
+use std::fs::{File, OpenOptions, Permissions, TryLockError};
 use std::io::{self, Read as _, Seek as _, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
+use quartermaster_runtime::durable;
 use rustix::fs::{Access, access};
 use time::OffsetDateTime;
 use time::macros::format_description;
@@ -58,8 +63,8 @@ pub enum StateDirError {
     },
 }
 
-/// The format of the journal in this folder, without changing it. `None` if there is no usable journal, and an error if a newer
-/// version wrote it.
+/// The format of the journal in this folder, without changing it. `None` if there is no usable journal, and
+/// an error if a newer version wrote it.
 pub(super) fn journal_format(folder: &Path) -> Result<Option<u64>, StateDirError> {
     let path = folder.join(FILE);
     match inspect::format(&path) {
@@ -90,8 +95,9 @@ impl StateFolder {
             |source| StateDirError::Unusable { path, source }
         };
         if !path.is_dir() {
-            DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(unusable(path))?;
+            durable::create_private_folder(path).map_err(unusable(path))?;
         }
+
         let lock_path = path.join(LOCK);
         let lock = match private().create(true).truncate(false).open(&lock_path) {
             Ok(lock) => Some(lock),
@@ -106,11 +112,13 @@ impl StateFolder {
             }
             Some(Err(TryLockError::Error(source))) => return Err(unusable(&lock_path)(source)),
         }
+
         let seal = match read_key(&path.join(KEY)) {
             Ok(seal) => seal,
             Err(source) if is_full(&source) => None,
             Err(source) => return Err(unusable(&path.join(KEY))(source)),
         };
+
         Ok(Self { path: path.to_owned(), seal, _lock: lock })
     }
 
@@ -118,11 +126,13 @@ impl StateFolder {
     pub(super) fn open(&self) -> Result<JournalFile, StoreError> {
         let path = self.path.join(FILE);
         let file = private().create(true).truncate(false).open(&path).map_err(StoreError::Io)?;
+
         // A file restored from a backup may be readable by others.
         if file.metadata().is_ok_and(|meta| meta.permissions().mode() & 0o077 != 0) {
             file.set_permissions(Permissions::from_mode(0o600)).map_err(StoreError::Io)?;
         }
         drop(file);
+
         JournalFile::open(&path)
     }
 
@@ -155,8 +165,7 @@ impl StateFolder {
         let made =
             private().create(true).truncate(true).open(&new).map_err(StoreError::Io).and_then(|file| {
                 let filled = fill(file, &new)?;
-                std::fs::rename(&new, self.path.join(FILE)).map_err(StoreError::Io)?;
-                self.sync().map_err(StoreError::Io)?;
+                durable::rename(&new, &self.path.join(FILE)).map_err(StoreError::Io)?;
                 Ok(filled)
             });
         if made.is_err() {
@@ -175,15 +184,17 @@ impl StateFolder {
         }
     }
 
-    /// Renames the journal. Returns its new name, or `None` if there is no journal. Deletes the oldest renamed ones.
+    /// Renames the journal. Returns its new name, or `None` if there is no journal. Deletes the oldest
+    /// renamed ones.
     pub(super) fn rename(&self, now_ms: i64) -> io::Result<Option<PathBuf>> {
         let file = self.path.join(FILE);
         if !file.exists() {
             return Ok(None);
         }
+
         let aside = self.path.join(format!("{ASIDE}{}", stamp(now_ms)));
-        std::fs::rename(&file, &aside)?;
-        self.sync()?;
+        durable::rename(&file, &aside)?;
+
         let kept = self.files_aside()?;
         let too_many = kept.len().saturating_sub(MAX_ASIDE);
         for oldest in kept.into_iter().take(too_many) {
@@ -202,38 +213,44 @@ impl StateFolder {
         Ok(files)
     }
 
-    /// The last file that was set aside, if no new one could be written since.
+    /// The last file that was set aside, if no new one could be written since. It is out of date, but still
+    /// says when the credentials of servers expire and whether the instance was paused.
     pub(super) fn outdated(&self) -> Option<JournalFile> {
-        let last = self.files_aside().ok()?.pop().filter(|_| !self.path.join(FILE).exists())?;
-        if let Some(old) = inspect::format(&last).ok()?.filter(|format| *format < FORMAT) {
+        let last = self.files_aside().ok()?.pop()?;
+        if self.path.join(FILE).exists() {
+            return None;
+        }
+
+        if let Some(old) = inspect::format(&last).ok()?
+            && old < FORMAT
+        {
             migrate::convert_file(&last, old).ok()?;
         }
         JournalFile::open(&last).ok()
-    }
-
-    /// A rename is durable only after the folder is synced.
-    fn sync(&self) -> io::Result<()> {
-        File::open(&self.path)?.sync_all()
     }
 }
 
 /// Checks whether an instance could use this folder, without changing anything.
 pub fn examine(path: &Path) -> Result<(), StateDirError> {
-    let may = |path: &Path, wanted| {
+    let check_access = |path: &Path, wanted| {
         let path = path.to_owned();
         access(&path, wanted).map_err(|source| StateDirError::Unusable { path, source: source.into() })
     };
+
     if !path.is_dir() {
         // The folder will be created below the nearest existing one.
         let above = path.ancestors().find(|above| above.exists()).unwrap_or(path);
-        return may(above, Access::WRITE_OK | Access::EXEC_OK);
+        return check_access(above, Access::WRITE_OK | Access::EXEC_OK);
     }
-    may(path, Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK)?;
-    let files = [LOCK, KEY, FILE].map(|name| path.join(name));
-    files
-        .iter()
-        .filter(|file| file.exists())
-        .try_for_each(|file| may(file, Access::READ_OK | Access::WRITE_OK))?;
+
+    check_access(path, Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK)?;
+    for name in [LOCK, KEY, FILE] {
+        let file = path.join(name);
+        if file.exists() {
+            check_access(&file, Access::READ_OK | Access::WRITE_OK)?;
+        }
+    }
+
     journal_format(path).map(drop)
 }
 
@@ -258,22 +275,27 @@ fn is_full(error: &io::Error) -> bool {
     )
 }
 
-/// Reads a key file. Creates a new key if the file is missing or invalid; `None` if the system provides no random bytes.
+/// Reads a key file. Creates a new key if the file is missing or invalid; `None` if the system provides no
+/// random bytes.
 pub fn read_key(path: &Path) -> io::Result<Option<Seal>> {
     let mut file = private().create(true).truncate(false).open(path)?;
     // Another process may be creating the key.
     file.lock()?;
+
+    // Read one byte more than a key has, so that a longer file counts as invalid.
     let mut key = zeroize::Zeroizing::new(Vec::with_capacity(KEY_BYTES + 1));
-    let most = u64::try_from(KEY_BYTES + 1).unwrap_or(u64::MAX);
-    (&mut file).take(most).read_to_end(&mut key)?;
+    let limit = u64::try_from(KEY_BYTES + 1).unwrap_or(u64::MAX);
+    (&mut file).take(limit).read_to_end(&mut key)?;
     if let Some(seal) = Seal::new(&key) {
         return Ok(Some(seal));
     }
+
     let Some(key) = Seal::make_key() else { return Ok(None) };
     file.set_len(0)?;
     file.rewind()?;
     file.write_all(&key)?;
     file.sync_all()?;
+    durable::sync_parent(path)?;
     Ok(Seal::new(&key))
 }
 

@@ -1,5 +1,8 @@
-//! Reads the format of a journal without changing the file. Opening a database writes to it, and one that was not closed can't be
-//! opened read-only, so these writes are kept in memory.
+//! Reads the format of a journal without changing the file. Opening a database writes to it, and one that was
+//! not closed can't be opened read-only, so these writes are kept in memory.
+//!
+//! The *journal* is the database with an instance's state, and its *format* is a version number in it. The
+//! file of a newer release must be refused untouched, so that the newer one can still use it.
 
 use std::fs::File;
 use std::io;
@@ -56,12 +59,16 @@ impl StorageBackend for Overlay {
         if out.len() > distance(offset, changes.len) {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
+
         let (stored, added) = out.split_at_mut(distance(offset, changes.of_file).min(out.len()));
         self.file.read_exact_at(stored, offset)?;
         added.fill(0);
+
+        // Replay the writes on top. Both slices begin where the write and the read start to overlap.
         for (start, data) in &changes.writes {
-            let (to, from) = (out.get_mut(distance(offset, *start)..), data.get(distance(*start, offset)..));
-            for (to, from) in to.unwrap_or_default().iter_mut().zip(from.unwrap_or_default()) {
+            let target = out.get_mut(distance(offset, *start)..).unwrap_or_default();
+            let written = data.get(distance(*start, offset)..).unwrap_or_default();
+            for (to, from) in target.iter_mut().zip(written) {
                 *to = *from;
             }
         }
@@ -70,7 +77,9 @@ impl StorageBackend for Overlay {
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         let mut changes = self.changes();
-        (changes.len, changes.of_file) = (len, changes.of_file.min(len));
+        changes.len = len;
+        changes.of_file = changes.of_file.min(len);
+
         for (start, data) in &mut changes.writes {
             data.truncate(distance(*start, len));
         }

@@ -1,7 +1,14 @@
-//! The journal's state, without side effects. Each change also adds the rows to write to the file, from which the same
-//! state can be restored.
+//! The journal's state, without side effects. Each change also adds the rows to write to the file, from which
+//! the same state can be restored.
+//!
+//! A *cycle* is one attempt to provision a host, which ends with the requests `configure` and `restart`. It
+//! records its *intent* before each request that changes its host, so that the next process knows what may
+//! have happened. *Material* is the encrypted input of `configure`, which is kept for as long as it may have
+//! to be sent again. *Provider steps* are a cycle's changes to other systems, such as DNS; they are recorded
+//! so that they can be undone.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use quartermaster_proto::choria::identity::Identity;
 
@@ -31,12 +38,13 @@ pub enum RowChange {
     DropAttempt { cycle: u64 },
     /// The encrypted input of `configure` for a host.
     Material { host: Identity, sealed: Option<Vec<u8>> },
-    /// A record of a provider step, with its secrets encrypted. `number` is its position among the host's, from 0.
+    /// A record of a provider step, with its secrets encrypted. `number` is its position among the host's,
+    /// from 0.
     Step { host: Identity, number: u32, text: String },
     /// Deletes the records of the host's provider steps. `entries` is their number.
     DropSteps { host: Identity, entries: u32 },
-    /// A value of staging or renewal.
-    Value { key: String, text: Option<String> },
+    /// A value that another module stores under a key of its choice.
+    Value { key: String, text: Option<Arc<str>> },
     /// The operator's pause.
     Pause(Option<String>),
     /// A copy of a row that can't be read. It is kept even if the row itself is overwritten.
@@ -63,20 +71,26 @@ enum CycleEntry {
 pub(super) struct OpenCycle {
     pub(super) host: Identity,
     started: CycleStarted,
+    /// The last step that was about to change the host.
     intent: Option<Intent>,
+    /// The last such step that the host has confirmed.
     done: Option<String>,
+    /// The cycle's entries as they are stored.
     written: Vec<String>,
     has_unreadable_entry: bool,
 }
 
 impl OpenCycle {
-    /// What the next cycle would have to finish if the instance ended now.
+    /// What the next cycle would have to finish if the instance ended now. After `Configure`, that request
+    /// may have been sent, but no reply is known. The other two mean that the host is configured: with
+    /// `Restart` it has not been told to restart, and with `Restarted` it may have been.
     fn unfinished(&self) -> Option<Unfinished> {
         let done = |step: &str| self.done.as_deref() == Some(step);
         match self.intent.as_ref().map(|intent| intent.step.as_str()) {
             Some(CONFIGURE) if done(CONFIGURE) => Some(Unfinished::Restart),
             Some(CONFIGURE) => Some(Unfinished::Configure),
             Some(RESTART) => Some(Unfinished::Restarted),
+            // That entry may have been the intent to configure.
             _ if self.has_unreadable_entry => Some(Unfinished::Configure),
             // This cycle has not changed the host yet, so what an earlier one left still applies.
             _ => self.started.server.unfinished,
@@ -86,13 +100,14 @@ impl OpenCycle {
     /// The attempt record for this cycle if `what` ends during it.
     fn lost(&self, cycle: u64, what: &str) -> AttemptRecord {
         let intent = self.intent.as_ref();
-        let (mut steps, helper) =
-            intent.map_or_else(Default::default, |intent| (intent.steps.clone(), intent.helper.clone()));
-        if let (Some(intent), Some(last)) = (intent, steps.last_mut())
+        let mut steps = intent.map(|intent| intent.steps.clone()).unwrap_or_default();
+        if let Some(intent) = intent
+            && let Some(last) = steps.last_mut()
             && self.done.as_ref() != Some(&intent.step)
         {
             last.error.get_or_insert_with(|| NO_REPLY.to_owned());
         }
+
         // Steps are only recorded once the first one is about to change the host.
         let unknown = if intent.is_none() { "; its completed steps were not recorded" } else { "" };
         let last_ms = intent.map_or(self.started.at_ms, |intent| intent.at_ms);
@@ -105,7 +120,7 @@ impl OpenCycle {
             cause: None,
             error: Some(format!("{what} ended during the cycle{unknown}")),
             steps,
-            helper,
+            helper: intent.and_then(|intent| intent.helper.clone()),
         }
     }
 }
@@ -124,10 +139,12 @@ pub struct Journal {
     pub(super) cycles: BTreeMap<u64, OpenCycle>,
     materials: BTreeMap<Identity, Vec<u8>>,
     pub(super) history: AttemptHistory,
-    /// The encoded records of each host's provider steps, by position, until the steps are finished or undone.
+    /// The encoded records of each host's provider steps, by position, until the steps are finished or
+    /// undone.
     pub(super) steps: BTreeMap<Identity, BTreeMap<u32, String>>,
-    /// The values of staging, renewal and admission, and the details of servers, as JSON.
-    pub(super) values: BTreeMap<String, String>,
+    /// What other modules store by key, as JSON. It includes the *details*: what each server has reported and
+    /// was sent.
+    pub(super) values: BTreeMap<String, Arc<str>>,
     /// How many bytes of details may be written before their size is checked.
     pub(super) details_room: usize,
     pub(super) paused: Option<PausedBy>,
@@ -174,15 +191,22 @@ impl Journal {
     pub fn start_cycle(&mut self, host: Identity, started: CycleStarted) {
         let cycle = started.cycle;
         self.last_cycle = self.last_cycle.max(cycle);
+
         let entry = CycleEntry::Started { host: host.clone(), started: started.clone() };
-        let (intent, done, written) = (None, None, Vec::new());
-        let open = OpenCycle { host, started, intent, done, written, has_unreadable_entry: false };
+        let open = OpenCycle {
+            host,
+            started,
+            intent: None,
+            done: None,
+            written: Vec::new(),
+            has_unreadable_entry: false,
+        };
         self.cycles.insert(cycle, open);
         self.advance(cycle, entry);
     }
 
-    /// Records that a cycle is about to execute a step that changes the host. `material` is the encrypted input of
-    /// `configure`, so that it can be sent again if the reply is lost.
+    /// Records that a cycle is about to execute a step that changes the host. `material` is the encrypted
+    /// input of `configure`, so that it can be sent again if the reply is lost.
     pub fn intend(&mut self, cycle: u64, intent: Intent, material: Option<Vec<u8>>) {
         if let Some(material) = material
             && let Some(open) = self.cycles.get(&cycle)
@@ -238,18 +262,19 @@ impl Journal {
         if !needs_material && self.materials.remove(&host).is_some() {
             self.writes.push(RowChange::Material { host: host.clone(), sealed: None });
         }
+
         let rows = self.unreadable.len();
         self.unreadable.retain(|row| !row.is_server(&host));
         let was_unreadable = self.unreadable.len() < rows;
-        match server {
-            Some(server) => {
-                self.writes.push(RowChange::Server { host: host.clone(), text: text(&server) });
-                self.servers.insert(host, server);
-            }
-            None if self.servers.remove(&host).is_some() || was_unreadable => {
+
+        if let Some(server) = server {
+            self.writes.push(RowChange::Server { host: host.clone(), text: text(&server) });
+            self.servers.insert(host, server);
+        } else {
+            let was_saved = self.servers.remove(&host).is_some();
+            if was_saved || was_unreadable {
                 self.writes.push(RowChange::Server { host, text: None });
             }
-            None => {}
         }
     }
 
@@ -273,10 +298,12 @@ impl Journal {
         let gone = self.history.forget(host);
         let is_known = !gone.is_empty();
         self.writes.extend(gone.into_iter().map(|cycle| RowChange::DropAttempt { cycle }));
+
         let open = self.cycles.iter().filter(|(_, open)| open.host == *host);
         for cycle in open.map(|(cycle, _)| *cycle).collect::<Vec<_>>() {
             self.drop_cycle(cycle);
         }
+
         self.drop_steps(host);
         self.forget_details(host);
         self.save(host.clone(), None);
@@ -291,6 +318,11 @@ impl Journal {
     }
 
     pub(crate) fn set_value(&mut self, key: String, text: Option<String>) {
+        self.share_value(key, text.map(Arc::from));
+    }
+
+    /// Like [`Self::set_value`], without a copy of the text.
+    pub(super) fn share_value(&mut self, key: String, text: Option<Arc<str>>) {
         let old = match text.clone() {
             Some(text) => self.values.insert(key.clone(), text),
             None => self.values.remove(&key),
@@ -307,12 +339,15 @@ impl Journal {
         Some(open)
     }
 
+    /// Appends an entry to a running cycle.
     fn advance(&mut self, cycle: u64, entry: CycleEntry) {
         // Ignore entries of cycles that have ended or never started.
         let Some(open) = self.cycles.get_mut(&cycle) else { return };
         let Some(text) = text(&entry) else { return };
+
         let number = u32::try_from(open.written.len()).unwrap_or(u32::MAX);
         open.written.push(text.clone());
+
         match entry {
             CycleEntry::Started { .. } => {}
             CycleEntry::Intended(intent) => open.intent = Some(intent),
@@ -329,14 +364,19 @@ impl Journal {
     fn add_attempt(&mut self, host: &Identity, attempt: &AttemptRecord, now_ms: i64) {
         self.last_cycle = self.last_cycle.max(attempt.cycle);
         let gone = self.history.add(host, attempt, now_ms);
+
         if let Some(text) = self.history.stored(attempt.cycle) {
-            let (cycle, text) = (attempt.cycle, text.to_owned());
-            self.writes.push(RowChange::Attempt { cycle, host: host.clone(), text });
+            self.writes.push(RowChange::Attempt {
+                cycle: attempt.cycle,
+                host: host.clone(),
+                text: text.to_owned(),
+            });
         }
         self.writes.extend(gone.into_iter().map(|cycle| RowChange::DropAttempt { cycle }));
     }
 
-    /// Restores a row from the file. Returns an error if it can't be read. Its subject then counts as unknown, never as not done.
+    /// Restores a row from the file. Returns an error if it can't be read. Its subject then counts as
+    /// unknown, never as not done.
     pub(super) fn restore(&mut self, row: RowChange) -> Result<(), String> {
         let restored = self.read(&row);
         // The rows are already in the file.
@@ -349,23 +389,7 @@ impl Journal {
 
     fn read(&mut self, row: &RowChange) -> Result<(), String> {
         match row {
-            RowChange::Cycle { cycle, text, .. } => {
-                self.last_cycle = self.last_cycle.max(*cycle);
-                match parse("the entry of a cycle", text) {
-                    Ok(CycleEntry::Started { host, started }) => self.start_cycle(host, started),
-                    Ok(_) if !self.cycles.contains_key(cycle) => {
-                        return Err("the start of its cycle cannot be read".to_owned());
-                    }
-                    Ok(entry) => self.advance(*cycle, entry),
-                    Err(why) => {
-                        if let Some(open) = self.cycles.get_mut(cycle) {
-                            open.written.push(text.clone());
-                            open.has_unreadable_entry = true;
-                        }
-                        return Err(why);
-                    }
-                }
-            }
+            RowChange::Cycle { cycle, text, .. } => self.read_cycle_entry(*cycle, text)?,
             RowChange::Server { host, text: Some(text) } => {
                 self.servers.insert(host.clone(), parse("the state of a server", text)?);
             }
@@ -381,11 +405,12 @@ impl Journal {
                 self.steps.entry(host.clone()).or_default().insert(*number, text.clone());
             }
             RowChange::Pause(Some(text)) => {
+                // This stand-in remains if the row can't be parsed, so that the instance stays paused.
                 let why = "the pause in the journal cannot be read, so it is still in force".to_owned();
                 self.paused = Some(PausedBy { who: "unknown".to_owned(), why, since: 0, automatic: false });
                 self.paused = Some(parse("the pause", text)?);
             }
-            RowChange::Value { key, text } => self.set_value(key.clone(), text.clone()),
+            RowChange::Value { key, text } => self.share_value(key.clone(), text.clone()),
             RowChange::Unreadable { table, key, text } => {
                 self.copies.insert((table.clone(), key.clone()), text.clone());
             }
@@ -395,6 +420,26 @@ impl Journal {
             | RowChange::Server { text: None, .. }
             | RowChange::Material { sealed: None, .. }
             | RowChange::Pause(None) => {}
+        }
+        Ok(())
+    }
+
+    fn read_cycle_entry(&mut self, cycle: u64, text: &str) -> Result<(), String> {
+        self.last_cycle = self.last_cycle.max(cycle);
+
+        match parse("the entry of a cycle", text) {
+            Ok(CycleEntry::Started { host, started }) => self.start_cycle(host, started),
+            Ok(_) if !self.cycles.contains_key(&cycle) => {
+                return Err("the start of its cycle cannot be read".to_owned());
+            }
+            Ok(entry) => self.advance(cycle, entry),
+            Err(why) => {
+                if let Some(open) = self.cycles.get_mut(&cycle) {
+                    open.written.push(text.to_owned());
+                    open.has_unreadable_entry = true;
+                }
+                return Err(why);
+            }
         }
         Ok(())
     }
@@ -413,6 +458,7 @@ impl Journal {
                 writes.push(RowChange::Cycle { cycle: *cycle, number, text: text.clone() });
             }
         }
+
         for (host, server) in &self.servers {
             writes.push(RowChange::Server { host: host.clone(), text: text(server) });
         }
@@ -422,6 +468,7 @@ impl Journal {
         for (host, sealed) in &self.materials {
             writes.push(RowChange::Material { host: host.clone(), sealed: Some(sealed.clone()) });
         }
+
         for (host, records) in &self.steps {
             for (number, text) in records {
                 writes.push(RowChange::Step { host: host.clone(), number: *number, text: text.clone() });
@@ -433,18 +480,21 @@ impl Journal {
         for ((table, key), text) in &self.copies {
             writes.push(RowChange::Unreadable { table: table.clone(), key: key.clone(), text: text.clone() });
         }
+
         writes.push(RowChange::Pause(self.paused.as_ref().and_then(text)));
         // Last, so that a pause that can't be read replaces the one that stands for it.
         writes.extend(self.unreadable.iter().cloned());
         writes
     }
 
-    /// Ends the cycles that were running when the instance ended. Each becomes a lost attempt, and what is saved of the
-    /// host says what the next cycle has to finish. Returns the interrupted cycles by host.
+    /// Ends the cycles that were running when the instance ended. Each becomes a lost attempt, and what is
+    /// saved of the host says what the next cycle has to finish. Returns the interrupted cycles by host.
     pub(crate) fn interrupt_cycles(&mut self, now_ms: i64) -> BTreeMap<Identity, InterruptedCycle> {
-        // An entry that can't be read counts for its cycle, which ends here.
+        // The unreadable rows of these cycles needn't be kept any longer. `unfinished` takes them into
+        // account through `has_unreadable_entry`, and they are deleted with their cycle.
         let is_open = |cycle: &u64| self.cycles.contains_key(cycle);
         self.unreadable.retain(|row| !matches!(row, RowChange::Cycle { cycle, .. } if is_open(cycle)));
+
         let mut interrupted = BTreeMap::new();
         for cycle in self.cycles.keys().copied().collect::<Vec<_>>() {
             let Some(open) = self.drop_cycle(cycle) else { continue };
@@ -452,9 +502,11 @@ impl Journal {
             let attempt = open.lost(cycle, "the instance");
             let OpenCycle { host, started: CycleStarted { mut server, .. }, intent, .. } = open;
             self.add_attempt(&host, &attempt, now_ms);
+
             server.history.lost = server.history.lost.saturating_add(1);
             server.unfinished = unfinished;
             self.save(host.clone(), Some(server));
+
             let last_change = intent.map(|intent| (intent.step, intent.at_ms));
             interrupted.insert(host, InterruptedCycle { last_change });
         }

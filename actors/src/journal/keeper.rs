@@ -1,4 +1,8 @@
-//! The actor that writes journal entries to disk, in batches and on its own thread.
+//! The actor that writes the *journal*, the state that must survive a restart of the process, to disk. Others
+//! change that state in memory and queue their entries, which it writes in batches on its own thread.
+//!
+//! After a disk error, the journal continues in memory until the actor can write all of it to a new file. A
+//! supervisor replaces an actor that blocks, so each instance has a *generation*, and only the latest writes.
 
 use std::sync::MutexGuard;
 use std::time::Duration;
@@ -27,14 +31,18 @@ pub struct JournalKeeper {
     wall_ms: fn() -> i64,
     file: Option<JournalFile>,
     generation: u64,
+    /// A commit is scheduled, and further entries are collected until then.
     gathering: bool,
     _notice: ExitNotice,
 }
 
 impl JournalHandle {
-    /// The supervised actor: restarted at once after the first failure, then with growing delays, without a limit.
+    /// The supervised actor: restarted at once after the first failure, then with growing delays, without a
+    /// limit.
     pub fn owned(&self, recorder: &Recorder, wall_ms: fn() -> i64) -> ChildSpec<JournalKeeper> {
-        let (journal, recorder) = (self.clone(), recorder.clone());
+        let journal = self.clone();
+        let recorder = recorder.clone();
+
         ChildSpec::new(self.slot().clone(), RestartPolicy::standard().at_once(), move |notice| {
             JournalKeeper {
                 journal: journal.clone(),
@@ -50,13 +58,14 @@ impl JournalHandle {
 }
 
 impl JournalKeeper {
-    /// Locks the state, and moves all waiting callers to the batch that is about to be written. Returns `None` if this
-    /// instance was replaced while it was blocked. It must not change anything then.
+    /// Locks the state, and moves all waiting callers to the batch that is about to be written. Returns
+    /// `None` if this instance was replaced while it was blocked. It must not change anything then.
     fn begin_batch(&self) -> Option<MutexGuard<'_, JournalState>> {
         let mut state = self.journal.lock();
         if state.generation != self.generation {
             return None;
         }
+
         let mut waiters = std::mem::take(&mut state.waiters);
         state.batch_waiters.append(&mut waiters);
         Some(state)
@@ -71,6 +80,7 @@ impl JournalKeeper {
             }
             std::mem::take(&mut state.batch_waiters)
         };
+
         for waiter in waiters {
             // The caller may have stopped waiting.
             let _ = waiter.send(durable);
@@ -81,8 +91,10 @@ impl JournalKeeper {
     fn commit(&mut self) {
         self.gathering = false;
         let Some(file) = &self.file else { return };
+
         let writes = self.begin_batch().map(|mut state| {
             let writes = std::mem::take(&mut state.queue);
+            // Callers may be waiting because the queue was full.
             self.journal.publish_room(&state);
             writes
         });
@@ -91,9 +103,11 @@ impl JournalKeeper {
             self.file = None;
             return;
         };
+
         if writes.is_empty() {
             return self.end_batch(true);
         }
+
         let began = Instant::now();
         match file.write(&writes) {
             Ok(()) => {
@@ -112,15 +126,19 @@ impl JournalKeeper {
         state.queue.clear();
         self.journal.publish_room(&state);
         drop(state);
+
         self.end_batch(false);
         true
     }
 
-    /// Handles a disk error: continues in memory, and renames the old file, because it is no longer up to date.
+    /// Handles a disk error: continues in memory, and renames the old file, because it is no longer up to
+    /// date.
     fn degrade(&mut self, error: &StoreError) {
-        if !self.give_up_disk() {
+        let is_current = self.give_up_disk();
+        if !is_current {
             return;
         }
+
         self.recorder.journal_failed(&chain(error));
         let Some(folder) = &self.journal.folder else { return };
         let kept = folder.set_aside((self.wall_ms)());
@@ -131,16 +149,21 @@ impl JournalKeeper {
         );
     }
 
-    /// Writes the whole state to a new file, after a disk error, or if an earlier instance of this actor ended before
-    /// it had written its batch.
+    /// Writes the whole state to a new file, after a disk error, or if an earlier instance of this actor
+    /// ended before it had written its batch.
     fn renew(&mut self) {
-        let Some(folder) = self.journal.folder.as_ref().filter(|_| self.file.is_none()) else { return };
+        if self.file.is_some() {
+            return;
+        }
+        let Some(folder) = &self.journal.folder else { return };
+
         let writes = self.begin_batch().map(|mut state| {
             state.durable = true;
             state.queue.clear();
             state.journal.all()
         });
         let Some(writes) = writes else { return };
+
         match folder.renew(&writes) {
             Ok(file) => {
                 self.file = Some(file);
@@ -149,7 +172,8 @@ impl JournalKeeper {
                 tracing::warn!(entries = writes.len(), "the journal is saved on disk again, in a new file");
             }
             Err(error) => {
-                if self.give_up_disk() {
+                let is_current = self.give_up_disk();
+                if is_current {
                     self.recorder.journal_failed(&chain(&error));
                 }
             }
@@ -162,18 +186,25 @@ impl Actor for JournalKeeper {
 
     fn started(&mut self, ctx: &mut Self::Context) {
         ctx.set_mailbox_capacity(MAILBOX);
+
         {
             let mut state = self.journal.lock();
             state.generation += 1;
-            // Callers of an earlier instance that ended before it had written its batch.
+            self.generation = state.generation;
+            // Only the first instance finds a file here. A later one writes a new file, because a batch may
+            // have been lost with its predecessor.
+            self.file = state.file.take();
+
+            // Take over the callers of an earlier instance that ended before it had written its batch.
             let mut waiters = std::mem::take(&mut state.batch_waiters);
             state.waiters.append(&mut waiters);
-            (self.generation, self.file) = (state.generation, state.file.take());
         }
+
         self.recorder.journal_durable(self.file.is_some());
         if self.journal.folder.is_none() {
             return;
         }
+
         if self.file.is_some() {
             self.commit();
         } else {

@@ -1,14 +1,13 @@
-//! Converts the journals of earlier releases, once, at the start.
+//! Converts the *journal*, an instance's database, from the formats of earlier releases. It converts a copy
+//! and then renames that, so a crash leaves either the old journal or the complete new one.
 //!
-//! Two releases wrote the number 1: the first with rows of format 1, and the second with rows of format 2. A file that both have used
-//! has rows of both formats, so each row is recognized by its shape. A row of neither shape stays as it is.
-//! Format 3 has one record for each server, where format 2 had a second value while it was unconfirmed.
-//! Format 4 adds the bindings of names. No row changes, but a version that would ignore them must not open the file.
-//! Format 5 stores the reason of each failure. Its records also have a snapshot, a request and a typed failure;
-//! `rollout` reads their earlier forms, because a cluster's bucket has them too. Removals and ephemeral names are new
-//! members and values of `admission`, so none of its rows changes.
+//! `ROSTER` has each server's state, `CYCLES` the running attempts to provision one, `ATTEMPTS` the finished
+//! ones, and `STEPS` their changes to other systems. `VALUES` has each server's *record*: its credentials,
+//! and whether it is *confirmed*, that is, known to have come up.
 //!
-//! A copy of the file is converted and then renamed, so a crash leaves either the old journal or the complete new one.
+//! Two releases wrote the number 1: the first with rows of format 1, and the second with rows of format 2. A
+//! file that both have used has rows of both formats, so each row is recognized by its shape. A row of
+//! neither shape stays as it is.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -35,13 +34,20 @@ pub(super) fn convert_file(path: &Path, old: u64) -> Result<(), StoreError> {
     open_database(|builder| {
         let database = builder.open(path)?;
         let transaction = database.begin_write()?;
+
         if old == 1 {
             drop_overtaken_cycles(&transaction)?;
             convert_rows(&transaction)?;
         }
+        // Format 3 has one record for each server, where format 2 had a second value while it was
+        // unconfirmed. Format 4 adds which machine owns each name. That changes no row, but a version that
+        // would ignore it must not open the file.
         if old < 4 {
             merge_pending(&transaction)?;
         }
+        // Format 5 stores the reason of each failure. Its records also have new members, but `rollout` reads
+        // their earlier forms, because a cluster's bucket has them too. What `admission` has added for
+        // removed and short-lived machines changes none of its rows either.
         if old < 5 {
             add_reasons(&transaction)?;
         }
@@ -51,35 +57,43 @@ pub(super) fn convert_file(path: &Path, old: u64) -> Result<(), StoreError> {
     })
 }
 
+/// Converts the rows of format 1 to format 2.
 fn convert_rows(transaction: &WriteTransaction) -> Result<(), redb::Error> {
-    convert_table(&mut transaction.open_table(ROSTER)?, server)?;
-    convert_table(&mut transaction.open_table(CYCLES)?, cycle_entry)?;
-    convert_table(&mut transaction.open_table(STEPS)?, step_record)?;
+    convert_table(&mut transaction.open_table(ROSTER)?, convert_server)?;
+    convert_table(&mut transaction.open_table(CYCLES)?, convert_cycle_entry)?;
+    convert_table(&mut transaction.open_table(STEPS)?, convert_step_record)?;
+
     let mut attempts = transaction.open_table(ATTEMPTS)?;
     let mut changed = Vec::new();
     for row in attempts.iter()? {
         let (cycle, value) = row?;
         let (host, text) = value.value();
-        changed.extend(converted(text, attempt).map(|text| (cycle.value(), host.to_owned(), text)));
+        if let Some(text) = converted(text, convert_attempt) {
+            changed.push((cycle.value(), host.to_owned(), text));
+        }
     }
+
     for (cycle, host, text) in changed {
         attempts.insert(cycle, (host.as_str(), text.as_str()))?;
     }
     Ok(())
 }
 
+/// Merges the value `pending.HOST` of each unconfirmed server into its record, `credential.HOST`.
 fn merge_pending(transaction: &WriteTransaction) -> Result<(), redb::Error> {
     let mut values = transaction.open_table(VALUES)?;
     let mut records = Vec::new();
     for row in values.range("pending."..)? {
         let (key, text) = row?;
         let Some(host) = key.value().strip_prefix("pending.") else { break };
+
         let known = values.get(format!("credential.{host}").as_str())?;
-        let known = known
-            .and_then(|known| serde_json::from_str::<Value>(known.value()).ok()?.get("version")?.as_i64());
-        let record = converted(text.value(), |pending| pending_record(pending, known.unwrap_or(0)));
-        records.extend(record.map(|record| (host.to_owned(), record)));
+        let version = known.and_then(|known| parsed(known.value()).get("version")?.as_i64()).unwrap_or(0);
+        if let Some(record) = converted(text.value(), |pending| pending_record(pending, version)) {
+            records.push((host.to_owned(), record));
+        }
     }
+
     for (host, record) in records {
         values.insert(format!("credential.{host}").as_str(), record.as_str())?;
         values.remove(format!("pending.{host}").as_str())?;
@@ -87,7 +101,8 @@ fn merge_pending(transaction: &WriteTransaction) -> Result<(), redb::Error> {
     Ok(())
 }
 
-/// `known` is the version of the record that it replaces.
+/// Turns the value of an unconfirmed server into a record. `known` is the version of the one that it
+/// replaces, which the new version has to exceed.
 fn pending_record(pending: &mut Value, known: i64) -> Option<()> {
     let mut record = pending.get("credential")?.as_object()?.clone();
     let started = record.get("version")?.as_i64()?;
@@ -97,11 +112,21 @@ fn pending_record(pending: &mut Value, known: i64) -> Option<()> {
         "lost" => "lost",
         _ => "restarting",
     };
-    let change = json!({"started": started, "revision": pending.get("revision")?, "is_renewal": pending.get("is_renewal")?});
+
+    let change = json!({
+        "started": started,
+        "revision": pending.get("revision")?,
+        "is_renewal": pending.get("is_renewal")?,
+    });
     let added = json!({
-        "version": started.max(known).saturating_add(1), "phase": phase, "since": started, "seen": started, "change": change,
+        "version": started.max(known).saturating_add(1),
+        "phase": phase,
+        "since": started,
+        "seen": started,
+        "change": change,
         "token": pending.get("token"),
     });
+
     record.extend(added.as_object()?.clone());
     *pending = record.into();
     Some(())
@@ -116,6 +141,7 @@ fn add_reasons(transaction: &WriteTransaction) -> Result<(), redb::Error> {
 fn add_reason(server: &mut Value) -> Option<()> {
     let failure = server.get_mut("failure")?.as_object_mut()?;
     let cause = failure.get("cause")?.as_str()?;
+    // The site has only put this server off, so there is no reason to store.
     if cause == "deferred" {
         return None;
     }
@@ -139,6 +165,7 @@ fn convert_table<K: redb::Key + 'static>(
             changed.push((K::as_bytes(&key.value()).as_ref().to_vec(), text));
         }
     }
+
     for (key, text) in &changed {
         table.insert(K::from_bytes(key), text.as_str())?;
     }
@@ -153,11 +180,15 @@ fn converted(text: &str, conversion: impl FnOnce(&mut Value) -> Option<()>) -> O
     (new != old).then(|| new.to_string())
 }
 
-/// Removes the cycles of format 1 whose server the second release has worked on since. That release left them in the file, because
-/// it could not read them. Continuing one now would send an outdated configuration. Their copies stay in the table `unreadable`.
+/// Removes the cycles of format 1 whose server the second release has worked on since. That release left them
+/// in the file, because it could not read them. Continuing one now would send an outdated configuration.
+/// Their copies stay in the table `unreadable`.
 fn drop_overtaken_cycles(transaction: &WriteTransaction) -> Result<(), redb::Error> {
-    let (mut cycles, roster) = (transaction.open_table(CYCLES)?, transaction.open_table(ROSTER)?);
+    let mut cycles = transaction.open_table(CYCLES)?;
+    let roster = transaction.open_table(ROSTER)?;
     let copies = transaction.open_table(UNREADABLE)?;
+
+    // Find each host's latest cycle, whether finished or running.
     let mut latest = BTreeMap::new();
     let mut note = |host: &str, cycle: u64| {
         let known = latest.entry(host.to_owned()).or_insert(cycle);
@@ -165,27 +196,35 @@ fn drop_overtaken_cycles(transaction: &WriteTransaction) -> Result<(), redb::Err
     };
     for row in transaction.open_table(ATTEMPTS)?.iter()? {
         let (cycle, value) = row?;
-        note(value.value().0, cycle.value());
+        let (host, _) = value.value();
+        note(host, cycle.value());
     }
+
     let mut left_behind = Vec::new();
     for row in cycles.iter()? {
         let (key, text) = row?;
-        let ((cycle, number), entry) = (key.value(), parsed(text.value()));
+        let (cycle, number) = key.value();
+        let entry = parsed(text.value());
         let Some(host) = entry.get("host").and_then(Value::as_str) else { continue };
         note(host, cycle);
+
+        // Only format 1 has the member `began`. A copy shows that the second release has met the row.
         let is_copied = copies.get(("cycles", format!("{cycle} {number}").as_str()))?.is_some();
         if is_copied && entry.get("began").is_some() {
             left_behind.push((cycle, host.to_owned()));
         }
     }
+
     let mut overtaken = BTreeSet::new();
     for (cycle, host) in left_behind {
+        // Only format 2 has the member `state`.
         let is_saved_since =
             roster.get(host.as_str())?.is_some_and(|row| parsed(row.value()).get("state").is_some());
         if is_saved_since || latest.get(&host).is_some_and(|latest| *latest > cycle) {
             overtaken.insert(cycle);
         }
     }
+
     Ok(cycles.retain(|(cycle, _), _| !overtaken.contains(&cycle))?)
 }
 
@@ -203,7 +242,7 @@ enum Stand {
     GaveUp { since_ms: i64 },
 }
 
-/// How the cycle of a held server ended.
+/// How the successful cycle of a server in the state `Held` ended.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum Ending {
@@ -213,9 +252,10 @@ enum Ending {
     AlreadyServing,
 }
 
-fn server(row: &mut Value) -> Option<()> {
+fn convert_server(row: &mut Value) -> Option<()> {
     let deferred = row.pointer("/failure/cause").is_some_and(|cause| cause == "deferred");
     let row = row.as_object_mut()?;
+
     let state = match serde_json::from_value(row.remove("stand")?).ok()? {
         Stand::Idle => json!({"name": "waiting"}),
         Stand::Held { ending, since_ms, began_ms, confirmed } => {
@@ -235,6 +275,7 @@ fn server(row: &mut Value) -> Option<()> {
         Stand::GaveUp { since_ms } => json!({"name": "failed", "since_ms": since_ms}),
     };
     row.insert("state".to_owned(), state);
+
     if let Some(Value::Object(failure)) = row.get_mut("failure") {
         // Only the last failure is known to have this cause.
         let at_ms = failure.get("at_ms")?.clone();
@@ -244,21 +285,22 @@ fn server(row: &mut Value) -> Option<()> {
     Some(())
 }
 
-fn cycle_entry(row: &mut Value) -> Option<()> {
+fn convert_cycle_entry(row: &mut Value) -> Option<()> {
     if row.get("entry")? != "began" {
         rename_steps(row);
         return Some(());
     }
+
     let mut started = row.get_mut("began")?.take();
     let members = started.as_object_mut()?;
     let mut saved = members.remove("standing")?;
-    server(&mut saved)?;
+    convert_server(&mut saved)?;
     members.insert("server".to_owned(), saved);
     *row = json!({"entry": "started", "host": row.get("host")?, "started": started});
     Some(())
 }
 
-fn attempt(row: &mut Value) -> Option<()> {
+fn convert_attempt(row: &mut Value) -> Option<()> {
     rename(Some(row.get_mut("ending")?), &[("already_serving", "serving"), ("taken_back", "undone")]);
     rename(row.get_mut("cause"), &[UNDO]);
     rename_steps(row);
@@ -266,7 +308,7 @@ fn attempt(row: &mut Value) -> Option<()> {
 }
 
 /// The public part of a record is JSON in a string. The encrypted part is the same in both formats.
-fn step_record(row: &mut Value) -> Option<()> {
+fn convert_step_record(row: &mut Value) -> Option<()> {
     let record = row.get_mut("record")?;
     let undoing = |record: &mut Value| {
         rename(Some(record.get_mut("t")?), &[("taking_back", "undoing")]);
@@ -280,7 +322,8 @@ fn step_record(row: &mut Value) -> Option<()> {
 const UNDO: (&str, &str) = ("take_back", "undo");
 
 fn rename_steps(row: &mut Value) {
-    for step in row.get_mut("steps").and_then(Value::as_array_mut).into_iter().flatten() {
+    let Some(Value::Array(steps)) = row.get_mut("steps") else { return };
+    for step in steps {
         rename(step.get_mut("step"), &[UNDO]);
     }
 }

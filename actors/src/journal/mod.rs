@@ -1,9 +1,14 @@
-//! The journal: the history of each host, and the state that must survive a restart of the process. That is running
-//! cycles, attempts, retry delays and an operator's pause.
+//! The journal: the history of each host, and the state that must survive a restart of the process. That is
+//! retry delays, an operator's pause, and the running *cycles* (attempts to provision a host) with their
+//! *provider steps*: changes to other systems, such as DNS, that are undone if the attempt fails.
 //!
-//! `journal.rs` keeps the state and the changes to write, without side effects. [`JournalHandle`] is used by all other code,
-//! `keeper.rs` writes the changes in batches to the file in `store.rs`, and `folder.rs` manages the state folder. At the start,
-//! `migrate.rs` converts the file of an earlier release, and `unreadable.rs` handles rows that can't be read.
+//! `journal.rs` keeps the state and the changes to write, without side effects. [`JournalHandle`] is used by
+//! all other code, `keeper.rs` writes the changes in batches to the file in `store.rs`, and `folder.rs`
+//! manages the state folder. At the start, `migrate.rs` converts the file of an earlier release, and
+//! `unreadable.rs` handles rows that can't be read.
+//!
+//! The *actor* is the writer in `keeper.rs`, and the *seal* is the folder's key for encrypting secrets.
+//! *Values* are JSON texts that other parts save under keys of their own, such as the servers' expiry dates.
 
 mod attempts;
 mod details;
@@ -65,7 +70,8 @@ pub struct RestoredServer {
     pub server: SavedServer,
     /// The host's interrupted cycle, if the instance ended during it.
     pub interrupted: Option<InterruptedCycle>,
-    /// The input of `configure`, if it may have to be sent again and can be decrypted.
+    /// The input of `configure`, the request with the host's settings and credentials, if it may have to be
+    /// sent again and can be decrypted.
     pub material: Option<Zeroizing<String>>,
     /// The host's unfinished provider steps; `None` if there are none.
     pub steps: Option<Ledger>,
@@ -89,8 +95,8 @@ struct JournalState {
     queue: Vec<RowChange>,
     /// Callers that wait for the next commit. Each of them receives whether its entry is on disk.
     waiters: Vec<oneshot::Sender<bool>>,
-    /// Callers that wait for the batch being written. They are stored here so that they don't depend on an actor that
-    /// blocks.
+    /// Callers that wait for the batch being written. They are stored here so that they don't depend on an
+    /// actor that blocks.
     batch_waiters: Vec<oneshot::Sender<bool>>,
     /// Number of the actor instance that may write. An older instance that was blocked must not.
     generation: u64,
@@ -116,8 +122,9 @@ impl JournalHandle {
         Self::new(Journal::default(), None, None)
     }
 
-    /// Locks the state folder and reads its journal, after converting it if an earlier release wrote it. A damaged journal is
-    /// renamed and logged. An unusable folder, a journal of a newer version and a failed conversion are errors.
+    /// Locks the state folder and reads its journal, after converting it if an earlier release wrote it. A
+    /// damaged journal is renamed and logged. An unusable folder, a journal of a newer version and a failed
+    /// conversion are errors.
     pub fn open(
         path: &Path,
         limits: HistoryLimits,
@@ -134,10 +141,15 @@ impl JournalHandle {
                 path.display()
             );
         }
-        let (mut journal, outdated) = (Journal::new(limits), folder.outdated());
+
+        // After a disk error, the last run may have renamed the file without creating a new one. This must be
+        // checked before `read`, which creates the missing file.
+        let outdated = folder.outdated();
+        let mut journal = Journal::new(limits);
         let file = match read(&folder, &mut journal) {
             Ok(file) => Some(file),
-            // The file could not be inspected, but is not damaged.
+            // `journal_format` could not tell the format above. The file is not damaged, so it must not be
+            // set aside.
             Err(found @ StoreError::Format(format)) if format > FORMAT => {
                 return Err(StateDirError::Newer { path: path.join(FILE), found });
             }
@@ -147,28 +159,28 @@ impl JournalHandle {
                 start_over(&folder, &error, now_ms)
             }
         };
-        // Its cycles and provider steps may have ended since, but expiry dates and a pause are better than none.
-        let mut old = Journal::new(limits);
-        if outdated.is_some_and(|file| file.read(&mut old).is_ok()) {
-            tracing::warn!(
-                "the journal could not be written before the last stop; expiry dates and a pause are taken from its last file"
-            );
-            old.values.into_iter().for_each(|(key, text)| journal.set_value(key, Some(text)));
-            journal.pause(old.paused);
+        if let Some(outdated) = outdated {
+            salvage(&outdated, &mut journal, limits);
         }
+
+        // A host is in doubt if a row that can't be read may say that it uses the results of its provider
+        // steps. It is not continued, but marked as failed until an operator decides.
         let in_doubt = journal.hosts_in_doubt();
         let mut interrupted = journal.interrupt_cycles(now_ms);
         interrupted.retain(|host, _| !in_doubt.contains(host));
         journal.hold_for_operator(&in_doubt, now_ms);
         journal.expire(now_ms);
+
         let restored = restored(&journal, interrupted, folder.seal.as_ref(), now_ms);
         Ok((Self::new(journal, Some(folder), file), restored))
     }
 
     fn new(mut journal: Journal, folder: Option<StateFolder>, file: Option<JournalFile>) -> Self {
-        let (durable, writes) = (file.is_some(), journal.take_writes());
+        let durable = file.is_some();
+        let writes = journal.take_writes();
         let queue = if durable { writes } else { Vec::new() };
         let state = JournalState { journal, queue, durable, file, ..JournalState::default() };
+
         Self {
             state: Arc::new(Mutex::new(state)),
             slot: Slot::new("journal", 1),
@@ -207,6 +219,7 @@ impl JournalHandle {
     pub fn change(&self, change: impl FnOnce(&mut Journal)) {
         let mut state = self.lock();
         change(&mut state.journal);
+
         let writes = state.journal.take_writes();
         if state.durable {
             state.queue.extend(writes);
@@ -214,15 +227,18 @@ impl JournalHandle {
         }
     }
 
-    /// Records that a step is about to change the host. Waits until the entry is on disk, however long that takes.
-    /// `secret` is the input of `configure`; it is encrypted before it is written.
+    /// Records that a step is about to change the host. Waits until the entry is on disk, however long that
+    /// takes. `secret` is the input of `configure`; it is encrypted before it is written.
     pub async fn intend(&self, host: &Identity, cycle: u64, intent: Intent, secret: Option<&str>) {
-        let material = self.seal().zip(secret).and_then(|(seal, secret)| seal.close(host.as_str(), secret));
+        let material = match (self.seal(), secret) {
+            (Some(seal), Some(secret)) => seal.close(host.as_str(), secret),
+            _ => None,
+        };
         self.commit(|journal| journal.intend(cycle, intent, material)).await;
     }
 
-    /// Records a provider step, before or after its execution. Waits until the entry is on disk, however long that takes.
-    /// Secrets are encrypted before they are written.
+    /// Records a provider step, before or after its execution. Waits until the entry is on disk, however long
+    /// that takes. Secrets are encrypted before they are written.
     pub(crate) async fn commit_step(&self, host: &Identity, record: &LedgerRecord) {
         let text = encode_record(record, host.as_str(), self.seal());
         self.commit(|journal| journal.add_step(host.clone(), text)).await;
@@ -241,7 +257,8 @@ impl JournalHandle {
         is_known
     }
 
-    /// Saves an operator's pause, or its end. Waits until it is on disk. Returns false if it is in memory only.
+    /// Saves an operator's pause, or its end. Waits until it is on disk. Returns false if it is in memory
+    /// only.
     pub async fn pause(&self, pause: Option<PausedBy>) -> bool {
         // Changes the state immediately, so that the pause is written later even if the caller stops waiting.
         self.change(|journal| journal.pause(pause));
@@ -260,13 +277,23 @@ impl JournalHandle {
         }
     }
 
+    /// Like [`Self::put`], for large JSON that the caller keeps too. Both then use the same memory.
+    pub(crate) fn put_json(&self, key: String, json: Arc<str>) {
+        if self.folder.is_some() {
+            self.change(|journal| journal.share_value(key, Some(json)));
+        }
+    }
+
     pub fn delete(&self, key: &str) {
         self.change(|journal| journal.set_value(key.to_owned(), None));
     }
 
-    /// The saved values whose key starts with `prefix`, each with the rest of its key. Keeps a copy of those that can't be read.
+    /// The saved values whose key starts with `prefix`, each with the rest of its key. Keeps a copy of those
+    /// that can't be read.
     pub fn values<T: serde::de::DeserializeOwned>(&self, prefix: &str) -> Vec<(String, T)> {
-        let (mut values, mut unreadable) = (Vec::new(), Vec::new());
+        let mut values = Vec::new();
+        let mut unreadable = Vec::new();
+
         self.change(|journal| {
             for (key, text) in &journal.values {
                 let Some(rest) = key.strip_prefix(prefix) else { continue };
@@ -278,6 +305,7 @@ impl JournalHandle {
                     }
                 }
             }
+
             for (key, text) in &unreadable {
                 let copy = journal.keep_copy("values", key, text);
                 journal.writes.extend(copy);
@@ -290,7 +318,7 @@ impl JournalHandle {
     pub(crate) fn texts(&self, prefix: &str) -> Vec<(String, String)> {
         let values = &self.lock().journal.values;
         let found = values.iter().filter(|(key, _)| key.starts_with(prefix));
-        found.map(|(key, text)| (key.clone(), text.clone())).collect()
+        found.map(|(key, text)| (key.clone(), text.to_string())).collect()
     }
 
     /// The finished attempts of a host, oldest first.
@@ -311,8 +339,8 @@ impl JournalHandle {
         self.flushed().await
     }
 
-    /// Writes everything that is queued at once. The receiver gets whether it is on disk. Returns `None` if nothing is
-    /// written to disk.
+    /// Writes everything that is queued at once. The receiver gets whether it is on disk. Returns `None` if
+    /// nothing is written to disk.
     fn flush(&self) -> Option<oneshot::Receiver<bool>> {
         let (waiter, written) = oneshot::channel();
         {
@@ -322,8 +350,9 @@ impl JournalHandle {
             }
             state.waiters.push(waiter);
         }
-        // This can fail: an actor that is down writes the queue when it starts, and a full mailbox already contains a
-        // wake-up.
+
+        // This can fail: an actor that is down writes the queue when it starts, and a full mailbox already
+        // contains a wake-up.
         let _ = self.slot.try_send(WritesDue);
         Some(written)
     }
@@ -346,6 +375,23 @@ fn read(folder: &StateFolder, journal: &mut Journal) -> Result<JournalFile, Stor
     Ok(file)
 }
 
+/// Takes the values and the pause from a file that was set aside. Its cycles and provider steps may have
+/// ended since, but expiry dates and a pause are better than none.
+fn salvage(outdated: &JournalFile, journal: &mut Journal, limits: HistoryLimits) {
+    let mut old = Journal::new(limits);
+    if outdated.read(&mut old).is_err() {
+        return;
+    }
+
+    tracing::warn!(
+        "the journal could not be written before the last stop; expiry dates and a pause are taken from its last file"
+    );
+    for (key, text) in old.values {
+        journal.share_value(key, Some(text));
+    }
+    journal.pause(old.paused);
+}
+
 /// Renames the file and creates a new one. Returns `None` if that fails too; it is then retried later.
 fn start_over(folder: &StateFolder, error: &StoreError, now_ms: i64) -> Option<JournalFile> {
     let kept = folder.set_aside(now_ms);
@@ -355,6 +401,7 @@ fn start_over(folder: &StateFolder, error: &StoreError, now_ms: i64) -> Option<J
         folder.path.display(),
         chain(error)
     );
+
     let refused = |error: &StoreError| {
         tracing::error!("could not create a new journal: {}; the state is kept in memory only", chain(error));
     };
@@ -367,6 +414,7 @@ fn unreadable_server(host: Identity, steps: Ledger, now_ms: i64) -> RestoredServ
     RestoredServer { host, server, interrupted: None, material: None, steps: Some(steps) }
 }
 
+/// Collects what is needed to continue with each host after a start, with its secrets decrypted.
 fn restored(
     journal: &Journal,
     mut interrupted: BTreeMap<Identity, InterruptedCycle>,
@@ -377,22 +425,30 @@ fn restored(
     let mut ledgers: BTreeMap<Identity, Ledger> = records
         .map(|(host, records)| (host.clone(), decode_ledger(records.values(), host.as_str(), seal)))
         .collect();
-    let hosts = journal.servers().map(|(host, server)| {
-        let is_needed = server.unfinished == Some(Unfinished::Configure);
-        let sealed = journal.material(host).filter(|_| is_needed);
-        RestoredServer {
+
+    let mut hosts = Vec::new();
+    for (host, server) in journal.servers() {
+        let needs_material = server.unfinished == Some(Unfinished::Configure);
+        let material = match (journal.material(host), seal) {
+            (Some(sealed), Some(seal)) if needs_material => seal.open(host.as_str(), sealed),
+            _ => None,
+        };
+
+        hosts.push(RestoredServer {
             host: host.clone(),
             server: server.clone(),
             interrupted: interrupted.remove(host),
-            material: sealed.zip(seal).and_then(|(sealed, seal)| seal.open(host.as_str(), sealed)),
+            material,
             steps: ledgers.remove(host),
-        }
-    });
-    let mut hosts: Vec<RestoredServer> = hosts.collect();
-    // These hosts may already use the results of their provider steps, so don't undo anything without an operator.
+        });
+    }
+
+    // These hosts may already use the results of their provider steps, so don't undo anything without an
+    // operator.
     let (unreadable, only_steps): (Vec<_>, Vec<_>) =
         ledgers.into_iter().partition(|(host, _)| journal.is_unreadable(host));
     hosts.extend(unreadable.into_iter().map(|(host, steps)| unreadable_server(host, steps, now_ms)));
+
     let paused = journal.paused.clone();
     RestoredState { hosts, paused, only_steps, next_cycle: journal.next_cycle() }
 }

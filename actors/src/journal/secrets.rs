@@ -1,5 +1,9 @@
-//! Encryption of secrets in the journal: the input of `configure`, which must stay on disk as long as its reply may be lost,
-//! and the records of provider steps.
+//! Encrypts the secrets in the journal, an instance's state on disk.
+//!
+//! One kind is the input of `configure`, the request with a host's credentials, which must stay on disk as
+//! long as its reply may be lost. The other is in the *records* of provider steps, which change other
+//! systems, such as DNS. A record notes one event, such as that a step was sent. Replaying a host's records
+//! gives its *ledger*, which says what was done and how to undo it.
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, NONCE_LEN, Nonce, RandomizedNonceKey};
 use base64::Engine as _;
@@ -41,12 +45,14 @@ impl Seal {
     pub(crate) fn close_bytes(&self, host: &str, secret: &[u8]) -> Option<Vec<u8>> {
         let mut bytes = secret.to_vec();
         let nonce = self.0.seal_in_place_append_tag(Aad::from(host.as_bytes()), &mut bytes).ok()?;
+
         let mut sealed = nonce.as_ref().to_vec();
         sealed.append(&mut bytes);
         Some(sealed)
     }
 
-    /// Decrypts a secret of this host. Returns `None` if it belongs to another host or was encrypted with another key.
+    /// Decrypts a secret of this host. Returns `None` if it belongs to another host or was encrypted with
+    /// another key.
     pub fn open(&self, host: &str, sealed: &[u8]) -> Option<Zeroizing<String>> {
         let secret = self.open_bytes(host, sealed)?;
         std::str::from_utf8(&secret).ok().map(|secret| Zeroizing::new(secret.to_owned()))
@@ -55,6 +61,7 @@ impl Seal {
     pub(crate) fn open_bytes(&self, host: &str, sealed: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
         let (nonce, bytes) = sealed.split_at_checked(NONCE_LEN)?;
         let nonce = Nonce::try_assume_unique_for_key(nonce).ok()?;
+
         let mut bytes = Zeroizing::new(bytes.to_vec());
         let length = self.0.open_in_place(nonce, Aad::from(host.as_bytes()), &mut bytes).ok()?.len();
         bytes.truncate(length);
@@ -74,6 +81,7 @@ struct StoredRecord {
 pub(super) fn encode_record(record: &LedgerRecord, host: &str, seal: Option<&Seal>) -> String {
     let (open, secret) = record.split();
     let sealed = secret.zip(seal).and_then(|(secret, seal)| seal.close(host, &secret));
+
     let stored = StoredRecord { record: open, sealed: sealed.map(|sealed| STANDARD_NO_PAD.encode(sealed)) };
     // The type contains only two strings, so this can't fail.
     serde_json::to_string(&stored).unwrap_or_default()
@@ -92,6 +100,8 @@ pub(super) fn decode_ledger<'r>(
             ledger.apply(&record);
             continue;
         }
+
+        // The name of the step may still be readable, which helps the operator.
         let record = stored.and_then(|stored| serde_json::from_str::<serde_json::Value>(&stored.record).ok());
         let step = record.as_ref().and_then(|record| record.get("step")?.as_str().map(str::to_owned));
         let step = step.unwrap_or_else(|| format!("of record {number}"));

@@ -1,11 +1,18 @@
 //! The journal's file: a redb database, with one transaction per batch.
+//!
+//! It is read once at the start, into a [`Journal`] in memory. After that it only receives [`RowChange`]s.
+//!
+//! The journal has what an instance must remember across restarts, above all the progress of its *cycles*,
+//! the attempts to provision a server.
 
 use std::io;
 use std::panic::AssertUnwindSafe;
 use std::path::Path;
 
 use quartermaster_proto::choria::identity::Identity;
-use redb::{Builder, Database, ReadableDatabase, ReadableTable, TableDefinition, TableHandle as _};
+use redb::{
+    Builder, Database, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition, TableHandle as _,
+};
 
 use super::journal::{Journal, RowChange};
 use super::secrets::public_part;
@@ -13,20 +20,27 @@ use super::secrets::public_part;
 /// Version of the file format, stored in the table `meta`. It also identifies the file as a journal.
 pub(super) const FORMAT: u64 = 5;
 /// Size of the database's page cache, in bytes. A small one is enough, because everything is read only once.
-const CACHE_BYTES: usize = 8 << 20;
+const CACHE_BYTES: usize = 1 << 20;
 /// Minimum file size for compacting the file when it is opened, in bytes.
 const COMPACT_FROM: u64 = 16 << 20;
 
 pub(super) const META: TableDefinition<'_, &str, u64> = TableDefinition::new("meta");
+/// The entries of running cycles, by the cycle's number and their position.
 pub(super) const CYCLES: TableDefinition<'_, (u64, u32), &str> = TableDefinition::new("cycles");
+/// The state of each server, by its name.
 pub(super) const ROSTER: TableDefinition<'_, &str, &str> = TableDefinition::new("roster");
+/// The host and the result of each finished cycle, by its number.
 pub(super) const ATTEMPTS: TableDefinition<'_, u64, (&str, &str)> = TableDefinition::new("attempts");
+/// Each host's encrypted configuration, while it may have to be sent again.
 const MATERIALS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("materials");
-/// Records of provider steps, by host and position.
+/// Records of provider steps, which change other systems such as DNS, by host and position.
 pub(super) const STEPS: TableDefinition<'_, (&str, u32), &str> = TableDefinition::new("steps");
+/// What other modules store by key.
 pub(super) const VALUES: TableDefinition<'_, &str, &str> = TableDefinition::new("values");
+/// Has one row while provisioning is paused.
 const PAUSE: TableDefinition<'_, (), &str> = TableDefinition::new("pause");
-/// Copies of rows that can't be read, by table and key. They are kept even if the original row is overwritten.
+/// Copies of rows that can't be read, by table and key. They are kept even if the original row is
+/// overwritten.
 pub(super) const UNREADABLE: TableDefinition<'_, (&str, &str), &str> = TableDefinition::new("unreadable");
 
 #[derive(Debug)]
@@ -38,7 +52,8 @@ pub(super) struct JournalFile {
 pub(super) fn open_database<T>(
     open: impl FnOnce(&Builder) -> Result<T, redb::Error>,
 ) -> Result<T, StoreError> {
-    // The database library may panic if another program has written to the file. Nothing that `open` used is used afterwards.
+    // The database library may panic if another program has written to the file. Nothing that `open` used is
+    // used afterwards.
     let opened = std::panic::catch_unwind(AssertUnwindSafe(|| {
         open(Builder::new().set_cache_size(CACHE_BYTES).set_check_integrity_on_open(true))
     }));
@@ -54,13 +69,17 @@ pub(super) fn format_of(database: &Database) -> Result<Option<u64>, redb::Error>
     if transaction.list_tables()?.next().is_none() {
         return Ok(None);
     }
+
     let format = transaction.open_table(META)?.get("format")?.map(|format| format.value());
-    let format = format.filter(|format| *format > 0);
-    format.map(Some).ok_or_else(|| redb::Error::TableDoesNotExist(META.name().to_owned()))
+    match format {
+        None | Some(0) => Err(redb::Error::TableDoesNotExist(META.name().to_owned())),
+        Some(_) => Ok(format),
+    }
 }
 
 impl JournalFile {
-    /// Opens the file at `path`, which must exist and be empty or have today's format. Checks the integrity of the whole file.
+    /// Opens the file at `path`, which must exist and be empty or have today's format. Checks the integrity
+    /// of the whole file.
     pub(super) fn open(path: &Path) -> Result<Self, StoreError> {
         open_database(|builder| {
             let database = builder.create(path)?;
@@ -100,7 +119,7 @@ impl JournalFile {
     pub(super) fn read(&self, journal: &mut Journal) -> Result<(), redb::Error> {
         let transaction = self.database.begin_read()?;
         let mut unreadable = Vec::new();
-        let mut restore = |table: &str, key: String, text: &str, write: Result<RowChange, String>| {
+        let restore = |table: &str, key: String, text: &str, write: Result<RowChange, String>| {
             if let Err(why) = write.and_then(|write| journal.restore(write)) {
                 tracing::error!(
                     table,
@@ -111,24 +130,47 @@ impl JournalFile {
                 unreadable.push((table.to_owned(), key, text.to_owned()));
             }
         };
+        Self::for_each_row(&transaction, restore)?;
+
+        let mut copies = Vec::new();
+        for (table, key, text) in &unreadable {
+            if let Some(copy) = journal.keep_copy(table, key, text) {
+                copies.push(copy);
+            }
+        }
+        if copies.is_empty() { Ok(()) } else { self.write(&copies) }
+    }
+
+    /// Calls `restore` with each row's table, its key, the text to keep if it is unreadable, and either the
+    /// row itself or the reason why it is invalid.
+    fn for_each_row(
+        transaction: &ReadTransaction,
+        mut restore: impl FnMut(&str, String, &str, Result<RowChange, String>),
+    ) -> Result<(), redb::Error> {
         for row in transaction.open_table(ATTEMPTS)?.iter()? {
             let (key, value) = row?;
-            let (cycle, (host, text)) = (key.value(), value.value());
+            let cycle = key.value();
+            let (host, text) = value.value();
             let write = name(host).map(|host| RowChange::Attempt { cycle, host, text: text.to_owned() });
             restore("attempts", format!("{cycle} {host}"), text, write);
         }
+
         for row in transaction.open_table(ROSTER)?.iter()? {
             let (key, value) = row?;
-            let (host, text) = (key.value(), value.value());
+            let host = key.value();
+            let text = value.value();
             let write = name(host).map(|host| RowChange::Server { host, text: Some(text.to_owned()) });
             restore("roster", host.to_owned(), text, write);
         }
+
         for row in transaction.open_table(CYCLES)?.iter()? {
             let (key, value) = row?;
-            let ((cycle, number), text) = (key.value(), value.value());
+            let (cycle, number) = key.value();
+            let text = value.value();
             let write = RowChange::Cycle { cycle, number, text: text.to_owned() };
             restore("cycles", format!("{cycle} {number}"), text, Ok(write));
         }
+
         for row in transaction.open_table(MATERIALS)?.iter()? {
             let (key, value) = row?;
             let host = key.value();
@@ -136,39 +178,47 @@ impl JournalFile {
                 name(host).map(|host| RowChange::Material { host, sealed: Some(value.value().to_vec()) });
             restore("materials", host.to_owned(), "", write);
         }
+
         for row in transaction.open_table(STEPS)?.iter()? {
             let (key, value) = row?;
-            let ((host, number), text) = (key.value(), value.value());
+            let (host, number) = key.value();
+            let text = value.value();
             let write = name(host).map(|host| RowChange::Step { host, number, text: text.to_owned() });
             restore("steps", format!("{host} {number}"), text, write);
+
+            // The journal takes any text as a step, so that a damaged one keeps its place and counts as
+            // unknown. This second call logs it and keeps a copy.
             if public_part(text).is_none() {
                 let why = "it is not the record of a provider step".to_owned();
                 restore("steps", format!("{host} {number}"), text, Err(why));
             }
         }
+
         if let Some(pause) = transaction.open_table(PAUSE)?.get(())? {
             let text = pause.value();
             restore("pause", String::new(), text, Ok(RowChange::Pause(Some(text.to_owned()))));
         }
+
+        // The last two tables only exist after the first write.
         if transaction.list_tables()?.any(|table| table.name() == VALUES.name()) {
             for row in transaction.open_table(VALUES)?.iter()? {
                 let (key, text) = row?;
-                let value =
-                    RowChange::Value { key: key.value().to_owned(), text: Some(text.value().to_owned()) };
+                let value = RowChange::Value { key: key.value().to_owned(), text: Some(text.value().into()) };
                 restore("values", key.value().to_owned(), "", Ok(value));
             }
         }
+
         if transaction.list_tables()?.any(|table| table.name() == UNREADABLE.name()) {
             for row in transaction.open_table(UNREADABLE)?.iter()? {
                 let (key, text) = row?;
-                let ((table, key), text) = (key.value(), text.value().to_owned());
+                let (table, key) = key.value();
+                let text = text.value().to_owned();
                 let copy = RowChange::Unreadable { table: table.to_owned(), key: key.to_owned(), text };
                 restore(table, key.to_owned(), "", Ok(copy));
             }
         }
-        let copies = unreadable.iter().filter_map(|(table, key, text)| journal.keep_copy(table, key, text));
-        let copies: Vec<_> = copies.collect();
-        if copies.is_empty() { Ok(()) } else { self.write(&copies) }
+
+        Ok(())
     }
 
     /// Writes a batch. It is on disk when this returns.
@@ -183,6 +233,7 @@ impl JournalFile {
             let mut pauses = transaction.open_table(PAUSE)?;
             let mut steps = transaction.open_table(STEPS)?;
             let mut unreadable = transaction.open_table(UNREADABLE)?;
+
             for write in writes {
                 match write {
                     RowChange::Cycle { cycle, number, text } => {
@@ -217,6 +268,7 @@ impl JournalFile {
                 }
             }
         }
+
         transaction.commit()?;
         Ok(())
     }
@@ -239,8 +291,8 @@ fn set<K: redb::Key + 'static, V: redb::Value + 'static>(
     Ok(())
 }
 
-/// An error of the journal's file. A journal of another format stops the start. Otherwise the old file is renamed if that
-/// helps, and provisioning continues with what discovery finds.
+/// An error of the journal's file. A journal of another format stops the start. Otherwise the old file is
+/// renamed if that helps, and provisioning continues with what discovery finds.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     #[error("it is corrupted: {0}")]

@@ -1,5 +1,10 @@
-//! What follows from rows that can't be read. A copy of each is kept for ever, and the provider steps of its server wait for an
-//! operator, because the row may say that the server uses them. Finished attempts are only history and don't count.
+//! Handles rows of the journal, an instance's database, that can't be read at the start. Rows describe
+//! servers, their running *cycles* (attempts to provision them), and *provider steps*: a cycle's changes to
+//! other systems, which are normally undone if it fails.
+//!
+//! A copy of each unreadable row is kept for ever. Its server is *in doubt*: the row may say that the server
+//! uses the results of its provider steps, such as a DNS record, so these are not undone until an operator
+//! decides. Rows of finished attempts are only history, and put no server in doubt.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,17 +23,20 @@ pub(crate) const UNREADABLE_CAUSE: &str = "journal";
 pub(super) fn held_server(known: Option<&SavedServer>, now_ms: i64) -> SavedServer {
     let error = "a row of the journal that may concern it cannot be read, so its provider steps are not undone; \
                  check the server, then `retry` it to undo them, or `forget` it to keep them";
+
     let mut history = known.map_or_else(|| ServerHistory::new(now_ms), |server| server.history.clone());
     history.failures = history.failures.max(1);
     history.failing_since.get_or_insert(now_ms);
     let failure =
         AttemptFailure::new(UNREADABLE_CAUSE, Some(FailureReason::Journal), error.to_owned(), now_ms);
     history.failure = Some(Box::new(failure));
+
     SavedServer { state: SavedState::Failed { since_ms: now_ms }, history, unfinished: None }
 }
 
 impl Journal {
-    /// Keeps a copy of a row. Returns the change to write, unless there is such a copy already. A copy never replaces another.
+    /// Keeps a copy of a row. Returns the change to write, unless there is such a copy already. A copy never
+    /// replaces another.
     pub(super) fn keep_copy(&mut self, table: &str, key: &str, text: &str) -> Option<RowChange> {
         let mut place = (table.to_owned(), key.to_owned());
         for number in 2_u64.. {
@@ -38,58 +46,84 @@ impl Journal {
                 None => break,
             }
         }
+
         self.copies.insert(place.clone(), text.to_owned());
-        Some(RowChange::Unreadable { table: place.0, key: place.1, text: text.to_owned() })
+        let (table, key) = place;
+        Some(RowChange::Unreadable { table, key, text: text.to_owned() })
     }
 
-    /// The hosts with provider steps that an unreadable row may concern. Must be called before the running cycles are ended.
+    /// The hosts with provider steps that an unreadable row may concern. Must be called before the running
+    /// cycles are ended.
     pub(super) fn hosts_in_doubt(&self) -> BTreeSet<Identity> {
         let mut named = BTreeSet::new();
         // The host of each cycle with an unreadable entry, if it is known.
         let mut cycles: BTreeMap<u64, Option<Identity>> = BTreeMap::new();
         for row in &self.unreadable {
             match row {
-                RowChange::Server { host, .. } => drop(named.insert(host.clone())),
+                RowChange::Server { host, .. } => {
+                    named.insert(host.clone());
+                }
                 RowChange::Cycle { cycle, text, .. } => {
                     let host = cycles.entry(*cycle).or_default();
-                    let open = self.cycles.get(cycle).map(|open| open.host.clone());
-                    *host = host.take().or(open).or_else(|| host_in(text));
+                    if host.is_none() {
+                        *host = match self.cycles.get(cycle) {
+                            Some(open) => Some(open.host.clone()),
+                            None => host_in(text),
+                        };
+                    }
                 }
                 _ => {}
             }
         }
+
         let has_unnamed = cycles.values().any(Option::is_none);
         named.extend(cycles.into_values().flatten());
-        // A host has one cycle at a time, so that of an unknown host is not one of these.
+
+        // A host has one cycle at a time, so a cycle without a name can't belong to one of these hosts.
         let running: BTreeSet<_> = self.cycles.values().map(|open| &open.host).collect();
-        let in_doubt = |(host, records): &(&Identity, &BTreeMap<u32, String>)| {
-            let records = records.values().rev().map(|text| public_part(text));
-            let mut undecided = records.take_while(|record| *record != Some(LedgerRecord::Decided));
-            named.contains(*host)
-                || (has_unnamed && !running.contains(host))
-                || undecided.any(|record| record.is_none())
-        };
-        self.steps.iter().filter(in_doubt).map(|(host, _)| host.clone()).collect()
+
+        let mut in_doubt = BTreeSet::new();
+        for (host, records) in &self.steps {
+            let may_own_unnamed = has_unnamed && !running.contains(&host);
+            if named.contains(host) || may_own_unnamed || has_unreadable_step(records) {
+                in_doubt.insert(host.clone());
+            }
+        }
+        in_doubt
     }
 
-    /// Marks these hosts as failed, and ends the cycles whose start can't be read, so that they don't count again at the next
-    /// start. Must be called after the running cycles are ended.
+    /// Marks these hosts as failed, and ends the cycles whose start can't be read, so that they don't count
+    /// again at the next start. Must be called after the running cycles are ended.
     pub(super) fn hold_for_operator(&mut self, hosts: &BTreeSet<Identity>, now_ms: i64) {
         for host in hosts {
             let known = self.servers.get(host);
-            // The steps of a serving host are never undone, and an unreadable row of the host itself stays in place.
+            // The steps of a serving host are never undone, and an unreadable row of the host itself stays in
+            // place.
             let is_serving = known.is_some_and(|server| matches!(server.state, SavedState::Serving { .. }));
             if !is_serving && !self.is_unreadable(host) {
                 let held = held_server(known, now_ms);
                 self.save(host.clone(), Some(held));
             }
         }
+
         for row in self.unreadable.extract_if(.., |row| matches!(row, RowChange::Cycle { .. })) {
             if let RowChange::Cycle { cycle, number, .. } = row {
                 self.writes.push(RowChange::DropCycle { cycle, entries: number.saturating_add(1) });
             }
         }
     }
+}
+
+/// Whether one of the records since an operator's last decision can't be read.
+fn has_unreadable_step(records: &BTreeMap<u32, String>) -> bool {
+    for text in records.values().rev() {
+        match public_part(text) {
+            None => return true,
+            Some(LedgerRecord::Decided) => return false,
+            Some(_) => {}
+        }
+    }
+    false
 }
 
 /// The host that the unreadable start of a cycle names.

@@ -1,7 +1,10 @@
-//! What the link needs from outside: a broker and credentials.
+//! The traits through which the *link*, the actor that keeps us connected, reaches a broker and its
+//! credentials. `nats.rs` implements the broker, the *vault* (the actor that holds our keys) provides the
+//! credentials, and `fake.rs` replaces both in tests.
 //!
-//! A [`Session`] is one connection. It never reconnects by itself, because each connect must resolve the addresses and load the
-//! credentials again. That way a renewed certificate, token or password takes effect without a restart.
+//! A [`Session`] is one connection. It never reconnects by itself, because each connect must resolve the
+//! addresses and load the credentials again. That way a renewed certificate, token or password takes effect
+//! without a restart.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,6 +47,7 @@ pub struct Attempt {
     pub credentials: Arc<dyn BrokerCredentials>,
 }
 
+/// Why an attempt to connect to one broker has failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConnectFault {
     #[error("the broker refused the login: {0}")]
@@ -53,7 +57,7 @@ pub enum ConnectFault {
     /// For example because a certificate could not be verified.
     #[error("TLS failed: {0}")]
     Tls(String),
-    /// A TLS error whose text includes the cure.
+    /// A TLS error whose text says how to fix it.
     #[error("TLS failed: {0}")]
     TlsDefect(String),
     #[error("the broker does not speak TLS")]
@@ -70,8 +74,9 @@ impl ConnectFault {
         matches!(self, Self::Refused(_))
     }
 
-    /// Of the errors of several brokers, the heaviest is reported: a broker that answers says more than one that doesn't.
-    pub(super) const fn weight(&self) -> u8 {
+    /// Of the errors of several brokers, the most relevant is reported: a broker that answers says more than
+    /// one that doesn't.
+    pub(super) const fn relevance(&self) -> u8 {
         match self {
             Self::Network(_) | Self::TimedOut(_) => 0,
             Self::Credentials(_) | Self::Tls(_) | Self::TlsDefect(_) | Self::NoTls => 1,
@@ -134,12 +139,13 @@ pub trait Session: Send + Sync + 'static {
     /// Queues a reply for sending.
     fn answer(&self, to: String, headers: Headers, payload: Bytes) -> SessionFuture<'_, ()>;
 
-    /// Checks whether clients without a login may publish below this subject. Opens a second connection for the test
-    /// and publishes to a random subject.
+    /// Checks whether clients without a login may publish below this subject. The control service relies on
+    /// the broker's permissions, and warns if anybody could send it commands. Opens a second connection for
+    /// the test and publishes to a random subject.
     fn is_open_to_all(&self, subject: String) -> BoxFuture<'_, bool>;
 
-    /// Errors and warnings from the broker or the client library, for example a denied subscription. Only the first
-    /// call returns them; later calls return an empty stream.
+    /// Errors and warnings from the broker or the client library, for example a denied subscription. Only the
+    /// first call returns them; later calls return an empty stream.
     fn notices(&self) -> BoxStream<'static, String>;
 
     /// The subjects that the broker refuses. Only the first call returns them.
@@ -153,12 +159,13 @@ pub trait Session: Send + Sync + 'static {
     /// Closes the connection, even if others still hold this session.
     fn close(&self) -> BoxFuture<'static, ()>;
 
-    /// The client library's handle, for JetStream, key-value and micro services. `None` for a fake broker. It ends with
-    /// this session; get the next one from [`LinkHandle::client`](super::LinkHandle::client).
+    /// The client library's handle, for JetStream, key-value and micro services. `None` for a fake broker. It
+    /// ends with this session; get the next one from [`LinkHandle::client`](super::LinkHandle::client).
     fn client(&self) -> Option<async_nats::Client>;
 }
 
-/// For example an unreadable file, a key that does not match, or a vault that is down.
+/// Why credentials could not be loaded or used: for example an unreadable file, a key that does not match, or
+/// a vault that is down.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{doing}: {reason}")]
 pub struct BrokerCredentialsError {
@@ -171,11 +178,12 @@ pub struct BrokerCredentialsError {
 pub(super) type CredentialsFuture<T> = BoxFuture<'static, Result<T, BrokerCredentialsError>>;
 
 pub trait BrokerCredentials: Send + Sync + 'static {
-    /// The caller id that replies are addressed to: `choria=<certname>` in protocol 1, the token's `callerid` in
-    /// protocol 2.
+    /// The caller id that replies are addressed to: `choria=<certname>` in protocol 1, the token's `callerid`
+    /// in protocol 2.
     fn caller(&self) -> CredentialsFuture<String>;
 
-    /// The TLS configuration for the next connect, read again from its files; `None` for a connection without TLS.
+    /// The TLS configuration for the next connect, read again from its files; `None` for a connection without
+    /// TLS.
     fn tls_config(&self) -> CredentialsFuture<Option<Arc<rustls::ClientConfig>>>;
 
     /// The login for the next connect. `nonce` is the value to sign, if the broker sent one.

@@ -1,20 +1,24 @@
-//! Key-value buckets: opening or creating one, and compare-and-set on one key.
+//! Key-value buckets of JetStream: opening or creating one, and compare-and-set (`cas`) on one key.
 //!
-//! Compare-and-set uses plain requests to the JetStream API. Leader election needs only the two subjects that a Choria broker opens
-//! to provisioners: the stream's information and the write to the key itself.
+//! Compare-and-set uses plain requests to the JetStream API. Leader election needs only the two subjects that
+//! a Choria broker opens to provisioners: the stream's information and the write to the key itself.
 
 use std::time::Duration;
 
-use async_nats::jetstream::context::GetStreamErrorKind;
+use async_nats::jetstream::context::{GetStreamError, GetStreamErrorKind};
 use async_nats::jetstream::kv;
 use async_nats::{HeaderMap, RequestErrorKind, jetstream};
 use base64::Engine as _;
 use quartermaster_kit::time::rounded;
+use quartermaster_runtime::text::chain;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::LinkHandle;
 use super::broker::printable;
+
+/// The default number of replicas in a cluster of brokers.
+const CLUSTER_REPLICAS: usize = 3;
 
 /// The configuration of a bucket that is created.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -58,8 +62,13 @@ pub enum BucketFault {
 impl BucketSpec {
     /// The `nats` command that creates this bucket.
     pub fn command(&self, replicas: usize) -> String {
-        let (name, seconds) = (&self.name, self.ttl.as_secs());
+        let name = &self.name;
+        let seconds = self.ttl.as_secs();
         format!("nats kv add {name} --history=1 --ttl={seconds}s --replicas={replicas} --storage=file")
+    }
+
+    fn missing(&self, replicas: usize, reason: &str) -> BucketFault {
+        BucketFault::Missing { reason: printable(reason), command: self.command(replicas) }
     }
 
     fn config(&self, replicas: usize) -> kv::Config {
@@ -80,29 +89,36 @@ impl LinkHandle {
     pub(crate) async fn open_bucket(
         &self,
         spec: &BucketSpec,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<BucketFound, BucketFault> {
         let client =
             self.client().ok_or_else(|| BucketFault::Asking("not connected to the broker".to_owned()))?;
         let opened = self.with_replicas(spec.replicas, |replicas| open(&client, spec, replicas));
+
         // Opening takes up to three requests. A broker that denies one of them does not reply.
-        let asked = tokio::time::timeout(3 * limit, opened).await;
-        asked.unwrap_or_else(|_| Err(BucketFault::Asking(format!("no answer within {}", rounded(limit)))))
+        let timeout = 3 * timeout;
+        let response = tokio::time::timeout(timeout, opened).await;
+        response
+            .unwrap_or_else(|_| Err(BucketFault::Asking(format!("no answer within {}", rounded(timeout)))))
     }
 
-    /// Calls `create` with the `wanted` number of replicas, or else with 3 in a cluster of brokers and 1 otherwise.
+    /// Calls `create` with the `wanted` number of replicas, or else with 3 in a cluster of brokers and 1
+    /// otherwise.
     pub(super) async fn with_replicas<T, E: std::fmt::Display, F: Future<Output = Result<T, E>>>(
         &self,
         wanted: Option<usize>,
         create: impl Fn(usize) -> F,
     ) -> Result<T, E> {
-        if wanted.is_none() && self.client().is_some_and(|client| client.server_info().cluster.is_some()) {
-            match create(3).await {
-                // A Choria broker names a cluster even if it has no peers.
+        let names_cluster = |client: async_nats::Client| client.server_info().cluster.is_some();
+        if wanted.is_none() && self.client().is_some_and(names_cluster) {
+            match create(CLUSTER_REPLICAS).await {
+                // A Choria broker names a cluster even if it has no peers, and then refuses replicas with
+                // this text.
                 Err(error) if error.to_string().contains("non-clustered mode") => {}
                 result => return result,
             }
         }
+
         create(wanted.unwrap_or(1)).await
     }
 }
@@ -112,46 +128,53 @@ async fn open(
     spec: &BucketSpec,
     replicas: usize,
 ) -> Result<BucketFound, BucketFault> {
-    let missing = |reason: &dyn std::fmt::Display| BucketFault::Missing {
-        reason: printable(&reason.to_string()),
-        command: spec.command(replicas),
-    };
     let context = jetstream::new(client.clone());
     let found = context.get_stream(format!("KV_{}", spec.name)).await;
-    let (info, made) = match found {
-        Ok(stream) => (stream.cached_info().config.clone(), false),
-        Err(error) => match error.kind() {
-            GetStreamErrorKind::JetStream(reason) if reason.code() == 404 => {
-                if !client.is_server_compatible(2, 10, 8) {
-                    let version = client.server_info().version;
-                    return Err(missing(&format_args!(
-                        "that needs nats-server 2.10.8 or later, and the broker has {version}"
-                    )));
-                }
-                let made = context.create_key_value(spec.config(replicas)).await;
-                let made = made.map_err(|error| missing(&quartermaster_runtime::text::chain(&error)))?;
-                (made.stream.cached_info().config.clone(), true)
-            }
-            GetStreamErrorKind::JetStream(reason)
-                if reason.code() != 503 || reason.error_code() == NOT_ENABLED =>
-            {
-                return Err(missing(&reason));
-            }
-            _ => {
-                let reason = quartermaster_runtime::text::chain(&error);
-                // The broker has no responder for the JetStream API if JetStream is disabled for the account.
-                let nobody = reason.contains("no responders");
-                return Err(if nobody { missing(&reason) } else { BucketFault::Asking(printable(&reason)) });
-            }
-        },
-    };
-    Ok(BucketFound { ttl: info.max_age, replicas: info.num_replicas, made })
+    match found {
+        Ok(stream) => {
+            let config = &stream.cached_info().config;
+            return Ok(BucketFound { ttl: config.max_age, replicas: config.num_replicas, made: false });
+        }
+        Err(error) if is_not_found(&error) => {}
+        Err(error) => return Err(lookup_fault(&error, spec, replicas)),
+    }
+
+    if !client.is_server_compatible(2, 10, 8) {
+        let version = client.server_info().version;
+        let reason = format!("that needs nats-server 2.10.8 or later, and the broker has {version}");
+        return Err(spec.missing(replicas, &reason));
+    }
+
+    let created = context.create_key_value(spec.config(replicas)).await;
+    let store = created.map_err(|error| spec.missing(replicas, &chain(&error)))?;
+
+    let config = &store.stream.cached_info().config;
+    Ok(BucketFound { ttl: config.max_age, replicas: config.num_replicas, made: true })
+}
+
+fn is_not_found(error: &GetStreamError) -> bool {
+    matches!(error.kind(), GetStreamErrorKind::JetStream(reason) if reason.code() == 404)
+}
+
+/// Tells a failed look-up that needs an operator from one that may be an outage.
+fn lookup_fault(error: &GetStreamError, spec: &BucketSpec, replicas: usize) -> BucketFault {
+    if let GetStreamErrorKind::JetStream(reason) = error.kind() {
+        let is_temporary = reason.code() == 503 && reason.error_code() != NOT_ENABLED;
+        if !is_temporary {
+            return spec.missing(replicas, &reason.to_string());
+        }
+    }
+
+    // The broker has no responder for the JetStream API if JetStream is disabled for the account.
+    let reason = chain(error);
+    let is_disabled = reason.contains("no responders");
+    if is_disabled { spec.missing(replicas, &reason) } else { BucketFault::Asking(printable(&reason)) }
 }
 
 const NOT_ENABLED: jetstream::ErrorCode = jetstream::ErrorCode::JETSTREAM_NOT_ENABLED_FOR_ACCOUNT;
 
 /// Header with the expected sequence number of the key's last write; 0 means that the key must not exist.
-pub(super) const EXPECTED: &str = "Nats-Expected-Last-Subject-Sequence";
+pub(super) const EXPECTED_SEQUENCE: &str = "Nats-Expected-Last-Subject-Sequence";
 
 /// Error codes for a failed compare-and-set: "wrong last sequence", and its variant for replicated streams.
 const CONFLICTS: [u64; 2] = [10_071, 10_164];
@@ -165,10 +188,11 @@ const NO_MESSAGE: u64 = 10_037;
 /// Maximum response size, in bytes.
 const MAX_ANSWER: usize = 256 * 1024;
 
+/// The address of a key for compare-and-set.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CasKey {
-    /// Prefix of the JetStream API and of the key's subject: `choria.streams` on a Choria broker, empty if the bucket
-    /// is in our own account.
+    /// Prefix of the JetStream API and of the key's subject: `choria.streams` on a Choria broker, empty if
+    /// the bucket is in our own account.
     pub prefix: String,
     pub bucket: String,
     pub key: String,
@@ -198,9 +222,10 @@ pub(super) struct ApiReply<T> {
     result: Option<T>,
 }
 
+/// The broker's confirmation of a write.
 #[derive(Deserialize)]
 pub(super) struct Ack {
-    seq: u64,
+    pub(super) seq: u64,
 }
 
 #[derive(Deserialize)]
@@ -249,6 +274,7 @@ impl CasKey {
         format!("$KV.{}.{}", self.bucket, self.key)
     }
 
+    /// The subject of a request about the stream that holds the bucket.
     fn api(&self, verb: &str) -> String {
         let prefix = if self.prefix.is_empty() { "$JS.API" } else { &self.prefix };
         format!("{prefix}.{verb}.KV_{}", self.bucket)
@@ -274,55 +300,63 @@ impl ApiError {
 
 impl LinkHandle {
     /// TTL of the values in the key's bucket; zero means that they never expire.
-    pub(crate) async fn cas_ttl(&self, key: &CasKey, limit: Duration) -> Result<Duration, CasFault> {
-        let reply = self.ask_broker(key.api("STREAM.INFO"), None, Vec::new(), &key.bucket, limit).await?;
+    pub(crate) async fn cas_ttl(&self, key: &CasKey, timeout: Duration) -> Result<Duration, CasFault> {
+        let reply = self.ask_broker(key.api("STREAM.INFO"), None, Vec::new(), &key.bucket, timeout).await?;
         let info: StreamInfo = reply.result(&key.bucket)?;
         Ok(Duration::from_nanos(info.config.max_age))
     }
 
-    /// Writes the key if its last write has the sequence number `after`; 0 means that the key does not exist or has
-    /// expired. Returns the sequence number of this write.
+    /// Writes the key if its last write has the sequence number `after`; 0 means that the key does not exist
+    /// or has expired. Returns the sequence number of this write.
     pub(crate) async fn cas_write(
         &self,
         key: &CasKey,
         value: &[u8],
         after: u64,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<u64, CasFault> {
         let subject = key.subject();
         let mut headers = HeaderMap::new();
-        headers.insert(EXPECTED, after.to_string().as_str());
-        let reply = self.ask_broker(subject, Some(headers), value.to_vec(), &key.bucket, limit).await?;
+        headers.insert(EXPECTED_SEQUENCE, after.to_string().as_str());
+
+        let reply = self.ask_broker(subject, Some(headers), value.to_vec(), &key.bucket, timeout).await?;
         let Ack { seq } = reply.result(&key.bucket)?;
         Ok(seq)
     }
 
-    /// Returns the sequence number and value of the key's last write, or `None` if the key does not exist or has
-    /// expired. The request goes to the stream leader, not to a replica that may be behind.
+    /// Returns the sequence number and value of the key's last write, or `None` if the key does not exist or
+    /// has expired. The request goes to the stream leader, not to a replica that may be behind.
     pub(crate) async fn cas_read(
         &self,
         key: &CasKey,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<Option<(u64, Vec<u8>)>, CasFault> {
-        let ask = serde_json::json!({"last_by_subj": key.own_subject()}).to_string().into_bytes();
+        let request = serde_json::json!({"last_by_subj": key.own_subject()}).to_string().into_bytes();
         let reply: ApiReply<Stored> =
-            self.ask_broker(key.api("STREAM.MSG.GET"), None, ask, &key.bucket, limit).await?;
+            self.ask_broker(key.api("STREAM.MSG.GET"), None, request, &key.bucket, timeout).await?;
         if reply.has_error(&[NO_MESSAGE]) {
             return Ok(None);
         }
+
         let Stored { message } = reply.result(&key.bucket)?;
         let value =
             base64::engine::general_purpose::STANDARD.decode(message.data).map_err(|_| unreadable())?;
         Ok(Some((message.seq, value)))
     }
 
-    /// Publishes directly, without the link's queue, and waits until the message has been sent. Returns false on an
-    /// error or timeout.
-    pub(crate) async fn publish_and_flush(&self, subject: String, payload: Vec<u8>, limit: Duration) -> bool {
+    /// Publishes directly, without the link's queue, and waits until the message has been sent. Returns false
+    /// on an error or timeout.
+    pub(crate) async fn publish_and_flush(
+        &self,
+        subject: String,
+        payload: Vec<u8>,
+        timeout: Duration,
+    ) -> bool {
         let Some(client) = self.client() else { return false };
+
         let sent =
             async { client.publish(subject, payload.into()).await.is_ok() && client.flush().await.is_ok() };
-        tokio::time::timeout(limit, sent).await.unwrap_or(false)
+        tokio::time::timeout(timeout, sent).await.unwrap_or(false)
     }
 
     /// Removes the values of a key up to this sequence number, without leaving a marker.
@@ -331,34 +365,43 @@ impl LinkHandle {
         bucket: &str,
         key: &str,
         up_to: u64,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<(), CasFault> {
         let request =
             serde_json::json!({"filter": format!("$KV.{bucket}.{key}"), "seq": up_to + 1}).to_string();
         let subject = format!("$JS.API.STREAM.PURGE.KV_{bucket}");
-        self.ask_broker::<serde::de::IgnoredAny>(subject, None, request.into(), bucket, limit).await.map(drop)
+
+        let reply = self.ask_broker(subject, None, request.into(), bucket, timeout).await?;
+        purge_result(&reply, bucket)
     }
 
+    /// Sends a request to JetStream and decodes the response. It also notes whether JetStream answers, so
+    /// that the link can leave a broker that has lost its peers.
     pub(super) async fn ask_broker<T: DeserializeOwned>(
         &self,
         subject: String,
         headers: Option<HeaderMap>,
         payload: Vec<u8>,
         bucket: &str,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<ApiReply<T>, CasFault> {
         let client =
             self.client().ok_or_else(|| CasFault::Other("not connected to the broker".to_owned()))?;
-        let mut request = async_nats::Request::new().payload(payload.into()).timeout(Some(limit));
+        let mut request = async_nats::Request::new().payload(payload.into()).timeout(Some(timeout));
         if let Some(headers) = headers {
             request = request.headers(headers);
         }
+
         // The library's timeout covers only the reply; sending can block too.
-        let asked = tokio::time::timeout(limit + limit / 2, client.send_request(subject, request)).await;
-        let is_timeout = asked.as_ref().map_or(true, |asked| {
-            asked.as_ref().is_err_and(|error| error.kind() == RequestErrorKind::TimedOut)
-        });
-        let reply: Result<ApiReply<T>, _> = match asked {
+        let with_sending = timeout + timeout / 2;
+        let response = tokio::time::timeout(with_sending, client.send_request(subject, request)).await;
+        let is_timeout = match &response {
+            Ok(Ok(_)) => false,
+            Ok(Err(error)) => error.kind() == RequestErrorKind::TimedOut,
+            Err(_) => true,
+        };
+
+        let reply: Result<ApiReply<T>, _> = match response {
             Ok(Ok(message)) if message.payload.len() > MAX_ANSWER => {
                 Err(CasFault::Other("the broker's response is too large".to_owned()))
             }
@@ -367,11 +410,13 @@ impl LinkHandle {
                 Err(CasFault::NoBucket { bucket: bucket.to_owned() })
             }
             Ok(Err(error)) => Err(CasFault::Other(printable(&error.to_string()))),
-            Err(_) => Err(CasFault::Other(format!("no answer within {}", rounded(limit)))),
+            Err(_) => Err(CasFault::Other(format!("no answer within {}", rounded(with_sending)))),
         };
+
         let has_no_quorum = reply.as_ref().is_ok_and(|reply| reply.has_error(&[NO_QUORUM]));
         if is_timeout || has_no_quorum {
-            self.shared.jetstream_failed(has_no_quorum, client.server_info().cluster.is_some());
+            let has_peers = client.server_info().cluster.is_some();
+            self.shared.jetstream_failed(has_no_quorum, has_peers);
         } else if reply.is_ok() {
             self.shared.jetstream_answered();
         }
@@ -389,6 +434,14 @@ impl<T> ApiReply<T> {
             Some(error) => Err(error.fault(bucket)),
             None => self.result.ok_or_else(unreadable),
         }
+    }
+}
+
+fn purge_result(reply: &ApiReply<serde::de::IgnoredAny>, bucket: &str) -> Result<(), CasFault> {
+    match reply.error.as_ref().map(|error| error.fault(bucket)) {
+        // The values of a missing bucket are gone, and a retry could remove those of its successor.
+        None | Some(CasFault::NoBucket { .. }) => Ok(()),
+        Some(fault) => Err(fault),
     }
 }
 
@@ -442,5 +495,13 @@ mod tests {
         let answer = r#"{"error":{"code":503,"err_code":10008,"description":"temporarily\nunavailable"}}"#;
         let reason = r"the broker responded with error 503 (10008): temporarily\nunavailable".to_owned();
         check_fault(answer, &CasFault::Other(reason));
+    }
+
+    #[test]
+    fn refused_purge_is_an_error() {
+        let result = |answer: &str| purge_result(&serde_json::from_str(answer).unwrap(), "B");
+        assert!(result(r#"{"error":{"code":503,"err_code":10008}}"#).is_err());
+        assert_eq!(result(r#"{"error":{"code":404,"err_code":10059}}"#), Ok(()));
+        assert_eq!(result(r#"{"success":true,"purged":1}"#), Ok(()));
     }
 }

@@ -1,5 +1,9 @@
 //! What can be wrong with a connection although it is up: the broker refuses a subject, or its certificate is
 //! about to expire.
+//!
+//! The *link*, the actor that owns the connection, records both in a [`LinkCondition`], which others read
+//! through its handle. A broker doesn't answer a request that it refuses, so a caller can also wait for the
+//! refusal instead of running into a timeout.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -41,6 +45,7 @@ impl Refusal {
     pub(super) fn parse(error: &str) -> Option<Self> {
         let (operation, rest) = error.strip_prefix("Permissions Violation for ")?.split_once(" to ")?;
         let subject = super::broker::printable(rest.split(' ').next()?.trim_matches('"'));
+
         match operation {
             "Subscription" => Some(Self::Subscription(subject)),
             "Publish" => Some(Self::Publication(subject)),
@@ -50,7 +55,7 @@ impl Refusal {
 }
 
 impl LinkHandle {
-    /// Does not wait for the actor.
+    /// What is known about the current connection. Does not wait for the actor.
     pub fn condition(&self) -> LinkCondition {
         if self.is_connected() { self.shared.condition.borrow().clone() } else { LinkCondition::default() }
     }
@@ -58,6 +63,7 @@ impl LinkHandle {
     /// Completes when the broker refuses one of these subjects, at any time after this call.
     pub fn refusal_of(&self, subjects: Vec<String>) -> impl Future<Output = ()> + Send + use<> {
         let mut refusals = self.shared.refusals.subscribe();
+
         async move {
             loop {
                 match refusals.recv().await {
@@ -71,9 +77,11 @@ impl LinkHandle {
 }
 
 impl LinkInstance {
+    /// Remembers a refused subscription, and tells those who wait in [`LinkHandle::refusal_of`].
     pub(super) fn note_refusal(&self, refusal: Refusal) {
         if let Refusal::Subscription(subject) = &refusal {
             self.shared.condition.send_modify(|condition| {
+                // The link's own subscriptions matter most, so the maximum doesn't apply to them.
                 let is_own = *subject == condition.replies
                     || self.settings.events.iter().any(|event| event.subject == *subject);
                 if is_own || condition.refused.len() < MAX_REFUSED {
@@ -87,28 +95,33 @@ impl LinkInstance {
         let _ = self.shared.refusals.send(subject);
     }
 
-    /// A broker can reload its certificate and keep its connections, so only another handshake shows the new one.
+    /// Keeps the broker's certificate in the condition up to date. Never ends.
+    ///
+    /// A broker can reload its certificate and keep its connections, so only another handshake shows the new
+    /// one.
     pub(super) async fn follow_certificate(&self, connected: &Connected) -> Infallible {
-        let address = ServerAddress::parse(&connected.server).ok();
-        let Some((address, mut certificate)) = address.zip(connected.certificate) else {
-            return pending().await;
-        };
+        let Ok(address) = ServerAddress::parse(&connected.server) else { return pending().await };
+        let Some(mut certificate) = connected.certificate else { return pending().await };
 
         loop {
-            tokio::time::sleep(next_look(&certificate, (self.parts.clock)().seconds())).await;
+            let now = (self.parts.clock)().seconds();
+            tokio::time::sleep(check_interval(&certificate, now)).await;
 
-            let Ok(other) = self.attempt(&address, &connected.caller).await else { continue };
-            other.session.close().await;
-            certificate = other.certificate.unwrap_or(certificate);
+            let Ok(probe) = self.attempt(&address, &connected.caller).await else { continue };
+            probe.session.close().await;
+
+            certificate = probe.certificate.unwrap_or(certificate);
             self.shared.condition.send_modify(|condition| condition.certificate = Some(certificate));
         }
     }
 }
 
-/// The closer a certificate is to its end, the sooner its replacement is noticed.
-fn next_look(certificate: &PresentedCertificate, now: i64) -> Duration {
+/// The time until the next handshake. The closer a certificate is to its expiry, the sooner its replacement
+/// is noticed. `now` is in Unix seconds.
+fn check_interval(certificate: &PresentedCertificate, now: i64) -> Duration {
     if certificate.ends_soon(now) {
-        Duration::from_secs((certificate.expires.abs_diff(now) / 100).clamp(5, 300))
+        let to_expiry = certificate.expires.abs_diff(now);
+        Duration::from_secs((to_expiry / 100).clamp(5, 300))
     } else {
         Duration::from_hours(24)
     }

@@ -1,5 +1,11 @@
-//! Keeps the link connected. Each round tries all brokers once, with freshly resolved addresses and freshly loaded
-//! credentials.
+//! Keeps the link connected to a broker, and dispatches what arrives over the connection.
+//!
+//! Each *round* tries all brokers once, with freshly resolved addresses and freshly loaded credentials, and a
+//! backoff separates the rounds. The link also gives up a working connection in two cases: the broker refuses
+//! the subjects for replies (`reply_digest.rs`), or its JetStream keeps failing (`isolation.rs`).
+//!
+//! The *link* is the actor that owns the connection. A supervisor replaces it if it fails or blocks, so an
+//! older *instance* may still be running, and has to give way.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -8,7 +14,6 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::{BoxStream, SelectAll};
-use quartermaster_proto::choria::subject;
 use tokio::time::Instant;
 
 use super::JetStreamHealth;
@@ -17,18 +22,21 @@ use super::condition::{LinkCondition, Refusal};
 use super::instance::{Connected, LinkInstance};
 use super::messages::LinkState;
 use super::servers::{ServerAddress, candidates};
-use super::settings::ConnectFailure;
-use super::settings::{EventSubscription, Inbox, MAX_EVENT_BYTES};
+use super::settings::{ConnectFailure, EventSubscription, Inbox, MAX_EVENT_BYTES};
 use crate::model::LinkEvent;
 use crate::vault::PresentedCertificate;
 
 /// Timeout for loading credentials and for subscribing.
-const CREDENTIALS_LIMIT: Duration = Duration::from_secs(10);
+const SETUP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a new connection waits to learn whether it may receive replies. A later refusal is handled too.
+const FIRST_ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
 /// Timeout for closing the connection of the previous actor instance.
-const CLOSE_LIMIT: Duration = Duration::from_secs(1);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// After a connection that lasted at least this long, the link reconnects without a wait and the backoff starts again.
+/// After a connection that lasted at least this long, the link reconnects without a wait and the backoff
+/// starts again.
 const GOOD_CONNECTION: Duration = Duration::from_secs(10);
 
 /// Minimum time between two log messages of the same kind.
@@ -42,29 +50,39 @@ const WAITS: [u64; 44] = [
     19_500, 20_000,
 ];
 
-/// The wait before round `round` (0 is the first wait): up to 20 s, with a jitter of ±50 %. `random` is uniform over all of `u32`.
+/// The wait before round `round` (0 is the first wait): up to 20 s, with a jitter of ±50 %. `random` is
+/// uniform over all of `u32`.
 pub(crate) fn retry_wait(round: usize, random: u32) -> Duration {
     let base = WAITS.get(round).copied().unwrap_or(20_000);
-    Duration::from_millis(base / 2 + base.saturating_mul(u64::from(random)) / u64::from(u32::MAX))
+    let jitter = base.saturating_mul(u64::from(random)) / u64::from(u32::MAX);
+    Duration::from_millis(base / 2 + jitter)
 }
 
-/// Limits repeated log messages: the first one of each kind is logged at once, then at most one per minute with the number of
-/// suppressed ones.
+/// Limits repeated log messages: the first one of each kind is logged at once, then at most one per minute
+/// with the number of suppressed ones.
 #[derive(Debug, Default)]
-pub(super) struct RepeatedMessages(BTreeMap<&'static str, (Instant, u64)>);
+pub(super) struct RepeatedMessages(BTreeMap<&'static str, LoggedKind>);
+
+#[derive(Debug)]
+struct LoggedKind {
+    logged_at: Instant,
+    /// Number of messages since then.
+    suppressed: u64,
+}
 
 impl RepeatedMessages {
     /// Returns the line to log now, or `None` if it is suppressed.
     pub(super) fn line(&mut self, kind: &'static str, text: &str, now: Instant) -> Option<String> {
-        let Some((logged, suppressed)) = self.0.get_mut(kind) else {
-            self.0.insert(kind, (now, 0));
+        let Some(LoggedKind { logged_at, suppressed }) = self.0.get_mut(kind) else {
+            self.0.insert(kind, LoggedKind { logged_at: now, suppressed: 0 });
             return Some(text.to_owned());
         };
-        if now.saturating_duration_since(*logged) < LOG_PERIOD {
+        if now.saturating_duration_since(*logged_at) < LOG_PERIOD {
             *suppressed += 1;
             return None;
         }
-        *logged = now;
+
+        *logged_at = now;
         Some(match std::mem::take(suppressed) {
             0 => text.to_owned(),
             suppressed => format!("{text} ({suppressed} similar messages suppressed)"),
@@ -80,40 +98,79 @@ impl RepeatedMessages {
 /// An item from one of the session's streams.
 enum Arrived {
     Reply(RawMessage),
+    /// Contains the index of its subscription in the settings.
     Event(usize, RawMessage),
     Notice(String),
     Refused(Refusal),
     Ended,
 }
 
+/// All streams of a session, merged.
+type Arrivals = SelectAll<BoxStream<'static, Arrived>>;
+
+/// Why the link gives up a connection.
+enum ConnectionEnd {
+    /// A new instance of the actor has taken over.
+    Replaced,
+    /// Contains the message for the log.
+    Lost(String),
+    /// Reply subjects contain a digest of our caller ID. A broker may allow only MD5 or only SHA-256 without
+    /// saying which, so the other one may work.
+    RepliesRefused,
+}
+
+/// Why a round has found no connection.
+struct RoundFailure {
+    /// The broker with the most relevant fault; `None` if none was tried.
+    address: Option<ServerAddress>,
+    fault: ConnectFault,
+}
+
 impl LinkInstance {
     /// Connects and reconnects until a new instance of the link actor takes over.
     pub(super) async fn stay_connected(self: Rc<Self>) {
         self.close_predecessor().await;
-        let mut failed: usize = 0;
-        let (mut advertised, mut left) = (Vec::new(), None);
+
+        let mut failed_rounds: usize = 0;
+        // The other brokers of the cluster, according to the last one.
+        let mut advertised = Vec::new();
+        // The broker that the link has just left because of its JetStream.
+        let mut avoided: Option<String> = None;
+
         while self.shared.is_current(self.number) {
-            match self.round(&advertised, left.as_deref()).await {
+            match self.round(&advertised, avoided.as_deref()).await {
                 Ok(connected) => {
                     let began = Instant::now();
                     advertised = connected.session.advertised();
                     let end = self.serve(&connected).await;
-                    left = self.shared.has_left(&connected.server).then(|| connected.server.clone());
-                    self.lost();
-                    let Err(detail) = end else { return connected.session.close().await };
-                    self.shared.session.send_replace(None);
-                    connected.session.close().await;
-                    self.shared.set_state(LinkState::disconnected(&detail));
-                    self.log_limited("lost", &detail);
+
+                    let is_isolated = self.shared.note_disconnect(&connected.server);
+                    avoided = is_isolated.then(|| connected.server.clone());
+                    self.disconnect(&connected, &end).await;
+
+                    match end {
+                        ConnectionEnd::Replaced => return,
+                        ConnectionEnd::RepliesRefused => continue,
+                        ConnectionEnd::Lost(detail) => {
+                            self.reply_digests.borrow_mut().connection_lost();
+                            self.shared.set_state(LinkState::disconnected(&detail));
+                            self.log_limited("lost", &detail);
+                        }
+                    }
+
                     if began.elapsed() >= GOOD_CONNECTION {
-                        failed = 0;
+                        failed_rounds = 0;
                         continue;
                     }
                 }
-                Err((address, fault)) => self.report_fault(address.as_ref(), &fault, failed),
+                Err(RoundFailure { address, fault }) => {
+                    self.report_fault(address.as_ref(), &fault, failed_rounds);
+                }
             }
-            let wait = retry_wait(failed, (self.parts.random_u32)()).mul_f64(self.settings.backoff_scale);
-            failed = failed.saturating_add(1);
+
+            let random = (self.parts.random_u32)();
+            let wait = retry_wait(failed_rounds, random).mul_f64(self.settings.backoff_scale);
+            failed_rounds = failed_rounds.saturating_add(1);
             tokio::select! {
                 () = tokio::time::sleep(wait) => {}
                 () = self.shared.replaced(self.number) => return,
@@ -121,161 +178,279 @@ impl LinkInstance {
         }
     }
 
-    /// Closes the connection that the previous instance left behind. If that instance is blocked, it can't close the
-    /// connection itself, and the connection would still receive all replies and events.
+    async fn disconnect(&self, connected: &Connected, end: &ConnectionEnd) {
+        self.connection_lost();
+
+        // After a replacement, the shared session belongs to the new instance.
+        if !matches!(end, ConnectionEnd::Replaced) {
+            self.shared.session.send_replace(None);
+        }
+        connected.session.close().await;
+    }
+
+    /// Closes the connection that the previous instance left behind. If that instance is blocked, it can't
+    /// close the connection itself, and the connection would still receive all replies and events.
     async fn close_predecessor(&self) {
-        let left = self.shared.session.send_replace(None);
-        if let Some(session) = left {
+        let abandoned = self.shared.session.send_replace(None);
+        if let Some(session) = abandoned {
             // A blocked thread processes the close request later, or ends.
-            let _ = tokio::time::timeout(CLOSE_LIMIT, session.close()).await;
+            let _ = tokio::time::timeout(CLOSE_TIMEOUT, session.close()).await;
         }
     }
 
-    /// Tries every broker once, and the one that was `left` last. Returns the first connection, or the most informative error.
+    /// Tries every broker once, and the `avoided` one last. Returns the first connection that succeeds.
     async fn round(
         &self,
         advertised: &[ServerAddress],
-        left: Option<&str>,
-    ) -> Result<Connected, (Option<ServerAddress>, ConnectFault)> {
-        let caller = load(self.parts.credentials.caller()).await.map_err(|fault| (None, fault))?;
+        avoided: Option<&str>,
+    ) -> Result<Connected, RoundFailure> {
+        let caller = load(self.parts.credentials.caller()).await;
+        let caller = caller.map_err(|fault| RoundFailure { address: None, fault })?;
+
         let found =
             candidates(&self.settings.servers, self.parts.resolver.as_ref(), &*self.parts.random_u32).await;
-        if let Some(trouble) = &found.trouble {
-            self.log_limited("resolve", trouble);
+
+        // No server may get a certificate for the name of a broker. After trouble with DNS, the addresses are
+        // only a guess, and are not reserved until a broker answers there.
+        match &found.trouble {
+            Some(trouble) => self.log_limited("resolve", trouble),
+            None => self.reserve_names(&found.addresses),
         }
-        // The fallback is a guess, until a broker answers there.
-        for address in found.addresses.iter().filter(|_| found.trouble.is_none()).chain(advertised) {
-            self.settings.reserved_names.add(address.host());
-        }
-        let mut addresses = found.addresses;
-        let unknown: Vec<_> =
-            advertised.iter().filter(|address| !addresses.contains(address)).cloned().collect();
-        addresses.extend(unknown);
-        addresses.sort_by_key(|address| Some(address.to_string().as_str()) == left);
-        let nowhere = found.trouble.unwrap_or_else(|| "no broker is configured".to_owned());
-        let mut last = (None, ConnectFault::Network(nowhere));
-        while let Some(address) = self.shared.next_broker(&mut addresses, left) {
+        self.reserve_names(advertised);
+
+        let mut addresses = connection_order(found.addresses, advertised, avoided);
+        let reason = found.trouble.unwrap_or_else(|| "no broker is configured".to_owned());
+        let mut failure = RoundFailure { address: None, fault: ConnectFault::Network(reason) };
+
+        // This prefers the broker of another link of this process, and otherwise keeps the order.
+        while let Some(address) = self.shared.next_broker(&mut addresses, avoided) {
             match self.attempt(&address, &caller).await {
                 Ok(connected) => {
                     self.settings.reserved_names.add(address.host());
                     return Ok(connected);
                 }
-                Err(fault) if fault.weight() >= last.1.weight() => last = (Some(address), fault),
+                Err(fault) if fault.relevance() >= failure.fault.relevance() => {
+                    failure = RoundFailure { address: Some(address), fault };
+                }
                 Err(_) => {}
             }
         }
-        Err(last)
+
+        Err(failure)
     }
 
+    fn reserve_names(&self, brokers: &[ServerAddress]) {
+        for broker in brokers {
+            self.settings.reserved_names.add(broker.host());
+        }
+    }
+
+    /// Connects and logs in to one broker, without subscribing to anything.
     pub(super) async fn attempt(
         &self,
         address: &ServerAddress,
         caller: &str,
     ) -> Result<Connected, ConnectFault> {
         let tls = load(self.parts.credentials.tls_config()).await?;
+        let server = address.to_string();
+        let caller_prefix = self.reply_digests.borrow().of(&server).prefix(&self.settings.collective, caller);
         let attempt = Attempt {
             address: address.clone(),
             tls,
             require_tls: self.settings.require_tls,
             name: self.settings.identity.clone(),
-            inbox_prefix: self.inbox(caller),
+            inbox_prefix: self.inbox(&caller_prefix),
             timeout: self.settings.connect_timeout,
             ping_interval: self.settings.ping_interval,
             credentials: Arc::clone(&self.parts.credentials),
         };
 
         let (session, certificate) = PresentedCertificate::observe(self.parts.broker.connect(attempt)).await;
+
+        // `OwnCalls` adds a random token, so that links with one login don't get each other's replies. A
+        // `Plain` link makes no calls to servers.
+        let reply_prefix = match self.settings.inbox {
+            Inbox::OwnCalls => format!("{caller_prefix}.{}", self.inbox_name),
+            Inbox::Calls | Inbox::Plain => caller_prefix.clone(),
+        };
         Ok(Connected {
             session: session?,
-            server: address.to_string(),
+            server,
+            caller_prefix,
+            reply_prefix,
             caller: caller.to_owned(),
             certificate,
         })
     }
 
-    /// Prefix of the client library's own inboxes.
-    fn inbox(&self, caller: &str) -> String {
-        let calls = subject::reply_prefix(&self.settings.collective, caller);
+    /// Prefix of the client library's own inboxes. It adds a random token.
+    fn inbox(&self, caller_prefix: &str) -> String {
         match self.settings.inbox {
-            Inbox::Calls => calls,
+            Inbox::Calls | Inbox::OwnCalls => caller_prefix.to_owned(),
             Inbox::Plain => format!("_INBOX.{}", self.inbox_name),
         }
     }
 
-    /// Subscribes and handles incoming messages until a new instance of the actor takes over. Fails when the connection is
-    /// lost.
-    async fn serve(&self, connected: &Connected) -> Result<(), String> {
-        let mut arriving = self.subscribe(connected).await?;
+    /// Subscribes, announces the connection, and handles incoming messages until the connection has to end.
+    async fn serve(&self, connected: &Connected) -> ConnectionEnd {
+        let (first, rest) = match self.subscribe(connected).await {
+            Ok(subscribed) => subscribed,
+            Err(detail) => return ConnectionEnd::Lost(detail),
+        };
+        if let Some(Arrived::Refused(refusal)) = &first {
+            let has_switched = self.switch_digest(connected, refusal);
+            if has_switched {
+                return ConnectionEnd::RepliesRefused;
+            }
+        }
         if !self.shared.is_current(self.number) {
-            return Ok(());
+            return ConnectionEnd::Replaced;
         }
-        let prefix = subject::reply_prefix(&self.settings.collective, &connected.caller);
-        self.count(|now| now.connects += 1);
-        self.shared.condition.send_replace(LinkCondition {
-            broker: connected.server.clone(),
-            certificate: connected.certificate,
-            replies: format!("{prefix}.>"),
-            ..LinkCondition::default()
-        });
+
         self.announce(connected);
-        if self.settings.inbox == Inbox::Calls {
-            self.send_echo(connected).await;
-        }
+
+        let mut arriving = futures::stream::iter(first).chain(rest);
         let mut jetstream = self.shared.jetstream.subscribe();
+        // A broker can reload its certificate and keep its connections, so this makes a new handshake now and
+        // then to see the current one.
         let mut following = std::pin::pin!(self.follow_certificate(connected));
         loop {
             tokio::select! {
                 never = &mut following => match never {},
                 _ = jetstream.wait_for(|health| *health == JetStreamHealth::Lost) => {
-                    return Err(format!("leaving {}, because its JetStream does not answer", connected.server));
+                    let detail = format!("leaving {}, because its JetStream does not answer", connected.server);
+                    return ConnectionEnd::Lost(detail);
                 }
-                arrived = arriving.next() => match arrived.inspect(|_| self.note_arrival()) {
-                    Some(Arrived::Reply(message)) => self.handle_reply(&message, &prefix),
-                    Some(Arrived::Event(index, message)) => self.event(index, message),
-                    Some(Arrived::Notice(notice)) => self.log_limited("notice", &notice),
-                    Some(Arrived::Refused(refusal)) => self.note_refusal(refusal),
-                    Some(Arrived::Ended) | None => {
-                        return Err(format!("lost the connection to {}", connected.server));
+                arrived = arriving.next() => {
+                    if let Err(end) = self.dispatch(connected, arrived) {
+                        return end;
                     }
-                },
-                () = self.shared.replaced(self.number) => return Ok(()),
+                }
+                () = self.shared.replaced(self.number) => return ConnectionEnd::Replaced,
             }
         }
     }
 
-    async fn subscribe(
-        &self,
-        connected: &Connected,
-    ) -> Result<SelectAll<BoxStream<'static, Arrived>>, String> {
-        let session = &connected.session;
-        let making = async {
-            let mut streams = SelectAll::new();
-            // There is always one subscription, because the end of its stream signals the end of the connection.
-            let own = if self.settings.inbox == Inbox::Calls { ">" } else { "end" };
-            let replies = format!("{}.{own}", self.inbox(&connected.caller));
-            let replies = session.subscribe(replies).await?;
-            streams.push(replies.map(Arrived::Reply).chain(futures::stream::iter([Arrived::Ended])).boxed());
-            for (index, event) in self.settings.events.iter().enumerate() {
-                let events = session.subscribe(event.subject.clone()).await?;
-                streams.push(events.map(move |message| Arrived::Event(index, message)).boxed());
+    /// Handles the next item of the session's streams. Fails if the connection has to end.
+    fn dispatch(&self, connected: &Connected, arrived: Option<Arrived>) -> Result<(), ConnectionEnd> {
+        if arrived.is_some() {
+            self.note_arrival();
+        }
+
+        match arrived {
+            Some(Arrived::Reply(message)) => self.handle_reply(&message, &connected.reply_prefix),
+            Some(Arrived::Event(index, message)) => self.handle_event(index, message),
+            Some(Arrived::Notice(notice)) => self.log_limited("notice", &notice),
+            Some(Arrived::Refused(refusal)) => {
+                let has_switched = self.switch_digest(connected, &refusal);
+                if has_switched {
+                    self.shared.set_state(LinkState::disconnected("the broker refuses the reply subject"));
+                    return Err(ConnectionEnd::RepliesRefused);
+                }
+                self.note_refusal(refusal);
             }
-            streams.push(session.notices().map(Arrived::Notice).boxed());
-            streams.push(session.refusals().map(Arrived::Refused).boxed());
-            // The broker processes a connection's commands in order, so it knows the subscriptions before it sees the
-            // first request.
-            session.flush().await?;
-            Ok::<_, PublishFault>(streams)
+            Some(Arrived::Ended) | None => {
+                return Err(ConnectionEnd::Lost(format!("lost the connection to {}", connected.server)));
+            }
+        }
+
+        Ok(())
+    }
+
+    /// Returns true if the refusal is that of our replies, and the next connection will try other subjects.
+    fn switch_digest(&self, connected: &Connected, refusal: &Refusal) -> bool {
+        if *refusal != Refusal::Subscription(connected.permitted_replies()) {
+            return false;
+        }
+
+        self.reply_digests.borrow_mut().switch(&connected.server)
+    }
+
+    /// Returns the broker's first reaction to the subscription for replies, and all that arrives after it.
+    async fn subscribe(&self, connected: &Connected) -> Result<(Option<Arrived>, Arrivals), String> {
+        let subscribing = async {
+            let mut streams = self.subscribe_to_replies(connected).await?;
+            let first = self.first_reaction(connected, &mut streams).await;
+            self.subscribe_to_events(connected, &mut streams).await?;
+
+            // The broker processes a connection's commands in order, so it knows the subscriptions before it
+            // sees the first request.
+            connected.session.flush().await?;
+            Ok::<_, PublishFault>((first, streams))
         };
-        match tokio::time::timeout(CREDENTIALS_LIMIT, making).await {
+
+        match tokio::time::timeout(SETUP_TIMEOUT, subscribing).await {
             Ok(done) => done.map_err(|fault| format!("could not subscribe at {}: {fault}", connected.server)),
             Err(_) => Err(format!("could not subscribe at {}: timed out", connected.server)),
         }
     }
 
+    /// Returns the replies of servers, together with the subjects that the broker refuses.
+    async fn subscribe_to_replies(&self, connected: &Connected) -> Result<Arrivals, PublishFault> {
+        let mut streams = SelectAll::new();
+
+        // There is always one subscription, because the end of its stream signals the end of the connection.
+        let own_replies = format!("{}.>", connected.reply_prefix);
+        let subject = match self.settings.inbox {
+            Inbox::Calls | Inbox::OwnCalls => own_replies.clone(),
+            Inbox::Plain => format!("{}.end", self.inbox(&connected.caller_prefix)),
+        };
+        let replies = connected.session.subscribe(subject).await?;
+        streams.push(replies.map(Arrived::Reply).chain(futures::stream::iter([Arrived::Ended])).boxed());
+
+        // Our subject changes with every start, so operators are told the one to allow.
+        let permitted = connected.permitted_replies();
+        let refusals = connected.session.refusals().map(move |refusal| match refusal {
+            Refusal::Subscription(subject) if subject == own_replies => {
+                Refusal::Subscription(permitted.clone())
+            }
+            other => other,
+        });
+        streams.push(refusals.map(Arrived::Refused).boxed());
+
+        Ok(streams)
+    }
+
+    /// Sends a message to ourselves and returns whatever arrives first. A broker doesn't confirm a
+    /// subscription, but if it refuses one, it says so before it delivers or refuses that message.
+    async fn first_reaction(&self, connected: &Connected, streams: &mut Arrivals) -> Option<Arrived> {
+        if self.settings.inbox == Inbox::Plain {
+            return None;
+        }
+
+        self.send_echo(connected).await;
+        tokio::time::timeout(FIRST_ANSWER_WITHIN, streams.next()).await.ok()?
+    }
+
+    /// Adds the events that the settings ask for, and the broker's notices.
+    async fn subscribe_to_events(
+        &self,
+        connected: &Connected,
+        streams: &mut Arrivals,
+    ) -> Result<(), PublishFault> {
+        for (index, event) in self.settings.events.iter().enumerate() {
+            let events = connected.session.subscribe(event.subject.clone()).await?;
+            streams.push(events.map(move |message| Arrived::Event(index, message)).boxed());
+        }
+
+        streams.push(connected.session.notices().map(Arrived::Notice).boxed());
+        Ok(())
+    }
+
+    /// Makes the connection available to the handle and to waiting requests, and reports it.
     fn announce(&self, connected: &Connected) {
+        self.count(|counters| counters.connects += 1);
+        self.shared.condition.send_replace(LinkCondition {
+            broker: connected.server.clone(),
+            certificate: connected.certificate,
+            replies: connected.permitted_replies(),
+            ..LinkCondition::default()
+        });
+
         let server_name = connected.session.server_name();
         let detail = format!("connected to {} (broker {})", connected.server, printable(&server_name));
         self.repeated.borrow_mut().reset();
+
         // Set the session before the state: whoever sees the state "connected" must find the session.
         self.shared.session.send_replace(Some(Arc::clone(&connected.session)));
         self.shared.set_state(LinkState::Connected {
@@ -283,50 +458,58 @@ impl LinkInstance {
             server_name,
             max_payload: connected.session.max_payload(),
         });
+
         self.connected.replace(Some(connected.clone()));
         self.connection_changed.notify_waiters();
         self.parts.report(LinkEvent::ConnectionChanged { connected: true, detail });
     }
 
-    fn event(&self, index: usize, message: RawMessage) {
+    fn handle_event(&self, index: usize, message: RawMessage) {
         let Some(EventSubscription { stage, sink, .. }) = self.settings.events.get(index) else { return };
         if message.payload.len() > MAX_EVENT_BYTES {
             let error = format!("an event of {} bytes exceeds the limit", message.payload.len());
             self.parts.report(LinkEvent::EventRejected { error });
             return;
         }
-        if sink(message.payload).is_err() {
-            self.count(|now| now.dropped += 1);
+
+        let delivered = sink(message.payload);
+        if delivered.is_err() {
+            self.count(|counters| counters.dropped += 1);
             self.parts.report(LinkEvent::SightingDropped { stage });
         }
     }
 
-    fn report_fault(&self, address: Option<&ServerAddress>, fault: &ConnectFault, failed: usize) {
+    /// Publishes and logs why a round has failed, with a hint at the setting that may be wrong.
+    fn report_fault(&self, address: Option<&ServerAddress>, fault: &ConnectFault, failed_rounds: usize) {
         let refused = fault.is_refusal();
         if refused {
-            self.count(|now| now.refused_logins += 1);
+            self.count(|counters| counters.refused_logins += 1);
         }
+
         let mut text = match address {
             Some(address) => format!("could not connect to {address}: {fault}"),
             None => format!("could not connect: {fault}"),
         };
+
         let hints = &self.settings.hints;
         let hint = match fault {
             ConnectFault::Network(_) | ConnectFault::TimedOut(_) => Some(hints.address),
             ConnectFault::Tls(_) => Some(hints.tls),
             ConnectFault::NoTls => Some(hints.no_tls),
             ConnectFault::Refused(_) => Some(hints.login),
-            // The message already names the file or the cure.
+            // The message already names the file or says what to do.
             ConnectFault::Credentials(_) | ConnectFault::TlsDefect(_) => None,
         };
         let is_unreachable = matches!(fault, ConnectFault::Network(_) | ConnectFault::TimedOut(_));
         let failure = ConnectFailure { what: text.clone(), hint, is_unreachable };
         self.shared.last_failure.send_replace(Some(failure));
 
-        if let Some(hint) = hint.filter(|hint| !hint.help.is_empty()) {
+        if let Some(hint) = hint
+            && !hint.help.is_empty()
+        {
             text = format!("{text}; {}", hint.help);
         }
-        let rounds = u32::try_from(failed).unwrap_or(u32::MAX).saturating_add(1);
+        let rounds = u32::try_from(failed_rounds).unwrap_or(u32::MAX).saturating_add(1);
         self.shared.set_state(LinkState::Connecting { rounds, last_error: text.clone(), refused });
         self.log_limited(fault.kind(), &text);
     }
@@ -341,8 +524,25 @@ impl LinkInstance {
     }
 }
 
+/// Appends the advertised brokers that are not among `addresses`, and moves the `avoided` one to the end.
+fn connection_order(
+    mut addresses: Vec<ServerAddress>,
+    advertised: &[ServerAddress],
+    avoided: Option<&str>,
+) -> Vec<ServerAddress> {
+    let unknown: Vec<_> = advertised.iter().filter(|address| !addresses.contains(address)).cloned().collect();
+    addresses.extend(unknown);
+
+    if let Some(avoided) = avoided {
+        // The sort is stable, so the others keep their order.
+        addresses.sort_by_key(|address| address.to_string() == avoided);
+    }
+    addresses
+}
+
+/// Waits for a part of the credentials, with a timeout.
 async fn load<T>(credentials: CredentialsFuture<T>) -> Result<T, ConnectFault> {
-    match tokio::time::timeout(CREDENTIALS_LIMIT, credentials).await {
+    match tokio::time::timeout(SETUP_TIMEOUT, credentials).await {
         Ok(loaded) => loaded.map_err(|error| ConnectFault::Credentials(error.to_string())),
         Err(_) => Err(ConnectFault::Credentials("load the credentials: timed out".to_owned())),
     }

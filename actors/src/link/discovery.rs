@@ -1,4 +1,7 @@
 //! Broadcast discovery: sends the request, checks the replies and decides when it ends.
+//!
+//! A discovery pings all servers that have the provisioning agent, and passes each one that replies to the
+//! caller's *sink*. Nobody knows how many will reply, so it ends when the replies stop, or at its timeout.
 
 use std::collections::{BTreeSet, HashSet};
 use std::rc::Rc;
@@ -20,9 +23,11 @@ const MAX_REPLIES: usize = 500_000;
 /// Maximum size of a discovery reply, in bytes. Real ones have a few hundred.
 const MAX_REPLY_BYTES: usize = 64 * 1024;
 
+/// A discovery that is collecting replies.
 pub(super) struct DiscoveryRun {
     window: Window,
     sink: IdentitySink,
+    /// Number of hosts for which the sink had no room.
     dropped: usize,
     first_reply: Rc<Notify>,
 }
@@ -33,120 +38,160 @@ impl LinkInstance {
         let connected = self.connection(self.settings.reconnect_grace).await?;
         let ping = discovery::PING.to_vec().into();
         let filter = Filter::for_agent("choria_provision");
-        let (id, bytes) = self.request(&connected, discovery::AGENT, filter, ping, 0).await?;
+        // A broadcast is no call to one host, so it has no offset for that host's clock.
+        let (id, bytes) = self.request(&connected, None, filter, ping, 0).await?;
+
         let window =
             Window::new(Instant::now(), self.settings.discovery_window, self.settings.discovery_timeout);
         let first_reply = Rc::new(Notify::new());
         let run = DiscoveryRun { window, sink, dropped: 0, first_reply: Rc::clone(&first_reply) };
         self.discoveries.borrow_mut().insert(id.clone(), run);
+
         let target = subject::broadcast(&self.settings.collective, discovery::AGENT);
         if let Err(fault) = connected.session.publish(target, bytes.into()).await {
             self.discoveries.borrow_mut().remove(&id);
             return Err(fault.into());
         }
+
+        self.wait_for_replies(&id, &first_reply).await;
+
+        // The run is gone if this instance of the link has ended.
+        let Some(run) = self.discoveries.borrow_mut().remove(&id) else { return Err(LinkError::Down) };
+        let took = run.window.started.elapsed();
+        Ok(Discovered { found: run.window.found(), dropped: run.dropped, twice: run.window.twice, took })
+    }
+
+    /// Waits until the window of this discovery has closed, or the discovery is gone.
+    async fn wait_for_replies(&self, id: &str, first_reply: &Notify) {
         loop {
-            let end = self.discoveries.borrow().get(&id).map(|run| run.window.ends_at());
-            let Some(end) = end else { return Err(LinkError::Down) };
+            let end = self.discoveries.borrow().get(id).map(|run| run.window.ends_at());
+            let Some(end) = end else { return };
             if end <= Instant::now() {
-                break;
+                return;
             }
+
             // The first reply shortens the window; each later one extends it.
             tokio::select! {
                 () = tokio::time::sleep_until(end) => {}
                 () = first_reply.notified() => {}
             }
         }
-        let Some(run) = self.discoveries.borrow_mut().remove(&id) else { return Err(LinkError::Down) };
-        let took = run.window.started.elapsed();
-        Ok(Discovered { found: run.window.found(), dropped: run.dropped, twice: run.window.twice, took })
     }
 
     /// Handles a reply to a broadcast.
     pub(super) fn handle_discovery_reply(&self, id: &str, payload: &[u8]) {
         let (identity, token) = match verify_discovery_reply(payload, id, &self.settings) {
             Ok(sender) => sender,
-            Err((host, reason)) => return self.report_rejected(&host, reason),
+            Err(RejectedReply { host, reason }) => return self.report_rejected(&host, reason),
         };
+
         let mut runs = self.discoveries.borrow_mut();
         let Some(run) = runs.get_mut(id) else { return };
         if run.window.found() == 0 {
             run.first_reply.notify_one();
         }
-        if run.window.handle(&identity, Instant::now()) && (run.sink)(identity, token).is_err() {
+
+        let is_new = run.window.handle(&identity, Instant::now());
+        if !is_new {
+            return;
+        }
+
+        let delivered = (run.sink)(identity, token);
+        if delivered.is_err() {
             run.dropped += 1;
-            self.count(|now| now.dropped += 1);
+            self.count(|counters| counters.dropped += 1);
             self.parts.report(LinkEvent::SightingDropped { stage: "discovery" });
         }
     }
 }
 
-/// Validates a discovery reply and returns its sender and token. On an error, returns the claimed sender and the reason.
+/// Why a discovery reply is ignored.
+struct RejectedReply {
+    /// The sender that it claims; empty if it could not be decoded.
+    host: String,
+    reason: String,
+}
+
+/// Validates a discovery reply. Returns its sender, and the server token whose key has signed it, if any.
 fn verify_discovery_reply(
     payload: &[u8],
     id: &str,
     settings: &LinkSettings,
-) -> Result<(Identity, Option<String>), (String, String)> {
+) -> Result<(Identity, Option<String>), RejectedReply> {
+    let undecodable = |reason: String| RejectedReply { host: String::new(), reason };
     if payload.len() > MAX_REPLY_BYTES {
-        return Err((String::new(), format!("a discovery reply of {} bytes is too large", payload.len())));
+        return Err(undecodable(format!("a discovery reply of {} bytes is too large", payload.len())));
     }
-    let open =
-        envelope::open_reply(payload).map_err(|error| (String::new(), printable(&error.to_string())))?;
+    let open = envelope::open_reply(payload).map_err(|error| undecodable(printable(&error.to_string())))?;
+
     let host = open.reply.sender;
-    let fault = |reason: &str| (host.clone(), reason.to_owned());
+    let fault = |reason: &str| RejectedReply { host: host.clone(), reason: reason.to_owned() };
     if open.generation != settings.generation {
         return Err(fault("it uses the wrong protocol version"));
     }
     if open.reply.request != id || open.reply.agent != discovery::AGENT {
         return Err(fault("it belongs to another request"));
     }
+    // A Choria message names its sender twice: in the transport envelope, and in the reply inside it.
     if open.transport_sender != host {
         return Err(fault("its layers have different senders"));
     }
-    Ok((Identity::parse(&host).map_err(|error| fault(&error.to_string()))?, open.token))
+
+    let identity = Identity::parse(&host).map_err(|error| fault(&error.to_string()))?;
+    Ok((identity, open.token))
 }
 
-/// A running discovery. It ends when no reply has arrived for `quiet`, or at `limit`. Before the first reply, only
-/// `limit` applies.
+/// The time in which replies are accepted, and who has replied. It ends when no reply has arrived for
+/// `quiet`, or at `deadline`. Before the first reply, only `deadline` applies.
 #[derive(Debug)]
 struct Window {
     quiet: Duration,
-    limit: Instant,
+    deadline: Instant,
     started: Instant,
-    last: Option<Instant>,
+    last_reply: Option<Instant>,
     replies: usize,
     found: HashSet<Identity>,
+    /// The names that have replied more than once.
     twice: BTreeSet<Identity>,
 }
 
 impl Window {
-    /// Starts a discovery that ends after `quiet` without a reply, and after `limit` at the latest.
-    fn new(now: Instant, quiet: Duration, limit: Duration) -> Self {
+    /// Starts a discovery that ends after `quiet` without a reply, and after `timeout` at the latest.
+    fn new(now: Instant, quiet: Duration, timeout: Duration) -> Self {
         Self {
             quiet,
-            limit: now + limit,
+            deadline: now + timeout,
             started: now,
-            last: None,
+            last_reply: None,
             replies: 0,
             found: HashSet::new(),
             twice: BTreeSet::new(),
         }
     }
 
-    /// Records a reply from `identity`. Returns true if it is the host's first one and within the limit.
+    /// Records a reply from `identity`. Returns true if it is the host's first one and within
+    /// [`MAX_REPLIES`].
     fn handle(&mut self, identity: &Identity, now: Instant) -> bool {
         if self.replies >= MAX_REPLIES {
             return false;
         }
+
         self.replies += 1;
-        self.last = Some(now);
+        self.last_reply = Some(now);
+
         let is_first = self.found.insert(identity.clone());
-        self.twice.extend((!is_first).then(|| identity.clone()));
+        if !is_first {
+            self.twice.insert(identity.clone());
+        }
         is_first
     }
 
     /// When the discovery ends if no further reply arrives.
     fn ends_at(&self) -> Instant {
-        self.last.map_or(self.limit, |last| self.limit.min(last + self.quiet))
+        match self.last_reply {
+            Some(last_reply) => self.deadline.min(last_reply + self.quiet),
+            None => self.deadline,
+        }
     }
 
     /// Number of different hosts so far.
@@ -162,7 +207,8 @@ mod tests {
     const WINDOW: Duration = Duration::from_millis(300);
     const LIMIT: Duration = Duration::from_secs(2);
 
-    /// Checks the end and the number of hosts for these replies, given as (milliseconds after the start, identity).
+    /// Checks the end and the number of hosts for these replies, given as (milliseconds after the start,
+    /// identity).
     fn check(replies: &[(u64, &str)], end_ms: u64, found: usize) {
         let start = Instant::now();
         let mut window = Window::new(start, WINDOW, LIMIT);

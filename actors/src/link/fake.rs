@@ -1,4 +1,8 @@
-//! In-memory broker and credentials for tests with paused time.
+//! An in-memory broker, credentials and DNS resolver, with which tests run the *link*, the actor that owns
+//! the broker connection, without sockets and with paused time.
+//!
+//! A published message goes to the subscribers of its subject. If there are none, it is recorded and passed
+//! to the test's [`Responder`], which plays the servers.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -31,6 +35,7 @@ pub struct Answered {
 
 #[derive(Default)]
 struct FakeState {
+    /// The errors with which the next connection attempts fail.
     script: VecDeque<ConnectFault>,
     attempts: Vec<ServerAddress>,
     published: Vec<RawMessage>,
@@ -88,13 +93,21 @@ impl FakeBroker {
     /// Delivers a message to the subscribers of its subject. Returns true if there are any.
     pub fn deliver(&self, message: &RawMessage) -> bool {
         let state = self.state();
-        let mut delivered = false;
-        for (_, subscriber) in
-            state.subscribers.iter().filter(|(pattern, _)| matches(pattern, &message.subject))
-        {
-            delivered |= state.silent || subscriber.send(message.clone()).is_ok();
+
+        let mut has_subscriber = false;
+        for (pattern, subscriber) in &state.subscribers {
+            if !matches(pattern, &message.subject) {
+                continue;
+            }
+
+            if state.silent {
+                has_subscriber = true;
+            } else {
+                let sent = subscriber.send(message.clone());
+                has_subscriber |= sent.is_ok();
+            }
         }
-        delivered
+        has_subscriber
     }
 
     pub fn answers(&self) -> Vec<Answered> {
@@ -131,27 +144,27 @@ impl FakeBroker {
     }
 }
 
+/// Of the wildcards of NATS, only a final `>` is supported.
 fn matches(pattern: &str, subject: &str) -> bool {
     pattern == subject || pattern.strip_suffix('>').is_some_and(|start| subject.starts_with(start))
 }
 
 impl Broker for FakeBroker {
     fn connect(&self, attempt: Attempt) -> BoxFuture<'static, Result<Arc<dyn Session>, ConnectFault>> {
-        let me = self.clone();
+        let broker = self.clone();
         async move {
-            attempt
-                .credentials
-                .login(None)
-                .await
-                .map_err(|error| ConnectFault::Credentials(error.to_string()))?;
-            let mut state = me.state();
+            let login = attempt.credentials.login(None).await;
+            login.map_err(|error| ConnectFault::Credentials(error.to_string()))?;
+
+            let mut state = broker.state();
             state.attempts.push(attempt.address);
             if let Some(fault) = state.script.pop_front() {
                 return Err(fault);
             }
             state.connections += 1;
             drop(state);
-            let session: Arc<dyn Session> = Arc::new(me);
+
+            let session: Arc<dyn Session> = Arc::new(broker);
             Ok(session)
         }
         .boxed()
@@ -174,16 +187,21 @@ impl Session for FakeBroker {
     fn publish(&self, subject: String, payload: Bytes) -> SessionFuture<'_, ()> {
         async move {
             let message = RawMessage { subject: subject.clone(), payload: payload.clone(), reply: None };
-            if self.deliver(&message) {
+            let has_subscriber = self.deliver(&message);
+            if has_subscriber {
                 return Ok(());
             }
+
+            // The lock is released before the responder runs, so that it may use the broker.
             let responder = {
                 let mut state = self.state();
                 state.published.push(message);
                 state.responder.clone()
             };
-            for answer in responder.map(|respond| respond(&subject, &payload)).unwrap_or_default() {
-                self.deliver(&answer);
+            if let Some(respond) = responder {
+                for answer in respond(&subject, &payload) {
+                    self.deliver(&answer);
+                }
             }
             Ok(())
         }
@@ -259,7 +277,8 @@ impl BrokerCredentials for FakeCredentials {
     }
 }
 
-/// Answers SRV queries from a list that tests can change. Without a list, queries fail as if no name server responds.
+/// Answers SRV queries from a list that tests can change. Without a list, queries fail as if no name server
+/// responds.
 #[derive(Debug, Clone, Default)]
 pub struct FakeResolver(Arc<Mutex<Option<Vec<SrvTarget>>>>);
 
@@ -277,7 +296,8 @@ impl SrvResolver for FakeResolver {
     }
 }
 
-/// Builds the reply of `identity` to an encoded request, ready to deliver. `None` if `request` can't be decoded.
+/// Builds the reply of `identity` to an encoded request, ready to deliver. `None` if `request` can't be
+/// decoded.
 pub fn reply_to(request: &[u8], identity: &str, payload: &[u8]) -> Option<RawMessage> {
     let open = envelope::open_request(request).ok()?;
 

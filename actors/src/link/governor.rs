@@ -1,4 +1,8 @@
-//! A Choria Governor: a stream with a limited number of messages. Publishing one takes a slot, deleting it frees the slot.
+//! A client for a Choria Governor, which is a semaphore that several instances share.
+//!
+//! A governor is a JetStream stream with a limited number of messages. Publishing one takes a *slot*, whose
+//! number is the message's sequence number, and deleting it frees the slot. A cluster uses one to limit how
+//! many servers have been configured but are not yet known to have come up.
 
 use std::time::Duration;
 
@@ -47,6 +51,30 @@ impl GovernorSpec {
         format!("{}.governor.{}", self.collective, self.name)
     }
 
+    fn stream_config(&self, replicas: usize) -> Value {
+        let max_age_nanos = self.max_age.as_secs().saturating_mul(1_000_000_000);
+        json!({
+            "name": format!("GOVERNOR_{}", self.name),
+            "subjects": [self.subject()],
+            "max_msgs": self.slots,
+            "discard": "new",
+            "max_age": max_age_nanos,
+            "storage": "file",
+            "num_replicas": replicas,
+        })
+    }
+
+    /// The message for a governor that could not be created, with the command that creates it.
+    fn creation_error(&self, fault: &CasFault, replicas: usize) -> String {
+        let Self { name, slots, max_age, .. } = self;
+        let error = self.error(fault);
+        let seconds = max_age.as_secs();
+
+        format!(
+            "{error}; enable JetStream and run `choria governor add {name} {slots} {seconds}s {replicas}`"
+        )
+    }
+
     fn error(&self, fault: &CasFault) -> String {
         match fault {
             CasFault::NoBucket { .. } => {
@@ -58,56 +86,49 @@ impl GovernorSpec {
 }
 
 impl LinkHandle {
-    /// Creates the governor if it does not exist.
+    /// Returns how the governor's slots are used. Creates the governor if it does not exist.
     pub(crate) async fn governor_usage(
         &self,
         spec: &GovernorSpec,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<GovernorUsage, String> {
-        let GovernorSpec { name, slots, max_age, .. } = spec;
-        let ask = async |verb, request| {
-            let info: GovernorInfo = self.ask_governor(spec, verb, request, limit).await?.result(name)?;
-            Ok(info.state)
-        };
-        match ask("INFO", json!({})).await {
+        match self.ask_for_usage(spec, "INFO", json!({}), timeout).await {
             Err(CasFault::NoBucket { .. }) => {}
             usage => return usage.map_err(|fault| spec.error(&fault)),
         }
-        let seconds = max_age.as_secs();
+
         let create = |replicas: usize| async move {
-            let config = json!({
-                "name": format!("GOVERNOR_{name}"), "subjects": [spec.subject()], "max_msgs": slots, "discard": "new",
-                "max_age": seconds.saturating_mul(1_000_000_000), "storage": "file", "num_replicas": replicas,
-            });
-            ask("CREATE", config).await.map_err(|fault| {
-            let error = spec.error(&fault);
-            format!(
-                "{error}; enable JetStream and run `choria governor add {name} {slots} {seconds}s {replicas}`"
-            )
-        })
+            let created = self.ask_for_usage(spec, "CREATE", spec.stream_config(replicas), timeout).await;
+            created.map_err(|fault| spec.creation_error(&fault, replicas))
         };
         self.with_replicas(spec.replicas, create).await
     }
 
-    /// Takes the slot after number `last`. Returns false if somebody else has taken it, or the governor is full.
+    /// Takes a slot and returns its number. `None` if the governor is full, or `previous` is not its latest
+    /// slot. With `previous`, a caller that has counted the slots can keep to a lower limit of its own,
+    /// because it fails if another has taken one since.
     pub(crate) async fn governor_enter(
         &self,
         spec: &GovernorSpec,
         holder: &str,
-        last: u64,
-        limit: Duration,
-    ) -> Result<bool, String> {
-        let mut headers = HeaderMap::new();
-        headers.insert("Nats-Expected-Last-Sequence", last.to_string().as_str());
-        let reply =
-            self.ask_broker::<Ack>(spec.subject(), Some(headers), holder.into(), &spec.name, limit).await;
+        previous: Option<u64>,
+        timeout: Duration,
+    ) -> Result<Option<u64>, String> {
+        let headers = previous.map(|previous| {
+            let mut headers = HeaderMap::new();
+            headers.insert("Nats-Expected-Last-Sequence", previous.to_string().as_str());
+            headers
+        });
+
+        let reply = self.ask_broker::<Ack>(spec.subject(), headers, holder.into(), &spec.name, timeout).await;
         let reply = reply.map_err(|fault| spec.error(&fault))?;
         if reply.has_error(&[FULL]) {
-            return Ok(false);
+            return Ok(None);
         }
+
         match reply.result(&spec.name) {
-            Ok(_) => Ok(true),
-            Err(CasFault::Conflict { .. }) => Ok(false),
+            Ok(Ack { seq }) => Ok(Some(seq)),
+            Err(CasFault::Conflict { .. }) => Ok(None),
             Err(fault) => Err(spec.error(&fault)),
         }
     }
@@ -117,13 +138,28 @@ impl LinkHandle {
         &self,
         spec: &GovernorSpec,
         slot: u64,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<(), String> {
         let request = json!({"seq": slot, "no_erase": true});
-        let reply = self.ask_governor::<IgnoredAny>(spec, "MSG.DELETE", request, limit).await;
-        let freed = reply
-            .and_then(|reply| if reply.has_error(&GONE) { Ok(IgnoredAny) } else { reply.result(&spec.name) });
-        freed.map(drop).map_err(|fault| spec.error(&fault))
+        let reply = self.ask_governor::<IgnoredAny>(spec, "MSG.DELETE", request, timeout).await;
+        let reply = reply.map_err(|fault| spec.error(&fault))?;
+        if reply.has_error(&GONE) {
+            return Ok(());
+        }
+
+        reply.result(&spec.name).map(drop).map_err(|fault| spec.error(&fault))
+    }
+
+    /// Makes a request that the broker answers with the state of the stream.
+    async fn ask_for_usage(
+        &self,
+        spec: &GovernorSpec,
+        verb: &str,
+        request: Value,
+        timeout: Duration,
+    ) -> Result<GovernorUsage, CasFault> {
+        let reply = self.ask_governor::<GovernorInfo>(spec, verb, request, timeout).await?;
+        Ok(reply.result(&spec.name)?.state)
     }
 
     async fn ask_governor<T: serde::de::DeserializeOwned>(
@@ -131,9 +167,9 @@ impl LinkHandle {
         spec: &GovernorSpec,
         verb: &str,
         request: Value,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<ApiReply<T>, CasFault> {
         let subject = format!("$JS.API.STREAM.{verb}.GOVERNOR_{}", spec.name);
-        self.ask_broker(subject, None, request.to_string().into_bytes(), &spec.name, limit).await
+        self.ask_broker(subject, None, request.to_string().into_bytes(), &spec.name, timeout).await
     }
 }

@@ -1,6 +1,11 @@
-//! The link (the connection to the broker) from one restart to the next: sends calls and messages, and handles the replies.
+//! The link (the connection to the broker) from one restart to the next: sends calls and messages, and
+//! handles the replies.
 //!
 //! Requests run as futures on the link's own thread. A panic in one of them fails only that request.
+//!
+//! A call is signed, entered into the table of `pending.rs`, and published. Then either `handle_reply` or
+//! `expire` sends its result to the caller. `connecting.rs` and `discovery.rs` have further methods of
+//! [`LinkInstance`].
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -10,7 +15,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quartermaster_kit::time::rounded;
-use quartermaster_proto::choria::evidence::MachineMark;
 use quartermaster_proto::choria::filter::Filter;
 use quartermaster_proto::choria::ksuid::Ksuid;
 use quartermaster_proto::choria::{Generation, discovery, envelope, rpc, subject};
@@ -23,7 +27,9 @@ use super::connecting::RepeatedMessages;
 use super::discovery::DiscoveryRun;
 use super::messages::{AgentCall, AgentReply, LinkError, LinkSnapshot, LinkState};
 use super::pending::{Expected, PendingRequests, ReplyVerdict};
+use super::reply_digest::ReplyDigests;
 use super::settings::LinkSettings;
+use super::signed::{EncodedRequest, SharedRequests};
 use super::{LinkHandle, LinkParts, LinkShared};
 use crate::model::LinkEvent;
 use crate::vault::PresentedCertificate;
@@ -34,13 +40,16 @@ const ECHO: &str = "echo";
 const ECHO_WITHIN: Duration = Duration::from_secs(1);
 
 /// Timeout for signing a request.
-const SIGN_LIMIT: Duration = Duration::from_secs(10);
+const SIGN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a call continues after its first invalid reply.
 const INVALID_GRACE: Duration = Duration::from_secs(2);
 
 /// How long an answered request is remembered, to detect a second, different reply.
 const CONFLICT_MEMORY: Duration = Duration::from_mins(1);
+
+/// How often an idle link wakes up to forget answered requests.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The channel to the caller that waits for a reply.
 pub(super) type Waiter = oneshot::Sender<Result<AgentReply, LinkError>>;
@@ -49,10 +58,23 @@ pub(super) type Waiter = oneshot::Sender<Result<AgentReply, LinkError>>;
 #[derive(Clone)]
 pub(super) struct Connected {
     pub(super) session: Arc<dyn Session>,
+    /// The address of the broker.
     pub(super) server: String,
     /// The caller id that this connection's replies are addressed to.
     pub(super) caller: String,
+    /// What the reply subjects of all clients with this caller id begin with. Brokers grant permissions for
+    /// it.
+    pub(super) caller_prefix: String,
+    /// What the subjects of the replies to this link begin with. It may have one more token.
+    pub(super) reply_prefix: String,
     pub(super) certificate: Option<PresentedCertificate>,
+}
+
+impl Connected {
+    /// The subscription that the broker has to allow.
+    pub(super) fn permitted_replies(&self) -> String {
+        format!("{}.>", self.caller_prefix)
+    }
 }
 
 /// One instance of the link; each restart creates a new one.
@@ -65,15 +87,17 @@ pub(super) struct LinkInstance {
     /// Random name that separates this instance's inboxes from those of other clients with the same login.
     pub(super) inbox_name: String,
     pub(super) connected: RefCell<Option<Connected>>,
+    pub(super) reply_digests: RefCell<ReplyDigests>,
     pub(super) connection_changed: Notify,
     pub(super) deadlines_changed: Notify,
     pub(super) repeated: RefCell<RepeatedMessages>,
     pending: RefCell<PendingRequests<Waiter>>,
+    shared_requests: RefCell<SharedRequests>,
     pub(super) discoveries: RefCell<HashMap<String, DiscoveryRun>>,
     /// When the last message of any kind arrived.
     heard_at: Cell<Instant>,
     /// True once a message to ourselves has come back. Some logins have no permission to send one.
-    echoes: Cell<bool>,
+    can_echo: Cell<bool>,
     echoed: Notify,
     waiting_for_connection: Cell<usize>,
 }
@@ -90,13 +114,15 @@ impl LinkInstance {
             number,
             inbox_name: hex::encode(rand::random::<[u8; 16]>()),
             connected: RefCell::new(None),
+            reply_digests: RefCell::default(),
             connection_changed: Notify::new(),
             deadlines_changed: Notify::new(),
             repeated: RefCell::default(),
             pending: RefCell::new(pending),
+            shared_requests: RefCell::default(),
             discoveries: RefCell::new(HashMap::new()),
             heard_at: Cell::new(Instant::now()),
-            echoes: Cell::new(false),
+            can_echo: Cell::new(false),
             echoed: Notify::new(),
             waiting_for_connection: Cell::new(0),
         }
@@ -104,14 +130,14 @@ impl LinkInstance {
 
     /// Changes the counters, without waking those who wait for the state.
     pub(super) fn count(&self, change: impl FnOnce(&mut LinkSnapshot)) {
-        self.shared.status.send_if_modified(|(snapshot, _)| {
-            change(snapshot);
+        self.shared.status.send_if_modified(|status| {
+            change(&mut status.snapshot);
             false
         });
     }
 
     fn last_error(&self) -> String {
-        match &self.shared.status.borrow().0.state {
+        match &self.shared.status.borrow().snapshot.state {
             LinkState::Connecting { last_error, .. } if !last_error.is_empty() => last_error.clone(),
             _ => "still connecting".to_owned(),
         }
@@ -119,12 +145,12 @@ impl LinkInstance {
 
     fn count_pending(&self) {
         let waiting = self.pending.borrow().waiting() as u64;
-        self.count(|now| now.pending = waiting);
+        self.count(|counters| counters.pending = waiting);
     }
 
-    /// Returns the connection, waiting up to `patience` for one.
-    pub(super) async fn connection(&self, patience: Duration) -> Result<Connected, LinkError> {
-        let until = Instant::now() + patience;
+    /// Returns the connection, waiting up to `timeout` for one.
+    pub(super) async fn connection(&self, timeout: Duration) -> Result<Connected, LinkError> {
+        let until = Instant::now() + timeout;
         loop {
             let changed = self.connection_changed.notified();
             if let Some(connected) = self.connected.borrow().clone() {
@@ -133,6 +159,7 @@ impl LinkInstance {
             if self.waiting_for_connection.get() >= self.settings.max_pending {
                 return Err(LinkError::QueueFull);
             }
+
             self.waiting_for_connection.set(self.waiting_for_connection.get() + 1);
             let waited = tokio::time::timeout_at(until, changed).await;
             self.waiting_for_connection.set(self.waiting_for_connection.get().saturating_sub(1));
@@ -140,14 +167,26 @@ impl LinkInstance {
         }
     }
 
-    /// Sends a request to one host and waits for the reply.
+    /// Sends a request to one host and waits for the reply. The host's clock is `clock_offset` seconds ahead.
     pub(super) async fn call(
         self: Rc<Self>,
         call: AgentCall,
         clock_offset: i64,
     ) -> Result<AgentReply, LinkError> {
+        // Thousands of pings may wait for their deadline. The box frees what only sending needs.
+        let answer = Box::pin(self.send(call, clock_offset)).await?;
+        answer.await.unwrap_or(Err(LinkError::Down))
+    }
+
+    /// Publishes the request of a call, and returns the channel on which its result will arrive.
+    async fn send(
+        &self,
+        call: AgentCall,
+        clock_offset: i64,
+    ) -> Result<oneshot::Receiver<Result<AgentReply, LinkError>>, LinkError> {
         let deadline = self.settings.deadline(call.agent);
         let connected = self.connection(self.settings.reconnect_grace.min(deadline)).await?;
+
         let payload = if call.agent == discovery::AGENT {
             discovery::PING.to_vec().into()
         } else {
@@ -155,38 +194,49 @@ impl LinkInstance {
                 .map_err(|error| LinkError::Sign { reason: error.to_string() })?
         };
         let mut filter = Filter::for_agent(call.agent);
-        filter.fact.extend(call.conflict.addressee().mark.as_ref().map(MachineMark::filter));
-        let (id, bytes) = self.request(&connected, call.agent, filter, payload, clock_offset).await?;
+        // If several machines have this name, a part of one's host key makes the others ignore the request.
+        if let Some(mark) = &call.conflict.addressee().mark {
+            filter.fact.push(mark.filter());
+        }
+        let (id, bytes) = self.request(&connected, Some(&call), filter, payload, clock_offset).await?;
 
         let (waiter, answer) = oneshot::channel();
         let target = subject::node(&self.settings.collective, &call.identity);
         let AgentCall { identity, agent, action, conflict, .. } = call;
-        let expected = Expected { identity, agent, action, conflict, waiter };
-        let now = Instant::now();
-        let sooner = {
-            let mut pending = self.pending.borrow_mut();
-            let due = pending.next_due();
-            let registered = pending.register(&id, expected, now.into_std(), deadline);
-            registered.map_err(|_| LinkError::QueueFull)?;
-            pending.next_due() != due
-        };
-        // Most calls finish long before their deadline, so the task in `expire` is woken only if this deadline is now
-        // the earliest.
-        if sooner {
-            self.deadlines_changed.notify_one();
-        }
-        self.count_pending();
-        self.count(|now| now.requests += 1);
+        self.register(&id, Expected { identity, agent, action, conflict, waiter }, deadline)?;
 
         let sent = tokio::time::timeout(deadline, connected.session.publish(target, bytes.into())).await;
         let error = match sent {
-            Ok(Ok(())) => return answer.await.unwrap_or(Err(LinkError::Down)),
+            Ok(Ok(())) => return Ok(answer),
             Ok(Err(fault)) => fault.into(),
             Err(_) => LinkError::TimedOut { after: deadline },
         };
+
         self.pending.borrow_mut().withdraw(&id);
         self.count_pending();
         Err(error)
+    }
+
+    /// Enters a request into the table of open requests.
+    fn register(&self, id: &str, expected: Expected<Waiter>, timeout: Duration) -> Result<(), LinkError> {
+        let now = Instant::now();
+        let is_earliest = {
+            let mut pending = self.pending.borrow_mut();
+            let due = pending.next_due();
+            let registered = pending.register(id, expected, now.into_std(), timeout);
+            registered.map_err(|_| LinkError::QueueFull)?;
+            pending.next_due() != due
+        };
+
+        // Most calls finish long before their deadline, so the task in `expire` is woken only if this
+        // deadline is now the earliest.
+        if is_earliest {
+            self.deadlines_changed.notify_one();
+        }
+
+        self.count_pending();
+        self.count(|counters| counters.requests += 1);
+        Ok(())
     }
 
     /// Publishes the message unchanged.
@@ -196,17 +246,21 @@ impl LinkInstance {
         Ok(connected.session.publish(subject, payload).await?)
     }
 
-    /// Encodes and signs a request to `agent`, for the servers that match `filter`. Returns its id and the bytes to publish.
+    /// Encodes and signs the request of a call, or else of a discovery, for the servers that match `filter`.
+    /// Returns the last token of its reply subject, and the bytes to publish.
     pub(super) async fn request(
         &self,
         connected: &Connected,
-        agent: &str,
+        call: Option<&AgentCall>,
         filter: Filter,
         payload: Zeroizing<Vec<u8>>,
         clock_offset: i64,
     ) -> Result<(String, Vec<u8>), LinkError> {
         let failed = |error: &dyn std::fmt::Display| LinkError::Sign { reason: error.to_string() };
         let LinkSettings { generation, identity, collective, ttl, action_ttl, .. } = self.settings.as_ref();
+
+        let agent = call.map_or(discovery::AGENT, |call| call.agent);
+        let is_ping = agent == discovery::AGENT;
         let time = (self.parts.clock)().plus_seconds(clock_offset);
         let request = envelope::Request {
             id: match generation {
@@ -217,74 +271,86 @@ impl LinkInstance {
             caller: connected.caller.clone(),
             collective: collective.clone(),
             agent: agent.to_owned(),
-            ttl: action_ttl.filter(|_| agent != discovery::AGENT).unwrap_or(*ttl),
+            ttl: if is_ping { *ttl } else { action_ttl.unwrap_or(*ttl) },
             time,
             filter,
             payload,
         };
-        let body = envelope::request_body(*generation, &request).map_err(|error| failed(&error))?;
-        let signing = self.parts.credentials.sign_request(body.clone());
-        let proof = match tokio::time::timeout(SIGN_LIMIT, signing).await {
+
+        let encoded = self.shared_requests.borrow_mut().encode(*generation, request, call);
+        let EncodedRequest { body, reply_token, proof } = encoded.map_err(|error| failed(&error))?;
+
+        // Equal requests may share the cell `proof`. Then only the first of them is signed.
+        let signing = proof.get_or_try_init(|| self.parts.credentials.sign_request(body.clone()));
+        let proof = match tokio::time::timeout(SIGN_TIMEOUT, signing).await {
             Ok(signed) => signed.map_err(|error| failed(&error))?,
-            Err(_) => return Err(failed(&format_args!("no signature within {}", rounded(SIGN_LIMIT)))),
+            Err(_) => return Err(failed(&format_args!("no signature within {}", rounded(SIGN_TIMEOUT)))),
         };
-        let reply_to = subject::reply(collective, &connected.caller, &request.id);
+
+        let reply_to = format!("{}.{reply_token}", connected.reply_prefix);
+        // Choria's trace of a message has three names for each hop: broker, own identity, broker.
         let hop = [connected.server.as_str(), identity, &connected.server];
-        let bytes = envelope::seal_request(*generation, &body, &proof, &reply_to, identity, Some(hop))
+        let bytes = envelope::seal_request(*generation, &body, proof, &reply_to, identity, Some(hop))
             .map_err(|error| failed(&error))?;
         envelope::wipe(body);
         check_size(&bytes, connected.session.as_ref())?;
-        Ok((request.id, bytes))
+        Ok((reply_token, bytes))
     }
 
     /// Handles a message on the reply subscription, whose subjects start with `prefix`.
     pub(super) fn handle_reply(&self, message: &RawMessage, prefix: &str) {
         let id =
             message.subject.strip_prefix(prefix).and_then(|rest| rest.strip_prefix('.')).unwrap_or_default();
-        // The client library's own inboxes are one level deeper under the same prefix.
+        // With `Inbox::Calls`, the client library's own inboxes are one level deeper under the same prefix.
         if id.contains('.') {
             return;
         }
         if id == ECHO {
-            self.echoes.set(true);
-            return self.echoed.notify_waiters();
+            self.can_echo.set(true);
+            self.echoed.notify_waiters();
+            return;
         }
         if self.discoveries.borrow().contains_key(id) {
             self.handle_discovery_reply(id, &message.payload);
             return;
         }
+
         let verdict = self.pending.borrow_mut().handle(id, &message.payload, Instant::now().into_std());
         match verdict {
             ReplyVerdict::Answered { waiter, answer } => {
-                self.count(|now| now.replies += 1);
+                self.count(|counters| counters.replies += 1);
                 // The caller may have stopped waiting.
                 let _ = waiter.send(Ok(answer));
                 self.count_pending();
             }
             ReplyVerdict::Rejected { identity, reason } => {
                 self.in_cycle_span(id, || self.report_rejected(identity.as_str(), reason));
+                // An invalid reply may have shortened the deadline.
                 self.deadlines_changed.notify_one();
             }
             ReplyVerdict::Conflict { identity, agent, action } => {
-                self.count(|now| now.conflicts += 1);
+                self.count(|counters| counters.conflicts += 1);
                 let host = identity.as_str().to_owned();
                 self.in_cycle_span(id, || {
                     self.parts.report(LinkEvent::ReplyConflict { host, agent, action });
                 });
             }
-            ReplyVerdict::Excess => self.count(|now| now.rejected += 1),
-            ReplyVerdict::Repeated | ReplyVerdict::Late => self.count(|now| now.late += 1),
+            // Too many replies to this request have arrived, so further ones are only counted.
+            ReplyVerdict::Excess => self.count(|counters| counters.rejected += 1),
+            ReplyVerdict::Repeated | ReplyVerdict::Late => self.count(|counters| counters.late += 1),
         }
     }
 
-    /// Runs `log` inside the tracing span of the cycle that sent this request.
+    /// Runs `log` inside the tracing span of the *cycle*, the attempt to provision a server, that sent this
+    /// request.
     fn in_cycle_span(&self, id: &str, log: impl FnOnce()) {
         let flag = self.pending.borrow().cycle_of(id);
-        flag.and_then(|flag| flag.span()).unwrap_or_else(tracing::Span::none).in_scope(log);
+        let span = flag.and_then(|flag| flag.span()).unwrap_or_else(tracing::Span::none);
+        span.in_scope(log);
     }
 
     pub(super) fn report_rejected(&self, host: &str, reason: String) {
-        self.count(|now| now.rejected += 1);
+        self.count(|counters| counters.rejected += 1);
         self.parts.report(LinkEvent::ReplyRejected { host: printable(host), reason });
     }
 
@@ -293,23 +359,30 @@ impl LinkInstance {
         loop {
             let now = Instant::now();
             let ended = self.pending.borrow_mut().expire(now.into_std());
-            let is_silent = |(_, error): &(Waiter, LinkError)| matches!(error, LinkError::TimedOut { .. });
-            let is_cut_off = ended.iter().any(is_silent) && !self.broker_delivers().await;
-            for (waiter, error) in ended {
-                let error = match error {
-                    LinkError::TimedOut { .. } if is_cut_off => LinkError::ConnectionLost,
-                    error => error,
-                };
-                let _ = waiter.send(Err(error));
-            }
+            self.fail_expired(ended).await;
             self.count_pending();
-            // Old entries of answered requests are removed here too, so an idle link wakes up every 5 s.
-            let idle = now + Duration::from_secs(5);
-            let due = self.pending.borrow().next_due().map_or(idle, Instant::from_std).min(idle);
+
+            let next_sweep = now + SWEEP_INTERVAL;
+            let next_deadline = self.pending.borrow().next_due().map(Instant::from_std);
+            let due = next_deadline.map_or(next_sweep, |deadline| deadline.min(next_sweep));
             tokio::select! {
                 () = tokio::time::sleep_until(due) => {}
                 () = self.deadlines_changed.notified() => {}
             }
+        }
+    }
+
+    /// Sends the errors to the callers. A timeout counts as a lost connection if the broker is silent too.
+    async fn fail_expired(&self, calls: Vec<(Waiter, LinkError)>) {
+        let has_timeout = calls.iter().any(|(_, error)| matches!(error, LinkError::TimedOut { .. }));
+        let is_cut_off = if has_timeout { !self.broker_delivers().await } else { false };
+
+        for (waiter, error) in calls {
+            let error = match error {
+                LinkError::TimedOut { .. } if is_cut_off => LinkError::ConnectionLost,
+                error => error,
+            };
+            let _ = waiter.send(Err(error));
         }
     }
 
@@ -320,17 +393,19 @@ impl LinkInstance {
 
     /// Sends a message to ourselves.
     pub(super) async fn send_echo(&self, connected: &Connected) {
-        let prefix = subject::reply_prefix(&self.settings.collective, &connected.caller);
+        let prefix = &connected.reply_prefix;
         // If this fails, the message does not come back, and `broker_delivers` times out.
         let _ = connected.session.publish(format!("{prefix}.{ECHO}"), Bytes::new()).await;
     }
 
-    /// Checks that the broker still delivers messages. A dead connection can go unnoticed for ten seconds; requests
-    /// that time out meanwhile must not count as failures of the servers.
+    /// Checks that the broker still delivers messages. A dead connection can go unnoticed for ten seconds;
+    /// requests that time out meanwhile must not count as failures of the servers.
     async fn broker_delivers(&self) -> bool {
-        if !self.echoes.get() || self.heard_at.get().elapsed() < ECHO_WITHIN {
+        let has_just_delivered = self.heard_at.get().elapsed() < ECHO_WITHIN;
+        if has_just_delivered || !self.can_echo.get() {
             return true;
         }
+
         let Some(connected) = self.connected.borrow().clone() else { return false };
         let echoed = self.echoed.notified();
         let asked = async {
@@ -346,18 +421,23 @@ impl LinkInstance {
             let _ = waiter.send(Err(LinkError::Down));
         }
         self.discoveries.borrow_mut().clear();
+
+        // Once a newer instance has started, the shared state belongs to that one.
         if self.shared.is_current(self.number) {
             self.shared.session.send_replace(None);
             self.shared.set_state(LinkState::disconnected("the broker connection is being restarted"));
         }
+
         let connected = self.connected.borrow_mut().take();
-        if let (Some(connected), Ok(runtime)) = (connected, tokio::runtime::Handle::try_current()) {
+        if let Some(connected) = connected
+            && let Ok(runtime) = tokio::runtime::Handle::try_current()
+        {
             runtime.spawn(connected.session.close());
         }
     }
 
     /// Handles the loss of the connection: open requests now expire after `lost_grace`.
-    pub(super) fn lost(&self) {
+    pub(super) fn connection_lost(&self) {
         self.connected.borrow_mut().take();
         self.pending.borrow_mut().shorten_deadlines(self.settings.lost_grace, Instant::now().into_std());
         self.deadlines_changed.notify_one();

@@ -1,5 +1,9 @@
-//! Notices a broker that has lost its peers. It still accepts connections and answers some requests from its own replicas, but
-//! others keep failing.
+//! Notices a broker that has lost its peers. It still accepts connections and answers some requests from its
+//! own replicas, but others keep failing.
+//!
+//! The results of JetStream requests update a [`JetStreamHealth`]. When that becomes `Lost`, the *link* (the
+//! actor that owns one connection) connects to another broker. Its *companions*, other links of this process,
+//! prefer the same broker and leave it too.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -8,14 +12,17 @@ use tokio::time::Instant;
 
 use super::{LinkHandle, LinkShared, LinkState, ServerAddress};
 
-/// A broker is left if requests fail for this long, with no longer gap between them. An election among brokers takes less.
+/// A broker is left if requests fail for this long, with no longer gap between them. An election among
+/// brokers takes less.
 const LEAVE_AFTER: Duration = Duration::from_secs(10);
 
+/// How JetStream has responded to the requests of one link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum JetStreamHealth {
     /// It has never answered, so another broker is unlikely to help.
     Unused,
     Works,
+    /// Contains the times of the first and the last of a series of failures.
     Fails {
         since: Instant,
         last: Instant,
@@ -24,74 +31,99 @@ pub(super) enum JetStreamHealth {
     Lost,
 }
 
+impl JetStreamHealth {
+    fn after_failure(self, has_answered: bool, has_peers: bool, now: Instant) -> Self {
+        match self {
+            Self::Unused if !has_answered => Self::Unused,
+            Self::Lost => Self::Lost,
+            // The series continues, and there is another broker to go to.
+            Self::Fails { since, last } if now < last + LEAVE_AFTER && has_peers => {
+                if now > since + LEAVE_AFTER { Self::Lost } else { Self::Fails { since, last: now } }
+            }
+            _ => Self::Fails { since: now, last: now },
+        }
+    }
+}
+
 impl LinkShared {
+    /// Notes an answer. It doesn't end a series of failures, because an isolated broker answers some
+    /// requests.
     pub(super) fn jetstream_answered(&self) {
         if *self.jetstream.borrow() == JetStreamHealth::Unused {
             self.jetstream.send_replace(JetStreamHealth::Works);
         }
     }
 
-    /// `has_answered`: with an error, and not by silence.
+    /// Notes a failed request. `has_answered` is true for an error and false for a timeout, and `has_peers`
+    /// says that the broker is part of a cluster.
     pub(super) fn jetstream_failed(&self, has_answered: bool, has_peers: bool) {
         let now = Instant::now();
-        self.jetstream.send_modify(|health| {
-            *health = match *health {
-                JetStreamHealth::Unused if !has_answered => JetStreamHealth::Unused,
-                JetStreamHealth::Lost => JetStreamHealth::Lost,
-                JetStreamHealth::Fails { since, last } if now < last + LEAVE_AFTER && has_peers => {
-                    if now > since + LEAVE_AFTER {
-                        JetStreamHealth::Lost
-                    } else {
-                        JetStreamHealth::Fails { since, last: now }
-                    }
-                }
-                _ => JetStreamHealth::Fails { since: now, last: now },
-            };
-        });
+        self.jetstream.send_modify(|health| *health = health.after_failure(has_answered, has_peers, now));
     }
 
-    /// Removes the broker to try next: that of a companion, unless it was `left`, or else the first. A link that doesn't use
-    /// JetStream is thereby rarely alone on a broker.
+    /// Removes and returns the broker to try next: that of a companion, or else the first. A link that
+    /// doesn't use JetStream is thereby rarely alone on a broker. No companion is followed to the `avoided`
+    /// broker.
     pub(super) fn next_broker(
         &self,
         untried: &mut Vec<ServerAddress>,
-        left: Option<&str>,
+        avoided: Option<&str>,
     ) -> Option<ServerAddress> {
-        self.aim.send_replace(None);
-        let mut companions = self.companions.get().into_iter().flatten().filter_map(Weak::upgrade);
-        let shared = companions.find_map(|link| {
-            let aim = link.aim.borrow().clone().filter(|aim| Some(aim.to_string().as_str()) != left)?;
-            untried.iter().position(|address| *address == aim)
+        // A link is among its own companions, and must not follow itself.
+        self.target.send_replace(None);
+        if untried.is_empty() {
+            return None;
+        }
+
+        let preferred = self.live_companions().find_map(|link| {
+            let target = link.target.borrow().clone()?;
+            if avoided == Some(target.to_string().as_str()) {
+                return None;
+            }
+            untried.iter().position(|address| *address == target)
         });
-        let next = (!untried.is_empty()).then(|| untried.remove(shared.unwrap_or(0)));
-        self.aim.send_replace(next.clone());
-        next
+
+        let next = untried.remove(preferred.unwrap_or(0));
+        self.target.send_replace(Some(next.clone()));
+        Some(next)
     }
 
-    /// Whether the connection to this broker has ended because of its JetStream. Then the companions leave it too.
-    pub(super) fn has_left(&self, broker: &str) -> bool {
-        self.aim.send_replace(None);
-        let is_lost = *self.jetstream.borrow() == JetStreamHealth::Lost;
-        if is_lost {
-            for link in self.companions.get().into_iter().flatten().filter_map(Weak::upgrade) {
-                if matches!(&link.status.borrow().0.state, LinkState::Connected { server, .. } if server == broker)
-                {
-                    link.jetstream.send_replace(JetStreamHealth::Lost);
-                }
-            }
-            self.jetstream.send_replace(JetStreamHealth::Works);
+    /// Notes that the connection to this broker has ended. Returns true if its JetStream was the reason, and
+    /// then makes the companions leave it too.
+    pub(super) fn note_disconnect(&self, broker: &str) -> bool {
+        self.target.send_replace(None);
+        if *self.jetstream.borrow() != JetStreamHealth::Lost {
+            return false;
         }
-        is_lost
+
+        for link in self.live_companions() {
+            if link.is_connected_to(broker) {
+                link.jetstream.send_replace(JetStreamHealth::Lost);
+            }
+        }
+
+        // The next broker starts without failures.
+        self.jetstream.send_replace(JetStreamHealth::Works);
+        true
+    }
+
+    fn live_companions(&self) -> impl Iterator<Item = Arc<Self>> {
+        self.companions.get().into_iter().flatten().filter_map(Weak::upgrade)
+    }
+
+    fn is_connected_to(&self, broker: &str) -> bool {
+        let status = self.status.borrow();
+        matches!(&status.snapshot.state, LinkState::Connected { server, .. } if server == broker)
     }
 }
 
 impl LinkHandle {
-    /// Makes these links prefer one broker, and leave it together. Those that don't use JetStream would not notice that it has lost its peers.
+    /// Makes these links prefer one broker, and leave it together. Those that don't use JetStream would not
+    /// notice that it has lost its peers.
     pub fn leave_together(links: &[&Self]) {
+        let companions: Vec<_> = links.iter().map(|link| Arc::downgrade(&link.shared)).collect();
         for link in links {
-            link.shared
-                .companions
-                .get_or_init(|| links.iter().map(|link| Arc::downgrade(&link.shared)).collect());
+            link.shared.companions.get_or_init(|| companions.clone());
         }
     }
 }

@@ -1,4 +1,8 @@
 //! Requests to the link, and what it reports: replies, errors, events, state and counters.
+//!
+//! The *link* is the connection to the broker. Its main users are *cycles*, each of which provisions one
+//! server by a series of [`AgentCall`]s. In Choria, an *agent* is a service on a server, and an *action* is
+//! one of its remote procedures.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,16 +17,18 @@ use zeroize::Zeroizing;
 use super::{Addressee, PublishFault};
 use crate::model::LinkEvent;
 
-/// Tells a cycle about problems with its requests: two different replies to the same request, and replies that arrived
-/// after the request timed out.
+/// Tells a cycle about problems with its requests: two different replies to the same request, and replies
+/// that arrived after the request timed out.
 ///
-/// The cycle owns it and checks it before each step; the link holds only a `WeakConflictFlag`. It contains the
-/// cycle's tracing span, so that the link can log inside that span, and says for which machine the requests are.
+/// The cycle owns it and checks it before each step; the link holds only a `WeakConflictFlag`. It contains
+/// the cycle's tracing span, so that the link can log inside that span, and says for which machine the
+/// requests are.
 #[derive(Debug, Clone, Default)]
 pub struct ConflictFlag(Arc<ConflictState>);
 
 #[derive(Debug, Default)]
 struct ConflictState {
+    /// Set when two different replies to one request have arrived.
     is_raised: AtomicBool,
     /// Actions with late replies, in order of arrival.
     late: Mutex<Vec<&'static str>>,
@@ -49,7 +55,7 @@ impl ConflictFlag {
         Self(Arc::new(ConflictState { cycle: Some(cycle), ..ConflictState::default() }))
     }
 
-    /// Creates another flag of the same cycle, for requests to one machine.
+    /// Creates another flag of the same cycle, for requests to one of several machines that share a name.
     pub(crate) fn addressed(&self, addressee: Addressee) -> Self {
         Self(Arc::new(ConflictState { cycle: self.span(), addressee, ..ConflictState::default() }))
     }
@@ -58,12 +64,12 @@ impl ConflictFlag {
         &self.0.addressee
     }
 
-    /// Creates a flag that keeps further replies instead of being raised.
+    /// Creates a flag that keeps further replies instead of being raised, to ask all machines with one name.
     pub(crate) fn collecting() -> Self {
         Self(Arc::new(ConflictState { others: Some(Mutex::default()), ..ConflictState::default() }))
     }
 
-    /// Returns false if the flag doesn't collect replies.
+    /// Keeps a reply that differs from the accepted one. Returns false if the flag doesn't collect replies.
     pub(super) fn collect(&self, payload: Vec<u8>) -> bool {
         let Some(others) = &self.0.others else { return false };
         others.lock().unwrap_or_else(PoisonError::into_inner).push(payload);
@@ -88,8 +94,8 @@ impl ConflictFlag {
         self.0.is_raised.load(Ordering::SeqCst)
     }
 
-    /// Records a reply to `action` that arrived after the request timed out. The host has executed the action after
-    /// all.
+    /// Records a reply to `action` that arrived after the request timed out. The host has executed the action
+    /// after all, and may thereby have replaced a key that the cycle got from a retry.
     pub fn note_late(&self, action: &'static str) {
         let mut late = self.0.late.lock().unwrap_or_else(PoisonError::into_inner);
         if late.len() < MAX_LATE {
@@ -167,7 +173,8 @@ pub enum LinkError {
         /// The error of the last connection attempt.
         detail: String,
     },
-    /// The request was sent, but then the connection was lost or the broker stopped responding. The server may be fine.
+    /// The request was sent, but then the connection was lost or the broker stopped responding. The server
+    /// may be fine.
     #[error("the connection to the broker was lost before a reply arrived")]
     ConnectionLost,
     /// No valid reply arrived in time.
@@ -182,6 +189,7 @@ pub enum LinkError {
         /// What is wrong with the last one, truncated and escaped.
         reason: String,
     },
+    /// The request could not be encoded or signed. Nothing was sent.
     #[error("the request could not be created: {reason}")]
     Sign { reason: String },
     /// Too many requests are open.
@@ -227,7 +235,8 @@ pub struct Discovered {
 pub enum LinkState {
     /// Not connected. The link retries until it succeeds.
     Connecting {
-        /// Number of failed rounds since the link started or was last connected.
+        /// Number of failed rounds, each of which tries all brokers, since the link started or was last
+        /// connected.
         rounds: u32,
         /// Error of the last attempt; empty before the first one.
         last_error: String,

@@ -1,6 +1,11 @@
-//! The connection to the broker. All requests, replies, discoveries and events of this process use it.
+//! The *link*: the connection to the broker. All requests to Choria servers, their replies and events, and
+//! the broadcasts that find servers (*discoveries*) use it.
 //!
-//! `connecting.rs` keeps it up, `instance.rs` sends requests and handles what arrives, `pending.rs` matches replies to requests.
+//! Other parts hold a [`LinkHandle`], which sends their requests to the actor [`BrokerLink`]. A supervisor
+//! restarts that actor, so what has to outlast it is kept in `LinkShared`.
+//!
+//! `connecting.rs` keeps it up, `instance.rs` sends requests and handles what arrives, `pending.rs` matches
+//! replies to requests.
 
 mod addressee;
 mod broker;
@@ -14,10 +19,12 @@ mod isolation;
 mod messages;
 mod nats;
 mod pending;
+mod reply_digest;
 mod resolv_conf;
 mod resolver;
 mod servers;
 mod settings;
+mod signed;
 mod subscriptions;
 mod values;
 mod whereto;
@@ -49,7 +56,7 @@ pub use servers::{ReservedNames, ServerAddress, ServerAddressError, Servers, Srv
 pub use settings::{
     AgentDeadlines, ConnectFailure, ConnectHints, EventSubscription, Hint, Inbox, LinkSettings, SinkFull,
 };
-pub(crate) use subscriptions::{ClientWatch, ReceivedMessage};
+pub(crate) use subscriptions::{ClientWatch, ReceivedMessage, watch_with_starts};
 pub use subscriptions::{KvSeen, listen, watch_rebuilding};
 pub(crate) use values::watch_values;
 pub(crate) use whereto::{Destination, destination};
@@ -86,6 +93,9 @@ pub use crate::model::LinkEvent;
 /// Added to the operation's own deadline when waiting for the actor.
 const MARGIN: Duration = Duration::from_secs(15);
 
+/// How many refused subjects a slow receiver may fall behind before it misses one.
+const REFUSALS_CAPACITY: usize = 64;
+
 /// The link's dependencies. Tests replace them with fakes.
 #[derive(Clone)]
 pub struct LinkParts {
@@ -116,19 +126,26 @@ impl LinkParts {
     }
 }
 
+#[derive(Clone)]
+struct LinkStatus {
+    snapshot: LinkSnapshot,
+    /// When the state in the snapshot was last set.
+    changed_at: Instant,
+}
+
 /// State that survives restarts of the link actor.
 struct LinkShared {
-    /// The snapshot and the time of its last state change.
-    status: watch::Sender<(LinkSnapshot, Instant)>,
+    status: watch::Sender<LinkStatus>,
+    /// The current connection, if there is one.
     session: watch::Sender<Option<Arc<dyn Session>>>,
     last_failure: watch::Sender<Option<ConnectFailure>>,
     /// Number of the current instance of the actor.
     instance: watch::Sender<u64>,
     jetstream: watch::Sender<JetStreamHealth>,
-    /// The links that leave a broker together with this one.
+    /// The links that leave a broker together with this one when its JetStream keeps failing.
     companions: OnceLock<Vec<Weak<Self>>>,
     /// The broker that it is connected or connecting to.
-    aim: watch::Sender<Option<ServerAddress>>,
+    target: watch::Sender<Option<ServerAddress>>,
     condition: watch::Sender<LinkCondition>,
     /// Each subject that the broker refuses.
     refusals: broadcast::Sender<String>,
@@ -136,7 +153,10 @@ struct LinkShared {
 
 impl LinkShared {
     fn set_state(&self, state: LinkState) {
-        self.status.send_modify(|(snapshot, at)| (snapshot.state, *at) = (state, Instant::now()));
+        self.status.send_modify(|status| {
+            status.snapshot.state = state;
+            status.changed_at = Instant::now();
+        });
     }
 
     fn is_current(&self, number: u64) -> bool {
@@ -147,7 +167,7 @@ impl LinkShared {
     async fn replaced(&self, number: u64) {
         let mut instance = self.instance.subscribe();
         // The sender lives as long as `self`, so waiting cannot fail.
-        let _ = instance.wait_for(|now| *now != number).await;
+        let _ = instance.wait_for(|current| *current != number).await;
     }
 }
 
@@ -170,17 +190,19 @@ impl LinkHandle {
     /// Creates the handle of a link that isn't running yet. Its owner has to supervise [`LinkHandle::child`].
     pub fn new(settings: LinkSettings, parts: LinkParts) -> Self {
         let slot = Slot::new(settings.position, settings.max_pending.saturating_add(1024));
+        let status = LinkStatus { snapshot: LinkSnapshot::default(), changed_at: Instant::now() };
         let shared = LinkShared {
             last_failure: watch::Sender::new(None),
-            status: watch::Sender::new((LinkSnapshot::default(), Instant::now())),
+            status: watch::Sender::new(status),
             session: watch::Sender::new(None),
             instance: watch::Sender::new(0),
             jetstream: watch::Sender::new(JetStreamHealth::Unused),
             companions: OnceLock::new(),
-            aim: watch::Sender::new(None),
+            target: watch::Sender::new(None),
             condition: watch::Sender::default(),
-            refusals: broadcast::Sender::new(64),
+            refusals: broadcast::Sender::new(REFUSALS_CAPACITY),
         };
+
         Self { slot, settings: Arc::new(settings), parts, shared: Arc::new(shared) }
     }
 
@@ -189,15 +211,15 @@ impl LinkHandle {
         &self.slot
     }
 
-    /// Host names of this provisioner and its brokers.
+    /// Host names of this provisioner and its brokers, for which no server may get a certificate.
     pub fn reserved_names(&self) -> ReservedNames {
         self.settings.reserved_names.clone()
     }
 
     /// The actor that owns the connection.
     pub fn child(&self, policy: RestartPolicy) -> ChildSpec<BrokerLink> {
-        let me = self.clone();
-        ChildSpec::new(self.slot.clone(), policy, move |notice| me.actor(notice))
+        let handle = self.clone();
+        ChildSpec::new(self.slot.clone(), policy, move |notice| handle.actor(notice))
     }
 
     fn actor(&self, notice: ExitNotice) -> BrokerLink {
@@ -206,21 +228,20 @@ impl LinkHandle {
         BrokerLink { instance: Rc::new(LinkInstance::new(self.clone())), _notice: notice }
     }
 
-    /// Runs `request` on the link's thread. It may take this long, plus a grace period if the link is reconnecting.
+    /// Runs `request` on the link's thread. It may take `timeout`, plus a grace period for a reconnect.
     async fn ask<T: Send + 'static>(
         &self,
-        limit: Duration,
+        timeout: Duration,
         request: impl FnOnce(Rc<LinkInstance>) -> ResponseFuture<Result<T, LinkError>> + Send + 'static,
     ) -> Result<T, LinkError> {
-        let limit = limit + self.settings.reconnect_grace + MARGIN;
-        let answer = self.slot.ask(LinkRequest(Box::new(request)), limit).await;
-        answer.unwrap_or_else(|error| {
-            Err(match error {
-                AskError::Full { .. } => LinkError::QueueFull,
-                AskError::Down { .. } | AskError::Dropped { .. } => LinkError::Down,
-                AskError::TimedOut { after, .. } => LinkError::TimedOut { after },
-            })
-        })
+        let timeout = timeout + self.settings.reconnect_grace + MARGIN;
+
+        match self.slot.ask(LinkRequest(Box::new(request)), timeout).await {
+            Ok(result) => result,
+            Err(AskError::Full { .. }) => Err(LinkError::QueueFull),
+            Err(AskError::Down { .. } | AskError::Dropped { .. }) => Err(LinkError::Down),
+            Err(AskError::TimedOut { after, .. }) => Err(LinkError::TimedOut { after }),
+        }
     }
 
     /// Calls one action on one host and waits for the reply, at most until the agent's deadline.
@@ -228,23 +249,29 @@ impl LinkHandle {
         self.call_with_offset(call, 0).await
     }
 
-    /// Like [`Self::call`], for a host whose clock is this many seconds ahead.
+    /// Like [`Self::call`], for a host whose clock is this many seconds ahead. The request is dated by that
+    /// clock, so that the host doesn't take it as expired.
     pub(crate) async fn call_with_offset(
         &self,
         call: AgentCall,
         seconds: i64,
     ) -> Result<AgentReply, LinkError> {
-        let limit = self.settings.deadline(call.agent);
-        self.ask(limit, move |link| Box::pin(link.call(call, seconds))).await
+        let timeout = self.settings.deadline(call.agent);
+        self.ask(timeout, move |link| Box::pin(link.call(call, seconds))).await
     }
 
-    /// How many seconds the clock of the host is ahead that has just sent this reply. At most `ttl`, or it would not have.
+    /// By how many seconds a host's clock is ahead of ours, judging by a reply that has just arrived.
     pub(crate) fn clock_offset(&self, reply: &AgentReply) -> i64 {
-        let most = i64::from(self.settings.ttl);
-        reply.time.seconds().saturating_sub((self.parts.clock)().seconds()).clamp(-most, most)
+        let now = (self.parts.clock)().seconds();
+        let offset = reply.time.seconds().saturating_sub(now);
+
+        // A host whose clock is off by more than the request's TTL would not have replied.
+        let max_offset = i64::from(self.settings.ttl);
+        offset.clamp(-max_offset, max_offset)
     }
 
-    /// Broadcasts a discovery request. Each host that replies is passed to the sink once, as soon as its reply arrives.
+    /// Broadcasts a discovery request. Each host that replies is passed to the sink once, as soon as its
+    /// reply arrives.
     pub async fn discover(
         &self,
         sink: impl Fn(Identity) -> Result<(), SinkFull> + Send + Sync + 'static,
@@ -257,8 +284,8 @@ impl LinkHandle {
         &self,
         sink: impl Fn(Identity, Option<String>) -> Result<(), SinkFull> + Send + Sync + 'static,
     ) -> Result<Discovered, LinkError> {
-        let limit = self.settings.discovery_timeout;
-        self.ask(limit, move |link| Box::pin(link.discover(Arc::new(sink)))).await
+        let timeout = self.settings.discovery_timeout;
+        self.ask(timeout, move |link| Box::pin(link.discover(Arc::new(sink)))).await
     }
 
     /// Publishes a message without a reply subject.
@@ -267,14 +294,15 @@ impl LinkHandle {
         subject: impl Into<String>,
         payload: impl Into<Bytes>,
     ) -> Result<(), LinkError> {
-        let (subject, payload) = (subject.into(), payload.into());
+        let subject = subject.into();
+        let payload = payload.into();
         self.ask(Duration::ZERO, move |link| Box::pin(link.publish(subject, payload))).await
     }
 
     /// Current state and counters. Does not wait for the actor.
     pub fn snapshot(&self) -> LinkSnapshot {
-        let (snapshot, changed) = self.shared.status.borrow().clone();
-        LinkSnapshot { since: changed.elapsed(), ..snapshot }
+        let LinkStatus { snapshot, changed_at } = self.shared.status.borrow().clone();
+        LinkSnapshot { since: changed_at.elapsed(), ..snapshot }
     }
 
     /// The latest failure to connect, even if the link has connected since.
@@ -284,13 +312,14 @@ impl LinkHandle {
 
     /// True if the link is connected and its subscriptions are active.
     pub fn is_connected(&self) -> bool {
-        self.shared.status.borrow().0.state.is_connected()
+        self.shared.status.borrow().snapshot.state.is_connected()
     }
 
     /// Waits until the link is connected. Returns false on a timeout.
     pub async fn ready(&self, limit: Duration) -> bool {
         let mut status = self.shared.status.subscribe();
-        tokio::time::timeout(limit, status.wait_for(|(now, _)| now.state.is_connected())).await.is_ok()
+        let connected = status.wait_for(|status| status.snapshot.state.is_connected());
+        tokio::time::timeout(limit, connected).await.is_ok()
     }
 
     /// Returns a watcher that follows the link's connections.
@@ -298,7 +327,8 @@ impl LinkHandle {
         ClientWatch { sessions: self.shared.session.subscribe() }
     }
 
-    /// Checks whether clients without a login may publish below this subject; false while there is no connection.
+    /// Checks whether clients without a login may publish below this subject; false while there is no
+    /// connection. This is how operators are warned that anybody can send commands to an instance.
     pub async fn is_open_to_all(&self, subject: String) -> bool {
         let Some(session) = self.shared.session.borrow().clone() else { return false };
         session.is_open_to_all(subject).await
@@ -324,7 +354,10 @@ impl Actor for BrokerLink {
 
     fn started(&mut self, ctx: &mut Self::Context) {
         ctx.set_mailbox_capacity(MAILBOX);
+        // `expire` fails the requests whose deadline has passed.
         ctx.spawn(Rc::clone(&self.instance).expire().into_actor(self));
+
+        // This only ends when a newer instance of the actor has taken over.
         let connecting = Rc::clone(&self.instance).stay_connected().into_actor(self);
         ctx.spawn(connecting.map(|(), _, ctx| ctx.stop()));
     }

@@ -1,10 +1,10 @@
 //! The real broker connection, based on async-nats.
 //!
-//! async-nats can reconnect by itself, but only with the TLS configuration and the server pool of the first connect. We
-//! therefore create a new client for each connection, and the client must end with its connection. async-nats has no
-//! option for that, so the reconnect callback does it: the pool contains a second address on which nothing can listen,
-//! and the callback selects it for every connect except the first. Together with `max_reconnects(1)`, this ends the
-//! client without sending a packet.
+//! async-nats can reconnect by itself, but only with the TLS configuration and the server pool of the first
+//! connect. We therefore create a new client for each connection, and the client must end with its
+//! connection. async-nats has no option for that, so the reconnect callback does it: the pool contains a
+//! second address on which nothing can listen, and the callback selects it for every connect except the
+//! first. Together with `max_reconnects(1)`, this ends the client without sending a packet.
 
 use std::error::Error;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,7 +25,8 @@ use secrecy::ExposeSecret;
 use tokio::sync::mpsc;
 
 use super::broker::{
-    Attempt, Broker, ConnectFault, Headers, PublishFault, RawMessage, Session, SessionFuture, printable,
+    Attempt, Broker, BrokerCredentials, ConnectFault, Headers, PublishFault, RawMessage, Session,
+    SessionFuture, printable,
 };
 use super::condition::Refusal;
 use super::servers::ServerAddress;
@@ -34,8 +35,8 @@ use crate::vault::{BrokerRefusal, Login};
 /// Nothing can listen on port 0, so connecting to it fails at once.
 const NOWHERE: &str = "nats://127.0.0.1:0";
 
-/// Maximum number of messages queued per subscription. Most of them need only a table lookup, so a longer queue would
-/// only hide that the link can't keep up.
+/// Maximum number of messages queued per subscription. Most of them need only a table lookup, so a longer
+/// queue would only hide that the link can't keep up.
 const SUBSCRIPTION_CAPACITY: usize = 65_536;
 
 /// Maximum number of commands queued for the connection's writer. Further publishes wait.
@@ -45,7 +46,7 @@ const WRITER_CAPACITY: usize = 4_096;
 const NOTICES: usize = 64;
 
 /// Timeout of [`Session::is_open_to_all`].
-const OPEN_LIMIT: Duration = Duration::from_secs(3);
+const ANONYMOUS_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NatsBroker;
@@ -69,13 +70,45 @@ async fn connect(attempt: Attempt) -> Result<Arc<dyn Session>, ConnectFault> {
         |text: &str| text.parse::<ServerAddr>().map_err(|error| ConnectFault::Network(error.to_string()));
     let target = parse(&attempt.address.to_string())?;
     let nowhere = parse(NOWHERE)?;
-    let first = Arc::new(AtomicBool::new(true));
     let pool = vec![target.clone(), nowhere.clone()];
-    let credentials = Arc::clone(&attempt.credentials);
-    let mut options = ConnectOptions::with_auth_callback(move |nonce| {
+
+    let (notice_sender, notices) = mpsc::channel(NOTICES);
+    let (refusal_sender, refusals) = mpsc::channel(NOTICES);
+
+    let options = login_options(Arc::clone(&attempt.credentials));
+    let mut options = connect_only_once(options, target, nowhere)
+        .connection_timeout(attempt.timeout)
+        .name(attempt.name)
+        .custom_inbox_prefix(attempt.inbox_prefix)
+        .ping_interval(attempt.ping_interval)
+        .subscription_capacity(SUBSCRIPTION_CAPACITY)
+        .client_capacity(WRITER_CAPACITY)
+        .require_tls(attempt.require_tls)
+        .event_callback(move |event| {
+            forward_event(&event, &notice_sender, &refusal_sender);
+            async {}
+        });
+    if let Some(tls) = &attempt.tls {
+        options = options.tls_client_config(tls.as_ref().clone());
+    }
+
+    let client = options.connect(pool).await.map_err(|error| connect_fault(&error, attempt.timeout))?;
+    Ok(Arc::new(NatsSession {
+        client,
+        address: attempt.address,
+        tls: attempt.tls,
+        notices: Mutex::new(Some(notices)),
+        refusals: Mutex::new(Some(refusals)),
+    }))
+}
+
+/// Options that ask `credentials` for the login once the broker has sent its nonce.
+fn login_options(credentials: Arc<dyn BrokerCredentials>) -> ConnectOptions {
+    ConnectOptions::with_auth_callback(move |nonce| {
         let credentials = Arc::clone(&credentials);
         async move {
-            let nonce = (!nonce.is_empty()).then_some(nonce);
+            let nonce = if nonce.is_empty() { None } else { Some(nonce) };
+
             // The library requires a `Sync` future; a task's `JoinHandle` is one.
             match tokio::spawn(credentials.login(nonce)).await {
                 Ok(login) => login.map(auth).map_err(|error| AuthError::new(error.to_string())),
@@ -83,49 +116,39 @@ async fn connect(attempt: Attempt) -> Result<Arc<dyn Session>, ConnectFault> {
             }
         }
     })
-    .reconnect_to_server_callback(move |_, _| {
-        let addr = if first.swap(false, Ordering::SeqCst) { target.clone() } else { nowhere.clone() };
-        async move { Some(ReconnectToServer { addr, delay: Some(Duration::ZERO) }) }
-    })
-    .max_reconnects(1)
-    .ignore_discovered_servers()
-    .retain_servers_order()
-    .connection_timeout(attempt.timeout)
-    .name(attempt.name)
-    .custom_inbox_prefix(attempt.inbox_prefix)
-    .ping_interval(attempt.ping_interval)
-    .subscription_capacity(SUBSCRIPTION_CAPACITY)
-    .client_capacity(WRITER_CAPACITY)
-    .require_tls(attempt.require_tls);
-    let (tell, notices) = mpsc::channel(NOTICES);
-    let (refuse, refusals) = mpsc::channel(NOTICES);
-    options = options.event_callback(move |event| {
-        if let Event::ServerError(ServerError::Other(error)) = &event
-            && let Some(refusal) = Refusal::parse(error)
-        {
-            // If the channel is full, it has enough to report.
-            let _ = refuse.try_send(refusal);
-        }
-        if let Some(notice) = notice(&event) {
-            // If the channel is full, the notice is most likely a repeat and can be dropped.
-            let _ = tell.try_send(notice);
-        }
-        async {}
-    });
-    let (address, tls) = (attempt.address, attempt.tls);
-    if let Some(tls) = &tls {
-        options = options.tls_client_config(tls.as_ref().clone());
-    }
-    let client = options.connect(pool).await.map_err(|error| fault(&error, attempt.timeout))?;
-    Ok(Arc::new(NatsSession {
-        client,
-        address,
-        tls,
-        notices: Mutex::new(Some(notices)),
-        refusals: Mutex::new(Some(refusals)),
-    }))
 }
 
+/// Makes the client end with its first connection, as the top of this file explains.
+fn connect_only_once(options: ConnectOptions, target: ServerAddr, nowhere: ServerAddr) -> ConnectOptions {
+    let has_tried = AtomicBool::new(false);
+
+    options
+        .reconnect_to_server_callback(move |_, _| {
+            let is_reconnect = has_tried.swap(true, Ordering::SeqCst);
+            let addr = if is_reconnect { nowhere.clone() } else { target.clone() };
+            async move { Some(ReconnectToServer { addr, delay: Some(Duration::ZERO) }) }
+        })
+        .max_reconnects(1)
+        .ignore_discovered_servers()
+        .retain_servers_order()
+}
+
+/// Passes an event of the client library to [`Session::notices`] and [`Session::refusals`].
+fn forward_event(event: &Event, notices: &mpsc::Sender<String>, refusals: &mpsc::Sender<Refusal>) {
+    if let Event::ServerError(ServerError::Other(error)) = event
+        && let Some(refusal) = Refusal::parse(error)
+    {
+        // If the channel is full, it has enough to report.
+        let _ = refusals.try_send(refusal);
+    }
+
+    if let Some(notice) = notice(event) {
+        // If the channel is full, the notice is most likely a repeat and can be dropped.
+        let _ = notices.try_send(notice);
+    }
+}
+
+/// The line for the log, if the event is worth one.
 fn notice(event: &Event) -> Option<String> {
     match event {
         Event::ServerError(error) => {
@@ -140,12 +163,13 @@ fn notice(event: &Event) -> Option<String> {
 }
 
 fn auth(login: Login) -> Auth {
-    let open = |secret: Option<secrecy::SecretString>| secret.map(|text| text.expose_secret().to_owned());
+    let expose = |secret: Option<secrecy::SecretString>| secret.map(|text| text.expose_secret().to_owned());
+
     let mut auth = Auth::new();
     auth.username = login.user;
-    auth.password = open(login.password);
-    auth.token = open(login.token);
-    auth.jwt = open(login.jwt);
+    auth.password = expose(login.password);
+    auth.token = expose(login.token);
+    auth.jwt = expose(login.jwt);
     auth.signature = login.signature;
     auth
 }
@@ -153,31 +177,58 @@ fn auth(login: Login) -> Auth {
 /// The error of rustls behind a failed connect.
 fn tls_error(error: &async_nats::ConnectError) -> Option<&rustls::Error> {
     let mut causes = std::iter::successors(Some(error as &dyn Error), |error| (*error).source());
-    causes.find_map(|cause| cause.downcast_ref::<std::io::Error>()?.get_ref()?.downcast_ref())
-}
-
-/// Explains the TLS errors that have a known cause.
-fn tls_fault(error: &rustls::Error) -> Option<ConnectFault> {
-    use rustls::AlertDescription as Alert;
-    Some(match error {
-        rustls::Error::InvalidCertificate(CertificateError::Other(OtherError(other))) => match other.downcast_ref()? {
-            refusal @ BrokerRefusal::UnknownIssuer { .. } => ConnectFault::Tls(refusal.to_string()),
-            refusal => ConnectFault::TlsDefect(refusal.to_string()),
-        },
-        rustls::Error::AlertReceived(alert @ (Alert::BadCertificate | Alert::CertificateExpired | Alert::CertificateRequired | Alert::UnknownCA | Alert::UnsupportedCertificate)) => {
-            ConnectFault::TlsDefect(format!("the broker requires another client certificate ({alert:?}): it must be signed by the broker's CA, be valid now, and allow clientAuth"))
-        }
-        rustls::Error::AlertReceived(Alert::HandshakeFailure | Alert::InsufficientSecurity | Alert::ProtocolVersion) => ConnectFault::TlsDefect(
-            "the broker ended the handshake: it must accept the client certificate, and offer TLS 1.2 or 1.3 with AES-GCM or ChaCha20, and X25519, P-256 or P-384".to_owned(),
-        ),
-        _ => return None,
+    causes.find_map(|cause| {
+        // The `source` of an I/O error skips the error that it wraps.
+        let wrapped = cause.downcast_ref::<std::io::Error>()?.get_ref()?;
+        wrapped.downcast_ref()
     })
 }
 
-fn fault(error: &async_nats::ConnectError, timeout: Duration) -> ConnectFault {
+/// Explains the TLS errors that have a known cause. A `TlsDefect` says itself what to do, while `Tls` later
+/// gets a hint at our TLS settings.
+fn tls_fault(error: &rustls::Error) -> Option<ConnectFault> {
+    match error {
+        rustls::Error::InvalidCertificate(CertificateError::Other(OtherError(other))) => {
+            let refusal: &BrokerRefusal = other.downcast_ref()?;
+            if matches!(refusal, BrokerRefusal::UnknownIssuer { .. }) {
+                Some(ConnectFault::Tls(refusal.to_string()))
+            } else {
+                Some(ConnectFault::TlsDefect(refusal.to_string()))
+            }
+        }
+        rustls::Error::AlertReceived(alert) => explain_alert(*alert).map(ConnectFault::TlsDefect),
+        _ => None,
+    }
+}
+
+/// Says what to do about a TLS alert from the broker.
+fn explain_alert(alert: rustls::AlertDescription) -> Option<String> {
+    use rustls::AlertDescription as Alert;
+
+    match alert {
+        Alert::BadCertificate
+        | Alert::CertificateExpired
+        | Alert::CertificateRequired
+        | Alert::UnknownCA
+        | Alert::UnsupportedCertificate => Some(format!(
+            "the broker requires another client certificate ({alert:?}): it must be signed by the \
+             broker's CA, be valid now, and allow clientAuth"
+        )),
+        Alert::HandshakeFailure | Alert::InsufficientSecurity | Alert::ProtocolVersion => Some(
+            "the broker ended the handshake: it must accept the client certificate, and offer TLS 1.2 \
+             or 1.3 with AES-GCM or ChaCha20, and X25519, P-256 or P-384"
+                .to_owned(),
+        ),
+        _ => None,
+    }
+}
+
+/// Classifies a failed connect, which decides the hint that the operator gets.
+fn connect_fault(error: &async_nats::ConnectError, timeout: Duration) -> ConnectFault {
     if let Some(fault) = tls_error(error).and_then(tls_fault) {
         return fault;
     }
+
     let detail = chain(error);
     let mentions = |word: &str| detail.to_lowercase().contains(word);
     match error.kind() {
@@ -205,6 +256,31 @@ fn publish_fault(error: impl Error) -> PublishFault {
     PublishFault(chain(&error))
 }
 
+impl NatsSession {
+    /// Publishes below `subject` from a second connection without a login, and returns the message if it
+    /// arrives on this one. Waits forever if the broker drops it.
+    async fn receive_from_anonymous(&self, subject: String) -> Option<async_nats::Message> {
+        // A broker that requires a login announces it on connect.
+        if self.client.server_info().auth_required {
+            return None;
+        }
+
+        let subject = format!("{subject}.{}", uuid::Uuid::new_v4().simple());
+        let mut messages = self.client.subscribe(subject.clone()).await.ok()?;
+        self.client.flush().await.ok()?;
+
+        let mut options = ConnectOptions::new().name("quartermaster: test without a login");
+        if let Some(tls) = &self.tls {
+            options = options.tls_client_config(tls.as_ref().clone());
+        }
+        let anonymous = options.connect(self.address.to_string()).await.ok()?;
+        anonymous.publish(subject, Bytes::new()).await.ok()?;
+        anonymous.flush().await.ok()?;
+
+        messages.next().await
+    }
+}
+
 impl Session for NatsSession {
     fn server_name(&self) -> String {
         self.client.server_info().server_name
@@ -229,6 +305,7 @@ impl Session for NatsSession {
             payload: message.payload,
             reply: message.reply.map(async_nats::Subject::into_string),
         };
+
         let subscribed = self.client.subscribe(subject).map_err(publish_fault);
         subscribed.map_ok(move |messages| messages.map(convert).boxed()).boxed()
     }
@@ -237,6 +314,7 @@ impl Session for NatsSession {
         if headers.is_empty() {
             return self.publish(to, payload);
         }
+
         let mut map = HeaderMap::new();
         for (name, value) in headers {
             map.insert(name, value.as_str());
@@ -244,25 +322,13 @@ impl Session for NatsSession {
         self.client.publish_with_headers(to, map, payload).map_err(publish_fault).boxed()
     }
 
+    /// Tests whether anybody could send us commands without a login, so that operators can be warned.
     fn is_open_to_all(&self, subject: String) -> BoxFuture<'_, bool> {
-        let attempt = async move {
-            // A broker that requires a login announces it on connect.
-            if self.client.server_info().auth_required {
-                return None;
-            }
-            let subject = format!("{subject}.{}", uuid::Uuid::new_v4().simple());
-            let mut messages = self.client.subscribe(subject.clone()).await.ok()?;
-            self.client.flush().await.ok()?;
-            let mut options = ConnectOptions::new().name("quartermaster: test without a login");
-            if let Some(tls) = &self.tls {
-                options = options.tls_client_config(tls.as_ref().clone());
-            }
-            let anonymous = options.connect(self.address.to_string()).await.ok()?;
-            anonymous.publish(subject, Bytes::new()).await.ok()?;
-            anonymous.flush().await.ok()?;
-            messages.next().await
-        };
-        Box::pin(async { matches!(tokio::time::timeout(OPEN_LIMIT, attempt).await, Ok(Some(_))) })
+        Box::pin(async move {
+            let received =
+                tokio::time::timeout(ANONYMOUS_TIMEOUT, self.receive_from_anonymous(subject)).await;
+            matches!(received, Ok(Some(_)))
+        })
     }
 
     fn notices(&self) -> BoxStream<'static, String> {

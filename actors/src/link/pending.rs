@@ -1,12 +1,13 @@
 //! The table of open requests. Decides what an arriving reply means. The current time is a parameter.
 //!
-//! A reply is accepted if its hash is valid and its request id, sender and agent match the request. An invalid reply
-//! never ends a call, so an attacker cannot make a call fail by sending garbage before the host replies. It only
-//! shortens the deadline, so that a call to a broken host ends early.
+//! A reply is accepted if its hash is valid and its request id, sender and agent match the request. An
+//! invalid reply never ends a call, so an attacker cannot make a call fail by sending garbage before the host
+//! replies. It only shortens the deadline, so that a call to a broken host ends early.
 //!
-//! Answered requests are remembered for a while: a second reply with a different payload sets the cycle's
-//! [`ConflictFlag`]. A reply that arrives after its request timed out is recorded in the same flag. The host may have
-//! executed that request after later ones, because a suspended broker can deliver queued messages when it resumes.
+//! Answered requests are remembered for a while: a second reply with a different payload means a clone or a
+//! forgery, and sets the [`ConflictFlag`] of the *cycle*, the attempt to provision that host. A reply that
+//! arrives after its request timed out is recorded in the same flag. The host may have executed that request
+//! after later ones, because a suspended broker can deliver queued messages when it resumes.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -16,12 +17,15 @@ use quartermaster_runtime::text::chain;
 
 use super::broker::printable;
 use super::messages::{AgentReply, ConflictFlag, LinkError, WeakConflictFlag};
+use super::signed::request_id;
 
 /// Maximum number of replies per request that are decoded. A host sends one; many more are an attack.
 pub(crate) const MAX_EXAMINED: u8 = 16;
 
 /// Number of ended requests to check for removal whenever a request is answered.
-const SWEEP: usize = 4;
+const SWEEP_ON_ANSWER: usize = 4;
+/// The same for each call of [`PendingRequests::expire`].
+const SWEEP_ON_EXPIRY: usize = 256;
 
 /// An open request and the caller that waits for it.
 #[derive(Debug)]
@@ -35,10 +39,12 @@ pub struct Expected<T> {
     pub waiter: T,
 }
 
+/// What an arriving reply means.
 #[derive(Debug, PartialEq, Eq)]
 pub enum ReplyVerdict<T> {
     /// A valid reply. Pass it to the caller.
     Answered { waiter: T, answer: AgentReply },
+    /// An invalid reply. A caller that waits keeps waiting.
     Rejected {
         identity: Identity,
         /// What is wrong, truncated and escaped.
@@ -54,11 +60,20 @@ pub enum ReplyVerdict<T> {
     Late,
 }
 
+/// Orders the open requests by when they expire.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct CallDeadline {
+    at: Instant,
+    /// Tells requests apart that expire at the same time.
+    serial: u64,
+}
+
 struct WaitingCall<T> {
     expected: Expected<T>,
     /// Its key in `deadlines`.
-    key: (Instant, u64),
+    deadline: CallDeadline,
     sent: Instant,
+    /// Number of replies that were decoded.
     examined: u8,
     /// What was wrong with the last invalid reply.
     invalid: Option<String>,
@@ -74,18 +89,20 @@ struct EndedCall {
     conflict: WeakConflictFlag,
     /// SHA-256 of the accepted payload; `None` if the request timed out.
     digest: Option<Vec<u8>>,
+    /// When it is forgotten.
     until: Instant,
     examined: u8,
 }
 
-/// The table. `T` identifies a waiting caller.
+/// The table. `T` identifies a waiting caller. The `id` of a call is the last token of its reply subject.
 pub struct PendingRequests<T> {
+    /// The version of Choria's protocol that replies must use.
     generation: Generation,
     invalid_grace: Duration,
-    memory: Duration,
+    retention: Duration,
     capacity: usize,
     waiting: HashMap<String, WaitingCall<T>>,
-    deadlines: BTreeMap<(Instant, u64), String>,
+    deadlines: BTreeMap<CallDeadline, String>,
     ended: HashMap<String, EndedCall>,
     /// The ids of ended requests, least recently checked first.
     to_check: VecDeque<String>,
@@ -93,13 +110,18 @@ pub struct PendingRequests<T> {
 }
 
 impl<T> PendingRequests<T> {
-    /// Creates a table for at most `capacity` open requests and as many ended ones. `invalid_grace` is how long a call
-    /// continues after an invalid reply; `memory` is how long an ended request is remembered.
-    pub fn new(generation: Generation, capacity: usize, invalid_grace: Duration, memory: Duration) -> Self {
+    /// Creates a table for at most `capacity` open requests and as many ended ones. `invalid_grace` is how
+    /// long a call continues after an invalid reply; `retention` is how long an ended request is remembered.
+    pub fn new(
+        generation: Generation,
+        capacity: usize,
+        invalid_grace: Duration,
+        retention: Duration,
+    ) -> Self {
         Self {
             generation,
             invalid_grace,
-            memory,
+            retention,
             capacity,
             waiting: HashMap::new(),
             deadlines: BTreeMap::new(),
@@ -120,22 +142,25 @@ impl<T> PendingRequests<T> {
         self.to_check.len()
     }
 
-    /// Adds a request that is about to be sent. Returns it as an error if the table is full.
+    /// Adds a request that is about to be sent. Returns it as an error if the table is full or has this id.
     pub fn register(
         &mut self,
         id: &str,
         expected: Expected<T>,
         now: Instant,
-        deadline: Duration,
+        timeout: Duration,
     ) -> Result<(), Expected<T>> {
         let is_known = self.waiting.contains_key(id) || self.ended.contains_key(id);
         if is_known || self.waiting.len() >= self.capacity {
             return Err(expected);
         }
+
         self.serial += 1;
-        let key = (now + deadline, self.serial);
-        self.deadlines.insert(key, id.to_owned());
-        let waiting = WaitingCall { expected, key, sent: now, examined: 0, invalid: None, cut_off: false };
+        let deadline = CallDeadline { at: now + timeout, serial: self.serial };
+        self.deadlines.insert(deadline, id.to_owned());
+
+        let waiting =
+            WaitingCall { expected, deadline, sent: now, examined: 0, invalid: None, cut_off: false };
         self.waiting.insert(id.to_owned(), waiting);
         Ok(())
     }
@@ -143,7 +168,7 @@ impl<T> PendingRequests<T> {
     /// Removes a request that could not be sent.
     pub fn withdraw(&mut self, id: &str) {
         if let Some(waiting) = self.waiting.remove(id) {
-            self.deadlines.remove(&waiting.key);
+            self.deadlines.remove(&waiting.deadline);
         }
     }
 
@@ -164,85 +189,102 @@ impl<T> PendingRequests<T> {
             }
             return verdict;
         }
+
         let Some(waiting) = self.waiting.get_mut(id) else { return ReplyVerdict::Late };
         if waiting.examined >= MAX_EXAMINED {
             return ReplyVerdict::Excess;
         }
         waiting.examined += 1;
+
         let Expected { identity, agent, conflict, .. } = &waiting.expected;
         let reason = match check_reply(bytes, self.generation, id, identity, agent) {
+            // An old token shows that the sender is a replaced machine that still runs under this name.
             Ok(open) if conflict.addressee().ignores(open.token.as_deref()) => return ReplyVerdict::Repeated,
             Ok(open) => return self.answer(id, open, now),
             Err(reason) => reason,
         };
+
+        // The first invalid reply shortens the deadline, but leaves the real host time to reply.
         let sooner = now + self.invalid_grace;
-        if waiting.invalid.is_none() && sooner < waiting.key.0 {
-            self.deadlines.remove(&waiting.key);
-            waiting.key.0 = sooner;
-            self.deadlines.insert(waiting.key, id.to_owned());
+        if waiting.invalid.is_none() && sooner < waiting.deadline.at {
+            self.deadlines.remove(&waiting.deadline);
+            waiting.deadline.at = sooner;
+            self.deadlines.insert(waiting.deadline, id.to_owned());
         }
         waiting.invalid = Some(reason.clone());
+
         ReplyVerdict::Rejected { identity: identity.clone(), reason }
     }
 
+    /// Ends a call with its valid reply.
     fn answer(&mut self, id: &str, open: envelope::OpenReply, now: Instant) -> ReplyVerdict<T> {
-        let (payload, time, token) = (open.reply.payload, open.reply.time, open.token);
         let Some(waiting) = self.waiting.remove(id) else { return ReplyVerdict::Late };
-        self.deadlines.remove(&waiting.key);
-        self.forget(SWEEP, now);
-        self.remember(id, &waiting, Some(digest(&payload)), now);
-        let took = now.saturating_duration_since(waiting.sent);
-        ReplyVerdict::Answered {
-            waiter: waiting.expected.waiter,
-            answer: AgentReply { payload, token, time, took },
-        }
+        self.deadlines.remove(&waiting.deadline);
+
+        self.forget(SWEEP_ON_ANSWER, now);
+        self.remember(id, &waiting, Some(digest(&open.reply.payload)), now);
+
+        let answer = AgentReply {
+            payload: open.reply.payload,
+            token: open.token,
+            time: open.reply.time,
+            took: now.saturating_duration_since(waiting.sent),
+        };
+        ReplyVerdict::Answered { waiter: waiting.expected.waiter, answer }
     }
 
+    /// Keeps an ended request, if there is room, so that further replies to it are recognized.
     fn remember(&mut self, id: &str, waiting: &WaitingCall<T>, digest: Option<Vec<u8>>, now: Instant) {
         if self.to_check.len() >= self.capacity {
             return;
         }
+
         let ended = EndedCall {
             identity: waiting.expected.identity.clone(),
             agent: waiting.expected.agent,
             action: waiting.expected.action,
             conflict: waiting.expected.conflict.downgrade(),
             digest,
-            until: now + self.memory,
+            until: now + self.retention,
             examined: waiting.examined,
         };
         self.ended.insert(id.to_owned(), ended);
         self.to_check.push_back(id.to_owned());
     }
 
-    /// Removes and returns the calls whose deadline has expired, with their errors. Also removes some ended requests
-    /// that are no longer needed.
+    /// Removes and returns the calls whose deadline has expired, with their errors. Also removes some ended
+    /// requests that are no longer needed.
     pub fn expire(&mut self, now: Instant) -> Vec<(T, LinkError)> {
         let mut ended = Vec::new();
-        while let Some(first) = self.deadlines.first_entry().filter(|first| first.key().0 <= now) {
-            let id = first.remove();
-            if let Some(mut waiting) = self.waiting.remove(&id) {
-                self.remember(&id, &waiting, None, now);
-                let error = match waiting.invalid.take() {
-                    Some(reason) => LinkError::Malformed { reason },
-                    None if waiting.cut_off => LinkError::ConnectionLost,
-                    None => LinkError::TimedOut { after: now.saturating_duration_since(waiting.sent) },
-                };
-                ended.push((waiting.expected.waiter, error));
+        while let Some(first) = self.deadlines.first_entry() {
+            if now < first.key().at {
+                break;
             }
+
+            let id = first.remove();
+            let Some(waiting) = self.waiting.remove(&id) else { continue };
+            self.remember(&id, &waiting, None, now);
+
+            let error = match waiting.invalid {
+                Some(reason) => LinkError::Malformed { reason },
+                None if waiting.cut_off => LinkError::ConnectionLost,
+                None => LinkError::TimedOut { after: now.saturating_duration_since(waiting.sent) },
+            };
+            ended.push((waiting.expected.waiter, error));
         }
-        self.forget(256, now);
+
+        self.forget(SWEEP_ON_EXPIRY, now);
         ended
     }
 
-    /// Handles a lost connection: replies to open requests may still arrive over the next connection, but the requests
-    /// expire after `grace` at the latest.
+    /// Handles a lost connection: replies to open requests may still arrive over the next connection, but the
+    /// requests expire after `grace` at the latest.
     pub(crate) fn shorten_deadlines(&mut self, grace: Duration, now: Instant) {
         self.deadlines.clear();
         for (id, waiting) in &mut self.waiting {
             waiting.cut_off = true;
-            waiting.key.0 = waiting.key.0.min(now + grace);
-            self.deadlines.insert(waiting.key, id.clone());
+            waiting.deadline.at = waiting.deadline.at.min(now + grace);
+            self.deadlines.insert(waiting.deadline, id.clone());
         }
     }
 
@@ -256,14 +298,16 @@ impl<T> PendingRequests<T> {
 
     /// When [`PendingRequests::expire`] must be called next.
     pub(crate) fn next_due(&self) -> Option<Instant> {
-        self.deadlines.first_key_value().map(|(key, _)| key.0)
+        self.deadlines.first_key_value().map(|(deadline, _)| deadline.at)
     }
 
-    /// Checks the `count` ended requests that were checked least recently, and removes those that are no longer needed.
+    /// Checks the `count` ended requests that were checked least recently, and removes those that are no
+    /// longer needed.
     fn forget(&mut self, count: usize, now: Instant) {
         for _ in 0..count.min(self.to_check.len()) {
             let Some(id) = self.to_check.pop_front() else { return };
-            if self.ended.get(&id).is_some_and(|ended| ended.flag(now).is_some()) {
+            let is_needed = self.ended.get(&id).is_some_and(|ended| ended.flag(now).is_some());
+            if is_needed {
                 self.to_check.push_back(id);
             } else {
                 self.ended.remove(&id);
@@ -275,7 +319,7 @@ impl<T> PendingRequests<T> {
 impl EndedCall {
     /// The flag of its cycle; `None` if further replies no longer matter.
     fn flag(&self, now: Instant) -> Option<ConflictFlag> {
-        self.conflict.upgrade().filter(|_| self.until > now)
+        if now < self.until { self.conflict.upgrade() } else { None }
     }
 
     /// Handles a further reply.
@@ -287,25 +331,27 @@ impl EndedCall {
             return ReplyVerdict::Excess;
         }
         self.examined += 1;
-        match (check_reply(bytes, generation, id, &self.identity, self.agent), &self.digest) {
-            (Err(reason), _) => ReplyVerdict::Rejected { identity: self.identity.clone(), reason },
-            (Ok(_), None) => {
-                flag.note_late(self.action);
-                ReplyVerdict::Late
-            }
-            (Ok(open), Some(known)) if digest(&open.reply.payload) == *known => ReplyVerdict::Repeated,
-            (Ok(open), Some(_)) => {
-                if flag.collect(open.reply.payload) {
-                    return ReplyVerdict::Repeated;
-                }
-                flag.raise();
-                ReplyVerdict::Conflict {
-                    identity: self.identity.clone(),
-                    agent: self.agent,
-                    action: self.action,
-                }
-            }
+
+        let payload = match check_reply(bytes, generation, id, &self.identity, self.agent) {
+            Ok(open) => open.reply.payload,
+            Err(reason) => return ReplyVerdict::Rejected { identity: self.identity.clone(), reason },
+        };
+        let Some(accepted) = &self.digest else {
+            flag.note_late(self.action);
+            return ReplyVerdict::Late;
+        };
+        if digest(&payload) == *accepted {
+            return ReplyVerdict::Repeated;
         }
+
+        // A caller that expects several machines to answer collects their replies.
+        let is_collected = flag.collect(payload);
+        if is_collected {
+            return ReplyVerdict::Repeated;
+        }
+
+        flag.raise();
+        ReplyVerdict::Conflict { identity: self.identity.clone(), agent: self.agent, action: self.action }
     }
 }
 
@@ -322,10 +368,12 @@ fn check_reply(
     agent: &str,
 ) -> Result<envelope::OpenReply, String> {
     let open = envelope::open_reply(bytes).map_err(|error| chain(&error))?;
+
     if open.generation != generation {
         return Err("it uses the wrong protocol version".to_owned());
     }
-    if open.reply.request != id {
+    // Calls to several hosts may share one signed request, whose ID is then only a part of `id`.
+    if open.reply.request != request_id(id) {
         return Err("it belongs to another request".to_owned());
     }
     for sender in [&open.reply.sender, &open.transport_sender] {
@@ -336,5 +384,6 @@ fn check_reply(
     if open.reply.agent != agent {
         return Err(format!("it comes from agent `{}`", printable(&open.reply.agent)));
     }
+
     Ok(open)
 }

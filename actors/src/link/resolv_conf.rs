@@ -1,5 +1,7 @@
-//! Reads resolv.conf as Go programs do. Libraries refuse files that the system accepts, such as one without a name server or with
-//! an unusual search domain, so lines and options that mean nothing here are skipped.
+//! Reads resolv.conf as Go programs do. Libraries refuse files that the system accepts, such as one without a
+//! name server or with an unusual search domain, so lines and options that mean nothing here are skipped.
+//!
+//! Choria is written in Go, and `resolver.rs` should find the same brokers as it does.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
@@ -9,11 +11,13 @@ use quartermaster_runtime::file::{SMALL_FILE, read_any_text};
 const PORT: u16 = 53;
 /// Further name servers are ignored.
 const MAX_SERVERS: usize = 3;
+/// The highest value of the option `ndots`.
 const MAX_DOTS: u16 = 15;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ResolvConf {
     pub servers: Vec<SocketAddr>,
+    /// The domains that are appended to a name without a final dot.
     search: Vec<String>,
     /// A name with fewer dots is tried in the search domains first.
     ndots: u16,
@@ -31,40 +35,56 @@ impl ResolvConf {
         Self::parse(&text, &rustix::system::uname().nodename().to_string_lossy())
     }
 
+    /// Without search domains in `text`, the domain of `hostname` is searched.
     pub fn parse(text: &str, hostname: &str) -> Self {
-        let timeout = Duration::from_secs(5);
-        let mut conf =
-            Self { servers: Vec::new(), search: Vec::new(), ndots: 1, timeout, attempts: 2, uses_tcp: false };
+        let mut conf = Self {
+            servers: Vec::new(),
+            search: Vec::new(),
+            ndots: 1,
+            timeout: Duration::from_secs(5),
+            attempts: 2,
+            uses_tcp: false,
+        };
         for line in text.lines() {
-            let mut words = line.split_ascii_whitespace();
-            match words.next() {
-                Some("nameserver") => {
-                    // The DNS library has no way to name the interface after `%`.
-                    let address =
-                        words.next().and_then(|word| word.split('%').next()?.parse::<IpAddr>().ok());
-                    conf.servers.extend(address.map(|address| SocketAddr::new(address, PORT)));
-                }
-                Some("domain") => conf.search = words.take(1).map(str::to_owned).collect(),
-                Some("search") => conf.search = words.map(str::to_owned).collect(),
-                Some("options") => words.for_each(|option| conf.set(option)),
-                _ => {}
-            }
+            conf.read_line(line);
         }
+
         conf.servers.truncate(MAX_SERVERS);
         if conf.servers.is_empty() {
             conf.servers = vec![(Ipv4Addr::LOCALHOST, PORT).into(), (Ipv6Addr::LOCALHOST, PORT).into()];
         }
+
         conf.search.retain(|domain| domain != ".");
-        if conf.search.is_empty() {
-            conf.search.extend(hostname.split_once('.').map(|(_, domain)| domain.to_owned()));
+        if conf.search.is_empty()
+            && let Some((_, domain)) = hostname.split_once('.')
+        {
+            conf.search.push(domain.to_owned());
         }
+
         conf
     }
 
-    fn set(&mut self, option: &str) {
+    fn read_line(&mut self, line: &str) {
+        let mut words = line.split_ascii_whitespace();
+        match words.next() {
+            Some("nameserver") => self.servers.extend(words.next().and_then(parse_name_server)),
+            Some("domain") => self.search = words.take(1).map(str::to_owned).collect(),
+            Some("search") => self.search = words.map(str::to_owned).collect(),
+            Some("options") => {
+                for option in words {
+                    self.set_option(option);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Reads `name` or `name:value`. Only the leading digits of the value count.
+    fn set_option(&mut self, option: &str) {
         let (name, value) = option.split_once(':').unwrap_or((option, ""));
         let digits = value.split(|c: char| !c.is_ascii_digit()).next().unwrap_or_default();
         let number: u16 = digits.parse().unwrap_or_default();
+
         match name {
             "ndots" => self.ndots = number.min(MAX_DOTS),
             "timeout" => self.timeout = Duration::from_secs(number.max(1).into()),
@@ -79,10 +99,25 @@ impl ResolvConf {
         if name.ends_with('.') {
             return vec![name.to_owned()];
         }
+
         let mut names: Vec<String> =
             self.search.iter().map(|domain| format!("{name}.{}.", domain.trim_end_matches('.'))).collect();
-        let place = if name.matches('.').count() >= usize::from(self.ndots) { 0 } else { names.len() };
-        names.insert(place, format!("{name}."));
+
+        let absolute = format!("{name}.");
+        let has_enough_dots = name.matches('.').count() >= usize::from(self.ndots);
+        if has_enough_dots {
+            names.insert(0, absolute);
+        } else {
+            names.push(absolute);
+        }
         names
     }
+}
+
+fn parse_name_server(word: &str) -> Option<SocketAddr> {
+    // The DNS library has no way to name the interface after `%`.
+    let without_interface = word.split('%').next()?;
+    let address: IpAddr = without_interface.parse().ok()?;
+
+    Some(SocketAddr::new(address, PORT))
 }

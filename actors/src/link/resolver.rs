@@ -1,6 +1,8 @@
-//! Looks up SRV and PTR records as Go programs do: each name of the search list, at one name server after the other.
+//! Looks up SRV and PTR records as Go programs do: each name of the search list, at one name server after the
+//! other.
 //!
-//! Addresses are looked up by the C library, which knows neither kind of record.
+//! SRV records name the brokers, and a PTR record gives the name of an address. Addresses themselves are
+//! looked up by the C library instead.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -18,8 +20,8 @@ use hickory_resolver::{NameServerPool, PoolContext, TlsConfig};
 use super::resolv_conf::ResolvConf;
 use super::servers::{SrvError, SrvResolver, SrvTarget};
 
-/// Uses the name servers in `/etc/resolv.conf`. The file is read again for each query, because the network may be
-/// configured after this process starts. Nothing is cached.
+/// Uses the name servers in `/etc/resolv.conf`. The file is read again for each query, because the network
+/// may be configured after this process starts. Nothing is cached.
 #[derive(Debug, Clone, Default)]
 pub struct SystemResolver {
     /// Used instead of the file.
@@ -44,16 +46,20 @@ impl SystemResolver {
     /// The first name of an address.
     pub async fn name_of(&self, address: IpAddr) -> Option<String> {
         let records = self.records(&Name::from(address).to_ascii(), RecordType::PTR).await.ok()?;
-        records
-            .iter()
-            .find_map(|record| if let RData::PTR(name) = record { Some(host(&name.0)) } else { None })
+        records.iter().find_map(|record| match record {
+            RData::PTR(name) => Some(host(&name.0)),
+            _ => None,
+        })
     }
 
-    /// The records of the first name of the search list that has some. Fails if there are none and a question had no answer.
+    /// The records of the first name of the search list that has some. Fails if there are none and a question
+    /// had no answer.
     async fn records(&self, name: &str, kind: RecordType) -> Result<Vec<RData>, String> {
         let conf = self.fixed.clone().unwrap_or_else(ResolvConf::of_system);
+
         let mut result = Ok(Vec::new());
-        for name in conf.names(name).iter().filter_map(|name| Name::from_ascii(name).ok()) {
+        for candidate in conf.names(name) {
+            let Ok(name) = Name::from_ascii(&candidate) else { continue };
             match ask_all(&conf, &name, kind).await {
                 Ok(records) if records.is_empty() => {}
                 Ok(records) => return Ok(records),
@@ -64,20 +70,24 @@ impl SystemResolver {
     }
 }
 
-/// The first answer of a name server.
+/// Asks one name server after the other, and returns the first answer or the last error.
 async fn ask_all(conf: &ResolvConf, name: &Name, kind: RecordType) -> Result<Vec<RData>, String> {
     let mut reason = String::new();
-    for server in (0..conf.attempts).flat_map(|_| &conf.servers) {
-        reason = match tokio::time::timeout(conf.timeout, ask(conf, *server, name, kind)).await {
-            Ok(Ok(records)) => return Ok(records),
-            Ok(Err(error)) => format!("name server {}: {error}", server.ip()),
-            Err(_) => format!("name server {} did not respond in time", server.ip()),
-        };
+    for _ in 0..conf.attempts {
+        for server in &conf.servers {
+            reason = match tokio::time::timeout(conf.timeout, ask(conf, *server, name, kind)).await {
+                Ok(Ok(records)) => return Ok(records),
+                Ok(Err(error)) => format!("name server {}: {error}", server.ip()),
+                Err(_) => format!("name server {} did not respond in time", server.ip()),
+            };
+        }
     }
+
     Err(reason)
 }
 
-/// Uses the layer below hickory's resolver, which loses SRV records behind a CNAME.
+/// Asks one name server. This uses the layer below hickory's resolver, because the resolver loses SRV records
+/// behind a CNAME.
 async fn ask(
     conf: &ResolvConf,
     server: SocketAddr,
@@ -92,17 +102,19 @@ async fn ask(
     for connection in &mut config.connections {
         connection.port = server.port();
     }
+
     let mut options = ResolverOpts::default();
     options.timeout = conf.timeout;
     let context = Arc::new(PoolContext::new(options, TlsConfig::new()?));
     let pool = NameServerPool::from_config([config], context, TokioRuntimeProvider::default());
-    match pool.lookup(Query::query(name.clone(), kind), DnsRequestOptions::default()).first_answer().await {
-        Ok(found) => Ok(found
-            .answers
-            .iter()
-            .filter(|record| record.record_type() == kind)
-            .map(|record| record.data.clone())
-            .collect()),
+
+    let query = Query::query(name.clone(), kind);
+    match pool.lookup(query, DnsRequestOptions::default()).first_answer().await {
+        Ok(found) => {
+            let records = found.answers.iter().filter(|record| record.record_type() == kind);
+            Ok(records.map(|record| record.data.clone()).collect())
+        }
+        // A referral doesn't mean that there are no records, so the next name server has to be asked.
         Err(NetError::Dns(DnsError::NoRecordsFound(NoRecords {
             response_code: ResponseCode::NoError,
             soa: None,
@@ -127,8 +139,12 @@ impl SrvResolver for SystemResolver {
     }
 
     fn own_domain(&self) -> BoxFuture<'static, Option<String>> {
-        let find = self.find_domain;
-        async move { tokio::task::spawn_blocking(find?).await.ok()? }.boxed()
+        let find_domain = self.find_domain;
+        async move {
+            let lookup = tokio::task::spawn_blocking(find_domain?);
+            lookup.await.ok()?
+        }
+        .boxed()
     }
 }
 
@@ -138,7 +154,12 @@ fn host(name: &Name) -> String {
 
 fn target(data: &RData) -> Option<SrvTarget> {
     let RData::SRV(srv) = data else { return None };
+
     // The target `.` means that the service is not available (RFC 2782).
-    let host = Some(host(&srv.target)).filter(|host| !host.is_empty())?;
+    let host = host(&srv.target);
+    if host.is_empty() {
+        return None;
+    }
+
     Some(SrvTarget { host, port: srv.port, priority: srv.priority, weight: srv.weight })
 }

@@ -1,4 +1,7 @@
 //! Finds the brokers to connect to before each connection round: in a list of addresses or in SRV records.
+//!
+//! As in NATS, a *server* here is a broker. The link notes the names that it finds in [`ReservedNames`], so
+//! that no provisioned machine gets a certificate with which it could pose as a broker.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -6,14 +9,19 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use futures::future::BoxFuture;
 
+const DEFAULT_PORT: u16 = 4222;
+/// How many characters of an invalid address its error shows.
+const MAX_QUOTED: usize = 200;
+
 /// Where to find the brokers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Servers {
     List(Vec<ServerAddress>),
-    /// SRV records `<service>.<domain>`. The first service with any records is used. If there are none, or no name
-    /// server responds, this round uses `fallback`.
+    /// SRV records `<service>.<domain>`. The first service with any records is used. If there are none, or no
+    /// name server responds, this round uses `fallback`.
     Srv {
-        /// Without a leading dot. If it is empty, the resolver is asked for the domain of this machine in each round.
+        /// Without a leading dot. If it is empty, the resolver is asked for the domain of this machine in
+        /// each round.
         domain: String,
         /// In order of preference, for example `_mcollective-server._tcp`.
         services: Vec<String>,
@@ -41,14 +49,16 @@ impl ServerAddress {
         Self { host: host.into(), port, tls: false }
     }
 
-    /// Parses `[scheme://]host:port`. The scheme is `nats` (default), `choria` or `tls`, an IPv6 address needs
-    /// brackets, and the default port is 4222.
+    /// Parses `[scheme://]host:port`. The scheme is `nats` (default), `choria` or `tls`, an IPv6 address
+    /// needs brackets, and the default port is 4222.
     pub fn parse(text: &str) -> Result<Self, ServerAddressError> {
-        let fault = |reason| ServerAddressError { text: text.chars().take(200).collect(), reason };
+        let fault = |reason| ServerAddressError { text: quotable(text), reason };
+
         let trimmed = text.trim();
         let with_scheme =
             if trimmed.contains("://") { trimmed.to_owned() } else { format!("nats://{trimmed}") };
         let url = url::Url::parse(&with_scheme).map_err(|_| fault("write it as scheme://host:port"))?;
+
         let tls = match url.scheme() {
             "nats" | "choria" => false,
             "tls" => true,
@@ -60,13 +70,14 @@ impl ServerAddress {
         if !matches!(url.path(), "" | "/") || url.query().is_some() || url.fragment().is_some() {
             return Err(fault("it must end after the port"));
         }
-        match url.host_str() {
-            Some(host) if !host.is_empty() => {
-                let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
-                Ok(Self { host, port: url.port().unwrap_or(4222), tls })
-            }
-            _ => Err(fault("it has no host")),
+
+        let host = url.host_str().unwrap_or_default();
+        if host.is_empty() {
+            return Err(fault("it has no host"));
         }
+
+        let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
+        Ok(Self { host, port: url.port().unwrap_or(DEFAULT_PORT), tls })
     }
 
     /// The host name or IP address; an IPv6 address has no brackets.
@@ -84,10 +95,20 @@ impl ServerAddress {
     }
 }
 
+/// What an error may show of an invalid address. Anything before the last `@` may be a password or token.
+fn quotable(text: &str) -> String {
+    let shown = match text.rsplit_once('@') {
+        Some((_, host)) => format!("[redacted]@{host}"),
+        None => text.to_owned(),
+    };
+    shown.chars().take(MAX_QUOTED).collect()
+}
+
 impl fmt::Display for ServerAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let scheme = if self.tls { "tls" } else { "nats" };
-        if self.host.contains(':') {
+        let is_ipv6 = self.host.contains(':');
+        if is_ipv6 {
             write!(f, "{scheme}://[{}]:{}", self.host, self.port)
         } else {
             write!(f, "{scheme}://{}:{}", self.host, self.port)
@@ -95,8 +116,8 @@ impl fmt::Display for ServerAddress {
     }
 }
 
-/// Names for which no server may get a certificate: those of this provisioner and of all brokers found so far. Clones
-/// share one set.
+/// Names for which no server may get a certificate: those of this provisioner and of all brokers found so
+/// far. Clones share one set.
 #[derive(Debug, Clone, Default)]
 pub struct ReservedNames {
     reserved: Arc<Mutex<BTreeSet<String>>>,
@@ -104,35 +125,44 @@ pub struct ReservedNames {
     allowed: Arc<[String]>,
 }
 
-fn normal(name: &str) -> String {
+fn normalize(name: &str) -> String {
     name.trim_end_matches('.').to_ascii_lowercase()
 }
 
+/// Compares two normalized names. If only one of them has a domain, that is ignored.
+fn is_same_host(left: &str, right: &str) -> bool {
+    match (left.split_once('.'), right.split_once('.')) {
+        (None, Some((host, _))) => host == left,
+        (Some((host, _)), None) => host == right,
+        _ => left == right,
+    }
+}
+
 impl ReservedNames {
-    /// An empty set that will never contain exactly these names.
+    /// An empty set in which these names never count as reserved.
     pub fn except(allowed: &[String]) -> Self {
-        Self { reserved: Arc::default(), allowed: allowed.iter().map(|name| normal(name)).collect() }
+        Self { reserved: Arc::default(), allowed: allowed.iter().map(|name| normalize(name)).collect() }
     }
 
     /// Adds a host name or IP address.
     pub fn add(&self, name: &str) {
-        self.reserved.lock().unwrap_or_else(PoisonError::into_inner).insert(normal(name));
+        self.reserved.lock().unwrap_or_else(PoisonError::into_inner).insert(normalize(name));
     }
 
-    /// Checks whether `name` is reserved, ignoring case. A name without a domain matches its host in every domain,
-    /// because clients may know a broker by either name.
+    /// Checks whether `name` is reserved, ignoring case. A name without a domain matches its host in every
+    /// domain, because clients may know a broker by either name.
     pub fn contains(&self, name: &str) -> bool {
-        let name = normal(name);
+        let name = normalize(name);
+        if self.allowed.contains(&name) {
+            return false;
+        }
+
         let reserved = self.reserved.lock().unwrap_or_else(PoisonError::into_inner);
-        !self.allowed.contains(&name)
-            && reserved.iter().any(|reserved| match (reserved.split_once('.'), name.split_once('.')) {
-                (None, Some((host, _))) => host == reserved,
-                (Some((host, _)), None) => host == name,
-                _ => *reserved == name,
-            })
+        reserved.iter().any(|reserved| is_same_host(reserved, &name))
     }
 }
 
+/// One SRV record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SrvTarget {
     /// Without the trailing dot.
@@ -181,7 +211,7 @@ pub async fn candidates(
     candidates_with(servers, resolver, &random).await
 }
 
-/// Its future can be sent to another thread if `random` can.
+/// Like [`candidates`], but generic, so that its future is `Send` if `random` is `Sync`.
 pub(super) async fn candidates_with(
     servers: &Servers,
     resolver: &dyn SrvResolver,
@@ -191,12 +221,14 @@ pub(super) async fn candidates_with(
         Servers::List(list) => return Candidates { addresses: shuffled(list, random), trouble: None },
         Servers::Srv { domain, services, fallback } => (domain, services, fallback),
     };
+
     let domain = if domain.is_empty() { resolver.own_domain().await } else { Some(domain.clone()) };
     let Some(domain) = domain else {
         let trouble =
             Some("the domain of this machine is unknown, so there are no SRV records for brokers".to_owned());
         return Candidates { addresses: shuffled(fallback, random), trouble };
     };
+
     let mut trouble = format!("domain {domain} has no SRV records for brokers");
     for service in services {
         match resolver.srv(format!("{service}.{domain}")).await {
@@ -205,6 +237,7 @@ pub(super) async fn candidates_with(
             Err(error) => trouble = error.to_string(),
         }
     }
+
     Candidates { addresses: shuffled(fallback, random), trouble: Some(trouble) }
 }
 
@@ -217,24 +250,33 @@ fn shuffled(list: &[ServerAddress], random: &dyn Fn() -> u32) -> Vec<ServerAddre
 /// Sorts by priority, and randomly by weight within one priority, as in RFC 2782.
 fn ordered(mut targets: Vec<SrvTarget>, random: &dyn Fn() -> u32) -> Vec<ServerAddress> {
     targets.sort_by_key(|target| target.priority);
+
     let mut addresses = Vec::with_capacity(targets.len());
     while let Some(priority) = targets.first().map(|target| target.priority) {
-        let same = targets.iter().take_while(|target| target.priority == priority);
-        let total: u64 = same.clone().map(|target| u64::from(target.weight) + 1).sum();
-        let mut draw = u64::from(random()) % total.max(1);
-        let mut chosen = 0;
-        for (index, target) in same.enumerate() {
-            let share = u64::from(target.weight) + 1;
-            if draw < share {
-                chosen = index;
-                break;
-            }
-            draw -= share;
-        }
+        let same_priority = targets.iter().take_while(|target| target.priority == priority);
+        // One is added, so that a target with the weight 0 has a chance too.
+        let weights: Vec<u64> = same_priority.map(|target| u64::from(target.weight) + 1).collect();
+
+        let chosen = weighted_index(&weights, random());
         let target = targets.remove(chosen);
         addresses.push(ServerAddress::new(target.host, target.port));
     }
+
     without_repeats(addresses.into_iter())
+}
+
+/// Picks an index with a probability that is proportional to its weight.
+fn weighted_index(weights: &[u64], random: u32) -> usize {
+    let total: u64 = weights.iter().sum();
+    let mut draw = u64::from(random) % total.max(1);
+
+    for (index, &weight) in weights.iter().enumerate() {
+        if draw < weight {
+            return index;
+        }
+        draw -= weight;
+    }
+    0
 }
 
 fn without_repeats(addresses: impl Iterator<Item = ServerAddress>) -> Vec<ServerAddress> {

@@ -1,4 +1,8 @@
-//! The link's settings. They don't change while it runs and contain no secrets.
+//! The settings of a link, which is one connection to the broker: where it connects, what it subscribes to,
+//! and its timeouts. They don't change while it runs and contain no secrets.
+//!
+//! In Choria, an *agent* is a service on a server that answers remote calls, and a *collective* is a group of
+//! servers whose subjects share a prefix.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +28,8 @@ pub type EventSink = Arc<dyn Fn(Bytes) -> Result<(), SinkFull> + Send + Sync>;
 pub struct EventSubscription {
     /// May contain wildcards.
     pub subject: String,
-    /// Name of the queue in [`LinkEvent::SightingDropped`](super::LinkEvent::SightingDropped).
+    /// Name of the sink's queue in [`LinkEvent::SightingDropped`](super::LinkEvent::SightingDropped), which
+    /// reports that it was full.
     pub stage: &'static str,
     pub sink: EventSink,
 }
@@ -41,11 +46,14 @@ pub struct AgentDeadlines {
 /// The subject prefix for the client library's own inboxes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Inbox {
-    /// Below the reply subject of the remote calls, so one subscription receives all replies. Used for connections that
-    /// make remote calls.
+    /// Below the reply subject of the remote calls, so one subscription receives all replies. Used for
+    /// connections that make remote calls.
     Calls,
     /// The usual `_INBOX.…` prefix of NATS clients. There is no subscription for remote calls.
     Plain,
+    /// Like `Calls`, but the reply subjects have one more token, so links with one login don't hear each
+    /// other.
+    OwnCalls,
 }
 
 /// The setting that causes a failure, and how to fix it.
@@ -63,7 +71,7 @@ pub struct Hint {
 pub struct ConnectFailure {
     /// The error, without the hint.
     pub what: String,
-    /// `None` if the error itself names the file or the cure.
+    /// `None` if the error itself names the file or says what to do.
     pub hint: Option<Hint>,
     /// No broker has answered. Otherwise the login or TLS has failed.
     pub is_unreachable: bool,
@@ -87,6 +95,7 @@ pub struct LinkSettings {
     /// Name of the link in the supervision tree.
     pub position: &'static str,
     pub inbox: Inbox,
+    /// Where to find the brokers.
     pub servers: Servers,
     /// Don't connect to brokers without TLS.
     pub require_tls: bool,
@@ -95,30 +104,35 @@ pub struct LinkSettings {
     pub identity: String,
     /// `provisioning`, or a collective of running servers.
     pub collective: String,
+    /// The version of Choria's protocol.
     pub generation: Generation,
     /// Time to live of a request, in seconds; at least 30 in protocol 1.
     pub ttl: u32,
-    /// A shorter one for requests other than pings.
+    /// A shorter time to live for requests other than pings, in seconds. Servers accept a replayed copy of a
+    /// request for as long as it is valid.
     pub action_ttl: Option<u32>,
     /// Timeout of one attempt to connect to one broker.
     pub connect_timeout: Duration,
-    /// Added to each agent's timeout. Also the maximum duration of a broadcast discovery.
+    /// Added to each agent's timeout. Also the maximum duration of a *discovery*, the broadcast that finds
+    /// servers.
     pub discovery_timeout: Duration,
     /// A broadcast discovery ends if no reply arrives for this long.
     pub discovery_window: Duration,
     pub deadlines: AgentDeadlines,
     /// How long a call waits for the link to reconnect, within its own deadline.
     pub reconnect_grace: Duration,
-    /// How long to wait for replies to open requests after their connection is lost.
+    /// How long to wait for replies to open requests after their connection is lost. They may still arrive
+    /// over the next one.
     pub lost_grace: Duration,
-    /// Time between pings on an idle connection. Two missed pongs end the connection. The interval is short enough to
-    /// notice a suspended broker or a half-open connection before the calls over it time out.
+    /// Time between pings on an idle connection. Two missed pongs end the connection. The interval is short
+    /// enough to notice a suspended broker or a half-open connection before the calls over it time out.
     pub ping_interval: Duration,
     /// Factor for the backoff between connection rounds; 1 except in tests.
     pub backoff_scale: f64,
     /// Maximum number of open requests.
     pub max_pending: usize,
-    /// The link adds the host names of the brokers it finds.
+    /// Names for which no server may get a certificate. The link adds those of the brokers it finds, so that
+    /// no server can pose as one.
     pub reserved_names: ReservedNames,
     pub events: Vec<EventSubscription>,
 }
@@ -153,7 +167,8 @@ impl LinkSettings {
 
     /// The total timeout of a call to `agent`.
     pub fn deadline(&self, agent: &str) -> Duration {
-        let own = if agent == "choria_provision" { self.deadlines.provision } else { self.deadlines.other };
-        own + self.discovery_timeout
+        let agent_timeout =
+            if agent == "choria_provision" { self.deadlines.provision } else { self.deadlines.other };
+        agent_timeout + self.discovery_timeout
     }
 }

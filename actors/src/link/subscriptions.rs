@@ -1,4 +1,8 @@
 //! Streams from the broker that are subscribed again on every new connection.
+//!
+//! The *link*, the actor that keeps us connected, creates a new client for each connection, and subscriptions
+//! end with their client. The streams here hide that from their users: [`listen`] for plain subjects, and
+//! [`watch_rebuilding`] for the keys of a bucket.
 
 use std::future::{pending, ready};
 use std::sync::Arc;
@@ -10,10 +14,10 @@ use futures::stream::{BoxStream, SelectAll, unfold};
 use tokio::sync::watch;
 
 use super::Session;
-use super::bucket::EXPECTED;
+use super::bucket::EXPECTED_SEQUENCE;
 
 /// Wait before subscribing again after an error.
-const AGAIN: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Follows the link across reconnects.
 pub struct ClientWatch {
@@ -21,8 +25,8 @@ pub struct ClientWatch {
 }
 
 impl ClientWatch {
-    /// Waits until the link is connected and returns its client. `None` only if the link has shut down, or with a fake
-    /// broker.
+    /// Waits until the link is connected and returns its client. `None` only if the link has shut down, or
+    /// with a fake broker.
     pub async fn connected(&mut self) -> Option<async_nats::Client> {
         self.session().await?.client()
     }
@@ -45,8 +49,18 @@ impl ClientWatch {
 pub struct ReceivedMessage {
     pub subject: String,
     pub payload: Vec<u8>,
-    /// The expected last sequence number in a compare-and-set write; `None` if the message has no such header.
+    /// The expected last sequence number in a compare-and-set write; `None` if the message has no such
+    /// header.
     pub after: Option<u64>,
+}
+
+impl ReceivedMessage {
+    fn from_nats(message: async_nats::Message) -> Self {
+        let expected = message.headers.as_ref().and_then(|headers| headers.get(EXPECTED_SEQUENCE));
+        let after = expected.and_then(|expected| expected.as_str().parse().ok());
+
+        Self { subject: message.subject.into_string(), payload: message.payload.into(), after }
+    }
 }
 
 /// An item of a [`watch_rebuilding`].
@@ -61,7 +75,8 @@ pub enum KvSeen {
     },
 }
 
-/// Subscribes to these subjects for as long as the stream lives. Messages sent while the link is disconnected are lost.
+/// Subscribes to these subjects for as long as the stream lives. Messages sent while the link is disconnected
+/// are lost.
 pub fn listen(clients: ClientWatch, subjects: Vec<String>) -> BoxStream<'static, ReceivedMessage> {
     let messages = on_every_connection(clients, move |client| {
         let subjects = subjects.clone();
@@ -70,60 +85,70 @@ pub fn listen(clients: ClientWatch, subjects: Vec<String>) -> BoxStream<'static,
             for subject in subjects {
                 all.push(client.subscribe(subject).await?);
             }
-            let messages = all.map(|message| {
-                let expected = message.headers.as_ref().and_then(|headers| headers.get(EXPECTED));
-                let after = expected.and_then(|expected| expected.as_str().parse().ok());
-                Ok(ReceivedMessage {
-                    subject: message.subject.into_string(),
-                    payload: message.payload.into(),
-                    after,
-                })
-            });
+
+            let messages = all.map(|message| Ok(ReceivedMessage::from_nats(message)));
             Ok(messages.boxed())
         }
     });
+
     messages.filter_map(|message| ready(message.ok())).boxed()
 }
 
-/// Watches the latest values of `keys` (wildcards allowed) in `bucket` for as long as the stream lives. The client
-/// library's own watch can end, or report a missed heartbeat and then send nothing more. This function therefore
-/// creates a new watch after any error and on every new connection.
+/// Watches the latest values of `keys` (wildcards allowed) in `bucket` for as long as the stream lives. The
+/// client library's own watch can end, or report a missed heartbeat and then send nothing more. This function
+/// therefore creates a new watch after any error and on every new connection.
 pub fn watch_rebuilding(
     clients: ClientWatch,
     bucket: impl Into<String>,
     keys: impl Into<String>,
 ) -> BoxStream<'static, KvSeen> {
-    let (bucket, keys) = (bucket.into(), keys.into());
+    watch_with_starts(clients, bucket.into(), keys.into()).filter_map(ready).boxed()
+}
+
+/// Like [`watch_rebuilding`], with the item `None` whenever the broker has created a watch.
+pub(crate) fn watch_with_starts(
+    clients: ClientWatch,
+    bucket: String,
+    keys: String,
+) -> BoxStream<'static, Option<KvSeen>> {
     let entries = on_every_connection(clients, move |client| {
-        let (bucket, keys) = (bucket.clone(), keys.clone());
+        let bucket = bucket.clone();
+        let keys = keys.clone();
         async move {
             let store = jetstream::new(client).get_key_value(bucket).await?;
             let watch = store.watch_with_history(keys).await?;
-            Ok(watch.map(|entry| entry.map_err(|error| error.to_string())).boxed())
+
+            let start = futures::stream::iter([Ok(None)]);
+            let entries = watch.map(|entry| entry.map(Some).map_err(|error| error.to_string()));
+            Ok(start.chain(entries).boxed())
         }
     });
-    let seen = |entry| match entry {
-        Ok(entry) => KvSeen::Entry(Box::new(entry)),
-        Err(why) => KvSeen::Rebuilt { why },
+
+    let seen = |entry: Result<Option<kv::Entry>, String>| match entry {
+        Ok(entry) => entry.map(Box::new).map(KvSeen::Entry),
+        Err(why) => Some(KvSeen::Rebuilt { why }),
     };
     entries.map(seen).boxed()
 }
 
+/// A stream whose errors say why it was interrupted.
 pub(super) type Items<T> = BoxStream<'static, Result<T, String>>;
 
-/// Calls `subscribe` on every new connection, and again whenever its stream has ended or failed. The stream contains those errors
-/// and never ends.
+/// Calls `subscribe` on every new connection, and again whenever its stream has ended or failed. The stream
+/// contains those errors and never ends.
 pub(super) fn on_every_connection<T, S, F>(clients: ClientWatch, subscribe: S) -> Items<T>
 where
     T: Send + 'static,
     S: Fn(async_nats::Client) -> F + Send + Sync + 'static,
     F: Future<Output = Result<Items<T>, async_nats::Error>> + Send,
 {
-    unfold((clients, subscribe, None), |(mut clients, subscribe, items)| async move {
-        let subscribed = match items {
+    let state: Resubscriber<T, S> = Resubscriber { clients, subscribe, current: None };
+
+    unfold(state, |mut state| async move {
+        let subscribed = match state.current.take() {
             Some(items) => Ok(items),
-            None => match clients.connected().await {
-                Some(client) => subscribe(client).await.map_err(|error| error.to_string()),
+            None => match state.clients.connected().await {
+                Some(client) => (state.subscribe)(client).await.map_err(|error| error.to_string()),
                 // The link has shut down.
                 None => pending().await,
             },
@@ -131,16 +156,29 @@ where
         let mut items: Items<T> = match subscribed {
             Ok(items) => items,
             Err(why) => {
-                tokio::time::sleep(AGAIN).await;
-                return Some((Err(why), (clients, subscribe, None)));
+                tokio::time::sleep(RETRY_DELAY).await;
+                return Some((Err(why), state));
             }
         };
+
         let item = tokio::select! {
             item = items.next() => item.unwrap_or_else(|| Err("the subscription ended".to_owned())),
-            () = clients.changed() => Err("the connection changed".to_owned()),
+            () = state.clients.changed() => Err("the connection changed".to_owned()),
         };
-        let items = item.is_ok().then_some(items);
-        Some((item, (clients, subscribe, items)))
+
+        // After an error the stream is dropped, so that the next step subscribes again.
+        if item.is_ok() {
+            state.current = Some(items);
+        }
+        Some((item, state))
     })
     .boxed()
+}
+
+/// What [`on_every_connection`] keeps from one item to the next.
+struct Resubscriber<T, S> {
+    clients: ClientWatch,
+    subscribe: S,
+    /// The subscription, for as long as it works.
+    current: Option<Items<T>>,
 }

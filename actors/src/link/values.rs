@@ -1,7 +1,8 @@
 //! A watch on a small bucket that needs a single permission: to create a consumer.
 //!
-//! The client library's watch also publishes replies for flow control and deletes consumers, and stalls without an
-//! error if the broker refuses that. Large buckets need flow control, so they use [`super::watch_rebuilding`].
+//! The client library's watch also publishes replies for flow control and deletes consumers, and stalls
+//! without an error if the broker refuses that. Large buckets need flow control, so they use
+//! [`super::watch_rebuilding`].
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,7 +16,7 @@ use futures::StreamExt as _;
 
 use super::subscriptions::{ClientWatch, Items, on_every_connection};
 
-/// The watch starts again if the broker misses two of these.
+/// Interval of the broker's heartbeats. The watch starts again if two of them are missing.
 const HEARTBEAT: Duration = Duration::from_secs(5);
 /// The broker removes a consumer that has had no subscriber for this long.
 const ABANDONED_AFTER: Duration = Duration::from_secs(30);
@@ -42,6 +43,7 @@ struct ValueWatch {
 }
 
 impl ValueWatch {
+    /// Creates a consumer and returns its values. If that times out, the next call tries the other subject.
     async fn subscribe(self: Arc<Self>, client: Client) -> Result<Items<BucketValue>, async_nats::Error> {
         let prefix = format!("$KV.{}.", self.bucket);
         let is_named = self.names_consumer.load(Ordering::Relaxed);
@@ -58,7 +60,8 @@ impl ValueWatch {
             ..push::Config::default()
         };
 
-        // A broker doesn't answer a request that it refuses. Asking for the stream first tells that from an outage.
+        // A broker doesn't answer a request that it refuses. Asking for the stream first tells that from an
+        // outage.
         let stream = jetstream::new(client).get_stream(format!("KV_{}", self.bucket)).await?;
         let created = stream.create_consumer(config).await;
         let may_be_refused = created.as_ref().is_err_and(|error| error.kind() == ConsumerErrorKind::TimedOut);
@@ -67,7 +70,8 @@ impl ValueWatch {
         }
 
         let messages = created?.messages().await?;
-        let values = messages.zip(futures::stream::iter(1..)).map(move |(message, number)| {
+        let numbered = messages.zip(futures::stream::iter(1..));
+        let values = numbered.map(move |(message, number)| {
             let message = message.map_err(|error| error.to_string())?;
             read_value(&message, number, &prefix)
         });
@@ -75,7 +79,7 @@ impl ValueWatch {
     }
 }
 
-/// `number` counts the messages that have arrived, from 1.
+/// Converts a message of the consumer. `number` counts those that have arrived, from 1, and so reveals a gap.
 fn read_value(message: &jetstream::Message, number: u64, prefix: &str) -> Result<BucketValue, String> {
     let info = message.info().map_err(|error| format!("cannot read the revision of a value: {error}"))?;
     if info.consumer_sequence != number {

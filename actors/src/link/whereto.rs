@@ -1,4 +1,11 @@
-//! Where a list of broker addresses leads, as seen from this machine. It logs in nowhere, and sends nothing.
+//! Finds out whether a list of broker addresses leads to our own brokers, as seen from this machine.
+//!
+//! One broker can have several names and addresses, so the lists are compared in three steps: by name, by
+//! resolved address, and by the ID in the greeting that a broker sends to whoever connects. This logs in
+//! nowhere, and sends nothing to a broker.
+//!
+//! The list is where a server will connect if we send it back to be provisioned again. If that is not one of
+//! our brokers, the server never arrives.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -19,6 +26,7 @@ const MAX_ADDRESSES: usize = 32;
 /// Maximum size of a broker's greeting, in bytes.
 const MAX_GREETING: u64 = 16 << 10;
 
+/// What is found at a list of addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Destination {
     /// One of our brokers, under any name.
@@ -40,6 +48,7 @@ struct Greeting {
     cluster: Option<String>,
 }
 
+/// Where `servers` leads, compared with the brokers in `ours`.
 pub async fn destination(servers: &Servers, ours: &Servers, resolver: &dyn SrvResolver) -> Destination {
     let (their_names, our_names) = tokio::join!(names(servers, resolver), names(ours, resolver));
     if their_names.iter().any(|name| our_names.contains(name)) {
@@ -47,34 +56,42 @@ pub async fn destination(servers: &Servers, ours: &Servers, resolver: &dyn SrvRe
     }
 
     let began = Instant::now();
-    let (theirs, ours) = tokio::join!(addresses(&their_names), addresses(&our_names));
-    if ours.is_empty() {
+    let (their_addresses, our_addresses) = tokio::join!(addresses(&their_names), addresses(&our_names));
+    if our_addresses.is_empty() {
         return Destination::Unclear;
     }
-    if theirs.is_empty() {
-        // The system doesn't say whether a name is unknown or its look-up has failed.
+    if their_addresses.is_empty() {
+        // The system doesn't say whether a name is unknown or its look-up has failed. But look-ups work if
+        // our own addresses have needed one, and none has timed out.
         let has_found_a_name = our_names.iter().all(|(host, _)| host.parse::<IpAddr>().is_err());
         let lookups_work = has_found_a_name && !their_names.is_empty() && began.elapsed() < TIMEOUT;
         let is_gone = lookups_work || name_server_answers(servers, resolver).await;
         return if is_gone { Destination::NoAddress } else { Destination::Unclear };
     }
-    if theirs.iter().any(|address| ours.contains(address)) {
+    if their_addresses.iter().any(|address| our_addresses.contains(address)) {
         return Destination::Ours;
     }
 
-    let (theirs, ours) = tokio::join!(greetings(&theirs), greetings(&ours));
+    let (their_brokers, our_brokers) = tokio::join!(greetings(&their_addresses), greetings(&our_addresses));
+    compare_greetings(&their_brokers, &our_brokers)
+}
+
+fn compare_greetings(found: &[Greeting], ours: &[Greeting]) -> Destination {
     let is_ours = |broker: &Greeting| ours.iter().any(|own| own.server_id == broker.server_id);
-    if theirs.iter().any(is_ours) {
+    let may_share_cluster = found.iter().any(|broker| broker.cluster.is_some());
+
+    if found.iter().any(is_ours) {
         Destination::Ours
-    } else if ours.is_empty() || theirs.iter().any(|broker| broker.cluster.is_some()) {
+    } else if ours.is_empty() || may_share_cluster {
         Destination::Unclear
-    } else if theirs.is_empty() {
+    } else if found.is_empty() {
         Destination::NoAnswer
     } else {
         Destination::OtherBroker
     }
 }
 
+/// Whether DNS answers a question about the first name, even if it has no records.
 async fn name_server_answers(servers: &Servers, resolver: &dyn SrvResolver) -> bool {
     let name = match servers {
         Servers::List(addresses) => addresses.first().map(|address| address.host().to_owned()),
@@ -87,20 +104,24 @@ async fn name_server_answers(servers: &Servers, resolver: &dyn SrvResolver) -> b
     matches!(timeout(TIMEOUT, resolver.srv(name)).await, Ok(Ok(_)))
 }
 
+/// The hosts, in lower case, and their ports.
 async fn names(servers: &Servers, resolver: &dyn SrvResolver) -> Vec<(String, u16)> {
-    let found = timeout(TIMEOUT, candidates_with(servers, resolver, &|| 0)).await;
+    let fixed_order = || 0;
+    let found = timeout(TIMEOUT, candidates_with(servers, resolver, &fixed_order)).await;
     let addresses = found.map(|found| found.addresses).unwrap_or_default();
 
     let name = |address: &ServerAddress| (address.host().to_ascii_lowercase(), address.port());
     addresses.iter().take(MAX_ADDRESSES).map(name).collect()
 }
 
+/// Resolves all names at once, and skips those whose look-up fails or times out.
 async fn addresses(names: &[(String, u16)]) -> Vec<SocketAddr> {
     let lookups: Vec<_> = names.iter().map(|name| timeout(TIMEOUT, lookup_host(name.clone()))).collect();
     let found = join_all(lookups).await.into_iter().filter_map(|found| found.ok()?.ok());
     found.flatten().take(MAX_ADDRESSES).collect()
 }
 
+/// The greetings of the brokers that answer in time.
 async fn greetings(addresses: &[SocketAddr]) -> Vec<Greeting> {
     let connections: Vec<_> = addresses.iter().map(|address| timeout(TIMEOUT, greeting(*address))).collect();
     join_all(connections).await.into_iter().filter_map(|greeting| greeting.ok()?).collect()

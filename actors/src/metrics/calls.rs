@@ -1,4 +1,8 @@
-//! Calls to servers, and runs of the helper.
+//! Metrics and log lines of calls to servers, and of runs of the *helper*, the site's program that decides on
+//! their configuration. Both are steps of a *cycle*, one attempt to provision a server.
+//!
+//! Their durations are recorded twice: in a histogram, and in a summary with the name that it has in the
+//! Choria Provisioner, so that dashboards for that program keep working.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,7 +27,9 @@ impl StepMetrics {
     fn observe(&self, took: Duration, has_failed: bool) {
         self.time.observe(took);
         self.seconds.observe(took.as_secs_f64());
-        self.errors.inc_by(u64::from(has_failed));
+        if has_failed {
+            self.errors.inc();
+        }
     }
 }
 
@@ -39,10 +45,13 @@ impl CallMetrics {
     pub(super) fn new(make: &MetricFactory<'_>) -> prometheus::Result<Self> {
         let help = "Seconds that one try of a step of a cycle took";
         let seconds = make.histogram_family("quartermaster_step_seconds", help, &["step"])?;
+
         let help = "Failed tries of calls to servers";
         let errors = make.counter_family("choria_provisioner_rpc_errors", help, &["rpc"])?;
+
         let help = "Seconds that calls to servers took, one observation for each try";
         let time = make.opts("choria_provisioner_rpc_time", help);
+
         let mut actions = Vec::new();
         for call in CALLS {
             let rpc = format!("{}#{}", call.agent, call.name);
@@ -52,12 +61,14 @@ impl CallMetrics {
                 errors: errors.get_metric_with_label_values(&[rpc])?,
             });
         }
+
         let help = "Seconds that helper runs took, including those that timed out";
         let helper = StepMetrics {
             time: TimeSummary::new(make, &make.opts("choria_provisioner_helper_time", help))?,
             seconds: seconds.get_metric_with_label_values(&["helper"])?,
             errors: make.counter("choria_provisioner_helper_errors", "Failed helper runs")?,
         };
+
         let help = "Seconds that cycles waited for a free helper. If it grows while helper runs stay as fast, raise workers";
         Ok(Self { actions, helper, helper_wait: make.histogram("quartermaster_helper_wait_seconds", help)? })
     }
@@ -67,9 +78,10 @@ impl Recorder {
     /// One attempt of a call to a server has ended; `error` is `None` if the server answered.
     pub fn call_ended(&self, host: &str, agent: &str, action: &str, took: Duration, error: Option<&str>) {
         let mut known = CALLS.iter().zip(&self.metrics.calls.actions);
-        if let Some((_, metrics)) = known.find(|(call, _)| (call.agent, call.name) == (agent, action)) {
+        if let Some((_, metrics)) = known.find(|(call, _)| call.agent == agent && call.name == action) {
             metrics.observe(took, error.is_some());
         }
+
         let took_ms = took.as_millis();
         if let Some(error) = error {
             log_event!(self, warn, host, error; "Calling {agent}#{action} on {host} failed: {error}"; took_ms);
@@ -78,11 +90,12 @@ impl Recorder {
         }
     }
 
-    /// A helper run has ended after the time `took`, which includes the start of the process. Before that, it had
-    /// `waited` in the queue. `error` is `None` if the helper returned a valid reply.
+    /// A helper run has ended after the time `took`, which includes the start of the process. Before that, it
+    /// had `waited` in the queue. `error` is `None` if the helper returned a valid reply.
     pub fn helper_ended(&self, host: &str, took: Duration, waited: Duration, error: Option<&str>) {
         self.metrics.calls.helper.observe(took, error.is_some());
         self.metrics.calls.helper_wait.observe(waited.as_secs_f64());
+
         let took_ms = took.as_millis();
         if let Some(error) = error {
             log_event!(self, error, host, error; "The helper failed: {error}"; took_ms);
@@ -97,7 +110,8 @@ impl Recorder {
     }
 }
 
-/// A summary without quantiles, like those of the Choria Provisioner. The Prometheus library doesn't have this type.
+/// A summary without quantiles, like those of the Choria Provisioner. The Prometheus library doesn't have
+/// this type.
 #[derive(Debug, Clone)]
 struct TimeSummary {
     desc: Desc,
@@ -125,8 +139,10 @@ impl Collector for TimeSummary {
         let mut summary = Summary::default();
         summary.set_sample_count(self.count.load(Ordering::Relaxed));
         summary.set_sample_sum(Duration::from_nanos(self.nanos.load(Ordering::Relaxed)).as_secs_f64());
+
         let mut metric = Metric::from_label(self.desc.const_label_pairs.clone());
         metric.set_summary(summary);
+
         let mut family = MetricFamily::default();
         family.set_name(self.desc.fq_name.clone());
         family.set_help(self.desc.help.clone());

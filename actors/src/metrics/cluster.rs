@@ -1,4 +1,7 @@
-//! The leader election, and the claims of instances that share the work.
+//! Metrics and log lines of a cluster.
+//!
+//! Its instances either elect one leader that does all the work, or share the work. When they share it, an
+//! instance *claims* a server before its *cycle*, the attempt to provision it, so that no other works on it.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -30,8 +33,8 @@ metric_group! {
     }
 }
 
-/// The `choria_election_*` metrics have the same names as those of the Choria Provisioner's election library, and the
-/// labels `election` and `identity` instead of `site`.
+/// The `choria_election_*` metrics have the same names as those of the Choria Provisioner's election library,
+/// and the labels `election` and `identity` instead of `site`.
 #[derive(Debug)]
 pub(super) struct ElectionMetrics {
     campaigns: IntCounterVec,
@@ -48,17 +51,21 @@ impl ElectionMetrics {
         let opts = |name: &str, help: &str| {
             Opts::new(name, help).const_label("election", ELECTION).const_label("identity", identity)
         };
+
         let help = "Attempts to become the leader as a candidate, which is normal on a standby, or to stay it as the leader";
         let campaigns = IntCounterVec::new(opts("choria_election_campaigns", help), &["state"])?;
         for state in ["candidate", "leader"] {
             campaigns.get_metric_with_label_values(&[state])?;
         }
+
         let help = "1 while this instance leads. The sum over a cluster should be 1";
         let leader = IntGauge::with_opts(opts("choria_election_leader", help))?;
         let interval =
             Gauge::with_opts(opts("choria_election_interval_seconds", "Seconds until the next attempt"))?;
+
         let help = "Seconds for which the named instance has led, as seen by this one. Without a known leader, the name is empty and the value 0";
         let leader_age = make.opts("quartermaster_election_leader_age_seconds", help);
+
         Ok(Self {
             campaigns: make.register(campaigns)?,
             leader: make.register(leader)?,
@@ -71,9 +78,14 @@ impl ElectionMetrics {
     /// Updates the gauge with the current leader. Called before the metrics are rendered.
     pub(super) fn update_leader_age(&self) {
         let leader = self.last_leader.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let leader = leader.filter(|leader| Instant::now() < leader.until);
-        let (name, age) =
-            leader.map_or((String::new(), 0.0), |leader| (leader.name, leader.since.elapsed().as_secs_f64()));
+        let (name, age) = match leader {
+            Some(leader) if Instant::now() < leader.until => {
+                (leader.name, leader.since.elapsed().as_secs_f64())
+            }
+            _ => (String::new(), 0.0),
+        };
+
+        // Remove the series of an earlier leader.
         self.leader_age.reset();
         self.leader_age.with_label_values(&[name]).set(age);
     }
@@ -99,15 +111,16 @@ impl Recorder {
         log_event!(self, warn, host; "Lost the claim on this host; its cycle ends at the next safe point");
     }
 
-    /// Updates the number of claimed servers, of servers left to other instances, and of running instances including this
-    /// one. Not logged.
+    /// Updates the number of claimed servers, of servers left to other instances, and of running instances
+    /// including this one. Not logged.
     pub(crate) fn claims_counted(&self, held: usize, elsewhere: usize, members: usize) {
         set(&self.metrics.claims.held, held);
         set(&self.metrics.claims.elsewhere, elsewhere);
         set(&self.metrics.claims.members, members);
     }
 
-    /// This instance tries to win the election, or to stay the leader. Not logged, because leaders do this twice a second.
+    /// This instance tries to win the election, or to stay the leader. Not logged, because leaders do this
+    /// twice a second.
     pub fn campaigned(&self, leading: bool) {
         if let Some(election) = &self.metrics.election {
             let state = if leading { "leader" } else { "candidate" };
@@ -144,13 +157,14 @@ impl Recorder {
         log_event!(self, info, "election"; "Leadership was handed over");
     }
 
-    /// A renewal by the leader was heard, which has led `since` and will lead `until` then unless it renews again. This
-    /// happens twice a second, so only a new leader is logged.
+    /// A renewal by the leader was heard, which has led `since` and will lead `until` then unless it renews
+    /// again. This happens twice a second, so only a new leader is logged.
     pub(crate) fn leader_heard(&self, leader: &str, is_new: bool, since: Instant, until: Instant) {
         if let Some(election) = &self.metrics.election {
             let leader = Leader { name: escape_bounded(leader, MAX_NAME), since, until };
             *election.last_leader.lock().unwrap_or_else(PoisonError::into_inner) = Some(leader);
         }
+
         if is_new {
             log_event!(self, info, "election"; "Another instance is the leader"; leader = name(leader));
         }

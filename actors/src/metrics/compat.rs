@@ -1,10 +1,13 @@
-//! Labels and label values of the first release.
+//! Labels and label values of the first release. They are still exported, so that its dashboards and alerts
+//! find their series.
 
-/// The label `stage` of dropped servers also has this name. Both are on the same series, so that sums count nothing twice.
+/// The earlier name of the label `stage`, which says which full queue has dropped a discovered server. Both
+/// are on the same series, so that sums count nothing twice.
 pub(super) const STAGE_LABEL: &str = "lane";
 
 /// Values of `stage` whose series stay at 0.
 pub(super) const STAGES: [&str; 1] = ["other"];
 
-/// Causes of ended cycles whose series stay at 0. What was `take_back` is counted as `undo`, and only there.
+/// Values of `cause`, which says how an attempt to provision a server ended, whose series stay at 0. What was
+/// `take_back` is counted as `undo`, and only there.
 pub(super) const CAUSES: [&str; 2] = ["take_back", "other"];

@@ -1,4 +1,5 @@
-//! Events of this instance: discovery, its broker connection, the journal, pauses, and the ends of actors.
+//! Metrics and log lines of this instance: discoveries (the broadcasts that find waiting servers), its broker
+//! connection, the journal (its state on disk), pauses, and the ends of actors.
 
 use std::time::Duration;
 
@@ -8,8 +9,8 @@ use quartermaster_runtime::supervise::ExitCause;
 use super::{MetricFactory, Recorder, compat, log_event, metric_group, name, text};
 use crate::model::LinkEvent;
 
-/// Values of the label `actor`: the modules with actors, and the separate connection and vault of the control service.
-/// Providers share one value, and any other actor is counted as the last one.
+/// Values of the label `actor`: the modules with actors, and the separate connection and vault of the control
+/// service. Providers share one value, and any other actor is counted as the last one.
 const ACTORS: [&str; 20] = [
     "claim",
     "control",
@@ -98,9 +99,10 @@ impl Recorder {
         log_event!(self, warn, "hosts", error; "Ignoring a lifecycle event: {error}");
     }
 
-    /// A discovered server was dropped, because this queue was full: `discovery`, `events` or `queue`. The next
-    /// discovery finds it again.
+    /// A discovered server was dropped, because this queue was full: `discovery`, `events` or `queue`. The
+    /// next discovery finds it again.
     pub fn sighting_dropped(&self, stage: &'static str) {
+        // The second label is the earlier name of `stage`, which old dashboards use.
         self.metrics.instance.dropped_sightings.with_label_values(&[stage; 2]).inc();
         log_event!(self, warn, "hosts"; "Dropped a discovered host: the {stage} queue is full");
     }
@@ -143,10 +145,7 @@ impl Recorder {
 
     /// An actor has ended, and its owner has decided what to do.
     pub fn actor_ended(&self, part: &str, cause: ExitCause, decision: &str) {
-        let label =
-            ["provider", "fleet_link"].into_iter().find(|kind| part.starts_with(kind)).unwrap_or(part);
-        let label = ACTORS.into_iter().find(|known| *known == label).unwrap_or("other");
-        self.metrics.instance.actor_endings.with_label_values(&[label, cause.name()]).inc();
+        self.metrics.instance.actor_endings.with_label_values(&[actor_label(part), cause.name()]).inc();
         log_event!(self, error, "provisioner", decision; "The {part} actor ended: {decision}";
             actor = part, cause = cause.name());
     }
@@ -166,5 +165,16 @@ impl Recorder {
     /// Whether the journal is saved on disk, or only in memory. Not logged.
     pub(crate) fn journal_durable(&self, durable: bool) {
         self.metrics.instance.journal_durable.set(i64::from(durable));
+    }
+}
+
+/// Maps an actor's name to one of [`ACTORS`], so that the number of series is fixed.
+fn actor_label(part: &str) -> &'static str {
+    if part.starts_with("provider") {
+        "provider"
+    } else if part.starts_with("fleet_link") {
+        "fleet_link"
+    } else {
+        ACTORS.into_iter().find(|known| *known == part).unwrap_or("other")
     }
 }

@@ -1,4 +1,5 @@
-//! The actor that renders the metrics on its own thread, so that scrapes don't delay anything else, and its handle.
+//! The actor that renders the metrics on its own thread, so that scrapes don't delay anything else, and its
+//! handle.
 
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ const MAILBOX: usize = 64;
 #[derive(Debug)]
 pub struct MetricsKeeper {
     recorder: Recorder,
+    /// Dropped with the actor, which tells its supervisor that it has ended.
     _notice: ExitNotice,
 }
 
@@ -53,7 +55,8 @@ struct RenderMetrics;
 const MAX_RENDERINGS: usize = 8;
 /// Timeout for rendering.
 const RENDER_DEADLINE: Duration = Duration::from_secs(5);
-/// How long to wait while the actor is starting, so that a scrape at this time doesn't leave a gap in the graphs.
+/// How long to wait while the actor is starting, so that a scrape at this time doesn't leave a gap in the
+/// graphs.
 const START_DEADLINE: Duration = Duration::from_secs(2);
 
 #[derive(Debug, thiserror::Error)]
@@ -69,6 +72,7 @@ pub enum RenderError {
 /// A handle to the metrics actor. Stays valid when it is restarted.
 #[derive(Debug, Clone)]
 pub struct MetricsHandle {
+    /// Holds the address of the actor that is running now.
     slot: Slot<MetricsKeeper>,
 }
 

@@ -1,8 +1,9 @@
 //! Logs and counts events.
 //!
-//! A [`Recorder`] can be cloned and used anywhere. It has one method for each event, which writes the log line and
-//! updates the metrics. The methods are in the file of their subject, such as `servers.rs`. The metrics are atomics, so
-//! recording never blocks, and nothing is lost when an actor restarts. The [`MetricsKeeper`] only renders them.
+//! A [`Recorder`] can be cloned and used anywhere. It has one method for each event, which writes the log
+//! line and updates the metrics. The methods are in the file of their subject, such as `servers.rs`. The
+//! metrics are atomics, so recording never blocks, and nothing is lost when an actor restarts. The
+//! [`MetricsKeeper`] only renders them.
 
 mod admission;
 mod calls;
@@ -40,14 +41,16 @@ use crate::model::{Counts, RolloutView};
 const MAX_NAME: usize = 255;
 /// Maximum length of errors and other external text in the log, in characters.
 const MAX_TEXT: usize = 1000;
-/// Upper bounds of the histogram buckets, in seconds: calls take milliseconds, helpers seconds, queues minutes.
+/// Upper bounds of the histogram buckets, in seconds: calls take milliseconds, helpers seconds, queues
+/// minutes.
 const SECONDS: [f64; 17] = [
     0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 120.0, 600.0,
 ];
 
-/// Writes an event to the log, with its component, its message and further fields. The component is a literal, or the name
-/// of the server that the event is about, as in the Choria Provisioner. Messages that it also writes have exactly the same
-/// text. The listed variables are escaped and truncated first, because they may come from other systems.
+/// Writes an event to the log, with its component, its message and further fields. The component is a
+/// literal, or the name of the server that the event is about, as in the Choria Provisioner. Messages that it
+/// also writes have exactly the same text. The listed variables are escaped and truncated first, because they
+/// may come from other systems.
 macro_rules! log_event {
     ($recorder:expr, $level:ident, $component:literal $(, $text:ident)*; $message:literal $(; $($fields:tt)+)?) => {{
         $(let $text = text($text);)*
@@ -63,8 +66,8 @@ macro_rules! log_event {
 }
 use log_event;
 
-/// Defines a struct of metrics, and `new`, which creates them. Each field has the metric's help text as its comment, its
-/// type, and a call of a method of [`MetricFactory`] without the help text.
+/// Defines a struct of metrics, and `new`, which creates them. Each field has the metric's help text as its
+/// comment, its type, and a call of a method of [`MetricFactory`] without the help text.
 macro_rules! metric_group {
     ($(#[$attribute:meta])* $group:ident {
         $($(#[doc = $help:literal])+ $field:ident: $type:ty = $create:ident($name:literal $(, $argument:expr)*),)+
@@ -94,16 +97,17 @@ pub enum MetricsError {
 /// The messages of the logged events, in order. Only tests keep them.
 pub type EventLog = Arc<Mutex<Vec<String>>>;
 
-/// Logs and counts events. Cheap to clone; never blocks and never fails. Texts from other systems may be passed as they
-/// are: they are escaped and truncated before they are logged. Names of servers are logged, but never used as labels.
+/// Logs and counts events. Cheap to clone; never blocks and never fails. Texts from other systems may be
+/// passed as they are: they are escaped and truncated before they are logged. Names of servers are logged,
+/// but never used as labels.
 #[derive(Debug, Clone)]
 pub struct Recorder {
     metrics: Arc<Metrics>,
     log: Option<EventLog>,
 }
 
-/// All metrics. Those that the Choria Provisioner also has keep their names, labels and types; others start with
-/// `quartermaster_`. All series with known labels exist from the start.
+/// All metrics. Those that the Choria Provisioner also has keep their names, labels and types; others start
+/// with `quartermaster_`. All series with known labels exist from the start.
 #[derive(Debug)]
 struct Metrics {
     registry: Registry,
@@ -111,7 +115,7 @@ struct Metrics {
     rollout: RolloutMetrics,
     admission: AdmissionMetrics,
     calls: CallMetrics,
-    /// Provider steps by result.
+    /// Changes to other systems, such as DNS, by result. External programs, the *providers*, make them.
     steps: IntCounterVec,
     instance: InstanceMetrics,
     claims: ClaimMetrics,
@@ -125,7 +129,8 @@ impl Recorder {
         Ok(Self { metrics: Arc::new(Metrics::new(site, None)?), log: None })
     }
 
-    /// Like [`Recorder::new`], with the metrics of a leader election in which this instance takes part as `identity`.
+    /// Like [`Recorder::new`], with the metrics of a leader election in which this instance takes part as
+    /// `identity`.
     pub fn in_election(site: &str, identity: &str) -> Result<Self, MetricsError> {
         Ok(Self { metrics: Arc::new(Metrics::new(site, Some(identity))?), log: None })
     }
@@ -137,17 +142,20 @@ impl Recorder {
         Ok((Self { log: Some(Arc::clone(&log)), ..Self::new("test")? }, log))
     }
 
+    /// Adds a message to the [`EventLog`], if there is one.
     fn keep(&self, message: impl FnOnce() -> String) {
         if let Some(log) = &self.log {
             log.lock().unwrap_or_else(PoisonError::into_inner).push(message());
         }
     }
 
-    /// Creates the metrics of a provider and returns the function that records its events. Fails if the name can't be
-    /// used as a label value.
+    /// Creates the metrics of a provider and returns the function that records its events. Fails if the name
+    /// can't be used as a label value.
     pub fn provider_sink(&self, name: &str) -> Result<ProviderSink, MetricsError> {
         self.metrics.providers.create_series(name)?;
-        let (metrics, name) = (Arc::clone(&self.metrics), name.to_owned());
+
+        let metrics = Arc::clone(&self.metrics);
+        let name = name.to_owned();
         Ok(Arc::new(move |event: ProviderEvent| {
             metrics.providers.update(&name, &event);
             event.log(&name);
@@ -159,6 +167,7 @@ impl Recorder {
         if let Some(election) = &self.metrics.election {
             election.update_leader_age();
         }
+
         let mut text = Vec::with_capacity(32 * 1024);
         let metrics = self.metrics.registry.gather();
         TextEncoder::new().encode(&metrics, &mut text).map_err(MetricsError::Render)?;
@@ -172,12 +181,14 @@ impl Metrics {
         let registry = Registry::new();
         let make = MetricFactory { registry: &registry, site };
         process::register(&registry)?;
+
+        // Counting an empty fleet creates the series of all states and reasons.
         let servers = ServerMetrics::new(&make)?;
-        // Creates the series of all states.
         servers.count(Counts::default());
         let rollout = RolloutMetrics::new(&make)?;
         rollout.count(&RolloutView::default(), None, 0);
         rollout.count_outlook(&crate::model::FleetOutlook::default());
+
         Ok(Self {
             servers,
             rollout,

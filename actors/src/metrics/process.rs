@@ -1,10 +1,16 @@
-//! Metrics of the build and the standard `process_*` metrics. Unlike those of the Prometheus library, the CPU time has fractions of seconds.
+//! Metrics of the build and the standard `process_*` metrics. Unlike those of the Prometheus library, the CPU
+//! time has fractions of seconds.
 
 use prometheus::core::{Collector, Desc, Describer as _};
 use prometheus::{Counter, Gauge, Opts, Registry};
 
 /// The kernel reports CPU and start times to user space in units of 1/100 s on every architecture.
 const TICKS_PER_SECOND: f64 = 100.0;
+
+// The numbers of fields in `/proc/self/stat`, as in proc(5).
+const USER_TIME_FIELD: usize = 14;
+const SYSTEM_TIME_FIELD: usize = 15;
+const START_TIME_FIELD: usize = 22;
 
 /// Registers the metrics of the process and the build.
 pub(super) fn register(registry: &Registry) -> prometheus::Result<()> {
@@ -14,6 +20,7 @@ pub(super) fn register(registry: &Registry) -> prometheus::Result<()> {
     );
     let build = Gauge::with_opts(build.const_label("version", env!("CARGO_PKG_VERSION")))?;
     build.set(1.0);
+
     registry.register(Box::new(build))?;
     registry.register(Box::new(ProcessCollector::new()?))
 }
@@ -68,6 +75,7 @@ impl Collector for ProcessCollector {
                 Some(gauge.collect())
             }
         };
+
         METRICS.iter().filter_map(family).flatten().collect()
     }
 }
@@ -78,16 +86,19 @@ fn read(path: &str) -> Option<String> {
 
 fn cpu_seconds() -> Option<f64> {
     let stat = read("/proc/self/stat")?;
-    Some((stat_field(&stat, 14)? + stat_field(&stat, 15)?) / TICKS_PER_SECOND)
+    let ticks = stat_field(&stat, USER_TIME_FIELD)? + stat_field(&stat, SYSTEM_TIME_FIELD)?;
+    Some(ticks / TICKS_PER_SECOND)
 }
 
 fn start_time() -> Option<f64> {
-    let started = stat_field(&read("/proc/self/stat")?, 22)? / TICKS_PER_SECOND;
-    Some(status_field(&read("/proc/stat")?, "btime")? + started)
+    let after_boot = stat_field(&read("/proc/self/stat")?, START_TIME_FIELD)? / TICKS_PER_SECOND;
+    let boot_time = status_field(&read("/proc/stat")?, "btime")?;
+    Some(boot_time + after_boot)
 }
 
 fn status_bytes(name: &str) -> Option<f64> {
-    Some(status_field(&read("/proc/self/status")?, name)? * 1024.0)
+    let kibibytes = status_field(&read("/proc/self/status")?, name)?;
+    Some(kibibytes * 1024.0)
 }
 
 fn open_files() -> Option<f64> {
@@ -100,8 +111,8 @@ fn max_files() -> Option<f64> {
     status_field(&read("/proc/self/limits")?, "Max open files")
 }
 
-/// A field of `/proc/self/stat` by its number in proc(5). The program name may contain spaces and parentheses, so the fields are
-/// counted from the last parenthesis, which is followed by field 3.
+/// A field of `/proc/self/stat` by its number in proc(5). The program name may contain spaces and
+/// parentheses, so the fields are counted from the last parenthesis, which is followed by field 3.
 fn stat_field(stat: &str, number: usize) -> Option<f64> {
     let (_, rest) = stat.rsplit_once(')')?;
     rest.split_ascii_whitespace().nth(number.checked_sub(3)?)?.parse().ok()

@@ -1,5 +1,9 @@
-//! Events of providers and of a server's provider steps. The series are created for each provider in the configuration.
-//! Their number is limited by the configuration and the actions in the schemas.
+//! Events of providers and of a server's provider steps. The series are created for each provider in the
+//! configuration. Their number is limited by the configuration and the actions in the schemas.
+//!
+//! A *provider* is a program that acts on another system, such as DNS. A *step* is a call to it while a
+//! server is provisioned, and is undone if that fails. A server's *ledger* has the state of its steps, and
+//! each `LedgerRecord` is one change of it.
 
 use prometheus::{HistogramVec, IntCounterVec, IntGaugeVec};
 use quartermaster_providers::provider::ProviderEvent;
@@ -54,12 +58,12 @@ impl ProviderMetrics {
         for counters in [&self.failures, &self.late, &self.bad_frames, &self.unlogged] {
             counters.get_metric_with_label_values(&[name])?;
         }
-        for (counters, values) in
-            [(&self.restarts, ["crashed", "replaced"]), (&self.bytes, ["read", "written"])]
-        {
-            for value in values {
-                counters.get_metric_with_label_values(&[name, value])?;
-            }
+
+        for why in ["crashed", "replaced"] {
+            self.restarts.get_metric_with_label_values(&[name, why])?;
+        }
+        for direction in ["read", "written"] {
+            self.bytes.get_metric_with_label_values(&[name, direction])?;
         }
         Ok(())
     }
@@ -109,6 +113,7 @@ impl Recorder {
         let entry = ledger.entry(step);
         let provider = entry.map_or("", |entry| entry.provider.as_str());
         let action = entry.map_or("", |entry| entry.action.as_str());
+
         let result = match record {
             LedgerRecord::Ok { ms, undo, .. } => {
                 if undo.as_ref().is_some_and(Vec::is_empty) {
@@ -120,7 +125,9 @@ impl Recorder {
                 "done"
             }
             LedgerRecord::Failed { error, clean, undo, .. } => {
-                if *clean || undo.as_ref().is_some_and(|undo| !undo.is_empty()) {
+                // A `clean` failure has certainly had no effect.
+                let can_be_undone = undo.as_ref().is_some_and(|undo| !undo.is_empty());
+                if *clean || can_be_undone {
                     log_event!(self, warn, host, error; "Step {step} failed: {error}"; step, provider);
                 } else {
                     log_event!(self, warn, host, error; "Step {step} failed and may be partly done: {error}";
@@ -155,10 +162,12 @@ impl Recorder {
             | LedgerRecord::UndoSent { .. }
             | LedgerRecord::NotSent { .. } => return,
         };
+
         self.metrics.steps.with_label_values(&[result]).inc();
     }
 
-    /// Provider steps could not be undone. `asks_operator`: an operator has to check them; otherwise the undo is retried.
+    /// Provider steps could not be undone. `asks_operator`: an operator has to check them; otherwise the undo
+    /// is retried.
     pub(crate) fn step_left(&self, host: &str, what: &str, asks_operator: bool) {
         if asks_operator {
             self.metrics.steps.with_label_values(&["unknown"]).inc();
@@ -169,7 +178,8 @@ impl Recorder {
         }
     }
 
-    /// Provider steps will never be undone, because their server was forgotten or claimed by another instance.
+    /// Provider steps will never be undone, because their server was forgotten or claimed by another
+    /// instance.
     pub(crate) fn step_given_up(&self, host: &str, what: &str) {
         self.metrics.steps.with_label_values(&["given_up"]).inc();
         log_event!(self, warn, host, what; "Not undoing the steps of {host}, which was forgotten or claimed by another instance: {what}");

@@ -1,9 +1,15 @@
-//! Events of staged provisioning and renewal.
+//! Metrics and log lines of staging and renewal.
+//!
+//! *Staging* limits how many servers may be configured but not yet confirmed as running. *Renewal* calls
+//! running servers back into provisioning mode before their credentials expire. The *outlook* predicts what
+//! such a call would do to each server.
 
 use prometheus::{GaugeVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec};
 
 use super::{MetricFactory, Recorder, log_event, metric_group, name, set, text};
-use crate::model::{EXPIRY_DAYS, FleetOutlook, PausedBy, RehearsalReason, RenewalResult, RolloutView};
+use crate::model::{
+    EXPIRY_DAYS, FleetOutlook, PausedBy, RehearsalReason, RenewalResult, RolloutView, VAULT_TOKEN,
+};
 
 metric_group! {
     RolloutMetrics {
@@ -64,22 +70,33 @@ impl RolloutMetrics {
         set(&self.stranded, credentials.stranded);
         set(&self.expiry_unknown, credentials.expiry_unknown + credentials.token_unknown);
         self.renewal_held.set(view.renewal_held.is_some().into());
-        let is_automatic = pause.is_some_and(|pause| pause.automatic);
-        for (cause, is_paused) in [("staging", is_automatic), ("operator", pause.is_some() && !is_automatic)]
-        {
-            self.paused.with_label_values(&[cause]).set(is_paused.into());
-        }
+
+        let by_staging = pause.is_some_and(|pause| pause.automatic);
+        let by_operator = pause.is_some_and(|pause| !pause.automatic);
+        self.paused.with_label_values(&["staging"]).set(by_staging.into());
+        self.paused.with_label_values(&["operator"]).set(by_operator.into());
+
         for (index, days) in EXPIRY_DAYS.iter().enumerate() {
             let count = credentials.expiring.get(index).copied().unwrap_or(0);
             set(&self.expiring.with_label_values(&[format!("{days}d")]), count);
         }
-        let logins = credentials.logins.iter().map(|login| (login.key.as_str(), Some(login.expires)));
-        for (what, expires) in
-            logins.chain([("signer", credentials.signer_expires), ("ca", credentials.ca_expires)])
-        {
-            let left = expires.and_then(|expires| i32::try_from(expires.saturating_sub(now)).ok());
-            self.issuer_expires.with_label_values(&[what]).set(left.map_or(f64::INFINITY, f64::from));
+
+        if credentials.logins.iter().all(|login| login.key != VAULT_TOKEN) {
+            // Our token for HashiCorp Vault is only listed if renewal can't keep it alive. After such a token
+            // was replaced, its series has to go. Otherwise there is nothing to remove.
+            let _ = self.issuer_expires.remove_label_values(&[VAULT_TOKEN]);
         }
+        for login in &credentials.logins {
+            self.set_issuer_expiry(login.key.as_str(), Some(login.expires), now);
+        }
+        self.set_issuer_expiry("signer", credentials.signer_expires, now);
+        self.set_issuer_expiry("ca", credentials.ca_expires, now);
+    }
+
+    /// Both times are in Unix seconds.
+    fn set_issuer_expiry(&self, what: &str, expires: Option<i64>, now: i64) {
+        let left = expires.and_then(|expires| i32::try_from(expires.saturating_sub(now)).ok());
+        self.issuer_expires.with_label_values(&[what]).set(left.map_or(f64::INFINITY, f64::from));
     }
 }
 
@@ -101,7 +118,8 @@ impl Recorder {
         log_event!(self, error, "staging", reason; "Pausing, because {reason}");
     }
 
-    /// JetStream can't be used for this reason, or works again.
+    /// JetStream, in which a cluster counts its unconfirmed servers, can't be used for this reason, or works
+    /// again.
     pub(crate) fn governor_changed(&self, error: Option<&str>) {
         if let Some(error) = error {
             log_event!(self, warn, "staging", error; "No server is configured until JetStream can be used: {error}");
@@ -144,7 +162,8 @@ impl Recorder {
         }
     }
 
-    /// The first server whose provisioning.jwt is unknown has not returned, so `others` of them are not called back.
+    /// A server needs a valid provisioning.jwt to log in when it is called back. The first one for which that
+    /// file is unknown has not returned, so `others` of them are not called back.
     pub(crate) fn probe_lost(&self, host: &str, others: usize) {
         log_event!(self, error, host;
             "{host} did not return; check its provisioning.jwt. Other servers whose provisioning.jwt is unknown are not called back"; others);
@@ -155,6 +174,8 @@ impl Recorder {
         log_event!(self, warn, host; "{host} is in provisioning mode again, although it was not called back");
     }
 
+    /// A server that could not log in, because of its configuration or expired credentials, has returned to
+    /// provisioning mode.
     pub(crate) fn host_rescued(&self, host: &str, cause: &str, reason: &str) {
         self.metrics.rollout.rescues.with_label_values(&[cause]).inc();
         log_event!(self, warn, host, reason; "{host} is back in provisioning mode: {reason}");

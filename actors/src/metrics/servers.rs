@@ -1,4 +1,9 @@
-//! Events of servers: how they are found, how their cycles end, and whether they come up afterwards.
+//! Metrics and log lines of servers: how they are found, how their cycles (attempts to provision them) end,
+//! and whether they come up afterwards.
+//!
+//! A *discovery* is the broadcast that finds waiting servers. The *helper* is the site's program that decides
+//! whether one is configured, updated, shut down, or *deferred* until later. Metrics named
+//! `choria_provisioner_*` exist in the Choria Provisioner too, whose dashboards should keep working.
 
 use std::time::Duration;
 
@@ -37,7 +42,7 @@ metric_group! {
             ["cause"],
             CycleOutcome::labels().chain(compat::CAUSES).map(|label| [label])
         ),
-        /// Seconds from the end of a cycle until the server came up in normal mode
+        /// Seconds from the start of a cycle until the server came up in normal mode
         confirm_seconds: Histogram = histogram("quartermaster_confirm_seconds"),
         /// Servers that came up in normal mode after their restart
         confirmed: IntCounter = counter("quartermaster_hosts_confirmed_total"),
@@ -53,6 +58,7 @@ impl ServerMetrics {
         set(&self.waiting_nodes, counts.waiting + counts.provisioning + counts.retrying);
         set(&self.work_queue_entries, counts.waiting);
         set(&self.busy_workers, counts.provisioning);
+
         for state in HostState::ALL {
             set(&self.by_state.with_label_values(&[state.name()]), counts.of(state));
         }
@@ -95,8 +101,11 @@ impl Recorder {
     ) {
         let metrics = &self.metrics.servers;
         let took_ms = took.as_millis();
-        let retry_in =
-            retry_in.map_or_else(|| "never".to_owned(), |after| format!("{:.1} s", after.as_secs_f64()));
+        let retry_in = match retry_in {
+            Some(after) => format!("{:.1} s", after.as_secs_f64()),
+            None => "never".to_owned(),
+        };
+
         match outcome {
             CycleOutcome::Provisioned => {
                 metrics.provisioned.inc();
@@ -120,6 +129,7 @@ impl Recorder {
                 log_event!(self, warn, host, message; "The helper deferred {host}: {message}";
                     cause = "deferred", retry_in);
             }
+            // The machine is not allowed to have this name, for example until an operator accepts it.
             CycleOutcome::Pending(PendingMachine { reason, .. }) => {
                 log_event!(self, warn, host, reason; "{host} is pending: {reason}"; cause = "pending", retry_in);
             }
@@ -128,12 +138,15 @@ impl Recorder {
             }
             CycleOutcome::Failed(error) => {
                 metrics.provision_errors.inc();
-                let (cause, error) = (error.cause(), &error.message());
+                let cause = error.cause();
+                let error = &error.message();
                 log_event!(self, error, host, error; "Could not provision {host}: {error}"; cause, attempt, retry_in);
             }
-            // These cycles did not try to provision the server.
+            // These cycles did not try to provision the server: another instance has it, or they only undid
+            // what an earlier cycle had changed in other systems.
             CycleOutcome::Elsewhere | CycleOutcome::Undone => return,
         }
+
         metrics.cycle_ends.with_label_values(&[outcome.label()]).inc();
     }
 
@@ -144,8 +157,8 @@ impl Recorder {
         log_event!(self, info, host; "Confirmed {host} as a server after its restart"; took_ms = took.as_millis());
     }
 
-    /// A server was not seen in time after its restart. `others_seen`: other servers were. If not, this instance may lack
-    /// the permission to see running servers.
+    /// A server was not seen in time after its restart. `others_seen`: other servers were. If not, this
+    /// instance may lack the permission to see running servers.
     pub fn host_unconfirmed(&self, host: &str, others_seen: bool) {
         self.metrics.servers.unconfirmed.inc();
         if others_seen {

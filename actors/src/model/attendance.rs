@@ -1,4 +1,7 @@
-//! Which instances have taken part in a cluster, and have stopped doing so.
+//! Notices when another instance of a cluster falls silent.
+//!
+//! An instance that is heard gets a deadline for the next time. After that deadline it counts as missing,
+//! until it is heard again or a day has passed.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -8,6 +11,7 @@ use tokio::time::Instant;
 
 /// No configuration lists the instances, so one that stays away for this long counts as retired.
 const MISSED_FOR: Duration = Duration::from_hours(24);
+/// Beyond this number, the instance with the earliest deadline is forgotten.
 const MAX_INSTANCES: usize = 64;
 
 /// For each other instance, when it has to be heard again.
@@ -19,9 +23,10 @@ impl Attendance {
         let mut deadlines = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         deadlines.insert(name.to_owned(), deadline);
 
-        if deadlines.len() > MAX_INSTANCES {
-            let oldest = deadlines.values().min().copied();
-            deadlines.retain(|_, deadline| Some(*deadline) != oldest);
+        if deadlines.len() > MAX_INSTANCES
+            && let Some(oldest) = deadlines.values().min().copied()
+        {
+            deadlines.retain(|_, deadline| *deadline != oldest);
         }
     }
 

@@ -1,4 +1,4 @@
-//! The events of a connection to the broker.
+//! The events of the *link*, our connection to the Choria broker through which servers are reached.
 
 /// An event of the connection, for the log and the metrics.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -16,7 +16,8 @@ pub enum LinkEvent {
         host: String,
         reason: String,
     },
-    /// Two different replies to the same request have arrived.
+    /// Two different replies to the same request have arrived. Two machines may have this name, or one reply
+    /// is forged.
     ReplyConflict { host: String, agent: &'static str, action: &'static str },
     /// A lifecycle event was too large.
     EventRejected { error: String },

@@ -1,4 +1,5 @@
-//! The plain data that several parts share. It imports none of them, so `metrics` and `journal` needn't either.
+//! The plain data that several parts share. It imports none of them, so `metrics` and `journal` needn't
+//! either.
 
 mod attendance;
 mod keys;
@@ -25,7 +26,7 @@ pub use result::AttemptResult;
 pub(crate) use rollout::EXPIRY_DAYS;
 pub use rollout::{CredentialView, OwnCredential, RolloutView};
 pub(crate) use rollout::{CredentialsView, RenewalResult};
-pub(crate) use rollout::{RENEW_LOGIN, expiry_remedy};
+pub(crate) use rollout::{RENEW_LOGIN, VAULT_CA, VAULT_TOKEN, expiry_remedy};
 pub use states::{Counts, HostState};
 pub(crate) use steps::RemoteAction;
 pub use steps::{CALLS, Step};

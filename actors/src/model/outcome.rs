@@ -1,4 +1,9 @@
 //! How a cycle can end, what each outcome is called, and whether the server is retried.
+//!
+//! A *cycle* is one attempt to provision one server, and the *helper* is the site's program that decides what
+//! it gets. A failed cycle has a *cause*, which mostly names the step and is a metric label, and a *reason*,
+//! which says what has happened and selects the advice for operators. *Provider steps* change other systems,
+//! such as DNS, and are undone if the cycle fails.
 
 use quartermaster_kit::text::escape_bounded;
 use quartermaster_proto::choria::evidence::MachineKey;
@@ -28,7 +33,7 @@ pub enum CycleOutcome {
         /// The helper's message, truncated and escaped.
         message: String,
     },
-    /// The machine was not admitted under its name.
+    /// The machine has not shown its right to the name that it claims.
     Pending(PendingMachine),
     /// Another provisioner holds the server's provisioning lock.
     Busy,
@@ -47,7 +52,8 @@ pub struct PendingMachine {
     pub reason: String,
     /// The host key that it has proven.
     pub key: Option<MachineKey>,
-    /// The name is bound, or its server was called back. Such a machine is listed however many are pending.
+    /// The name belongs to a known host key, or we have called its server back into provisioning mode. Such a
+    /// machine is listed however many are pending.
     pub is_known: bool,
 }
 
@@ -88,12 +94,16 @@ impl CycleOutcome {
     /// All values of the metric label `cause`.
     pub fn labels() -> impl Iterator<Item = &'static str> {
         use AttemptResult::{Elsewhere, Failed, Lost, Running, Undone};
-        // Failures are counted by their cause, and cycles that did not try to provision the server are not counted.
+
+        // Failures are counted by their cause, and cycles that did not try to provision the server are not
+        // counted.
         let uncounted = [Failed, Lost, Running, Elsewhere, Undone];
         let results = AttemptResult::ALL.into_iter().filter(move |result| !uncounted.contains(result));
-        // Provider steps have a cause of their own, and waiting for a slot doesn't fail.
+
+        // Provider steps have a cause of their own, and `Staging` only waits for earlier servers to come up.
         let steps =
             Step::ALL.into_iter().filter(|step| !matches!(step, Step::Before | Step::After | Step::Staging));
+
         results
             .map(AttemptResult::name)
             .chain(steps.map(Step::name))
@@ -130,12 +140,13 @@ impl CycleOutcome {
 /// What happens to a server after a failed cycle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RetryRule {
-    /// Retry after a delay that grows with each failure. A server that did not answer and probably does not exist is
-    /// forgotten instead.
+    /// Retry after a delay that grows with each failure. A server that did not answer and probably does not
+    /// exist is forgotten instead.
     Backoff,
     /// Retry after the same delay in any case, because the failure says nothing about the server.
     NotItsFault,
-    /// The cycle itself was lost. Like `NotItsFault`, but a server that may be configured first gets time to restart.
+    /// The cycle itself was lost. Like `NotItsFault`, but a server that may be configured first gets time to
+    /// restart.
     CycleLost,
     /// Don't retry until an operator has checked the server, because a retry would fail in the same way.
     Operator,
@@ -201,7 +212,8 @@ pub enum CycleError {
     ServerToken(String),
     #[error("could not issue its certificate: {0}")]
     Certificate(String),
-    /// With `strict`, or after the reply has locked the server out twice.
+    /// The server would not come up with the helper's reply. That is an error with the setting `strict`, or
+    /// after the reply has locked the server out twice.
     #[error("it would not come into service with this reply: {0}")]
     UnfitReply(String),
     #[error("could not encrypt its private key: {0}")]
@@ -227,7 +239,8 @@ pub enum CycleError {
         /// True if the outcome of a step is unknown, so an operator must check it.
         asks_operator: bool,
     },
-    /// This instance lost leadership or its claim between `configure` and the restart.
+    /// Between `configure` and the restart, this instance lost leadership or its claim, the lock that keeps
+    /// other instances off the server.
     #[error("this instance lost leadership or its claim before it could restart the server")]
     AuthorityLost,
     /// A request got two different replies.
@@ -300,8 +313,8 @@ impl CycleError {
         }
     }
 
-    /// What has happened. A refused provisioning token counts as invalid, unless its cycle has noted that it
-    /// has expired.
+    /// What has happened. The error doesn't show whether a refused provisioning token has expired, so it
+    /// counts as invalid here. The cycle notes an expiry separately.
     pub(crate) const fn reason(&self) -> FailureReason {
         match self {
             Self::Call { kind, .. } => match kind {

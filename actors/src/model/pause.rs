@@ -11,7 +11,7 @@ pub struct PausedBy {
     pub why: String,
     /// Start of the pause, Unix time in seconds.
     pub since: i64,
-    /// True if staged provisioning paused the instance, not an operator.
+    /// True if the instance paused itself, because too many servers did not come up after provisioning.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub automatic: bool,
 }

@@ -1,4 +1,8 @@
-//! What has happened to a server that needs attention, and what to do about it. A `cause` only says at which step.
+//! What has happened to a server that needs attention, and what to do about it.
+//!
+//! The *cause* of a failure mostly names the step at which provisioning failed. Its *reason* says what went
+//! wrong, such as a missing reply. Operators see servers grouped by reason, each group with a remedy and a
+//! runbook.
 
 use quartermaster_kit::named_enum;
 use serde::{Deserialize, Serialize};
@@ -15,25 +19,43 @@ named_enum! {
     #[serde(rename_all = "snake_case")]
     pub enum FailureReason {
         NoReply = "no_reply",
+        // The server expects another shared secret than our setting `token`.
         WrongToken = "wrong_token",
+        // The server has answered with an error.
         Refused = "refused",
         InvalidReply = "invalid_reply",
+        // This and the next are about provisioning.jwt, the login of a server that waits for its
+        // configuration.
         ExpiredJwt = "expired_jwt",
         InvalidJwt = "invalid_jwt",
         Helper = "helper",
+        // The helper's reply has no configuration, is too large, or would not bring the server into service.
         UnfitReply = "unfit_reply",
+        // We have lost our connection to the broker; the server is not at fault.
         Connection = "connection",
+        // The server has asked for a certificate that it must not have.
         Csr = "csr",
+        // The server could not prove that it holds its new key, or a delayed request has replaced that key.
         KeyProof = "key_proof",
+        // We could not issue its token or certificate, or encrypt its key.
         Signing = "signing",
+        // The server could not update its software.
         Update = "update",
+        // A provider step, a change on another system such as DNS, has failed.
         Step = "step",
+        // It is not known whether such a step was done.
         StepUnknown = "step_unknown",
+        // Such steps could not be undone.
         Undo = "undo",
+        // One request got two different replies, usually from clones.
         Conflict = "conflict",
+        // A running server has the same name.
         Duplicate = "duplicate",
+        // It was configured and restarted, and is in provisioning mode again.
         CameBack = "came_back",
+        // Another provisioner holds the server's lock.
         Busy = "busy",
+        // A row of our database that may concern it can't be read, so its steps were not undone.
         Journal = "journal",
         Internal = "internal",
         Pending = "pending",
@@ -42,8 +64,8 @@ named_enum! {
 }
 
 impl FailureReason {
-    /// Reads the reason from a cause and its message, as releases up to 0.2.0 worded it. This is only for their
-    /// journals and replies: today's failures are stored with their reason.
+    /// Reads the reason from a cause and its message, as releases up to 0.2.0 worded it. This is only for
+    /// their journals and replies: today's failures are stored with their reason.
     pub fn of(cause: &str, error: &str) -> Self {
         match cause {
             "token" if error.contains("token is expired") => Self::ExpiredJwt,
@@ -55,22 +77,27 @@ impl FailureReason {
     }
 
     fn of_call(error: &str) -> Self {
-        match error.split_once(": ") {
-            Some((_, why)) if why.starts_with("no reply") => Self::NoReply,
-            Some((_, why)) if why.starts_with("the server refused") && why.contains(WRONG_TOKEN) => {
-                Self::WrongToken
-            }
-            Some((_, why)) if why.starts_with("the server refused") => Self::Refused,
-            Some((_, why)) if why.starts_with("invalid reply") || why.starts_with("the reply is invalid") => {
-                Self::InvalidReply
-            }
-            Some((step, _)) if step.ends_with("invalid reply") => Self::InvalidReply,
-            Some((_, why)) if why.starts_with("the request has") => Self::UnfitReply,
-            _ => Self::Internal,
+        let Some((step, why)) = error.split_once(": ") else { return Self::Internal };
+
+        let is_invalid_reply = why.starts_with("invalid reply")
+            || why.starts_with("the reply is invalid")
+            || step.ends_with("invalid reply");
+
+        if why.starts_with("no reply") {
+            Self::NoReply
+        } else if why.starts_with("the server refused") {
+            if why.contains(WRONG_TOKEN) { Self::WrongToken } else { Self::Refused }
+        } else if is_invalid_reply {
+            Self::InvalidReply
+        } else if why.starts_with("the request has") {
+            Self::UnfitReply
+        } else {
+            Self::Internal
         }
     }
 
-    /// The reason of servers that need attention although no attempt has failed.
+    /// The reason of servers that need attention although no attempt has failed. A pending one was refused
+    /// its name, and an unconfirmed one was not seen after its restart.
     pub const fn of_state(state: HostState) -> Option<Self> {
         match state {
             HostState::Pending => Some(Self::Pending),
@@ -86,33 +113,23 @@ impl FailureReason {
 
     /// Shortens the message for display, and puts what has happened first.
     pub fn detail(self, error: &str) -> String {
-        let rest = error.split_once(": ");
-        match (self, rest) {
-            (Self::NoReply | Self::WrongToken | Self::Refused | Self::InvalidReply, Some((step, why))) => {
+        let Some((step, why)) = error.split_once(": ") else { return error.to_owned() };
+
+        match self {
+            Self::NoReply | Self::WrongToken | Self::Refused | Self::InvalidReply => {
                 format!("{} ({step})", why.trim_start_matches("the server refused: "))
             }
-            (Self::ExpiredJwt | Self::InvalidJwt, Some((_, why))) => why
+            Self::ExpiredJwt | Self::InvalidJwt => why
                 .trim_start_matches("failed to verify the provisioning token: ")
                 .replacen("token is expired: it ended", "expired", 1),
-            (Self::Csr | Self::UnfitReply | Self::KeyProof, Some((_, why))) => why.to_owned(),
-            (Self::Helper, Some((_, why))) => {
-                let ending = why
-                    .strip_prefix("helper `")
-                    .and_then(|why| why.split_once("` "))
-                    .map(|(_, ending)| ending);
-                match ending.map(|ending| (ending, ending.split_once("; last line on standard error: "))) {
-                    Some((_, Some((exit, line)))) if exit.starts_with("exited") => {
-                        format!("{line} (the helper {exit})")
-                    }
-                    Some((ending, _)) => format!("the helper {ending}"),
-                    None => why.to_owned(),
-                }
-            }
+            Self::Csr | Self::UnfitReply | Self::KeyProof => why.to_owned(),
+            Self::Helper => helper_detail(why),
             _ => error.to_owned(),
         }
     }
 
-    /// What to do about this server and others with the same reason. Each command works as it stands, and ends its text.
+    /// What to do about this server and others with the same reason. A command comes last in its text, so
+    /// that it can be copied and run as it stands.
     pub fn remedy(self, host: &str) -> String {
         let text = match self {
             Self::NoReply => "check that they are on, or: quartermaster forget --cause no_reply --why gone",
@@ -144,6 +161,19 @@ impl FailureReason {
 
     pub fn runbook(self) -> String {
         format!("{RUNBOOK}#{}", self.name())
+    }
+}
+
+/// Shortens a failure of the helper, the site's program that decides what a server gets. Leaves out its
+/// command. If it has exited with a message, that message comes first.
+fn helper_detail(why: &str) -> String {
+    let Some((_command, ending)) = why.strip_prefix("helper `").and_then(|rest| rest.split_once("` ")) else {
+        return why.to_owned();
+    };
+
+    match ending.split_once("; last line on standard error: ") {
+        Some((exit, line)) if exit.starts_with("exited") => format!("{line} (the helper {exit})"),
+        _ => format!("the helper {ending}"),
     }
 }
 

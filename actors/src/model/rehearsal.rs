@@ -1,4 +1,11 @@
 //! What rehearsals find: for one server, and for many.
+//!
+//! To renew or change a running server, we *call it back* into provisioning mode and provision it again. A
+//! *rehearsal* predicts the result of that call from stored data, without contacting the server. These types
+//! carry the predictions to the API and to `quartermaster diff`.
+//!
+//! What a server (or *host*) gets is decided by the site's *rules*, or by its own program, the *helper*. To
+//! return at all, the server needs its provisioning.jwt, which names the brokers and is its login there.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -74,7 +81,7 @@ impl RehearsalReason {
         matches!(self, Self::ProvisioningJwt | Self::BrokerGone)
     }
 
-    /// What to do about this server and others with the same reason. A command ends its text.
+    /// What to do about this server and others with the same reason. A command comes last, for copying.
     pub fn remedy(self, host: &str) -> String {
         let text = match self {
             Self::ProvisioningJwt => {
@@ -97,7 +104,9 @@ impl RehearsalReason {
                  quartermaster reprovision {host} --why corrected"
             }
             Self::NotAdmitted => "accept the key of the running machine; see: quartermaster host {host}",
-            Self::NameRefused => "change `certificates.names`, `cert_deny_list` or `allow_reserved_names`",
+            Self::NameRefused => {
+                "change `certificates.names`, `cert_deny_list` or `allow_reserved_names`, or let the CA sign this name"
+            }
             Self::RulesFail | Self::WouldDefer | Self::ReplyUnfit => {
                 "correct the rules or their table; see: quartermaster helper test --identity {host}"
             }
@@ -137,6 +146,7 @@ impl fmt::Display for PartChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = &self.name;
         match (&self.from, &self.to) {
+            // A secret value is redacted on both sides.
             (Some(from), Some(to)) if from == to => write!(f, "{name}: changed"),
             (Some(from), Some(to)) => write!(f, "{name}: {from} → {to}"),
             (None, Some(to)) => write!(f, "{name}: added as {to}"),
@@ -164,6 +174,7 @@ impl Rehearsal {
         let (reason, detail) = finding.unzip();
         let result = match reason {
             Some(reason) if reason.is_failure() => RehearsalResult::WouldFail,
+            // A known difference says more than that something else is unknown.
             _ if !changes.is_empty() => RehearsalResult::Differs,
             Some(_) => RehearsalResult::Unknown,
             None => RehearsalResult::Same,
@@ -189,8 +200,12 @@ impl Rehearsal {
 
     /// The reason and each change.
     pub fn lines(&self) -> Vec<String> {
-        let reason = self.reason.map(|_| self.detail.clone());
-        reason.into_iter().chain(self.changes.iter().map(PartChange::to_string)).collect()
+        let mut lines = Vec::new();
+        if self.reason.is_some() {
+            lines.push(self.detail.clone());
+        }
+        lines.extend(self.changes.iter().map(PartChange::to_string));
+        lines
     }
 }
 
@@ -234,7 +249,7 @@ impl RehearsalGroup {
         groups
     }
 
-    /// Drops all but this many groups, and keeps their order. Failures stay first, and then the largest.
+    /// Keeps only `most` groups, preferring failures and then large groups. They are ordered by result again.
     pub fn keep_most_important(groups: &mut Vec<Self>, most: usize) {
         groups.sort_by_key(|group| std::cmp::Reverse((group.rehearsal.would_fail(), group.hosts)));
         groups.truncate(most);

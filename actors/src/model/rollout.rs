@@ -1,4 +1,9 @@
 //! What operators see of staging and of the servers' credentials.
+//!
+//! *Staging* limits how many servers may be configured but not yet confirmed as running, so that a bad
+//! configuration reaches only a few. *Renewal* calls a running server back into provisioning mode before its
+//! token or certificate expires. The *helper* is the site's program or rules that decide what a server gets.
+//! A server is *pending* if its machine was refused the name, and waits for an operator.
 
 use quartermaster_kit::named_enum;
 use serde::{Deserialize, Serialize};
@@ -90,6 +95,9 @@ pub struct CredentialView {
     pub problem: Option<String>,
 }
 
+// How an attempt to renew a server has ended, as a label of the metrics. `Refused`: the call was turned down,
+// or could not be made. `Unreachable`: the server doesn't answer, or the call had no effect. `Lost`: it did
+// not come back into service. `Retired`: it was shut down after its call.
 named_enum! {
     pub enum RenewalResult {
         Renewed = "renewed",
@@ -103,7 +111,16 @@ named_enum! {
 /// What to do about a login or signer that expires.
 pub(crate) const RENEW_LOGIN: &str = "renew it (`quartermaster init --renew` if `init` made it)";
 
-/// The same for the file of any configuration key. `init --renew` doesn't extend a root.
+/// What to do when the credential of this configuration key expires. `init --renew` doesn't extend a root CA.
 pub(crate) fn expiry_remedy(key: &str) -> &'static str {
-    if key.rsplit('.').next() == Some("ca") { "replace it, see docs/rotation.md" } else { RENEW_LOGIN }
+    match key {
+        VAULT_TOKEN => "replace it with a periodic token, see docs/certificates.md#the-token",
+        VAULT_CA => "replace the CA in Vault, see docs/rotation.md",
+        _ if key.rsplit('.').next() == Some("ca") => "replace it, see docs/rotation.md",
+        _ => RENEW_LOGIN,
+    }
 }
+
+/// The configuration keys under which the token for Vault and the CA in Vault are reported.
+pub(crate) const VAULT_TOKEN: &str = "certificates.vault.token_file";
+pub(crate) const VAULT_CA: &str = "certificates.vault.path";

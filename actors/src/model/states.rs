@@ -1,4 +1,8 @@
 //! The states of servers, as operators see them.
+//!
+//! The *helper* is the site's program or rules that decide what a server (or *host*) gets. A machine is
+//! *admitted* if it may have its name, for which it shows *evidence* of its host key. *Provider steps* change
+//! other systems, such as DNS.
 
 use quartermaster_kit::named_enum;
 use serde::{Deserialize, Serialize};
@@ -70,18 +74,25 @@ impl Counts {
         *self.of_mut(state)
     }
 
-    /// Adds the servers of other instances. Each has its counts, and those of the records that all instances share.
+    /// Adds the servers of other instances of a cluster. Each pair has the counts of an instance, and the
+    /// part of them that comes from the records that all instances share. That part is in our own counts
+    /// already.
     pub fn join(&mut self, others: &[(Self, Self)]) {
-        let sum = |own: usize, of: &dyn Fn(&(Self, Self)) -> usize| {
-            others.iter().map(of).fold(own, usize::saturating_add)
-        };
-        for state in HostState::ALL {
-            let all = sum(self.of(state), &|(counts, _)| counts.of(state));
-            *self.of_mut(state) = all.saturating_sub(sum(0, &|(_, shared)| shared.of(state)));
+        for (counts, _) in others {
+            for state in HostState::ALL {
+                *self.of_mut(state) = self.of(state).saturating_add(counts.of(state));
+            }
+            self.silent = self.silent.saturating_add(counts.silent);
+            self.pending_undo = self.pending_undo.saturating_add(counts.pending_undo);
+            self.undecided = self.undecided.saturating_add(counts.undecided);
         }
-        self.silent = sum(self.silent, &|(counts, _)| counts.silent);
-        self.pending_undo = sum(self.pending_undo, &|(counts, _)| counts.pending_undo);
-        self.undecided = sum(self.undecided, &|(counts, _)| counts.undecided);
+
+        // Subtract last, so that no count is cut off at zero on the way.
+        for (_, shared) in others {
+            for state in HostState::ALL {
+                *self.of_mut(state) = self.of(state).saturating_sub(shared.of(state));
+            }
+        }
     }
 
     pub(crate) const fn of_mut(&mut self, state: HostState) -> &mut usize {

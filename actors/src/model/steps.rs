@@ -1,4 +1,8 @@
-//! The steps of a cycle, and the remote actions that they call.
+//! The steps of a cycle, which is one attempt to provision a server, and the Choria actions that they call on
+//! it.
+//!
+//! The *helper* is the site's program or rules, whose reply says what the server gets. *Provider steps*
+//! change other systems, such as DNS. A server is *confirmed* when it is seen running after its restart.
 
 use quartermaster_kit::named_enum;
 
@@ -17,6 +21,7 @@ named_enum! {
         Helper = "helper",
         /// Shut the server down at the helper's request.
         Shutdown = "shutdown",
+        /// Issue the token with which the server logs in.
         ServerToken = "server_token",
         /// Sign its certificate, because the reply has none.
         Certificate = "certificate",
@@ -47,6 +52,8 @@ pub struct RemoteAction {
     pub name: &'static str,
     /// Number of attempts. The link applies the agent's timeout to each of them.
     pub(crate) tries: u32,
+    /// Such a request is noted on disk before it is sent, and its reply is awaited even if the cycle is
+    /// stopped.
     pub(crate) changes_server: bool,
     /// The server may have left provisioning mode, so a missing reply is not a failure.
     pub(crate) may_be_gone: bool,
@@ -65,6 +72,7 @@ impl RemoteAction {
 }
 
 const PROVISION: &str = "choria_provision";
+
 pub(crate) const JWT: RemoteAction = RemoteAction::reading(Step::Jwt, PROVISION, "jwt", 3);
 pub(crate) const GEN25519: RemoteAction = RemoteAction::reading(Step::Gen25519, PROVISION, "gen25519", 5);
 pub(crate) const INVENTORY: RemoteAction = RemoteAction::reading(Step::Inventory, "rpcutil", "inventory", 5);
@@ -73,5 +81,6 @@ pub(crate) const SHUTDOWN: RemoteAction = RemoteAction::changing(Step::Shutdown,
 pub(crate) const UPDATE: RemoteAction = RemoteAction::changing(Step::Update, PROVISION, "release_update", 3);
 pub(crate) const CONFIGURE: RemoteAction = RemoteAction::changing(Step::Configure, PROVISION, "configure", 5);
 pub(crate) const RESTART: RemoteAction = RemoteAction::changing(Step::Restart, PROVISION, "restart", 3);
+
 /// All remote actions of a cycle, for metrics that exist from the start.
 pub const CALLS: [RemoteAction; 8] = [CONFIGURE, GEN25519, GENCSR, JWT, UPDATE, RESTART, SHUTDOWN, INVENTORY];

@@ -1,11 +1,21 @@
-//! The sequence of a rehearsal. [`RehearsalBatch::rehearse`] follows a call and then `Cycle::provision`.
+//! Rehearses servers: predicts what would happen if we *called them back* into provisioning mode now.
+//!
+//! [`RehearsalBatch::rehearse`] takes the decisions of that call and of `Cycle::provision` without contacting
+//! the server. Its input is the server's *snapshot*, which has what it reported and was sent in its last
+//! cycle. Each check may give a [`Finding`]: a reason why the call would fail, or why its result is unknown.
+//!
+//! A *cycle* is one attempt to provision a server. What it gets (the *reply*) is decided by the site's
+//! *rules*, which a rehearsal evaluates, or by a *helper* program, which it never runs.
+//!
+//! A server's provisioning.jwt names the brokers that it uses in provisioning mode, and is its login there.
+//! `features` are the optional parts of a cycle: `jwt` checks that file, `pki` gives the server a
+//! certificate, and `ed25519` a token. A *trial* token or certificate only shows whether we could sign one.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use quartermaster_kit::text::escape_bounded;
 use quartermaster_proto::choria::Identity;
-use quartermaster_proto::choria::certificate::{CERTIFICATE, blocks, leads_to};
 use quartermaster_proto::choria::evidence::EvidenceError;
 use quartermaster_proto::choria::token::ProvisioningClaims;
 use quartermaster_proto::helper::{HelperInput, HelperReply, VerifiedMachine, denies_call_back};
@@ -31,9 +41,11 @@ const MAX_DETAIL: usize = 400;
 pub(super) struct RehearsalBatch<'a> {
     site: &'a RehearsalSite,
     routes: &'a Routes,
+    /// One version of the rules for the whole batch. `None` with a helper.
     rules: Option<PinnedRules<'a>>,
+    /// The ID under which servers see our requests.
     caller: String,
-    /// By the digest of the provisioning.jwt.
+    /// The result of verifying each provisioning.jwt, by its digest.
     claims: Mutex<HashMap<u64, Result<Arc<ProvisioningClaims>, Finding>>>,
     token_signer: OnceCell<Result<Option<Signer>, Finding>>,
     certificate: OnceCell<Result<TrialCertificate, Finding>>,
@@ -43,15 +55,16 @@ pub(super) struct RehearsalBatch<'a> {
 struct RehearsedServer<'a> {
     name: &'a Identity,
     snapshot: Option<ServerSnapshot>,
-    /// What is missing if the decision needs more than is known.
-    gap: &'static str,
+    /// The explanation to give if the decision needs facts that are not known.
+    why_unknown: &'static str,
     claims: Option<Arc<ProvisioningClaims>>,
+    /// What it would get now that differs from its last cycle. With any, the server is out of date.
     changes: Vec<PartChange>,
 }
 
 impl RehearsedServer<'_> {
     fn unknown(&self) -> Finding {
-        (Reason::FactsUnknown, format!("facts unknown: {}", self.gap))
+        (Reason::FactsUnknown, format!("facts unknown: {}", self.why_unknown))
     }
 
     fn csr(&self) -> Option<&str> {
@@ -76,9 +89,10 @@ impl<'a> RehearsalBatch<'a> {
         }
     }
 
-    /// Each check runs even if another has failed, so that a server that can't be called still shows as out of date.
+    /// Each check runs even if another has failed, so that a server that can't be called still shows as out
+    /// of date.
     pub async fn rehearse(&self, case: &RehearsalCase) -> Rehearsal {
-        let mut server = self.recall(case);
+        let mut server = self.load_server(case);
 
         let findings = [
             self.verify_jwt(&mut server).await.err(),
@@ -89,34 +103,43 @@ impl<'a> RehearsalBatch<'a> {
             self.check_signer(&server).await.err(),
         ];
 
-        // Failures sort before gaps, and those that would lose the server sort first.
+        // Failures sort before unknown results, and those that would lose the server sort first.
         let finding = findings.into_iter().flatten().min();
         let finding = finding.map(|(reason, detail)| (reason, without_name(&detail, server.name)));
         Rehearsal::new(finding, server.changes)
     }
 
-    fn recall<'c>(&self, case: &'c RehearsalCase) -> RehearsedServer<'c> {
-        let features = self.site.cycle.features;
-        let fits_network = |snapshot: &ServerSnapshot| {
-            snapshot.input.csr.is_some() == features.pki
-                && snapshot.input.ed25519_pubkey.is_some() == features.ed25519
-                && snapshot.provisioning_jwt.is_empty() != features.jwt
+    fn load_server<'c>(&self, case: &'c RehearsalCase) -> RehearsedServer<'c> {
+        let (snapshot, why_unknown) = match self.open_snapshot(case) {
+            Ok(snapshot) => (Some(snapshot), "the decision needs more than was stored"),
+            Err(why) => (None, why),
         };
-
-        let (snapshot, gap) =
-            match case.snapshot.as_ref().map(|sealed| self.site.keys.open(&case.host, sealed)) {
-                None => (None, "none were stored when it was provisioned"),
-                Some(None) => (None, "they are encrypted with another key; see `facts_key_file`"),
-                Some(Some(snapshot)) if !fits_network(&snapshot) => {
-                    (None, "it was provisioned with other `features`")
-                }
-                Some(snapshot) => (snapshot, "the decision needs more than was stored"),
-            };
-        RehearsedServer { name: &case.host, snapshot, gap, claims: None, changes: Vec::new() }
+        RehearsedServer { name: &case.host, snapshot, why_unknown, claims: None, changes: Vec::new() }
     }
 
+    /// The error tells operators why the server's facts are unknown.
+    fn open_snapshot(&self, case: &RehearsalCase) -> Result<ServerSnapshot, &'static str> {
+        let sealed = case.snapshot.as_ref().ok_or("none were stored when it was provisioned")?;
+        let Some(snapshot) = self.site.keys.open(&case.host, sealed) else {
+            return Err("they are encrypted with another key; see `facts_key_file`");
+        };
+
+        let features = self.site.cycle.features;
+        let has_jwt = !snapshot.provisioning_jwt.is_empty();
+        let has_same_features = snapshot.input.csr.is_some() == features.pki
+            && snapshot.input.ed25519_pubkey.is_some() == features.ed25519
+            && has_jwt == features.jwt;
+        if !has_same_features {
+            return Err("it was provisioned with other `features`");
+        }
+
+        Ok(snapshot)
+    }
+
+    /// Verifies the server's provisioning.jwt, and keeps its claims for the later checks.
     async fn verify_jwt(&self, server: &mut RehearsedServer<'_>) -> Result<(), Finding> {
         let Some(snapshot) = &server.snapshot else {
+            // The server needs that file to log in after a call. If we make no calls, it doesn't matter.
             return if self.site.calls_back { Err(server.unknown()) } else { Ok(()) };
         };
         let jwt = &snapshot.provisioning_jwt;
@@ -128,14 +151,7 @@ impl<'a> RehearsalBatch<'a> {
         let mut known = self.claims.lock().await;
         let verified = match known.get(&digest) {
             Some(verified) => verified.clone(),
-            None => {
-                self.site.vault.verify_provisioning(jwt).await.map(Arc::new).map_err(|error| match error {
-                    VaultError::Verify(why) => {
-                        (Reason::ProvisioningJwt, format!("its provisioning.jwt is refused: {why}"))
-                    }
-                    own => cannot_sign(&own),
-                })
-            }
+            None => self.site.vault.verify_provisioning(jwt).await.map(Arc::new).map_err(jwt_failure),
         };
         known.insert(digest, verified.clone());
 
@@ -143,11 +159,16 @@ impl<'a> RehearsalBatch<'a> {
         Ok(())
     }
 
+    /// Whether the server would find our brokers in provisioning mode. We may not be able to see that, as
+    /// behind a load balancer, so the snapshot's `route` says how it looked when the server last came.
     async fn check_route(&self, server: &RehearsedServer<'_>) -> Option<Finding> {
         if !self.site.calls_back {
             return None;
         }
-        self.routes.check(brokers_of(server.claims.as_ref()?), server.snapshot.as_ref()?.route).await
+
+        let brokers = brokers_of(server.claims.as_ref()?);
+        let last_route = server.snapshot.as_ref()?.route;
+        self.routes.check(brokers, last_route).await
     }
 
     /// Whether the server would accept `reprovision` from us.
@@ -156,7 +177,8 @@ impl<'a> RehearsalBatch<'a> {
             return None;
         }
 
-        // A server without a token accepts any.
+        // `cht` is the secret token that the server expects in our requests. Without one it accepts any, but
+        // with `jwt_verify_token` we would refuse the server.
         let expected = server.claims.as_ref().map_or("", |claims| claims.cht.as_str());
         let is_checked =
             !expected.is_empty() || (self.site.cycle.jwt_verify_token && server.claims.is_some());
@@ -166,12 +188,11 @@ impl<'a> RehearsalBatch<'a> {
         }
 
         let policy = server.snapshot.as_ref()?.policy.as_ref()?;
-        denies_call_back(policy, Some(&self.caller)).then(|| {
-            (
-                Reason::CallerDenied,
-                format!("would refuse its call: its policy does not allow {}", self.caller),
-            )
-        })
+        if denies_call_back(policy, Some(&self.caller)) {
+            let detail = format!("would refuse its call: its policy does not allow {}", self.caller);
+            return Some((Reason::CallerDenied, detail));
+        }
+        None
     }
 
     fn check_name(&self, server: &RehearsedServer<'_>) -> Option<Finding> {
@@ -179,7 +200,7 @@ impl<'a> RehearsalBatch<'a> {
         Some(failure(&refusal))
     }
 
-    /// The steps of a cycle from admission to signing.
+    /// The steps of a cycle from the check of the machine's right to its name up to signing.
     async fn decide(&self, server: &mut RehearsedServer<'_>) -> Result<(), Finding> {
         let machine = self.admit(server, None)?;
         let Some(rules) = &self.rules else { return self.sign_for_helper(server).await };
@@ -188,6 +209,7 @@ impl<'a> RehearsalBatch<'a> {
         let reply = rules.decide(&input).await;
         let reply =
             reply.map_err(|error| (Reason::RulesFail, format!("the rules fail: {}", chain(&error))))?;
+
         match HelperWish::of(&reply).map_err(|error| failure(&error))? {
             HelperWish::Defer => {
                 return Err((Reason::WouldDefer, format!("would be deferred: {}", reply.msg)));
@@ -199,19 +221,25 @@ impl<'a> RehearsalBatch<'a> {
             HelperWish::Configure => {}
         }
 
+        // A failure to sign is only returned later, so that the changes are still worked out.
         let mut sent = SentParts::of(&reply);
         let signed = self.sign(server, &reply, &mut sent).await;
-        let Some(snapshot) = &server.snapshot else { return signed.and(Err(server.unknown())) };
+        let Some(snapshot) = &server.snapshot else {
+            signed?;
+            return Err(server.unknown());
+        };
         server.changes = snapshot.sent.changes_to(&sent);
 
         if let Some(upgrade) = self.upgrade(snapshot, &reply)? {
             server.changes.push(upgrade);
             // With its new version, it may get another reply.
             if rules.reads_facts {
-                return signed.and(Err((Reason::FactsUnknown, "facts unknown after its upgrade".to_owned())));
+                signed?;
+                return Err((Reason::FactsUnknown, "facts unknown after its upgrade".to_owned()));
             }
         }
 
+        // Like a cycle, refuse a reply with which the server would certainly not come into service.
         let recipient = ReplyRecipient {
             identity: server.name,
             key: input.ed25519_pubkey.as_ref(),
@@ -222,11 +250,14 @@ impl<'a> RehearsalBatch<'a> {
             .cycle
             .require_fit(&reply, recipient, clock::now().seconds())
             .map_err(|error| failure(&error))?;
+
+        // Check again, because only the reply tells whether the server gets another name.
         self.admit(server, reply.serves_as().as_ref())?;
         signed
     }
 
-    /// Returns what rules would see as `machine`; `None` if it has never been asked for its evidence.
+    /// Checks that the machine may have its name, and `serves_as` if the reply renames it. Returns what rules
+    /// would see as `machine`, or `None` if it has never been asked to prove its host key.
     fn admit(
         &self,
         server: &RehearsedServer<'_>,
@@ -236,9 +267,13 @@ impl<'a> RehearsalBatch<'a> {
         let Some((settings, binding_of)) = &self.site.admission else { return Ok(shown) };
         let binding = binding_of(server.name);
 
-        // Without a snapshot, the binding is the best record of what the machine has shown.
+        // The binding has the host key that owns the name. Without a snapshot, it is the best record of what
+        // the machine has shown.
         let is_known = shown.is_some() || binding.key.is_some();
-        let key = shown.map_or_else(|| binding.key.clone(), |machine| machine.key);
+        let key = match shown {
+            Some(machine) => machine.key,
+            None => binding.key.clone(),
+        };
         let applicant = Applicant {
             name: server.name.clone(),
             key: key.clone().ok_or(EvidenceError::Missing),
@@ -252,7 +287,7 @@ impl<'a> RehearsalBatch<'a> {
         Ok(is_known.then(|| VerifiedMachine::new(key, labels)))
     }
 
-    /// `None` if the rules read something that is not known.
+    /// The input for the rules. `None` if they read something that is not known.
     fn input(
         &self,
         server: &RehearsedServer<'_>,
@@ -296,7 +331,8 @@ impl<'a> RehearsalBatch<'a> {
         }
     }
 
-    /// Adds the signer and the roots that the cycle would add.
+    /// Adds the signer and the root certificates that the cycle would add, so that a replaced key or CA shows
+    /// as a change.
     async fn sign(
         &self,
         server: &RehearsedServer<'_>,
@@ -305,7 +341,7 @@ impl<'a> RehearsalBatch<'a> {
     ) -> Result<(), Finding> {
         let cycle = &self.site.cycle;
         if cycle.features.pki && cycle.certifies(server.name, reply).map_err(|error| failure(&error))? {
-            let trial = self.trial_certificate().await?;
+            let trial = self.trial_certificate(server.name).await?;
             sent.set_signer(Signer::of_certificate(&trial.certificate));
             if reply.ca.is_empty() {
                 sent.set_roots(&trial.ca);
@@ -320,10 +356,12 @@ impl<'a> RehearsalBatch<'a> {
     async fn sign_for_helper(&self, server: &mut RehearsedServer<'_>) -> Result<(), Finding> {
         if let Some(snapshot) = &server.snapshot {
             let mut sent = snapshot.sent.clone();
+            // `is_certified` means that its last certificate came from us, and not from the helper.
             if snapshot.is_certified
                 && self.site.cycle.may_certify(server.name).map_err(|error| failure(&error))?
             {
-                sent.set_signer(Signer::of_certificate(&self.trial_certificate().await?.certificate));
+                let trial = self.trial_certificate(server.name).await?;
+                sent.set_signer(Signer::of_certificate(&trial.certificate));
             }
             sent.set_signer(self.token_signer().await?);
             server.changes = snapshot.sent.changes_to(&sent);
@@ -336,7 +374,7 @@ impl<'a> RehearsalBatch<'a> {
     async fn check_signer(&self, server: &RehearsedServer<'_>) -> Result<(), Finding> {
         let may_be_ours = server.snapshot.as_ref().is_none_or(|snapshot| snapshot.is_certified);
         if may_be_ours && self.site.cycle.may_certify(server.name) == Ok(true) {
-            self.trial_certificate().await?;
+            self.trial_certificate(server.name).await?;
         }
         self.token_signer().await.map(drop)
     }
@@ -353,18 +391,31 @@ impl<'a> RehearsalBatch<'a> {
         self.token_signer.get_or_init(sign).await.clone()
     }
 
-    async fn trial_certificate(&self) -> Result<&TrialCertificate, Finding> {
+    /// Fails unless the broker would accept a certificate for this name.
+    async fn trial_certificate(&self, name: &Identity) -> Result<&TrialCertificate, Finding> {
         let sign = || async {
             let trial = self.site.vault.trial_certificate().await.map_err(|error| cannot_sign(&error))?;
-            let chain = blocks(&trial.certificate, CERTIFICATE);
-            if !chain.is_empty() && !leads_to(&chain, &blocks(&trial.ca, CERTIFICATE), clock::now().seconds())
-            {
-                let detail = "its certificate would be refused: `certificates.ca` does not lead to the CA of choria.cfg";
-                return Err((Reason::CannotSign, detail.to_owned()));
+            match trial.limits.defects().first() {
+                Some(defect) => Err((Reason::CannotSign, format!("nothing can be signed: {defect}"))),
+                None => Ok(trial),
             }
-            Ok(trial)
         };
-        self.certificate.get_or_init(sign).await.as_ref().map_err(Clone::clone)
+        let trial = self.certificate.get_or_init(sign).await.as_ref().map_err(Clone::clone)?;
+
+        match trial.limits.name_refusal(name) {
+            Some(why) => Err(failure(&CycleError::Csr(why))),
+            None => Ok(trial),
+        }
+    }
+}
+
+fn jwt_failure(error: VaultError) -> Finding {
+    match error {
+        VaultError::Verify(why) => {
+            (Reason::ProvisioningJwt, format!("its provisioning.jwt is refused: {why}"))
+        }
+        // The fault is with our own keys, and not with the server's token.
+        other => cannot_sign(&other),
     }
 }
 

@@ -1,4 +1,7 @@
-//! Finds out which keys this instance uses, by using them.
+//! Reports fingerprints of the keys that this instance uses and that a server has, for rotations of keys.
+//!
+//! Our signer is found by signing a trial token or certificate, which also shows that it works. A server's
+//! keys come from its *snapshot*, the stored account of when it was last provisioned.
 
 use quartermaster_proto::choria::token::parse_provisioning;
 use quartermaster_runtime::text::chain;
@@ -27,21 +30,25 @@ impl RehearsalSite {
             }
             Err(error) => own.problems.push(chain(&error)),
         }
+
         own
     }
 
-    /// `None` if a helper or Vault signs.
+    /// `None` if the site's own program or an external Vault signs. (`self.vault` is our actor for keys.)
     async fn signer(&self) -> Result<Option<Signer>, VaultError> {
         if self.cycle.features.ed25519 {
-            Ok(Signer::of_token(self.vault.trial_token().await?.expose_secret()))
+            let token = self.vault.trial_token().await?;
+            Ok(Signer::of_token(token.expose_secret()))
         } else if self.cycle.certified_names.is_some() {
-            Ok(Signer::of_certificate(&self.vault.trial_certificate().await?.certificate))
+            let trial = self.vault.trial_certificate().await?;
+            Ok(Signer::of_certificate(&trial.certificate))
         } else {
             Ok(None)
         }
     }
 
     pub(super) fn keys_in(&self, snapshot: &ServerSnapshot) -> KeySet {
+        // `cht` is the provisioning token, the shared secret that the server expects in our requests.
         let token = match parse_provisioning(&snapshot.provisioning_jwt) {
             Ok(claims) if self.cycle.knows_token(&claims.cht) => Some(token_fingerprint(&claims.cht)),
             Ok(_) => Some("other".to_owned()),

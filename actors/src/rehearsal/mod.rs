@@ -1,7 +1,9 @@
-//! Works out what would happen to a server if it were called back now. See docs/diff.md.
+//! Works out what would happen to a running server if it were *called back* into provisioning mode now.
 //!
-//! A rehearsal repeats the decisions of a cycle from the server's snapshot. It sends nothing to the server, and runs no
-//! helper and no step. `batch.rs` has the sequence, and `route.rs` the way from a provisioning.jwt to our brokers.
+//! A rehearsal repeats the decisions of a *cycle* (an attempt to provision) from the server's *snapshot*:
+//! what it reported and was sent last time. It sends nothing to the server, and runs none of the site's
+//! programs. `batch.rs` has the sequence, and `route.rs` checks the *route*: whether the server's
+//! provisioning.jwt still leads to our brokers. See docs/diff.md.
 
 mod batch;
 mod keys;
@@ -31,22 +33,26 @@ const AT_ONCE: usize = 8;
 /// Why a call would fail or what is unknown, and the same in words.
 type Finding = (RehearsalReason, String);
 
-/// Returns what is known of a name.
+/// Returns which machine may have a server's name.
 pub type BindingLookup = Box<dyn Fn(&Identity) -> NameBinding + Send + Sync>;
 
-/// What the cycles of a site decide with.
+/// The settings, rules and keys with which real cycles decide. Rehearsals use the same.
 pub struct RehearsalSite {
     pub cycle: Arc<CycleSettings>,
-    /// `None` with a helper.
+    /// They decide what a server gets. `None` if the site's own program, the *helper*, does.
     pub rules: Option<Arc<Rules>>,
+    /// What decides whether a machine gets the name that it claims. `None` if the site doesn't check that.
     pub admission: Option<(AdmissionSettings, BindingLookup)>,
     pub network: Arc<KnownNetwork>,
+    /// Signs the tokens and certificates of servers.
     pub vault: VaultHandle,
+    /// They encrypt the snapshots.
     pub keys: SnapshotKeys,
-    /// It has the login `fleet`. Otherwise no server is called, and only the decision is rehearsed.
+    /// It has a login for running servers. Otherwise no server is called, and only the decision is rehearsed.
     pub calls_back: bool,
 }
 
+/// Runs rehearsals for other parts, which know it as a `RehearsalPort`.
 pub struct Rehearser {
     site: RehearsalSite,
     routes: Routes,
@@ -64,10 +70,12 @@ impl RehearsalPort for Rehearser {
         &self.site.keys
     }
 
+    /// The signer, the root CAs and the provisioning tokens that a cycle would use now.
     fn own_keys(&self) -> BoxFuture<'_, InstanceKeys> {
         Box::pin(self.site.own_keys())
     }
 
+    /// The keys that a server has according to its snapshot.
     fn keys_in(&self, snapshot: &ServerSnapshot) -> KeySet {
         self.site.keys_in(snapshot)
     }
@@ -88,12 +96,15 @@ impl RehearsalPort for Rehearser {
         Box::pin(self.routes.have_changed())
     }
 
+    /// A text that changes with the rules, their table, our caller ID or the network's CA or issuer. Earlier
+    /// rehearsals are then out of date.
     fn edition(&self) -> BoxFuture<'_, String> {
         Box::pin(async {
             let readings = match &self.site.rules {
                 Some(rules) => rules.readings().await,
                 None => 0,
             };
+
             let network = &self.site.network;
             format!("{readings} {} {:?}", network.caller(), network.current().trust)
         })

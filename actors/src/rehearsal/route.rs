@@ -1,7 +1,8 @@
-//! Whether a provisioning.jwt leads to a broker where we listen.
+//! Whether a provisioning.jwt leads to a broker where we listen. If it doesn't, a server that we send back
+//! into provisioning mode never arrives. A *probe* finds out where the brokers that it names lead from here.
 //!
-//! Servers may have other name servers and other routes than we have, so our failure to reach an address proves nothing
-//! by itself. What counts is a change since the server last came that way.
+//! Servers may have other name servers and other routes than we have, so our failure to reach an address
+//! proves nothing by itself. What counts is a change since the server last came that way.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -19,57 +20,65 @@ use crate::snapshot::{RouteNote, short_digest};
 
 /// The SRV records in which servers look for provisioning brokers.
 const SERVICE: &str = "_choria-provisioner._tcp";
-/// How long cycles reuse a look. It may take seconds, and they only note its result.
+/// How long a probe is reused while servers are provisioned. It may take seconds, and its result is only
+/// noted.
 const KEPT_FOR_CYCLES: Duration = Duration::from_mins(10);
-/// The same if the look may have failed for a passing reason.
+/// The same if the probe may have failed for a passing reason.
 const KEPT_IF_DOUBTFUL: Duration = Duration::from_secs(30);
+/// The same for *rehearsals*, the dry runs that decide whether a server is sent back. They need a fresh
+/// result.
 const KEPT_FOR_REHEARSALS: Duration = Duration::from_secs(1);
-/// Maximum number of remembered looks. Sites have one provisioning.jwt for each kind of server.
-const MAX_LOOKS: usize = 256;
+/// Maximum number of remembered probes. Sites have one provisioning.jwt for each kind of server.
+const MAX_PROBES: usize = 256;
 
-/// With the time at which it ended.
-type Look = Shared<BoxFuture<'static, (Destination, Instant)>>;
+/// A probe that several callers can await. It gives its result and the time at which it ended.
+type RouteProbe = Shared<BoxFuture<'static, (Destination, Instant)>>;
 
 pub(super) struct Routes {
-    ours: Servers,
+    own_brokers: Servers,
+    /// The digest of `own_brokers`, which shows whether they have changed since a server arrived.
     digest: u64,
     resolver: Arc<dyn SrvResolver>,
-    looks: Mutex<HashMap<String, Look>>,
+    probes: Mutex<HashMap<String, RouteProbe>>,
     /// The brokers that rehearsals have asked about, and where they led then.
     watched: Mutex<HashMap<String, (Servers, Destination)>>,
 }
 
 impl Routes {
-    pub fn new(ours: Servers, resolver: Arc<dyn SrvResolver>) -> Self {
-        let digest = short_digest(describe(&ours).as_bytes());
-        Self { ours, digest, resolver, looks: Mutex::default(), watched: Mutex::default() }
+    pub fn new(own_brokers: Servers, resolver: Arc<dyn SrvResolver>) -> Self {
+        let digest = short_digest(describe(&own_brokers).as_bytes());
+        Self { own_brokers, digest, resolver, probes: Mutex::default(), watched: Mutex::default() }
     }
 
-    /// For a server that has just arrived with these claims.
+    /// Notes how the route looks from here while it is known to work: a server has just arrived by it.
     pub async fn note(&self, claims: &ProvisioningClaims) -> RouteNote {
-        let destination = self.look(brokers_of(claims), KEPT_FOR_CYCLES).await;
+        let destination = self.probe(brokers_of(claims), KEPT_FOR_CYCLES).await;
         RouteNote { brokers: self.digest, was_visible: destination == Destination::Ours }
     }
 
-    pub async fn check(&self, theirs: Servers, then: RouteNote) -> Option<Finding> {
-        let have_moved = then.brokers != self.digest;
-        if !have_moved && !then.was_visible {
+    /// Compares where a server's `brokers` lead now with the `note` from its last arrival. Returns why it
+    /// would not or might not arrive now.
+    pub async fn check(&self, brokers: Servers, note: RouteNote) -> Option<Finding> {
+        let have_moved = note.brokers != self.digest;
+        // The route worked although we could not see that, and our brokers are still the same.
+        if !have_moved && !note.was_visible {
             return None;
         }
 
-        let names = describe(&theirs);
-        let destination = self.look(theirs.clone(), KEPT_FOR_REHEARSALS).await;
-        self.watch(&names, theirs, destination);
+        let names = describe(&brokers);
+        let destination = self.probe(brokers.clone(), KEPT_FOR_REHEARSALS).await;
+        self.watch(&names, brokers, destination);
 
         let (reason, what) = match destination {
             Destination::Ours => return None,
-            Destination::NoAddress if then.was_visible => {
+            Destination::NoAddress if note.was_visible => {
                 (RehearsalReason::BrokerGone, "no longer has an address")
             }
-            Destination::OtherBroker if then.was_visible => {
+            Destination::OtherBroker if note.was_visible => {
                 (RehearsalReason::BrokerGone, "is no longer our broker")
             }
-            Destination::NoAnswer if then.was_visible && have_moved => {
+            // Silence may be an outage. It only counts if we have moved to other brokers too.
+            Destination::NoAnswer if note.was_visible && have_moved => {
                 (RehearsalReason::BrokerGone, "we have left, and which no longer answers")
             }
             _ => (RehearsalReason::RouteUnknown, "cannot be seen to lead to our brokers"),
@@ -77,10 +86,10 @@ impl Routes {
         Some((reason, format!("its provisioning.jwt names {names}, which {what}")))
     }
 
-    fn watch(&self, names: &str, theirs: Servers, destination: Destination) {
+    fn watch(&self, names: &str, brokers: Servers, destination: Destination) {
         let mut watched = self.watched.lock().unwrap_or_else(PoisonError::into_inner);
-        if watched.len() < MAX_LOOKS && !watched.contains_key(names) {
-            watched.insert(names.to_owned(), (theirs, destination));
+        if watched.len() < MAX_PROBES && !watched.contains_key(names) {
+            watched.insert(names.to_owned(), (brokers, destination));
         }
     }
 
@@ -89,11 +98,12 @@ impl Routes {
         let watched = || self.watched.lock().unwrap_or_else(PoisonError::into_inner);
         let known: Vec<_> = watched().values().cloned().collect();
 
-        for some in known.chunks(AT_ONCE) {
-            let looks: Vec<_> =
-                some.iter().map(|(theirs, _)| self.look(theirs.clone(), KEPT_FOR_REHEARSALS)).collect();
-            let found = join_all(looks).await;
-            if some.iter().zip(found).any(|((_, then), now)| *then != now) {
+        for chunk in known.chunks(AT_ONCE) {
+            let probes: Vec<_> =
+                chunk.iter().map(|(brokers, _)| self.probe(brokers.clone(), KEPT_FOR_REHEARSALS)).collect();
+            let found = join_all(probes).await;
+
+            if chunk.iter().zip(found).any(|((_, before), now)| *before != now) {
                 watched().clear();
                 return true;
             }
@@ -101,38 +111,47 @@ impl Routes {
         false
     }
 
-    async fn look(&self, theirs: Servers, kept_for: Duration) -> Destination {
-        let name = describe(&theirs);
-        let look = {
-            let mut looks = self.looks.lock().unwrap_or_else(PoisonError::into_inner);
-            if looks.len() >= MAX_LOOKS {
-                looks.clear();
-            }
-            let is_old = looks.get(&name).and_then(Look::peek).is_some_and(|(found, at)| {
-                let is_doubtful = matches!(found, Destination::NoAddress | Destination::Unclear);
-                at.elapsed() > kept_for || (is_doubtful && at.elapsed() > KEPT_IF_DOUBTFUL)
-            });
-            if is_old {
-                looks.remove(&name);
-            }
-            looks.entry(name).or_insert_with(|| self.start(theirs)).clone()
-        };
-        look.await.0
+    async fn probe(&self, brokers: Servers, kept_for: Duration) -> Destination {
+        let (found, _) = self.shared_probe(brokers, kept_for).await;
+        found
     }
 
-    /// It runs in a task, so that it ends in time even if its caller is cancelled.
-    fn start(&self, theirs: Servers) -> Look {
-        let ours = self.ours.clone();
-        let resolver = Arc::clone(&self.resolver);
-        let look = async move { (destination(&theirs, &ours, resolver.as_ref()).await, Instant::now()) };
+    /// Returns the running or recent probe of these brokers, or starts one.
+    fn shared_probe(&self, brokers: Servers, kept_for: Duration) -> RouteProbe {
+        let name = describe(&brokers);
+        let mut probes = self.probes.lock().unwrap_or_else(PoisonError::into_inner);
+        if probes.len() >= MAX_PROBES {
+            probes.clear();
+        }
 
-        let look = look.boxed().shared();
-        tokio::spawn(look.clone());
-        look
+        let is_stale = probes.get(&name).and_then(RouteProbe::peek).is_some_and(|(found, ended)| {
+            // `Unclear`: the broker there may be in a cluster with ours, or ours didn't answer either.
+            let is_doubtful = matches!(found, Destination::NoAddress | Destination::Unclear);
+            ended.elapsed() > kept_for || (is_doubtful && ended.elapsed() > KEPT_IF_DOUBTFUL)
+        });
+        if is_stale {
+            probes.remove(&name);
+        }
+
+        probes.entry(name).or_insert_with(|| self.start_probe(brokers)).clone()
+    }
+
+    /// The probe runs in a task, so that it ends in time even if its caller is cancelled.
+    fn start_probe(&self, brokers: Servers) -> RouteProbe {
+        let own_brokers = self.own_brokers.clone();
+        let resolver = Arc::clone(&self.resolver);
+        let probe = async move {
+            let found = destination(&brokers, &own_brokers, resolver.as_ref()).await;
+            (found, Instant::now())
+        };
+
+        let probe = probe.boxed().shared();
+        tokio::spawn(probe.clone());
+        probe
     }
 }
 
-/// Choria prefers the list to the domain.
+/// The brokers that a provisioning.jwt names. Choria prefers the list, `chu`, to the SRV domain, `chsrv`.
 pub(super) fn brokers_of(claims: &ProvisioningClaims) -> Servers {
     if claims.chu.is_empty() && !claims.chsrv.is_empty() {
         let services = vec![SERVICE.to_owned()];

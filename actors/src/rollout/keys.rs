@@ -1,13 +1,18 @@
-//! Reads from the records which keys servers have.
+//! Reports which keys this instance and its servers have, so that a rotation can tell who is behind.
+//!
+//! A server's keys are read from its *snapshot*: an encrypted copy of what it reported and was sent in its
+//! last *cycle* (attempt to provision it). The *rehearser*, which makes dry runs of cycles, can open
+//! snapshots; without one, no keys are known.
 
 use std::ops::Bound;
 
 use quartermaster_proto::choria::Identity;
 
 use super::Rollout;
-use crate::model::{HostKeys, InstanceKeys};
+use crate::model::{HostKeys, InstanceKeys, KeySet};
 
 impl Rollout {
+    /// The signer, the roots and the provisioning tokens that a cycle would use now.
     pub async fn own_keys(&self) -> InstanceKeys {
         match &self.outlook.rehearser {
             Some(rehearser) => rehearser.own_keys().await,
@@ -15,7 +20,8 @@ impl Rollout {
         }
     }
 
-    /// The keys of the first server after this name, whatever its phase. Retired servers are left out.
+    /// The keys of the first server after this name, whatever its state. Retired servers, which we have shut
+    /// down, are left out.
     pub fn next_host_keys(&self, after: Option<&Identity>) -> Option<(Identity, HostKeys)> {
         let state = self.records.lock();
         let start = after.cloned().map_or(Bound::Unbounded, Bound::Excluded);
@@ -27,17 +33,23 @@ impl Rollout {
         let record = record.clone();
         drop(state);
 
-        let opened = self.outlook.rehearser.as_ref().and_then(|rehearser| {
-            let snapshot = rehearser.keys().open(&host, record.snapshot.as_ref()?)?;
-            Some((rehearser.keys_in(&snapshot), snapshot.taken))
-        });
-        let (keys, provisioned) = opened.unzip();
+        // The snapshot is decrypted without the lock.
+        let mut keys = KeySet::default();
+        let mut provisioned = None;
+        if let Some(rehearser) = &self.outlook.rehearser
+            && let Some(sealed) = &record.snapshot
+            && let Some(snapshot) = rehearser.keys().open(&host, sealed)
+        {
+            keys = rehearser.keys_in(&snapshot);
+            provisioned = Some(snapshot.taken);
+        }
 
         let found = HostKeys {
             name: host.to_string(),
             state: record.phase().state(),
-            keys: keys.unwrap_or_default(),
+            keys,
             provisioned,
+            // We only see the provisioning.jwt of servers that we provision ourselves.
             is_foreign: record.credential.provisioning_expires.is_none(),
             is_requested: record.request.is_some(),
             obstacle,
@@ -45,7 +57,8 @@ impl Rollout {
         Some((host, found))
     }
 
-    /// The fingerprint of the provisioning token that a server showed in its latest cycle, even if that has failed.
+    /// The fingerprint of the provisioning token that a server showed in its latest cycle, even if that has
+    /// failed.
     pub fn latest_token(&self, host: &Identity) -> Option<String> {
         let rehearser = self.outlook.rehearser.as_ref()?;
         let snapshot = rehearser.keys().open(host, &self.outlook.latest_snapshot(host)?)?;

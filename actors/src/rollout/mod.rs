@@ -1,7 +1,8 @@
 //! Follows every server from its `configure` on, and renews its credentials.
 //!
-//! Each server has one record, and everything else follows from the records. So instances that share them agree without
-//! further talk, and any of them can finish what another began. The parts share one lock, and each calls only those above it:
+//! Each server has one record, and everything else follows from the records. So instances that share them
+//! agree without further talk, and any of them can finish what another began. The parts share one lock, and
+//! each calls only those above it:
 //!
 //! | part | job |
 //! |---|---|
@@ -10,6 +11,10 @@
 //! | `census` | finds out which servers are running |
 //! | `outlook` | keeps the latest rehearsal of each server |
 //! | `renewal` | calls servers back |
+//!
+//! A *cycle* is one attempt to provision a server. To *call a server back* is to restart it in provisioning
+//! mode, and a *rehearsal* works out beforehand what its cycle would do. A server is *unconfirmed* from its
+//! `configure` until it is seen serving. Running servers can only be reached with the optional login `fleet`.
 
 mod census;
 mod keys;
@@ -41,6 +46,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
 use quartermaster_proto::choria::Identity;
 use quartermaster_runtime::clock::Clock;
 use quartermaster_runtime::supervise::{ChildSpec, RestartPolicy, Task, task};
@@ -66,7 +73,11 @@ pub trait InstancePort: Send + Sync {
     fn signer_expires(&self) -> BoxFuture<'_, Result<Option<i64>, String>>;
     /// The tokens and certificates with which this instance logs in.
     fn logins(&self) -> Vec<OwnCredential>;
-    /// The current digest of helper and configuration.
+    /// Why Vault can't sign certificates now.
+    fn pki_problem(&self) -> Option<String> {
+        None
+    }
+    /// The current digest of the configuration and of the *helper*, which decides what each server gets.
     fn digest(&self) -> String;
     /// Whether this instance calls servers back. Only one of those that share the work does.
     fn renews(&self) -> bool;
@@ -74,6 +85,7 @@ pub trait InstancePort: Send + Sync {
     fn can_provision(&self) -> bool;
 }
 
+/// The configuration of the rollout, and its handles to the rest of the instance.
 pub struct RolloutSettings {
     /// The name of this instance.
     pub identity: String,
@@ -91,9 +103,10 @@ pub struct RolloutSettings {
     pub servers: Option<Arc<dyn RunningServers>>,
     /// `None` if the records are in the journal.
     pub shared: Option<SharedStore>,
-    /// `None` without a section `admission`.
+    /// Which machine may have which name. `None` without a section `admission`.
     pub admissions: Option<Arc<Admissions>>,
-    /// Tells the fleet about confirmed servers and those that were called back.
+    /// Tells the actor that schedules cycles about confirmed servers and those that were called back. It has
+    /// nothing to do with the login `fleet`.
     pub fleet: Arc<dyn SeenPort>,
     pub control: ControlHandle,
     pub journal: JournalHandle,
@@ -117,7 +130,7 @@ impl Rollout {
         Self::build(settings, None)
     }
 
-    /// The same, but every call is rehearsed first.
+    /// Like [`Self::new`], but every call is rehearsed first.
     pub fn rehearsed(settings: RolloutSettings, rehearser: Arc<dyn RehearsalPort>) -> Arc<Self> {
         Self::build(settings, Some(rehearser))
     }
@@ -140,19 +153,23 @@ impl Rollout {
         Arc::new(Self { settings, records, staging, census, outlook, renewal })
     }
 
+    /// The task that runs all parts. Their state survives its restarts.
     pub fn child(self: &Arc<Self>) -> ChildSpec<Task> {
         let rollout = Arc::clone(self);
         task("rollout", RestartPolicy::standard().at_once(), move || {
             let rollout = Arc::clone(&rollout);
             async move {
-                tokio::join!(
-                    rollout.staging.manage_slots(),
-                    rollout.census.run(),
-                    rollout.outlook.run(),
-                    rollout.renewal.renew_servers(),
-                    rollout.records.run(),
-                    rollout.report(),
-                );
+                let parts = [
+                    rollout.staging.manage_slots().boxed_local(),
+                    rollout.census.run().boxed_local(),
+                    rollout.outlook.run().boxed_local(),
+                    rollout.renewal.renew_servers().boxed_local(),
+                    rollout.records.run().boxed_local(),
+                    rollout.report().boxed_local(),
+                ];
+
+                // Unlike `join!`, this only polls the part that was woken.
+                FuturesUnordered::from_iter(parts).collect::<()>().await;
                 Ok(())
             }
         })
@@ -168,12 +185,17 @@ impl Rollout {
         self.records.sees_servers()
     }
 
-    /// The other name of a server that the helper has renamed.
+    /// The other name of a server that the helper has renamed. Such a server is recorded under the name that
+    /// it had in provisioning mode, and runs under the new one. Either may be given.
     pub fn alias(&self, name: &Identity) -> Option<Identity> {
         let records = &self.records.lock().records;
-        [records.recorded_name(name).clone(), records.running_name(name)]
-            .into_iter()
-            .find(|other| other != name)
+        let recorded = records.recorded_name(name);
+        if recorded != name {
+            return Some(recorded.clone());
+        }
+
+        let running = records.running_name(name);
+        (running != *name).then_some(running)
     }
 
     /// Writes all records that have changed.
@@ -181,7 +203,8 @@ impl Rollout {
         self.records.write_records().await
     }
 
-    /// Whether this server was called back and has not been configured since. Such a server is provisioned even during a pause.
+    /// Whether this server was called back and has not been configured since. Such a server is provisioned
+    /// even during a pause.
     pub fn expects(&self, host: &Identity) -> bool {
         self.records.expects(host)
     }
@@ -191,6 +214,7 @@ impl Rollout {
         self.records.cancel_requests()
     }
 
+    /// The state that operators see. `None` if the server has no record.
     pub fn state(&self, host: &Identity) -> Option<HostState> {
         self.records.state(host)
     }
@@ -200,7 +224,7 @@ impl Rollout {
         self.records.digest()
     }
 
-    /// Removes a server and frees its slot. Returns false if it is unknown.
+    /// Removes a server, so that it no longer counts as unconfirmed. Returns false if it is unknown.
     pub fn forget(&self, host: &Identity) -> bool {
         self.records.forget(host)
     }
@@ -210,7 +234,8 @@ impl Rollout {
         self.records.is_responsible()
     }
 
-    /// Takes over what earlier releases kept in the roster's row of a server, where they had no way to ask it.
+    /// Completes a server's record from its row in the journal, where earlier releases kept whether it
+    /// serves.
     pub fn complete(&self, host: &Identity, row: SavedState) {
         self.records.complete(host, row);
     }
@@ -220,7 +245,8 @@ impl Rollout {
         self.records.pause_all(pause).await
     }
 
-    /// Whether `resume` would release a brake.
+    /// Whether `resume` would release a brake. After failures, one holds back new machines, and another
+    /// renewals.
     pub fn is_braked(&self) -> bool {
         self.staging.is_braked()
     }
@@ -230,8 +256,8 @@ impl Rollout {
         self.staging.resume(ends_pause).await
     }
 
-    /// Calls these servers back, after those requested earlier that expire sooner. Returns `None` if another instance is
-    /// responsible. The error completes "this instance is …".
+    /// Calls these servers back, after those requested earlier that expire sooner. Returns `None` if another
+    /// instance is responsible. The error completes "this instance is …".
     pub async fn reprovision(
         &self,
         hosts: BTreeSet<Identity>,
@@ -240,7 +266,9 @@ impl Rollout {
         if !self.takes_requests().await? {
             return Ok(None);
         }
-        Ok(Some(self.request_calls(&hosts, CallOptions { dry_run, is_forced: false }).await.plan))
+
+        let calls = self.request_calls(&hosts, CallOptions { dry_run, is_forced: false }).await;
+        Ok(Some(calls.plan))
     }
 
     /// Whether [`Self::request_calls`] may be used here. The error completes "this instance is …".
@@ -263,24 +291,34 @@ impl Rollout {
         self.records.wait_until_read().await
     }
 
-    /// For each name, the one in the record of its server. `None` if there is no record, and nobody answers to it.
+    /// For each name, the one in the record of its server. `None` if there is no record, and nobody answers
+    /// to it.
     pub async fn recorded_names(&self, names: &[Identity]) -> Vec<Option<Identity>> {
         self.renewal.recorded_names(names).await
     }
 
+    /// How far the servers of one request are. `request` is from [`CallPlan::request`].
     pub fn progress(&self, request: i64) -> CallProgress {
         self.renewal.progress(request)
     }
 
-    /// Shuts down the duplicate of this name. Returns false if there is none.
+    /// Shuts down a machine that waits in provisioning mode under the name of this running server. Returns
+    /// false if there is none.
     pub async fn reject(&self, host: &Identity) -> Result<bool, RejectError> {
         self.census.reject(host).await
     }
 
-    /// Waits until no machine in provisioning mode answers to this name. Returns false if that takes longer than a shutdown does.
+    /// Waits until no machine in provisioning mode answers to this name. Returns false if that takes longer
+    /// than a shutdown does.
     pub async fn wait_until_duplicate_is_gone(&self, host: &Identity) -> bool {
         self.census.wait_until_duplicate_is_gone(host).await
     }
+}
+
+/// A count with the words that agree with it, such as "1 server is" or "2 servers are".
+fn counted(count: usize, singular: &str, plural: &str) -> String {
+    let words = if count == 1 { singular } else { plural };
+    format!("{count} {words}")
 }
 
 fn seconds(duration: Duration) -> i64 {

@@ -1,4 +1,12 @@
-//! Reports on staging and on the servers' credentials.
+//! Reports on staging and on the servers' credentials, for operators and for the metrics.
+//!
+//! [`Rollout::view`] has the figures. Texts come in three grades: *obstacles* stop provisioning, *warnings*
+//! include them and need a fix, and *advice* can wait. A server is *stranded* if it is out of service since
+//! we changed it, or if its credentials have expired and it was not *absent* (silent for long).
+//!
+//! *Staging* limits how many new servers are *unconfirmed*: configured, but not yet seen serving. Each
+//! *revision* (version of the site's helper and configuration) has a *brake*, which sets that limit and
+//! pauses if too many don't come up. *Renewal* calls servers back into provisioning mode for new credentials.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,43 +17,66 @@ use quartermaster_proto::choria::Identity;
 use super::records::RolloutState;
 use super::records::record::{RecordPhase, ServerRecord};
 use super::renewal::schedule::DAY;
-use super::{Rollout, seconds};
-use crate::model::{CredentialsView, EXPIRY_DAYS, OwnCredential, RENEW_LOGIN, RolloutView, expiry_remedy};
+use super::staging::AppliedBrake;
+use super::{Rollout, counted, seconds};
+use crate::model::{
+    CredentialsView, EXPIRY_DAYS, OwnCredential, RENEW_LOGIN, RolloutView, VAULT_CA, expiry_remedy,
+};
 use crate::vault::CA_CERTIFICATE;
 
 const REPORT_EVERY: Duration = Duration::from_secs(2);
+/// Number of weeks for which expiries are counted.
 const WEEKS: usize = 53;
 /// Number of servers that [`RolloutView::not_serving`] names.
 const MAX_NOT_SERVING: usize = 50;
 /// How long before its expiry a credential of our own is warned about, in seconds.
 const WARN_BEFORE: i64 = 30 * DAY;
 
+/// A credential on which this instance depends: one of its logins, or a CA.
+struct CredentialLifetime {
+    /// What messages call it.
+    what: String,
+    /// Seconds until it expires; negative afterwards.
+    left: i64,
+    remedy: &'static str,
+}
+
+/// Formats a number of seconds without its sign.
 fn span(seconds: i64) -> String {
     rounded(Duration::from_secs(seconds.unsigned_abs()))
 }
 
 impl Rollout {
+    /// The current figures of staging and renewal.
     pub fn view(&self) -> RolloutView {
-        let (digest, staging) = (self.digest(), &self.settings.staging);
+        let digest = self.digest();
+        let staging = &self.settings.staging;
         let state = &mut *self.records.lock();
         let revision = state.records.brakes.latest(&digest);
-        let summary = state.summary.take().filter(|(generation, _)| *generation == state.records.generation);
-        let credentials = summary.map_or_else(|| self.summarize(state), |(_, summary)| summary);
-        state.summary = Some((state.records.generation, credentials.clone()));
-        let lost = self.staging.applied_brake(state, &digest).into_iter().flat_map(|(brake, _)| brake.lost());
+        let credentials = self.cached_summary(state);
+
+        let not_serving = match self.staging.applied_brake(state, &digest) {
+            Some(applied) => {
+                applied.brake.lost().take(MAX_NOT_SERVING).map(|(host, _)| host.to_string()).collect()
+            }
+            None => Vec::new(),
+        };
+        let limit = match state.records.brakes.get(&revision) {
+            Some(brake) => brake.limit,
+            None => staging.initial_limit(),
+        };
+
+        // Each unconfirmed new server holds a slot, which in a cluster comes from a shared governor. Renewals
+        // take no slots, but their servers are unconfirmed too.
         let pending = state.records.awaited_records().filter(|(_, record)| record.phase().is_pending());
         let renewing = pending.filter(|(_, record)| record.slot.is_none() && record.is_in_renewal()).count();
-        let limit = state
-            .records
-            .brakes
-            .get(&revision)
-            .map_or(staging.canary.min(staging.max_unconfirmed), |brake| brake.limit);
         let has_work =
             (self.settings.renewal.enabled && credentials.known > 0) || !state.records.requested.is_empty();
+
         RolloutView {
             limit: staging.has_brake().then_some(limit),
-            unconfirmed: state.records.slots().len().max(state.bucket.used) + renewing,
-            not_serving: lost.take(MAX_NOT_SERVING).map(|(host, _)| host.to_string()).collect(),
+            unconfirmed: state.records.slots().len().max(state.governor.used) + renewing,
+            not_serving,
             requested: state.records.requested.len(),
             renewal_held: if has_work { self.renewal_hold(state, &digest) } else { None },
             is_partial: self.settings.is_partial,
@@ -58,76 +89,101 @@ impl Rollout {
 
     /// Why renewal is slowed down or stopped.
     fn renewal_hold(&self, state: &RolloutState, digest: &str) -> Option<String> {
-        let (revision, staging) = (state.records.brakes.latest(digest), &self.settings.staging);
-        let hold =
-            state.records.pace.hold(&revision, self.records.now_ms(), staging).map(|hold| hold.to_string());
-        let signer = state
-            .renewal
-            .signer_error
-            .as_ref()
-            .map(|error| format!("renewal calls no server while no token can be issued: {error}"));
-        let suspect = self.staging.applied_brake(state, digest).filter(|(brake, _)| !brake.is_proven);
-        let suspect = suspect.map(|_| {
-            "renewal only calls servers that are about to expire while this revision is paused".to_owned()
-        });
-        let pending = state.stops_renewal().map(|host| {
-            format!("renewal has stopped, because {host} is pending since it was called back: see `quartermaster host {host}`")
-        });
-        signer.or(pending).or(hold).or(suspect)
+        if let Some(error) = &state.renewal.signer_error {
+            return Some(format!("renewal calls no server while no token can be issued: {error}"));
+        }
+        if let Some(host) = state.stops_renewal() {
+            return Some(format!(
+                "renewal has stopped, because {host} is pending since it was called back: see `quartermaster host {host}`"
+            ));
+        }
+
+        let revision = state.records.brakes.latest(digest);
+        if let Some(hold) = state.records.pace.hold(&revision, self.records.now_ms(), &self.settings.staging)
+        {
+            return Some(hold.to_string());
+        }
+        if self.staging.is_revision_suspect(state, digest) {
+            return Some(
+                "renewal only calls servers that are about to expire while this revision is paused"
+                    .to_owned(),
+            );
+        }
+        None
+    }
+
+    /// A summary visits every record, so it is reused until a record changes or [`Self::report`] discards it.
+    fn cached_summary(&self, state: &mut RolloutState) -> CredentialsView {
+        if let Some((generation, summary)) = &state.summary
+            && *generation == state.records.generation
+        {
+            return summary.clone();
+        }
+
+        let summary = self.summarize(state);
+        state.summary = Some((state.records.generation, summary.clone()));
+        summary
     }
 
     fn summarize(&self, state: &RolloutState) -> CredentialsView {
-        let (now, [_, overdue_at]) = (self.records.now(), self.settings.renewal.between.0);
+        let now = self.records.now();
+        let [_, overdue_at] = self.settings.renewal.between.0;
         let mut view = CredentialsView {
             expiring: vec![0; EXPIRY_DAYS.len()],
             by_week: vec![0; WEEKS],
             signer_expires: state.records.schedule.signer_expires,
-            ca_expires: state.records.schedule.ca.map(|(_, expires)| expires),
+            ca_expires: state.records.schedule.ca.map(|ca| ca.expires),
             logins: state.renewal.logins.clone(),
             ..CredentialsView::default()
         };
+
         for record in state.records.all().values() {
             let credential = &record.credential;
-            view.expiry_unknown += usize::from(self.records.has_unknown_expiry(record));
-            view.known += usize::from(credential.expires.is_some());
+            if self.records.has_unknown_expiry(record) {
+                view.expiry_unknown += 1;
+            }
+            if credential.expires.is_some() {
+                view.known += 1;
+            }
+
             if record.is_stranded(now) {
                 view.stranded += 1;
                 continue;
             }
-            let Some(expires) = credential.expires.filter(|_| record.phase() != RecordPhase::Absent) else {
+            if record.phase() == RecordPhase::Absent {
                 continue;
-            };
-            view.token_unknown += usize::from(credential.provisioning_expires.is_none());
-            view.overdue += usize::from(credential.at(overdue_at) < Some(now));
-            view.next_expiry = Some(view.next_expiry.unwrap_or(expires).min(expires));
-            let left = expires.saturating_sub(now);
-            for (count, days) in view.expiring.iter_mut().zip(EXPIRY_DAYS) {
-                *count += usize::from(left <= days * DAY);
             }
-            if let Some(count) =
-                usize::try_from(left / (7 * DAY)).ok().and_then(|week| view.by_week.get_mut(week))
-            {
-                *count += 1;
+            let Some(expires) = credential.expires else { continue };
+
+            if credential.provisioning_expires.is_none() {
+                view.token_unknown += 1;
             }
+            if credential.at(overdue_at).is_some_and(|at| at < now) {
+                view.overdue += 1;
+            }
+            count_expiry(&mut view, expires, now);
         }
         view
     }
 
-    /// The servers whose credentials expire within this time, and those that are stranded or locked out.
+    /// The servers whose credentials expire within this time, those that are stranded, and those that are
+    /// locked out because their certificate expired while they were absent.
     pub fn expiring(&self, within: Duration) -> BTreeSet<Identity> {
-        let (now, until) = (self.records.now(), self.records.now().saturating_add(seconds(within)));
-        let expires =
-            |record: &ServerRecord| record.credential.expires.is_some_and(|expires| expires <= until);
+        let now = self.records.now();
+        let until = now.saturating_add(seconds(within));
+
         self.select(|record| {
             record.is_stranded(now)
                 || self.records.is_locked_out(record, now)
-                || (expires(record) && record.phase() != RecordPhase::Absent)
+                || (record.credential.has_expired(until) && record.phase() != RecordPhase::Absent)
         })
     }
 
-    /// The running servers that are not renewed, because their expiry or that of their provisioning.jwt is unknown.
+    /// The running servers that are not renewed, because their expiry or that of their provisioning.jwt is
+    /// unknown.
     pub fn with_unknown_expiry(&self) -> BTreeSet<Identity> {
         let has_unknown_jwt = |record: &ServerRecord| {
+            // We have seen its token, but somebody else has provisioned it.
             let is_discovered = record.credential.expires.is_some() && record.change.is_none();
             (is_discovered || self.settings.renewal.enabled)
                 && record.credential.provisioning_expires.is_none()
@@ -137,14 +193,9 @@ impl Rollout {
     }
 
     fn select(&self, matches: impl Fn(&ServerRecord) -> bool) -> BTreeSet<Identity> {
-        self.records
-            .lock()
-            .records
-            .all()
-            .iter()
-            .filter(|(_, record)| matches(record))
-            .map(|(host, _)| host.clone())
-            .collect()
+        let state = self.records.lock();
+        let selected = state.records.all().iter().filter(|(_, record)| matches(record));
+        selected.map(|(host, _)| host.clone()).collect()
     }
 
     /// Number of servers that this instance has called back and that have not returned yet.
@@ -158,23 +209,28 @@ impl Rollout {
 
     /// Why nothing can be provisioned.
     pub fn obstacles(&self) -> Vec<String> {
-        let login = self.settings.servers.as_ref().and_then(|servers| servers.problem());
-        let login = login.map(|error| {
-            format!("no server can be confirmed or renewed, because `fleet` is not connected: {error}")
-        });
+        let login_problem = self.settings.servers.as_ref().and_then(|servers| servers.problem());
         let state = self.records.lock();
-        let store = state
-            .bucket
-            .error()
-            .map(|error| format!("no server is configured until JetStream can be used: {error}"));
-        let signer = state.renewal.signer_error.as_ref().filter(|_| self.settings.token_validity.is_some());
-        let signer = signer.map(|error| format!("no token can be issued: {error}"));
-        [login, store]
-            .into_iter()
-            .flatten()
-            .filter(|_| self.settings.staging.has_brake())
-            .chain(signer)
-            .collect()
+        let mut obstacles = Vec::new();
+
+        // Without a brake, provisioning waits neither for JetStream nor for confirmations, which need
+        // `fleet`, the login for running servers.
+        if self.settings.staging.has_brake() {
+            if let Some(error) = login_problem {
+                obstacles.push(format!(
+                    "no server can be confirmed or renewed, because `fleet` is not connected: {error}"
+                ));
+            }
+            if let Some(error) = state.bucket.error() {
+                obstacles.push(format!("no server is configured until JetStream can be used: {error}"));
+            }
+        }
+
+        let issues_tokens = self.settings.token_validity.is_some();
+        if issues_tokens && let Some(error) = &state.renewal.signer_error {
+            obstacles.push(format!("no token can be issued: {error}"));
+        }
+        obstacles
     }
 
     /// Whether the token or the CA has expired with which the credentials of servers are signed.
@@ -189,8 +245,12 @@ impl Rollout {
 
     /// Problems that an operator should fix.
     pub fn warnings(&self) -> Vec<String> {
-        let (view, digest, mut warnings) = (self.view(), self.digest(), self.obstacles());
+        let view = self.view();
+        let digest = self.digest();
+        let mut warnings = self.obstacles();
+
         let state = self.records.lock();
+        warnings.extend(self.settings.instance.pki_problem());
         warnings.extend(view.renewal_held);
         if view.has_admission && !self.records.is_shared() && !self.settings.journal.is_durable() {
             warnings.push(
@@ -198,107 +258,151 @@ impl Rollout {
                     .to_owned(),
             );
         }
-        if !self.settings.staging.has_brake() && self.settings.staging.enabled {
-            warnings.extend(self.staging.applied_brake(&state, &digest).map(|(_, finding)| {
-                format!("{finding}. With a section `staging`, this would pause provisioning")
-            }));
+
+        let only_warns = self.settings.staging.enabled && !self.settings.staging.has_brake();
+        if only_warns && let Some(AppliedBrake { finding, .. }) = self.staging.applied_brake(&state, &digest)
+        {
+            warnings.push(format!("{finding}. With a section `staging`, this would pause provisioning"));
         }
-        if let Some(error) = state.census.error.as_ref().filter(|_| warnings.is_empty()) {
+
+        // A failed count of the running servers may merely be a consequence of the problems above.
+        if warnings.is_empty()
+            && let Some(error) = &state.census.error
+        {
             warnings.push(format!("running servers cannot be counted: {error}"));
         }
-        warnings.extend(state.census.cloned.first().map(|name| {
-            let count = state.census.cloned.len();
-            format!("several running machines answer to one name, such as {name} ({count} names in all): switch the clones off")
-        }));
-        let CredentialsView { expiry_unknown, token_unknown, .. } = view.credentials;
-        if expiry_unknown > 0 {
+        if let Some(name) = state.census.cloned.first() {
+            let names = counted(state.census.cloned.len(), "name", "names");
             warnings.push(format!(
-                "expiry unknown for {expiry_unknown} running servers, so they are not renewed: run `quartermaster reprovision --expiry-unknown --why REASON`"
+                "several running machines answer to one name, such as {name} ({names} in all): switch the clones off"
+            ));
+        }
+
+        warnings.extend(self.credential_warnings(&state, &view.credentials));
+        warnings
+    }
+
+    /// Warns of servers that are not renewed, and of expired credentials on which this instance depends.
+    fn credential_warnings(&self, state: &RolloutState, credentials: &CredentialsView) -> Vec<String> {
+        let CredentialsView { expiry_unknown, token_unknown, .. } = *credentials;
+        let mut warnings = Vec::new();
+
+        if expiry_unknown > 0 {
+            let servers = counted(expiry_unknown, "running server", "running servers");
+            let they_are = if expiry_unknown == 1 { "it is" } else { "they are" };
+            warnings.push(format!(
+                "expiry unknown for {servers}, so {they_are} not renewed: run `quartermaster reprovision --expiry-unknown --why REASON`"
             ));
         }
         if token_unknown > 0 && self.settings.renewal.enabled {
+            let servers_are = counted(token_unknown, "server is", "servers are");
+            let them = if token_unknown == 1 { "it" } else { "them" };
             warnings.push(format!(
-                "{token_unknown} servers are not renewed, because somebody else provisioned them: run `quartermaster reprovision --expiry-unknown --why REASON`"
+                "{servers_are} not renewed, because somebody else provisioned {them}: run `quartermaster reprovision --expiry-unknown --why REASON`"
             ));
         }
         if state.records.is_full() {
             warnings
                 .push("the list of servers is full, so new ones are not renewed: forget old ones".to_owned());
         }
+
         if state.records.schedule.signer_expires.is_some_and(|expires| expires <= self.records.now()) {
             warnings.push(format!(
                 "`jwt_signing_token` has expired, and so have all tokens that it signed: {RENEW_LOGIN}"
             ));
         }
-        let expired = self.lifetimes(&state).into_iter().filter(|(_, left, _)| *left <= 0);
-        warnings.extend(
-            expired.map(|(what, left, remedy)| format!("{what} expired {} ago: {remedy}", span(left))),
-        );
+        for CredentialLifetime { what, left, remedy } in self.lifetimes(state) {
+            if left <= 0 {
+                warnings.push(format!("{what} expired {} ago: {remedy}", span(left)));
+            }
+        }
         warnings
     }
 
     /// What an operator should know or do soon, although nothing is wrong now.
     pub fn advice(&self) -> Vec<String> {
-        let (state, mut advice) = (self.records.lock(), Vec::new());
+        let state = self.records.lock();
+        let mut advice = Vec::new();
+
         if self.settings.is_partial {
             advice.push("this instance only knows its own part of the fleet; with `fleet`, instances share what they know".to_owned());
         }
-        advice.extend(state.census.ousted.first().map(|name| {
-            let count = state.census.ousted.len();
-            format!(
-                "a machine that was removed or replaced still answers as {name} ({count} names in all). It is not renewed, \
-                 but Choria cannot disconnect it: see docs/removal.md"
-            )
-        }));
+        if let Some(name) = state.census.ousted.first() {
+            let names = counted(state.census.ousted.len(), "name", "names");
+            advice.push(format!(
+                "a machine that was removed or replaced still answers as {name} ({names} in all). It is not renewed, \
+                 but Choria cannot disconnect it: see docs/admission.md#remove-machines"
+            ));
+        }
+
         let schedule = &state.records.schedule;
-        let left = schedule.signer_expires.map(|expires| expires.saturating_sub(self.records.now()));
-        advice.extend(left.filter(|left| *left > 0 && Some(*left) < schedule.token_validity).map(|left| {
-            format!(
-                "`jwt_signing_token` expires in {}, and all new server tokens expire with it: {RENEW_LOGIN}, or shorten \
-                 `server_jwt_validity`",
-                span(left)
-            )
-        }));
-        let expiring =
-            self.lifetimes(&state).into_iter().filter(|(_, left, _)| (1..WARN_BEFORE).contains(left));
-        advice.extend(
-            expiring.map(|(what, left, remedy)| format!("{what} expires in {}: {remedy}", span(left))),
-        );
+        if let Some(expires) = schedule.signer_expires
+            && let Some(validity) = schedule.token_validity
+        {
+            let left = expires.saturating_sub(self.records.now());
+            if (1..validity).contains(&left) {
+                advice.push(format!(
+                    "`jwt_signing_token` expires in {}, and all new server tokens expire with it: {RENEW_LOGIN}, or shorten \
+                     `server_jwt_validity`",
+                    span(left)
+                ));
+            }
+        }
+
+        for CredentialLifetime { what, left, remedy } in self.lifetimes(&state) {
+            if (1..WARN_BEFORE).contains(&left) {
+                advice.push(format!("{what} expires in {}: {remedy}", span(left)));
+            }
+        }
         advice
     }
 
-    /// The instance's logins and the helper's CA, each with the seconds until it expires, and the remedy.
-    fn lifetimes(&self, state: &RolloutState) -> Vec<(String, i64, &'static str)> {
-        let ca = state
-            .records
-            .schedule
-            .ca
-            .map(|(_, expires)| ("the CA that the helper returns".to_owned(), expires, "replace it"));
-        let logins = state
-            .renewal
-            .logins
-            .iter()
-            .map(|OwnCredential { key, expires }| (format!("`{key}`"), *expires, expiry_remedy(key)));
-        logins
-            .chain(ca)
-            .map(|(what, expires, remedy)| (what, expires.saturating_sub(self.records.now()), remedy))
-            .collect()
+    /// The instance's logins and the helper's CA.
+    fn lifetimes(&self, state: &RolloutState) -> Vec<CredentialLifetime> {
+        let now = self.records.now();
+        let mut lifetimes = Vec::new();
+
+        for OwnCredential { key, expires } in &state.renewal.logins {
+            let what = if key == VAULT_CA { "the CA in Vault".to_owned() } else { format!("`{key}`") };
+            lifetimes.push(CredentialLifetime {
+                what,
+                left: expires.saturating_sub(now),
+                remedy: expiry_remedy(key),
+            });
+        }
+
+        if let Some(ca) = state.records.schedule.ca {
+            lifetimes.push(CredentialLifetime {
+                what: "the CA that the helper returns".to_owned(),
+                left: ca.expires.saturating_sub(now),
+                remedy: "replace it",
+            });
+        }
+        lifetimes
     }
 
-    /// Keeps the metrics up to date, and lets helpers run during a pause while servers that were called back need them.
+    /// Keeps the metrics up to date, and lets helpers run during a pause while servers that were called back
+    /// need them.
     pub(super) async fn report(&self) {
-        let (control, mut run_state) = (&self.settings.control, self.settings.control.subscribe());
+        let control = &self.settings.control;
+        let mut run_state = control.subscribe();
+
         loop {
-            // `obstacles` has the error.
+            // An error is kept in the state, where `obstacles` finds it.
             drop(self.renewal.read_signer().await);
             let logins = self.settings.instance.logins();
             {
                 let state = &mut *self.records.lock();
-                (state.renewal.logins, state.summary) = (logins, None);
-                control.finish_called(state.records.awaited_records().any(|(_, record)| record.called_back));
+                state.renewal.logins = logins;
+                state.summary = None;
+
+                let is_any_called = state.records.awaited_records().any(|(_, record)| record.called_back);
+                control.finish_called(is_any_called);
             }
+
             let is_blocked = !self.obstacles().is_empty()
                 || self.has_expired_signer()
+                || self.settings.instance.pki_problem().is_some()
                 || !self.settings.instance.can_provision();
             self.settings.recorder.rollout_counted(
                 &self.view(),
@@ -307,7 +411,26 @@ impl Rollout {
                 self.records.now(),
             );
             self.settings.recorder.outlook_counted(&self.outlook.summary());
+
             let _ = tokio::time::timeout(REPORT_EVERY, run_state.changed()).await;
         }
+    }
+}
+
+/// Adds one server's expiry to the histograms. Times are Unix seconds.
+fn count_expiry(view: &mut CredentialsView, expires: i64, now: i64) {
+    view.next_expiry = Some(view.next_expiry.unwrap_or(expires).min(expires));
+
+    let left = expires.saturating_sub(now);
+    for (count, days) in view.expiring.iter_mut().zip(EXPIRY_DAYS) {
+        if left <= days * DAY {
+            *count += 1;
+        }
+    }
+
+    if let Ok(week) = usize::try_from(left / (7 * DAY))
+        && let Some(count) = view.by_week.get_mut(week)
+    {
+        *count += 1;
     }
 }

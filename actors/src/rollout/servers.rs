@@ -1,4 +1,8 @@
-//! Talks to running servers, with the login `fleet`.
+//! Talks to running servers: pings them, takes a *census* of all, and calls them back into provisioning mode.
+//!
+//! The provisioner's own login only reaches machines in provisioning mode, so this needs a second one,
+//! `fleet`. The rest of the rollout uses the trait [`RunningServers`], which [`FleetLogin`] implements over
+//! the broker.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -27,8 +31,10 @@ const MAX_MESSAGE: usize = 200;
 pub struct ServerRoute {
     /// A position in `fleet.collectives`.
     collective: usize,
-    /// Seconds by which its clock is ahead. A call is valid so briefly that it has to carry the server's own time.
+    /// Seconds by which its clock is ahead. A call is valid so briefly that it has to carry the server's own
+    /// time.
     clock_offset: i64,
+    /// Tells it from earlier machines that may still run under its name.
     addressee: Addressee,
 }
 
@@ -47,24 +53,32 @@ pub enum PingResult {
 pub trait RunningServers: Send + Sync {
     /// Why servers can't be reached.
     fn problem(&self) -> Option<String>;
+
     fn ping<'a>(&'a self, host: &'a Identity) -> BoxFuture<'a, PingResult>;
+
     /// Pings one of several machines with this name.
     fn ping_only<'a>(&'a self, host: &'a Identity, _: Addressee) -> BoxFuture<'a, PingResult> {
         self.ping(host)
     }
+
     /// Tells a server to restart in provisioning mode. Fails only if it certainly won't.
     fn reprovision<'a>(&'a self, host: &'a Identity, route: ServerRoute)
     -> BoxFuture<'a, Result<(), String>>;
+
     /// Pings a machine in provisioning mode.
     fn ping_waiting<'a>(&'a self, host: &'a Identity) -> BoxFuture<'a, PingResult>;
+
     /// Shuts down a machine in provisioning mode. Fails only if it refuses.
     fn shut_down_waiting<'a>(&'a self, host: &'a Identity) -> BoxFuture<'a, Result<(), String>>;
+
     /// Returns all running servers.
     fn census(&self) -> BoxFuture<'_, Result<Census, LinkError>>;
+
     /// Completes when a connection is made again after this call.
     fn reconnected(&self) -> BoxFuture<'_, ()>;
 }
 
+/// The servers that have answered a discovery.
 #[derive(Default)]
 pub struct Census {
     /// Each with its token if the organisation has signed it.
@@ -73,14 +87,34 @@ pub struct Census {
     pub twice: BTreeSet<Identity>,
 }
 
+/// The replies to one discovery, each with its unverified token.
+#[derive(Default)]
+struct CensusReplies {
+    bytes: usize,
+    tokens: Vec<(Identity, Option<String>)>,
+}
+
+impl CensusReplies {
+    fn add(&mut self, host: Identity, token: Option<String>) -> Result<(), SinkFull> {
+        self.bytes += host.as_str().len() + token.as_ref().map_or(0, String::len);
+        if self.bytes > MAX_TOKEN_BYTES {
+            return Err(SinkFull);
+        }
+
+        self.tokens.push((host, token));
+        Ok(())
+    }
+}
+
 pub struct FleetLogin {
-    /// One for each collective, because servers may only reply within theirs.
+    /// One for each collective (a group of servers with its own subjects), because servers may only reply
+    /// within theirs.
     pub links: Vec<LinkHandle>,
     /// Reaches machines in provisioning mode.
     pub provisioning: LinkHandle,
     /// Verifies server tokens.
     pub vault: VaultHandle,
-    /// The provisioning token.
+    /// The provisioning token: the shared secret without which servers refuse our orders.
     pub token: SecretString,
 }
 
@@ -104,6 +138,9 @@ impl RunningServers for FleetLogin {
     fn problem(&self) -> Option<String> {
         self.links.iter().find_map(|link| match link.snapshot().state {
             LinkState::Connected { .. } => None,
+            LinkState::Connecting { last_error, .. } if last_error.is_empty() => {
+                Some("still connecting".to_owned())
+            }
             LinkState::Connecting { last_error, .. } => Some(last_error),
         })
     }
@@ -139,26 +176,7 @@ impl RunningServers for FleetLogin {
         Box::pin(async move {
             let mut found = Census::default();
             for link in &self.links {
-                let replies = Arc::new(Mutex::new((0, Vec::new())));
-                let sink = Arc::clone(&replies);
-                let discovered = link
-                    .discover_tokens(move |host, token| {
-                        let (bytes, replies) = &mut *sink.lock().unwrap_or_else(PoisonError::into_inner);
-                        *bytes += host.as_str().len() + token.as_ref().map_or(0, String::len);
-                        if *bytes > MAX_TOKEN_BYTES {
-                            return Err(SinkFull);
-                        }
-                        replies.push((host, token));
-                        Ok(())
-                    })
-                    .await?;
-                found.twice.extend(discovered.twice);
-                let (_, replies) =
-                    std::mem::take(&mut *replies.lock().unwrap_or_else(PoisonError::into_inner));
-                for (host, token) in replies {
-                    let credential = self.credential(&host, token).await;
-                    found.running.push((host, credential));
-                }
+                self.count_collective(link, &mut found).await?;
             }
             Ok(found)
         })
@@ -167,6 +185,7 @@ impl RunningServers for FleetLogin {
     fn reconnected(&self) -> BoxFuture<'_, ()> {
         let connects = || self.links.iter().map(|link| link.snapshot().connects).sum::<u64>();
         let before = connects();
+
         Box::pin(async move {
             while connects() == before {
                 tokio::time::sleep(std::time::Duration::from_secs(1)).await;
@@ -176,9 +195,33 @@ impl RunningServers for FleetLogin {
 }
 
 impl FleetLogin {
+    /// Adds the servers of one collective to a census.
+    async fn count_collective(&self, link: &LinkHandle, found: &mut Census) -> Result<(), LinkError> {
+        let replies = Arc::new(Mutex::new(CensusReplies::default()));
+        let sink = Arc::clone(&replies);
+        let discovered = link
+            .discover_tokens(move |host, token| {
+                sink.lock().unwrap_or_else(PoisonError::into_inner).add(host, token)
+            })
+            .await?;
+        found.twice.extend(discovered.twice);
+
+        let replies = std::mem::take(&mut *replies.lock().unwrap_or_else(PoisonError::into_inner));
+        for (host, token) in replies.tokens {
+            let credential = self.credential(&host, token).await;
+            found.running.push((host, credential));
+        }
+        Ok(())
+    }
+
+    /// The dates of a token, if it is valid and was issued to this server.
     async fn credential(&self, host: &Identity, token: Option<String>) -> Option<ServerCredential> {
         let claims = self.vault.verify_server_token(token?).await.ok()?;
-        ServerCredential::discovered(&claims.standard).filter(|_| claims.identity == host.as_str())
+        if claims.identity != host.as_str() {
+            return None;
+        }
+
+        ServerCredential::discovered(&claims.standard)
     }
 
     /// Calls an action that takes only the provisioning token. The server may end before it replies.
@@ -193,7 +236,8 @@ impl FleetLogin {
         let mut refusal = String::new();
         let mut may_have_obeyed = false;
 
-        // The previous token comes first, because Choria logs each token that it refuses.
+        // While the token is being replaced, a server may have either. The previous one comes first, because
+        // Choria logs each token that it refuses.
         for token in previous.into_iter().chain([&self.token]) {
             let input = ShutdownInput { token: token.expose_secret().into() }.to_json();
             let request = call(host, "choria_provision", action, input, &route.addressee);
@@ -215,6 +259,7 @@ impl FleetLogin {
     }
 }
 
+/// Pings a name on all links at once, and returns the first answer.
 async fn ping<'a>(links: &'a [LinkHandle], host: &'a Identity, addressee: Addressee) -> PingResult {
     let addressee = &addressee;
     // Unlike `rpcutil`, this agent needs no action policy.
@@ -224,7 +269,9 @@ async fn ping<'a>(links: &'a [LinkHandle], host: &'a Identity, addressee: Addres
             ServerRoute { collective, clock_offset: link.clock_offset(&reply), addressee: addressee.clone() };
         Ok(PingResult::Answered { route, token: reply.token })
     };
-    let mut pings: FuturesUnordered<_> = links.iter().enumerate().map(ping).collect();
+
+    // The set allocates room for one more future than it has, so boxes make it smaller.
+    let mut pings: FuturesUnordered<_> = links.iter().enumerate().map(ping).map(Box::pin).collect();
     let mut result = PingResult::Silent;
     while let Some(reply) = pings.next().await {
         match reply {

@@ -1,4 +1,11 @@
-//! The sections `staging` and `renewal`.
+//! The sections `staging` and `renewal` of the configuration.
+//!
+//! Staging limits how many servers may be *unconfirmed*: configured, but not yet seen serving. So a mistake
+//! in the configuration, or in the *helper* that decides what servers get, reaches only a few. Seeing and
+//! renewing running servers needs a second login to the broker, `fleet`.
+//!
+//! `section!` defines a struct together with its keys, their defaults and their ranges. Fields after `and`
+//! are not keys.
 
 use std::time::Duration;
 
@@ -30,8 +37,14 @@ section! {
 }
 
 impl StagingSettings {
+    /// Whether staging may delay and pause provisioning.
     pub const fn has_brake(&self) -> bool {
         self.enabled && !self.only_warns
+    }
+
+    /// How many servers may be unconfirmed before any has been confirmed.
+    pub(super) fn initial_limit(&self) -> usize {
+        self.canary.min(self.max_unconfirmed)
     }
 
     /// Whether this many bad results are a reason to stop. A single one never is.
@@ -69,13 +82,16 @@ impl SettingType for Percent {
     const KIND: &'static str = "percentage";
 
     fn read(key: &str, node: YamlNode, faults: &mut Faults) -> Option<Self> {
-        let number = match &node.value {
+        let number: Option<u8> = match &node.value {
             YamlValue::Text(text) => text.strip_suffix('%').and_then(|number| number.trim().parse().ok()),
             _ => None,
         };
+        if let Some(number @ 0..=100) = number {
+            return Some(Self(number));
+        }
+
         let help = "use a whole number from 0% to 100%, with the percent sign";
-        let percent = number.filter(|number| *number <= 100).map(Self);
-        percent.or_else(|| faults.reject(key, "it is not a percentage", help))
+        faults.reject(key, "it is not a percentage", help)
     }
 
     fn show(&self) -> Json {
@@ -87,11 +103,17 @@ impl SettingType for PercentRange {
     const KIND: &'static str = "list";
 
     fn read(key: &str, node: YamlNode, faults: &mut Faults) -> Option<Self> {
-        let range = <[Percent; 2]>::try_from(Vec::read(key, node, faults)?).ok();
-        let range =
-            range.filter(|[first, last]| Percent(0) < *first && first <= last && *last < Percent(100));
+        let bounds = Vec::<Percent>::read(key, node, faults)?;
+        if let &[first, last] = bounds.as_slice()
+            && Percent(0) < first
+            && first <= last
+            && last < Percent(100)
+        {
+            return Some(Self([first, last]));
+        }
+
         let help = "write its start and end, such as [50%, 80%]";
-        range.map(Self).or_else(|| faults.reject(key, "it is not a range between 1% and 99%", help))
+        faults.reject(key, "it is not a range between 1% and 99%", help)
     }
 
     fn show(&self) -> Json {

@@ -1,4 +1,8 @@
-//! Settings for tests.
+//! A ready-made [`Rollout`] for tests: that of a single instance that can't reach running servers.
+//!
+//! The rollout follows servers after they are configured. Its *brakes* pause provisioning if too many don't
+//! come up. It would ping them through `servers`, which needs the login `fleet` of the configuration. The
+//! field `fleet` is something else: it is told of the servers that were seen, and ignores them here.
 
 use std::sync::Arc;
 
@@ -12,7 +16,7 @@ use crate::journal::JournalHandle;
 use crate::metrics::Recorder;
 use crate::model::OwnCredential;
 
-/// With the digest of its helper and configuration.
+/// An instance that is always able to provision. It holds the digest of its helper and configuration.
 struct SingleInstance(String);
 
 impl InstancePort for SingleInstance {
@@ -73,14 +77,17 @@ impl RolloutSettings {
 }
 
 impl Rollout {
-    /// That of a single instance without the login `fleet` and without brakes. Its clock starts at 0 and follows tokio's.
+    /// The rollout of a single instance without the login `fleet` and without brakes. Its clock starts at 0
+    /// and follows tokio's.
     pub fn for_tests(journal: &JournalHandle, recorder: &Recorder) -> Arc<Self> {
         let state = Arc::new(tokio::sync::watch::Sender::new(RunState::working()));
         let control = ControlHandle::new(state, recorder.clone(), journal.clone());
+
         let began = tokio::time::Instant::now();
         let now = move || {
             quartermaster_kit::time::WallClock::from_nanos(super::millis(began.elapsed()) * 1_000_000)
         };
+
         Self::new(RolloutSettings {
             staging: StagingSettings { only_warns: true, ..StagingSettings::default() },
             clock: Arc::new(now),

@@ -1,78 +1,123 @@
 //! Finds mistakes in rules before a server meets them.
+//!
+//! Whenever the file of rules is read, each expression is evaluated with unknown values in place of `server`,
+//! `machine` and `row` (the server's row in the inventory), which reveals wrong names and types. Rules that
+//! are valid but risky get a warning, such as those that grant permissions by facts that a server can forge.
+//!
+//! The first rule whose `names` and `when` match decides. Its *endings*, `defer` and `shutdown`, may put the
+//! server off or stop it. Otherwise it gives a *reply* with the server's settings and permissions, from its
+//! `own` keys and those `shared` by all rules in the section `all`.
 
 use quartermaster_kit::provider::{Field, Segment, Type, Value};
 use quartermaster_kit::text::escape_bounded;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::helper::reply_of_outputs;
-use quartermaster_providers::steps::{BinaryOperator, PartialValue, Scope, StepTemplate};
+use quartermaster_providers::steps::{PartialValue, Scope, StepTemplate};
 use quartermaster_runtime::config::Faults;
 use quartermaster_runtime::config::setting::join;
 use quartermaster_runtime::suggest::near;
 
+use super::cells::EMPTY_PAGE;
 use super::evaluate::{ending, refers_to};
 use super::file::{Rule, RuleSet, report};
 use super::reply::tidy;
 
-/// The members of `server`. A server chooses the first three freely.
+/// The members of `server`.
 const SERVER: [&str; 7] = ["facts", "inventory", "version", "identity", "jwt", "csr", "ed25519_pubkey"];
+/// The members of `server` that a server chooses freely.
+const SELF_REPORTED: [&str; 3] = ["facts", "inventory", "version"];
 /// The keys of a reply that say what a server or its callers may do.
 const PERMISSIONS: [&[&str]; 4] =
     [&["server_claims"], &["action_policies"], &["opa_policies"], &["configuration", "collectives"]];
+/// The keys of `server_claims`.
 const CLAIMS: [&str; 5] = ["exp", "collectives", "ou", "permissions", "pub_subjects"];
+/// The keys of `server_claims.permissions`.
 const CLAIMED_PERMISSIONS: [&str; 4] = ["submission", "streams", "governor", "service_host"];
 
 impl RuleSet {
     pub(super) fn check(&self, faults: &mut Faults) {
+        let scope = self.unknown_scope(faults);
+        self.check_lookup(faults);
+
+        // A server only reaches a rule if no earlier one has matched, so their conditions count for it too.
+        let mut is_selected_by_facts = false;
+        let mut is_name_verified = false;
+        let mut catch_all = None;
+
+        for rule in &self.rules {
+            rule.check_values(&scope, faults);
+
+            let configures = rule.may_configure(&scope);
+            is_selected_by_facts |= rule.conditions().any(|condition| self.depends_on_facts(condition));
+            // The site vouches for both: it writes the inventory, and `machine` has its verified host key and
+            // the labels that an operator gave it.
+            is_name_verified |= rule
+                .conditions()
+                .any(|condition| refers_to(condition, "row") || refers_to(condition, "machine"));
+
+            if configures && self.grants_by_facts(rule, is_selected_by_facts) {
+                let what = "permissions depend on facts, which every server chooses itself";
+                let help = "decide by `names`, by a look-up of the name, or by `server.jwt`";
+                faults.warning(&rule.key, what, help);
+            }
+
+            if let Some(earlier) = catch_all {
+                let what = format!("it is never reached, because {earlier} matches every server");
+                faults.warning(&rule.key, what, "move it up");
+            } else if configures && rule.names.is_empty() && !is_name_verified {
+                let what = "it admits any name that a machine gives itself";
+                faults.warning(&rule.key, what, "add `names`; write `names: ['*']` if this is intended");
+            }
+
+            if catch_all.is_none() && rule.matches_every_server() {
+                catch_all = Some(&rule.title);
+            }
+        }
+    }
+
+    /// Builds a scope that has the types of all names, but no values. `lookup.key` is checked on the way,
+    /// because it must not see `row`.
+    fn unknown_scope(&self, faults: &mut Faults) -> Scope {
         let mut scope = Scope::default();
         scope.roots.insert("server".to_owned(), PartialValue::Unknown(object(SERVER, &Type::Any)));
         let machine = object(["key", "evidence", "labels"], &Type::Any);
         scope.roots.insert("machine".to_owned(), PartialValue::Unknown(machine));
+
         if let Some(lookup) = &self.lookup {
-            report("lookup.key", lookup.key.evaluate(&scope).err().unwrap_or_default(), faults);
-            let row = lookup.columns().map_or(Type::Any, |columns| object(columns, &Type::String));
+            if let Err(errors) = lookup.key.evaluate(&scope) {
+                report("lookup.key", errors, faults);
+            }
+
+            let row = match lookup.columns() {
+                Some(columns) => object(columns.iter().map(String::as_str), &Type::String),
+                None => Type::Any,
+            };
+            // A hidden name, which was added to comparisons such as `row == null` when the rules were read.
+            scope.roots.insert(EMPTY_PAGE.to_owned(), PartialValue::Unknown(Type::Bool));
             scope.roots.insert("row".to_owned(), PartialValue::Unknown(row));
         }
-        let is_row_chosen = self.lookup.as_ref().is_some_and(|lookup| uses_facts(&lookup.key));
-        let is_chosen =
-            |template: &StepTemplate| uses_facts(template) || (is_row_chosen && refers_to(template, "row"));
-        self.check_lookup(faults);
-        let (mut catches_all, mut has_asked_row, mut has_asked_facts) = (None, false, false);
-        for rule in &self.rules {
-            rule.check_values(&scope, faults);
-            let always_ends =
-                |(name, template): &(&str, _)| matches!(ending(name, template, &scope), Ok(Some(_)));
-            let configures = !rule.endings.iter().any(always_ends);
-            // What an earlier rule has sorted out doesn't reach this one.
-            let conditions = || rule.when.iter().chain(rule.endings.iter().map(|(_, template)| template));
-            has_asked_facts |= conditions().any(is_chosen);
-            let mut permissions = PERMISSIONS.iter().filter_map(|path| part(&rule.own, path)).peekable();
-            let shared = PERMISSIONS.iter().filter_map(|path| part(&rule.shared, path));
-            let is_selected_by_facts = permissions.peek().is_some() && has_asked_facts;
-            if configures && (is_selected_by_facts || permissions.chain(shared).any(is_chosen)) {
-                let what = "permissions depend on facts, which every server chooses itself";
-                faults.warning(
-                    &rule.key,
-                    what,
-                    "decide by `names`, by a look-up of the name, or by `server.jwt`",
-                );
-            }
-            has_asked_row |=
-                conditions().any(|condition| refers_to(condition, "row") || refers_to(condition, "machine"));
-            let is_for_all = rule.names.is_empty() || rule.names.iter().any(|name| name == "*");
-            if let Some(earlier) = catches_all {
-                faults.warning(
-                    &rule.key,
-                    format!("it is never reached, because {earlier} matches every server"),
-                    "move it up",
-                );
-            } else if configures && rule.names.is_empty() && !has_asked_row {
-                let what = "it admits any name that a machine gives itself";
-                faults.warning(&rule.key, what, "add `names`; write `names: ['*']` if this is intended");
-            }
-            catches_all = catches_all.or((is_for_all && rule.when.is_none()).then_some(&rule.title));
-        }
+        scope
     }
 
+    /// Whether a server can influence this value: directly, or by choosing the row that is looked up.
+    fn depends_on_facts(&self, template: &StepTemplate) -> bool {
+        let facts_select_row = self.lookup.as_ref().is_some_and(|lookup| uses_facts(&lookup.key));
+        uses_facts(template) || (facts_select_row && refers_to(template, "row"))
+    }
+
+    /// Whether facts decide which permissions this rule grants.
+    fn grants_by_facts(&self, rule: &Rule, is_selected_by_facts: bool) -> bool {
+        // Shared permissions are the same whichever rule the facts select.
+        let has_own_permissions = permissions_in(&rule.own).next().is_some();
+        if has_own_permissions && is_selected_by_facts {
+            return true;
+        }
+
+        let mut permissions = permissions_in(&rule.own).chain(permissions_in(&rule.shared));
+        permissions.any(|permission| self.depends_on_facts(permission))
+    }
+
+    /// Warns about a look-up that no rule uses, and about a table that has none of the rules' servers.
     fn check_lookup(&self, faults: &mut Faults) {
         let Some(lookup) = &self.lookup else { return };
         if !self.rules.iter().flat_map(Rule::templates).any(|template| refers_to(template, "row")) {
@@ -80,43 +125,61 @@ impl RuleSet {
                 "to admit only servers that have one, begin with `{when: '${row == null}', defer: unknown}`";
             faults.warning("lookup", "it has no effect, because no rule refers to `row`", help);
         }
-        for rule in self.rules.iter().filter(|_| lookup.columns().is_some()) {
-            if rule.templates().any(compares_cell_in_vain) {
-                let what = "it compares a cell with a boolean or a number, but all cells of CSV are text";
-                faults.error(&rule.key, what, "put the value in quotes, as in `row.blocked == \"true\"`");
-            }
-        }
+
         let Some(mut keys) = lookup.names().map(Iterator::peekable) else { return };
         let patterns: Vec<_> = self.rules.iter().flat_map(|rule| &rule.names).collect();
-        let is_named = |key: &str| {
-            Identity::parse(key).is_ok_and(|name| patterns.iter().any(|pattern| name.matches(pattern)))
+        let is_named = |key: String| {
+            Identity::parse(&key).is_ok_and(|name| patterns.iter().any(|pattern| name.matches(pattern)))
         };
+
         match keys.peek().map(|key| escape_bounded(key, 255)) {
             None => faults.warning("lookup.file", "the table has no rows", "add the servers"),
             Some(example) if !patterns.is_empty() && !keys.any(is_named) => {
                 let what = format!("none of its keys, such as {example:?}, matches `names` of a rule");
-                faults.warning("lookup.file", what, "write full names, or set `lookup.column`");
+                faults.warning(
+                    "lookup.file",
+                    what,
+                    "set `lookup.domain` for short names, or `lookup.column` or `lookup.rows`",
+                );
             }
             Some(_) => {}
         }
     }
 }
 
-fn compares_cell_in_vain(template: &StepTemplate) -> bool {
-    let is_cell = |side: &StepTemplate| matches!(side, StepTemplate::Reference(_)) && refers_to(side, "row");
-    let is_no_text =
-        |side: &StepTemplate| matches!(side, StepTemplate::Literal(Value::Bool(_) | Value::Number(_)));
-    match template {
-        StepTemplate::Binary(BinaryOperator::Equal | BinaryOperator::NotEqual, sides)
-            if sides.iter().any(is_cell) =>
-        {
-            sides.iter().any(is_no_text)
+/// Whether a message of `defer` was probably meant as a condition. That key takes either, and with a message
+/// it always applies.
+fn resembles_condition(message: &StepTemplate) -> bool {
+    match message {
+        StepTemplate::Literal(Value::String(text)) => {
+            let has_operator = ["==", "!=", "&&", "||", "{{"].iter().any(|sign| text.contains(sign));
+            let starts_like_expression =
+                ["row.", "!row.", "server.", "contains("].iter().any(|start| text.starts_with(start));
+            let is_negation = ["no", "false", "!"].contains(&text.trim().to_lowercase().as_str());
+
+            has_operator || starts_like_expression || is_negation
         }
-        _ => template.parts().into_iter().any(compares_cell_in_vain),
+        StepTemplate::Text(parts) => !parts.iter().any(is_wording) || parts.iter().any(resembles_condition),
+        _ => false,
     }
 }
 
+/// Whether this part of a text is written out, and more than white space.
+fn is_wording(part: &StepTemplate) -> bool {
+    matches!(part, StepTemplate::Literal(Value::String(text)) if !text.trim().is_empty())
+}
+
 impl Rule {
+    /// False if it defers or shuts down every server that it matches.
+    fn may_configure(&self, scope: &Scope) -> bool {
+        !self.endings.iter().any(|(name, template)| matches!(ending(name, template, scope), Ok(Some(_))))
+    }
+
+    fn matches_every_server(&self) -> bool {
+        let allows_every_name = self.names.is_empty() || self.names.iter().any(|name| name == "*");
+        allows_every_name && self.when.is_none()
+    }
+
     fn check_values(&self, scope: &Scope, faults: &mut Faults) {
         for (index, name) in self.names.iter().enumerate().filter(|(_, name)| !Identity::is_pattern(name)) {
             let help = "write a host name in which `*` stands for any text";
@@ -126,45 +189,72 @@ impl Rule {
                 help,
             );
         }
-        if let Some(Err(errors)) = self.when.as_ref().map(|when| when.condition(scope)) {
+
+        if let Some(when) = &self.when
+            && let Err(errors) = when.condition(scope)
+        {
             report(&join(&self.key, "when"), errors, faults);
         }
+
         for (name, template) in &self.endings {
-            report(&join(&self.key, name), ending(name, template, scope).err().unwrap_or_default(), faults);
-        }
-        for (key, template) in [("all", &self.shared), (self.key.as_str(), &self.own)] {
-            let value = match template.evaluate(scope) {
-                Ok(value) => tidy(&known_parts(&value)),
-                Err(errors) => {
-                    report(key, errors, faults);
-                    continue;
+            let key = join(&self.key, name);
+            match ending(name, template, scope) {
+                Err(errors) => report(&key, errors, faults),
+                Ok(Some(_)) if resembles_condition(template) => {
+                    let what = "it looks like a condition, but is a message, so the rule always defers";
+                    let help = "write the whole condition in one `${…}`, with nothing around it";
+                    faults.warning(&key, what, help);
                 }
-            };
-            let mut refuse = |key: &str, what: String, help: &str| {
-                if !faults.errors().any(|known| known.key.as_deref() == Some(key)) {
-                    faults.error(key, what, help);
-                }
-            };
-            if let Some(Err(error)) = value.as_object().map(|_| reply_of_outputs(&value)) {
-                refuse(key, error.to_string(), "see docs/helpers.md#reply");
-            }
-            for (path, known) in [
-                (&["server_claims"][..], &CLAIMS[..]),
-                (&["server_claims", "permissions"], &CLAIMED_PERMISSIONS),
-            ] {
-                let Some(StepTemplate::Object(members)) = part(template, path) else { continue };
-                for name in members.keys().filter(|name| !known.contains(&name.as_str())) {
-                    let help = near(name, known.iter().copied()).map_or_else(
-                        || format!("known: {}", known.join(", ")),
-                        |near| format!("did you mean `{near}`?"),
-                    );
-                    refuse(&format!("{key}.{}.{name}", path.join(".")), "unknown key".to_owned(), &help);
-                }
+                Ok(_) => {}
             }
         }
+
+        check_reply("all", &self.shared, scope, faults);
+        check_reply(&self.key, &self.own, scope, faults);
     }
 }
 
+/// Checks the parts of a reply that are the same for every server. `key` is its place in the file.
+fn check_reply(key: &str, reply: &StepTemplate, scope: &Scope, faults: &mut Faults) {
+    let value = match reply.evaluate(scope) {
+        Ok(value) => tidy(&known_parts(&value)),
+        Err(errors) => return report(key, errors, faults),
+    };
+    if value.as_object().is_some()
+        && let Err(error) = reply_of_outputs(&value)
+    {
+        refuse_once(key, error.to_string(), "see docs/helpers.md#reply", faults);
+    }
+
+    check_members(key, reply, &["server_claims"], &CLAIMS, faults);
+    check_members(key, reply, &["server_claims", "permissions"], &CLAIMED_PERMISSIONS, faults);
+}
+
+/// Refuses the members of the map at `path` that are not among `known`.
+fn check_members(key: &str, reply: &StepTemplate, path: &[&str], known: &[&str], faults: &mut Faults) {
+    let Some(StepTemplate::Object(members)) = part(reply, path) else { return };
+
+    for name in members.keys().filter(|name| !known.contains(&name.as_str())) {
+        let help = match near(name, known.iter().copied()) {
+            Some(near) => format!("did you mean `{near}`?"),
+            None => format!("known: {}", known.join(", ")),
+        };
+        refuse_once(&format!("{key}.{}.{name}", path.join(".")), "unknown key".to_owned(), &help, faults);
+    }
+}
+
+/// The section `all` is checked with every rule, but each of its errors should be shown once.
+fn refuse_once(key: &str, what: String, help: &str, faults: &mut Faults) {
+    if !faults.errors().any(|known| known.key.as_deref() == Some(key)) {
+        faults.error(key, what, help);
+    }
+}
+
+fn permissions_in(reply: &StepTemplate) -> impl Iterator<Item = &StepTemplate> {
+    PERMISSIONS.into_iter().filter_map(move |path| part(reply, path))
+}
+
+/// The type of an object whose members all have the type `ty`.
 fn object<'a>(names: impl IntoIterator<Item = &'a str>, ty: &Type) -> Type {
     Type::Object(
         names.into_iter().map(|name| (name.to_owned(), Field { ty: ty.clone(), optional: false })).collect(),
@@ -183,7 +273,7 @@ fn part<'t>(template: &'t StepTemplate, path: &[&str]) -> Option<&'t StepTemplat
 fn uses_facts(template: &StepTemplate) -> bool {
     template.references().iter().any(|reference| match reference.path.as_slice() {
         [Segment::Key(root), Segment::Key(member), ..] => {
-            root == "server" && SERVER.iter().take(3).any(|name| name == member)
+            root == "server" && SELF_REPORTED.iter().any(|name| name == member)
         }
         [Segment::Key(root)] => root == "server",
         _ => false,

@@ -1,4 +1,12 @@
 //! Finds the first rule that matches a server, and evaluates it.
+//!
+//! Rules are the built-in alternative to a helper program, so they take a helper's input and give a helper's
+//! reply. A rule matches by `names` and `when`. Unless it has an *ending* (`defer` or `shutdown`) that
+//! applies, its reply has three layers: the site's defaults, the section `all`, and the rule's own keys on
+//! top.
+//!
+//! To *defer* a server is to put it off until later. Expressions can read `server` (what it reports),
+//! `machine` (what was verified about it) and `row` (its entry in the site's inventory).
 
 use std::fmt;
 
@@ -12,8 +20,9 @@ use super::RulesError;
 use super::file::{Rule, RuleSet};
 use super::reply::{RulesSite, merge, tidy};
 
+/// The reply for one server, and how the rules arrived at it.
 pub struct RulesDecision {
-    /// Of each rule up to the one that matched.
+    /// One verdict for each rule, up to the one that matched.
     pub verdicts: Vec<RuleVerdict>,
     pub reply: Result<RulesReply, RulesError>,
 }
@@ -24,6 +33,7 @@ pub struct RulesReply {
     pub value: Value,
 }
 
+/// Whether one rule matched a server, and why.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct RuleVerdict {
     /// Its number and line.
@@ -48,6 +58,7 @@ impl RuleSet {
         RulesDecision { verdicts, reply }
     }
 
+    /// Adds a verdict for each rule that it tries. A server that no rule matches is deferred.
     pub(super) async fn first_match(
         &self,
         input: &HelperInput,
@@ -55,49 +66,44 @@ impl RuleSet {
         verdicts: &mut Vec<RuleVerdict>,
     ) -> Result<RulesReply, RulesError> {
         let name = Identity::parse(&input.identity).ok();
-        let is_named = |rule: &Rule| {
-            rule.names.is_empty()
-                || name.as_ref().is_some_and(|name| rule.names.iter().any(|pattern| name.matches(pattern)))
-        };
         let mut scope = Scope::known(Members::from([
             ("server".to_owned(), self.server(input)?),
             ("machine".to_owned(), input.machine.clone().unwrap_or_default().value()),
         ]));
+
         for rule in &self.rules {
             let mut note =
                 |matches, why| verdicts.push(RuleVerdict { rule: rule.title.clone(), matches, why });
-            if !is_named(rule) {
+            if !rule.allows_name(name.as_ref()) {
                 note(false, "the name matches none of `names`");
                 continue;
             }
+
             // A server that no rule looks up doesn't depend on the inventory.
             let needs_row = !scope.roots.contains_key("row")
                 && rule.templates().any(|template| refers_to(template, "row"));
-            if let Some(lookup) = self.lookup.as_ref().filter(|_| needs_row) {
-                let row = lookup.row(&scope).await?;
-                scope.roots.insert("row".to_owned(), PartialValue::Known(row));
+            if needs_row && let Some(lookup) = &self.lookup {
+                lookup.add_row(&mut scope).await?;
             }
-            let when = rule.when.as_ref().map(|when| when.condition(&scope)).transpose();
-            if when
-                .map_err(|errors| rule.failed("`when`: ", &errors, &scope))?
-                .is_some_and(|is_true| is_true != Some(true))
-            {
+
+            if !rule.when_holds(&scope)? {
                 note(false, "`when` is false");
                 continue;
             }
+
             note(true, "matches");
             return reply(&rule.title, rule.value(&scope, || site.defaults(input))?);
         }
-        reply(
-            "no rule",
-            Value::object([("defer", true.into()), ("msg", "no rule matches this server".into())]),
-        )
+
+        let deferral = Value::object([("defer", true.into()), ("msg", "no rule matches this server".into())]);
+        reply("no rule", deferral)
     }
 
     pub(super) fn templates(&self) -> impl Iterator<Item = &StepTemplate> {
         self.rules.iter().flat_map(Rule::templates).chain(self.lookup.as_ref().map(|lookup| &lookup.key))
     }
 
+    /// The value of `server`, as far as the rules read it.
     fn server(&self, input: &HelperInput) -> Result<Value, RulesError> {
         let paths = self
             .templates()
@@ -114,27 +120,72 @@ fn reply(place: &str, value: Value) -> Result<RulesReply, RulesError> {
 }
 
 impl Rule {
+    /// `name` is `None` if the server's identity is invalid.
+    fn allows_name(&self, name: Option<&Identity>) -> bool {
+        self.names.is_empty()
+            || name.is_some_and(|name| self.names.iter().any(|pattern| name.matches(pattern)))
+    }
+
+    fn when_holds(&self, scope: &Scope) -> Result<bool, RulesError> {
+        let Some(when) = &self.when else { return Ok(true) };
+
+        let holds = when.condition(scope).map_err(|errors| self.failed("`when`: ", &errors, scope))?;
+        Ok(holds == Some(true))
+    }
+
+    /// The reply of this rule for a server that it matches.
     fn value(&self, scope: &Scope, defaults: impl FnOnce() -> Value) -> Result<Value, RulesError> {
-        let evaluate = |template: &StepTemplate, part: &str| match template.evaluate(scope) {
-            Ok(value) => Ok(value.known().cloned().unwrap_or_default()),
-            Err(errors) => Err(self.failed(part, &errors, scope)),
-        };
+        // After an ending, the rest of the reply isn't needed, and may refer to a row that is missing.
+        if let Some(reply) = self.ending_reply(scope)? {
+            return Ok(reply);
+        }
+
+        let shared = self.evaluate(&self.shared, "`all`: ", scope)?;
+        let own = self.evaluate(&self.own, "", scope)?;
+        let written = merge(shared, own);
+
+        // Refuse inserted values that would become syntax, such as a comma that adds an item to a list.
+        for (part, template) in [("`all`: ", &self.shared), ("", &self.own)] {
+            super::inserted::check(template, scope).map_err(|error| RulesError::Expression {
+                place: self.title.clone(),
+                problem: format!("{part}{error}"),
+            })?;
+        }
+
+        // `tidy` removes nulls, and turns the values that a helper would write as text into text.
+        Ok(tidy(&merge(defaults(), written)))
+    }
+
+    /// The reply that defers the server or shuts it down, if one of these applies.
+    fn ending_reply(&self, scope: &Scope) -> Result<Option<Value>, RulesError> {
         for (name, template) in &self.endings {
             let found = ending(name, template, scope)
                 .map_err(|errors| self.failed(&format!("`{name}`: "), &errors, scope))?;
             let Some(mut message) = found else { continue };
-            // The rest of the reply isn't needed, and may refer to a row that is missing.
-            if let (true, StepTemplate::Object(own)) = (message.is_empty(), &self.own) {
-                let written =
-                    own.get("msg").map(|msg| evaluate(msg, "`msg`: ")).transpose()?.unwrap_or_default();
+
+            // An ending that is only a condition takes the rule's `msg`, or else names the rule.
+            if message.is_empty()
+                && let StepTemplate::Object(own) = &self.own
+            {
+                let written = match own.get("msg") {
+                    Some(msg) => self.evaluate(msg, "`msg`: ", scope)?,
+                    None => Value::Null,
+                };
                 message = written.as_str().map_or_else(|| format!("by {}", self.title), str::to_owned);
             }
-            return Ok(Value::object([(*name, true.into()), ("msg", message.into())]));
+            return Ok(Some(Value::object([(*name, true.into()), ("msg", message.into())])));
         }
-        let written = merge(evaluate(&self.shared, "`all`: ")?, evaluate(&self.own, "")?);
-        Ok(tidy(&merge(defaults(), written)))
+        Ok(None)
     }
 
+    fn evaluate(&self, template: &StepTemplate, part: &str, scope: &Scope) -> Result<Value, RulesError> {
+        match template.evaluate(scope) {
+            Ok(value) => Ok(value.known().cloned().unwrap_or_default()),
+            Err(errors) => Err(self.failed(part, &errors, scope)),
+        }
+    }
+
+    /// Builds the error for an expression, with a hint if a value was missing. `part` begins the message.
     fn failed(&self, part: &str, errors: &[ValidationError], scope: &Scope) -> RulesError {
         let problem = ValidationError::join(errors);
         let has_no_row = scope.roots.get("row").and_then(PartialValue::known).is_some_and(Value::is_null);
@@ -153,14 +204,15 @@ impl Rule {
     }
 }
 
-/// If `defer` or `shutdown` applies, returns its message, which may be empty. Only `defer` can be a message itself, so that
-/// neither a mistyped condition nor the word `no` in a table shuts a server down.
+/// If `defer` or `shutdown` applies, returns its message, which may be empty. Only `defer` can be a message
+/// itself, so that neither a mistyped condition nor the word `no` in a table shuts a server down.
 pub(super) fn ending(
     name: &str,
     template: &StepTemplate,
     scope: &Scope,
 ) -> Result<Option<String>, Vec<ValidationError>> {
     let condition = template.condition(scope).map(|applies| (applies == Some(true)).then(String::new));
+    // `Text` is a string with `${…}` in it. A plain string is only a message if it is no valid condition.
     let is_message = match template {
         StepTemplate::Text(_) => true,
         StepTemplate::Literal(text) => text.as_str().is_some() && condition.is_err(),
@@ -169,7 +221,9 @@ pub(super) fn ending(
     if !is_message || name != "defer" {
         return condition;
     }
-    Ok(Some(template.evaluate(scope)?.known().and_then(Value::as_str).unwrap_or_default().to_owned()))
+
+    let message = template.evaluate(scope)?;
+    Ok(Some(message.known().and_then(Value::as_str).unwrap_or_default().to_owned()))
 }
 
 pub(super) fn refers_to(template: &StepTemplate, root: &str) -> bool {

@@ -1,7 +1,13 @@
-//! Reads the file of rules. Every problem is an error with its line, because a rule that is half understood may match too much.
+//! Reads the YAML file of rules, which decide what each server gets, into a [`RuleSet`].
+//!
+//! The file has three sections: `lookup` names an inventory, `all` has the part of the reply that all rules
+//! share, and `rules` lists the rules in the order in which they are tried. Every problem is an error with
+//! its line, because a rule that is half understood may match too much.
+//!
+//! A rule's *reply* is what a matching server gets, in the form in which a *helper* (a program that a site
+//! can use in place of rules) would write it.
 
 use std::collections::BTreeSet;
-use std::io::ErrorKind;
 use std::path::Path;
 
 use aws_lc_rs::digest::{SHA256, digest};
@@ -10,16 +16,16 @@ use quartermaster_providers::steps::StepTemplate;
 use quartermaster_runtime::config::setting::{Map, SettingType, join};
 use quartermaster_runtime::config::yaml::{self, YamlNode, YamlValue};
 use quartermaster_runtime::config::{ConfigSchema, Faults, Severity};
-use quartermaster_runtime::file::{decode, decode_any, read_bytes};
 use serde_json::Value as Json;
-use zeroize::Zeroizing;
 
 use super::SeenFiles;
 use super::lookup::{LookupKeys, RowLookup};
+use super::table::CellAudit;
+use super::text::read_text;
 
 /// Maximum size of the file, in bytes.
 const MAX_FILE: u64 = 4 << 20;
-/// The keys of a helper's reply that end a cycle.
+/// The keys of a reply that end the attempt without configuring the server: they put it off, or stop it.
 pub(super) const ENDINGS: [&str; 2] = ["defer", "shutdown"];
 /// Its other keys.
 const REPLY_KEYS: [&str; 11] = [
@@ -41,6 +47,7 @@ const TEXT_KEYS: [&str; 4] = ["configuration", "upgrade", "revision", "msg"];
 const NEVER_EMPTY: [&str; 4] = ["names", "when", "defer", "shutdown"];
 
 pub(super) struct RuleSet {
+    /// SHA-256 of the file's text.
     pub digest: Vec<u8>,
     pub lookup: Option<RowLookup>,
     pub rules: Vec<Rule>,
@@ -53,11 +60,13 @@ pub(super) struct Rule {
     pub title: String,
     /// Empty: every name.
     pub names: Vec<String>,
+    /// A condition that a server must meet besides its name.
     pub when: Option<StepTemplate>,
     /// `defer` and `shutdown`, as far as they are set.
     pub endings: Vec<(&'static str, StepTemplate)>,
-    /// What remains of `all` below this rule.
+    /// The parts of the section `all` that this rule doesn't replace.
     pub shared: StepTemplate,
+    /// The keys of the reply that this rule sets itself.
     pub own: StepTemplate,
 }
 
@@ -70,10 +79,12 @@ struct RuleKeys {
     reply: ReplyKeys,
 }
 
+/// The keys of a reply as they are written, in a rule or in `all`.
 #[derive(Default)]
 struct ReplyKeys(Members);
 
 impl SettingType for ReplyKeys {
+    // Empty for a map with keys of its own.
     const KIND: &'static str = "";
 
     fn read(key: &str, node: YamlNode, faults: &mut Faults) -> Option<Self> {
@@ -84,7 +95,13 @@ impl SettingType for ReplyKeys {
     }
 
     fn read_keys(map: &mut Map<'_>) -> Option<Self> {
-        Some(Self(REPLY_KEYS.into_iter().filter_map(|key| Some((key.to_owned(), map.read(key)?))).collect()))
+        let mut members = Members::new();
+        for key in REPLY_KEYS {
+            if let Some(value) = map.read(key) {
+                members.insert(key.to_owned(), value);
+            }
+        }
+        Some(Self(members))
     }
 
     fn show(&self) -> Json {
@@ -103,11 +120,15 @@ impl SettingType for RuleKeys {
                 "remove it, or write `names: ['*']` for every server",
             );
         }
+
         let mut map = Map::open(key, node, faults)?;
-        let (names, when) = (map.read("names"), map.read("when"));
+        let names = map.read("names");
+        let when = map.read("when");
         let endings = ENDINGS.into_iter().filter_map(|key| Some((key, map.read(key)?))).collect();
+        // The keys of the reply stand in the same map, not below a key of their own.
         let reply = map.read("").unwrap_or_default();
         map.close();
+
         Some(Self { key: key.to_owned(), names, when, endings, reply })
     }
 
@@ -117,32 +138,39 @@ impl SettingType for RuleKeys {
 }
 
 impl RuleSet {
-    /// Returns no rules if there are errors.
+    /// Returns no rules if there are errors. `table` takes the place of `lookup.file`. The files that were
+    /// read are returned in any case, so that the caller notices when they are corrected.
     pub(super) fn read(path: &Path, table: Option<&Path>) -> (Option<Self>, Faults, SeenFiles) {
         let schema = ConfigSchema {
             unknown_key_help: "remove it; docs/rules.md lists the keys",
             ..ConfigSchema::default()
         };
-        let (mut faults, mut seen) = (Faults::of(schema, path, Path::new("")), SeenFiles::default());
+        let mut faults = Faults::of(schema, path, Path::new(""));
         faults.strict = true;
+        let mut seen = SeenFiles::default();
         seen.add(path);
+
         let set = Self::parse(path, table, &mut faults, &mut seen);
         if let Some(set) = &set {
             set.check(&mut faults);
         }
         faults.sort();
-        (set.filter(|_| faults.may_start()), faults, seen)
+
+        let set = if faults.may_start() { set } else { None };
+        (set, faults, seen)
     }
 
     fn parse(path: &Path, table: Option<&Path>, faults: &mut Faults, seen: &mut SeenFiles) -> Option<Self> {
         let text = read_text(path, MAX_FILE, faults)?;
         let mut root = parse_yaml(path, &text, yaml::parse(&text), faults)?;
         prepare(&mut root, &text, path, faults);
+
         let mut map = Map::open("", root, faults)?;
         let mut lookup: Option<LookupKeys> = map.read("lookup");
         let all: ReplyKeys = map.read("all").unwrap_or_default();
         let written: Vec<RuleKeys> = map.read("rules").unwrap_or_default();
         map.close();
+
         if written.is_empty() && faults.may_start() {
             faults.error(
                 "rules",
@@ -150,6 +178,7 @@ impl RuleSet {
                 "add one, such as `rules: [{names: ['*.example.net']}]`",
             );
         }
+
         if let Some(table) = table {
             let Some(file) = lookup.as_mut().and_then(|keys| keys.file.as_mut()) else {
                 return faults.reject(
@@ -160,20 +189,29 @@ impl RuleSet {
             };
             table.clone_into(file);
         }
-        // Without a look-up, `row` is an unknown name.
+
+        // Expressions can read what the `server` reports, the verified host key and the labels of its
+        // `machine`, and its `row` in the inventory. Without a look-up, `row` is an unknown name.
         let roots: &[&str] =
             if lookup.is_some() { &["server", "machine", "row"] } else { &["server", "machine"] };
         let all = template("all", &all.0.into(), roots, faults);
-        let rules: Vec<_> = written
-            .into_iter()
-            .zip(1..)
-            .map(|(rule, number)| rule.parse(number, &all, roots, faults))
-            .collect();
+
+        let mut rules = Vec::new();
+        for (keys, number) in written.into_iter().zip(1..) {
+            let mut rule = keys.parse(number, &all, roots, faults);
+            // Make conditions read the inventory's values by their meaning, such as the text `yes` as true.
+            rule.interpret_cells();
+            rules.push(rule);
+        }
+
+        // While the inventory is read, this tries the rules' conditions on its values, to warn of misfits.
+        let audit = CellAudit::of(rules.iter().flat_map(Rule::templates));
         let folder = path.parent().unwrap_or(path);
         let lookup = match lookup {
-            Some(keys) => Some(keys.open(folder, &columns(&rules), faults, seen)?),
+            Some(keys) => Some(keys.open(folder, audit, faults, seen)?),
             None => None,
         };
+
         Some(Self { digest: digest(&SHA256, text.as_bytes()).as_ref().to_vec(), lookup, rules })
     }
 }
@@ -183,6 +221,7 @@ impl RuleKeys {
         let Self { key, names, when, endings, reply } = self;
         let line = faults.place(&key).map_or(0, |(_, place)| place.line);
         let own = template(&key, &reply.0.into(), roots, faults);
+
         let mut part = |name: &str, value: &Value| template(&join(&key, name), value, roots, faults);
         Rule {
             title: format!("rule {number} (line {line})"),
@@ -197,23 +236,27 @@ impl RuleKeys {
 }
 
 impl Rule {
+    /// `when`, `defer` and `shutdown`, as far as they are set.
+    pub(super) fn conditions(&self) -> impl Iterator<Item = &StepTemplate> {
+        self.when.iter().chain(self.endings.iter().map(|(_, template)| template))
+    }
+
     pub(super) fn templates(&self) -> impl Iterator<Item = &StepTemplate> {
-        self.when
-            .iter()
-            .chain(self.endings.iter().map(|(_, template)| template))
-            .chain([&self.shared, &self.own])
+        self.conditions().chain([&self.shared, &self.own])
     }
 }
 
-/// What `above` leaves of `below`. A value that is replaced is never evaluated, so it can't fail.
+/// The parts of `below` that still count when `above` is merged over it. Leaving out the others means that a
+/// value that is replaced is never evaluated, so it can't fail.
 fn remainder(below: &StepTemplate, above: &StepTemplate) -> Option<StepTemplate> {
     match (below, above) {
         (StepTemplate::Object(below), StepTemplate::Object(above)) => {
             let left = below.iter().filter_map(|(name, part)| {
-                Some((
-                    name.clone(),
-                    above.get(name).map_or_else(|| Some(part.clone()), |above| remainder(part, above))?,
-                ))
+                let kept = match above.get(name) {
+                    Some(replacement) => remainder(part, replacement)?,
+                    None => part.clone(),
+                };
+                Some((name.clone(), kept))
             });
             Some(StepTemplate::Object(left.collect()))
         }
@@ -223,16 +266,8 @@ fn remainder(below: &StepTemplate, above: &StepTemplate) -> Option<StepTemplate>
     }
 }
 
-/// The columns that the rules refer to, in lower case.
-fn columns(rules: &[Rule]) -> BTreeSet<String> {
-    let references = rules.iter().flat_map(Rule::templates).flat_map(StepTemplate::references);
-    let column = |path: &[Segment]| match path {
-        [Segment::Key(root), Segment::Key(column), ..] if root == "row" => Some(column.to_lowercase()),
-        _ => None,
-    };
-    references.filter_map(|reference| column(&reference.path)).collect()
-}
-
+/// Parses the `${…}` in a value, which may use the names in `roots`. An invalid one is reported and becomes
+/// null, so that reading continues and finds further errors.
 pub(super) fn template(key: &str, value: &Value, roots: &[&str], faults: &mut Faults) -> StepTemplate {
     StepTemplate::read_with(value, roots).unwrap_or_else(|errors| {
         report(key, errors, faults);
@@ -247,6 +282,7 @@ pub(super) fn report(key: &str, errors: Vec<ValidationError>, faults: &mut Fault
             Segment::Key(name) => join(&key, name),
             Segment::Index(index) => format!("{key}[{index}]"),
         });
+
         if !faults.errors().any(|known| known.key.as_ref() == Some(&key)) {
             faults.error(&key, message, "see docs/rules.md#expressions");
         }
@@ -256,24 +292,31 @@ pub(super) fn report(key: &str, errors: Vec<ValidationError>, faults: &mut Fault
 /// Keeps texts as they are written, and reports repeated and empty keys at any depth.
 fn prepare(node: &mut YamlNode, text: &str, file: &Path, faults: &mut Faults) {
     match &mut node.value {
-        YamlValue::List(items) => items.iter_mut().for_each(|item| prepare(item, text, file, faults)),
+        YamlValue::List(items) => {
+            for item in items {
+                prepare(item, text, file, faults);
+            }
+        }
         YamlValue::Map(entries) => {
             let mut names = BTreeSet::new();
             for (key, node) in entries {
                 let name = key.text.as_str();
                 let mut refuse =
                     |what, help| faults.about_file(Severity::Error, file, Some(key.place), what, help);
+
                 if !names.insert(name.to_owned()) {
                     refuse(
                         format!("`{name}` is set twice"),
                         "remove one of the two; a new rule begins with `- `",
                     );
                 }
+
                 let is_empty = [YamlValue::Null, YamlValue::List(Vec::new()), YamlValue::Text(String::new())]
                     .contains(&node.value);
                 if is_empty && NEVER_EMPTY.contains(&name) {
                     refuse(format!("`{name}` is empty"), "give it a value, or remove it");
                 }
+
                 if TEXT_KEYS.contains(&name) {
                     node.keep_as_written(text);
                 }
@@ -285,7 +328,7 @@ fn prepare(node: &mut YamlNode, text: &str, file: &Path, faults: &mut Faults) {
 }
 
 /// The only document of a file.
-pub(super) fn parse_yaml(
+fn parse_yaml(
     file: &Path,
     text: &str,
     parsed: Result<yaml::YamlDocument, yaml::YamlError>,
@@ -309,31 +352,7 @@ pub(super) fn parse_yaml(
             "indent with spaces, close all brackets, and put values with `*` in quotes",
         ),
     };
+
     faults.about_file(Severity::Error, file, place, what, help);
     None
-}
-
-/// Reads a file as editors and spreadsheets save it: UTF-8, or UTF-16 with a byte order mark, or else Latin-1.
-pub(super) fn read_text(file: &Path, limit: u64, faults: &mut Faults) -> Option<Zeroizing<String>> {
-    let bytes = match read_bytes(file, limit) {
-        Ok(bytes) => bytes,
-        Err(error) => {
-            let (what, help) = match error.kind() {
-                ErrorKind::FileTooLarge => (error.to_string(), "use `lookup.url`"),
-                _ => (format!("it cannot be read: {error}"), "correct the path or the permissions"),
-            };
-            faults.about_file(Severity::Error, file, None, what, help);
-            return None;
-        }
-    };
-    Some(decode(&bytes).unwrap_or_else(|_| {
-        faults.about_file(
-            Severity::Warning,
-            file,
-            None,
-            "it is not UTF-8, and is read as Latin-1",
-            "save it as UTF-8",
-        );
-        decode_any(&bytes)
-    }))
 }

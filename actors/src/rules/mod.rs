@@ -1,19 +1,23 @@
-//! The site's rules, which take the place of a helper. See docs/rules.md.
+//! The site's rules: a YAML file that decides what each server gets, in place of a helper program. See
+//! docs/rules.md.
 //!
-//! [`Rules`] keeps the last valid version of the rules and their table. `file` reads the rules and `check` looks for mistakes
-//! in them; `lookup` finds the row of a server in a `table` or over HTTP; `evaluate` finds the rule for a server, and `reply`
-//! completes what it says.
+//! [`Rules`] keeps the last valid version of the rules and their *table*, the site's inventory with a row for
+//! each server. `file` reads the rules and `check` looks for mistakes in them; `lookup` finds the row of a
+//! server in a `table` or over HTTP; `evaluate` finds the rule for a server, and `reply` completes what it
+//! says.
 
+mod cells;
 mod check;
 mod evaluate;
 mod file;
+mod inserted;
 mod lookup;
 mod pinned;
 mod reply;
-mod spreadsheet;
 mod table;
 #[cfg(test)]
 mod tests;
+mod text;
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -33,7 +37,8 @@ use crate::vault::Stamp;
 
 /// How often the files are looked at while no server asks.
 const WATCH_EVERY: Duration = Duration::from_secs(1);
-/// A changed file is only read after it has stayed the same for this long, so that half of a table is not taken for all of it.
+/// A changed file is only read after it has stayed the same for this long, so that half of a table is not
+/// taken for all of it.
 const SETTLING: Duration = Duration::from_millis(250);
 
 /// Why the rules gave no reply for a server. No message contains values, which may be secret.
@@ -51,7 +56,7 @@ pub enum RulesError {
     Reply { place: String, source: HelperReplyError },
 }
 
-/// The files of one attempt to read the rules, as they were before it.
+/// The files that an attempt to read the rules has used, each with its metadata from just before it was read.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct SeenFiles(Vec<(PathBuf, Option<Stamp>)>);
 
@@ -60,11 +65,21 @@ impl SeenFiles {
         self.0.push((path.to_owned(), std::fs::metadata(path).ok().as_ref().map(Stamp::of)));
     }
 
+    /// The same files with their present metadata.
     fn now(&self) -> Self {
         let mut now = Self::default();
-        self.0.iter().for_each(|(path, _)| now.add(path));
+        for (path, _) in &self.0 {
+            now.add(path);
+        }
         now
     }
+}
+
+/// The last version of the rules that had no errors.
+struct ActiveRules {
+    set: Arc<RuleSet>,
+    /// What is wrong with the files, if they are newer.
+    reload_error: Option<String>,
 }
 
 pub struct Rules {
@@ -74,8 +89,7 @@ pub struct Rules {
     site: RulesSite,
     /// How often changed files have come into use.
     readings: AtomicU64,
-    /// The rules in use, and what is wrong with the files if they are newer.
-    current: RwLock<(Arc<RuleSet>, Option<String>)>,
+    current: RwLock<ActiveRules>,
     /// Locked while changed files are read.
     seen: Mutex<SeenFiles>,
 }
@@ -94,7 +108,7 @@ impl Rules {
             table: table.map(Path::to_owned),
             site,
             readings: AtomicU64::new(0),
-            current: RwLock::new((Arc::new(set), None)),
+            current: RwLock::new(ActiveRules { set: Arc::new(set), reload_error: None }),
             seen: Mutex::new(seen),
         });
         (rules, faults)
@@ -106,6 +120,7 @@ impl Rules {
         self.in_use().decide(input, &self.site).await
     }
 
+    /// The present version of the rules, which later changes of the files don't affect.
     pub(crate) async fn pin(&self) -> PinnedRules<'_> {
         self.refresh().await;
         PinnedRules::new(self.in_use(), &self.site)
@@ -121,19 +136,21 @@ impl Rules {
         self.in_use().lookup.as_ref().is_some_and(lookup::RowLookup::is_over_http)
     }
 
-    /// The digest of the rules in use, without their table: a new row is not a new revision.
+    /// The digest of the rules in use. Rules with a new digest are first tried on a few servers. A new row
+    /// should not cause that, so the table is left out.
     pub fn digest(&self) -> Vec<u8> {
         self.in_use().digest.clone()
     }
 
-    /// Whether the rules in use refer to `machine`.
+    /// Whether the rules in use refer to `machine`: a server's verified host key and its labels.
     pub fn read_machine(&self) -> bool {
         self.in_use().templates().any(|template| evaluate::refers_to(template, "machine"))
     }
 
-    /// For `status`.
+    /// What `quartermaster status` should say about the rules or their table.
     pub fn warning(&self) -> Option<String> {
-        self.current.read().unwrap_or_else(PoisonError::into_inner).1.clone()
+        let current = self.current.read().unwrap_or_else(PoisonError::into_inner);
+        current.reload_error.clone().or_else(|| current.set.lookup.as_ref()?.warning())
     }
 
     /// Notices changes while no server asks, such as corrected rules during a pause. Never ends.
@@ -145,41 +162,51 @@ impl Rules {
     }
 
     fn in_use(&self) -> Arc<RuleSet> {
-        Arc::clone(&self.current.read().unwrap_or_else(PoisonError::into_inner).0)
+        Arc::clone(&self.current.read().unwrap_or_else(PoisonError::into_inner).set)
     }
 
+    /// Reads the files again if they have changed. While they are still being written, a later call does
+    /// that.
     async fn refresh(&self) {
         let mut seen = self.seen.lock().await;
         let changed = seen.now();
         if changed == *seen {
             return;
         }
+
         sleep(SETTLING).await;
         if seen.now() != changed {
             return;
         }
+
         let path = self.path.clone();
         let table = self.table.clone();
-        let Ok((set, faults, read)) =
-            tokio::task::spawn_blocking(move || RuleSet::read(&path, table.as_deref())).await
-        else {
-            return;
-        };
+        let reading = tokio::task::spawn_blocking(move || RuleSet::read(&path, table.as_deref()));
+        let Ok((set, faults, read)) = reading.await else { return };
         if read.now() != read {
             return;
         }
+
         *seen = read;
+        self.activate(set, &faults);
+    }
+
+    /// Puts newly read rules into use. `set` is `None` if they have errors.
+    fn activate(&self, set: Option<RuleSet>, faults: &Faults) {
         let mut current = self.current.write().unwrap_or_else(PoisonError::into_inner);
         if let Some(set) = set {
             tracing::info!("read the changed rules {}", self.path.display());
-            faults.warnings().for_each(|fault| tracing::warn!("{fault}"));
-            *current = (Arc::new(set), None);
+            for fault in faults.warnings() {
+                tracing::warn!("{fault}");
+            }
+
+            *current = ActiveRules { set: Arc::new(set), reload_error: None };
             self.readings.fetch_add(1, Ordering::SeqCst);
         } else {
             let first = faults.errors().next().map(ToString::to_string).unwrap_or_default();
             let warning = format!("the changed rules have errors, so the previous ones stay in use: {first}");
             tracing::error!("{warning}");
-            current.1 = Some(warning);
+            current.reload_error = Some(warning);
         }
     }
 }

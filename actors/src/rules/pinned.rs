@@ -1,4 +1,7 @@
 //! One version of the rules and their table, for rehearsals.
+//!
+//! A rehearsal predicts from stored data what a server would get. It keeps one version for a whole batch of
+//! servers, and needs to know which inputs the rules read, because some of them may not be stored.
 
 use std::sync::Arc;
 
@@ -13,7 +16,9 @@ use super::{RulesError, RulesSite};
 pub struct PinnedRules<'a> {
     set: Arc<RuleSet>,
     site: &'a RulesSite,
+    /// They refer to `machine`: a server's verified host key, and the labels that an operator gave it.
     pub reads_machine: bool,
+    /// They read a part of `server` that comes from its inventory, such as its facts or its version.
     pub reads_facts: bool,
     /// Of `server`, they read nothing but its identity.
     pub needs_only_name: bool,

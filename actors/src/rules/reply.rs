@@ -1,4 +1,9 @@
-//! Completes what a rule says with everything that Quartermaster knows already.
+//! Completes a rule's *reply*, the settings and policies that it gives a Choria server, with everything that
+//! Quartermaster knows already.
+//!
+//! [`RulesSite`] builds the default reply: the server's name, its brokers, its security settings, and a
+//! policy that lets us send it back into provisioning mode. [`merge`] puts a rule's keys on top of that, and
+//! [`tidy`] gives the result the form that a helper program would have written.
 
 use std::sync::Arc;
 
@@ -8,6 +13,7 @@ use quartermaster_proto::helper::{HelperInput, NetworkTrust};
 
 use crate::vault::KnownNetwork;
 
+/// What the default reply needs to know about the site.
 #[derive(Debug, Clone, Default)]
 pub struct RulesSite {
     pub network: Arc<KnownNetwork>,
@@ -21,19 +27,28 @@ impl RulesSite {
     /// The reply of a rule that says nothing.
     pub(super) fn defaults(&self, input: &HelperInput) -> Value {
         let network = self.network.current();
+        let mut reply = Members::new();
         let mut settings = Members::new();
-        let mut set = |key: &str, value: &str| drop(settings.insert(key.to_owned(), value.into()));
+        let mut set = |key: &str, value: &str| {
+            settings.insert(key.to_owned(), value.into());
+        };
+
         set("identity", &input.identity);
         set("plugin.choria.server.provision", "false");
-        self.brokers.iter().for_each(|(key, value)| set(key, value));
+        for (key, value) in &self.brokers {
+            set(key, value);
+        }
         if let Some(collective) = network.collectives.first() {
             set("collectives", collective);
         }
-        let mut reply = Members::new();
+
+        // Servers log in either with a token or with a certificate. For a token, the server has sent a public
+        // key, and for a certificate a CSR, each with the folder in which it keeps its credentials.
         let uses_tokens = !self.is_insecure && !matches!(network.trust, NetworkTrust::Certificates { .. });
-        if let Some(key) = input.ed25519_pubkey.as_ref().filter(|_| uses_tokens) {
+        if uses_tokens && let Some(key) = &input.ed25519_pubkey {
             let organisation =
                 input.organisation().filter(|name| !name.is_empty()).unwrap_or_else(|| DEFAULT_OU.to_owned());
+
             set("plugin.security.provider", "choria");
             set("plugin.security.choria.token_file", &format!("{}/server.jwt", key.directory));
             set("plugin.security.choria.seed_file", &format!("{}/server.seed", key.directory));
@@ -41,6 +56,7 @@ impl RulesSite {
             if let Some(issuer) = self.issuer(&network.trust) {
                 set(&format!("plugin.security.issuer.{organisation}.public"), &hex::encode(issuer));
             }
+
             reply.insert("server_claims".to_owned(), Value::object([("ou", organisation.into())]));
         } else if let Some(csr) = &input.csr {
             set("plugin.security.provider", "file");
@@ -51,20 +67,27 @@ impl RulesSite {
         } else if self.is_insecure {
             set("plugin.security.provider", "file");
         }
-        let callers = self.network.callers().join(" ");
-        let policy = format!("policy default deny\nallow\t{callers}\treprovision\t*\t*\n");
-        reply.insert(
-            "action_policies".to_owned(),
-            Value::object([("choria_provision.policy", policy.into())]),
-        );
+
+        reply.insert("action_policies".to_owned(), self.default_policies());
         reply.insert("configuration".to_owned(), settings.into());
         reply.into()
     }
 
+    /// Allows our instances, and nobody else, to send the server back into provisioning mode, where it waits
+    /// for a new configuration. That is how its credentials are renewed.
+    fn default_policies(&self) -> Value {
+        let callers = self.network.callers().join(" ");
+        let policy = format!("policy default deny\nallow\t{callers}\treprovision\t*\t*\n");
+        Value::object([("choria_provision.policy", policy.into())])
+    }
+
+    /// The public key of the *issuer*, from which all tokens of a network derive: that of our own token, or
+    /// else the key that verifies provisioning.jwt, the token with which new servers log in.
     fn issuer(&self, trust: &NetworkTrust) -> Option<[u8; 32]> {
-        if let NetworkTrust::Issuer { public_key: key @ Some(_) } = trust {
-            return *key;
+        if let NetworkTrust::Issuer { public_key: Some(key) } = trust {
+            return Some(*key);
         }
+
         if let VerifyKey::Ed25519(key) = self.network.verify_key()? { Some(key) } else { None }
     }
 }
@@ -88,7 +111,11 @@ pub(super) fn tidy(reply: &Value) -> Value {
     let Value::Object(mut members) = without_nulls(reply) else { return reply.clone() };
     for (name, value) in &mut members {
         match (name.as_str(), value) {
-            ("configuration", Value::Object(settings)) => settings.values_mut().for_each(to_text),
+            ("configuration", Value::Object(settings)) => {
+                for setting in settings.values_mut() {
+                    to_text(setting);
+                }
+            }
             ("upgrade" | "revision" | "msg", value) => to_text(value),
             _ => {}
         }

@@ -1,4 +1,5 @@
-//! Tests rules through their files. `tests/helper/rules.rs` has the commands, look-ups over HTTP and tables of other programs.
+//! Tests rules through their files. `tests/helper/rules.rs` has the commands, look-ups over HTTP and tables
+//! of other programs.
 
 use quartermaster_proto::helper::HelperReply;
 use serde_json::json;
@@ -50,7 +51,8 @@ async fn endings_are_messages_or_conditions() {
         ("shutdown: '${row.retired == \"no\"}', msg: gone", Ok((false, true, "gone"))),
         ("shutdown: '${row.retired == \"yes\"}'", Ok((false, false, ""))),
         ("shutdown: 'false'", Ok((false, false, ""))),
-        ("shutdown: '${row.retired}'", Err("`shutdown`: expected true or false")),
+        ("shutdown: '${row.retired}'", Ok((false, false, ""))),
+        ("shutdown: '${row.site}'", Err("`shutdown`: `row.site`: expected true or false")),
         ("when: '${server.facts.rack == 1}'", Err("`server.facts.rack`: it does not exist; `try(")),
         ("configuration: {a: '${server.facts.note}'}", Err("the server writes each setting as one line")),
     ] {
@@ -118,7 +120,9 @@ fn mistakes_name_their_line() {
             "`rules[0].shutdown`: expected true, false or an expression",
             true,
         ),
-        ("- {when: '${!(row.site == true)}', defer: x}", "all cells of CSV are text", true),
+        ("- {when: '${contains(row.site, 1)}', defer: x}", "`contains` needs a list", true),
+        ("- defer: '${row.site} == x'", "it looks like a condition", false),
+        ("- defer: |\n    ${row.site == 1}", "it looks like a condition", false),
         ("- names: [a]", "no rule refers to `row`", false),
         ("- {names: [a], when: '${row != null}'}", "the table has no rows", false),
         (
@@ -177,23 +181,10 @@ fn keys_that_no_rule_names_are_reported() {
 #[test]
 fn doubtful_tables_are_refused() {
     for (table, content, expected) in [
-        (
-            "a.csv",
-            "name,site\r\n\r\nweb1,\"a\r\nb\"\r\n\r\n\r\nWEB1,c\r\n",
-            "a.csv:7: lines 3 and 7 are both for WEB1",
-        ),
-        ("a.csv", "name,site\nweb1,\"a\nweb2,b\n", "a.csv:2: a quote in this row is not closed"),
-        (
-            "a.csv",
-            "name,site\nweb0.net,\"a\nweb1.net,b\nweb2.net,\"c\"\n",
-            "a.csv:2: a quote in this row is not closed",
-        ),
-        ("a.csv", "name,site\nweb1,a,b\n", "a.csv:2: this row has more cells"),
         ("a.csv", "web1.example.net,a\n", "a.csv:1: this row looks like a server"),
         ("a.csv", "name,site,Site\n", "two columns have the name `site`"),
         ("a.csv", "name,place\n", "`row.site`"),
         ("a.csv", "\n", "the file is empty"),
-        ("a.yaml", "web1: {}\nweb2: {}\nWeb1: {}\n", "a.yaml:3: lines 1 and 3 are both for Web1"),
         ("a.json", "[{\"site\": \"a\"}]", "this row has no name"),
     ] {
         let (rules, faults, _dir) = open(SITE, table, content.as_bytes());
@@ -214,7 +205,7 @@ async fn changes_apply_and_broken_files_keep_the_old_ones() {
     write("hosts.csv", "name,site\nweb1,paris\n");
     assert_eq!((site().await, rules.digest()), ("paris".to_owned(), first.clone()));
     for (name, text) in
-        [("hosts.csv", "name,site\nweb1,a\nweb1,b\n"), ("hosts.csv", ""), ("rules.yaml", "rules: [")]
+        [("hosts.csv", "name,site,Site\nweb1,a,b\n"), ("hosts.csv", ""), ("rules.yaml", "rules: [")]
     {
         write(name, text);
         assert_eq!((site().await, rules.digest()), ("paris".to_owned(), first.clone()));
@@ -225,4 +216,21 @@ async fn changes_apply_and_broken_files_keep_the_old_ones() {
     write("new.csv", "name,site\nweb1,rome\n");
     assert_eq!((site().await.as_str(), rules.warning()), ("rome", None));
     assert_ne!(rules.digest(), first);
+}
+
+#[tokio::test]
+async fn new_group_vars_and_defects_are_noticed() {
+    let (rules, _, dir) = open(SITE, "hosts.ini", b"web1\n[all:vars]\nsite=london\n");
+    let rules = rules.unwrap();
+    std::fs::create_dir(dir.path().join("group_vars")).unwrap();
+
+    for site in ["paris", "rome"] {
+        std::fs::write(dir.path().join("group_vars/all"), format!("site: {site}")).unwrap();
+        assert_eq!(decide(&rules, "web1").await.unwrap().configuration["site"], site);
+        assert_eq!(rules.warning(), None);
+    }
+
+    std::fs::write(dir.path().join("hosts.ini"), "web1\nWEB1\nweb2\n").unwrap();
+    assert_eq!(decide(&rules, "web2").await.unwrap().configuration["site"], "rome");
+    assert!(rules.warning().unwrap().contains("lines 1 and 2 are both for WEB1"));
 }

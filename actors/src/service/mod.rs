@@ -1,8 +1,9 @@
-//! A NATS service: receives requests, passes them to a handler and sends the responses.
+//! The NATS service through which operators control an instance: it receives requests, passes them to a
+//! handler and sends the responses.
 //!
-//! The service implementation of the client library isn't used for two reasons. It belongs to one connection, so that a reconnect
-//! would start a new service with empty statistics. And it puts every endpoint into a queue group, so that only one instance
-//! would answer a request to all.
+//! The service implementation of the client library isn't used for two reasons. It belongs to one connection,
+//! so that a reconnect would start a new service with empty statistics. And it puts every endpoint into a
+//! queue group, so that only one instance would answer a request to all.
 
 mod serve;
 #[cfg(test)]
@@ -27,7 +28,8 @@ pub use crate::service::{EndpointReply as Reply, EndpointRequest as Request};
 /// What survives a restart of the task.
 struct ServiceShared {
     settings: ServiceSettings,
-    /// It takes part in the NATS service protocol, and relies on the broker's permissions.
+    /// Whether it answers the discovery requests of the NATS service protocol. Such a service relies on the
+    /// broker's permissions; in an unlisted one, the handler checks each caller.
     is_listed: bool,
     /// Identifies this process. Stays the same on new connections.
     id: String,
@@ -36,7 +38,8 @@ struct ServiceShared {
     state: watch::Sender<ServiceSnapshot>,
 }
 
-/// A handle to the service. Stays valid when its task is restarted; the id and the statistics of the service are kept.
+/// A handle to the service. Stays valid when its task is restarted; the id and the statistics of the service
+/// are kept.
 #[derive(Clone)]
 pub struct ServiceHandle(Arc<ServiceShared>);
 
@@ -82,6 +85,7 @@ impl ServiceHandle {
     pub async fn settled(&self, limit: Duration) {
         let mut state = self.subscribe();
         let settled = state.wait_for(|now| now.under_way == 0);
+
         // Ignore the timeout; the caller continues either way.
         drop(tokio::time::timeout(limit, settled).await);
     }

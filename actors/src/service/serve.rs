@@ -1,5 +1,8 @@
-//! The task of a service: subscribes again on every new connection, passes requests to the handler, sends the responses, and
-//! answers `PING`, `INFO` and `STATS` of the NATS service protocol.
+//! The task of a service: subscribes again on every new connection, passes requests to the handler, sends the
+//! responses, and answers `PING`, `INFO` and `STATS` of the NATS service protocol.
+//!
+//! Operators control an instance through it. Only a *listed* service answers those three requests, and it
+//! relies on the broker's permissions. In an unlisted one, the handler checks each caller.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError};
@@ -19,10 +22,10 @@ use super::{EndpointKind, EndpointReply, EndpointRequest, OPEN_TO_ALL, ServiceSe
 use crate::link::{PublishFault, RawMessage, Session};
 
 /// Maximum number of concurrent commands. Further ones are rejected and can be retried.
-const COMMANDS: usize = 32;
+const MAX_COMMANDS: usize = 32;
 /// Maximum number of concurrent queries.
-const QUERIES: usize = 64;
-const SUBSCRIBE_LIMIT: Duration = Duration::from_secs(10);
+const MAX_QUERIES: usize = 64;
+const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Wait before subscribing again after an error.
 const SUBSCRIBE_AGAIN: Duration = Duration::from_secs(1);
 /// The longest text in a header.
@@ -43,6 +46,14 @@ enum Target {
 
 type Requests = SelectAll<BoxStream<'static, (Target, RawMessage)>>;
 
+/// The subscriptions of one connection.
+struct RequestQueues {
+    /// Requests that change something.
+    commands: Requests,
+    /// Requests that only read.
+    queries: Requests,
+}
+
 struct Server {
     service: Arc<ServiceShared>,
     commands: Arc<Semaphore>,
@@ -53,12 +64,13 @@ struct Server {
 pub(super) async fn serve(service: Arc<ServiceShared>) -> Result<(), String> {
     let server = Server {
         service,
-        commands: Arc::new(Semaphore::new(COMMANDS)),
-        queries: Arc::new(Semaphore::new(QUERIES)),
+        commands: Arc::new(Semaphore::new(MAX_COMMANDS)),
+        queries: Arc::new(Semaphore::new(MAX_QUERIES)),
     };
+
     let mut sessions = server.service.settings.link.watch_client();
     while let Some(session) = sessions.session().await {
-        let subscribed = tokio::time::timeout(SUBSCRIBE_LIMIT, server.subscribe(session.as_ref())).await;
+        let subscribed = tokio::time::timeout(SUBSCRIBE_TIMEOUT, server.subscribe(session.as_ref())).await;
         let why = match subscribed {
             Ok(Ok(subscriptions)) => {
                 let _listening = Listening::begin(&server.service);
@@ -71,16 +83,19 @@ pub(super) async fn serve(service: Arc<ServiceShared>) -> Result<(), String> {
             Ok(Err(fault)) => fault.to_string(),
             Err(_) => "no response from the broker".to_owned(),
         };
+
         tracing::warn!(component = "control", "The control service could not subscribe: {why}");
         tokio::time::sleep(SUBSCRIBE_AGAIN).await;
     }
+
     Err("the connection to the broker has ended for good".to_owned())
 }
 
 impl Server {
-    /// Returns the commands and the queries of one connection.
-    async fn subscribe(&self, session: &dyn Session) -> Result<(Requests, Requests), PublishFault> {
-        let (mut commands, mut queries) = (Requests::new(), Requests::new());
+    async fn subscribe(&self, session: &dyn Session) -> Result<RequestQueues, PublishFault> {
+        let mut commands = Requests::new();
+        let mut queries = Requests::new();
+
         let ServiceSettings { name, prefix, instance, endpoints, .. } = &self.service.settings;
         for (number, endpoint) in endpoints.iter().enumerate() {
             let everybody = format!("{prefix}.{}", endpoint.name);
@@ -101,13 +116,15 @@ impl Server {
                 queries.push(requests.map(move |request| (Target::Protocol(verb), request)).boxed());
             }
         }
+
         session.flush().await?;
-        Ok((commands, queries))
+        Ok(RequestQueues { commands, queries })
     }
 
-    /// Answers requests until the connection changes. The queues are independent, so that neither blocks the other. Never returns:
-    /// the caller watches the connection.
-    async fn answer(&self, (commands, queries): (Requests, Requests), session: &Arc<dyn Session>) {
+    /// Answers requests until the connection changes. The queues are independent, so that neither blocks the
+    /// other. Never returns: the caller watches the connection.
+    async fn answer(&self, queues: RequestQueues, session: &Arc<dyn Session>) {
+        let RequestQueues { commands, queries } = queues;
         futures::join!(
             self.answer_queue(commands, session),
             self.answer_queue(queries, session),
@@ -121,10 +138,12 @@ impl Server {
         if !self.service.is_listed {
             return;
         }
+
         let ServiceSettings { prefix, instance, endpoints, .. } = &self.service.settings;
         let Some(command) = endpoints.iter().find(|endpoint| endpoint.kind == EndpointKind::Command) else {
             return;
         };
+
         let open = session.is_open_to_all(format!("{prefix}.{}.{instance}", command.name)).await;
         self.service.state.send_modify(|state| state.open_to_all = open);
         if open {
@@ -134,8 +153,10 @@ impl Server {
 
     async fn answer_queue(&self, mut requests: Requests, session: &Arc<dyn Session>) {
         while let Some((target, request)) = requests.next().await {
-            // The sender may not be permitted to publish to the reply subject, but we are.
-            if let Some(reply) = request.reply.as_deref().filter(|reply| !is_inbox(reply)) {
+            // With any other reply subject, a sender could make us publish where it may not publish itself.
+            if let Some(reply) = request.reply.as_deref()
+                && !is_inbox(reply)
+            {
                 tracing::warn!(
                     component = "control",
                     reply = escape_bounded(reply, MAX_HEADER),
@@ -143,6 +164,7 @@ impl Server {
                 );
                 continue;
             }
+
             match target {
                 Target::Protocol(verb) => {
                     let response = self.service.report(verb);
@@ -157,6 +179,7 @@ impl Server {
     async fn start_request(&self, number: usize, request: RawMessage, session: &Arc<dyn Session>) {
         let ServiceSettings { endpoints, handler, busy, .. } = &self.service.settings;
         let Some(endpoint) = endpoints.get(number) else { return };
+
         let limit = match endpoint.kind {
             EndpointKind::Command => &self.commands,
             // Nobody would receive the response.
@@ -167,6 +190,7 @@ impl Server {
             self.service.count_request(number, Duration::ZERO, Some("too many open requests".to_owned()));
             return respond(session.as_ref(), request.reply, busy.clone()).await;
         };
+
         let in_progress = InProgress::begin(&self.service, permit);
         let response = handler(EndpointRequest {
             endpoint: endpoint.name,
@@ -174,16 +198,19 @@ impl Server {
             payload: request.payload,
             most: session.max_payload(),
         });
+
+        // The request gets a task of its own, so that a panic affects no other.
         let session = Arc::clone(session);
-        // A separate task, so that a panic only affects this request.
         actix_rt::spawn(async move {
             let began = Instant::now();
             let response = response.await;
+
             let error = match &response {
                 EndpointReply::Answer(_) => None,
                 EndpointReply::Fault { status, text, .. } => Some(format!("{status}:{text}")),
             };
             in_progress.service.count_request(number, began.elapsed(), error);
+
             respond(session.as_ref(), request.reply, response).await;
             // Flush before the request counts as done: the process may be waiting for that in order to exit.
             if session.flush().await.is_err() {
@@ -242,9 +269,11 @@ async fn respond(session: &dyn Session, to: Option<String>, response: EndpointRe
     let (headers, payload) = match response {
         EndpointReply::Answer(payload) => (Vec::new(), payload),
         EndpointReply::Fault { status, text, body } => {
-            (vec![(ERROR, escape_bounded(&text, MAX_HEADER)), (ERROR_CODE, status.to_string())], body)
+            let headers = vec![(ERROR, escape_bounded(&text, MAX_HEADER)), (ERROR_CODE, status.to_string())];
+            (headers, body)
         }
     };
+
     if let Err(fault) = session.answer(to, headers, payload).await {
         tracing::debug!(component = "control", "could not send a response: {fault}");
     }
@@ -310,10 +339,12 @@ impl ServiceShared {
     fn count_request(&self, endpoint: usize, took: Duration, error: Option<String>) {
         let mut stats = self.stats.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(stats) = stats.get_mut(endpoint) else { return };
+
         let took = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
         stats.num_requests = stats.num_requests.saturating_add(1);
         stats.processing_time = stats.processing_time.saturating_add(took);
         stats.average_processing_time = stats.processing_time.checked_div(stats.num_requests).unwrap_or(0);
+
         if let Some(error) = error {
             stats.num_errors = stats.num_errors.saturating_add(1);
             stats.last_error = error;
@@ -330,6 +361,7 @@ impl ServiceShared {
             metadata: (verb == ServiceVerb::Info).then_some(&endpoint.metadata),
             stats: (verb == ServiceVerb::Stats).then_some(stats),
         });
+
         let report = ServiceReport {
             r#type: match verb {
                 ServiceVerb::Ping => "io.nats.micro.v1.ping_response",
@@ -344,6 +376,7 @@ impl ServiceShared {
             started: (verb == ServiceVerb::Stats).then_some(&settings.started),
             endpoints: (verb != ServiceVerb::Ping).then(|| endpoints.collect()),
         };
+
         // Can't fail: all map keys are strings.
         serde_json::to_vec(&report).unwrap_or_default().into()
     }

@@ -16,8 +16,8 @@ use super::*;
 use crate::link::fake::{FakeBroker, FakeCredentials, FakeResolver};
 use crate::link::{LinkHandle, LinkParts, LinkSettings, RawMessage, ServerAddress, Servers};
 
-/// A service with a fake broker. The endpoints `echo` (a query) and `change` (a command) respond at once, `slow` and `hold` when
-/// permitted, `fail` responds with an error, and `panic` never responds.
+/// A service with a fake broker. The endpoints `echo` (a query) and `change` (a command) respond at once,
+/// `slow` and `hold` when permitted, `fail` responds with an error, and `panic` never responds.
 struct Rig {
     broker: FakeBroker,
     service: ServiceHandle,
@@ -128,7 +128,8 @@ impl Rig {
         assert!(self.broker.deliver(&asked(subject, payload, reply)), "nobody listens to {subject}");
     }
 
-    /// Sends an echo request as soon as the service has subscribed. The state in between may be too short to observe.
+    /// Sends an echo request as soon as the service has subscribed. The state in between may be too short to
+    /// observe.
     async fn asked_once_heard(&self, reply: &str) {
         eventually("somebody listens", || self.broker.deliver(&asked("qm.echo", b"x", reply))).await;
     }

@@ -1,4 +1,6 @@
-//! Short names for keys, which instances and commands compare and show. Snapshots store them, so they must not change.
+//! Fingerprints: short names for keys, which instances and commands compare and show.
+//!
+//! They are stored with what each server was sent, so the way in which they are computed must not change.
 
 use quartermaster_proto::choria::certificate::{self, CERTIFICATE};
 
@@ -7,7 +9,7 @@ use super::short_digest;
 /// A shorter token might be guessed from its fingerprint. In bytes.
 const MIN_TOKEN: usize = 32;
 
-/// Of a provisioning token.
+/// The fingerprint of a provisioning token, or `short` if it could reveal the token.
 pub fn token_fingerprint(token: &str) -> String {
     if token.len() < MIN_TOKEN {
         return "short".to_owned();
@@ -15,18 +17,18 @@ pub fn token_fingerprint(token: &str) -> String {
     format!("{:016x}", short_digest(token.as_bytes()))
 }
 
-/// Of the hexadecimal public key that signs tokens.
+/// The fingerprint of the hexadecimal public key that signs tokens.
 pub fn key_fingerprint(key: &str) -> String {
     key.chars().take(16).collect()
 }
 
-/// Of the CA that has signed the first certificate.
+/// The fingerprint of the CA that has signed the first certificate.
 pub fn signer_fingerprint(pem: &str) -> Option<String> {
     let (name, key_id) = certificate::signer(pem)?;
     Some(with_digest(&name, &key_id))
 }
 
-/// Of each certificate in a bundle, sorted.
+/// The fingerprints of all certificates in a bundle, sorted.
 pub fn root_fingerprints(pem: &str) -> Vec<String> {
     let describe = |der: &Vec<u8>| with_digest(&certificate::common_name(der).unwrap_or_default(), der);
     let mut roots: Vec<_> = certificate::blocks(pem, CERTIFICATE).iter().map(describe).collect();

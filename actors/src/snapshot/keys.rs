@@ -1,5 +1,11 @@
-//! Compresses and encrypts snapshots.
+//! Compresses and encrypts *snapshots*: what a server reported and was sent when it was last provisioned.
+//! They have its facts and provisioning.jwt, and so may be secret.
+//!
+//! To *seal* is to encrypt, and to *open* is to decrypt. There are two kinds of keys. *Site keys* are derived
+//! from secrets of the configuration, so other instances and commands have them too. The instance's *own key*
+//! is that of its journal. Opening tries all of them, so that a secret can be replaced.
 
+use std::borrow::Cow;
 use std::io::Read as _;
 use std::num::NonZeroU32;
 use std::path::Path;
@@ -20,34 +26,51 @@ use zeroize::Zeroizing;
 use super::ServerSnapshot;
 use crate::journal::{Seal, existing_key};
 
-/// Maximum size of an encrypted snapshot, in bytes. With its record, it fits into a bucket for values of 64 KiB.
+/// Maximum size of an encrypted snapshot, in bytes. With the rest of the server's stored state (its
+/// *record*), it fits into a bucket for values of 64 KiB.
 const MAX_SEALED: usize = 48 << 10;
 /// Maximum size before compression, in bytes.
 const MAX_OPEN: usize = 1 << 20;
-/// The secret may be a password, and running servers may be able to read what was encrypted with it.
-const STRETCHING: NonZeroU32 = NonZeroU32::MIN.saturating_add(99_999);
+/// 100,000 rounds, because the secret may be a password, and running servers may be able to read what was
+/// encrypted with it.
+const PBKDF2_ROUNDS: NonZeroU32 = NonZeroU32::MIN.saturating_add(99_999);
 
 /// An encrypted snapshot, in Base64. It only opens under the name of its server.
 #[derive(Clone, PartialEq, Eq, Deserialize)]
 #[serde(from = "String")]
-pub struct SealedSnapshot(Arc<str>);
+pub struct SealedSnapshot {
+    /// As a JSON string, so that the journal needs no copy of its own.
+    json: Arc<str>,
+}
 
 impl SealedSnapshot {
-    /// In bytes.
+    /// The length of the Base64 text in bytes, without the quotes of JSON.
     pub fn size(&self) -> usize {
-        self.0.len()
+        self.json.len().saturating_sub(r#""""#.len())
+    }
+
+    pub(crate) fn json(&self) -> Arc<str> {
+        Arc::clone(&self.json)
+    }
+
+    fn text(&self) -> Cow<'_, str> {
+        match serde_json::from_str(&self.json) {
+            Ok(text) => Cow::Borrowed(text),
+            // Only a damaged one has escapes.
+            Err(_) => serde_json::from_str(&self.json).unwrap_or_default(),
+        }
     }
 }
 
 impl From<String> for SealedSnapshot {
     fn from(text: String) -> Self {
-        Self(text.into())
+        Self { json: serde_json::Value::String(text).to_string().into() }
     }
 }
 
 impl Serialize for SealedSnapshot {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(&self.0)
+        serializer.serialize_str(&self.text())
     }
 }
 
@@ -57,7 +80,8 @@ impl std::fmt::Debug for SealedSnapshot {
     }
 }
 
-/// A key that follows from a secret of the configuration. Deriving it is slow, so that waits for its first use.
+/// A key that follows from a secret of the configuration. Deriving it is slow, so that waits for its first
+/// use.
 struct SiteKey {
     secret: SecretString,
     seal: OnceLock<Option<Seal>>,
@@ -70,7 +94,7 @@ impl SiteKey {
             let secret = self.secret.expose_secret().as_bytes();
             pbkdf2::derive(
                 pbkdf2::PBKDF2_HMAC_SHA256,
-                STRETCHING,
+                PBKDF2_ROUNDS,
                 b"quartermaster facts",
                 secret,
                 key.as_mut(),
@@ -86,7 +110,8 @@ pub struct SnapshotKeys {
     site: Vec<SiteKey>,
     /// That of the journal, or one for the life of this process.
     own: Option<Seal>,
-    /// Other instances read the records. A single instance uses its own key, which no new password can take away.
+    /// Whether other instances read our records of servers. If not, they are sealed with our own key, which
+    /// still works after the site's passwords have changed.
     is_shared: bool,
 }
 
@@ -103,6 +128,7 @@ impl SnapshotKeys {
         self.site.first().and_then(SiteKey::seal).or(self.own.as_ref())
     }
 
+    /// The key for snapshots that are stored.
     fn for_records(&self) -> Option<&Seal> {
         if self.is_shared { self.common() } else { self.own.as_ref() }
     }
@@ -112,10 +138,12 @@ impl SnapshotKeys {
         let key = self.for_records()?;
         let seal = |snapshot: &ServerSnapshot| encrypt(key, host, &compress(snapshot)?);
 
-        seal(&snapshot).or_else(|| {
-            snapshot.drop_facts();
-            seal(&snapshot)
-        })
+        if let Some(sealed) = seal(&snapshot) {
+            return Some(sealed);
+        }
+
+        snapshot.drop_facts();
+        seal(&snapshot)
     }
 
     /// `None` if it was encrypted with none of these keys.
@@ -127,7 +155,7 @@ impl SnapshotKeys {
         serde_json::from_slice(&text).ok()
     }
 
-    /// The snapshot for a command that has the site's configuration.
+    /// Encrypts the snapshot again for a command, which has the site's configuration but not our own key.
     pub(crate) fn for_command(&self, host: &Identity, sealed: &SealedSnapshot) -> Option<SealedSnapshot> {
         encrypt(self.common()?, host, &self.decrypt(host, sealed)?)
     }
@@ -137,7 +165,8 @@ impl SnapshotKeys {
         self.own.as_ref().is_some_and(|own| decrypt(own, host, sealed).is_some())
     }
 
-    /// The snapshot under today's key, if it has an earlier one.
+    /// Encrypts the snapshot again with the current key. `None` if it has that key already, or can't be
+    /// opened.
     pub(crate) fn rekeyed(&self, host: &Identity, sealed: &SealedSnapshot) -> Option<SealedSnapshot> {
         let key = self.for_records()?;
         if decrypt(key, host, sealed).is_some() {
@@ -164,7 +193,8 @@ fn compress(snapshot: &ServerSnapshot) -> Option<Zeroizing<Vec<u8>>> {
     Some(compressed)
 }
 
-/// The journal's key also encrypts other things, under the bare name.
+/// Binds a snapshot to its server. It has a prefix because the journal's key also encrypts other things,
+/// under the bare name.
 fn label(host: &Identity) -> String {
     format!("snapshot of {host}")
 }
@@ -178,7 +208,9 @@ fn decrypt(key: &Seal, host: &Identity, sealed: &SealedSnapshot) -> Option<Zeroi
     if sealed.size() > MAX_SEALED {
         return None;
     }
-    key.open_bytes(&label(host), &STANDARD_NO_PAD.decode(&*sealed.0).ok()?)
+
+    let encrypted = STANDARD_NO_PAD.decode(&*sealed.text()).ok()?;
+    key.open_bytes(&label(host), &encrypted)
 }
 
 #[cfg(test)]
@@ -214,6 +246,16 @@ mod tests {
         let rekeyed = both.rekeyed(&web1, &sealed).unwrap();
         assert!(new.open(&web1, &rekeyed).is_some());
         assert_eq!(both.rekeyed(&web1, &rekeyed), None);
+    }
+
+    #[test]
+    fn stored_form_is_kept() {
+        for stored in [r#""c2Vh+/""#, r#""""#, r#""a\"b\\\n""#] {
+            let sealed: SealedSnapshot = serde_json::from_str(stored).unwrap();
+
+            assert_eq!(serde_json::to_string(&sealed).unwrap(), stored);
+            assert_eq!(&*sealed.json(), stored);
+        }
     }
 
     #[test]

@@ -1,6 +1,8 @@
-//! What a server reported in its last cycle, and what it was sent. A rehearsal repeats the cycle's decisions from it.
+//! A *snapshot* has what a server reported when it was last provisioned, and what it was sent. A rehearsal
+//! repeats the decisions from it, to predict what the server would get now.
 //!
-//! Facts and provisioning.jwt may be secret, so a snapshot is encrypted wherever it is kept or sent (`keys.rs`).
+//! Facts and provisioning.jwt may be secret, so a snapshot is encrypted wherever it is kept or sent
+//! (`keys.rs`).
 
 mod fingerprint;
 mod keys;
@@ -22,28 +24,32 @@ pub(crate) use self::sent::{SentParts, Signer};
 pub struct ServerSnapshot {
     /// Unix seconds.
     pub taken: i64,
-    /// Without the claims, which follow from `provisioning_jwt`. The inventory is as the server sent it, or empty if
-    /// there was no room for it.
+    /// The input of the site's rules or *helper* program, which decide what a server gets. It lacks the
+    /// claims, which follow from `provisioning_jwt`. The inventory, which has the facts, is as the server
+    /// sent it, or empty if there was no room for it.
     pub(crate) input: HelperInput,
-    /// Empty if the cycle did not fetch it.
+    /// The server's login for provisioning mode, which also names its brokers. Empty if it was not fetched.
     pub(crate) provisioning_jwt: String,
     pub(crate) version: String,
     pub(crate) is_upgradable: bool,
     pub(crate) route: RouteNote,
+    /// A summary of what it got, with which `diff` compares what it would get now.
     pub(crate) sent: SentParts,
     /// Its certificate came from us, and not from the helper.
     pub(crate) is_certified: bool,
-    /// The policy that decides who may call it back, if we have sent it.
+    /// The policy that decides who may send it back into provisioning mode, if that policy came from us.
     pub(crate) policy: Option<String>,
 }
 
-/// How the way from a provisioning.jwt to our brokers looked when its server last took it.
+/// What we knew about the brokers in a server's provisioning.jwt when the server last reached us through
+/// them. A rehearsal compares that with the present, to warn of a server that could not return.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RouteNote {
     /// A digest of our own setting for the brokers.
     pub(crate) brokers: u64,
-    /// We could see that it leads to them. Behind a load balancer or with other name servers, we can't.
+    /// Our own probe of their addresses arrived at our brokers. Behind a load balancer or with other name
+    /// servers it doesn't, although they work for the server.
     pub(crate) was_visible: bool,
 }
 

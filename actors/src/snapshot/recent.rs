@@ -1,4 +1,8 @@
-//! The snapshots that no record has, such as those of servers whose cycles fail. Only `helper test` reads them.
+//! Keeps in memory what servers have reported if it isn't stored elsewhere, for example because provisioning
+//! them has failed. `quartermaster helper test` reads these snapshots to try a helper with a server's real
+//! facts.
+//!
+//! Two generations bound the memory: when the newer one is full, it replaces the older one.
 
 use std::collections::HashMap;
 

@@ -1,4 +1,7 @@
-//! A digest of what a server gets, part by part. It leaves out what is new in every cycle: keys, signatures and dates.
+//! A summary of what a server gets, part by part, so that `diff` can show what would change.
+//!
+//! A *part* is a setting, or something else with a name in brackets, such as a policy or `(signer)`. What is
+//! new each time a server is provisioned is left out: keys, signatures and dates.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -48,6 +51,8 @@ pub struct SentParts {
 }
 
 impl SentParts {
+    /// Summarizes what the site's rules or helper program have decided. Settings that may be secret are
+    /// hidden.
     pub fn of(reply: &HelperReply) -> Self {
         let mut parts = Self::default();
         for (name, value) in &reply.configuration {
@@ -96,35 +101,41 @@ impl SentParts {
         self.shown.get(ROOTS).cloned()
     }
 
-    /// Whether the server would get another signer or other roots.
-    fn changes_keys(change: &PartChange) -> bool {
-        [SIGNER, ROOTS].contains(&change.name.as_str())
-    }
-
-    /// What would be different in `new`. A signer or roots that it lacks are unknown, as those of Vault are.
+    /// What would be different in `new`.
     pub fn changes_to(&self, new: &Self) -> Vec<PartChange> {
         if self == new {
             return Vec::new();
         }
 
         let names: BTreeSet<_> = self.names().chain(new.names()).collect();
-        let differs = |name: &&String| {
-            self.shown.get(*name) != new.shown.get(*name) || self.hidden.get(*name) != new.hidden.get(*name)
-        };
-        let is_known = |change: &PartChange| change.to.is_some() || !Self::changes_keys(change);
+        let mut changes = Vec::new();
+        for name in names {
+            let is_same =
+                self.shown.get(name) == new.shown.get(name) && self.hidden.get(name) == new.hidden.get(name);
+            if is_same {
+                continue;
+            }
 
-        let change =
-            |name: &String| PartChange { name: name.clone(), from: self.text(name), to: new.text(name) };
-        names.into_iter().filter(differs).map(change).filter(is_known).collect()
+            // A signer or roots that `new` lacks are not removed but unknown, as they are when Vault signs.
+            let to = new.text(name);
+            let is_unknown = to.is_none() && [SIGNER, ROOTS].contains(&name.as_str());
+            if !is_unknown {
+                changes.push(PartChange { name: name.clone(), from: self.text(name), to });
+            }
+        }
+        changes
     }
 
     fn names(&self) -> impl Iterator<Item = &String> {
         self.shown.keys().chain(self.hidden.keys())
     }
 
+    /// What operators see of a part. `None` if there is no such part.
     fn text(&self, name: &str) -> Option<String> {
-        let hidden = || self.hidden.contains_key(name).then(|| REDACTED.to_owned());
-        self.shown.get(name).cloned().or_else(hidden)
+        if let Some(value) = self.shown.get(name) {
+            return Some(value.clone());
+        }
+        self.hidden.contains_key(name).then(|| REDACTED.to_owned())
     }
 
     fn show(&mut self, name: &str, value: String) {

@@ -1,4 +1,8 @@
-//! Fake hosts, helper and vault for tests of provisioning cycles.
+//! Fakes for tests of *cycles*, the attempts to provision a host: the hosts, the *helper* that decides on
+//! their configuration, and the *vault* that signs their credentials.
+//!
+//! They implement the traits through which a cycle reaches the outside world, so a test needs no broker and
+//! no child process. They wait on tokio's clock, which a test can pause.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -45,8 +49,8 @@ pub struct FakeHost {
 #[derive(Debug, Clone, Default)]
 pub struct FakeFleet {
     hosts: Arc<Mutex<HashMap<String, FakeHost>>>,
-    talking: Arc<AtomicUsize>,
-    most_talking: Arc<AtomicUsize>,
+    open_calls: Arc<AtomicUsize>,
+    peak_open_calls: Arc<AtomicUsize>,
 }
 
 impl FakeFleet {
@@ -70,7 +74,7 @@ impl FakeFleet {
 
     /// The highest number of concurrent calls so far.
     pub fn most_talking(&self) -> usize {
-        self.most_talking.load(Ordering::SeqCst)
+        self.peak_open_calls.load(Ordering::SeqCst)
     }
 
     fn hosts(&self) -> MutexGuard<'_, HashMap<String, FakeHost>> {
@@ -84,6 +88,7 @@ impl FakeFleet {
         if host.vanished {
             return None;
         }
+
         let (code, text, data) = match call.action {
             "inventory" => (0, "OK", r#"{"version":"0.29.4","upgradable":false,"facts":{}}"#),
             "configure" if host.configure_fails > 0 => {
@@ -101,6 +106,7 @@ impl FakeFleet {
             _ => (0, "OK", r#"{"message":"done"}"#),
         };
         drop(hosts);
+
         Some(format!(
             r#"{{"action":"{}","statuscode":{code},"statusmsg":"{text}","data":{data}}}"#,
             call.action
@@ -110,14 +116,16 @@ impl FakeFleet {
 
 impl LinkPort for FakeFleet {
     fn call(&self, call: AgentCall) -> Boxed<Result<Vec<u8>, LinkError>> {
-        let me = self.clone();
+        let fleet = self.clone();
         Box::pin(async move {
-            let talking = me.talking.fetch_add(1, Ordering::SeqCst) + 1;
-            me.most_talking.fetch_max(talking, Ordering::SeqCst);
-            let answer = me.answer(&call);
+            let open_calls = fleet.open_calls.fetch_add(1, Ordering::SeqCst) + 1;
+            fleet.peak_open_calls.fetch_max(open_calls, Ordering::SeqCst);
+
+            let answer = fleet.answer(&call);
             let wait = if answer.is_some() { Duration::from_millis(5) } else { NO_REPLY_AFTER };
             tokio::time::sleep(wait).await;
-            me.talking.fetch_sub(1, Ordering::SeqCst);
+
+            fleet.open_calls.fetch_sub(1, Ordering::SeqCst);
             answer.map(String::into_bytes).ok_or(LinkError::TimedOut { after: NO_REPLY_AFTER })
         })
     }
@@ -125,14 +133,17 @@ impl LinkPort for FakeFleet {
 
 impl DiscoveryPort for FakeFleet {
     fn broadcast(&self, each: Arc<dyn Fn(Identity) + Send + Sync>) -> Boxed<Result<usize, String>> {
-        let there: Vec<_> = {
-            let hosts = self.hosts();
-            let there = hosts.iter().filter(|(_, host)| !host.vanished && host.restarted == 0);
-            there.filter_map(|(name, _)| Identity::parse(name).ok()).collect()
-        };
+        // A host that has restarted is no longer in provisioning mode.
+        let answering: Vec<_> = self
+            .hosts()
+            .iter()
+            .filter(|(_, host)| !host.vanished && host.restarted == 0)
+            .filter_map(|(name, _)| Identity::parse(name).ok())
+            .collect();
+
         Box::pin(async move {
-            let found = there.len();
-            for identity in there {
+            let found = answering.len();
+            for identity in answering {
                 each(identity);
             }
             tokio::time::sleep(Duration::from_millis(300)).await;
@@ -178,18 +189,23 @@ impl FakeHelper {
 
 impl HelperPort for FakeHelper {
     fn run(&self, identity: Identity, _: Vec<u8>) -> Boxed<HelperAnswer> {
-        let me = self.clone();
+        let helper = self.clone();
         Box::pin(async move {
-            me.runs.fetch_add(1, Ordering::SeqCst);
-            tokio::time::sleep(me.takes).await;
-            let decision = (me.reply)(&identity).and_then(|text| {
+            helper.runs.fetch_add(1, Ordering::SeqCst);
+            tokio::time::sleep(helper.takes).await;
+
+            let decision = (helper.reply)(&identity).and_then(|text| {
                 let failed = |reason| HelperFailure::Failed { reason, retry: RetryRule::Backoff };
                 decode_reply(text.as_bytes()).map(Box::new).map_err(|error| failed(error.to_string()))
             });
-            let took_ms = u64::try_from(me.takes.as_millis()).unwrap_or(u64::MAX);
-            let (exit, ending) = (Some(i32::from(decision.is_err())), "made up".to_owned());
-            let run = Some(HelperRecord { exit, ending, took_ms, stderr: vec!["a made-up line".to_owned()] });
-            HelperAnswer { decision, run }
+
+            let record = HelperRecord {
+                exit: if decision.is_ok() { Some(0) } else { Some(1) },
+                ending: "made up".to_owned(),
+                took_ms: u64::try_from(helper.takes.as_millis()).unwrap_or(u64::MAX),
+                stderr: vec!["a made-up line".to_owned()],
+            };
+            HelperAnswer { decision, run: Some(record) }
         })
     }
 }
@@ -226,6 +242,7 @@ impl FakeFleet {
     ) -> CycleContext {
         let settings = CycleSettings { token: SecretString::from("s3cret"), ..CycleSettings::default() };
         let journal = JournalHandle::in_memory();
+
         CycleContext {
             settings: Arc::new(settings),
             link: Arc::new(self.clone()),

@@ -1,4 +1,5 @@
-//! Errors of the vault. No message contains a secret.
+//! Errors of the vault, the part of this process that holds the keys and signs with them. Only the variants
+//! that begin with `Pki` concern HashiCorp Vault. No message contains a secret.
 
 use std::io;
 use std::path::PathBuf;

@@ -1,4 +1,5 @@
-//! When the tokens and certificates expire with which an instance logs in.
+//! Reads when an instance's own tokens and certificates expire, so that operators can be warned in time.
+//! These are the files with which it logs in to the broker, and the local CA that signs for servers.
 
 use std::path::PathBuf;
 
@@ -12,14 +13,16 @@ use crate::model::OwnCredential;
 #[derive(Debug, Clone, Copy)]
 enum LoginKind {
     Token,
-    /// It ends with the first of its certificates.
+    /// A chain expires as soon as one of its certificates does.
     Chain,
-    /// A bundle may still contain the old CA next to the new one.
+    /// A bundle of CAs expires with the last of them, because it may still have the old CA next to the new
+    /// one.
     Authorities,
 }
 
 #[derive(Debug, Clone)]
 pub struct LoginFile {
+    /// The setting that names the file.
     key: &'static str,
     path: PathBuf,
     kind: LoginKind,
@@ -31,31 +34,34 @@ impl LoginFile {
     }
 
     pub fn all(settings: &VaultSettings) -> Vec<Self> {
-        let (ClientTls { certificate, ca, .. }, [certificate_key, _, ca_key]) =
-            (settings.client_tls(), tls_keys(settings));
-        let token = match &settings.security {
-            Security::Choria { token_file, .. } => {
-                Some(Self::token("plugin.security.choria.token_file", token_file.clone()))
-            }
-            Security::Insecure | Security::File { .. } => None,
-        };
-        let certificate = certificate.map(|path| Self { key: certificate_key, path, kind: LoginKind::Chain });
-        let ca = ca.map(|path| Self { key: ca_key, path, kind: LoginKind::Authorities });
-        let signer = settings.certificates.as_ref().and_then(|certificates| certificates.ca.as_ref());
-        let signer = signer.map(|ca| Self {
-            key: CA_CERTIFICATE,
-            path: ca.certificate.clone(),
-            kind: LoginKind::Chain,
-        });
-        [token, certificate, ca, signer].into_iter().flatten().collect()
+        let ClientTls { certificate, ca, .. } = settings.client_tls();
+        let [certificate_key, _, ca_key] = tls_keys(settings);
+
+        let mut all = Vec::new();
+        if let Security::Choria { token_file, .. } = &settings.security {
+            all.push(Self::token("plugin.security.choria.token_file", token_file.clone()));
+        }
+        if let Some(path) = certificate {
+            all.push(Self { key: certificate_key, path, kind: LoginKind::Chain });
+        }
+        if let Some(path) = ca {
+            all.push(Self { key: ca_key, path, kind: LoginKind::Authorities });
+        }
+        if let Some(certificates) = &settings.certificates
+            && let Some(signer) = &certificates.ca
+        {
+            all.push(Self { key: CA_CERTIFICATE, path: signer.certificate.clone(), kind: LoginKind::Chain });
+        }
+        all
     }
 
     /// `None` if it never expires, or can't be read. The login that uses it reports the latter.
     pub fn read(&self) -> Option<OwnCredential> {
-        let (_, text) = files::read(self.key, &self.path).ok()?;
+        let text = files::try_read(&self.path)?;
         let expires = match self.kind {
             LoginKind::Token => {
                 let claims = files::parse_token(self.key)(&text, &self.path).ok()?.claims.standard;
+                // A token also ends when its issuer does.
                 claims.exp.into_iter().chain(claims.issexp).min()
             }
             LoginKind::Chain => certificate::expiry_dates(&text).min(),

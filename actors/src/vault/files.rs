@@ -1,4 +1,7 @@
 //! Reads and parses keys, tokens and NATS credentials, again whenever their files change.
+//!
+//! [`WatchedFile`] looks at a file's metadata on each use, so that a renewed credential needs no restart.
+//! Throughout this file, `what` is the name of a file in error messages.
 
 use std::fs::{File, Metadata};
 use std::os::unix::fs::MetadataExt as _;
@@ -16,11 +19,12 @@ use zeroize::Zeroizing;
 
 use super::VaultError;
 
-/// A file changed less than this many nanoseconds ago is read on each use: a second change within the resolution of the file
-/// system's timestamps could not be detected.
+/// A file changed less than this many nanoseconds ago is read on each use: a second change within the
+/// resolution of the file system's timestamps could not be detected.
 const SETTLING: i64 = 2_000_000_000;
 
-/// Permission bits that private files should not have. Group read access is allowed: services read files owned by root this way.
+/// Permission bits that private files should not have. Group read access is allowed: services read files
+/// owned by root this way.
 const OPEN_TO_OTHERS: u32 = 0o027;
 
 /// Whether a file with this mode may hold a secret.
@@ -34,6 +38,7 @@ pub(crate) struct Stamp {
     device: u64,
     inode: u64,
     length: u64,
+    /// Seconds and nanoseconds, like `changed`.
     modified: (i64, i64),
     changed: (i64, i64),
 }
@@ -49,6 +54,7 @@ impl Stamp {
         }
     }
 
+    /// Whether the last change is so long ago that a further one would give another stamp.
     fn settled(&self, now: WallClock) -> bool {
         let (seconds, nanos) = self.changed;
         let changed = seconds.saturating_mul(1_000_000_000).saturating_add(nanos);
@@ -90,25 +96,35 @@ impl<T> WatchedFile<T> {
         let meta =
             std::fs::metadata(&self.path).map_err(|source| unreadable(self.what, &self.path, source))?;
         let stamp = Stamp::of(&meta);
+
         let last = || self.last.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(known) = last().as_ref().filter(|known| known.stamp == Some(stamp) && stamp.settled(now))
+        if let Some(known) = last().as_ref()
+            && known.stamp == Some(stamp)
+            && stamp.settled(now)
         {
             return Ok(Arc::clone(&known.value));
         }
+
+        // Parsing an RSA key costs more than a signature, so the same text is not parsed twice.
         let (stamp, text) = read(self.what, &self.path)?;
         let digest = digest(&SHA256, text.as_bytes());
-        // Parsing an RSA key costs more than a signature.
-        let same = last()
-            .as_ref()
-            .filter(|known| known.digest.as_ref() == digest.as_ref())
-            .map(|known| Arc::clone(&known.value));
-        let value = same.map_or_else(|| parse(&text, &self.path).map(Arc::new), Ok)?;
+        let value = match self.value_with_digest(&digest) {
+            Some(value) => value,
+            None => Arc::new(parse(&text, &self.path)?),
+        };
+
         *last() = Some(ParsedFile {
             stamp: stamp.settled(now).then_some(stamp),
             digest,
             value: Arc::clone(&value),
         });
         Ok(value)
+    }
+
+    fn value_with_digest(&self, digest: &Digest) -> Option<Arc<T>> {
+        let last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = last.as_ref()?;
+        (known.digest.as_ref() == digest.as_ref()).then(|| Arc::clone(&known.value))
     }
 }
 
@@ -128,12 +144,20 @@ fn unreadable(what: &'static str, path: &Path, source: std::io::Error) -> VaultE
     VaultError::Read { what, path: path.to_owned(), source }
 }
 
-/// Reads a text file. Returns its text, which is zeroized when dropped, and the metadata of exactly this content.
+/// Reads a text file. Returns its text, which is zeroized when dropped, and the metadata of exactly this
+/// content.
 pub(super) fn read(what: &'static str, path: &Path) -> Result<(Stamp, Zeroizing<String>), VaultError> {
     let unreadable = |source| unreadable(what, path, source);
     let file = File::open(path).map_err(unreadable)?;
     let meta = file.metadata().map_err(unreadable)?;
-    Ok((Stamp::of(&meta), decode_any(&read_open(&file, SMALL_FILE).map_err(unreadable)?)))
+    let bytes = read_open(&file, SMALL_FILE).map_err(unreadable)?;
+    Ok((Stamp::of(&meta), decode_any(&bytes)))
+}
+
+/// Like [`read`], for a file whose errors are reported elsewhere.
+pub(super) fn try_read(path: &Path) -> Option<Zeroizing<String>> {
+    let (_, text) = read("", path).ok()?;
+    Some(text)
 }
 
 /// A client token and its parsed claims.
@@ -185,6 +209,7 @@ impl NatsCredentials {
         let unusable = |why| VaultError::NatsCredentials { path: path.to_owned(), why };
         let jwt = block(text, "USER JWT").ok_or_else(|| unusable("it does not contain a user JWT"))?;
         let seed = block(text, "NKEY SEED").ok_or_else(|| unusable("it does not contain a seed"))?;
+
         // Drop the library's error, since it may contain the seed.
         let pair = KeyPair::from_seed(seed).map_err(|_| unusable("its seed is not valid"))?;
         Ok(Self { jwt: SecretString::from(jwt), pair })
@@ -197,12 +222,11 @@ impl NatsCredentials {
 
 /// The first non-empty line after `-----BEGIN … <name>-----`.
 fn block<'t>(text: &'t str, name: &str) -> Option<&'t str> {
-    let mut lines = text
-        .lines()
-        .map(str::trim)
-        .skip_while(|line| !(line.starts_with("-----BEGIN") && line.trim_end_matches('-').ends_with(name)));
-    lines.next()?;
-    lines.find(|line| !line.is_empty()).filter(|line| !line.starts_with('-'))
+    let is_begin = |line: &str| line.starts_with("-----BEGIN") && line.trim_end_matches('-').ends_with(name);
+    let mut after_begin = text.lines().map(str::trim).skip_while(|line| !is_begin(line)).skip(1);
+
+    // In an empty block, the next line is its `-----END`.
+    after_begin.find(|line| !line.is_empty()).filter(|line| !line.starts_with('-'))
 }
 
 #[cfg(test)]

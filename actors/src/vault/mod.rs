@@ -1,10 +1,12 @@
-//! The vault: the only part that reads private keys, tokens and passwords. It signs, encrypts and issues tokens for the rest of
-//! the process.
+//! The vault: the only part that reads private keys, tokens and passwords. It signs, encrypts and issues
+//! tokens for the rest of the process. "Vault" with a capital letter is HashiCorp's, which it can ask for
+//! certificates.
 //!
-//! [`VaultKeeper`] is the actor that receives requests and limits their number. The work, mostly signing, runs on the threads of
-//! a [`SyncArbiter`], so that no actor waits for a signature or a disk. Files are checked on each use and
-//! read again if they have changed: a renewed certificate, key or token needs no restart. [`examine()`] finds all problems with
-//! the files in advance, for `quartermaster check` and at startup.
+//! [`VaultKeeper`] is the actor that receives requests and limits their number. The work, mostly signing,
+//! runs on the threads of a [`SyncArbiter`], so that no actor waits for a signature or a disk. Files are
+//! checked on each use and read again if they have changed: a renewed certificate, key or token needs no
+//! restart. [`examine()`] finds all problems with the files in advance, for `quartermaster check` and at
+//! startup.
 //!
 //! Nothing here reveals a secret: no `Debug` output and no error contains key material, tokens or passwords.
 
@@ -24,7 +26,9 @@ mod verifier;
 mod tests;
 
 pub(crate) use self::certificates::{CA_CERTIFICATE, TrialCertificate};
-pub use self::certificates::{CertificateSettings, IssuedCertificate, LocalCa, VaultPki};
+pub use self::certificates::{
+    CertificateSettings, IssuedCertificate, LocalCa, PkiReview, PkiWatch, VaultPki,
+};
 pub use self::expiry::LoginFile;
 pub(crate) use self::files::{Stamp, is_closed_to_others};
 pub use self::network::KnownNetwork;
@@ -32,7 +36,9 @@ pub use self::presented::PresentedCertificate;
 pub(crate) use self::verifier::BrokerRefusal;
 pub use self::verifier::LegacyNames;
 pub use error::VaultError;
-pub use examine::{VaultFault, VaultSeverity, examine, examine_fleet, examine_with, own_certificate};
+pub use examine::{
+    VaultFault, VaultSeverity, examine, examine_fleet, examine_name, examine_with, own_certificate,
+};
 pub use settings::{
     ClientTls, NoRandomness, PROVISIONER_USER, Security, TlsMode, VaultEnvironment, VaultSettings,
 };
@@ -49,13 +55,14 @@ use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::chain::ServerTokenOrder;
 use quartermaster_proto::choria::envelope::Proof;
 use quartermaster_proto::choria::token::{ProvisioningClaims, ServerClaims};
+use quartermaster_proto::choria::trust::ChainRefusal;
 use quartermaster_runtime::supervise::{ChildSpec, ExitNotice, Liveness, RestartPolicy, Slot};
 use secrecy::{ExposeSecret as _, SecretString};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use zeroize::Zeroizing;
 
-use self::certificates::Signing;
+use self::certificates::{Certifier, RemoteCa, Signing};
 use self::store::Store;
 
 // Paths of earlier releases.
@@ -67,7 +74,7 @@ pub use quartermaster_runtime::tls::Unverified;
 /// How long callers wait for a response. Many times what a full queue needs.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(20);
 
-/// The name in the tokens and certificates that rehearsals sign. They never leave this process.
+/// The name in the tokens and certificates that are only signed as a test. They never leave this process.
 const TRIAL_NAME: &str = "rehearsal.invalid";
 
 /// The credentials in a NATS CONNECT message. Missing fields are not sent.
@@ -77,7 +84,8 @@ pub struct Login {
     pub password: Option<SecretString>,
     /// The `auth_token` field. The client token in networks with an organization issuer.
     pub token: Option<SecretString>,
-    /// The `jwt` field. The same token in networks with an organization issuer, or that of the NATS credentials.
+    /// The `jwt` field. The same token in networks with an organization issuer, or that of the NATS
+    /// credentials.
     pub jwt: Option<SecretString>,
     /// The signature of the broker's nonce, 64 bytes.
     pub signature: Option<Vec<u8>>,
@@ -152,6 +160,7 @@ impl VaultHandle {
             // There is nothing to sign. Answering here avoids two thread switches per request.
             return Ok(Proof::Insecure);
         }
+
         let body = body.into();
         self.ask(move |store| store.sign_request(&body)).await
     }
@@ -176,9 +185,10 @@ impl VaultHandle {
         self.ask(|store| Ok(store.provisioning_token())).await
     }
 
-    /// The token that some servers still expect instead.
+    /// The earlier token, which some servers still expect after the site has changed it.
     pub(crate) fn previous_token(&self) -> Option<&SecretString> {
-        Some(self.previous_token.as_ref()).filter(|token| !token.expose_secret().is_empty())
+        let token: &SecretString = &self.previous_token;
+        if token.expose_secret().is_empty() { None } else { Some(token) }
     }
 
     /// The certificates for the next connect. Fails if it could not use them.
@@ -186,7 +196,7 @@ impl VaultHandle {
         self.ask(Store::tls_certificates).await
     }
 
-    /// Verifies the provisioning token of a host with the configured key.
+    /// Verifies a host's provisioning.jwt, the login of unconfigured servers, with the configured key.
     pub async fn verify_provisioning(
         &self,
         jwt: impl Into<String> + Send,
@@ -200,7 +210,7 @@ impl VaultHandle {
         self.ask(move |store| store.verify_server_token(&jwt)).await
     }
 
-    /// Expiry of `jwt_signing_token` in Unix seconds.
+    /// Expiry of `jwt_signing_token`, the token that entitles us to issue those of servers, in Unix seconds.
     pub async fn signer_expires(&self) -> Result<Option<i64>, VaultError> {
         self.ask(Store::signer_expires).await
     }
@@ -213,19 +223,42 @@ impl VaultHandle {
 
     /// Issues and records the certificate of a server. Nothing but the key is taken from `csr`, which is PEM.
     pub async fn certify(&self, name: Identity, csr: String) -> Result<IssuedCertificate, VaultError> {
-        let request = (name.clone(), csr.clone());
-        let remote = match self.ask(move |store| store.certifier()?.begin(&request.0, &request.1)).await? {
-            Signing::Done(issued) => return Ok(issued),
+        self.certify_or_refuse(name, csr).await?.map_err(|refusal| {
+            let cause = rustls::OtherError(Arc::new(refusal));
+            VaultError::Tls(rustls::CertificateError::Other(cause).into())
+        })
+    }
+
+    /// The inner error says why the broker would refuse what the local CA has signed.
+    pub(crate) async fn certify_or_refuse(
+        &self,
+        name: Identity,
+        csr: String,
+    ) -> Result<Result<IssuedCertificate, ChainRefusal>, VaultError> {
+        let begin = {
+            let name = name.clone();
+            let csr = csr.clone();
+            self.ask(move |store| store.certifier()?.begin(&name, &csr))
+        };
+        let remote = match begin.await? {
+            Signing::Done(issued) => return Ok(Ok(issued)),
+            Signing::Refused(refusal) => return Ok(Err(refusal)),
             Signing::Remote(remote) => remote,
         };
-        // No signing thread waits for the network.
+
+        // Vault is asked from this task, so that no signing thread waits for the network.
         let answer = remote.sign(&name, &csr).await?;
-        self.ask(move |store| store.certifier()?.accept(&name, &csr, &answer)).await
+        self.ask(move |store| store.certifier()?.accept(&name, &csr, &answer)).await.map(Ok)
+    }
+
+    /// `None` unless Vault signs.
+    async fn remote_ca(&self) -> Result<Option<Arc<RemoteCa>>, VaultError> {
+        self.ask(|store| store.certifier().map_or(Ok(None), Certifier::remote)).await
     }
 
     /// Checks that `certificates.vault`, if it is set, lets us ask for certificates. None is issued.
     pub async fn probe_certificates(&self) -> Result<(), VaultError> {
-        match self.ask(|store| store.certifier().map_or(Ok(None), certificates::Certifier::remote)).await? {
+        match self.remote_ca().await? {
             Some(remote) => remote.probe().await,
             None => Ok(()),
         }
@@ -247,8 +280,13 @@ impl VaultHandle {
 
     /// Shows whether a certificate can be issued. Vault is only asked whether it would let us.
     pub(crate) async fn trial_certificate(&self) -> Result<TrialCertificate, VaultError> {
-        self.probe_certificates().await?;
-        self.ask(|store| store.certifier()?.try_signing()).await
+        let mut vault_limits = None;
+        if let Some(remote) = self.remote_ca().await? {
+            remote.probe().await?;
+            vault_limits = Some(remote.limits(Duration::ZERO).await?);
+        }
+
+        self.ask(move |store| store.certifier()?.try_signing(vault_limits)).await
     }
 
     /// Signs a token and drops it.
@@ -256,7 +294,7 @@ impl VaultHandle {
         self.trial_token().await.map(drop)
     }
 
-    /// The same for a certificate.
+    /// Checks that a certificate could be signed. None is issued to a server.
     pub async fn check_certificate_signer(&self) -> Result<(), VaultError> {
         self.trial_certificate().await.map(drop)
     }
@@ -272,13 +310,17 @@ impl VaultHandle {
     }
 }
 
-/// If requests wait and none finishes for this long, the threads count as stuck, for example because of a failing disk.
+/// If requests wait and none finishes for this long, the threads count as stuck, for example because of a
+/// failing disk.
 const STALLED_AFTER: Duration = Duration::from_secs(30);
 
-/// Holds all private keys, tokens and passwords, and signs for the rest of the process. See the module documentation.
+/// Holds all private keys, tokens and passwords, and signs for the rest of the process. See the module
+/// documentation.
 pub struct VaultKeeper {
     workers: Addr<Worker>,
-    places: Arc<Semaphore>,
+    /// Each request that is waiting or in progress holds one permit.
+    permits: Arc<Semaphore>,
+    /// The number of all permits.
     queue: usize,
     /// When a request last made progress.
     progress: Rc<Cell<Instant>>,
@@ -292,12 +334,14 @@ impl VaultKeeper {
         let threads = settings.threads.get();
         let queue = settings.queue.get();
         let store = Arc::new(Store::new(settings, environment));
+
         let builder = || std::thread::Builder::new().name("vault".to_owned());
         let workers =
             SyncArbiter::start_with_thread_builder(threads, builder, move || Worker(Arc::clone(&store)));
+
         let progress = Rc::new(Cell::new(Instant::now()));
-        let places = Arc::new(Semaphore::new(queue.min(Semaphore::MAX_PERMITS)));
-        Self { workers, places, queue, progress, _notice: notice }
+        let permits = Arc::new(Semaphore::new(queue.min(Semaphore::MAX_PERMITS)));
+        Self { workers, permits, queue, progress, _notice: notice }
     }
 
     /// A supervised vault. It restarts without limit: the first time at once, then with backoff.
@@ -317,7 +361,7 @@ impl VaultKeeper {
     }
 
     fn liveness(&self) -> Liveness {
-        let busy = self.queue.saturating_sub(self.places.available_permits());
+        let busy = self.queue.saturating_sub(self.permits.available_permits());
         let idle = self.progress.get().elapsed();
         if busy > 0 && idle > STALLED_AFTER {
             return Liveness::Stalled(format!(
@@ -352,20 +396,23 @@ impl<T: Send + 'static> Handler<VaultRequest<T>> for VaultKeeper {
     type Result = ResponseFuture<Result<T, VaultError>>;
 
     fn handle(&mut self, request: VaultRequest<T>, _: &mut Self::Context) -> Self::Result {
-        let Ok(place) = Arc::clone(&self.places).try_acquire_owned() else {
+        let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() else {
             let queue = self.queue;
             return Box::pin(async move { Err(VaultError::Busy { queue }) });
         };
-        if self.places.available_permits() + 1 == self.queue {
-            // The first request after an idle period. The idle time must not count as a stall.
+
+        // The time without requests must not count as a stall.
+        let was_idle = self.permits.available_permits() + 1 == self.queue;
+        if was_idle {
             self.progress.set(Instant::now());
         }
+
         let progress = Rc::clone(&self.progress);
         let answer = self.workers.send(request);
         Box::pin(async move {
             let answer = answer.await;
             progress.set(Instant::now());
-            drop(place);
+            drop(permit);
             answer.unwrap_or(Err(VaultError::Panicked))
         })
     }

@@ -1,4 +1,10 @@
 //! What our own login tells about the network that servers are to join.
+//!
+//! A Choria network trusts either a CA or an issuer of tokens. Our login in choria.cfg shows which, so
+//! replies for servers can be completed and checked without further settings. The login `fleet` is a second
+//! one, with which we *call servers back* into provisioning mode; their policies must allow its *caller ID*.
+//!
+//! A *reply* is the configuration that the site's rules or helper program have chosen for a server.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -7,24 +13,27 @@ use quartermaster_proto::choria::token::{VerifyKey, issuer_of_client};
 use quartermaster_proto::helper::{HelperReply, NetworkTrust, OwnBrokers, ServerNetwork};
 use quartermaster_runtime::clock;
 
-use super::files::{self, Token, WatchedFile};
+use super::files::{self, WatchedFile};
 use super::{Security, VaultSettings};
 
 /// The caller ID that `init` and the documentation give the login `fleet` in a network with tokens.
 const FLEET_CALLER: &str = "choria=quartermaster";
 
-/// It reads its files again when they change.
+/// The network as our files describe it. They are read again when they change.
 #[derive(Debug, Default)]
 pub struct KnownNetwork {
     source: TrustSource,
     /// `jwt_verify_cert`.
     verify_key: Option<String>,
+    /// The name in our own certificate.
     certname: String,
     fleet_token: Option<WatchedFile<String>>,
     /// `fleet.callers`.
     listed_callers: Vec<String>,
+    /// Whether choria.cfg lists its brokers, as opposed to finding them by SRV records.
     lists_brokers: bool,
     brokers: Option<OwnBrokers>,
+    /// The groups of running servers that the login `fleet` reaches.
     collectives: Vec<String>,
 }
 
@@ -46,6 +55,7 @@ impl KnownNetwork {
                 TrustSource::Token(WatchedFile::new("client token", token_file))
             }
         };
+
         Self {
             source,
             verify_key: settings.jwt_verify_cert.clone(),
@@ -73,7 +83,8 @@ impl KnownNetwork {
         Self { listed_callers, ..self }
     }
 
-    /// Whether this reply sends its server into this network. Without [`Self::with_brokers`], every reply does.
+    /// Whether this reply sends its server into this network. Without [`Self::with_brokers`], every reply
+    /// does.
     pub fn is_destination_of(&self, reply: &HelperReply) -> bool {
         self.brokers.as_ref().is_none_or(|brokers| brokers.are_destination_of(reply))
     }
@@ -81,7 +92,7 @@ impl KnownNetwork {
     /// Whether the client token in this file is from the same issuer as our own.
     pub fn shares_issuer_with(&self, token_file: &Path) -> bool {
         let NetworkTrust::Issuer { public_key: Some(ours) } = self.current().trust else { return false };
-        let Ok((_, token)) = files::read("", token_file) else { return false };
+        let Some(token) = files::try_read(token_file) else { return false };
 
         issuer_of_client(&token, self.verify_key().as_ref()) == Some(ours)
     }
@@ -100,14 +111,28 @@ impl KnownNetwork {
                 NetworkTrust::Issuer { public_key: issuer.ok().and_then(|issuer| *issuer) }
             }
         };
+
         ServerNetwork { trust, lists_brokers: self.lists_brokers, collectives: self.collectives.clone() }
     }
 
-    /// The key that verifies provisioning.jwt. In a network with tokens, it is the issuer's.
+    /// The CA of choria.cfg, which verifies brokers and clients. PEM.
+    pub(super) fn trusted_ca(&self) -> Option<String> {
+        match self.current().trust {
+            NetworkTrust::Certificates { ca } if !ca.is_empty() => Some(ca),
+            _ => None,
+        }
+    }
+
+    /// The key that verifies provisioning.jwt, the login of new servers. In a network with tokens, it is the
+    /// issuer's.
     pub(crate) fn verify_key(&self) -> Option<VerifyKey> {
         let given = self.verify_key.as_deref()?;
-        let of_file = || VerifyKey::from_text(&files::read("", Path::new(given)).ok()?.1).ok();
-        VerifyKey::from_text(given).ok().or_else(of_file)
+
+        // The setting is either the key itself or a path.
+        if let Ok(key) = VerifyKey::from_text(given) {
+            return Some(key);
+        }
+        VerifyKey::from_text(&files::try_read(Path::new(given))?).ok()
     }
 
     /// The caller IDs of all instances. They are sorted, so that every instance writes the same policy.
@@ -117,15 +142,20 @@ impl KnownNetwork {
         callers.into_iter().collect()
     }
 
-    /// The caller ID with which this instance calls servers back.
+    /// The caller ID with which this instance calls servers back. It is in the token of `fleet`. If there is
+    /// none, or it can't be read, the usual ID for this kind of network is assumed.
     pub fn caller(&self) -> String {
-        let parse = |text: &str, path: &Path| {
-            files::parse_token("")(text, path).map(|Token { claims, .. }| claims.callerid)
-        };
-        match (&self.source, self.fleet_token.as_ref().and_then(|file| file.get(clock::now(), parse).ok())) {
-            (_, Some(caller)) => String::clone(&caller),
-            (TrustSource::Token(_), None) => FLEET_CALLER.to_owned(),
-            (TrustSource::Unknown | TrustSource::Ca(_), None) => format!("choria={}", self.certname),
+        let parse =
+            |text: &str, path: &Path| files::parse_token("")(text, path).map(|token| token.claims.callerid);
+        if let Some(file) = &self.fleet_token
+            && let Ok(caller) = file.get(clock::now(), parse)
+        {
+            return String::clone(&caller);
+        }
+
+        match self.source {
+            TrustSource::Token(_) => FLEET_CALLER.to_owned(),
+            TrustSource::Unknown | TrustSource::Ca(_) => format!("choria={}", self.certname),
         }
     }
 }

@@ -1,12 +1,17 @@
-//! The certificate that a broker presents. The NATS client doesn't show it, so the verifier reports it to the
-//! task that connects.
+//! The certificate that a broker presents, so that operators can be warned before it expires.
+//!
+//! The NATS client doesn't show it. But our TLS verifier runs in the task that connects, so it passes the
+//! certificate on in a task-local variable.
 
 use std::cell::Cell;
 
 use quartermaster_proto::choria::certificate::validity;
 use rustls::pki_types::CertificateDer;
 
-/// Of the certificates that a broker has presented, the one that expires first. Dates are Unix time in seconds.
+const WARNING_SECONDS: i64 = 30 * 24 * 3600;
+
+/// Of the certificates that a broker has presented, the one that expires first. Dates are Unix time in
+/// seconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PresentedCertificate {
     pub issued: i64,
@@ -22,14 +27,19 @@ tokio::task_local! {
 impl PresentedCertificate {
     /// Whether an operator should be told, which is in its last 30 days.
     pub const fn ends_soon(&self, now: i64) -> bool {
-        self.expires.saturating_sub(now) < 30 * 24 * 3600
+        self.expires.saturating_sub(now) < WARNING_SECONDS
     }
 
     /// Runs `connecting`, and also returns the certificate of its TLS handshake.
     pub(crate) async fn observe<T>(connecting: impl Future<Output = T>) -> (T, Option<Self>) {
-        PRESENTED.scope(Cell::new(None), async { (connecting.await, PRESENTED.with(Cell::get)) }).await
+        let observed = async {
+            let connection = connecting.await;
+            (connection, PRESENTED.with(Cell::get))
+        };
+        PRESENTED.scope(Cell::new(None), observed).await
     }
 
+    /// The verifier calls this for a chain that it has accepted. `own` is the broker's certificate, in DER.
     pub(super) fn report(own: &[u8], intermediates: &[CertificateDer<'_>], now: i64, is_verified: bool) {
         // The chain was accepted, so an issuer that has expired already is not needed.
         let issuers = intermediates.iter().filter_map(|der| validity(der)).filter(|(_, end)| *end >= now);

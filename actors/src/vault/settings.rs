@@ -1,4 +1,8 @@
-//! The settings of the vault, and its clock and random numbers, which tests replace.
+//! The settings of the vault, the part of this process that holds the keys and signs with them. Its clock and
+//! its random numbers are here too, because tests replace them.
+//!
+//! In `section!`, the first block has keys of the configuration file. The program sets the fields after
+//! `and`. `(+)` marks a key that the Choria Provisioner doesn't have.
 
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
@@ -82,6 +86,7 @@ section! {
         certname: String = String::new();
         /// Whether the connection to the broker uses TLS.
         tls: TlsMode = TlsMode::Off;
+        // Choria's rules for old Puppet certificates, in which the common name may be the broker's only name.
         /// `None` if only the alternative names of a broker's certificate count.
         legacy_names: Option<LegacyNames> = None;
         /// The user name for the broker. Defaults to `provisioner` if there is a password.
@@ -120,6 +125,7 @@ impl VaultSettings {
         if let Some(own) = &self.own_tls {
             return own.clone();
         }
+
         match &self.security {
             Security::Insecure => ClientTls::default(),
             Security::File { certificate, key, ca } => ClientTls {

@@ -1,4 +1,11 @@
-//! The keys and tokens and the operations on them. Blocks; doesn't need the actor.
+//! This instance's keys and tokens, and the operations on them: logging in, signing requests, verifying the
+//! tokens of servers, and issuing new ones.
+//!
+//! The methods of [`Store`] read files and compute signatures, so they block. The vault's actor calls them on
+//! its signing threads.
+//!
+//! Our *client token* is our login, and its *seed* is the private key. A new server shows a *provisioning*
+//! JWT from its image, and is issued a *server token* as its own login.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -24,8 +31,11 @@ use super::{Login, SealedKey, Security, TlsMode, VaultEnvironment, VaultError, V
 
 /// What requests are signed with.
 enum Signer {
+    /// Requests are not signed.
     Insecure,
+    /// Version 1 of Choria's protocol, with X.509 certificates.
     File { certificate: WatchedFile<String>, key: WatchedFile<SigningKey> },
+    /// Version 2, with tokens.
     Choria(ClientFiles),
 }
 
@@ -38,7 +48,9 @@ struct ClientFiles {
 impl ClientFiles {
     /// Fails if the two don't match, which happens while both files are being renewed.
     fn read(&self, now: WallClock) -> Result<(Arc<Token>, Arc<SigningKey>), VaultError> {
-        let (seed, token) = (self.seed.key(now)?, self.token.token(now)?);
+        let seed = self.seed.key(now)?;
+        let token = self.token.token(now)?;
+
         if !belongs(&seed, &token.claims) {
             return Err(VaultError::SeedMismatch {
                 seed: self.seed.path.clone(),
@@ -55,14 +67,15 @@ pub(super) struct Store {
     environment: VaultEnvironment,
     signer: Signer,
     nats: Option<WatchedFile<NatsCredentials>>,
-    verify: Option<Verify>,
+    verify: Option<VerifyKeySource>,
     verified: TokenCache,
     signing_key: Option<WatchedFile<SigningKey>>,
     signing_token: Option<WatchedFile<Token>>,
     certifier: Option<Certifier>,
 }
 
-enum Verify {
+/// `jwt_verify_cert` is either a path or the key itself.
+enum VerifyKeySource {
     File(WatchedFile<VerifyKey>),
     Given(Arc<VerifyKey>),
 }
@@ -81,9 +94,10 @@ impl Store {
             }),
         };
         let verify = settings.jwt_verify_cert.as_ref().map(|given| match VerifyKey::from_text(given) {
-            Ok(key) => Verify::Given(Arc::new(key)),
-            Err(_) => Verify::File(WatchedFile::new("jwt_verify_cert", Path::new(given))),
+            Ok(key) => VerifyKeySource::Given(Arc::new(key)),
+            Err(_) => VerifyKeySource::File(WatchedFile::new("jwt_verify_cert", Path::new(given))),
         });
+
         Self {
             signer,
             verify,
@@ -104,11 +118,9 @@ impl Store {
             Signer::File { certificate, key } => {
                 let key = key.key(now)?;
                 let certificate = certificate.get(now, |text, path| {
-                    // The file may also contain the private key.
-                    Ok(tls::parse_chain("client certificate")(text, path)?
-                        .iter()
-                        .map(|der| armour(der))
-                        .collect())
+                    // The file may also contain the private key, so only its certificates are sent.
+                    let chain = tls::parse_chain("client certificate")(text, path)?;
+                    Ok(chain.iter().map(|der| armour(der)).collect())
                 })?;
                 Ok(Proof::V1 {
                     signature: key.sign(body).map_err(VaultError::Sign)?,
@@ -125,25 +137,29 @@ impl Store {
         }
     }
 
+    /// Combines all configured logins for the broker, which has sent `nonce` to be signed. There is room for
+    /// one JWT and one signature, so those of a NATS credentials file replace those of the client token.
     pub(super) fn login(&self, nonce: Option<&[u8]>) -> Result<Login, VaultError> {
-        let password = self.settings.broker_password.clone();
-        let named = self.settings.broker_user.clone();
-        let mut login = Login {
-            user: password.as_ref().map(|_| named.unwrap_or_else(|| PROVISIONER_USER.to_owned())),
-            password,
-            ..Login::default()
-        };
+        let mut login = Login::default();
+        if let Some(password) = &self.settings.broker_password {
+            let user = self.settings.broker_user.as_deref().unwrap_or(PROVISIONER_USER);
+            login.user = Some(user.to_owned());
+            login.password = Some(password.clone());
+        }
+
         if let Signer::Choria(files) = &self.signer {
             let (token, seed) = files.read(self.environment.now())?;
             login.token = Some(token.jwt.clone());
             login.jwt = Some(token.jwt.clone());
             login.signature = nonce.map(|nonce| seed.sign(nonce)).transpose().map_err(VaultError::Sign)?;
         }
+
         if let Some(file) = &self.nats {
             let credentials = file.get(self.environment.now(), NatsCredentials::parse)?;
             login.jwt = Some(credentials.jwt.clone());
             login.signature = nonce.map(|nonce| credentials.sign(nonce)).transpose()?;
         }
+
         Ok(login)
     }
 
@@ -154,6 +170,7 @@ impl Store {
         }
     }
 
+    /// The shared secret that waiting servers expect in our requests. It is not their JWT.
     pub(super) fn provisioning_token(&self) -> SecretString {
         self.settings.provisioning_token.clone()
     }
@@ -173,18 +190,20 @@ impl Store {
 
     fn verify_key(&self) -> Result<Arc<VerifyKey>, VaultError> {
         let now = self.environment.now();
-        Ok(match &self.verify {
-            None => return Err(VaultError::NotConfigured { what: "jwt_verify_cert" }),
-            Some(Verify::Given(key)) => Arc::clone(key),
-            Some(Verify::File(file)) if !file.path.exists() => return Err(VaultError::VerifyKeyUnusable),
-            Some(Verify::File(file)) => file.get(now, parse_verify_key)?,
-        })
+        match &self.verify {
+            None => Err(VaultError::NotConfigured { what: "jwt_verify_cert" }),
+            Some(VerifyKeySource::Given(key)) => Ok(Arc::clone(key)),
+            Some(VerifyKeySource::File(file)) if !file.path.exists() => Err(VaultError::VerifyKeyUnusable),
+            Some(VerifyKeySource::File(file)) => file.get(now, parse_verify_key),
+        }
     }
 
     pub(super) fn verify_provisioning(&self, jwt: &str) -> Result<ProvisioningClaims, VaultError> {
         self.verified.verify(jwt, &self.verify_key()?, self.environment.now()).map_err(VaultError::Verify)
     }
 
+    /// Verifies the token as of the time when it was issued, so it may have expired since. It serves to learn
+    /// the dates of a running server's credentials, not to let anybody in.
     pub(super) fn verify_server_token(&self, jwt: &str) -> Result<ServerClaims, VaultError> {
         let issued = parse_server(jwt).map_err(VaultError::Verify)?.standard.iat.unwrap_or_default();
         verify_server(jwt, self.verify_key()?.as_ref(), WallClock::from_seconds(issued))
@@ -201,12 +220,15 @@ impl Store {
         let key_file =
             self.signing_key.as_ref().ok_or(VaultError::NotConfigured { what: "jwt_signing_key" })?;
         let key = key_file.key(now)?;
-        let token = self.signing_token.as_ref().map(|file| file.token(now)).transpose()?;
-        let issuer =
-            TokenIssuer::new(key, token.as_ref().map(|token| &token.claims)).map_err(VaultError::Chain)?;
+        // A key that is not the network's root key needs a token of its own, which shows that it may sign.
+        let signer_token = self.signing_token.as_ref().map(|file| file.token(now)).transpose()?;
+        let signer_claims = signer_token.as_ref().map(|token| &token.claims);
+        let issuer = TokenIssuer::new(key, signer_claims).map_err(VaultError::Chain)?;
+
         let validity = i64::try_from(self.settings.server_jwt_validity.as_secs()).unwrap_or(i64::MAX);
         let random = self.environment.random()?;
         let token = issue_server_token(order, &issuer, validity, now, *random).map_err(VaultError::Issue)?;
+
         if let Some(warning) = token.warning {
             tracing::warn!(target: "quartermaster::vault", host = %order.identity, "{warning}");
         }
@@ -217,6 +239,7 @@ impl Store {
         self.certifier.as_ref().ok_or(VaultError::NotConfigured { what: "certificates" })
     }
 
+    /// Encrypts a private key for one server, with a secret from a new Diffie-Hellman exchange.
     pub(super) fn seal_private_key(
         &self,
         pem: &SecretString,
@@ -224,13 +247,15 @@ impl Store {
     ) -> Result<SealedKey, VaultError> {
         let ours = KeyPair::generate(*self.environment.random()?);
         let shared = ours.shared_secret(node_public).map_err(VaultError::Exchange)?;
+
         let iv = self.environment.random()?;
         let pem = encrypt_private_key(pem.expose_secret(), &shared, *iv).map_err(VaultError::Encrypt)?;
         Ok(SealedKey { pem, ecdh_public: ours.public_hex() })
     }
 }
 
-/// Size of the cache. Sites have one token for each kind of server; beyond this number, the oldest is verified again.
+/// Size of the cache. Sites have one token for each kind of server; beyond this number, the oldest is
+/// verified again.
 const CACHED_TOKENS: usize = 16;
 
 /// A verified token, identified by the digest of its text.
@@ -240,8 +265,8 @@ struct VerifiedToken {
     token: Arc<SignedProvisioning>,
 }
 
-/// Verifies provisioning tokens. Checks the signature of the same token with the same key only once. All servers of a
-/// network usually send the same token.
+/// Verifies provisioning tokens. Checks the signature of the same token with the same key only once. All
+/// servers of a network usually send the same token.
 #[derive(Default)]
 struct TokenCache(Mutex<VecDeque<VerifiedToken>>);
 
@@ -257,8 +282,10 @@ impl TokenCache {
         if let Some(token) = self.known(&digest, key) {
             return token.at(now);
         }
+
         let token = Arc::new(SignedProvisioning::verify(jwt, key)?);
         let claims = token.at(now)?;
+
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         // Forget tokens that were verified with a key that has been replaced.
         known.retain(|known| Arc::ptr_eq(&known.key, key) && known.digest.as_ref() != digest.as_ref());

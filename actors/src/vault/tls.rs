@@ -1,4 +1,5 @@
-//! Builds the TLS client configuration from the current files.
+//! Builds the TLS configuration for a connection to the broker. The files are read each time, so a reconnect
+//! uses a renewed certificate.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -18,27 +19,32 @@ use super::{TlsMode, VaultError, VaultSettings, files};
 /// Builds a configuration for TLS 1.2 or newer. Uses the client certificate if there is one.
 pub(super) fn client_config(settings: &VaultSettings) -> Result<Arc<ClientConfig>, VaultError> {
     let tls = settings.client_tls();
+    // Without `trust`, the broker's certificate is not verified. Without `legacy_names`, only its alternative
+    // names count.
     let trust = if settings.tls == TlsMode::Verify {
         let ca = tls.ca.as_deref().ok_or(VaultError::NotConfigured { what: "CA of the broker" })?;
         Some(BrokerTrust::new(chain("CA", ca)?, settings.legacy_names.clone()))
     } else {
         None
     };
+
+    // The verifier of rustls is replaced by one that accepts the same certificates as Choria does.
     let provider = Arc::new(aws_lc_rs::default_provider());
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])
         .map_err(VaultError::Tls)?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(BrokerVerifier::new(provider, trust)));
+
     match (&tls.certificate, &tls.key) {
         (Some(certificate), Some(key)) => {
-            let own = certified_key(chain("client certificate", certificate)?, private_key(key)?.der())
-                .map_err(|source| VaultError::KeyPair {
-                    certificate: certificate.clone(),
-                    key: key.clone(),
-                    source,
-                })?;
-            Ok(Arc::new(builder.with_client_cert_resolver(Arc::new(OwnCertificate(Arc::new(own))))))
+            let own_chain = chain("client certificate", certificate)?;
+            let own = certified_key(own_chain, private_key(key)?.der()).map_err(|source| {
+                VaultError::KeyPair { certificate: certificate.clone(), key: key.clone(), source }
+            })?;
+
+            let resolver = OwnCertificate(Arc::new(own));
+            Ok(Arc::new(builder.with_client_cert_resolver(Arc::new(resolver))))
         }
         (None, None) => Ok(Arc::new(builder.with_no_client_auth())),
         (Some(_), None) => Err(VaultError::NotConfigured { what: "private key of the client certificate" }),
@@ -66,15 +72,16 @@ impl TlsCertificates {
     }
 }
 
-/// Sent only if the broker accepts one of its issuers, as in Go. A broker that needs no certificate would refuse a foreign one.
+/// Our client certificate. As in Go, it is only sent if the broker accepts one of its issuers, because a
+/// broker that needs no certificate would still refuse a foreign one.
 #[derive(Debug)]
 struct OwnCertificate(Arc<CertifiedKey>);
 
 impl ResolvesClientCert for OwnCertificate {
     fn resolve(&self, issuers: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         let mut chain = self.0.cert.iter().filter_map(|der| PeerCertificate::parse(der));
-        (issuers.is_empty() || chain.any(|one| issuers.contains(&one.raw_issuer())))
-            .then(|| Arc::clone(&self.0))
+        let is_accepted = issuers.is_empty() || chain.any(|one| issuers.contains(&one.raw_issuer()));
+        is_accepted.then(|| Arc::clone(&self.0))
     }
 
     fn has_certs(&self) -> bool {
@@ -84,7 +91,8 @@ impl ResolvesClientCert for OwnCertificate {
 
 /// The certificates of a file, in DER.
 pub(super) fn chain(what: &'static str, path: &Path) -> Result<Vec<Vec<u8>>, VaultError> {
-    parse_chain(what)(&files::read(what, path)?.1, path)
+    let (_, text) = files::read(what, path)?;
+    parse_chain(what)(&text, path)
 }
 
 pub(super) fn parse_chain(what: &'static str) -> impl Fn(&str, &Path) -> Result<Vec<Vec<u8>>, VaultError> {

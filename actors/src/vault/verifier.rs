@@ -1,7 +1,7 @@
 //! Verifies a broker's certificate as go-choria does.
 //!
-//! webpki finds and validates the path to a CA. Names are compared by Go's rules, the issuers on the path must meet Go's
-//! requirements too, and a certificate that is itself in the CA file needs no path.
+//! webpki finds and validates the path to a CA. Names are compared by Go's rules, the issuers on the path
+//! must meet Go's requirements too, and a certificate that is itself in the CA file needs no path.
 
 use std::cell::RefCell;
 use std::net::IpAddr;
@@ -17,8 +17,8 @@ use webpki::{EndEntityCert, ExtendedKeyUsageValidator, KeyPurposeIdIter, Verifie
 
 use super::PresentedCertificate;
 
-/// Choria's rules for networks with old Puppet certificates: a certificate without alternative names may have the broker's name as
-/// its common name.
+/// Choria's rules for networks with old Puppet certificates: a certificate without alternative names may have
+/// the broker's name as its common name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LegacyNames {
     /// Brokers that are configured by IP address. Choria accepts any alternative name for them.
@@ -38,7 +38,8 @@ pub(crate) enum BrokerRefusal {
         "the broker's certificate `{subject}` is signed by `{issuer}`, which is not in the CA file or has another key there"
     )]
     UnknownIssuer { subject: String, issuer: String },
-    /// Go accepts most of these.
+    /// webpki finds no valid path, for the reason in the second field. Go accepts most of these certificates,
+    /// so the message offers a way to trust this one directly.
     #[error(
         "the broker's certificate `{0}` {1}: issue it again, or append it to a copy of the CA file that only this provisioner uses"
     )]
@@ -65,21 +66,26 @@ impl BrokerTrust {
         own.check_name(host, self.legacy.is_some())
     }
 
+    /// Looks for a valid path from the broker's certificate to one of our CAs. `own` is `der` in parsed form.
     fn check_path(
         &self,
-        (der, own): (&CertificateDer<'_>, &PeerCertificate<'_>),
+        der: &CertificateDer<'_>,
+        own: &PeerCertificate<'_>,
         intermediates: &[CertificateDer<'_>],
         algorithms: &[&dyn SignatureVerificationAlgorithm],
         now: UnixTime,
     ) -> Result<(), BrokerRefusal> {
-        let roots: Vec<_> = self
+        let (anchors, roots): (Vec<_>, Vec<_>) = self
             .authorities
             .iter()
             .filter_map(|der| Some((webpki::anchor_from_trusted_cert(der).ok()?, der)))
-            .collect();
-        let (anchors, roots): (Vec<_>, Vec<_>) = roots.into_iter().unzip();
+            .unzip();
+
+        // The callback can only return webpki's errors, so it leaves the real reason here.
         let refused = RefCell::new(None);
-        // A CA file may have the same CA twice, expired and renewed. webpki tries the next one after a refusal.
+
+        // A CA file may have the same CA twice, expired and renewed. webpki tries the next one after a
+        // refusal.
         let check_issuers = |path: &VerifiedPath<'_>| {
             let root = anchors.iter().zip(&roots).find(|(anchor, _)| std::ptr::eq(*anchor, path.anchor()));
             let (_, root) = root.ok_or(webpki::Error::UnknownIssuer)?;
@@ -87,13 +93,16 @@ impl BrokerTrust {
                 .intermediate_certificates()
                 .map(webpki::Cert::der)
                 .chain([CertificateDer::from(root.as_ref())]);
-            issuers.enumerate().try_for_each(|(below, der)| check_issuer(&der, below, now)).map_err(
-                |refusal| {
+
+            for (below, issuer) in issuers.enumerate() {
+                if let Err(refusal) = check_issuer(&issuer, below, now) {
                     refused.replace(Some(refusal));
-                    webpki::Error::UnknownIssuer
-                },
-            )
+                    return Err(webpki::Error::UnknownIssuer);
+                }
+            }
+            Ok(())
         };
+
         let verified = EndEntityCert::try_from(der).and_then(|first| {
             first
                 .verify_for_usage(
@@ -115,12 +124,14 @@ fn seconds(time: UnixTime) -> i64 {
     i64::try_from(time.as_secs()).unwrap_or(i64::MAX)
 }
 
+/// `below` is the number of intermediate certificates between this issuer and the broker's certificate.
 fn check_issuer(der: &[u8], below: usize, now: UnixTime) -> Result<(), BrokerRefusal> {
     let issuer = PeerCertificate::parse(der).ok_or(BrokerRefusal::Unreadable)?;
     let checked = issuer.check_valid(seconds(now)).and_then(|()| issuer.check_issuer(below));
     checked.map_err(|defect| BrokerRefusal::Issuer(issuer.subject(), defect))
 }
 
+/// Turns an error of webpki into a refusal that tells an operator which certificate is at fault.
 fn explain(
     error: &webpki::Error,
     own: &PeerCertificate<'_>,
@@ -128,8 +139,17 @@ fn explain(
     now: UnixTime,
 ) -> BrokerRefusal {
     use webpki::Error;
+
+    // A defective intermediate certificate is the more exact explanation, because it has a name.
+    if *error != Error::UnknownIssuer
+        && let Some(refusal) = intermediates.iter().find_map(|der| check_issuer(der, 0, now).err())
+    {
+        return refusal;
+    }
+
     let defect = match error {
         Error::UnknownIssuer | Error::InvalidSignatureForPublicKey => None,
+        // It is self-signed, so the real problem is that the CA file lacks it.
         Error::CaUsedAsEndEntity if own.subject() == own.issuer() => None,
         Error::CaUsedAsEndEntity => Some("is marked as a CA (CA:TRUE)".to_owned()),
         Error::UnsupportedCertVersion => {
@@ -145,15 +165,15 @@ fn explain(
         Error::NameConstraintViolation => Some("has a name that its CA may not sign".to_owned()),
         other => Some(format!("has no valid path to the CA ({other:?})")),
     };
-    let issuer = intermediates.iter().find_map(|der| check_issuer(der, 0, now).err());
-    match (issuer.filter(|_| *error != Error::UnknownIssuer), defect) {
-        (Some(refusal), _) => refusal,
-        (None, Some(defect)) => BrokerRefusal::Path(own.subject(), defect),
-        (None, None) => BrokerRefusal::UnknownIssuer { subject: own.subject(), issuer: own.issuer() },
+
+    match defect {
+        Some(defect) => BrokerRefusal::Path(own.subject(), defect),
+        None => BrokerRefusal::UnknownIssuer { subject: own.subject(), issuer: own.issuer() },
     }
 }
 
-/// Leaves the extended key usage to [`PeerCertificate::check_valid`], which also accepts `anyExtendedKeyUsage`.
+/// Leaves the extended key usage to [`PeerCertificate::check_valid`], which also accepts
+/// `anyExtendedKeyUsage`.
 struct CheckedUsage;
 
 impl ExtendedKeyUsageValidator for CheckedUsage {
@@ -165,6 +185,7 @@ impl ExtendedKeyUsageValidator for CheckedUsage {
 #[derive(Debug)]
 pub(super) struct BrokerVerifier {
     algorithms: &'static [&'static dyn SignatureVerificationAlgorithm],
+    /// Verifies the signatures of the handshake. Its name only refers to certificates, which `check` judges.
     handshake: Unverified,
     /// `None` accepts any certificate, like the Choria Provisioner without a CA.
     trust: Option<BrokerTrust>,
@@ -189,13 +210,15 @@ impl BrokerVerifier {
         let own = PeerCertificate::parse(der).ok_or(BrokerRefusal::Unreadable)?;
         let refused = |defect| BrokerRefusal::Own(own.subject(), defect);
         own.check_key().map_err(refused)?;
+
         let Some(trust) = &self.trust else { return Ok(()) };
         own.check_valid(seconds(now)).map_err(refused)?;
         trust.check_name(&own, host).map_err(refused)?;
+
         if trust.authorities.contains(der) {
             return Ok(());
         }
-        trust.check_path((der, &own), intermediates, self.algorithms, now)
+        trust.check_path(der, &own, intermediates, self.algorithms, now)
     }
 }
 
@@ -210,6 +233,7 @@ impl ServerCertVerifier for BrokerVerifier {
     ) -> Result<ServerCertVerified, rustls::Error> {
         match self.check(end_entity, intermediates, &server_name.to_str(), now) {
             Ok(()) => {
+                // The NATS client doesn't show the certificate, and operators are warned before it expires.
                 PresentedCertificate::report(end_entity, intermediates, seconds(now), self.trust.is_some());
                 Ok(ServerCertVerified::assertion())
             }

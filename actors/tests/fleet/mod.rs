@@ -1,4 +1,5 @@
-//! Tests the fleet with simulated hosts and paused time: no host is lost or provisioned twice, and none waits for dead ones.
+//! Tests the fleet with simulated hosts and paused time: no host is lost or provisioned twice, and none waits
+//! for dead ones.
 
 mod supervision;
 
@@ -35,7 +36,8 @@ impl Handler<ChildExited> for Owner {
     fn handle(&mut self, _: ChildExited, _: &mut Self::Context) {}
 }
 
-struct Site {
+/// A running `FleetKeeper` with fake servers and a fake helper.
+struct SimulatedFleet {
     hosts: FakeFleet,
     helper: FakeHelper,
     run_state: watch::Sender<RunState>,
@@ -60,7 +62,7 @@ fn roster() -> RosterSettings {
     }
 }
 
-impl Site {
+impl SimulatedFleet {
     async fn start(roster: RosterSettings, helper: FakeHelper) -> Self {
         let hosts = FakeFleet::default();
         let recorder = Recorder::new("test").unwrap();
@@ -152,7 +154,8 @@ fn names(prefix: &str, count: usize) -> Vec<String> {
 async fn a_queue_of_ten_and_two_hundred_hosts_all_get_done_and_none_twice() {
     run_local(async {
         let slow = FakeHelper::new(Duration::from_secs(1), |_| Ok(r#"{"configuration":{"a":"b"}}"#.into()));
-        let mut site = Site::start(RosterSettings { queue: 10, in_flight: 4, ..roster() }, slow).await;
+        let mut site =
+            SimulatedFleet::start(RosterSettings { queue: 10, in_flight: 4, ..roster() }, slow).await;
         site.add(names("web", 200), FakeHost::default());
         site.discover_every(MINUTE);
         site.until(60 * MINUTE, |site| site.hosts.restarted() == 200).await;
@@ -174,7 +177,7 @@ async fn a_queue_of_ten_and_two_hundred_hosts_all_get_done_and_none_twice() {
 #[tokio::test(start_paused = true)]
 async fn machines_that_vanish_do_not_hold_up_those_that_are_there() {
     run_local(async {
-        let site = Site::start(roster(), FakeHelper::configuring()).await;
+        let site = SimulatedFleet::start(roster(), FakeHelper::configuring()).await;
         site.add(names("dead", 1000), FakeHost { vanished: true, ..FakeHost::default() });
         site.add(names("live", 50), FakeHost::default());
         for name in names("dead", 1000) {
@@ -185,7 +188,8 @@ async fn machines_that_vanish_do_not_hold_up_those_that_are_there() {
             site.announce(&name);
         }
         let took = site.until(5 * MINUTE, |site| site.hosts.restarted() == 50).await;
-        // 1,000 dead hosts, 16 at a time, with a timeout of 2 s: the last live host waits little longer than that.
+        // 1,000 dead hosts, 16 at a time, with a timeout of 2 s: the last live host waits little longer than
+        // that.
         assert!(took < Duration::from_secs(140), "{took:?}");
         let most_calls = names("dead", 1000).iter().map(|name| site.hosts.host(name).calls).max();
         // The restarted hosts were never seen in normal mode.
@@ -203,7 +207,7 @@ async fn a_host_that_always_fails_is_tried_ever_more_rarely_and_others_are_not_h
             "bad.example.net" => Err(exit_1()),
             _ => Ok(r#"{"configuration":{"a":"b"}}"#.into()),
         });
-        let mut site = Site::start(roster(), helper).await;
+        let mut site = SimulatedFleet::start(roster(), helper).await;
         site.add(["bad.example.net".to_owned()], FakeHost::default());
         site.add(names("good", 20), FakeHost::default());
         site.discover_every(MINUTE);
@@ -224,7 +228,7 @@ async fn a_host_that_always_fails_is_tried_ever_more_rarely_and_others_are_not_h
 #[tokio::test(start_paused = true)]
 async fn age_of_the_process_never_shortens_a_step_and_single_steps_are_retried() {
     run_local(async {
-        let site = Site::start(roster(), FakeHelper::configuring()).await;
+        let site = SimulatedFleet::start(roster(), FakeHelper::configuring()).await;
         sleep(3 * 24 * 60 * MINUTE).await;
         site.add(["web.example.net".to_owned()], FakeHost { configure_fails: 2, ..FakeHost::default() });
         site.announce("web.example.net");
@@ -237,7 +241,7 @@ async fn age_of_the_process_never_shortens_a_step_and_single_steps_are_retried()
 #[tokio::test(start_paused = true)]
 async fn a_pause_lets_nothing_new_begin_and_work_goes_on_at_once_after_it() {
     run_local(async {
-        let mut site = Site::start(roster(), FakeHelper::configuring()).await;
+        let mut site = SimulatedFleet::start(roster(), FakeHelper::configuring()).await;
         site.run_state.send_modify(|state| state.leading = false);
         site.add(names("web", 10), FakeHost::default());
         site.discover_every(MINUTE);
@@ -254,7 +258,7 @@ async fn a_pause_lets_nothing_new_begin_and_work_goes_on_at_once_after_it() {
 async fn draining_finishes_what_is_in_flight_and_admits_nothing() {
     run_local(async {
         let slow = FakeHelper::new(Duration::from_secs(5), |_| Ok(r#"{"configuration":{"a":"b"}}"#.into()));
-        let site = Site::start(RosterSettings { in_flight: 3, ..roster() }, slow).await;
+        let site = SimulatedFleet::start(RosterSettings { in_flight: 3, ..roster() }, slow).await;
         site.add(names("web", 10), FakeHost::default());
         for name in names("web", 10) {
             site.announce(&name);
@@ -273,7 +277,7 @@ async fn draining_finishes_what_is_in_flight_and_admits_nothing() {
 async fn asked_to_end_cycles_stop_before_configure_and_the_hosts_stay_as_they_were() {
     run_local(async {
         let slow = FakeHelper::new(Duration::from_secs(5), |_| Ok(r#"{"configuration":{"a":"b"}}"#.into()));
-        let site = Site::start(roster(), slow).await;
+        let site = SimulatedFleet::start(roster(), slow).await;
         site.add(names("web", 3), FakeHost::default());
         for name in names("web", 3) {
             site.announce(&name);
@@ -292,7 +296,7 @@ async fn asked_to_end_cycles_stop_before_configure_and_the_hosts_stay_as_they_we
 async fn what_happened_to_a_host_is_told_attempt_by_attempt() {
     run_local(async {
         let helper = FakeHelper::new(Duration::from_millis(5), |_| Err(exit_1()));
-        let site = Site::start(roster(), helper).await;
+        let site = SimulatedFleet::start(roster(), helper).await;
         site.add(["bad.example.net".to_owned()], FakeHost::default());
         site.announce("bad.example.net");
         site.until(MINUTE, |site| site.fleet.snapshot().failed == 1).await;
@@ -322,7 +326,7 @@ async fn what_happened_to_a_host_is_told_attempt_by_attempt() {
 async fn all_hosts_that_fail_for_one_cause_are_tried_again_at_once() {
     run_local(async {
         let helper = FakeHelper::new(Duration::from_millis(5), |_| Err(exit_1()));
-        let site = Site::start(roster(), helper).await;
+        let site = SimulatedFleet::start(roster(), helper).await;
         site.add(names("bad", 1200), FakeHost::default());
         for name in names("bad", 1200) {
             site.announce(&name);
@@ -344,7 +348,8 @@ async fn a_deferred_host_has_not_failed_and_tells_what_the_helper_said() {
     run_local(async {
         let defer = r#"{"defer":true,"msg":"not before the move"}"#;
         let site =
-            Site::start(roster(), FakeHelper::new(Duration::from_millis(5), |_| Ok(defer.into()))).await;
+            SimulatedFleet::start(roster(), FakeHelper::new(Duration::from_millis(5), |_| Ok(defer.into())))
+                .await;
         site.add(["web.example.net".to_owned()], FakeHost::default());
         site.announce("web.example.net");
         site.until(MINUTE, |site| site.fleet.snapshot().counts.deferred == 1).await;
@@ -367,7 +372,7 @@ async fn a_deferred_host_has_not_failed_and_tells_what_the_helper_said() {
 #[tokio::test(start_paused = true)]
 async fn a_server_serves_once_it_was_seen_and_is_unconfirmed_until_then() {
     run_local(async {
-        let site = Site::start(roster(), FakeHelper::configuring()).await;
+        let site = SimulatedFleet::start(roster(), FakeHelper::configuring()).await;
         site.add(names("web", 3), FakeHost::default());
         let ids: Vec<_> = names("web", 3).iter().map(|name| Identity::parse(name).unwrap()).collect();
         for name in names("web", 3) {
@@ -391,7 +396,7 @@ async fn a_server_serves_once_it_was_seen_and_is_unconfirmed_until_then() {
 async fn hosts_are_shown_page_by_page_and_what_deserves_a_look() {
     run_local(async {
         let slow = FakeHelper::new(MINUTE, |_| Ok(r#"{"configuration":{"a":"b"}}"#.into()));
-        let site = Site::start(RosterSettings { in_flight: 2, ..roster() }, slow).await;
+        let site = SimulatedFleet::start(RosterSettings { in_flight: 2, ..roster() }, slow).await;
         site.add(names("web", 30), FakeHost::default());
         for name in names("web", 30) {
             site.announce(&name);

@@ -6,7 +6,7 @@ use super::*;
 async fn a_keeper_that_ends_in_any_way_leaves_no_host_behind() {
     for ending in [Ending::Stop, Ending::PanicInFuture, Ending::Hang] {
         run_local(async {
-            let mut site = Site::start(roster(), FakeHelper::configuring()).await;
+            let mut site = SimulatedFleet::start(roster(), FakeHelper::configuring()).await;
             site.add(names("web", 40), FakeHost::default());
             for name in names("web", 40) {
                 site.announce(&name);
@@ -26,7 +26,7 @@ async fn a_keeper_that_ends_in_any_way_leaves_no_host_behind() {
 async fn no_host_counts_as_stuck_after_the_whole_process_was_frozen() {
     run_local(async {
         let slow = FakeHelper::new(2 * MINUTE, |_| Ok(r#"{"configuration":{"a":"b"}}"#.into()));
-        let mut site = Site::start(roster(), slow).await;
+        let mut site = SimulatedFleet::start(roster(), slow).await;
         site.add(names("web", 8), FakeHost::default());
         site.discover_every(MINUTE);
         site.until(MINUTE, |site| site.helper.runs() == 8).await;
@@ -41,7 +41,7 @@ async fn no_host_counts_as_stuck_after_the_whole_process_was_frozen() {
 async fn a_hung_host_fails_alone_and_is_tried_again() {
     run_local(async {
         let slow = FakeHelper::new(Duration::from_secs(20), |_| Ok(r#"{"configuration":{"a":"b"}}"#.into()));
-        let mut site = Site::start(roster(), slow).await;
+        let mut site = SimulatedFleet::start(roster(), slow).await;
         site.add(names("web", 8), FakeHost::default());
         site.discover_every(MINUTE);
         site.until(MINUTE, |site| site.helper.runs() == 8).await;
@@ -61,7 +61,7 @@ async fn a_hung_host_fails_alone_and_is_tried_again() {
 async fn a_keeper_that_hangs_and_is_replaced_lets_no_host_be_configured_twice() {
     run_local(async {
         let slow = FakeHelper::new(Duration::from_secs(2), |_| Ok(r#"{"configuration":{"a":"b"}}"#.into()));
-        let mut site = Site::start(roster(), slow).await;
+        let mut site = SimulatedFleet::start(roster(), slow).await;
         site.add(names("web", 12), FakeHost::default());
         for name in names("web", 12) {
             site.announce(&name);
@@ -85,7 +85,7 @@ async fn a_keeper_that_hangs_and_is_replaced_lets_no_host_be_configured_twice() 
 async fn a_replaced_keeper_starts_no_cycles() {
     run_local(async {
         let slow = FakeHelper::new(Duration::from_secs(1), |_| Ok(r#"{"configuration":{"a":"b"}}"#.into()));
-        let mut site = Site::start(roster(), slow).await;
+        let mut site = SimulatedFleet::start(roster(), slow).await;
         site.add(names("web", 2), FakeHost::default());
         let old = Slot::new("old", 1);
         old.set(site.slot.addr().unwrap());

@@ -4,12 +4,12 @@
 pub use quartermaster_testkit::wait::eventually;
 use std::collections::BTreeMap;
 use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use quartermaster_actors::helper::{Execution, HelperError, HelperSettings, Orphans, execute};
 use quartermaster_proto::helper::HelperReply;
+use quartermaster_testkit::files::write_script;
 use tempfile::TempDir;
 
 /// A helper script in its own directory.
@@ -37,18 +37,13 @@ impl Seen {
 pub fn script(text: &str) -> Script {
     let dir = TempDir::new().unwrap();
     let path = dir.path().join("helper.sh");
-    write_program(&path, &format!("#!/bin/sh\n{text}\n"));
+    write_script(&path, text);
     let mut settings = HelperSettings::new(path.to_str().unwrap(), Vec::new());
     settings.timeout = Duration::from_secs(5);
     settings.grace = Duration::from_millis(500);
     settings.pipe_grace = Duration::from_millis(100);
     settings.environment.push(("HELPER_DIR".into(), dir.path().into()));
     Script { dir, settings }
-}
-
-pub fn write_program(path: &Path, text: &str) {
-    fs::write(path, text).unwrap();
-    fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
 }
 
 impl Script {
@@ -79,7 +74,8 @@ impl Script {
     }
 }
 
-/// PIDs of running processes (not zombies) that were started for the script in `dir`, according to their environment.
+/// PIDs of running processes (not zombies) that were started for the script in `dir`, according to their
+/// environment.
 pub fn alive_in(dir: &Path) -> Vec<i32> {
     let wanted = format!("HELPER_DIR={}", dir.display());
     all_processes()

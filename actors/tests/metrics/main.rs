@@ -1,4 +1,5 @@
-//! Tests the metrics that dashboards rely on, the log lines that searches rely on, and the actor that renders the metrics.
+//! Tests the metrics that dashboards rely on, the log lines that searches rely on, and the actor that renders
+//! the metrics.
 #![expect(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test fails by panicking")]
 
 mod lines;

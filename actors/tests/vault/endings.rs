@@ -12,7 +12,7 @@ use quartermaster_proto::choria::ecdh::KeyPair;
 use quartermaster_runtime::supervise::{Ending, Force, Overseer, OverseerSettings, release_blocked_threads};
 use secrecy::SecretString;
 
-use crate::site::{RSA, Site, chain, environment};
+use crate::site::{KeyFolder, RSA, chain, environment};
 
 async fn seal(vault: &VaultHandle) -> Result<(), VaultError> {
     let host = KeyPair::generate([9; 32]).public_hex();
@@ -20,7 +20,7 @@ async fn seal(vault: &VaultHandle) -> Result<(), VaultError> {
 }
 
 fn narrow(threads: usize, queue: usize) -> VaultSettings {
-    let mut settings = Site::new().plain();
+    let mut settings = KeyFolder::new().plain();
     settings.threads = threads.try_into().unwrap();
     settings.queue = queue.try_into().unwrap();
     settings

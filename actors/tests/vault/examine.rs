@@ -6,7 +6,7 @@ use quartermaster_actors::vault::{
 use quartermaster_kit::time::WallClock;
 
 use crate::site::{
-    EXPIRES, ISSUED, MEMBER, ORGANISATION, OTHER_MEMBER, RSA, Site, certificate, certificate_until,
+    EXPIRES, ISSUED, KeyFolder, MEMBER, ORGANISATION, OTHER_MEMBER, RSA, certificate, certificate_until,
     client_token, public,
 };
 
@@ -32,7 +32,7 @@ fn check_at(settings: &VaultSettings, now: WallClock, expected: &[(VaultSeverity
 
 #[test]
 fn sound_sites_have_no_faults() {
-    let site = Site::new();
+    let site = KeyFolder::new();
     check(&site.plain(), &[]);
     check(&site.x509(), &[]);
     check(&site.issuer(), &[]);
@@ -40,7 +40,7 @@ fn sound_sites_have_no_faults() {
 
 #[test]
 fn every_fault_is_found_at_once() {
-    let site = Site::new();
+    let site = KeyFolder::new();
     site.put("seed", "zz");
     site.put("signer", "zz");
     let mut settings = site.issuer();
@@ -64,7 +64,7 @@ fn every_fault_is_found_at_once() {
 
 #[test]
 fn a_signing_token_without_chain_data_is_refused() {
-    let site = Site::new();
+    let site = KeyFolder::new();
     site.put("signer.jwt", &client_token(MEMBER, |claims| claims.standard.tcs = None));
     let settings = VaultSettings { jwt_signing_token: Some(site.path("signer.jwt")), ..site.issuer() };
     check(&settings, &[(Refuse, "jwt_signing_token", "no Trust Chain Signature claim in JWT Signing Token")]);
@@ -72,7 +72,7 @@ fn a_signing_token_without_chain_data_is_refused() {
 
 #[test]
 fn keys_that_do_not_belong_to_their_tokens_are_refused() {
-    let site = Site::new();
+    let site = KeyFolder::new();
     site.put("seed", &hex::encode(OTHER_MEMBER));
     check(
         &site.issuer(),
@@ -81,7 +81,7 @@ fn keys_that_do_not_belong_to_their_tokens_are_refused() {
             (Refuse, "jwt_signing_token", "does not match the `public_key`"),
         ],
     );
-    let site = Site::new();
+    let site = KeyFolder::new();
     site.put("key.pem", &RSA[1].serialize_pem());
     check(
         &site.x509(),
@@ -94,13 +94,13 @@ fn keys_that_do_not_belong_to_their_tokens_are_refused() {
 
 #[test]
 fn keys_of_the_wrong_type_are_refused() {
-    let site = Site::new();
+    let site = KeyFolder::new();
     site.put("seed", &RSA[0].serialize_pem());
     let settings = VaultSettings { jwt_signing_key: None, jwt_signing_token: None, ..site.issuer() };
     check(&settings, &[(Refuse, SEED, "requires an Ed25519 seed, but this is an RSA key")]);
     let settings = VaultSettings { security: Security::Insecure, ..site.issuer() };
     check(&settings, &[(Refuse, "jwt_signing_token", "needs Ed25519 keys")]);
-    let site = Site::new();
+    let site = KeyFolder::new();
     site.put("key.pem", &hex::encode(MEMBER));
     check(
         &site.x509(),
@@ -113,7 +113,7 @@ fn keys_of_the_wrong_type_are_refused() {
 
 #[test]
 fn expired_and_future_tokens_cause_warnings() {
-    let site = Site::new();
+    let site = KeyFolder::new();
     let mut settings = site.issuer();
     check_at(
         &settings,
@@ -131,7 +131,7 @@ fn expired_and_future_tokens_cause_warnings() {
 
 #[test]
 fn expired_and_future_certificates_cause_warnings() {
-    let site = Site::new();
+    let site = KeyFolder::new();
     let key = "plugin.security.file.certificate";
     check_at(
         &site.x509(),
@@ -148,7 +148,7 @@ fn expired_and_future_certificates_cause_warnings() {
 
 #[test]
 fn private_files_with_open_permissions_cause_warnings() {
-    let site = Site::new();
+    let site = KeyFolder::new();
     for name in ["seed", "token"] {
         site.mode(name, 0o640);
     }
@@ -173,21 +173,21 @@ fn private_files_with_open_permissions_cause_warnings() {
 
 #[test]
 fn a_login_token_without_the_provisioner_permission_causes_a_warning() {
-    let site = Site::new();
+    let site = KeyFolder::new();
     site.put("token", &client_token(MEMBER, |claims| claims.permissions.provisioner = false));
     check(&site.issuer(), &[(Warn, TOKEN, "does not have the permission `provisioner`")]);
 }
 
 #[test]
 fn a_signing_token_without_key_causes_a_warning() {
-    let site = Site::new();
+    let site = KeyFolder::new();
     let settings = VaultSettings { jwt_signing_key: None, ..site.issuer() };
     check(&settings, &[(Warn, "jwt_signing_token", "no effect without jwt_signing_key")]);
 }
 
 #[test]
 fn verification_keys_of_every_form_are_examined() {
-    let site = Site::new();
+    let site = KeyFolder::new();
     let with = |given: String| VaultSettings { jwt_verify_cert: Some(given), ..site.plain() };
     check(&with(hex::encode(public(ORGANISATION))), &[]);
     check(&with(site.path("certificate.pem").display().to_string()), &[]);
@@ -200,7 +200,7 @@ fn verification_keys_of_every_form_are_examined() {
 
 #[test]
 fn tls_files_that_do_not_match_are_refused() {
-    let site = Site::new();
+    let site = KeyFolder::new();
     let with = |mode, certificate: Option<&str>, key: Option<&str>, ca: Option<&str>| {
         let [certificate, key, ca] = [certificate, key, ca].map(|name| name.map(|name| site.path(name)));
         let tls = ClientTls { certificate, key, ca };
@@ -224,7 +224,7 @@ fn tls_files_that_do_not_match_are_refused() {
 
 #[test]
 fn faults_contain_no_file_content() {
-    let site = Site::new();
+    let site = KeyFolder::new();
     for name in ["seed", "token", "key.pem", "certificate.pem", "ca.pem"] {
         site.put(name, "c0ffee c0ffee.c0ffee.c0ffee");
     }
@@ -236,7 +236,7 @@ fn faults_contain_no_file_content() {
 
 #[test]
 fn a_signing_token_that_ends_before_new_server_tokens_is_reported() {
-    let site = Site::new();
+    let site = KeyFolder::new();
     let left = std::time::Duration::from_secs((EXPIRES - TODAY.seconds()).unsigned_abs());
     check(&VaultSettings { server_jwt_validity: left, ..site.issuer() }, &[]);
     let settings = VaultSettings { server_jwt_validity: 2 * left, ..site.issuer() };

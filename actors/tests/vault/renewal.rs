@@ -6,7 +6,7 @@ use quartermaster_actors::vault::{VaultEnvironment, VaultError, VaultHandle, Vau
 use quartermaster_proto::choria::envelope::Proof;
 use quartermaster_proto::choria::sign::ed25519_verifies;
 
-use crate::site::{MEMBER, OTHER_MEMBER, RSA, Site, certificate, client_token, public, vault};
+use crate::site::{KeyFolder, MEMBER, OTHER_MEMBER, RSA, certificate, client_token, public, vault};
 
 async fn signer(vault: &VaultHandle) -> [u8; 32] {
     let Proof::V2 { signature, .. } = vault.sign_request(b"body".to_vec()).await.unwrap() else {
@@ -19,7 +19,7 @@ async fn signer(vault: &VaultHandle) -> [u8; 32] {
 
 #[actix::test]
 async fn renamed_files_are_read_again() {
-    let site = Site::new();
+    let site = KeyFolder::new();
     let vault = vault(site.issuer());
     assert_eq!(signer(&vault).await, MEMBER);
     site.put("seed", &hex::encode(OTHER_MEMBER));
@@ -30,7 +30,7 @@ async fn renamed_files_are_read_again() {
 
 #[actix::test]
 async fn a_partial_renewal_fails_and_a_complete_one_works() {
-    let site = Site::new();
+    let site = KeyFolder::new();
     let vault = vault(site.issuer());
     assert_eq!(signer(&vault).await, MEMBER);
     site.put("seed", &hex::encode(OTHER_MEMBER));
@@ -42,7 +42,7 @@ async fn a_partial_renewal_fails_and_a_complete_one_works() {
 
 #[actix::test]
 async fn a_deleted_file_is_an_error_until_it_exists_again() {
-    let site = Site::new();
+    let site = KeyFolder::new();
     let vault = vault(site.issuer());
     assert_eq!(signer(&vault).await, MEMBER);
     site.remove("seed");
@@ -51,11 +51,11 @@ async fn a_deleted_file_is_an_error_until_it_exists_again() {
     assert_eq!(signer(&vault).await, MEMBER);
 }
 
-/// The new contents have the same length and are written within one tick of the file system's clock, so the file's metadata
-/// doesn't change. Therefore a recently changed file is read every time.
+/// The new contents have the same length and are written within one tick of the file system's clock, so the
+/// file's metadata doesn't change. Therefore a recently changed file is read every time.
 #[actix::test]
 async fn a_file_overwritten_in_place_is_read_again() {
-    let site = Site::new();
+    let site = KeyFolder::new();
     let vault = VaultKeeper::start_alone(site.issuer(), VaultEnvironment::system());
     for seed in [OTHER_MEMBER, MEMBER, OTHER_MEMBER, MEMBER] {
         fs::write(site.path("seed"), hex::encode(seed)).unwrap();
@@ -66,7 +66,7 @@ async fn a_file_overwritten_in_place_is_read_again() {
 
 #[actix::test]
 async fn a_renewed_certificate_is_sent_with_the_next_request() {
-    let site = Site::new();
+    let site = KeyFolder::new();
     let vault = vault(site.x509());
     let sent = async || match vault.sign_request(b"body".to_vec()).await.unwrap() {
         Proof::V1 { certificate_pem, .. } => certificate_pem,

@@ -1,7 +1,6 @@
 //! A site's key files in a temporary directory, and a vault that uses them.
 
-use std::fs::{self, Permissions};
-use std::os::unix::fs::PermissionsExt as _;
+use std::fs;
 use std::path::PathBuf;
 use std::sync::LazyLock;
 
@@ -13,6 +12,7 @@ use quartermaster_proto::choria::chain::{issuer_signature, organisation_claim, s
 use quartermaster_proto::choria::ksuid::Ksuid;
 use quartermaster_proto::choria::sign::SigningKey;
 use quartermaster_proto::choria::token::{ClientClaims, ClientPermissions, StandardClaims};
+use quartermaster_testkit::files::{replace_with_mode, set_mode};
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair, PKCS_RSA_SHA256, RsaKeySize,
     date_time_ymd,
@@ -87,11 +87,11 @@ pub fn client_token(seed: [u8; 32], change: impl FnOnce(&mut ClientClaims)) -> S
 }
 
 /// A directory with a site's files.
-pub struct Site {
+pub struct KeyFolder {
     dir: TempDir,
 }
 
-impl Site {
+impl KeyFolder {
     pub fn new() -> Self {
         let site = Self { dir: TempDir::new().unwrap() };
         site.put("seed", &hex::encode(MEMBER));
@@ -108,15 +108,12 @@ impl Site {
 
     /// Writes a private file atomically, by renaming a temporary one.
     pub fn put(&self, name: &str, text: &str) {
-        let fresh = format!(".{name}.new");
-        fs::write(self.path(&fresh), text).unwrap();
-        self.mode(&fresh, 0o600);
-        fs::rename(self.path(&fresh), self.path(name)).unwrap();
+        replace_with_mode(&self.path(name), text, 0o600);
     }
 
     /// Sets the permissions of a file.
     pub fn mode(&self, name: &str, mode: u32) {
-        fs::set_permissions(self.path(name), Permissions::from_mode(mode)).unwrap();
+        set_mode(self.path(name), mode);
     }
 
     pub fn remove(&self, name: &str) {

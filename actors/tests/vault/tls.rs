@@ -12,7 +12,7 @@ use rustls::{
     ClientConfig, ClientConnection, RootCertStore, ServerConfig, ServerConnection, SupportedProtocolVersion,
 };
 
-use crate::site::{CA, RSA, Site, certificate, chain, vault};
+use crate::site::{CA, KeyFolder, RSA, certificate, chain, vault};
 
 fn roots() -> Arc<RootCertStore> {
     let mut roots = RootCertStore::empty();
@@ -60,8 +60,8 @@ impl Broker {
     }
 }
 
-/// Runs a handshake in memory. Returns the number of client certificates that the broker received, or the first error of either
-/// side.
+/// Runs a handshake in memory. Returns the number of client certificates that the broker received, or the
+/// first error of either side.
 fn handshake(client: Arc<ClientConfig>, broker: Broker) -> Result<usize, String> {
     let name = ServerName::try_from("broker.example.net").unwrap();
     let mut client = ClientConnection::new(client, name).unwrap();
@@ -91,7 +91,7 @@ async fn fault(settings: VaultSettings) -> String {
     chain(&vault(settings).tls_config().await.unwrap_err())
 }
 
-fn issuer_tls(site: &Site, mode: TlsMode, names: [Option<&str>; 3]) -> VaultSettings {
+fn issuer_tls(site: &KeyFolder, mode: TlsMode, names: [Option<&str>; 3]) -> VaultSettings {
     let [certificate, key, ca] = names.map(|name| name.map(|name| site.path(name)));
     let tls = ClientTls { certificate, key, ca };
     let security = Security::Choria { token_file: site.path("token"), seed_file: site.path("seed"), tls };
@@ -100,12 +100,12 @@ fn issuer_tls(site: &Site, mode: TlsMode, names: [Option<&str>; 3]) -> VaultSett
 
 #[actix::test]
 async fn a_clear_text_connection_has_no_tls_configuration() {
-    assert!(vault(Site::new().plain()).tls_config().await.unwrap().is_none());
+    assert!(vault(KeyFolder::new().plain()).tls_config().await.unwrap().is_none());
 }
 
 #[actix::test]
 async fn an_x509_network_shows_its_certificate_and_verifies_the_brokers() {
-    let config = config(Site::new().x509()).await;
+    let config = config(KeyFolder::new().x509()).await;
     assert_eq!(handshake(Arc::clone(&config), Broker { wants_certificate: true, ..broker() }), Ok(1));
     assert_eq!(handshake(Arc::clone(&config), broker()), Ok(0));
     let stranger = handshake(Arc::clone(&config), Broker { of_our_ca: false, ..broker() }).unwrap_err();
@@ -116,7 +116,7 @@ async fn an_x509_network_shows_its_certificate_and_verifies_the_brokers() {
 
 #[actix::test]
 async fn without_a_ca_any_broker_certificate_is_accepted() {
-    let site = Site::new();
+    let site = KeyFolder::new();
     let config = config(issuer_tls(&site, TlsMode::Insecure, [None; 3])).await;
     assert_eq!(
         handshake(Arc::clone(&config), Broker { of_our_ca: false, name: "other.example.net", ..broker() }),
@@ -128,7 +128,7 @@ async fn without_a_ca_any_broker_certificate_is_accepted() {
 
 #[actix::test]
 async fn an_issuer_network_may_use_a_client_certificate() {
-    let site = Site::new();
+    let site = KeyFolder::new();
     let files = [Some("certificate.pem"), Some("key.pem"), Some("ca.pem")];
     let config = config(issuer_tls(&site, TlsMode::Verify, files)).await;
     assert_eq!(handshake(config, Broker { wants_certificate: true, ..broker() }), Ok(1));
@@ -137,7 +137,7 @@ async fn an_issuer_network_may_use_a_client_certificate() {
 #[actix::test]
 async fn tls_1_2_and_1_3_work() {
     for version in [&TLS12, &TLS13] {
-        let config = config(Site::new().x509()).await;
+        let config = config(KeyFolder::new().x509()).await;
         assert_eq!(
             handshake(config, Broker { versions: vec![version], wants_certificate: true, ..broker() }),
             Ok(1)
@@ -147,7 +147,7 @@ async fn tls_1_2_and_1_3_work() {
 
 #[actix::test]
 async fn each_connect_uses_renewed_files() {
-    let site = Site::new();
+    let site = KeyFolder::new();
     let vault = vault(site.x509());
     site.put("key.pem", &RSA[1].serialize_pem());
     let mismatch = vault.tls_config().await.unwrap_err();
@@ -158,7 +158,7 @@ async fn each_connect_uses_renewed_files() {
 
 #[actix::test]
 async fn invalid_tls_files_are_named() {
-    let site = Site::new();
+    let site = KeyFolder::new();
     let verify = TlsMode::Verify;
     assert!(fault(issuer_tls(&site, verify, [None; 3])).await.contains("CA of the broker"));
     let half = fault(issuer_tls(&site, TlsMode::Insecure, [Some("certificate.pem"), None, None])).await;

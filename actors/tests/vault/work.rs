@@ -15,7 +15,7 @@ use secrecy::{ExposeSecret as _, SecretString};
 use serde_json::json;
 
 use crate::site::{
-    EXPIRES, ISSUED, MEMBER, NOW, ORGANISATION, RSA, Site, chain, client_token, public, vault,
+    EXPIRES, ISSUED, KeyFolder, MEMBER, NOW, ORGANISATION, RSA, chain, client_token, public, vault,
 };
 
 fn order() -> ServerTokenOrder {
@@ -30,12 +30,15 @@ fn secret(text: &str) -> SecretString {
 
 #[actix::test]
 async fn requests_of_an_unsigned_network_carry_no_signature() {
-    assert_eq!(vault(Site::new().plain()).sign_request(b"body".to_vec()).await.unwrap(), Proof::Insecure);
+    assert_eq!(
+        vault(KeyFolder::new().plain()).sign_request(b"body".to_vec()).await.unwrap(),
+        Proof::Insecure
+    );
 }
 
 #[actix::test]
 async fn requests_of_an_x509_network_carry_certificate_and_rsa_signature() {
-    let site = Site::new();
+    let site = KeyFolder::new();
     let Proof::V1 { signature, certificate_pem } =
         vault(site.x509()).sign_request(b"body".to_vec()).await.unwrap()
     else {
@@ -48,7 +51,7 @@ async fn requests_of_an_x509_network_carry_certificate_and_rsa_signature() {
 
 #[actix::test]
 async fn requests_of_an_issuer_network_carry_token_and_ed25519_signature() {
-    let site = Site::new();
+    let site = KeyFolder::new();
     site.put("token", &format!("{}\n", client_token(MEMBER, |_| {})));
     let Proof::V2 { signature, caller_jwt } =
         vault(site.issuer()).sign_request(b"body".to_vec()).await.unwrap()
@@ -61,7 +64,7 @@ async fn requests_of_an_issuer_network_carry_token_and_ed25519_signature() {
 
 #[actix::test]
 async fn callers_are_named_by_certname_or_by_their_token() {
-    let site = Site::new();
+    let site = KeyFolder::new();
     assert_eq!(vault(site.plain()).caller().await.unwrap(), "choria=provisioner.mcollective");
     assert_eq!(vault(site.x509()).caller().await.unwrap(), "choria=provisioner.mcollective");
     assert_eq!(vault(site.issuer()).caller().await.unwrap(), "member=2");
@@ -71,7 +74,7 @@ async fn callers_are_named_by_certname_or_by_their_token() {
 
 #[actix::test]
 async fn a_login_without_issuer_is_user_and_password() {
-    let site = Site::new();
+    let site = KeyFolder::new();
     let mut settings = site.x509();
     assert!(vault(settings.clone()).login(None).await.unwrap().user.is_none(), "no password, no user");
     settings.broker_password = Some(secret("pa55"));
@@ -85,7 +88,7 @@ async fn a_login_without_issuer_is_user_and_password() {
 
 #[actix::test]
 async fn a_login_with_an_issuer_is_the_token_twice_the_signed_nonce_and_the_password() {
-    let site = Site::new();
+    let site = KeyFolder::new();
     let mut settings = site.issuer();
     settings.broker_password = Some(secret("pa55"));
     let vault = vault(settings);
@@ -99,7 +102,7 @@ async fn a_login_with_an_issuer_is_the_token_twice_the_signed_nonce_and_the_pass
 
 #[actix::test]
 async fn the_provisioning_token_is_returned() {
-    let mut settings = Site::new().plain();
+    let mut settings = KeyFolder::new().plain();
     settings.provisioning_token = secret("s3cret");
     assert_eq!(vault(settings).provisioning_token().await.unwrap().expose_secret(), "s3cret");
 }
@@ -109,13 +112,13 @@ async fn the_provisioning_token_is_returned() {
 async fn verified(verify: Option<String>) -> Result<String, VaultError> {
     let claims = json!({"cht": "s3cret", "purpose": "choria_provisioning", "ou": "acme"});
     let jwt = sign_claims(&claims, &SigningKey::from_seed(&ORGANISATION)).unwrap();
-    let settings = VaultSettings { jwt_verify_cert: verify, ..Site::new().plain() };
+    let settings = VaultSettings { jwt_verify_cert: verify, ..KeyFolder::new().plain() };
     vault(settings).verify_provisioning(jwt).await.map(|claims| claims.ou)
 }
 
 #[actix::test]
 async fn provisioning_tokens_are_verified_with_a_key_given_in_place_or_in_a_file() {
-    let site = Site::new();
+    let site = KeyFolder::new();
     let hex = hex::encode(public(ORGANISATION));
     site.put("issuer.public", &hex);
     assert_eq!(verified(Some(hex)).await.unwrap(), "acme");
@@ -124,7 +127,7 @@ async fn provisioning_tokens_are_verified_with_a_key_given_in_place_or_in_a_file
 
 #[actix::test]
 async fn a_missing_or_wrong_verification_key_is_an_error() {
-    let site = Site::new();
+    let site = KeyFolder::new();
     assert!(matches!(verified(None).await, Err(VaultError::NotConfigured { what: "jwt_verify_cert" })));
     let missing = verified(Some("/nowhere/issuer.pem".into())).await.unwrap_err();
     assert!(
@@ -143,7 +146,7 @@ async fn a_missing_or_wrong_verification_key_is_an_error() {
 
 #[actix::test]
 async fn a_server_token_is_chained_to_the_organisation() {
-    let jwt = vault(Site::new().issuer()).issue_server_token(order()).await.unwrap();
+    let jwt = vault(KeyFolder::new().issuer()).issue_server_token(order()).await.unwrap();
     let organisation = VerifyKey::Ed25519(public(ORGANISATION));
     let claims = verify_server(jwt.expose_secret(), &organisation, NOW).unwrap();
     assert_eq!(claims.identity, "web1.example.net");
@@ -153,7 +156,7 @@ async fn a_server_token_is_chained_to_the_organisation() {
 
 #[actix::test]
 async fn a_server_token_without_signing_token_has_no_chain() {
-    let site = Site::new();
+    let site = KeyFolder::new();
     let mut settings = site.issuer();
     settings.jwt_signing_token = None;
     let jwt = vault(settings).issue_server_token(order()).await.unwrap();
@@ -163,7 +166,7 @@ async fn a_server_token_without_signing_token_has_no_chain() {
 
 #[actix::test]
 async fn two_server_tokens_of_one_second_have_two_ids() {
-    let site = Site::new();
+    let site = KeyFolder::new();
     let vault = vault(site.issuer());
     let first = vault.issue_server_token(order()).await.unwrap();
     let second = vault.issue_server_token(order()).await.unwrap();
@@ -173,7 +176,7 @@ async fn two_server_tokens_of_one_second_have_two_ids() {
 #[actix::test]
 async fn errors_of_issuing_are_explained() {
     let check = async |change: fn(&mut quartermaster_proto::choria::token::ClientClaims), expected: &str| {
-        let site = Site::new();
+        let site = KeyFolder::new();
         site.put("token", &client_token(MEMBER, change));
         let error = vault(site.issuer()).issue_server_token(order()).await.unwrap_err();
         assert!(chain(&error).contains(expected), "{}", chain(&error));
@@ -182,7 +185,7 @@ async fn errors_of_issuing_are_explained() {
     check(|c| c.standard.exp = Some(ISSUED + 1), "the issuer's token is expired").await;
     check(|c| c.standard.public_key = Some("ab".repeat(32)), "does not match the `public_key`").await;
     check(|c| c.standard.purpose = "choria_server".into(), "token purpose is `choria_server`").await;
-    let error = vault(Site::new().plain()).issue_server_token(order()).await.unwrap_err();
+    let error = vault(KeyFolder::new().plain()).issue_server_token(order()).await.unwrap_err();
     assert_eq!(error.to_string(), "jwt_signing_key is not configured");
 }
 
@@ -190,7 +193,7 @@ async fn errors_of_issuing_are_explained() {
 
 #[actix::test]
 async fn a_private_key_is_encrypted_for_its_host_with_a_new_key_each_time() {
-    let vault = vault(Site::new().plain());
+    let vault = vault(KeyFolder::new().plain());
     let host = KeyPair::generate([9; 32]);
     let pem = RSA[1].serialize_pem();
     let seal = async || vault.seal_private_key(secret(&pem), host.public_hex()).await.unwrap();
@@ -204,7 +207,7 @@ async fn a_private_key_is_encrypted_for_its_host_with_a_new_key_each_time() {
 
 #[actix::test]
 async fn errors_of_encrypting_a_key_name_the_cause() {
-    let vault = vault(Site::new().plain());
+    let vault = vault(KeyFolder::new().plain());
     let host = KeyPair::generate([9; 32]).public_hex();
     let check = async |pem: &str, public: &str| {
         vault.seal_private_key(secret(pem), public.to_owned()).await.unwrap_err()
@@ -221,7 +224,7 @@ async fn errors_of_encrypting_a_key_name_the_cause() {
 
 #[actix::test]
 async fn nothing_is_signed_if_seed_and_token_do_not_match() {
-    let site = Site::new();
+    let site = KeyFolder::new();
     site.put("seed", &hex::encode([7; 32]));
     let vault = vault(site.issuer());
     let error = vault.sign_request(b"body".to_vec()).await.unwrap_err();
@@ -232,7 +235,7 @@ async fn nothing_is_signed_if_seed_and_token_do_not_match() {
 #[actix::test]
 async fn unusable_files_are_named() {
     let check = async |name: &str, content: Option<&str>, expected: &str| {
-        let site = Site::new();
+        let site = KeyFolder::new();
         match content {
             Some(content) => site.put(name, content),
             None => site.remove(name),
@@ -250,7 +253,7 @@ async fn unusable_files_are_named() {
 
 #[actix::test]
 async fn a_token_without_a_key_works_with_any_seed() {
-    let site = Site::new();
+    let site = KeyFolder::new();
     site.put("token", &client_token(MEMBER, |claims| claims.standard.public_key = None));
     assert!(vault(site.issuer()).login(None).await.is_ok());
     assert_eq!(parse_client(&client_token(MEMBER, |_| {})).unwrap().callerid, "member=2");

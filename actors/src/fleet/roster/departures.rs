@@ -1,5 +1,13 @@
-//! Servers that have left provisioning mode. Their records say what has become of them. The roster keeps their history and their
-//! provider steps for a while, and decides what it means if one of them answers in provisioning mode.
+//! Servers that have left provisioning mode, and what it means if one of them answers there again.
+//!
+//! Their stored *records* say what has become of them; a server is *confirmed* once it is seen serving. The
+//! *roster*, which lists the servers in provisioning mode and schedules their *cycles* (attempts to
+//! provision), keeps their history for a while. It also keeps their *provider steps*: changes on other
+//! systems, such as DNS, that have to be undone if the server doesn't come up.
+//!
+//! A cycle can leave work for the next one, its *commitment*: to go on where it was interrupted
+//! (`must_continue`), or only to undo its steps (`must_undo`). `drop_resume` gives up the former and has any
+//! steps undone, while `finish_steps` makes them final by dropping their log.
 
 use std::time::{Duration, Instant};
 
@@ -13,8 +21,8 @@ use super::{
 use crate::journal::{AttemptFailure, LastCommand};
 use crate::model::CycleError;
 
-/// An unconfirmed server that is seen in provisioning mode within this time has not applied its configuration. If it is seen
-/// later, it was most likely reinstalled.
+/// An unconfirmed server that is seen in provisioning mode within this time has not applied its
+/// configuration. If it is seen later, it was most likely reinstalled.
 const COMES_BACK_WITHIN: Duration = Duration::from_mins(10);
 /// How long a server stays in the roster after it has left.
 const KEEP_DEPARTED: Duration = Duration::from_hours(24);
@@ -43,11 +51,14 @@ enum Reappearance {
 }
 
 impl Roster {
-    /// Handles a server that was told to restart, update itself or shut down, or that serves already.
+    /// Handles a server that was told to restart, update itself or shut down, or that serves already. `began`
+    /// is the start of its cycle.
     pub(super) fn depart(&mut self, identity: &Identity, how: Departure, began: Instant, now: Instant) {
         if let Some(entry) = self.hosts.get_mut(identity) {
             entry.succeed();
-            (entry.decision, entry.announced_return, entry.is_confirmed) = (None, None, false);
+            entry.decision = None;
+            entry.announced_return = None;
+            entry.is_confirmed = false;
         }
         self.set_left(identity, how, began, now);
     }
@@ -55,6 +66,8 @@ impl Roster {
     /// Keeps the server for a while. If the list is full, the oldest one is removed.
     pub(super) fn set_left(&mut self, identity: &Identity, how: Departure, began: Instant, since: Instant) {
         let has_steps = self.hosts.get(identity).is_some_and(|entry| entry.steps.is_some());
+        // Steps become final, and a server that was shut down is dropped, after the time that a server has to
+        // come up. See `stays_away`.
         let wait = match how {
             Departure::Told(command) if has_steps || command == LastCommand::ShutDown => {
                 self.settings.confirm_within
@@ -62,22 +75,30 @@ impl Roster {
             _ => KEEP_DEPARTED,
         };
         self.set(identity, ServerState::Left { how, since, began }, Some(since + wait));
+
         self.departed.push_back((since, identity.clone()));
-        if self.departed.len() > MAX_DEPARTED
-            && let Some((since, oldest)) = self.departed.pop_front()
-            && self.hosts.get(&oldest).is_some_and(
-                |entry| matches!(entry.state, ServerState::Left { since: known, .. } if known == since),
-            )
-        {
+        if self.departed.len() > MAX_DEPARTED {
+            self.release_oldest_departed();
+        }
+    }
+
+    fn release_oldest_departed(&mut self) {
+        let Some((left_at, oldest)) = self.departed.pop_front() else { return };
+        let Some(entry) = self.hosts.get(&oldest) else { return };
+
+        // The server may have returned since then, and may even have left again.
+        if matches!(entry.state, ServerState::Left { since, .. } if since == left_at) {
             self.release(&oldest);
         }
     }
 
-    /// Handles the timeout of a server that has not returned since it left: its provider steps are there to stay.
+    /// Handles the timeout of a server that has not returned since it left: its provider steps are there to
+    /// stay.
     pub(super) fn stays_away(&mut self, identity: &Identity, how: Departure, since: Instant, now: Instant) {
         if how == Departure::Told(LastCommand::ShutDown) || since + KEEP_DEPARTED <= now {
             return self.release(identity);
         }
+
         self.finish_steps(identity);
         self.schedule(identity, since + KEEP_DEPARTED);
     }
@@ -88,37 +109,45 @@ impl Roster {
         self.events.push(RosterEvent::Released(identity.clone()));
     }
 
-    /// Handles a server that is known to serve. Returns the time since the start of its cycle, or `None` if that is still running,
-    /// if it was already confirmed, or if nothing that this instance has sent explains it.
+    /// Handles a server that is known to serve. Returns the time since the start of its cycle, or `None` if
+    /// that is still running, if it was already confirmed, or if nothing that this instance has sent explains
+    /// it.
     pub(crate) fn confirm(&mut self, identity: &Identity, now: Instant) -> Option<Duration> {
         let entry = self.hosts.get_mut(identity)?;
-        let (must_undo, may_have_left) = (entry.must_undo(), entry.may_have_left());
-        let was_known = entry.is_confirmed && matches!(entry.state, ServerState::Left { .. });
+        let must_undo = entry.must_undo();
+        let may_have_left = entry.may_have_left();
+        let was_confirmed = entry.is_confirmed && matches!(entry.state, ServerState::Left { .. });
+
         let began = match &mut entry.state {
             ServerState::Left {
                 how: Departure::Told(LastCommand::ShutDown) | Departure::Reported, ..
             } => return None,
-            // Otherwise its provider steps wait for the next discovery.
+            // With provider steps to undo, the next discovery has to show whether the server has really left.
             ServerState::Left { began, .. } if !must_undo => *began,
             ServerState::Retrying { began, .. } | ServerState::Failed { since: began } if may_have_left => {
                 *began
             }
+            // The cycle is still running, so this is only noted for its end.
             ServerState::Provisioning { serves, .. } if may_have_left => {
                 *serves = true;
                 return None;
             }
             _ => return None,
         };
+
         self.serve(identity, Departure::Told(LastCommand::Restart), began, now);
-        (!was_known).then(|| now.saturating_duration_since(began))
+        if was_confirmed { None } else { Some(now.saturating_duration_since(began)) }
     }
 
     /// Ends all that is left to do for a server that serves.
     pub(super) fn serve(&mut self, identity: &Identity, how: Departure, began: Instant, now: Instant) {
         self.finish_steps(identity);
+
         let Some(entry) = self.hosts.get_mut(identity) else { return };
+        // No later cycle has to finish or undo anything.
         entry.commitment.set(None);
         entry.announced_return = None;
+
         if !matches!(entry.state, ServerState::Left { how: known, .. } if known == how) {
             self.depart(identity, how, began, now);
         }
@@ -137,25 +166,33 @@ impl Roster {
             }
             Some(_) => return,
         }
+
         self.depart(identity, Departure::Told(LastCommand::Reprovision), now, now);
     }
 
-    /// Handles a server that was called back and waits in provisioning mode. It is out of service, so it skips its retry delay.
+    /// Handles a server that was called back and waits in provisioning mode. It is out of service, so it
+    /// skips its retry delay.
     pub(crate) fn returned(&mut self, identity: &Identity, now: Instant) {
         self.called_back(identity, now);
-        let Some(entry) = self.hosts.get_mut(identity) else { return };
-        (entry.history.last_seen, entry.answered) = (now, true);
+        self.change(identity, |entry| {
+            entry.history.last_seen = now;
+            entry.answered = true;
+        });
+
+        let Some(entry) = self.hosts.get(identity) else { return };
         match entry.state {
             ServerState::Provisioning { .. } => {}
             ServerState::Waiting { position, .. } if position.priority() <= Priority::Returned => {}
             _ if entry.needs_operator() => {}
+            // A machine that was just refused its name would otherwise be tried again after each ping.
             ServerState::Pending { .. }
                 if entry.refusal().is_some_and(|refusal| now < refusal.at + self.settings.retry.first) => {}
             _ => self.enqueue(identity, now, Priority::Returned),
         }
     }
 
-    /// Handles the discovery reply of a server that has left.
+    /// Handles the discovery reply of a server that has left. Returns `None` if the reply means nothing yet.
+    /// `random` varies the delay of a retry.
     pub(super) fn reappeared(
         &mut self,
         identity: &Identity,
@@ -167,6 +204,7 @@ impl Roster {
         let entry = self.hosts.get_mut(identity)?;
         let reappearance = entry.reappearance(standing, unseen_for, self.settings.confirm_within, now);
         entry.announced_return = None;
+
         let priority = match reappearance {
             Reappearance::Leaving => return None,
             Reappearance::Continues => Priority::Retry,
@@ -176,21 +214,22 @@ impl Roster {
             }
             Reappearance::CameBack => {
                 entry.drop_resume();
-                let (began, attempt) = (entry.state.since(), entry.attempt());
+                let began = entry.state.since();
+                let attempt = entry.attempt();
                 let failure = AttemptFailure::of(&CycleError::CameBack, now);
-                return Some(SightingOutcome::CameBack {
-                    attempt,
-                    retry_in: self.fail(identity, began, failure, random),
-                });
+                let retry_in = self.fail(identity, began, failure, random);
+                return Some(SightingOutcome::CameBack { attempt, retry_in });
             }
         };
+
         self.enqueue(identity, now, priority);
         Some(SightingOutcome::Queued)
     }
 }
 
 impl RosterEntry {
-    /// Whether it could be serving although its cycle has not said so: a reply was lost or is late, or another provisioner has it.
+    /// Whether it could be serving although its cycle has not said so: a reply was lost or is late, or
+    /// another provisioner has it.
     pub(crate) fn may_have_left(&self) -> bool {
         match self.state {
             ServerState::Provisioning { .. } => self.must_continue(),
@@ -199,6 +238,10 @@ impl RosterEntry {
         }
     }
 
+    /// Tells a late answer from a failed restart and from a new installation, mostly by the time since the
+    /// server left. After its command, a server usually still answers for `RESTART_GRACE` or `UPDATE_GRACE`,
+    /// and it has `confirm_within` to come up. For `UNFINISHED_GRACE`, one that is unreachable may be behind
+    /// a suspended broker, and must not be configured again.
     fn reappearance(
         &self,
         standing: Standing,
@@ -207,11 +250,14 @@ impl RosterEntry {
         now: Instant,
     ) -> Reappearance {
         use Reappearance::{CameBack, Continues, Leaving, New};
+
         let ServerState::Left { how, since, .. } = self.state else { return Leaving };
         let left_for = now.saturating_duration_since(since);
         // How long after it left it has announced a start in provisioning mode.
         let started_after = self.announced_return.map(|at| at.saturating_duration_since(since));
+        // Its last cycle may have configured it, and it has not been gone for long.
         let is_unfinished = self.must_continue() && unseen_for < UNFINISHED_GRACE;
+
         match (how, standing.served_for, started_after) {
             (Departure::Told(LastCommand::ShutDown), ..) => Leaving,
             (Departure::Told(LastCommand::Update), ..) if left_for < UPDATE_GRACE => Leaving,
@@ -219,13 +265,17 @@ impl RosterEntry {
 
             // It has served. The answer may have been sent before that.
             (_, Some(served_for), None) if served_for.min(left_for) < RESTART_GRACE => Leaving,
+            // `Reported`: it told its cycle that it was serving already.
             (_, Some(_), _) | (Departure::Reported, ..) => New,
 
+            // `Vanished`: it disappeared after a cycle that may have configured it.
             (Departure::Vanished, ..) if is_unfinished => Continues,
             (Departure::Vanished, ..) => New,
 
-            // It was told to restart, and is not confirmed. One that stays in provisioning mode says so at once. One that says so
-            // later has been serving, if this instance can't see that.
+            // From here on, the server was told to restart and is not confirmed.
+            //
+            // A server that stays in provisioning mode sends its startup event at once. If the event came
+            // later, and this instance can't see running servers, assume that it has served in between.
             (_, None, Some(after))
                 if after >= RESTART_GRACE.min(confirm_within)
                     && !standing.sees_restarts

@@ -1,7 +1,8 @@
-//! Servers on which other instances work too.
+//! Servers on which other instances work too. Each instance has its own *roster* of the servers in
+//! provisioning mode, and runs its own *cycles*, the attempts to provision them.
 //!
-//! Instances that share the work take turns with a server that keeps failing, each with its own delays. Only the one that has tried
-//! it last lists and counts it.
+//! Instances that share the work take turns with a server that keeps failing, each with its own delays. Only
+//! the one that has tried it last lists and counts it. On the others, its entry is *hidden*.
 
 use quartermaster_proto::choria::identity::Identity;
 
@@ -16,49 +17,65 @@ impl RosterEntry {
         is_silent && self.has_nothing_open()
     }
 
-    /// Whether it has left with a record, and nothing remains to be done for it here.
+    /// Whether it was told to restart, into service or back into provisioning mode, and nothing remains to be
+    /// done for it here. The stored state that instances share then knows more.
     pub(crate) fn is_only_history(&self) -> bool {
         let ServerState::Left { how: Departure::Told(command), .. } = self.state else { return false };
         matches!(command, LastCommand::Restart | LastCommand::Reprovision) && self.has_nothing_open()
     }
 
-    /// Whether it has no restart to finish and no steps to undo.
+    /// Whether it has no restart to finish, and no steps on other systems (such as DNS) to undo.
     pub(crate) fn has_nothing_open(&self) -> bool {
         self.commitment.resume().is_none() && self.steps.is_none()
     }
 }
 
 impl Roster {
-    /// Removes a server that another instance has provisioned, unless it has answered a cycle here. Returns the cycle that has
-    /// waited in vain, which no longer belongs to the roster.
+    /// Removes a server that another instance has provisioned, unless a cycle here has had an answer from it
+    /// or has earlier work to finish. Returns the cycle that has waited in vain, which no longer belongs to
+    /// the roster.
     pub(crate) fn provisioned_elsewhere(&mut self, identity: &Identity) -> Option<u64> {
         let entry = self.hosts.get(identity)?;
         let is_at_work = matches!(entry.state, ServerState::Provisioning { phase, .. }
             if phase == ContactPhase::Talking || entry.commitment.resume().is_some());
-        if is_at_work { None } else { self.forget(identity).1 }
+        if is_at_work {
+            return None;
+        }
+
+        let (_, ended_cycle) = self.forget(identity);
+        ended_cycle
     }
 
     /// Handles a failed attempt of another instance. Returns false if that changes nothing.
     pub(crate) fn retried_elsewhere(&mut self, identity: &Identity) -> bool {
-        let yields = self.hosts.get(identity).is_some_and(|entry| {
-            entry.is_idle()
-                && !entry.is_hidden
-                && !entry.must_undo()
-                && !matches!(entry.state, ServerState::Left { .. })
-        });
-        if let Some(entry) = self.hosts.get_mut(identity).filter(|_| yields)
-            && let Some(state) = entry.state.name()
-        {
+        let Some(entry) = self.hosts.get_mut(identity) else { return false };
+        let has_left = matches!(entry.state, ServerState::Left { .. });
+        // An idle server waits for its next attempt. Only this instance knows of its steps to undo, so it has
+        // to keep showing them.
+        let can_hide = entry.is_idle() && !entry.is_hidden && !entry.must_undo() && !has_left;
+        if !can_hide {
+            return false;
+        }
+
+        if let Some(state) = entry.state.name() {
             entry.is_hidden = true;
             *self.hidden.of_mut(state) += 1;
-            *self.asked_again.of_mut(state) -= usize::from(std::mem::take(&mut entry.is_asked_again));
+
+            // `asked_again` counts machines that were refused their name and get another try. Both counts are
+            // subtracted from that of the state, so an entry must not be in both.
+            if entry.is_asked_again {
+                entry.is_asked_again = false;
+                *self.asked_again.of_mut(state) -= 1;
+            }
         }
-        yields
+        true
     }
 
     /// Reports all servers again, because the instance that has tried them last may be gone.
     pub(crate) fn show_all(&mut self) {
-        self.hosts.values_mut().for_each(|entry| entry.is_hidden = false);
+        for entry in self.hosts.values_mut() {
+            entry.is_hidden = false;
+        }
         self.hidden = crate::model::Counts::default();
     }
 }

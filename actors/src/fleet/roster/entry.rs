@@ -1,4 +1,9 @@
-//! An entry of the roster: the state of one server.
+//! The state of one server in the *roster*, the list of servers in provisioning mode.
+//!
+//! A server waits in the queue, gets a *cycle* (one attempt to provision it), and then either leaves
+//! provisioning mode or waits for another attempt. The site's *helper* decides what it gets, or *defers* it
+//! until later. Its entry also holds what must outlive a cycle: earlier failures, *provider steps* (changes
+//! on other systems, such as DNS), and the point from which an interrupted cycle continues.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,7 +23,8 @@ use crate::model::{AttemptResult, CycleError, CycleOutcome, FailureReason, HostS
 pub enum ContactPhase {
     /// The first call is in progress.
     Contacting,
-    /// The server did not answer soon. The cycle keeps waiting, but no longer takes up a regular slot.
+    /// The server did not answer soon. The cycle keeps waiting, but no longer takes up one of the *slots*
+    /// that limit how many run at once.
     Silent,
     /// The server has answered.
     Talking,
@@ -27,6 +33,7 @@ pub enum ContactPhase {
 /// How a server left provisioning mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Departure {
+    /// It was sent this command.
     Told(LastCommand),
     /// It replied that it is no longer in provisioning mode.
     Reported,
@@ -47,18 +54,21 @@ pub enum ServerState {
         /// The server has left provisioning mode since the start of the cycle.
         serves: bool,
     },
-    /// It has left provisioning mode, or is about to. What has become of it is in its record. `began` is the start of its cycle.
+    /// It has left provisioning mode, or is about to. What has become of it is in its *record*, which
+    /// `crate::rollout` keeps. `began` is the start of its cycle.
     Left { how: Departure, since: Instant, began: Instant },
     /// Waiting for the next attempt, after a failure or because the helper deferred the server.
     Retrying { since: Instant, until: Instant, began: Instant, deferred: bool },
-    /// Not admitted. It is asked again at `until`, because its evidence or its invitation may come late.
+    /// Not *admitted*: its machine has not shown its right to the name. It is asked again at `until`, because
+    /// the proof of its host key or an operator's invitation may come late.
     Pending { since: Instant, until: Instant },
     /// Not retried, until an operator requests it or the server sends a new startup event.
     Failed { since: Instant },
 }
 
 impl ServerState {
-    /// The state's name in the user interface, in queries and in metrics. `None` if only the server's record knows it.
+    /// The state's name in the user interface, in queries and in metrics. `None` if only the server's record
+    /// knows it.
     pub const fn name(&self) -> Option<HostState> {
         Some(match self {
             Self::Waiting { .. } => HostState::Waiting,
@@ -97,8 +107,8 @@ impl ServerState {
 }
 
 impl AttemptFailure<Instant> {
-    /// The cause under which the helper's message for a deferral is stored. A deferral is not a failure and is not
-    /// shown as one.
+    /// The cause under which the helper's message for a deferral is stored. A deferral is not a failure and
+    /// is not shown as one.
     pub(super) const DEFERRED: &str = "deferred";
 
     pub(crate) fn reason(&self) -> FailureReason {
@@ -121,10 +131,11 @@ pub struct RosterEntry {
     pub waited: Duration,
     /// The helper's decision, kept while another provisioner holds the server's lock.
     pub(super) decision: Option<Arc<HelperReply>>,
+    /// Whether the server may be configured already, and where its next cycle continues.
     pub(super) commitment: Commitment,
     /// The log of provider steps, until they are finished or undone.
     pub steps: Option<StepLog>,
-    /// True if `Counts::pending_undo` includes this server.
+    /// True if the roster's count of servers with steps to undo (`Counts::pending_undo`) includes this one.
     pub(super) counted: bool,
     /// Another instance has tried it since this one did, and reports it. See `elsewhere.rs`.
     pub is_hidden: bool,
@@ -132,11 +143,11 @@ pub struct RosterEntry {
     pub is_asked_again: bool,
     /// When the state's timeout expires.
     pub(super) due: Option<Instant>,
-    /// True if the server has answered discovery or a call. Otherwise, only a startup event is known of it, and anyone
-    /// could have sent that.
+    /// True if the server has answered discovery or a call. Otherwise, only a startup event is known of it,
+    /// and anyone could have sent that.
     pub(super) answered: bool,
-    /// When a startup event said that the server is back in provisioning mode after its restart. Because events can be
-    /// forged, this only counts once the server answers discovery.
+    /// When a startup event said that the server is back in provisioning mode after its restart. Because
+    /// events can be forged, this only counts once the server answers discovery.
     pub(super) announced_return: Option<Instant>,
     /// It has been seen serving since it last left. A ping and a startup event may both say so.
     pub(super) is_confirmed: bool,
@@ -163,27 +174,31 @@ impl RosterEntry {
         }
     }
 
-    /// Whether the cycle waits for a silent server, and whether it makes the first call to a server known only from its
-    /// startup event.
-    pub(super) const fn contact_flags(&self) -> (bool, bool) {
-        match self.state {
-            ServerState::Provisioning { phase: ContactPhase::Silent, .. } => (true, false),
-            ServerState::Provisioning { phase: ContactPhase::Contacting, .. } => (false, !self.answered),
-            _ => (false, false),
-        }
+    /// Whether its cycle is still waiting for an answer, and has given up its regular slot.
+    pub(super) const fn is_silent(&self) -> bool {
+        matches!(self.state, ServerState::Provisioning { phase: ContactPhase::Silent, .. })
     }
 
-    /// Whether it waits for an attempt, and not for an operator's decision.
+    /// Whether its cycle is making the first call to a server that is known only from its startup event.
+    pub(super) const fn is_first_contact(&self) -> bool {
+        !self.answered
+            && matches!(self.state, ServerState::Provisioning { phase: ContactPhase::Contacting, .. })
+    }
+
+    /// Whether it waits for an attempt, and not for an operator's decision. It needs that if it is *in
+    /// doubt*: stored data that may concern it can't be read.
     pub(crate) fn is_idle(&self) -> bool {
         self.state.name().is_some_and(|name| name != HostState::Provisioning) && !self.is_in_doubt()
     }
 
-    /// True if this event is the newest one seen, or older than that by the server's clock.
+    /// True if this startup event is the newest one seen, or older than that by the server's clock. `event`
+    /// is the digest of its ID.
     pub(super) fn has_seen(&self, event: u64, stamp: i64) -> bool {
         self.history.newest_event.is_some_and(|(known, newest)| known == event || stamp < newest)
     }
 
-    /// The number of the running or next attempt, starting at 1.
+    /// The number of the running or next attempt, starting at 1. Attempts that were lost in a crash count
+    /// too.
     pub const fn attempt(&self) -> u32 {
         self.history.failures.saturating_add(self.history.lost).saturating_add(1)
     }
@@ -195,10 +210,12 @@ impl RosterEntry {
         self.note_failure(failure);
     }
 
-    /// Records a failure or deferral, which doesn't count as a failed attempt. If the cause is the same as before,
-    /// `since` is kept.
+    /// Records a failure or deferral, which doesn't count as a failed attempt. If the cause is the same as
+    /// before, `since` is kept.
     pub(super) fn note_failure(&mut self, mut failure: AttemptFailure<Instant>) {
-        if let Some(last) = self.history.failure.as_ref().filter(|last| last.cause == failure.cause) {
+        if let Some(last) = &self.history.failure
+            && last.cause == failure.cause
+        {
             failure.since = last.since;
         }
         self.history.failure = Some(Box::new(failure));
@@ -220,15 +237,24 @@ impl RosterEntry {
         if self.is_hidden {
             return None;
         }
-        self.last_failure()
-            .filter(|_| matches!(self.state.name(), Some(HostState::Retrying | HostState::Failed)))
+
+        match self.state.name() {
+            Some(HostState::Retrying | HostState::Failed) => self.last_failure(),
+            _ => None,
+        }
     }
 
-    /// Why the server needs attention. Unlike [`Self::failing`], a failure also counts during the next attempt.
+    /// Why the server needs attention. Unlike [`Self::failing`], a failure also counts during the next
+    /// attempt, so that a server that keeps failing doesn't seem well during each retry.
     pub(crate) fn problem(&self) -> Option<&AttemptFailure<Instant>> {
+        if self.is_hidden {
+            return None;
+        }
+        if self.is_asked_again {
+            return self.refusal();
+        }
+
         match self.state {
-            _ if self.is_hidden => None,
-            _ if self.is_asked_again => self.refusal(),
             ServerState::Pending { .. } => self.refusal(),
             ServerState::Waiting { .. } | ServerState::Provisioning { serves: false, .. } => {
                 self.last_failure()

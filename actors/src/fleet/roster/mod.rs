@@ -1,6 +1,17 @@
-//! The servers in provisioning mode, and the order of their cycles. The current time and random numbers are parameters.
+//! The *roster*: the servers in provisioning mode, and the order of their *cycles* (attempts to provision
+//! them). An actor, the *keeper*, runs the cycles. The current time and random numbers are parameters.
 //!
-//! A server is added before its first remote call. It has one entry and one state, so it can't be queued twice.
+//! A server is added before its first remote call. It has one entry and one state, so it can't be queued
+//! twice. To *admit* a server here means to let its cycle start, which takes one of `in_flight` slots. A
+//! cycle whose server doesn't answer soon is *silent*: it keeps waiting, but frees its slot.
+//!
+//! Servers are found by *discovery*, a broadcast once per `interval`, or announce themselves by a startup
+//! event. *Provider steps* change other systems, such as DNS; a server stays here until they are final or
+//! undone. `must_undo` says that its next cycle only undoes them.
+//!
+//! A server has *returned* if we told it to update itself or to come back into provisioning mode, and is
+//! *unfinished* if its last cycle was interrupted. Both are *urgent*, and go first. A *pending* machine was
+//! refused the name that it claims.
 
 mod departures;
 mod elsewhere;
@@ -35,16 +46,18 @@ use crate::journal::LastCommand;
 use crate::model::{Counts, HostState};
 pub use settings::{RetryPolicy, RosterSettings};
 
-/// How long a restarting server usually still answers discovery: 2 s delay, plus the start of the process and some
-/// margin.
+/// How long a restarting server usually still answers discovery: 2 s delay, plus the start of the process and
+/// some margin.
 const RESTART_GRACE: Duration = Duration::from_secs(15);
 /// How long to ignore sightings of a server that is updating itself.
 const UPDATE_GRACE: Duration = Duration::from_secs(10);
-/// How long an unreachable server counts as possibly configured. It may be behind a suspended broker and must not be
-/// configured again when it becomes reachable.
+/// How long an unreachable server counts as possibly configured. It may be behind a suspended broker and must
+/// not be configured again when it becomes reachable.
 const UNFINISHED_GRACE: Duration = Duration::from_mins(15);
 /// Maximum duration of one discovery. All replies to it arrive within this time.
 const MAX_DISCOVERY_TIME: Duration = Duration::from_secs(5);
+/// The map of servers may always keep this much unused capacity.
+const SPARE_CAPACITY: usize = 4096;
 
 /// A server whose cycle may start now.
 #[derive(Debug)]
@@ -54,9 +67,11 @@ pub struct Admission {
     pub cycle: u64,
     /// Number of the attempt, starting at 1.
     pub attempt: u32,
-    /// The helper's decision from an earlier cycle in which the server was busy.
+    /// What the site's helper decided in an earlier cycle that found the server locked by another
+    /// provisioner.
     pub decision: Option<Arc<HelperReply>>,
-    /// It is revoked when the cycle ends or is replaced.
+    /// Where the cycle notes that the server may be configured. It loses this right when it ends or is
+    /// replaced.
     pub commitment: Commitment,
     /// Time in the queue.
     pub waited: Duration,
@@ -76,7 +91,9 @@ pub struct Roster {
     settings: RosterSettings,
     hosts: HashMap<Identity, RosterEntry>,
     queue: Queue,
+    /// The servers' timeouts, earliest first.
     due: BTreeSet<(Instant, Identity)>,
+    /// The server of each running cycle, by the cycle's number.
     cycles: HashMap<u64, Identity>,
     next_cycle: u64,
     /// How many keepers have taken over this roster.
@@ -84,7 +101,8 @@ pub struct Roster {
     counts: Counts,
     /// The part of `counts` that another instance reports.
     hidden: Counts,
-    /// The part of `counts` that is shown as pending.
+    /// The part of `counts` that was refused its name and gets another try. Operators still see it as
+    /// pending.
     asked_again: Counts,
     /// Number of cycles that wait for the first answer of a server known only from its startup event.
     first_contacts: usize,
@@ -119,7 +137,8 @@ impl Roster {
         }
     }
 
-    /// The number of the current keeper. Earlier ones must not start cycles, because nobody would learn how those end.
+    /// The number of the current keeper. Earlier ones must not start cycles, because nobody would learn how
+    /// those end.
     pub const fn keeper(&self) -> u64 {
         self.keepers
     }
@@ -131,6 +150,7 @@ impl Roster {
             *counts.of_mut(state) -= self.hidden.of(state) + self.asked_again.of(state);
             counts.pending += self.asked_again.of(state);
         }
+
         counts.silent = counts.silent.min(counts.provisioning);
         counts
     }
@@ -155,22 +175,30 @@ impl Roster {
 
     /// Returns the next server whose cycle may start, if a slot is free.
     pub fn admit(&mut self, now: Instant) -> Option<Admission> {
-        // Startup events are easy to forge. If many servers are silent, half of the slots are reserved for servers that
-        // have answered.
-        let announced = self.counts.silent < self.settings.silent.div_ceil(2)
+        // Startup events are easy to forge. If many servers are silent, half of the slots are reserved for
+        // servers that have answered.
+        let include_announced = self.counts.silent < self.settings.silent.div_ceil(2)
             || self.first_contacts < self.settings.in_flight.div_ceil(2);
-        // Servers that hold a slot of staging must get past the cycles that wait for one.
-        let most = self.settings.in_flight;
-        self.admit_next(now, 2 * most, Queue::take_urgent)
-            .or_else(|| self.admit_next(now, most, |queue| queue.take(announced)))
+
+        // Cycles of new servers may fill all slots while they wait for earlier servers to come up. An earlier
+        // server may need another cycle for that, after an interruption or an update. So urgent cycles may
+        // exceed the limit, up to twice the slots; otherwise each would wait for the other.
+        let slots = self.settings.in_flight;
+        if let Some(urgent) = self.admit_next(now, 2 * slots, Queue::take_urgent) {
+            return Some(urgent);
+        }
+
+        self.admit_next(now, slots, |queue| queue.take(include_announced))
     }
 
-    /// Like [`Self::admit`], but only for servers whose cycle was interrupted between `configure` and the restart.
+    /// Like [`Self::admit`], but only for servers whose cycle was interrupted between `configure` and the
+    /// restart. An instance that takes no new servers, as during a pause, may still finish those.
     pub(crate) fn admit_unfinished(&mut self, now: Instant) -> Option<Admission> {
         self.admit_next(now, self.settings.in_flight, Queue::take_unfinished)
     }
 
-    /// Like [`Self::admit`], but only for servers that were told to return.
+    /// Like [`Self::admit`], but only for servers that were told to return. They are out of service, so they
+    /// are provisioned even during a pause.
     pub(crate) fn admit_returned(&mut self, now: Instant) -> Option<Admission> {
         self.admit_next(now, 2 * self.settings.in_flight, Queue::take_returned)
     }
@@ -178,18 +206,22 @@ impl Roster {
     fn admit_next(
         &mut self,
         now: Instant,
-        most: usize,
+        slots: usize,
         mut next: impl FnMut(&mut Queue) -> Option<Identity>,
     ) -> Option<Admission> {
-        while self.counts.provisioning - self.counts.silent < most {
+        while self.counts.provisioning - self.counts.silent < slots {
             let identity = next(&mut self.queue)?;
             let Some(entry) = self.hosts.get_mut(&identity) else { continue };
+
             let gone = now.saturating_duration_since(entry.history.last_seen) >= 2 * self.settings.interval;
+            // Undoing steps only involves other systems, so that cycle runs even without the server.
             if gone && !entry.must_undo() {
-                // Discovery should have seen the server again by now. It is gone, and a call would only time out.
+                // Discovery should have seen the server again by now. It is gone, and a call would only time
+                // out.
                 self.handle_vanished(&identity, now);
                 continue;
             }
+
             let cycle = self.next_cycle;
             self.next_cycle += 1;
             entry.waited = now.saturating_duration_since(entry.state.since());
@@ -201,8 +233,13 @@ impl Roster {
                 commitment: entry.commitment.clone(),
                 waited: entry.waited,
             };
-            let (since, phase) = (now, ContactPhase::Contacting);
-            let state = ServerState::Provisioning { cycle, since, phase, serves: false };
+
+            let state = ServerState::Provisioning {
+                cycle,
+                since: now,
+                phase: ContactPhase::Contacting,
+                serves: false,
+            };
             self.set(&identity, state, None);
             self.cycles.insert(cycle, identity);
             return Some(admission);
@@ -210,14 +247,15 @@ impl Roster {
         None
     }
 
-    /// Handles a server that has not answered soon, or lacks evidence: while its cycle keeps waiting, another server gets its slot.
-    /// Vanished servers therefore don't delay the others.
+    /// Handles a server that has not answered soon, or has yet to prove its host key: while its cycle keeps
+    /// waiting, another server gets its slot. Vanished servers therefore don't delay the others.
     pub(crate) fn went_silent(&mut self, cycle: u64) {
         let Some(identity) = self.cycles.get(&cycle).cloned() else { return };
         let Some(entry) = self.hosts.get(&identity) else { return };
+
         // Half of the slots for silent servers are reserved for those that have answered before.
-        let most = if entry.answered { self.settings.silent } else { self.settings.silent.div_ceil(2) };
-        if self.counts.silent < most {
+        let slots = if entry.answered { self.settings.silent } else { self.settings.silent.div_ceil(2) };
+        if self.counts.silent < slots {
             self.change(&identity, |entry| {
                 if let ServerState::Provisioning { phase, .. } = &mut entry.state {
                     *phase = ContactPhase::Silent;
@@ -246,9 +284,15 @@ impl Roster {
 
     /// Removes and returns all servers that wait for an attempt. Called when this instance loses leadership.
     pub(crate) fn forget_idle(&mut self, now: Instant) -> Vec<Identity> {
-        let idle = self.hosts.iter().filter(|(_, entry)| entry.is_idle());
+        let idle: Vec<_> = self
+            .hosts
+            .iter()
+            .filter(|(_, entry)| entry.is_idle())
+            .map(|(identity, _)| identity.clone())
+            .collect();
+
         let mut gone = Vec::new();
-        for identity in idle.map(|(identity, _)| identity.clone()).collect::<Vec<_>>() {
+        for identity in idle {
             // It stays if this instance has to undo its provider steps later.
             if self.resume_with_undo(&identity) {
                 self.set_retrying(&identity, now, self.settings.interval, now);
@@ -264,7 +308,8 @@ impl Roster {
         self.cycles.get(&cycle)
     }
 
-    /// Adds a server to the queue. Servers with an unfinished cycle and those that were told to return have priority.
+    /// Adds a server to the queue. Servers with an unfinished cycle and those that were told to return have
+    /// priority.
     fn enqueue(&mut self, identity: &Identity, now: Instant, priority: Priority) {
         let Some(entry) = self.hosts.get(identity) else { return };
         let priority = match entry.state {
@@ -276,52 +321,69 @@ impl Roster {
             _ => priority,
         };
         let position = self.queue.push(priority, identity.clone());
-        // A server known only from its startup event must answer the next discovery, which starts within a quarter of
-        // the interval.
+
+        // A server known only from its startup event must answer the next discovery, which starts within a
+        // quarter of the interval.
         let due =
             (priority == Priority::Announced).then(|| now + self.settings.interval / 2 + MAX_DISCOVERY_TIME);
         self.set(identity, ServerState::Waiting { since: now, position }, due);
     }
 
-    /// Makes room for another server. If the new server has answered, it can replace the least important one in the
-    /// queue. Returns false if the roster is full.
+    /// Makes room for another server. If the new server has answered, it can replace the least important one
+    /// in the queue. Returns false if the roster is full.
     fn make_room(&mut self, answered: bool) -> bool {
         let max_servers = self.settings.queue.saturating_mul(2).saturating_add(departures::MAX_DEPARTED);
         if self.counts.waiting < self.settings.queue && self.hosts.len() < max_servers {
             return true;
         }
-        let least = if answered { self.queue.least().cloned() } else { None };
-        if let Some(identity) = &least {
-            self.age_out(identity);
+        if !answered {
+            return false;
         }
-        least.is_some()
+
+        let Some(least_important) = self.queue.least().cloned() else { return false };
+        self.age_out(&least_important);
+        true
     }
 
-    /// Changes a server's state and updates the counters, the queue and the timer. All state changes must go through
-    /// this function.
+    /// Changes a server's state and updates the counters, the queue and the timer. All state changes must go
+    /// through this function.
     fn set(&mut self, identity: &Identity, state: ServerState, due: Option<Instant>) {
         self.uncount(identity);
         let Some(entry) = self.hosts.get_mut(identity) else { return };
-        entry.is_hidden &= !matches!(state, ServerState::Provisioning { .. } | ServerState::Left { .. });
+
+        // The instance that has tried a server last is the one that reports it.
+        if matches!(state, ServerState::Provisioning { .. } | ServerState::Left { .. }) {
+            entry.is_hidden = false;
+        }
         entry.is_asked_again = match state {
             ServerState::Waiting { position, .. } => position.is_pending() && !entry.is_hidden,
             ServerState::Provisioning { .. } => entry.is_asked_again,
             _ => false,
         };
+
         entry.state = state;
         entry.due = due;
         self.count(identity);
     }
 
-    /// Changes an entry without changing its state.
+    /// Changes an entry without changing its state, and corrects the counters that depend on its contact.
     fn change(&mut self, identity: &Identity, change: impl FnOnce(&mut RosterEntry)) {
         let Some(entry) = self.hosts.get_mut(identity) else { return };
-        let (silent, first_contacts) = entry.contact_flags();
+        if entry.is_silent() {
+            self.counts.silent -= 1;
+        }
+        if entry.is_first_contact() {
+            self.first_contacts -= 1;
+        }
+
         change(entry);
-        let (is_silent, is_first_contact) = entry.contact_flags();
-        self.counts.silent = self.counts.silent + usize::from(is_silent) - usize::from(silent);
-        self.first_contacts =
-            self.first_contacts + usize::from(is_first_contact) - usize::from(first_contacts);
+
+        if entry.is_silent() {
+            self.counts.silent += 1;
+        }
+        if entry.is_first_contact() {
+            self.first_contacts += 1;
+        }
     }
 
     /// Adds a server. The caller then sets its state.
@@ -332,9 +394,12 @@ impl Roster {
 
     fn remove(&mut self, identity: &Identity) {
         self.uncount(identity);
-        self.removed.extend(self.hosts.remove_entry(identity).map(|(identity, _)| identity));
+        if let Some((identity, _)) = self.hosts.remove_entry(identity) {
+            self.removed.push(identity);
+        }
+
         // A map does not shrink by itself.
-        if self.hosts.capacity() > 4 * self.hosts.len() + 4096 {
+        if self.hosts.capacity() > 4 * self.hosts.len() + SPARE_CAPACITY {
             self.hosts.shrink_to(2 * self.hosts.len());
         }
     }
@@ -351,17 +416,31 @@ impl Roster {
         if entry.must_undo()
             && matches!(entry.state, ServerState::Retrying { .. } | ServerState::Failed { .. })
         {
+            // `counted` tells `uncount` that `pending_undo` includes this server. A failed one is not
+            // retried, so it is also `undecided`: an operator must decide about its steps.
             entry.counted = true;
             self.counts.pending_undo += 1;
-            self.counts.undecided += usize::from(matches!(entry.state, ServerState::Failed { .. }));
+            if matches!(entry.state, ServerState::Failed { .. }) {
+                self.counts.undecided += 1;
+            }
         }
+
         let state = entry.state.name().unwrap_or(HostState::Restarting);
         *self.counts.of_mut(state) += 1;
-        *self.hidden.of_mut(state) += usize::from(entry.is_hidden);
-        *self.asked_again.of_mut(state) += usize::from(entry.is_asked_again);
-        let (silent, first_contacts) = entry.contact_flags();
-        self.counts.silent += usize::from(silent);
-        self.first_contacts += usize::from(first_contacts);
+        if entry.is_hidden {
+            *self.hidden.of_mut(state) += 1;
+        }
+        if entry.is_asked_again {
+            *self.asked_again.of_mut(state) += 1;
+        }
+
+        if entry.is_silent() {
+            self.counts.silent += 1;
+        }
+        if entry.is_first_contact() {
+            self.first_contacts += 1;
+        }
+
         if let Some(when) = entry.due {
             self.due.insert((when, identity.clone()));
         }
@@ -376,13 +455,22 @@ impl Roster {
         if let ServerState::Waiting { position, .. } = entry.state {
             self.queue.remove(position);
         }
+
         entry.uncount(&mut self.counts);
         let state = entry.state.name().unwrap_or(HostState::Restarting);
         *self.counts.of_mut(state) -= 1;
-        *self.hidden.of_mut(state) -= usize::from(entry.is_hidden);
-        *self.asked_again.of_mut(state) -= usize::from(entry.is_asked_again);
-        let (silent, first_contacts) = entry.contact_flags();
-        self.counts.silent -= usize::from(silent);
-        self.first_contacts -= usize::from(first_contacts);
+        if entry.is_hidden {
+            *self.hidden.of_mut(state) -= 1;
+        }
+        if entry.is_asked_again {
+            *self.asked_again.of_mut(state) -= 1;
+        }
+
+        if entry.is_silent() {
+            self.counts.silent -= 1;
+        }
+        if entry.is_first_contact() {
+            self.first_contacts -= 1;
+        }
     }
 }

@@ -1,4 +1,8 @@
-//! Operator commands and queries: list, retry and remove servers.
+//! Operators' commands and queries on the *roster*, the list of servers in provisioning mode: list, retry and
+//! remove servers.
+//!
+//! A *cycle* is one attempt to provision a server. The *cause* of its failure mostly names the step, and the
+//! *reason* what went wrong there.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -17,8 +21,27 @@ pub struct FailingServers<'a> {
     pub hosts: usize,
     /// When the first of them started to fail.
     pub since: Instant,
-    /// The server that was the last to start failing, and when. Further failures of the same servers don't change it.
+    /// The server that was the last to start failing, and when. Further failures of the same servers don't
+    /// change it.
     pub last: (Instant, &'a Identity),
+}
+
+impl RosterEntry {
+    /// Whether the server is held back for this cause or reason, by an attempt that ended by `before`.
+    fn fails_with(&self, cause: &str, before: Instant) -> bool {
+        match self.state {
+            ServerState::Waiting { .. } | ServerState::Provisioning { .. } => false,
+            // The site's rules have put it off, which is no failure but can be selected like one. A hidden
+            // server is listed by another instance.
+            ServerState::Retrying { deferred: true, since, .. } => {
+                cause == AttemptFailure::DEFERRED && !self.is_hidden && since <= before
+            }
+            _ => self.problem().is_some_and(|failure| {
+                let has_cause = failure.cause == cause || failure.reason().name() == cause;
+                has_cause && failure.at <= before
+            }),
+        }
+    }
 }
 
 impl Roster {
@@ -27,8 +50,9 @@ impl Roster {
         let mut groups = BTreeMap::new();
         for (identity, entry) in &self.hosts {
             let Some(AttemptFailure { cause, since, .. }) = entry.failing() else { continue };
-            let one = FailingServers { hosts: 0, since: *since, last: (*since, identity) };
-            let group = groups.entry(&**cause).or_insert(one);
+            let empty = FailingServers { hosts: 0, since: *since, last: (*since, identity) };
+            let group = groups.entry(&**cause).or_insert(empty);
+
             group.hosts += 1;
             group.since = group.since.min(*since);
             group.last = group.last.max((*since, identity));
@@ -36,24 +60,22 @@ impl Roster {
         groups
     }
 
-    /// Returns up to `most` servers that fail with this cause or reason and last failed before this time, and the number of those
-    /// that need an operator's decision one by one.
-    pub(crate) fn failing_for(&self, cause: &str, before: Instant, most: usize) -> (Vec<Identity>, usize) {
-        let fails = |entry: &&RosterEntry| {
-            if let ServerState::Retrying { deferred: true, .. } = entry.state {
-                return cause == AttemptFailure::DEFERRED
-                    && !entry.is_hidden
-                    && entry.state.since() <= before;
+    /// Returns up to `limit` servers that fail with this cause or reason and last failed before this time,
+    /// and the number of those that need an operator's decision one by one. These have left changes on other
+    /// systems, such as DNS, that were not undone.
+    pub(crate) fn failing_for(&self, cause: &str, before: Instant, limit: usize) -> (Vec<Identity>, usize) {
+        let mut hosts = Vec::new();
+        let mut undecided = 0;
+
+        for (identity, entry) in self.hosts.iter().filter(|(_, entry)| entry.fails_with(cause, before)) {
+            if entry.needs_operator() {
+                undecided += 1;
+            } else if hosts.len() < limit {
+                hosts.push(identity.clone());
             }
-            let failure = entry.problem().filter(|failure| {
-                !matches!(entry.state, ServerState::Waiting { .. } | ServerState::Provisioning { .. })
-                    && failure.at <= before
-            });
-            failure.is_some_and(|failure| failure.cause == cause || failure.reason().name() == cause)
-        };
-        let failing = self.hosts.iter().filter(|(_, entry)| fails(entry));
-        let (undecided, hosts): (Vec<_>, Vec<_>) = failing.partition(|(_, entry)| entry.needs_operator());
-        (hosts.into_iter().take(most).map(|(identity, _)| identity.clone()).collect(), undecided.len())
+        }
+
+        (hosts, undecided)
     }
 
     pub(crate) fn entries(&self) -> impl Iterator<Item = (&Identity, &RosterEntry)> {
@@ -66,32 +88,39 @@ impl Roster {
         self.queue.oldest().filter_map(since).min_by_key(|(_, since)| *since)
     }
 
-    /// Retries a server now, whatever it is waiting for and however often it has failed. Returns false if it is
-    /// unknown.
+    /// Retries a server now, whatever it is waiting for and however often it has failed. Returns false if it
+    /// is unknown.
     pub fn retry(&mut self, identity: &Identity, now: Instant) -> bool {
         let Some(entry) = self.hosts.get_mut(identity) else { return false };
         if !matches!(entry.state, ServerState::Provisioning { .. } | ServerState::Waiting { .. }) {
-            (entry.history.failures, entry.history.lost) = (0, 0);
+            entry.history.failures = 0;
+            // These are the attempts that were lost in a crash.
+            entry.history.lost = 0;
             entry.history.failing_since = None;
-            // The operator's request counts as a sighting.
+
+            // The request counts as a sign of life, or the queue might drop the server as gone.
             entry.history.last_seen = now;
             self.enqueue(identity, now, Priority::Retry);
         }
         true
     }
 
-    /// Removes a server, unless it is configured and must still be restarted. If it was in a cycle, returns the number
-    /// of the cycle, which no longer belongs to the roster.
+    /// Removes a server, unless it is configured and must still be restarted. If it was in a cycle, returns
+    /// the number of the cycle, which no longer belongs to the roster.
     pub fn forget(&mut self, identity: &Identity) -> (ForgetOutcome, Option<u64>) {
         let Some(entry) = self.hosts.get_mut(identity) else { return (ForgetOutcome::Unknown, None) };
+
         let mut ended = None;
         if let ServerState::Provisioning { cycle, .. } = entry.state {
+            // In one step, this checks that the cycle has not sent `configure`, and keeps it from doing so.
             if !entry.commitment.revoke_unless_unfinished() {
                 return (ForgetOutcome::Committed, None);
             }
             self.cycles.remove(&cycle);
             ended = Some(cycle);
         }
+
+        // Its changes on other systems are reported, and not undone.
         self.abandon_steps(identity);
         self.remove(identity);
         (ForgetOutcome::Forgotten, ended)

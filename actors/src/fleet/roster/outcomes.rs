@@ -1,4 +1,11 @@
-//! What the end of a cycle means for its server.
+//! Decides what the end of a *cycle*, one attempt to provision a server, means for that server: it has left
+//! provisioning mode, is retried, is given up, or is removed from the *roster* of waiting servers.
+//!
+//! A server is *committed* once `configure` may have reached it. Its next cycle must then continue the
+//! interrupted one instead of starting over. The entry's `commitment` says where, or that the next cycle only
+//! undoes *provider steps*, the changes on other systems such as DNS.
+//!
+//! A *discovery* asks which servers are in provisioning mode, once in every `settings.interval`.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -23,14 +30,15 @@ pub enum AfterCycle {
     },
     /// The server never answered and was removed. If it exists, the next discovery finds it again.
     Gone,
-    /// The machine was not admitted, and was removed because too many are pending.
+    /// The machine was refused its name, and was removed because too many such machines wait for an operator.
     Unlisted,
-    /// The attempt failed, or the helper deferred the server.
+    /// The attempt failed, or the site's helper, which decides what servers get, has put it off.
     Retry {
         /// Delay before the next attempt. `None` if the server is given up.
         retry_in: Option<Duration>,
     },
-    /// The server gets another cycle, and this one doesn't count as an attempt. For example, the instance was paused.
+    /// The server gets another cycle, and this one doesn't count as an attempt. For example, the instance was
+    /// paused.
     Requeued,
     /// Another instance is working on the server, so it was removed from this roster.
     Elsewhere,
@@ -39,8 +47,11 @@ pub enum AfterCycle {
 }
 
 impl Roster {
-    /// Records what the next cycle of the server needs to know. `unfinished`: it has to finish something. Must be called
-    /// before [`Self::finish`]. If a cycle's actor ends without a result, this is not called, and its commitment is kept.
+    /// Records what the next cycle of the server needs to know. `unfinished`: it has to finish something.
+    /// `decision` is what the server is to get, and is kept while another provisioner holds its lock.
+    ///
+    /// Must be called before [`Self::finish`]. If a cycle's actor ends without a result, this is not called,
+    /// and its commitment is kept.
     pub(crate) fn note_end(&mut self, cycle: u64, unfinished: bool, decision: Option<Arc<HelperReply>>) {
         if let Some(identity) = self.cycles.get(&cycle)
             && let Some(entry) = self.hosts.get_mut(identity)
@@ -52,23 +63,29 @@ impl Roster {
         }
     }
 
-    /// Handles the end of a cycle.
+    /// Handles the end of a cycle. `random`, from 0 to 1, gives the delays their jitter.
     pub fn finish(&mut self, cycle: u64, outcome: CycleOutcome, now: Instant, random: f64) -> AfterCycle {
         let Some(identity) = self.cycles.remove(&cycle) else { return AfterCycle::Unknown };
         let Some(entry) = self.hosts.get_mut(&identity) else { return AfterCycle::Unknown };
+        // If the cycle's actor still runs, it must no longer change what the next cycle does.
         entry.commitment.revoke();
-        let (began, phase, serves) = match entry.state {
-            ServerState::Provisioning { cycle: current, since, phase, serves } if current == cycle => {
-                (since, phase, serves)
-            }
-            _ => return AfterCycle::Unknown,
+
+        // `serves` says that the server was seen running during the cycle. Its `phase` is `Talking` if it has
+        // answered the cycle.
+        let ServerState::Provisioning { cycle: current, since: began, phase, serves } = entry.state else {
+            return AfterCycle::Unknown;
         };
+        if current != cycle {
+            return AfterCycle::Unknown;
+        }
+
         let committed = entry.must_continue();
         self.update_steps(&identity, &outcome, serves);
+
         let Some(entry) = self.hosts.get_mut(&identity) else { return AfterCycle::Unknown };
         match outcome {
-            // Only a startup event says that the server is serving, and such events are easy to forge. Keep the
-            // provider steps until the next discovery: if the server answers it, undo them.
+            // Only a startup event says that the server is serving, and such events are easy to forge. Keep
+            // the provider steps until the next discovery: if the server answers it, undo them.
             CycleOutcome::Failed(_) if serves && entry.has_steps_to_undo() => {
                 entry.commitment.set(Some(Resume::Undo));
                 self.depart(&identity, Departure::Told(LastCommand::Restart), began, now);
@@ -108,16 +125,19 @@ impl Roster {
             }
             CycleOutcome::Deferred { message } => {
                 entry.note_failure(AttemptFailure::new(AttemptFailure::DEFERRED, None, message, now));
+
                 let retry_in = spread(self.settings.interval, random);
                 let until = now + retry_in;
                 let state = ServerState::Retrying { since: now, until, began, deferred: true };
                 self.set(&identity, state, Some(until));
                 AfterCycle::Retry { retry_in: Some(retry_in) }
             }
+            // The machine was refused its name, and waits for an operator to accept it.
             CycleOutcome::Pending(machine) => self.hold_pending(&identity, machine, now, random),
             CycleOutcome::Busy => {
                 let error = "another provisioner holds its lock".to_owned();
                 entry.note_failure(AttemptFailure::new("busy", Some(FailureReason::Busy), error, now));
+
                 // Wait longer than the lock lasts, so that the next attempt isn't refused too.
                 let retry_in = self.settings.busy + spread(self.settings.busy / 8, random);
                 self.set_retrying(&identity, began, retry_in, now);
@@ -126,11 +146,13 @@ impl Roster {
             CycleOutcome::Failed(error) => {
                 let failure = AttemptFailure::of(&error, now);
                 let retry_in = match error.retry() {
+                    // A retry would fail in the same way.
                     RetryRule::Operator => {
                         entry.fail(failure);
                         self.give_up(&identity, now);
                         None
                     }
+                    // The cycle itself was lost, perhaps between `configure` and the restart.
                     RetryRule::CycleLost if committed => Some(self.lost_restart(&identity, began, now)),
                     RetryRule::Backoff
                         if phase != ContactPhase::Talking && self.is_probably_forged(&identity) =>
@@ -147,25 +169,28 @@ impl Roster {
         }
     }
 
-    /// A server that did not answer its cycle was probably forged if only a startup event is known of it, or if very
-    /// many servers are failing. If it does exist, the next discovery finds it again.
+    /// A server that did not answer its cycle was probably forged if only a startup event is known of it, or
+    /// if very many servers are failing. If it does exist, the next discovery finds it again.
     fn is_probably_forged(&self, identity: &Identity) -> bool {
         let is_crowded = self.counts.retrying + self.counts.failed >= self.settings.queue;
-        self.hosts.get(identity).is_some_and(|entry| {
-            (is_crowded || !entry.answered) && entry.commitment.resume().is_none() && entry.steps.is_none()
-        })
+        self.hosts
+            .get(identity)
+            .is_some_and(|entry| (is_crowded || !entry.answered) && entry.has_nothing_open())
     }
 
-    /// Puts all servers with a running cycle back into the queue. A restarted keeper calls this, because the cycles'
-    /// actors are gone. A server that may already be configured first gets time to restart; if its actor is still
-    /// running, it completes the restart. Returns the lost cycles and their servers.
+    /// Puts all servers with a running cycle back into the queue. The *keeper*, the actor that owns the
+    /// cycles, calls this when it has restarted and lost them. A server that may already be configured first
+    /// gets time to restart; if its actor is still running, it completes the restart. Returns the lost cycles
+    /// and their servers.
     pub fn recover(&mut self, now: Instant) -> Vec<(u64, Identity)> {
         self.keepers += 1;
         let lost: Vec<_> = self.cycles.drain().collect();
+
         for (_, identity) in &lost {
             let Some(entry) = self.hosts.get_mut(identity) else { continue };
             entry.commitment.revoke();
             let ServerState::Provisioning { since, .. } = entry.state else { continue };
+
             let committed = entry.must_continue();
             self.update_steps(identity, &CycleOutcome::Interrupted, false);
             if committed {
@@ -180,17 +205,19 @@ impl Roster {
         lost
     }
 
-    /// Handles the loss of the actor of a server that may be configured. It is unknown whether the server was told to
-    /// restart, so it gets time to come up before the next attempt. This avoids configuring it twice.
+    /// Handles the loss of the actor of a server that may be configured. It is unknown whether the server was
+    /// told to restart, so it gets time to come up before the next attempt. This avoids configuring it twice.
     fn lost_restart(&mut self, identity: &Identity, began: Instant, now: Instant) -> Duration {
         if let Some(entry) = self.hosts.get_mut(identity) {
             entry.fail(AttemptFailure::of(&CycleError::RestartLost, now));
         }
+
         let wait = 2 * RESTART_GRACE;
         self.set_retrying(identity, began, wait, now);
         wait
     }
 
+    /// Records a failed attempt. Returns the delay before the next one, or `None` if the server is given up.
     pub(super) fn fail(
         &mut self,
         identity: &Identity,
@@ -201,6 +228,7 @@ impl Roster {
         let now = failure.at;
         let entry = self.hosts.get_mut(identity)?;
         entry.fail(failure);
+
         let failing_for = now.duration_since(entry.history.failing_since.unwrap_or(now));
         let retry_in = self.settings.retry.delay(entry.history.failures, failing_for, random);
         if let Some(delay) = retry_in {
@@ -211,8 +239,8 @@ impl Roster {
         retry_in
     }
 
-    /// Stops retrying a server, until an operator retries it, or it sends a new startup event. Removes it when it has
-    /// not been seen for [`Self::gone_after`].
+    /// Stops retrying a server, until an operator retries it, or it sends a new startup event. Removes it
+    /// when it has not been seen for [`Self::gone_after`].
     pub(super) fn give_up(&mut self, identity: &Identity, since: Instant) {
         let Some(entry) = self.hosts.get(identity) else { return };
         let when = entry.history.last_seen + self.gone_after();
@@ -237,13 +265,17 @@ impl Roster {
 
     /// Adds what only the cycle knows to the failure that was just recorded.
     pub(crate) fn complete_failure(&mut self, identity: &Identity, progress: &CycleProgress, now: Instant) {
-        if let Some(failure) = self.hosts.get_mut(identity).and_then(|entry| entry.history.failure.as_mut())
-            && failure.at == now
-        {
-            failure.helper = progress.helper();
-            if failure.reason == Some(FailureReason::InvalidJwt) {
-                failure.reason = progress.token_refusal().or(failure.reason);
-            }
+        let Some(entry) = self.hosts.get_mut(identity) else { return };
+        let Some(failure) = &mut entry.history.failure else { return };
+        if failure.at != now {
+            // The failure is that of an earlier cycle.
+            return;
+        }
+
+        failure.helper = progress.helper();
+        // The error doesn't say whether the token was invalid or had only expired.
+        if failure.reason == Some(FailureReason::InvalidJwt) {
+            failure.reason = progress.token_refusal().or(failure.reason);
         }
     }
 }

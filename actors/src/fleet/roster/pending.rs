@@ -1,5 +1,8 @@
-//! Machines that were not admitted. Anybody with provisioning.jwt can invent any number of them, so their number is limited and they
-//! are asked last.
+//! *Pending* machines: those that are not *admitted*, which means allowed to have the name that they claim.
+//!
+//! They stay in the *roster* of waiting servers and are asked again, because the proof of their host key or
+//! an operator's invitation may come late. Anybody with provisioning.jwt, the login in every image, can
+//! invent any number of them, so their number is limited and they are asked last.
 
 use std::time::Instant;
 
@@ -12,6 +15,8 @@ use crate::journal::AttemptFailure;
 use crate::model::{CycleOutcome, FailureReason, PendingMachine};
 
 impl Roster {
+    /// Schedules the next attempt of a machine that was not admitted, or drops it if too many are pending.
+    /// `random`, from 0 to 1, adds jitter to the delay.
     pub(super) fn hold_pending(
         &mut self,
         identity: &Identity,
@@ -19,16 +24,20 @@ impl Roster {
         now: Instant,
         random: f64,
     ) -> AfterCycle {
+        // A machine keeps its place in the list while it is asked again. A known one always gets a place: its
+        // name belongs to one of our servers, so it can't be invented.
         let is_listed = self.hosts.get(identity).is_some_and(|entry| entry.is_asked_again);
         let listed = self.counts.pending + self.asked_again.waiting + self.asked_again.provisioning;
         if listed >= self.settings.max_pending && !machine.is_known && !is_listed {
             self.remove(identity);
             return AfterCycle::Unlisted;
         }
+
         let Some(entry) = self.hosts.get_mut(identity) else { return AfterCycle::Unknown };
         entry.shown_key = machine.key;
         let reason = Some(FailureReason::Pending);
         entry.note_failure(AttemptFailure::new(CycleOutcome::PENDING, reason, machine.reason, now));
+
         let since = entry.refusal().map_or(now, |refusal| refusal.since);
         // The delay grows with the time for which it has been pending.
         let retry = self.settings.retry;
@@ -37,19 +46,23 @@ impl Roster {
         AfterCycle::Retry { retry_in: Some(delay) }
     }
 
-    /// Handles a cycle whose machine may have its name.
+    /// Handles an attempt to provision (`cycle`) that has admitted its machine, which is then no longer shown
+    /// as pending.
     pub(crate) fn admitted(&mut self, cycle: u64) {
-        let entry = self.cycles.get(&cycle).and_then(|identity| self.hosts.get_mut(identity));
-        let was_pending = entry.is_some_and(|entry| std::mem::take(&mut entry.is_asked_again));
-        self.asked_again.provisioning -= usize::from(was_pending);
+        let Some(identity) = self.cycles.get(&cycle) else { return };
+        let Some(entry) = self.hosts.get_mut(identity) else { return };
+
+        if entry.is_asked_again {
+            entry.is_asked_again = false;
+            self.asked_again.provisioning -= 1;
+        }
     }
 
+    /// `since` is when the machine became pending, and `until` when it is asked again.
     pub(super) fn set_pending(&mut self, identity: &Identity, since: Instant, until: Instant, now: Instant) {
-        self.set(
-            identity,
-            ServerState::Pending { since, until },
-            Some(until.min(now + self.settings.interval)),
-        );
+        // Check at least once per discovery interval whether the machine has disappeared.
+        let due = until.min(now + self.settings.interval);
+        self.set(identity, ServerState::Pending { since, until }, Some(due));
     }
 
     /// Handles the timeout of a pending machine that is still there.

@@ -1,5 +1,10 @@
-//! Handles provider steps in the roster. A server stays in the roster until its steps are finished or undone, and
-//! starts no new cycle before they are undone.
+//! Handles provider steps in the *roster*, the list of servers in provisioning mode. A server stays there
+//! until its steps are finished or undone, and is not provisioned afresh before they are undone.
+//!
+//! A *provider step* changes something outside of the server, such as a DNS record. The server's *ledger*
+//! lists these steps; those that are *left* would have to be undone if provisioning fails. A *cycle* is one
+//! attempt to provision the server. The entry's `commitment` tells the next cycle whether to start over, to
+//! continue after a `configure` that may have arrived, or only to undo.
 
 use std::time::Instant;
 
@@ -30,12 +35,13 @@ impl RosterEntry {
         self.commitment.resume() == Some(Resume::Undo)
     }
 
-    /// An operator must decide how to continue.
+    /// Steps remain to be undone and retries have ended, so an operator must decide how to continue.
     pub(super) fn needs_operator(&self) -> bool {
         self.must_undo() && matches!(self.state, ServerState::Failed { .. })
     }
 
-    /// A row of the journal that may concern the server can't be read, so nothing but an operator's request starts its undo.
+    /// A row of the journal that may concern the server can't be read, so nothing but an operator's request
+    /// starts its undo.
     pub(super) fn is_in_doubt(&self) -> bool {
         self.needs_operator() && self.last_failure().is_some_and(|failure| failure.cause == UNREADABLE_CAUSE)
     }
@@ -45,27 +51,35 @@ impl RosterEntry {
         self.steps.as_ref().is_some_and(|log| log.look(|ledger| !ledger.left().is_empty()))
     }
 
-    /// Restores the provider steps of an earlier run of this instance. They are continued, kept until the server is
-    /// seen after its restart, or undone. Returns false if they are finished.
+    /// Restores the provider steps of an earlier run of this instance. They are continued, kept until the
+    /// server is seen after its restart, or undone. Returns false if they are finished.
     pub(super) fn restore_steps(&mut self, ledger: Ledger, state: &SavedState) -> bool {
         let undoing = ledger.undo_reason().is_some();
-        let is_left = !ledger.left().is_empty();
-        if matches!(state, SavedState::Serving { .. }) || !(is_left || self.must_continue()) {
+        let is_unfinished = !ledger.left().is_empty() || self.must_continue();
+        if matches!(state, SavedState::Serving { .. }) || !is_unfinished {
             return false;
         }
+
         self.steps = Some(StepLog::of(ledger));
         let restarts = matches!(state, SavedState::Restarting { command: LastCommand::Restart, .. });
+        // Steps only stand if the server may still come up. An undo that has begun is always completed.
         if undoing || !(restarts || self.must_continue()) {
             self.commitment.set(Some(Resume::Undo));
         }
         true
     }
 
-    /// Removes the server from the counters of servers with steps to undo.
+    /// Removes the server from the counters of servers with steps to undo, if it is `counted` there.
+    /// `undecided` are those among them that wait for an operator.
     pub(super) fn uncount(&mut self, counts: &mut Counts) {
-        if std::mem::take(&mut self.counted) {
-            counts.pending_undo -= 1;
-            counts.undecided -= usize::from(matches!(self.state, ServerState::Failed { .. }));
+        if !self.counted {
+            return;
+        }
+
+        self.counted = false;
+        counts.pending_undo -= 1;
+        if matches!(self.state, ServerState::Failed { .. }) {
+            counts.undecided -= 1;
         }
     }
 
@@ -94,38 +108,43 @@ impl Roster {
         std::mem::take(&mut self.abandoned_steps)
     }
 
-    /// Marks provider steps with an unknown outcome as checked, because an operator has retried the server. Returns
-    /// false if there are none.
+    /// Marks provider steps with an unknown outcome as checked, because an operator has retried the server.
+    /// Such steps then count as not executed, and such undo calls are sent again. Returns false if there are
+    /// none.
     pub(crate) fn decide_steps(&self, identity: &Identity) -> bool {
         let Some(RosterEntry { state: ServerState::Failed { .. }, steps: Some(log), .. }) =
             self.get(identity)
         else {
             return false;
         };
-        let asks = log.look(|ledger| ledger.left().iter().any(UnresolvedStep::asks_operator));
-        if asks {
+
+        let needs_decision = log.look(|ledger| ledger.left().iter().any(UnresolvedStep::asks_operator));
+        if needs_decision {
             log.decide();
         }
-        asks
+        needs_decision
     }
 
-    /// Decides what happens to the provider steps at the end of a cycle. Must be called before the server's state
-    /// changes.
+    /// Decides what happens to the provider steps at the end of a cycle. Must be called before the server's
+    /// state changes. `serves`: it has been seen running since the cycle began.
     pub(super) fn update_steps(&mut self, identity: &Identity, outcome: &CycleOutcome, serves: bool) {
         let Some(entry) = self.hosts.get_mut(identity) else { return };
         let Some(log) = &entry.steps else { return };
-        let (is_left, undoing) =
+        let (has_steps_left, undoing) =
             log.look(|ledger| (!ledger.left().is_empty(), ledger.undo_reason().is_some()));
-        let provisioned = *outcome == CycleOutcome::Provisioned;
-        let keeps = match outcome {
+
+        let keeps_log = match outcome {
             // Until it is seen after its restart, it may return in provisioning mode.
-            CycleOutcome::Provisioned => is_left && !serves,
+            CycleOutcome::Provisioned => has_steps_left && !serves,
+            // The next cycle needs the log for the steps after `configure`.
             _ if entry.must_continue() && !undoing => true,
-            _ => is_left,
+            _ => has_steps_left,
         };
-        if !keeps {
+        if !keeps_log {
             return self.finish_steps(identity);
         }
+
+        let provisioned = *outcome == CycleOutcome::Provisioned;
         if !provisioned && (undoing || !entry.must_continue()) {
             entry.commitment.set(Some(Resume::Undo));
         }
@@ -133,22 +152,25 @@ impl Roster {
 
     /// Removes the step log of a server, because its steps are finished or undone.
     pub(super) fn finish_steps(&mut self, identity: &Identity) {
-        if let Some(entry) = self.hosts.get_mut(identity)
-            && entry.steps.take().is_some()
-        {
-            entry.uncount(&mut self.counts);
-            if entry.must_undo() {
-                entry.commitment.set(None);
-            }
-            self.finished_steps.push(identity.clone());
+        let Some(entry) = self.hosts.get_mut(identity) else { return };
+        if entry.steps.is_none() {
+            return;
         }
+
+        entry.steps = None;
+        entry.uncount(&mut self.counts);
+        if entry.must_undo() {
+            entry.commitment.set(None);
+        }
+        self.finished_steps.push(identity.clone());
     }
 
     /// Removes the step log of a server without undoing its steps, and reports them.
     pub(super) fn abandon_steps(&mut self, identity: &Identity) {
         let Some(log) = self.hosts.get(identity).and_then(|entry| entry.steps.as_ref()) else { return };
-        // Stops a cycle that is still running from executing further steps.
+        // Only the cycle that owns the log can execute steps, and no cycle has the number 0.
         log.give_to(0);
+
         let left = log.look(Ledger::left);
         if !left.is_empty() {
             self.abandoned_steps.push(AbandonedSteps { host: identity.clone(), left });
@@ -163,6 +185,7 @@ impl Roster {
             self.finish_steps(identity);
             return false;
         }
+
         entry.commitment.set(Some(Resume::Undo));
         true
     }
@@ -182,8 +205,14 @@ impl Roster {
             self.finished_steps.push(host);
             return;
         }
-        let (steps, commitment) = (Some(StepLog::of(ledger)), Commitment::new(Some(Resume::Undo)));
-        let entry = RosterEntry { steps, commitment, answered: true, ..RosterEntry::new(now) };
+
+        let entry = RosterEntry {
+            steps: Some(StepLog::of(ledger)),
+            commitment: Commitment::new(Some(Resume::Undo)),
+            // Otherwise it would count as known only from a startup event, which anyone could have sent.
+            answered: true,
+            ..RosterEntry::new(now)
+        };
         self.insert(&host, entry);
         self.enqueue(&host, now, Priority::Unfinished);
     }

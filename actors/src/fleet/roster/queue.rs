@@ -1,4 +1,6 @@
 //! The order in which waiting servers are provisioned.
+//!
+//! A server becomes known by answering a *discovery*, our regular broadcast, or by its own startup event.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Instant;
@@ -13,7 +15,7 @@ const RETRY_EVERY: u32 = 5;
 /// Why a server is waiting. Ordered by priority.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Priority {
-    /// An earlier cycle was interrupted between two steps.
+    /// An earlier *cycle*, an attempt to provision it, was interrupted between two steps.
     Unfinished,
     /// The server was called back into provisioning mode or has updated itself.
     Returned,
@@ -23,10 +25,11 @@ pub enum Priority {
     Retry,
     /// Only a startup event is known of the server.
     Announced,
-    /// The machine was not admitted, and nothing is known to have changed.
+    /// The machine was refused the name that it claims, and nothing is known to have changed.
     Pending,
 }
 
+/// A server's place in the queue: its priority, then a number that grows with each arrival.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct QueuePosition(Priority, u64);
 
@@ -34,9 +37,7 @@ impl QueuePosition {
     pub(super) const fn is_pending(self) -> bool {
         matches!(self.0, Priority::Pending)
     }
-}
 
-impl QueuePosition {
     pub const fn priority(self) -> Priority {
         self.0
     }
@@ -44,10 +45,10 @@ impl QueuePosition {
 
 /// The queue of waiting servers.
 ///
-/// Anyone with a provisioning token can forge startup events and discovery replies for any number of servers. Servers
-/// that answered discovery therefore go before those that only sent a startup event. In addition, two of every five
-/// turns go to the servers that were first to answer the latest discovery: a real server answers at once, before most
-/// of a flood arrives.
+/// Anyone with a provisioning token can forge startup events and discovery replies for any number of servers.
+/// Servers that answered discovery therefore go before those that only sent a startup event. In addition, two
+/// of every five turns go to the servers that were first to answer the latest discovery: a real server
+/// answers at once, before most of a flood arrives.
 #[derive(Debug, Default)]
 pub struct Queue {
     waiting: BTreeMap<QueuePosition, Identity>,
@@ -71,6 +72,7 @@ impl Queue {
     pub fn push(&mut self, priority: Priority, identity: Identity) -> QueuePosition {
         let position = QueuePosition(priority, self.next);
         self.next += 1;
+
         self.waiting.insert(position, identity);
         if priority == Priority::Answered {
             self.discovery.answers.push_back(position);
@@ -85,10 +87,16 @@ impl Queue {
 
     /// Records a reply to discovery. `position` is the server's position, if it is already waiting.
     pub(crate) fn note_answer(&mut self, position: Option<QueuePosition>, now: Instant) {
-        if self.discovery.began.is_none_or(|began| now.saturating_duration_since(began) >= MAX_DISCOVERY_TIME)
-        {
+        // Replies don't tell the queue to which discovery they belong. One that is too late for the last
+        // discovery begins the next.
+        let is_new_discovery = self
+            .discovery
+            .began
+            .is_none_or(|began| now.saturating_duration_since(began) >= MAX_DISCOVERY_TIME);
+        if is_new_discovery {
             self.discovery = LatestDiscovery { began: Some(now), first: self.next, answers: VecDeque::new() };
         }
+
         self.discovery.answers.extend(position);
     }
 
@@ -106,30 +114,33 @@ impl Queue {
         self.waiting.remove(&self.first(Priority::Returned)?)
     }
 
-    /// Removes and returns the next server that isn't urgent. Servers known only from a startup event are skipped unless
-    /// `announced` is true.
+    /// Removes and returns the next server that isn't urgent. Servers known only from a startup event are
+    /// skipped unless `announced` is true. While many servers are silent, the caller uses that to keep slots
+    /// free for those that have answered.
     pub fn take(&mut self, announced: bool) -> Option<Identity> {
         self.turn = (self.turn + 1) % RETRY_EVERY;
-        let position = match self.turn {
+        let preferred = match self.turn {
             0 => self.first(Priority::Retry),
             turn if turn % 2 == 1 => self.first_answer(),
             _ => None,
         };
-        let position = position
+
+        let position = preferred
             .or_else(|| self.first(Priority::Answered))
             .or_else(|| self.first(Priority::Retry))
-            .or_else(|| self.first(Priority::Announced).filter(|_| announced))
+            .or_else(|| if announced { self.first(Priority::Announced) } else { None })
             .or_else(|| self.first(Priority::Pending))?;
         self.waiting.remove(&position)
     }
 
-    /// The server to remove when another one that has answered needs its place: a pending one, the last one known only from a startup
-    /// event, otherwise the last one that answered only earlier discoveries.
+    /// The server to remove when another one that has answered needs its place: a pending one, the last one
+    /// known only from a startup event, otherwise the last one that answered only earlier discoveries.
     pub fn least(&self) -> Option<&Identity> {
         let last = |priority, below| {
             let positions = QueuePosition(priority, 0)..QueuePosition(priority, below);
             self.waiting.range(positions).next_back().map(|(_, identity)| identity)
         };
+
         last(Priority::Pending, u64::MAX)
             .or_else(|| last(Priority::Announced, u64::MAX))
             .or_else(|| last(Priority::Answered, self.discovery.first))
@@ -154,9 +165,14 @@ impl Queue {
             .map(|(position, _)| *position)
     }
 
+    /// Takes the earliest answer to the latest discovery whose server is still waiting.
     fn first_answer(&mut self) -> Option<QueuePosition> {
-        let Self { waiting, discovery, .. } = self;
-        std::iter::from_fn(|| discovery.answers.pop_front()).find(|position| waiting.contains_key(position))
+        while let Some(position) = self.discovery.answers.pop_front() {
+            if self.waiting.contains_key(&position) {
+                return Some(position);
+            }
+        }
+        None
     }
 }
 

@@ -1,4 +1,8 @@
-//! Saves the roster to the journal and restores it.
+//! Saves the *roster*, the list of servers in provisioning mode, to the journal on disk and restores it.
+//!
+//! This lets a new process continue retry delays and interrupted *cycles* (attempts to provision a server).
+//! An entry's `commitment` says what such a cycle has left to do. The roster uses monotonic instants, which
+//! mean nothing to another process, so [`Clocks`] converts them to and from wall-clock milliseconds.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +14,8 @@ use crate::host::{Commitment, Material, Resume};
 use crate::journal::{Clocks, LastCommand, RestoredServer, SavedServer, SavedState, Unfinished};
 use crate::model::Step;
 
-/// Minimum delay before a restored server is retried, so that discovery can first check whether it still exists.
+/// Minimum delay before a restored server is retried, so that discovery can first check whether it still
+/// exists.
 const MIN_RESTORED_DELAY: Duration = Duration::from_secs(10);
 
 impl Roster {
@@ -18,13 +23,17 @@ impl Roster {
     pub fn saved(&self, identity: &Identity, clocks: Clocks) -> Option<SavedServer> {
         let entry = self.hosts.get(identity)?;
         let wall = |then: Instant| clocks.wall(then);
+
         let state = match entry.state {
             ServerState::Waiting { .. } | ServerState::Provisioning { .. } => SavedState::Waiting,
             ServerState::Left { how, since, began } => {
-                let (since_ms, began_ms) = (wall(since), wall(began));
+                let since_ms = wall(since);
+                let began_ms = wall(began);
                 match how {
                     Departure::Told(command) => SavedState::Restarting { command, since_ms, began_ms },
+                    // It has replied that it is no longer in provisioning mode.
                     Departure::Reported => SavedState::Serving { since_ms, by_event: false },
+                    // It has disappeared after a cycle that may have configured it.
                     Departure::Vanished => {
                         SavedState::Unconfirmed { command: LastCommand::Restart, since_ms, began_ms }
                     }
@@ -36,7 +45,8 @@ impl Roster {
                 began_ms: wall(began),
                 deferred,
             },
-            // The cause of its last attempt tells the two apart.
+            // A pending machine, which was refused its name, is saved like one that the site's rules have
+            // deferred. The cause of its last attempt tells them apart.
             ServerState::Pending { since, until } => SavedState::Retrying {
                 since_ms: wall(since),
                 until_ms: wall(until),
@@ -45,11 +55,14 @@ impl Roster {
             },
             ServerState::Failed { since } => SavedState::Failed { since_ms: wall(since) },
         };
+
+        // A server that only waits has nothing worth saving: the next discovery broadcast finds it again.
         let is_new =
             entry.history.failures == 0 && entry.history.lost == 0 && entry.commitment.resume().is_none();
         if matches!(entry.state, ServerState::Waiting { .. }) && is_new {
             return None;
         }
+
         Some(SavedServer {
             state,
             history: entry.history.clone().map_times(wall),
@@ -57,7 +70,7 @@ impl Roster {
                 Some(Resume::Configure(_)) => Some(Unfinished::Configure),
                 Some(Resume::Restart { sent: false }) => Some(Unfinished::Restart),
                 Some(Resume::Restart { sent: true }) => Some(Unfinished::Restarted),
-                // For an undo, the step records already contain this information.
+                // Steps on other systems, such as DNS, have their own ledger, which shows what is to undo.
                 Some(Resume::Undo) | None => None,
             },
         })
@@ -69,27 +82,36 @@ impl Roster {
         let mut entry = RosterEntry {
             history: server.history.map_times(|wall_ms| clocks.past(wall_ms)),
             commitment: Commitment::new(match server.unfinished {
-                // Without the saved data, the cycle starts over.
+                // `material` is the saved input of `configure`. Without it, the cycle starts over.
                 Some(Unfinished::Configure) => material.map(|json| Resume::Configure(Material::new(json))),
                 Some(Unfinished::Restart) => Some(Resume::Restart { sent: false }),
                 Some(Unfinished::Restarted) => Some(Resume::Restart { sent: true }),
                 None => None,
             }),
+            // It is not treated like a name that is only known from a startup event, which anyone can send.
             answered: true,
             ..RosterEntry::new(clocks.now)
         };
-        if steps.is_some_and(|ledger| !entry.restore_steps(ledger, &server.state)) {
-            self.finished_steps.push(host.clone());
+
+        // The ledger lists what cycles have changed on other systems, such as DNS, and may have to undo.
+        if let Some(ledger) = steps {
+            let has_open_steps = entry.restore_steps(ledger, &server.state);
+            if !has_open_steps {
+                self.finished_steps.push(host.clone());
+            }
         }
+
         let unfinished = entry.commitment.resume().is_some();
         self.insert(&host, entry);
+
         if let Some(interrupted) = interrupted {
             return self.restore_interrupted(&host, interrupted.last_change, unfinished, clocks);
         }
         self.restore_state(&host, server.state, unfinished, clocks);
     }
 
-    /// Restores a server whose cycle was interrupted by the end of the instance.
+    /// Restores a server whose cycle was interrupted by the end of the instance. `last_change` is the name
+    /// and time of that cycle's last request to change the server.
     fn restore_interrupted(
         &mut self,
         host: &Identity,
@@ -97,17 +119,23 @@ impl Roster {
         unfinished: bool,
         clocks: Clocks,
     ) {
-        // The server was there when the instance ended, so it is worth an attempt.
+        // The server was there when the instance ended, so it is worth an attempt. The queue would drop it if
+        // it had not been seen for long.
         if let Some(entry) = self.hosts.get_mut(host)
             && (unfinished || clocks.now.duration_since(entry.history.last_seen) < self.settings.interval)
         {
             entry.history.last_seen = clocks.now;
         }
-        let command = last_change.and_then(|(step, at_ms)| {
-            let commands = [(Step::Update, LastCommand::Update), (Step::Shutdown, LastCommand::ShutDown)];
-            let (_, command) = commands.into_iter().find(|(known, _)| step == known.name())?;
-            Some((command, clocks.past(at_ms)))
-        });
+
+        let command = match last_change {
+            Some((step, at_ms)) if step == Step::Update.name() => {
+                Some((LastCommand::Update, clocks.past(at_ms)))
+            }
+            Some((step, at_ms)) if step == Step::Shutdown.name() => {
+                Some((LastCommand::ShutDown, clocks.past(at_ms)))
+            }
+            _ => None,
+        };
         match command {
             // It is unknown whether the request arrived. If it did not, discovery finds the server again.
             Some((command, since)) if clocks.now.duration_since(since) < UPDATE_GRACE.max(RESTART_GRACE) => {
@@ -120,6 +148,7 @@ impl Roster {
     fn restore_state(&mut self, host: &Identity, state: SavedState, unfinished: bool, clocks: Clocks) {
         let past = |wall_ms| clocks.past(wall_ms);
         match state {
+            // `saved` writes a vanished server as `Unconfirmed`. The work that is left identifies it.
             SavedState::Unconfirmed { since_ms, began_ms, .. } if unfinished => {
                 self.set_left(host, Departure::Vanished, past(began_ms), past(since_ms));
             }
@@ -128,25 +157,31 @@ impl Roster {
                 self.set_left(host, Departure::Told(command), past(began_ms), past(since_ms));
             }
             SavedState::Serving { since_ms, by_event } => {
+                // Only earlier releases set `by_event`, for a server that announced itself after our restart.
                 let how = if by_event { Departure::Told(LastCommand::Restart) } else { Departure::Reported };
                 self.set_left(host, how, past(since_ms), past(since_ms));
             }
             SavedState::Retrying { since_ms, until_ms, began_ms, deferred } => {
                 let until = clocks.now + clocks.until(until_ms).max(MIN_RESTORED_DELAY);
-                let (since, began) = (past(since_ms), past(began_ms));
+                let since = past(since_ms);
+                let began = past(began_ms);
+
                 if self.hosts.get(host).is_some_and(|entry| entry.refusal().is_some()) {
-                    // Its key is not stored, so it is asked again soon.
+                    // It is pending. The host key that an operator needs to accept it is not stored, so it is
+                    // asked again soon.
                     let until = clocks.now + MIN_RESTORED_DELAY;
                     return self.set_pending(host, since, until, clocks.now);
                 }
                 self.set(host, ServerState::Retrying { since, until, began, deferred }, Some(until));
             }
             SavedState::Failed { since_ms } => {
-                // No discovery ran while the instance was down, so count from now.
+                // A failed server is dropped when it has not been seen for `gone_after`. No discovery ran
+                // while the instance was down, so count from now.
                 let due = clocks.now + self.gone_after();
                 self.set(host, ServerState::Failed { since: past(since_ms) }, Some(due));
             }
             SavedState::Waiting => {
+                // As in `restore_interrupted`, the queue must not drop a server with work to finish.
                 if unfinished && let Some(entry) = self.hosts.get_mut(host) {
                     entry.history.last_seen = clocks.now;
                 }

@@ -1,4 +1,8 @@
-//! The settings of the roster.
+//! The settings of the *roster*, which queues the servers in provisioning mode and schedules their *cycles*
+//! (attempts to provision them). A *discovery* is the broadcast that finds these servers.
+//!
+//! `section!` defines a struct together with its configuration keys; fields after `and` are not keys. `(+)`
+//! marks a key that the Choria Provisioner doesn't have.
 
 use std::time::Duration;
 

@@ -1,8 +1,9 @@
-//! Handles sightings of servers.
+//! Handles *sightings* of servers in provisioning mode: replies to discovery (our regular broadcast), and
+//! startup events. The *roster* lists these servers, and queues them for a *cycle*, an attempt to provision.
 //!
-//! Startup events are only hints, because anyone with a provisioning token can publish them in the name of any server.
-//! An event can add a new server to the queue, but can't do any harm otherwise. For example, a server only counts as
-//! back in provisioning mode when it answers discovery.
+//! Startup events are only hints, because anyone with a provisioning token can publish them in the name of
+//! any server. An event can add a new server to the queue, but can't do any harm otherwise. For example, a
+//! server only counts as back in provisioning mode when it answers discovery.
 
 use std::time::{Duration, Instant};
 
@@ -49,7 +50,8 @@ pub enum SightingOutcome {
 }
 
 impl Roster {
-    /// Handles a sighting of a server in provisioning mode.
+    /// Handles a sighting of a server in provisioning mode. `standing` says whether it has served since it
+    /// last left that mode, and `random` is the jitter for a retry.
     pub fn notice(
         &mut self,
         identity: &Identity,
@@ -61,7 +63,10 @@ impl Roster {
         if self.is_stale(sighting) {
             return SightingOutcome::Replayed;
         }
+
         let answered = sighting == Sighting::Answered;
+        // The queue remembers who has answered the latest discovery, because those servers are known to be
+        // there.
         if answered {
             let position = self.hosts.get(identity).and_then(|entry| match entry.state {
                 ServerState::Waiting { position, .. } => Some(position),
@@ -69,30 +74,28 @@ impl Roster {
             });
             self.queue.note_answer(position, now);
         }
-        let priority = if answered { Priority::Answered } else { Priority::Announced };
-        let Some(entry) = self.hosts.get(identity) else {
-            if !self.make_room(answered) {
-                return SightingOutcome::QueueFull;
-            }
-            let mut entry = RosterEntry::new(now);
-            entry.note_sighting(sighting);
-            self.insert(identity, entry);
-            self.enqueue(identity, now, priority);
-            return SightingOutcome::Queued;
-        };
+
+        let Some(entry) = self.hosts.get(identity) else { return self.notice_new(identity, sighting, now) };
+
         if let Sighting::Started { event, stamp, .. } = sighting
             && entry.has_seen(event, stamp)
         {
             return SightingOutcome::Replayed;
         }
-        let (state, unseen_for) = (entry.state, now.saturating_duration_since(entry.history.last_seen));
+
+        let state = entry.state;
+        let unseen_for = now.saturating_duration_since(entry.history.last_seen);
         self.change(identity, |entry| {
             entry.history.last_seen = now;
             entry.note_sighting(sighting);
         });
+
         let outcome = match state {
             _ if !answered => self.notice_start(identity, now),
+            // It was thought to have left provisioning mode. `reappeared` decides whether this is a failed
+            // restart.
             ServerState::Left { .. } => self.reappeared(identity, standing, unseen_for, now, random),
+            // It was only known from an event, which may be forged. Its answer earns it a higher priority.
             ServerState::Waiting { since, position } if position.priority() == Priority::Announced => {
                 self.enqueue(identity, since, Priority::Answered);
                 None
@@ -102,30 +105,53 @@ impl Roster {
         outcome.unwrap_or(SightingOutcome::Known)
     }
 
+    /// Queues a server that is not in the roster yet, if there is room.
+    fn notice_new(&mut self, identity: &Identity, sighting: Sighting, now: Instant) -> SightingOutcome {
+        let answered = sighting == Sighting::Answered;
+        if !self.make_room(answered) {
+            return SightingOutcome::QueueFull;
+        }
+
+        let mut entry = RosterEntry::new(now);
+        entry.note_sighting(sighting);
+        self.insert(identity, entry);
+
+        let priority = if answered { Priority::Answered } else { Priority::Announced };
+        self.enqueue(identity, now, priority);
+        SightingOutcome::Queued
+    }
+
     /// Handles a startup event of a known server.
     fn notice_start(&mut self, identity: &Identity, now: Instant) -> Option<SightingOutcome> {
         let entry = self.hosts.get_mut(identity)?;
         let state_for = now.saturating_duration_since(entry.state.since());
-        let again = match entry.state {
+
+        let should_requeue = match entry.state {
             ServerState::Waiting { .. } | ServerState::Provisioning { .. } => return None,
+            // After an update, a shutdown or an order to return, a start in provisioning mode is expected.
             ServerState::Left { how: Departure::Told(command), .. } if command != LastCommand::Restart => {
                 true
             }
+            // It should be serving. Its return may count as a failure, so discovery has to confirm it.
             ServerState::Left { .. } => {
                 entry.announced_return.get_or_insert(now);
                 false
             }
+            // A restart may have cured it, but forged events must not cause retries without any delay.
             ServerState::Retrying { .. } => state_for >= self.settings.retry.first,
-            // An operator may have restarted it with an invitation.
+            // It was refused its name. An operator may have restarted it with an invitation, which admits it.
             ServerState::Pending { .. } => {
                 self.enqueue(identity, now, Priority::Pending);
                 return Some(SightingOutcome::Queued);
             }
+            // It was given up, so an event only counts after the longest retry delay. It is in doubt if its
+            // stored data can't be read; only an operator retries it then.
             ServerState::Failed { .. } => state_for >= self.settings.retry.cap && !entry.is_in_doubt(),
         };
-        if !again {
+        if !should_requeue {
             return None;
         }
+
         // The server has started again in provisioning mode, so what an earlier cycle sent has no effect.
         entry.drop_resume();
         self.enqueue(identity, now, Priority::Retry);

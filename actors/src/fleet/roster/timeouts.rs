@@ -1,4 +1,5 @@
-//! The timeouts of servers in the roster, and the delay before a failed server is retried.
+//! The timeouts of servers in the *roster*, the list of those in provisioning mode, and the delay before a
+//! failed server is retried.
 
 use std::time::{Duration, Instant};
 
@@ -12,13 +13,16 @@ use super::{Departure, RetryPolicy, Roster, ServerState, UNFINISHED_GRACE};
 const JITTER: f64 = 0.25;
 
 impl Roster {
-    /// Handles expired timeouts, up to `most` per call, so that the actor can process other messages in between.
+    /// Handles up to `limit` expired timeouts, so that the actor can process other messages in between.
     /// [`Self::take_events`] returns the results.
-    pub(crate) fn handle_timeouts(&mut self, now: Instant, most: usize) {
-        for _ in 0..most {
-            let Some((_, identity)) = self.due.first().filter(|(when, _)| *when <= now).cloned() else {
+    pub(crate) fn handle_timeouts(&mut self, now: Instant, limit: usize) {
+        for _ in 0..limit {
+            let Some((when, identity)) = self.due.first() else { break };
+            if *when > now {
                 break;
-            };
+            }
+
+            let identity = identity.clone();
             self.handle_timeout(&identity, now);
         }
     }
@@ -26,17 +30,23 @@ impl Roster {
     /// Handles the timeout of one server: changes its state, schedules the next timeout, or removes it.
     fn handle_timeout(&mut self, identity: &Identity, now: Instant) {
         let Some(entry) = self.hosts.get(identity) else { return };
+        // A waiting server answers the discovery that is broadcast once per interval. It may miss one.
         let is_there = now.saturating_duration_since(entry.history.last_seen) < 2 * self.settings.interval;
+
         match entry.state {
             ServerState::Retrying { .. } if is_there => self.enqueue(identity, now, Priority::Retry),
+            // It was refused the name that it claims. That may change, so it is asked again.
             ServerState::Pending { since, until } if is_there => {
                 self.ask_pending_again(identity, since, until, now);
             }
+            // It has left provisioning mode, and has not come back.
             ServerState::Left { how, since, .. } => self.stays_away(identity, how, since, now),
+            // It is no longer retried, but stays listed for as long as it is seen.
             ServerState::Failed { .. } => {
                 let when = entry.history.last_seen + self.gone_after();
                 if entry.must_undo() {
-                    // Wait for the operator's decision.
+                    // Its changes on other systems, such as DNS, were not undone. So it stays until an
+                    // operator decides.
                     self.schedule(identity, now + 2 * self.settings.interval);
                 } else if when > now {
                     self.schedule(identity, when);
@@ -48,6 +58,7 @@ impl Roster {
             ServerState::Waiting { .. } | ServerState::Retrying { .. } | ServerState::Pending { .. } => {
                 self.handle_vanished(identity, now);
             }
+            // The roster sets no timeout while an attempt is running.
             ServerState::Provisioning { .. } => {}
         }
     }
@@ -59,23 +70,27 @@ impl Roster {
         }
     }
 
-    /// Handles a server that has disappeared. It is kept for a while if an earlier cycle may have configured it.
+    /// Handles a server that has disappeared. If an earlier attempt may have configured it, it is kept for a
+    /// while, so that it is not configured afresh when it becomes reachable. Otherwise it is removed, once
+    /// its changes on other systems are undone.
     pub(super) fn handle_vanished(&mut self, identity: &Identity, now: Instant) {
         let Some(entry) = self.hosts.get(identity) else { return };
         if !entry.must_continue() || entry.history.last_seen + UNFINISHED_GRACE <= now {
             return self.undo_or_age_out(identity, now);
         }
+
         self.set_left(identity, Departure::Vanished, entry.state.since(), now);
     }
 }
 
 impl RetryPolicy {
-    /// The delay after failure number `failures` in a row (starting at 1), `failing_for` after the first one. `None`
-    /// means that the server is given up. `random` is a random number in 0..1 for the jitter.
+    /// The delay after failure number `failures` in a row (starting at 1), `failing_for` after the first one.
+    /// `None` means that the server is given up. `random` is a random number in 0..1 for the jitter.
     pub fn delay(&self, failures: u32, failing_for: Duration, random: f64) -> Option<Duration> {
         if self.give_up_after.is_some_and(|limit| failing_for >= limit) {
             return None;
         }
+
         let base = Backoff { first: self.first, cap: self.cap }.delay(failures.saturating_sub(1));
         Some(spread(base, random).min(self.cap))
     }

@@ -109,3 +109,20 @@ fn an_updating_host_is_taken_as_soon_as_it_starts_again() {
     assert_eq!(b.answered("a", 1), SightingOutcome::Known);
     assert_eq!(b.started("a", 9, 3, 3), SightingOutcome::Queued);
 }
+
+#[test]
+fn return_ends_first_contact() {
+    let mut b = ClockedRoster::new(RosterSettings { silent: 2, ..settings() });
+    b.started("returned", 1, 0, 0);
+    let (_, cycle) = b.admit(0).unwrap();
+    b.roster.returned(&id("returned"), b.start);
+    b.finish(cycle, CycleOutcome::Provisioned, 1);
+
+    // With a silent server, there is one slot for first contacts.
+    b.answered("silent", 1);
+    let (_, cycle) = b.admit(1).unwrap();
+    b.roster.went_silent(cycle);
+
+    b.started("new", 2, 2, 2);
+    assert_eq!(b.admit(2).unwrap().0, "new");
+}

@@ -14,7 +14,8 @@ use crate::model::{CallFailure, CycleError, RetryRule, Step};
 
 pub(super) const MINUTE: Duration = Duration::from_mins(1);
 
-struct Bench {
+/// A roster whose times are given in seconds from `start`.
+struct ClockedRoster {
     roster: Roster,
     start: Instant,
     /// When the record of the server with a name says that it was confirmed, in seconds.
@@ -47,7 +48,7 @@ pub(super) fn failed() -> CycleOutcome {
     CycleOutcome::Failed(CycleError::Helper { reason: "it failed".into(), retry: RetryRule::Backoff })
 }
 
-impl Bench {
+impl ClockedRoster {
     fn new(settings: RosterSettings) -> Self {
         Self { roster: Roster::new(settings), start: Instant::now(), confirmed: HashMap::new() }
     }
@@ -105,8 +106,8 @@ impl Bench {
     }
 }
 
-fn bench() -> Bench {
-    Bench::new(settings())
+fn bench() -> ClockedRoster {
+    ClockedRoster::new(settings())
 }
 
 #[test]
@@ -135,7 +136,7 @@ fn no_more_than_in_flight_are_admitted_and_a_finished_one_makes_room() {
 
 #[test]
 fn a_server_that_a_full_queue_turned_away_leaves_nothing_and_is_taken_at_its_next_sighting() {
-    let mut b = Bench::new(RosterSettings { queue: 1, ..settings() });
+    let mut b = ClockedRoster::new(RosterSettings { queue: 1, ..settings() });
     b.answered("a", 0);
     assert_eq!(b.answered("b", 0), SightingOutcome::QueueFull);
     assert_eq!(b.state("b"), "gone");
@@ -145,7 +146,7 @@ fn a_server_that_a_full_queue_turned_away_leaves_nothing_and_is_taken_at_its_nex
 
 #[test]
 fn made_up_startup_events_take_no_place_from_a_server_that_answers() {
-    let mut b = Bench::new(RosterSettings { queue: 100, ..settings() });
+    let mut b = ClockedRoster::new(RosterSettings { queue: 100, ..settings() });
     for n in 0..10_000 {
         b.started(&format!("forged{n}"), n, 0, 0);
     }
@@ -164,7 +165,7 @@ fn made_up_startup_events_take_no_place_from_a_server_that_answers() {
 
 #[test]
 fn half_of_the_places_is_kept_for_servers_that_answer_once_many_are_silent() {
-    let mut b = Bench::new(RosterSettings { in_flight: 4, silent: 4, queue: 100, ..settings() });
+    let mut b = ClockedRoster::new(RosterSettings { in_flight: 4, silent: 4, queue: 100, ..settings() });
     for n in 0..50 {
         b.started(&format!("forged{n}"), n, 0, 0);
     }
@@ -224,7 +225,7 @@ fn server_retried_elsewhere_is_hidden_until_our_attempt() {
 
 #[test]
 fn failures_wait_longer_each_time_and_success_forgets_them() {
-    let mut b = Bench::new(RosterSettings { interval: 20 * MINUTE, ..settings() });
+    let mut b = ClockedRoster::new(RosterSettings { interval: 20 * MINUTE, ..settings() });
     let mut now = 0;
     for expected in [60, 120, 240, 480, 900, 900] {
         b.answered("a", now);
@@ -247,7 +248,7 @@ fn failures_wait_longer_each_time_and_success_forgets_them() {
 #[test]
 fn given_up_a_host_is_left_alone_until_it_starts_anew() {
     let retry = RetryPolicy { first: MINUTE, cap: MINUTE, give_up_after: Some(Duration::ZERO) };
-    let mut b = Bench::new(RosterSettings { retry, ..settings() });
+    let mut b = ClockedRoster::new(RosterSettings { retry, ..settings() });
     assert_eq!(b.run("a", failed(), 0), AfterCycle::Retry { retry_in: None });
     assert_eq!(b.answered("a", 300), SightingOutcome::Known);
     assert_eq!(b.roster.counts().failed, 1);
@@ -344,7 +345,7 @@ fn a_configured_host_whose_actor_ended_is_left_time_to_restart() {
 
 #[test]
 fn newcomers_go_first_but_retries_get_their_turn() {
-    let mut b = Bench::new(RosterSettings { in_flight: 100, queue: 100, ..settings() });
+    let mut b = ClockedRoster::new(RosterSettings { in_flight: 100, queue: 100, ..settings() });
     b.run("again", CycleOutcome::Interrupted, 0);
     for n in 0..6 {
         b.answered(&format!("new{n}"), 0);
@@ -356,7 +357,7 @@ fn newcomers_go_first_but_retries_get_their_turn() {
 
 #[test]
 fn a_lone_newcomer_waits_for_those_before_it_and_for_nobody_else() {
-    let mut b = Bench::new(RosterSettings { in_flight: 5000, queue: 5000, ..settings() });
+    let mut b = ClockedRoster::new(RosterSettings { in_flight: 5000, queue: 5000, ..settings() });
     for n in 0..100 {
         b.run(&format!("again{n}"), CycleOutcome::Interrupted, 0);
     }
@@ -378,7 +379,7 @@ fn a_lone_newcomer_waits_for_those_before_it_and_for_nobody_else() {
 
 #[test]
 fn counts_return_to_zero_when_everything_is_over() {
-    let mut b = Bench::new(RosterSettings { in_flight: 100, queue: 100, ..settings() });
+    let mut b = ClockedRoster::new(RosterSettings { in_flight: 100, queue: 100, ..settings() });
     for (n, outcome) in [
         CycleOutcome::Provisioned,
         failed(),

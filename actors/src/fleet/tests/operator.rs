@@ -74,7 +74,8 @@ fn a_page_of_one_cause_holds_those_that_fail_for_it() {
     check_page(&query("jwt"), &[], 0);
 }
 
-/// A roster in which `a` and `b` fail with `helper` and `c` with `jwt`, one second apart, and `d` is deferred.
+/// A roster in which `a` and `b` fail with `helper` and `c` with `jwt`, one second apart, and `d` is
+/// deferred.
 fn failing() -> (Roster, Instant) {
     let (mut roster, start) = waiting(&["a", "b", "c", "d"]);
     let (step, reason) = (Step::Jwt, "it failed".into());

@@ -1,5 +1,5 @@
-//! Tests of provider steps in the roster: an interruption after each journal entry, and each way a cycle can end. Times
-//! are in seconds; the restart is at 1,000.
+//! Tests of provider steps in the roster: an interruption after each journal entry, and each way a cycle can
+//! end. Times are in seconds; the restart is at 1,000.
 
 use std::time::{Duration, Instant};
 

@@ -1,11 +1,12 @@
 //! Tests of a roster that is restored from the journal. Times are in seconds; the restart is at 1,000.
 
+use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use quartermaster_proto::choria::identity::Identity;
 use zeroize::Zeroizing;
 
-use super::{MINUTE, configure, settings};
+use super::{ClockedRoster, MINUTE, configure, settings};
 use crate::fleet::{Admission, AfterCycle, Roster, RosterEvent, Sighting, SightingOutcome, Standing};
 use crate::host::Resume;
 use crate::journal::{
@@ -14,10 +15,11 @@ use crate::journal::{
 };
 use crate::model::{CallFailure, CycleError, CycleOutcome, FailureReason, Step};
 
+const NAME: &str = "web1";
 const RESTART: i64 = 1000;
 
 fn id() -> Identity {
-    Identity::parse("web1").unwrap()
+    Identity::parse(NAME).unwrap()
 }
 
 fn saved(state: SavedState, failures: u32, unfinished: Option<Unfinished>) -> SavedServer {
@@ -46,12 +48,7 @@ fn interrupted(last_change: Option<(&str, i64)>) -> InterruptedCycle {
     InterruptedCycle { last_change: last_change.map(|(step, at)| (step.to_owned(), at * 1000)) }
 }
 
-struct Bench {
-    roster: Roster,
-    start: Instant,
-}
-
-impl Bench {
+impl ClockedRoster {
     fn restored(server: SavedServer, interrupted: Option<InterruptedCycle>) -> Self {
         let mut roster = Roster::new(settings());
         // Leave room for earlier instants.
@@ -60,14 +57,10 @@ impl Bench {
         let clocks = Clocks { now: start, wall_ms: RESTART * 1000 };
         roster.count_cycles_from(4);
         roster.restore(RestoredServer { host: id(), server, interrupted, material, steps: None }, clocks);
-        Self { roster, start }
+        Self { roster, start, confirmed: HashMap::new() }
     }
 
-    fn at(&self, seconds: u64) -> Instant {
-        self.start + Duration::from_secs(seconds)
-    }
-
-    fn admit(&mut self, seconds: u64) -> Option<Admission> {
+    fn admission(&mut self, seconds: u64) -> Option<Admission> {
         self.roster.admit(self.at(seconds))
     }
 
@@ -75,59 +68,56 @@ impl Bench {
         self.roster.notice(&id(), Sighting::Answered, Standing::default(), self.at(seconds), 0.5)
     }
 
-    fn pass(&mut self, seconds: u64) {
+    fn handle_timeouts(&mut self, seconds: u64) {
         self.roster.handle_timeouts(self.at(seconds), 10);
-    }
-
-    fn state(&self) -> &'static str {
-        self.roster
-            .get(&id())
-            .map_or("gone", |entry| entry.state.name().map_or("left", crate::model::HostState::name))
     }
 }
 
 #[test]
-fn a_cycle_that_had_changed_nothing_begins_anew_at_once() {
-    let mut b = Bench::restored(saved(SavedState::Waiting, 2, None), Some(interrupted(None)));
-    let admission = b.admit(0).unwrap();
+fn cycle_without_changes_restarts_immediately() {
+    let mut b = ClockedRoster::restored(saved(SavedState::Waiting, 2, None), Some(interrupted(None)));
+    let admission = b.admission(0).unwrap();
     assert_eq!((admission.cycle, admission.attempt, admission.commitment.resume()), (4, 3, None));
 }
 
 #[test]
-fn a_configure_without_a_known_reply_is_sent_again() {
+fn unanswered_configure_is_resent() {
     let cut = interrupted(Some(("configure", RESTART - 3)));
-    let mut b = Bench::restored(saved(SavedState::Waiting, 0, Some(Unfinished::Configure)), Some(cut));
-    assert!(matches!(b.admit(0).unwrap().commitment.resume(), Some(Resume::Configure(_))));
-}
-
-#[test]
-fn a_configured_host_is_only_told_to_restart() {
-    let cut = interrupted(Some(("configure", RESTART - 3)));
-    let mut b = Bench::restored(saved(SavedState::Waiting, 0, Some(Unfinished::Restart)), Some(cut));
-    assert_eq!(b.admit(0).unwrap().commitment.resume(), Some(Resume::Restart { sent: false }));
-}
-
-#[test]
-fn an_operators_pause_does_not_leave_a_host_between_configure_and_restart() {
     let mut b =
-        Bench::restored(saved(SavedState::Waiting, 0, Some(Unfinished::Restart)), Some(interrupted(None)));
+        ClockedRoster::restored(saved(SavedState::Waiting, 0, Some(Unfinished::Configure)), Some(cut));
+    assert!(matches!(b.admission(0).unwrap().commitment.resume(), Some(Resume::Configure(_))));
+}
+
+#[test]
+fn configured_host_only_restarts() {
+    let cut = interrupted(Some(("configure", RESTART - 3)));
+    let mut b = ClockedRoster::restored(saved(SavedState::Waiting, 0, Some(Unfinished::Restart)), Some(cut));
+    assert_eq!(b.admission(0).unwrap().commitment.resume(), Some(Resume::Restart { sent: false }));
+}
+
+#[test]
+fn pause_admits_unfinished_cycles() {
+    let mut b = ClockedRoster::restored(
+        saved(SavedState::Waiting, 0, Some(Unfinished::Restart)),
+        Some(interrupted(None)),
+    );
     let now = b.at(0);
     assert!(b.roster.admit_unfinished(now).is_some());
-    let mut b = Bench::restored(saved(SavedState::Waiting, 0, None), Some(interrupted(None)));
+    let mut b = ClockedRoster::restored(saved(SavedState::Waiting, 0, None), Some(interrupted(None)));
     assert!(b.roster.admit_unfinished(now).is_none());
 }
 
 #[test]
-fn a_wait_goes_on_and_the_attempts_count_on() {
+fn backoff_and_attempts_are_restored() {
     let state =
         SavedState::Retrying { since_ms: 990_000, until_ms: 1_100_000, began_ms: 980_000, deferred: false };
-    let mut b = Bench::restored(saved(state, 2, None), None);
-    assert_eq!(b.state(), "retrying");
+    let mut b = ClockedRoster::restored(saved(state, 2, None), None);
+    assert_eq!(b.state(NAME), "retrying");
     b.seen(90);
-    b.pass(99);
-    assert!(b.admit(99).is_none());
-    b.pass(100);
-    let admission = b.admit(100).unwrap();
+    b.handle_timeouts(99);
+    assert!(b.admission(99).is_none());
+    b.handle_timeouts(100);
+    let admission = b.admission(100).unwrap();
     assert_eq!(admission.attempt, 3);
     // The delay after the third failure in a row is twice that after the second.
     let AfterCycle::Retry { retry_in } =
@@ -139,55 +129,55 @@ fn a_wait_goes_on_and_the_attempts_count_on() {
 }
 
 #[test]
-fn a_wait_that_is_over_lets_discovery_look_first() {
+fn expired_backoff_waits_for_discovery() {
     let state = SavedState::Retrying { since_ms: 10_000, until_ms: 70_000, began_ms: 5_000, deferred: false };
     let mut gone = saved(state, 1, None);
     gone.history.last_seen = 60_000;
-    let mut b = Bench::restored(gone.clone(), None);
-    b.pass(10);
-    assert_eq!(b.state(), "gone", "nobody has seen it since");
-    let mut b = Bench::restored(gone, None);
+    let mut b = ClockedRoster::restored(gone.clone(), None);
+    b.handle_timeouts(10);
+    assert_eq!(b.state(NAME), "gone", "nobody has seen it since");
+    let mut b = ClockedRoster::restored(gone, None);
     b.seen(3);
-    b.pass(10);
-    assert!(b.admit(10).is_some());
+    b.handle_timeouts(10);
+    assert!(b.admission(10).is_some());
 }
 
 #[test]
-fn a_host_that_was_given_up_stays_so_while_it_is_there() {
-    let mut b = Bench::restored(saved(SavedState::Failed { since_ms: 990_000 }, 9, None), None);
+fn failed_host_stays_failed() {
+    let mut b = ClockedRoster::restored(saved(SavedState::Failed { since_ms: 990_000 }, 9, None), None);
     assert_eq!(b.seen(1), SightingOutcome::Known);
-    assert_eq!((b.state(), b.roster.counts().failed), ("failed", 1));
+    assert_eq!((b.state(NAME), b.roster.counts().failed), ("failed", 1));
     // It is removed when it has not been seen for the maximum retry delay.
-    b.pass(15 * 60);
-    assert_eq!(b.state(), "failed");
-    b.pass(15 * 60 + 1);
-    assert_eq!(b.state(), "gone");
+    b.handle_timeouts(15 * 60);
+    assert_eq!(b.state(NAME), "failed");
+    b.handle_timeouts(15 * 60 + 1);
+    assert_eq!(b.state(NAME), "gone");
 }
 
 #[test]
-fn the_wait_for_a_restarting_server_goes_on() {
+fn restart_timeout_is_restored() {
     let command = LastCommand::Restart;
     let restarting =
         |since: i64| SavedState::Restarting { command, since_ms: since * 1000, began_ms: 980_000 };
-    let mut b = Bench::restored(saved(restarting(RESTART - 5), 0, None), None);
+    let mut b = ClockedRoster::restored(saved(restarting(RESTART - 5), 0, None), None);
     assert_eq!(b.seen(1), SightingOutcome::Known, "it is about to restart");
     assert_eq!(b.seen(114), SightingOutcome::Known);
     assert!(matches!(b.seen(115), SightingOutcome::CameBack { .. }));
 }
 
 #[test]
-fn a_host_that_updates_itself_is_left_alone_for_a_while() {
-    let mut b = Bench::restored(
+fn updating_host_is_left_alone() {
+    let mut b = ClockedRoster::restored(
         saved(SavedState::Waiting, 0, None),
         Some(interrupted(Some(("update", RESTART - 2)))),
     );
-    assert_eq!(b.state(), "left");
-    assert!(b.admit(0).is_none());
+    assert_eq!(b.state(NAME), "left");
+    assert!(b.admission(0).is_none());
     assert_eq!(b.seen(9), SightingOutcome::Queued);
 }
 
 #[test]
-fn what_is_remembered_is_restored_as_it_was() {
+fn saved_state_round_trips() {
     let (command, since_ms, began_ms) = (LastCommand::Update, 990_000, 980_000);
     let states = [
         SavedState::Retrying { since_ms, until_ms: 1_100_000, began_ms, deferred: true },
@@ -200,16 +190,16 @@ fn what_is_remembered_is_restored_as_it_was() {
     for state in states {
         let before =
             saved(state, 2, matches!(state, SavedState::Unconfirmed { .. }).then_some(Unfinished::Restart));
-        let b = Bench::restored(before.clone(), None);
+        let b = ClockedRoster::restored(before.clone(), None);
         let clocks = Clocks { now: b.start, wall_ms: RESTART * 1000 };
         assert_eq!(b.roster.saved(&id(), clocks), Some(before));
     }
 }
 
 /// A server whose cycle has committed, with this state to resume from.
-fn committed(resume: Resume) -> (Bench, u64) {
-    let mut b = Bench::restored(saved(SavedState::Waiting, 1, None), Some(interrupted(None)));
-    let cycle = b.admit(0).unwrap().cycle;
+fn committed(resume: Resume) -> (ClockedRoster, u64) {
+    let mut b = ClockedRoster::restored(saved(SavedState::Waiting, 1, None), Some(interrupted(None)));
+    let cycle = b.admission(0).unwrap().cycle;
     assert!(b.roster.commit(cycle, resume));
     (b, cycle)
 }
@@ -230,12 +220,12 @@ fn check_next(resume: Resume, step: Step, reply_lost: bool, expected: Option<&Re
     b.roster.note_end(cycle, reply_lost, None);
     b.roster.finish(cycle, failed(step), b.at(1), 0.5);
     b.seen(115);
-    b.pass(125);
-    assert_eq!(b.admit(126).unwrap().commitment.resume().as_ref(), expected);
+    b.handle_timeouts(125);
+    assert_eq!(b.admission(126).unwrap().commitment.resume().as_ref(), expected);
 }
 
 #[test]
-fn a_lost_reply_to_configure_is_made_good_with_the_same() {
+fn lost_configure_reply_reuses_decision() {
     check_next(configure(), Step::Configure, true, Some(&configure()));
 }
 
@@ -245,32 +235,32 @@ fn a_refused_configure_begins_anew() {
 }
 
 #[test]
-fn a_lost_reply_to_restart_does_not_configure_again() {
+fn lost_restart_reply_skips_configure() {
     let restart = Resume::Restart { sent: true };
     check_next(restart.clone(), Step::Restart, true, Some(&restart));
 }
 
 #[test]
-fn a_host_that_started_anew_in_provisioning_mode_begins_anew() {
+fn startup_event_discards_unfinished_cycle() {
     let (mut b, cycle) = committed(configure());
     b.roster.note_end(cycle, true, None);
     b.roster.finish(cycle, failed(Step::Configure), b.at(1), 0.5);
     let started = Sighting::Started { event: 8, stamp: 100, now: 100 };
     b.roster.notice(&id(), started, Standing::default(), b.at(200), 0.5);
-    assert_eq!(b.admit(201).unwrap().commitment.resume(), None);
+    assert_eq!(b.admission(201).unwrap().commitment.resume(), None);
 }
 
 #[test]
-fn a_cycle_whose_actor_is_gone_goes_on_where_it_was() {
+fn crashed_cycle_resumes() {
     let (mut b, _) = committed(Resume::Restart { sent: true });
     b.roster.recover(b.at(1));
     b.seen(20);
-    b.pass(40);
-    assert_eq!(b.admit(41).unwrap().commitment.resume(), Some(Resume::Restart { sent: true }));
+    b.handle_timeouts(40);
+    assert_eq!(b.admission(41).unwrap().commitment.resume(), Some(Resume::Restart { sent: true }));
 }
 
 #[test]
-fn a_host_that_serves_while_it_is_asked_in_vain_is_provisioned() {
+fn silent_serving_host_is_provisioned() {
     let (mut b, cycle) = committed(Resume::Restart { sent: true });
     assert_eq!(b.roster.confirm(&id(), b.at(1)), None);
     b.roster.note_end(cycle, true, None);
@@ -279,7 +269,7 @@ fn a_host_that_serves_while_it_is_asked_in_vain_is_provisioned() {
 }
 
 #[test]
-fn a_restart_is_confirmed_once_whenever_the_ping_and_the_event_arrive() {
+fn restart_is_confirmed_once() {
     for during_cycle in 0..=2 {
         let (mut b, cycle) = committed(Resume::Restart { sent: true });
         let early = (0..during_cycle).filter_map(|_| b.roster.confirm(&id(), b.at(1))).count();
@@ -295,25 +285,25 @@ fn a_restart_is_confirmed_once_whenever_the_ping_and_the_event_arrive() {
 }
 
 #[test]
-fn a_host_that_never_heard_its_restart_is_told_again_and_nothing_else() {
+fn missed_restart_is_resent() {
     let (mut b, cycle) = committed(Resume::Restart { sent: true });
     b.roster.note_end(cycle, true, None);
     b.roster.finish(cycle, CycleOutcome::Provisioned, b.at(1), 0.5);
     assert_eq!(b.seen(10), SightingOutcome::Known, "it may be about to restart");
     assert_eq!(b.seen(30), SightingOutcome::Queued);
-    assert_eq!(b.admit(31).unwrap().commitment.resume(), Some(Resume::Restart { sent: true }));
+    assert_eq!(b.admission(31).unwrap().commitment.resume(), Some(Resume::Restart { sent: true }));
 }
 
 #[test]
-fn an_attempt_after_one_that_was_lost_counts_on_until_a_success() {
+fn lost_attempts_count_until_success() {
     let mut cut = saved(SavedState::Waiting, 1, None);
     cut.history.lost = 2;
-    let mut b = Bench::restored(cut, Some(interrupted(None)));
-    let admission = b.admit(1).unwrap();
+    let mut b = ClockedRoster::restored(cut, Some(interrupted(None)));
+    let admission = b.admission(1).unwrap();
     assert_eq!(admission.attempt, 4);
     // The keeper and its cycles end.
     assert_eq!(b.roster.recover(b.at(2)), [(admission.cycle, id())]);
-    let again = b.admit(3).unwrap();
+    let again = b.admission(3).unwrap();
     assert_eq!((again.attempt, b.roster.get(&id()).unwrap().history.failures), (5, 1));
     let clocks = Clocks { now: b.at(3), wall_ms: RESTART * 1000 };
     assert_eq!(b.roster.saved(&id(), clocks).unwrap().history.lost, 3);
@@ -322,44 +312,46 @@ fn an_attempt_after_one_that_was_lost_counts_on_until_a_success() {
 }
 
 #[test]
-fn a_host_that_may_be_configured_is_not_forgotten_while_it_cannot_be_seen() {
+fn unseen_committed_host_is_kept() {
     let gone = |resume: Resume| {
         let (mut b, cycle) = committed(resume);
         b.roster.note_end(cycle, true, None);
         b.roster.finish(cycle, failed(Step::Configure), b.at(1), 0.5);
         for second in [125, 250, 375, 500] {
-            b.pass(second);
+            b.handle_timeouts(second);
         }
         b
     };
     let mut b = gone(configure());
-    assert_eq!(b.state(), "left");
+    assert_eq!(b.state(NAME), "left");
     assert_eq!(b.seen(700), SightingOutcome::Queued);
-    assert_eq!(b.admit(701).unwrap().commitment.resume(), Some(configure()));
+    assert_eq!(b.admission(701).unwrap().commitment.resume(), Some(configure()));
     let mut b = gone(Resume::Restart { sent: true });
     assert_eq!(b.seen(2000), SightingOutcome::Queued);
-    assert_eq!(b.admit(2001).unwrap().commitment.resume(), None, "that is too long ago");
+    assert_eq!(b.admission(2001).unwrap().commitment.resume(), None, "that is too long ago");
 }
 
 #[test]
-fn a_host_that_may_be_configured_is_not_forgotten_in_the_queue_either() {
+fn queued_committed_host_is_kept() {
     let restart = Resume::Restart { sent: true };
-    let mut b =
-        Bench::restored(saved(SavedState::Waiting, 0, Some(Unfinished::Restarted)), Some(interrupted(None)));
-    assert_eq!((b.admit(300).is_none(), b.state()), (true, "left"));
+    let mut b = ClockedRoster::restored(
+        saved(SavedState::Waiting, 0, Some(Unfinished::Restarted)),
+        Some(interrupted(None)),
+    );
+    assert_eq!((b.admission(300).is_none(), b.state(NAME)), (true, "left"));
     b.seen(310);
-    assert_eq!(b.admit(311).unwrap().commitment.resume(), Some(restart));
+    assert_eq!(b.admission(311).unwrap().commitment.resume(), Some(restart));
 }
 
 #[test]
-fn a_server_that_is_listed_no_longer_leaves_nothing_to_remember() {
-    let mut b = Bench::restored(saved(SavedState::Waiting, 0, None), Some(interrupted(None)));
-    let cycle = b.admit(1).unwrap().cycle;
+fn unlisted_server_is_not_saved() {
+    let mut b = ClockedRoster::restored(saved(SavedState::Waiting, 0, None), Some(interrupted(None)));
+    let cycle = b.admission(1).unwrap().cycle;
     b.roster.finish(cycle, CycleOutcome::Provisioned, b.at(2), 0.5);
     b.roster.confirm(&id(), b.at(5)).unwrap();
     let clocks = Clocks { now: b.at(6), wall_ms: RESTART * 1000 };
     assert!(b.roster.saved(&id(), clocks).is_some());
-    b.pass(24 * 3600 + 5);
+    b.handle_timeouts(24 * 3600 + 5);
     assert_eq!(b.roster.take_events(), [RosterEvent::Released(id())]);
     assert_eq!(b.roster.saved(&id(), clocks), None);
 }

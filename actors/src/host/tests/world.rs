@@ -332,8 +332,8 @@ impl Stage {
         self.data.lock().unwrap().insert(step, data);
     }
 
-    /// Applies the changes that happen at this step. `begins` is true before the cycle starts, when only a pause can
-    /// happen.
+    /// Applies the changes that happen at this step. `begins` is true before the cycle starts, when only a
+    /// pause can happen.
     fn turn(&self, step: Step, begins: bool) {
         let mut world = self.world();
         if world.pause_at == Some(step) {
@@ -404,8 +404,8 @@ impl VaultPort for Stage {
     }
 }
 
-/// A step of the only provider. Its attributes contain all values it may refer to, unless the cycle continues an
-/// earlier one.
+/// A step of the only provider. Its attributes contain all values it may refer to, unless the cycle continues
+/// an earlier one.
 fn spec(name: &str, continues: bool) -> StepSpec {
     let attrs = if continues { "{}" } else { r#"{"server":"${server}","helper":"${helper}"}"# };
     StepSpec {

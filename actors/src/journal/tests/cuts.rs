@@ -1,5 +1,5 @@
-//! Tests of interruptions after each entry. The journal is also restored from the rows it would write, and the cycles
-//! of several hosts are interleaved in any order.
+//! Tests of interruptions after each entry. The journal is also restored from the rows it would write, and
+//! the cycles of several hosts are interleaved in any order.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -146,8 +146,8 @@ fn has_open_cycles(journal: &Journal) -> bool {
     journal.all().iter().any(|row| matches!(row, RowChange::Cycle { .. }))
 }
 
-/// Summarizes what a restart finds of one host: how its last attempt ended, its state, what the next cycle has to
-/// finish, and whether the input of `configure` is available.
+/// Summarizes what a restart finds of one host: how its last attempt ended, its state, what the next cycle
+/// has to finish, and whether the input of `configure` is available.
 fn found(entries: &[Entry], host: &str) -> String {
     let mut journal = reread(entries);
     journal.interrupt_cycles(NOW);

@@ -26,7 +26,8 @@ fn web1() -> Identity {
     Identity::parse("web1").unwrap()
 }
 
-/// A journal in which `web1` has done a step that can be undone, in a cycle or outside of one, and then these changes.
+/// A journal in which `web1` has done a step that can be undone, in a cycle or outside of one, and then these
+/// changes.
 fn journal(in_cycle: bool, spoil: impl FnOnce(&WriteTransaction)) -> tempfile::TempDir {
     let home = folder(5, |_| {});
     let state = StateFolder::take(home.path()).unwrap();
@@ -94,7 +95,8 @@ fn copies(folder: &Path) -> Vec<String> {
     table.iter().unwrap().map(|row| row.unwrap().1.value().to_owned()).collect()
 }
 
-/// Checks that nothing but `retry` starts the undo, also after another start, and that the row outlives the server.
+/// Checks that nothing but `retry` starts the undo, also after another start, and that the row outlives the
+/// server.
 #[track_caller]
 fn check_waits(folder: &Path, row: &str) {
     for _ in 0..2 {

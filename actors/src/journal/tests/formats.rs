@@ -1,5 +1,5 @@
-//! Tests of the conversion of format 1, and of journals of a newer format. The old rows have the shapes that the first release
-//! serialized; `tests/upgrades` opens whole files that it wrote.
+//! Tests of the conversion of format 1, and of journals of a newer format. The old rows have the shapes that
+//! the first release serialized; `tests/upgrades` opens whole files that it wrote.
 
 use std::path::Path;
 

@@ -4,5 +4,6 @@ mod connecting;
 mod discoveries;
 mod pending;
 mod servers;
+mod signatures;
 mod srv;
 mod support;

@@ -13,13 +13,14 @@ const OTHER_ID: &str = "61255f1a19cb456fb666b4e55870a94b";
 const DEADLINE: Duration = Duration::from_secs(22);
 const GRACE: Duration = Duration::from_secs(2);
 
-struct Bench {
+/// A table of pending requests in which the request `ID` waits for its reply.
+struct TableWithRequest {
     table: PendingRequests<u8>,
     flag: ConflictFlag,
     start: Instant,
 }
 
-impl Bench {
+impl TableWithRequest {
     fn new() -> Self {
         let mut bench = Self {
             table: PendingRequests::new(Generation::V1, 100, GRACE, Duration::from_mins(1)),
@@ -67,10 +68,10 @@ fn bytes(change: impl FnOnce(&mut Reply)) -> Vec<u8> {
     seal_reply(Generation::V1, &reply, None).unwrap()
 }
 
-/// Checks that the reply is rejected with a reason that contains `why`, and that a valid one is still accepted
-/// afterwards.
+/// Checks that the reply is rejected with a reason that contains `why`, and that a valid one is still
+/// accepted afterwards.
 fn check_rejected(bytes_of_it: &[u8], why: &str) {
-    let mut bench = Bench::new();
+    let mut bench = TableWithRequest::new();
     match bench.hear(bytes_of_it, 1) {
         ReplyVerdict::Rejected { reason, .. } => {
             assert!(reason.contains(why), "`{reason}` should say `{why}`");
@@ -86,7 +87,7 @@ fn check_rejected(bytes_of_it: &[u8], why: &str) {
 
 #[test]
 fn a_valid_reply_is_accepted() {
-    let mut bench = Bench::new();
+    let mut bench = TableWithRequest::new();
     match bench.hear(&bytes(|_| {}), 3) {
         ReplyVerdict::Answered { waiter, answer } => {
             assert_eq!((waiter, answer.payload.as_slice()), (7, b"one".as_slice()));
@@ -151,7 +152,7 @@ fn an_undecodable_reply_is_rejected() {
 
 #[test]
 fn a_call_with_only_invalid_replies_ends_soon_and_says_why() {
-    let mut bench = Bench::new();
+    let mut bench = TableWithRequest::new();
     bench.hear(b"rubbish", 1);
     bench.hear(&bytes(|reply| reply.agent = "rpcutil".to_owned()), 2);
     assert_eq!(bench.expire(2), [], "two seconds of grace from the first");
@@ -165,14 +166,14 @@ fn a_call_with_only_invalid_replies_ends_soon_and_says_why() {
 
 #[test]
 fn an_invalid_reply_never_extends_the_deadline() {
-    let mut bench = Bench::new();
+    let mut bench = TableWithRequest::new();
     bench.hear(b"rubbish", 21);
     assert_eq!(bench.expire(22).len(), 1);
 }
 
 #[test]
 fn a_request_without_reply_expires_at_its_deadline() {
-    let mut bench = Bench::new();
+    let mut bench = TableWithRequest::new();
     assert_eq!(bench.expire(21), []);
     assert_eq!(bench.expire(22), [(7, LinkError::TimedOut { after: DEADLINE })]);
     assert!(matches!(bench.hear(&bytes(|_| {}), 23), ReplyVerdict::Late));
@@ -180,7 +181,7 @@ fn a_request_without_reply_expires_at_its_deadline() {
 
 #[test]
 fn the_same_reply_twice_is_no_conflict() {
-    let mut bench = Bench::new();
+    let mut bench = TableWithRequest::new();
     bench.hear(&bytes(|_| {}), 1);
     assert_eq!(bench.hear(&bytes(|_| {}), 2), ReplyVerdict::Repeated);
     assert!(!bench.flag.is_raised());
@@ -188,7 +189,7 @@ fn the_same_reply_twice_is_no_conflict() {
 
 #[test]
 fn a_second_different_reply_is_a_conflict() {
-    let mut bench = Bench::new();
+    let mut bench = TableWithRequest::new();
     bench.hear(&bytes(|_| {}), 1);
     let heard = bench.hear(&bytes(|reply| reply.payload = b"two".to_vec()), 2);
     assert!(matches!(heard, ReplyVerdict::Conflict { action: "jwt", .. }), "{heard:?}");
@@ -197,7 +198,7 @@ fn a_second_different_reply_is_a_conflict() {
 
 #[test]
 fn answered_requests_are_removed_after_their_cycle() {
-    let mut bench = Bench::new();
+    let mut bench = TableWithRequest::new();
     bench.hear(&bytes(|_| {}), 1);
     assert_eq!(bench.table.remembered(), 1);
     bench.flag = ConflictFlag::new();
@@ -208,7 +209,7 @@ fn answered_requests_are_removed_after_their_cycle() {
 
 #[test]
 fn requests_of_ended_cycles_are_removed() {
-    let mut bench = Bench::new();
+    let mut bench = TableWithRequest::new();
     bench.hear(&bytes(|_| {}), 1);
     bench.flag = ConflictFlag::new();
     bench.expire(3);
@@ -217,7 +218,7 @@ fn requests_of_ended_cycles_are_removed() {
 
 #[test]
 fn answered_requests_are_removed_after_a_while() {
-    let mut bench = Bench::new();
+    let mut bench = TableWithRequest::new();
     bench.hear(&bytes(|_| {}), 1);
     bench.expire(60);
     assert_eq!(bench.table.remembered(), 1);
@@ -227,7 +228,7 @@ fn answered_requests_are_removed_after_a_while() {
 
 #[test]
 fn a_late_reply_is_recorded_once() {
-    let mut bench = Bench::new();
+    let mut bench = TableWithRequest::new();
     assert_eq!(bench.expire(22).len(), 1);
     assert_eq!(bench.flag.late("jwt"), 0);
     assert!(matches!(bench.hear(b"rubbish", 23), ReplyVerdict::Rejected { .. }));
@@ -243,7 +244,7 @@ fn a_late_reply_is_recorded_once() {
 
 #[test]
 fn the_number_of_decoded_replies_is_limited() {
-    let mut bench = Bench::new();
+    let mut bench = TableWithRequest::new();
     for _ in 0..MAX_EXAMINED {
         assert!(matches!(bench.hear(b"rubbish", 1), ReplyVerdict::Rejected { .. }));
     }
@@ -252,7 +253,7 @@ fn the_number_of_decoded_replies_is_limited() {
 
 #[test]
 fn a_full_table_rejects_the_request() {
-    let mut bench = Bench::new();
+    let mut bench = TableWithRequest::new();
     bench.table = PendingRequests::new(Generation::V1, 1, GRACE, DEADLINE);
     assert!(bench.register(ID));
     assert!(!bench.register(OTHER_ID));
@@ -262,7 +263,7 @@ fn a_full_table_rejects_the_request() {
 
 #[test]
 fn a_lost_connection_shortens_deadlines_but_replies_are_accepted() {
-    let mut bench = Bench::new();
+    let mut bench = TableWithRequest::new();
     assert!(bench.register(OTHER_ID));
     bench.table.shorten_deadlines(Duration::from_secs(8), bench.start + Duration::from_secs(1));
     assert!(matches!(bench.hear(&bytes(|_| {}), 5), ReplyVerdict::Answered { .. }));

@@ -45,6 +45,14 @@ fn invalid_addresses_are_explained() {
     check_no_address("broker.example.net:port", "write it as");
 }
 
+#[test]
+fn errors_hide_the_login() {
+    for login in ["nats://ann:hunter2", "http://ann:hunter2", "hunter2", "ann:a/b@hunter2"] {
+        let error = ServerAddress::parse(&format!("{login}@broker:4222")).unwrap_err().to_string();
+        assert!(error.starts_with("`[redacted]@broker:4222`") && !error.contains("hunter2"), "{error}");
+    }
+}
+
 fn list(names: &[&str]) -> Vec<ServerAddress> {
     names.iter().map(|name| ServerAddress::new(*name, 4222)).collect()
 }

@@ -4,12 +4,14 @@ use std::time::Duration;
 use actix::{Actor, Context, Handler};
 use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::{Generation, Identity};
+use quartermaster_runtime::clock::Clock;
 use quartermaster_runtime::supervise::{ChildExited, ChildId, ExitNotice};
 use zeroize::Zeroizing;
 
 use crate::link::fake::{FakeBroker, FakeCredentials, FakeResolver};
 use crate::link::{
-    AgentCall, BrokerLink, ConflictFlag, LinkHandle, LinkParts, LinkSettings, ServerAddress, Servers,
+    AgentCall, BrokerCredentials, BrokerLink, ConflictFlag, LinkHandle, LinkParts, LinkSettings,
+    ServerAddress, Servers,
 };
 use crate::model::LinkEvent;
 
@@ -46,6 +48,14 @@ impl Rig {
         credentials: FakeCredentials,
         change: impl FnOnce(&mut LinkSettings),
     ) -> Self {
+        Self::with_clock(Arc::new(credentials), Arc::new(|| WallClock::from_seconds(1_795_976_869)), change)
+    }
+
+    pub(crate) fn with_clock(
+        credentials: Arc<dyn BrokerCredentials>,
+        clock: Clock,
+        change: impl FnOnce(&mut LinkSettings),
+    ) -> Self {
         let mut settings = LinkSettings::new(
             Servers::List(vec![ServerAddress::new("broker.example.net", 4222)]),
             "provisioner.example.net",
@@ -57,10 +67,10 @@ impl Rig {
         let events = Arc::new(Mutex::new(Vec::new()));
         let heard = Arc::clone(&events);
         let parts = LinkParts {
-            credentials: Arc::new(credentials),
+            credentials,
             broker: Arc::new(broker.clone()),
             resolver: Arc::new(resolver.clone()),
-            clock: Arc::new(|| WallClock::from_seconds(1_795_976_869)),
+            clock,
             random_u32: Arc::new(|| u32::MAX / 2),
             observer: Arc::new(move |event| heard.lock().unwrap().push(event)),
         };

@@ -1,4 +1,16 @@
-//! Follows each changed server until it is seen serving, also those of other instances and those that are lost.
+//! Follows each server that any instance has configured or *called back* into provisioning mode, until it is
+//! seen serving. The phase in the server's stored *record* says how far that change has come.
+//!
+//! Such a server is *awaited*. [`CensusTaker::confirm_servers`] pings it, and *confirms* it when it answers.
+//! If it doesn't answer in time, it is *lost*, and is pinged less and less often. Pings need the optional
+//! login `fleet` (`sees_servers`); without it, a startup event stands for the answer.
+//!
+//! The other public methods take news from the fleet actor, which queues the servers in provisioning mode and
+//! runs their *cycles*: attempts to provision them.
+//!
+//! A change goes from `Called` (only after a call or an update) through `Configuring` and `Restarting` to
+//! `Serving`; the first three are *pending*. Without pings, a server that isn't seen in time becomes
+//! `Unverified` (by the event `Unseen`) instead of `Lost`. *Renewal* calls servers back for new credentials.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -19,14 +31,23 @@ use crate::rollout::servers::{PingResult, RunningServers};
 
 /// Shortest time between two searches for servers that need a ping.
 const TICK: Duration = Duration::from_millis(50);
-/// Time between pings of a restarting server, in case its startup event is lost. Other instances leave it this much longer to
-/// the one that has changed it.
+/// Time between pings of a restarting server, in case its startup event is lost. Other instances leave it
+/// this much longer to the one that has changed it.
 const PING_EVERY: Duration = Duration::from_secs(5);
+/// The longest time for which only that instance pings it. Otherwise, all would confirm it and write its
+/// record.
+const HEAD_START: Duration = Duration::from_secs(15);
 /// Time between pings of a server that was called back.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
+/// The longest time between pings of a server that is stuck in provisioning mode after its call.
+const MAX_RETURNED_INTERVAL: Duration = Duration::from_secs(30);
+/// The longest time between pings of a lost server.
+const MAX_LOST_INTERVAL: Duration = Duration::from_mins(10);
+/// The longest time between two searches for servers that need a ping.
+const MAX_IDLE: Duration = Duration::from_hours(1);
 /// Maximum number of open pings.
 const MAX_PINGS: usize = 2048;
-/// A cycle whose end is never reported gives up its slot after this time.
+/// A server whose cycle never reports its end counts as lost after this time.
 const MAX_CYCLE: Duration = Duration::from_hours(1);
 
 /// What the pings of a server have shown.
@@ -36,8 +57,18 @@ enum Whereabouts {
     Running(PingResult),
 }
 
+/// A server that is to be pinged now, with what its record says before the ping.
+struct DuePing {
+    host: Identity,
+    /// The name under which it serves.
+    running: Identity,
+    version: i64,
+    phase: RecordPhase,
+}
+
 impl CensusTaker {
-    /// Begins to look for a server that may come up at any moment. Its cycle may still wait for a reply that was lost.
+    /// Begins to look for a server that may come up at any moment. Its cycle may still wait for a reply that
+    /// was lost.
     pub fn may_serve_soon(&self, host: &Identity) {
         let state = &mut *self.records.lock();
         if self.records.sees_servers() && state.records.get(host).is_some_and(ServerRecord::is_in_cycle) {
@@ -49,54 +80,96 @@ impl CensusTaker {
     pub fn cycle_ended(&self, host: &Identity, outcome: &CycleOutcome, may_be_configured: bool) {
         let state = &mut *self.records.lock();
         if let CycleOutcome::Pending(machine) = outcome {
-            return self.records.machine_pending(state, host, machine);
+            self.records.machine_pending(state, host, machine);
+            return;
         }
+
+        self.end_change(state, host, outcome, may_be_configured);
+        // The server has replied that it is no longer in provisioning mode.
+        if *outcome == CycleOutcome::AlreadyServing {
+            let will_be_pinged = self.check_soon(state, host);
+            if !will_be_pinged {
+                self.believe_serving(state, host);
+            }
+        }
+
+        if let CycleOutcome::Failed(error) = outcome {
+            self.slow_down_renewal(state, host, error);
+        }
+        self.end_call(state, host, outcome);
+    }
+
+    /// Records what has become of the change that a cycle was making, if it was making one.
+    fn end_change(
+        &self,
+        state: &mut RolloutState,
+        host: &Identity,
+        outcome: &CycleOutcome,
+        may_be_configured: bool,
+    ) {
+        let Some(record) = state.records.get(host) else { return };
         let is_configured = *outcome == CycleOutcome::Provisioned || may_be_configured;
-        let record = state.records.get(host);
         let is_refused_restart = outcome.error().is_some_and(CycleError::is_refused_restart);
-        // The cycle may finish what an earlier process began, and another instance may have given up on a slow one.
-        let is_changing = record.is_some_and(|record| match record.phase() {
+
+        // A record in `Configuring` that no cycle of this process has written counts if this cycle has
+        // finished what an earlier process began. `Restarting` is set before the reply to the restart, so a
+        // refusal must correct it. And another instance may have given up on a slow cycle that has now
+        // succeeded.
+        let is_changing = match record.phase() {
             RecordPhase::Configuring => record.is_in_cycle() || is_configured,
             RecordPhase::Restarting => is_refused_restart,
             RecordPhase::Lost | RecordPhase::Unverified => {
                 *outcome == CycleOutcome::Provisioned && !record.called_back
             }
             _ => false,
-        });
-        if is_changing {
-            let event = match outcome {
-                _ if is_refused_restart => {
-                    return self.lose(state, host, RecordFailure::other("refused to restart"));
-                }
-                CycleOutcome::Updating => RecordEvent::Updating,
-                _ if is_configured => RecordEvent::Configured,
-                _ => RecordEvent::Unchanged,
-            };
-            self.records.apply(state, host, event);
+        };
+        if !is_changing {
+            return;
         }
-        if *outcome == CycleOutcome::AlreadyServing && !self.check_soon(state, host) {
-            self.believe_serving(state, host);
+
+        if is_refused_restart {
+            self.lose(state, host, RecordFailure::other("refused to restart"));
+            return;
         }
-        let phase = state.records.get(host).filter(|record| record.called_back).map(ServerRecord::phase);
-        let is_foreseen = phase.is_some() && state.records.get(host).is_some_and(ServerRecord::is_foreseen);
-        if let CycleOutcome::Failed(error) = outcome
-            && !is_foreseen
-            && (error.is_ours() || (phase.is_some() && matches!(error, CycleError::Token(_))))
-        {
+
+        let event = match outcome {
+            CycleOutcome::Updating => RecordEvent::Updating,
+            _ if is_configured => RecordEvent::Configured,
+            _ => RecordEvent::Unchanged,
+        };
+        self.records.apply(state, host, event);
+    }
+
+    /// Tells renewal of a failed cycle if the next server that it calls back may fail in the same way. A
+    /// *foreseen* failure says nothing about others: it was already expected when this server was called.
+    fn slow_down_renewal(&self, state: &mut RolloutState, host: &Identity, error: &CycleError) {
+        let called = state.records.get(host).filter(|record| record.called_back);
+        let is_foreseen = called.is_some_and(ServerRecord::is_foreseen);
+        let has_returned_with_bad_token = called.is_some() && matches!(error, CycleError::Token(_));
+
+        // `is_ours`: the site's helper or our own keys are the cause.
+        if !is_foreseen && (error.is_ours() || has_returned_with_bad_token) {
             state.records.pace.cycle_failed(host, error.message(), self.records.now_ms());
         }
-        let is_refused = matches!(outcome, CycleOutcome::Deferred { .. })
-            || outcome.error().is_some_and(|error| {
-                error.is_ours() || matches!(error, CycleError::Token(_) | CycleError::Csr(_))
-            });
-        match phase {
-            Some(RecordPhase::Called | RecordPhase::Returned)
+    }
+
+    /// Records that a server that was called back has been shut down, or is stuck in provisioning mode.
+    fn end_call(&self, state: &mut RolloutState, host: &Identity, outcome: &CycleOutcome) {
+        let Some(record) = state.records.get(host).filter(|record| record.called_back) else { return };
+        let is_deferred = matches!(outcome, CycleOutcome::Deferred { .. });
+        let is_refused = outcome.error().is_some_and(|error| {
+            error.is_ours() || matches!(error, CycleError::Token(_) | CycleError::Csr(_))
+        });
+
+        match record.phase() {
+            RecordPhase::Called | RecordPhase::Returned
                 if matches!(outcome, CycleOutcome::ShutDown { .. }) =>
             {
                 self.settings.recorder.host_retired(host.as_str());
                 self.records.apply(state, host, RecordEvent::Retired);
             }
-            Some(RecordPhase::Called | RecordPhase::Lost) if is_refused => {
+            // `Returned` is the phase of a server that has arrived in provisioning mode, and stays there.
+            RecordPhase::Called | RecordPhase::Lost if is_deferred || is_refused => {
                 let why = outcome.message().unwrap_or_else(|| "the helper defers it".to_owned());
                 self.records.apply(state, host, RecordEvent::Returned(RecordFailure::other(why)));
             }
@@ -108,21 +181,24 @@ impl CensusTaker {
     pub fn came_back(&self, host: &Identity) {
         let state = &mut *self.records.lock();
         if self.records.is_bound(host) {
-            // Anybody can answer under its name.
+            // The name belongs to one host key, but anybody can answer under it. So this only counts once the
+            // machine has proven that key, in `machine_admitted`.
             state.census.doubted.insert(host.clone());
         } else {
             self.lose_unapplied(state, host);
         }
     }
 
-    /// Handles a machine in provisioning mode that may have its name.
+    /// Handles a machine in provisioning mode that has shown its right to the name.
     pub fn machine_admitted(&self, host: &Identity) {
         let state = &mut *self.records.lock();
-        if state.census.doubted.remove(host) {
+        let was_doubted = state.census.doubted.remove(host);
+        if was_doubted {
             self.lose_unapplied(state, host);
         }
     }
 
+    /// Counts a server as lost because its restart has not applied its configuration.
     fn lose_unapplied(&self, state: &mut RolloutState, host: &Identity) {
         if matches!(state.records.phase(host), Some(RecordPhase::Restarting | RecordPhase::Unverified)) {
             self.lose(state, host, RecordFailure::other("still in provisioning mode after the restart"));
@@ -132,49 +208,60 @@ impl CensusTaker {
     /// Handles a server in provisioning mode that has entered the queue.
     pub fn queued(&self, host: &Identity) {
         let state = &mut *self.records.lock();
-        // No ping shows that it is back from its update.
+        // Without pings, this is the only sign that it is back from its update.
         if !self.records.sees_servers() && state.records.phase(host) == Some(RecordPhase::Called) {
             self.records.apply(state, host, RecordEvent::Unseen);
         }
     }
 
-    /// Handles an event that says that a server is running. Events can be forged, so one is only believed if no ping can tell,
-    /// and if the server was expected: by its record, or by the roster (`may_have_left`).
+    /// Handles an event that says that a server is running. Events can be forged, so one is only believed if
+    /// no ping can tell, and if the server was expected: by its record, or because a running or failed cycle
+    /// may have configured it (`may_have_left`).
     pub fn announced(&self, host: &Identity, may_have_left: bool) {
         let state = &mut *self.records.lock();
-        // An event may be forged, so the server stays silent until it has answered.
+
+        // `silent` lists the servers that didn't answer when all were last asked. An event may be forged, so
+        // the server stays on that list. But renewal ends its wait (`resting`), and tries to call it again.
         let recorded = state.records.recorded_name(host).clone();
-        if state.census.silent.contains_key(&recorded) && state.renewal.resting.remove(&recorded).is_some() {
-            state.records.plan_again(&recorded);
-            self.records.schedule_changed.notify_one();
+        if state.census.silent.contains_key(&recorded) {
+            let was_resting = state.renewal.resting.remove(&recorded).is_some();
+            if was_resting {
+                state.records.plan_again(&recorded);
+                self.records.schedule_changed.notify_one();
+            }
         }
 
-        if self.check_soon(state, host) {
+        let will_be_pinged = self.check_soon(state, host);
+        if will_be_pinged {
             return;
         }
+
         let phase = state.records.phase(host);
         let is_expected = match phase {
             Some(RecordPhase::Restarting | RecordPhase::Unverified) if !self.records.sees_servers() => true,
-            // Otherwise an event could end a pause.
+            // Lost servers pause provisioning, and a forged event must not end that pause.
             Some(RecordPhase::Lost) => false,
             _ => may_have_left,
         };
         if is_expected {
             state.census.has_seen_restart = true;
             self.believe_serving(state, host);
+            // Such a server has no open change whose end would tell the fleet.
             if matches!(phase, None | Some(RecordPhase::Serving)) {
                 self.records.tell_fleet(SeenHost::Confirmed(host.clone()));
             }
         }
     }
 
+    /// Records a server as serving although no ping has shown that.
     fn believe_serving(&self, state: &mut RolloutState, host: &Identity) {
         match state.records.phase(host) {
             Some(RecordPhase::Serving) => {}
+            // A vacant name was taken from its machine, which may still run but must get no record.
             None if state.records.is_full() || self.records.is_vacant(host) => {}
-            // The next census finds out whether it is true.
+            // The next census, which asks all running servers, finds out whether it is true.
             None if self.records.sees_servers() => {
-                drop(self.records.adopt(state, host, Some(ServerRecord::sighted(self.records.now_ms()))));
+                self.records.adopt(state, host, Some(ServerRecord::sighted(self.records.now_ms())));
             }
             _ => self.records.apply(state, host, RecordEvent::Answered),
         }
@@ -182,13 +269,21 @@ impl CensusTaker {
 
     /// Plans a ping if the server is awaited and can be pinged. Returns whether it is.
     fn check_soon(&self, state: &mut RolloutState, running: &Identity) -> bool {
+        if !self.records.sees_servers() {
+            return false;
+        }
+
         let host = state.records.recorded_name(running).clone();
-        let Some(record) = self.settings.servers.as_ref().and(state.records.get(&host)) else { return false };
-        let (is_own, phase) = (self.records.is_own(record), record.phase());
+        let Some(record) = state.records.get(&host) else { return false };
+        let is_own = self.records.is_own(record);
+        let phase = record.phase();
+        // An absent server has been silent for long through no change of ours, so it is not awaited yet.
         if phase == RecordPhase::Absent {
             state.records.awaited.insert(host.clone(), Awaited { since: Instant::now(), next_check: None });
         }
+
         let Some(awaited) = state.records.awaited.get_mut(&host) else { return false };
+        // A change that is under way is left to the instance that has made it.
         if is_own || !phase.is_pending() {
             awaited.next_check = Some(Instant::now());
             self.records.awaited_changed.notify_one();
@@ -200,40 +295,25 @@ impl CensusTaker {
         if state.records.get(host).is_some_and(ServerRecord::is_in_renewal) {
             self.settings.recorder.renewal_ended(host.as_str(), RenewalResult::Lost, &why.text);
         }
+
         self.records.apply(state, host, RecordEvent::Lost(why));
+        // If it was called back with an unknown provisioning.jwt, that may have been invalid. The requests to
+        // call other such servers are then dropped.
         self.records.cancel_if_unknown(state, host);
     }
 
+    /// Pings each awaited server whenever its check is due. Never returns.
     pub async fn confirm_servers(&self) {
-        let (mut pings, mut pinged) = (FuturesUnordered::new(), HashSet::new());
+        let mut pings = FuturesUnordered::new();
+        let mut pinged = HashSet::new();
+
         loop {
-            let (now, mut next) = (Instant::now(), Instant::now() + Duration::from_hours(1));
-            {
-                let records = &mut self.records.lock().records;
-                let mut awaited = std::mem::take(&mut records.awaited);
-                for (host, awaited) in &mut awaited {
-                    if let Some(at) = awaited.next_check.filter(|at| *at > now) {
-                        next = next.min(at);
-                        continue;
-                    }
-                    let Some(record) = records.get(host).filter(|_| !pinged.contains(host)) else { continue };
-                    let at =
-                        *awaited.next_check.get_or_insert_with(|| self.next_check(record, awaited.since));
-                    if at <= now && pinged.len() < MAX_PINGS {
-                        awaited.next_check = None;
-                        pinged.insert(host.clone());
-                        pings.push(self.look_for(
-                            host.clone(),
-                            records.running_name(host),
-                            record.version,
-                            record.phase(),
-                        ));
-                    } else {
-                        next = next.min(at);
-                    }
-                }
-                records.awaited = awaited;
+            let (due, next) = self.take_due_pings(&mut pinged);
+            for ping in due {
+                pings.push(self.look_for(ping));
             }
+
+            // Drive the open pings until it is time for the next search.
             let changed = async {
                 tokio::select! {
                     () = self.records.awaited_changed.notified() => {}
@@ -254,101 +334,165 @@ impl CensusTaker {
         }
     }
 
-    /// When a server that has been in its phase since `since` counts as lost.
-    fn deadline(&self, record: &ServerRecord, since: Instant) -> Instant {
-        let time = self.settings.staging.confirm_within;
-        since
-            + match record.phase() {
-                RecordPhase::Configuring if record.is_in_cycle() => MAX_CYCLE,
-                // Provider steps may take long.
-                RecordPhase::Configuring if !self.records.is_own(record) => 2 * time,
-                _ if self.records.is_own(record) => time,
-                _ => time + PING_EVERY,
+    /// Returns the pings to send now, and the time of the next one. Adds their servers to `pinged`, the set
+    /// of those with an open ping.
+    fn take_due_pings(&self, pinged: &mut HashSet<Identity>) -> (Vec<DuePing>, Instant) {
+        let now = Instant::now();
+        let mut next = now + MAX_IDLE;
+        let mut due = Vec::new();
+
+        // The map is taken out of the table, so that it can be changed while the records are borrowed.
+        let records = &mut self.records.lock().records;
+        let mut all_awaited = std::mem::take(&mut records.awaited);
+
+        for (host, awaited) in &mut all_awaited {
+            if let Some(at) = awaited.next_check
+                && at > now
+            {
+                next = next.min(at);
+                continue;
             }
+            if pinged.contains(host) {
+                continue;
+            }
+            let Some(record) = records.get(host) else { continue };
+
+            let at = *awaited.next_check.get_or_insert_with(|| self.next_check(record, awaited.since));
+            if at <= now && pinged.len() < MAX_PINGS {
+                awaited.next_check = None;
+                pinged.insert(host.clone());
+                due.push(DuePing {
+                    host: host.clone(),
+                    running: records.running_name(host),
+                    version: record.version,
+                    phase: record.phase(),
+                });
+            } else {
+                next = next.min(at);
+            }
+        }
+
+        records.awaited = all_awaited;
+        (due, next)
     }
 
+    /// When a server that has been in its phase since `since` counts as lost.
+    fn deadline(&self, record: &ServerRecord, since: Instant) -> Instant {
+        let confirm_within = self.settings.staging.confirm_within;
+        let timeout = match record.phase() {
+            RecordPhase::Configuring if record.is_in_cycle() => MAX_CYCLE,
+            // Another instance is configuring it, and its steps on other systems, such as DNS, may take long.
+            RecordPhase::Configuring if !self.records.is_own(record) => 2 * confirm_within,
+            _ if self.records.is_own(record) => confirm_within,
+            _ => confirm_within + PING_EVERY,
+        };
+
+        since + timeout
+    }
+
+    /// When to ping a server that has been in its phase since `since`.
     fn next_check(&self, record: &ServerRecord, since: Instant) -> Instant {
         let every = match record.phase() {
             _ if !self.records.sees_servers() => MAX_CYCLE,
             RecordPhase::Called if self.records.is_own(record) => LOOK_EVERY,
-            RecordPhase::Returned => (since.elapsed() / 8).clamp(LOOK_EVERY, Duration::from_secs(30)),
-            RecordPhase::Lost => (since.elapsed() / 4).clamp(PING_EVERY, Duration::from_mins(10)),
+            RecordPhase::Returned => (since.elapsed() / 8).clamp(LOOK_EVERY, MAX_RETURNED_INTERVAL),
+            RecordPhase::Lost => (since.elapsed() / 4).clamp(PING_EVERY, MAX_LOST_INTERVAL),
+            RecordPhase::Configuring | RecordPhase::Restarting if !self.records.is_own(record) => {
+                let head_start = (self.settings.staging.confirm_within / 8).min(HEAD_START);
+                head_start.saturating_sub(since.elapsed()).max(PING_EVERY)
+            }
             _ => PING_EVERY,
         };
-        let (now, deadline) = (Instant::now(), self.deadline(record, since));
+
+        // One check falls on the deadline, so that a loss is noticed on time. Without pings, an overdue
+        // change is checked at once, because its next regular check would be an hour away.
+        let now = Instant::now();
+        let deadline = self.deadline(record, since);
         let is_concluded = deadline <= now && (self.records.sees_servers() || !record.phase().is_pending());
         if is_concluded { now + every } else { deadline.min(now + every) }
     }
 
     /// Pings a server, draws the conclusion, and returns its name.
-    async fn look_for(
-        &self,
-        host: Identity,
-        running: Identity,
-        version: i64,
-        phase: RecordPhase,
-    ) -> Identity {
+    async fn look_for(&self, ping: DuePing) -> Identity {
         let sent = Instant::now();
         let found = match &self.settings.servers {
             None => Whereabouts::Running(PingResult::Silent),
+            // A standby leaves the pings to the leader.
             _ if !self.settings.control.state().is_responsible() => Whereabouts::Running(PingResult::Unknown),
-            Some(servers) => locate(&self.records, servers.as_ref(), &host, &running, phase).await,
+            Some(servers) => {
+                locate(&self.records, servers.as_ref(), &ping.host, &ping.running, ping.phase).await
+            }
         };
+
+        self.conclude(&ping, sent, found);
+        ping.host
+    }
+
+    /// Updates a server's record with the result of a ping, unless the record has changed since it was
+    /// `sent`.
+    fn conclude(&self, ping: &DuePing, sent: Instant, found: Whereabouts) {
+        let host = &ping.host;
+        let phase = ping.phase;
+
         let state = &mut *self.records.lock();
-        let Some((record, awaited)) = state.records.get(&host).zip(state.records.awaited.get(&host)) else {
-            return host;
-        };
-        if record.version != version {
-            return host;
+        let Some(record) = state.records.get(host) else { return };
+        let Some(awaited) = state.records.awaited.get(host) else { return };
+        if record.version != ping.version {
+            return;
         }
+
         let is_late = sent >= self.deadline(record, awaited.since);
-        let is_serving = matches!(&found, Whereabouts::Running(PingResult::Answered { token, .. })
-            if record.token.is_none() || record.token == token.as_deref().map(token_digest));
+        // An answer with another token doesn't show that this change has worked.
+        let is_serving = match &found {
+            Whereabouts::Running(PingResult::Answered { token, .. }) => {
+                record.token.is_none() || record.token == token.as_deref().map(token_digest)
+            }
+            _ => false,
+        };
+
         match (found, phase) {
             (Whereabouts::Waiting(name), _) => {
                 if is_late && phase == RecordPhase::Called && record.called_back {
-                    self.records.apply(
-                        state,
-                        &host,
-                        RecordEvent::Returned(RecordFailure::other("it waits in provisioning mode")),
-                    );
+                    let failure = RecordFailure::other("it waits in provisioning mode");
+                    self.records.apply(state, host, RecordEvent::Returned(failure));
                 }
                 self.records.tell_fleet(SeenHost::Returned(name));
             }
-            // Nobody could see it. If the broker was down, the server needs time to connect, too.
+            // We could not have seen it, so its time starts again. After an outage, it has to reconnect too.
             (Whereabouts::Running(PingResult::Unknown), _) if phase.is_pending() => {
-                state
-                    .records
-                    .awaited
-                    .entry(host.clone())
-                    .and_modify(|awaited| awaited.since = Instant::now());
+                if let Some(awaited) = state.records.awaited.get_mut(host) {
+                    awaited.since = Instant::now();
+                }
             }
             (Whereabouts::Running(PingResult::Unknown), _) => {}
             // It keeps running for some seconds after a call, and a cycle may still be configuring it.
             (_, RecordPhase::Called) if !is_late => {}
             (_, RecordPhase::Configuring) if !is_late && record.is_in_cycle() => {}
             (_, RecordPhase::Called) if is_serving && record.called_back => {
-                self.records.call_refused(state, &host, RenewalResult::Unreachable, "the call had no effect");
+                self.records.call_refused(state, host, RenewalResult::Unreachable, "the call had no effect");
             }
-            _ if is_serving => self.confirm(state, &host),
-            (_, RecordPhase::Absent) => drop(state.records.awaited.remove(&host)),
+            _ if is_serving => self.confirm(state, host),
+            // The news of its return was wrong, so one ping is enough.
+            (_, RecordPhase::Absent) => {
+                state.records.awaited.remove(host);
+            }
             _ if !is_late => {}
             (_, RecordPhase::Configuring | RecordPhase::Restarting) => {
-                self.time_out(state, &host, RecordFailure::no_answer());
+                self.time_out(state, host, RecordFailure::no_answer());
             }
             (_, RecordPhase::Called | RecordPhase::Returned) => {
-                self.time_out(state, &host, RecordFailure::no_return());
+                self.time_out(state, host, RecordFailure::no_return());
             }
             (_, RecordPhase::Lost | RecordPhase::Serving | RecordPhase::Unverified) => {}
         }
-        host
     }
 
     /// Handles a server that was not seen in time.
     fn time_out(&self, state: &mut RolloutState, host: &Identity, why: RecordFailure) {
-        self.settings
-            .recorder
-            .host_unconfirmed(host.as_str(), self.records.sees_servers() || state.census.has_seen_restart);
+        // Without pings, silence only suggests a fault if startup events are known to reach us.
+        let sees_restarts = self.records.sees_servers() || state.census.has_seen_restart;
+        self.settings.recorder.host_unconfirmed(host.as_str(), sees_restarts);
+
         if self.records.sees_servers() {
             self.lose(state, host, why);
         } else {
@@ -358,6 +502,7 @@ impl CensusTaker {
 
     /// Handles a server that has answered.
     pub fn confirm(&self, state: &mut RolloutState, host: &Identity) {
+        // While `called_back` is set, it has not been configured since its call, and so was not renewed.
         if state.records.get(host).is_some_and(|record| record.is_in_renewal() && !record.called_back) {
             self.settings.recorder.renewal_ended(host.as_str(), RenewalResult::Renewed, "");
         }
@@ -365,7 +510,8 @@ impl CensusTaker {
     }
 }
 
-/// A server that is expected in provisioning mode is asked for there, because discovery doesn't run during a pause.
+/// A server that is expected in provisioning mode is asked for there, because discovery doesn't run during a
+/// pause.
 async fn locate(
     records: &Records,
     servers: &dyn RunningServers,
@@ -374,7 +520,8 @@ async fn locate(
     phase: RecordPhase,
 ) -> Whereabouts {
     if matches!(phase, RecordPhase::Called | RecordPhase::Returned) {
-        for name in std::iter::once(running).chain(Some(host).filter(|host| *host != running)) {
+        let former_name = (host != running).then_some(host);
+        for name in std::iter::once(running).chain(former_name) {
             match servers.ping_waiting(name).await {
                 PingResult::Answered { .. } => return Whereabouts::Waiting(name.clone()),
                 PingResult::Unknown => return Whereabouts::Running(PingResult::Unknown),
@@ -382,5 +529,6 @@ async fn locate(
             }
         }
     }
+
     Whereabouts::Running(records.ping(servers, running).await)
 }

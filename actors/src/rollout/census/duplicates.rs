@@ -1,4 +1,17 @@
-//! A *duplicate* is a machine in provisioning mode whose name also answers through the login `fleet`: most often a clone.
+//! Detects duplicates, and shuts them down.
+//!
+//! A *duplicate* is a machine in provisioning mode whose name also answers as a running server, the
+//! *original*. Most often it is a clone. Each *cycle* (attempt to provision) starts a [`DuplicateCheck`] and
+//! then follows the site's [`DuplicatePolicy`]. Renewal removes a duplicate before it *calls* the original
+//! back into provisioning mode.
+//!
+//! A name may be *bound* to the SSH host key of the one machine that may have it. It is *vacant* if an
+//! operator has taken it from a machine, and the next one has not come yet. Whatever runs under a vacant name
+//! is therefore the former machine, and no original.
+//!
+//! A *record* is what we have stored about a server. Its configuration may have given it another name, so
+//! `running_name` and `recorded_name` translate between the two. `ping_waiting` asks the machines in
+//! provisioning mode, and other pings ask running servers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,18 +36,20 @@ const CENSUS_CHECK_EVERY: Duration = Duration::from_millis(100);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DuplicateAction {
     Provision,
+    /// It is a duplicate, and is left unconfigured in provisioning mode.
     Wait,
     ShutDown,
-    /// The name may be that of a server, and `fleet` can't ask whether it is running.
+    /// The name may be that of a server, and we can't reach running servers to find out.
     Unknown,
 }
 
 /// A ping that runs beside the first steps of a cycle.
 pub struct DuplicateCheck {
     ping: Option<JoinHandle<PingResult>>,
-    /// Whether the name is known, so that an answer is likely and worth waiting for.
+    /// Whether we have a record of a server with this name, so that an answer is worth waiting for.
     is_known: bool,
-    /// The check began before the first census, which may still make the name known.
+    /// The check began before the first census, a broadcast to all running servers that may still make the
+    /// name known.
     is_early: bool,
     census: Arc<CensusTaker>,
     host: Identity,
@@ -42,6 +57,7 @@ pub struct DuplicateCheck {
 }
 
 impl DuplicateCheck {
+    /// Decides what the cycle does. It only waits for the ping if the name may be that of a running server.
     pub async fn action(mut self) -> DuplicateAction {
         let action = match self.policy {
             DuplicatePolicy::Allow => return DuplicateAction::Provision,
@@ -55,6 +71,8 @@ impl DuplicateCheck {
             return DuplicateAction::Provision;
         }
 
+        // Before the first census, a missing record proves nothing. So wait for the census or the ping, and
+        // count the name as known if the ping ends first.
         if self.is_early
             && let Some(ping) = &self.ping
         {
@@ -65,6 +83,7 @@ impl DuplicateCheck {
             self.is_known |= !state.census.was_taken || state.records.get(host).is_some();
         }
 
+        // Nothing answers for a new name, so waiting would delay every new server by the ping's timeout.
         let answered = match self.ping {
             Some(ping) if self.is_known => ping.await.ok(),
             Some(ping) => ping.now_or_never().and_then(Result::ok),
@@ -95,8 +114,22 @@ pub enum RejectError {
     Refused(String),
 }
 
+/// Why a duplicate still keeps its original from being renewed.
+#[derive(Debug, thiserror::Error)]
+pub enum DuplicateRemains {
+    #[error(
+        "another machine with its name is in provisioning mode: run `quartermaster reject {host} --why duplicate`"
+    )]
+    Allowed { host: Identity },
+    #[error("this instance is {error}")]
+    NotRejected { error: RejectError },
+    #[error("another machine with its name is in provisioning mode, and has not shut down")]
+    StillRunning,
+}
+
 impl CensusTaker {
-    /// Pings for a machine in provisioning mode that would keep this server from being renewed.
+    /// Pings for a machine in provisioning mode that would keep this server from being renewed. One that
+    /// `remove_duplicate` has decided to tolerate counts as silent.
     pub async fn ping_duplicate(&self, servers: &dyn RunningServers, host: &Identity) -> PingResult {
         let is_tolerated = self.records.lock().census.contested.contains(host);
         if is_tolerated { PingResult::Silent } else { servers.ping_waiting(host).await }
@@ -106,52 +139,71 @@ impl CensusTaker {
     pub fn check_duplicate(self: &Arc<Self>, host: &Identity) -> DuplicateCheck {
         let policy = self.settings.duplicates;
         let is_early = !self.records.lock().census.was_taken;
-        let (version, is_changing) = {
-            let state = self.records.lock();
-            let record = state.records.get(state.records.recorded_name(host));
-            (
-                record.map(|record| record.version),
-                record.is_some_and(|record| record.phase().is_pending() || record.called_back),
-            )
-        };
+
+        let state = self.records.lock();
+        let record = state.records.get(state.records.recorded_name(host));
+        let version = record.map(|record| record.version);
+        let is_changing = record.is_some_and(|record| record.phase().is_pending() || record.called_back);
+        drop(state);
+
         let is_known = version.is_some();
+        // A server that we are changing may well answer in both modes. If duplicates are allowed, the ping
+        // only serves to report those of known servers.
         let is_needed = !is_changing && (is_known || policy != DuplicatePolicy::Allow);
-        let ping = self.settings.servers.clone().filter(|_| is_needed).map(|servers| {
-            let (census, host) = (Arc::clone(self), host.clone());
-            tokio::spawn(async move {
-                let running = census.records.lock().records.running_name(&host);
-                let mut original = census.ping_owner(servers.as_ref(), &running).await;
-                if is_known && matches!(original, PingResult::Silent) {
-                    original = census.ping_owner(servers.as_ref(), &running).await;
-                }
-                if matches!(original, PingResult::Answered { .. }) {
-                    tokio::spawn(census.found_original(servers, host, version));
-                }
-                original
-            })
-        });
+        let ping = match &self.settings.servers {
+            Some(servers) if is_needed => {
+                let search = Arc::clone(self).look_for_original(Arc::clone(servers), host.clone(), version);
+                Some(tokio::spawn(search))
+            }
+            _ => None,
+        };
+
         DuplicateCheck { ping, is_known, is_early, census: Arc::clone(self), host: host.clone(), policy }
     }
 
-    /// An answer that may come from a machine that has lost the name counts as silence, so that the bound key wins.
+    /// Pings the name as a running server. `version` is that of its record; a name with a record gets two
+    /// tries.
+    async fn look_for_original(
+        self: Arc<Self>,
+        servers: Arc<dyn RunningServers>,
+        host: Identity,
+        version: Option<i64>,
+    ) -> PingResult {
+        let running = self.records.lock().records.running_name(&host);
+        let mut original = self.ping_owner(servers.as_ref(), &running).await;
+        if version.is_some() && matches!(original, PingResult::Silent) {
+            original = self.ping_owner(servers.as_ref(), &running).await;
+        }
+
+        if matches!(original, PingResult::Answered { .. }) {
+            tokio::spawn(self.found_original(servers, host, version));
+        }
+        original
+    }
+
+    /// Pings the machine that has the name. An answer that may come from a former one counts as silence, or
+    /// the rightful machine would be taken for its duplicate.
     async fn ping_owner(&self, servers: &dyn RunningServers, running: &Identity) -> PingResult {
         if self.records.is_vacant(running) {
             return PingResult::Silent;
         }
 
         match self.records.ping(servers, running).await {
+            // Only its mark, or the age of the token that signs the reply, tells the two apart.
             PingResult::Answered { token: None, .. } if self.lacks_mark(running) => PingResult::Silent,
             result => result,
         }
     }
 
-    /// Whether earlier machines with this name answer the pings that are meant for its server.
+    /// Whether the name has had earlier machines, and they too answer the pings for its server. A ping can
+    /// only exclude them by a *mark*: a piece of the server's host key among its facts.
     fn lacks_mark(&self, running: &Identity) -> bool {
         self.records.addressee(running).is_some_and(|addressee| addressee.mark.is_none())
     }
 
-    /// Handles a name that has answered as a server. `version` is that of its record before the ping, because a slow broker may
-    /// deliver the ping after the machine has been provisioned.
+    /// Handles a name that has answered as a server: reports the duplicate if a machine also answers in
+    /// provisioning mode. `version` is that of its record before the ping. If it has changed, a slow broker
+    /// may have delivered the ping after we provisioned the machine, and the answer shows no original.
     async fn found_original(
         self: Arc<Self>,
         servers: Arc<dyn RunningServers>,
@@ -159,14 +211,17 @@ impl CensusTaker {
         version: Option<i64>,
     ) {
         let waiting = servers.ping_waiting(&host).await;
+
         let state = &mut *self.records.lock();
         match waiting {
             PingResult::Answered { .. } => {
                 let is_allowed = self.settings.duplicates == DuplicatePolicy::Allow;
                 self.settings.recorder.duplicate_found(host.as_str(), is_allowed);
-                state.census.cloned.extend(is_allowed.then_some(host));
+                if is_allowed {
+                    state.census.cloned.insert(host);
+                }
             }
-            // The sighting was out of date.
+            // Nobody waits under this name after all, so it is taken out of the queue.
             PingResult::Silent if state.records.get(&host).map(|record| record.version) == version => {
                 self.records.tell_fleet(SeenHost::Elsewhere(host));
             }
@@ -174,25 +229,33 @@ impl CensusTaker {
         }
     }
 
+    /// Shuts down the duplicate of this name. Returns false if there is none.
     pub async fn reject(&self, host: &Identity) -> Result<bool, RejectError> {
         let servers = self.settings.servers.as_deref().ok_or(RejectError::NoLogin)?;
-        let is_called = || self.records.lock().records.get(host).is_some_and(ServerRecord::is_in_renewal);
         let running = self.records.lock().records.running_name(host);
         let (original, duplicate) =
             tokio::join!(self.records.ping(servers, &running), servers.ping_waiting(host));
+
+        let is_called = self.records.lock().records.get(host).is_some_and(ServerRecord::is_in_renewal);
+        if is_called {
+            return Err(RejectError::CalledBack);
+        }
+
         match (original, duplicate) {
-            _ if is_called() => Err(RejectError::CalledBack),
             (_, PingResult::Silent) => Ok(false),
             (PingResult::Answered { .. }, _) if !self.records.is_vacant(host) => {
                 self.settings.recorder.duplicate_rejected(host.as_str());
-                servers.shut_down_waiting(host).await.map(|()| true).map_err(RejectError::Refused)
+                servers.shut_down_waiting(host).await.map_err(RejectError::Refused)?;
+                Ok(true)
             }
             _ => Err(RejectError::NoOriginal),
         }
     }
 
+    /// Returns false if the duplicate has not fallen silent in the time that a shutdown takes.
     pub async fn wait_until_duplicate_is_gone(&self, host: &Identity) -> bool {
         let Some(servers) = &self.settings.servers else { return false };
+
         for _ in 0..STOP_TRIES {
             if matches!(servers.ping_waiting(host).await, PingResult::Silent) {
                 return true;
@@ -202,32 +265,30 @@ impl CensusTaker {
         false
     }
 
-    /// Makes way for a renewal: both machines would answer every request. Returns why the duplicate is still there.
-    pub async fn remove_duplicate(&self, host: &Identity) -> Result<(), String> {
-        // The machine that waits may be the one with the bound key.
+    /// Makes way for a renewal, during which both machines would answer every request.
+    pub async fn remove_duplicate(&self, host: &Identity) -> Result<(), DuplicateRemains> {
+        // The machine that answers as running may be a former one, and the one that waits the rightful one.
         let is_ambiguous = self.records.is_bound(host) && self.lacks_mark(host);
         if !is_ambiguous {
             let result = self.shut_down_duplicate(host).await;
+            // After a failure, renewal can only go on if a bound key identifies the running server.
             if result.is_ok() || !self.records.is_bound(host) || self.records.is_vacant(host) {
                 return result;
             }
         }
 
-        // The cycle finds the machine with the bound key among those that answer.
+        // Tolerate the duplicate: the cycle finds the machine with the bound key among those that answer.
         self.records.lock().census.contested.insert(host.clone());
         Ok(())
     }
 
-    async fn shut_down_duplicate(&self, host: &Identity) -> Result<(), String> {
+    async fn shut_down_duplicate(&self, host: &Identity) -> Result<(), DuplicateRemains> {
         if self.settings.duplicates == DuplicatePolicy::Allow {
-            return Err(format!(
-                "another machine with its name is in provisioning mode: run `quartermaster reject {host} --why duplicate`"
-            ));
+            return Err(DuplicateRemains::Allowed { host: host.clone() });
         }
-        self.reject(host).await.map_err(|error| format!("this instance is {error}"))?;
-        if self.wait_until_duplicate_is_gone(host).await {
-            return Ok(());
-        }
-        Err("another machine with its name is in provisioning mode, and has not shut down".to_owned())
+
+        self.reject(host).await.map_err(|error| DuplicateRemains::NotRejected { error })?;
+        let is_gone = self.wait_until_duplicate_is_gone(host).await;
+        if is_gone { Ok(()) } else { Err(DuplicateRemains::StillRunning) }
     }
 }

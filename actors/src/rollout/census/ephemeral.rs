@@ -1,6 +1,8 @@
 //! Frees the names of ephemeral machines that stay away, and later forgets them.
 //!
-//! Running servers may be able to forge records, so only this instance's own pings show that a machine is away.
+//! Admission binds each name to the host key of one machine. For an *ephemeral* machine, that binding ends by
+//! itself when the machine is gone. Running servers may be able to forge the *records* in which instances
+//! share each server's state, so only this instance's own pings show that a machine is away.
 
 use std::collections::HashMap;
 
@@ -17,12 +19,14 @@ use crate::rollout::records::record::{RecordEvent, RecordPhase};
 use crate::rollout::seconds;
 use crate::rollout::servers::{PingResult, RunningServers};
 
-/// A name is free after one census interval of silence, in which its machine is pinged this often.
+/// A name is free after one interval of silence, in which its machine is pinged this often. The interval is
+/// that of the census, the regular count of all running servers.
 const PINGS_PER_INTERVAL: u32 = 5;
 /// The machine is forgotten after this many intervals.
 const FORGET_AFTER: u32 = 6;
 
 impl CensusTaker {
+    /// Pings all ephemeral machines, round after round. It needs admission and a login for running servers.
     pub async fn follow_ephemeral(&self) {
         let (Some(admissions), Some(servers)) = (self.records.admissions(), &self.settings.servers) else {
             return;
@@ -58,21 +62,31 @@ impl CensusTaker {
         }
 
         let interval = self.records.census_interval();
-        let silence =
-            self.records.lock().census.away_since.entry(name.clone()).or_insert_with(Instant::now).elapsed();
-        if silence >= interval && admissions.note_away(name, key) {
+        let away_since =
+            *self.records.lock().census.away_since.entry(name.clone()).or_insert_with(Instant::now);
+        let silence = away_since.elapsed();
+        if silence < interval {
+            return;
+        }
+
+        let is_newly_away = admissions.note_away(name, key);
+        if is_newly_away {
             let state = &mut *self.records.lock();
             if state.records.phase(name) == Some(RecordPhase::Serving) {
                 self.records.apply(state, name, RecordEvent::Silent);
             }
-            // A machine that is pending for this name is asked again after the next discovery.
+            // Drop any machine that was refused this name from the queue, so that the next discovery finds it
+            // and it is judged afresh.
             self.records.tell_fleet(SeenHost::Elsewhere(name.clone()));
         }
 
-        // If JetStream fails, the next round tries again.
-        if silence >= interval * FORGET_AFTER
-            && admissions.release(name, key, seconds(interval)).await == Ok(true)
-        {
+        if silence < interval * FORGET_AFTER {
+            return;
+        }
+
+        // The name's entry is kept for one more interval. If JetStream fails, the next round tries again.
+        let released = admissions.release(name, key, seconds(interval)).await;
+        if released == Ok(true) {
             self.settings.recorder.ephemeral_forgotten(name.as_str());
             self.records.erase(name);
         }
@@ -80,11 +94,13 @@ impl CensusTaker {
 
     /// Pings the machine. Unless it is certainly silent, its time starts again.
     async fn stays_silent(&self, servers: &dyn RunningServers, name: &Identity) -> bool {
+        // Its configuration may have given the server another name than the one that its record has.
         let running = self.records.lock().records.running_name(name);
         let result = self.records.ping(servers, &running).await;
 
         let state = &mut *self.records.lock();
         let phase = state.records.phase(state.records.recorded_name(name));
+        // A server that we are provisioning, or have sent back to provisioning mode, can't answer.
         let is_being_changed =
             phase.is_some_and(|phase| phase.is_pending() || phase == RecordPhase::Returned);
         let is_silent = matches!(result, PingResult::Silent) && !is_being_changed;
@@ -102,10 +118,10 @@ impl CensusTaker {
         }
     }
 
+    /// Ends a machine's time away, so that it keeps its name.
     pub fn ephemeral_seen(&self, state: &mut RolloutState, name: &Identity) {
-        if state.census.away_since.remove(name).is_some()
-            && let Some(admissions) = self.records.admissions()
-        {
+        let was_away = state.census.away_since.remove(name).is_some();
+        if was_away && let Some(admissions) = self.records.admissions() {
             admissions.note_present(name);
         }
     }
@@ -113,6 +129,8 @@ impl CensusTaker {
     /// Handles a name that no longer has the same ephemeral machine. Another instance may have forgotten it.
     fn ephemeral_ended(&self, admissions: &Admissions, name: &Identity) {
         self.ephemeral_seen(&mut self.records.lock(), name);
+        // Only the record of a binding that has ended by itself is erased. A vacant name was taken away by
+        // an operator instead.
         if admissions.binding(name).key.is_none() && !admissions.is_vacant(name) {
             self.records.erase(name);
         }

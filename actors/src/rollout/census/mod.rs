@@ -1,11 +1,21 @@
-//! Compares the records with the servers that are running: at the start, after a reconnect, and periodically.
-//! `confirm.rs` follows single servers after a change, and `duplicates.rs` handles two machines with one name.
-//! `removed.rs` and `ephemeral.rs` drop the records of machines that have lost their names.
+//! Compares the *records*, which hold the last known state of each server, with the servers that are running.
+//!
+//! A *census* asks all running servers at once: at the start, after a reconnect, and periodically. One that
+//! doesn't answer is *silent*. If it stays so for a census interval and then misses a ping too, it is
+//! *absent*.
+//!
+//! An *ephemeral* machine is expected to go away, and then loses its name. A server may run under another
+//! name than that of its record, if its configuration gave it one.
+//!
+//! `confirm.rs` follows single servers after a change, and `duplicates.rs` handles two machines with one
+//! name. `removed.rs` and `ephemeral.rs` drop the records of machines that have lost their names. `shared.rs`
+//! lets one instance of a cluster take the census for all.
 
 mod confirm;
 pub(super) mod duplicates;
 mod ephemeral;
 mod removed;
+mod shared;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -16,9 +26,10 @@ use quartermaster_proto::choria::Identity;
 use quartermaster_runtime::text::chain;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::rollout::records::Records;
-use crate::rollout::records::RolloutState;
+use self::shared::CensusReport;
+use crate::discovery::SeenHost;
 use crate::rollout::records::record::{RecordEvent, RecordPhase, ServerCredential, ServerRecord};
+use crate::rollout::records::{Records, RolloutState};
 use crate::rollout::renewal::schedule::DAY;
 use crate::rollout::servers::{PingResult, RunningServers};
 use crate::rollout::{RolloutSettings, millis};
@@ -28,7 +39,11 @@ const RETRY_EVERY: Duration = Duration::from_secs(10);
 const RECONNECT_TIME: Duration = Duration::from_secs(30);
 /// How long an absent server is kept after its expiry, in seconds; at most as long as its credential lived.
 const KEEP_ABSENT: i64 = 30 * DAY;
+/// Maximum number of open pings.
 const MAX_PINGS: usize = 256;
+/// How often to look whether the first census can begin.
+const CONNECTION_POLL: Duration = Duration::from_millis(100);
+const BUCKET_POLL: Duration = Duration::from_millis(200);
 
 #[derive(Default)]
 pub struct CensusState {
@@ -38,18 +53,34 @@ pub struct CensusState {
     pub cloned: BTreeSet<Identity>,
     /// The names under which a machine has answered in the last census although it was removed or replaced.
     pub ousted: BTreeSet<Identity>,
-    /// Bound names that are called back although another machine waits under them in provisioning mode.
+    /// Servers that are called back into provisioning mode although another machine waits there under their
+    /// name. The name is *bound* to one host key, which tells the two apart.
     pub contested: BTreeSet<Identity>,
     /// Since when each ephemeral machine has been silent while this instance could have heard it.
     away_since: HashMap<Identity, Instant>,
-    /// Bound names that have answered in provisioning mode after their restart. That only counts once the machine has shown its key.
+    /// Bound names that have answered in provisioning mode after their restart. That only counts once the
+    /// machine has shown its key.
     pub doubted: BTreeSet<Identity>,
-    /// Without the login `fleet`: a startup event has confirmed a server.
+    /// Without a login for running servers: a startup event has shown that a server came up.
     pub has_seen_restart: bool,
     /// A census has ended. Until then, a name without a record may well be that of a running server.
     pub was_taken: bool,
+    /// When the last census began, in Unix milliseconds.
+    began: i64,
+    /// The latest report in the bucket that instances share, until it is looked at.
+    pub report: Option<CensusReport>,
+    /// The last census is another instance's. Running servers may be able to forge a report, so no server is
+    /// called back on its word.
+    pub is_reported: bool,
     /// Why the last census failed.
     pub error: Option<String>,
+}
+
+/// A server that has been silent long enough to be absent.
+pub struct MissingServer {
+    host: Identity,
+    /// The name under which it serves.
+    running: Identity,
 }
 
 /// Finds out which servers are running.
@@ -68,40 +99,82 @@ impl CensusTaker {
         );
     }
 
+    /// Takes a census whenever one is due, unless another instance reports its own first.
     pub async fn take_censuses(&self) {
         let Some(servers) = &self.settings.servers else { return };
 
         // Not being connected yet is no reason for a warning.
         let connected = async {
             while servers.problem().is_some() {
-                sleep(Duration::from_millis(100)).await;
+                sleep(CONNECTION_POLL).await;
             }
         };
         let _ = timeout(RETRY_EVERY, connected).await;
 
         let mut is_new_connection = true;
+        let mut report = None;
+        let mut reconnected = servers.reconnected();
         loop {
-            let reconnected = servers.reconnected();
             // Otherwise, servers whose records are in the bucket would seem unknown.
             while self.settings.shared.is_some() && !self.records.lock().bucket.is_read {
-                sleep(Duration::from_millis(200)).await;
+                sleep(BUCKET_POLL).await;
             }
-            let error = self.take_census(servers.as_ref()).await.err();
-            let wait = match &error {
-                Some(_) => RETRY_EVERY,
-                None if is_new_connection => RECONNECT_TIME,
-                None => self.records.census_interval(),
+
+            if let Some(report) = report {
+                self.adopt_report(report);
+            } else {
+                reconnected = servers.reconnected();
+                self.take_census(servers.as_ref()).await;
+            }
+
+            let has_failed = self.records.lock().census.error.is_some();
+            let wait = if has_failed {
+                RETRY_EVERY
+            } else if is_new_connection {
+                RECONNECT_TIME
+            } else {
+                self.records.census_interval()
             };
-            self.records.lock().census.error = error;
-            is_new_connection = timeout(wait.min(self.records.census_interval()), reconnected).await.is_ok();
+
+            is_new_connection = false;
+            let due = async {
+                is_new_connection =
+                    timeout(wait.min(self.records.census_interval()), &mut reconnected).await.is_ok();
+                // Only its own census shows that this instance can hear the servers again.
+                if !has_failed && !is_new_connection {
+                    self.leave_time_for_report().await;
+                }
+            };
+            report = tokio::select! {
+                () = due => None,
+                report = self.next_report(), if !has_failed => report,
+            };
         }
     }
 
-    async fn take_census(&self, servers: &dyn RunningServers) -> Result<(), String> {
+    async fn take_census(&self, servers: &dyn RunningServers) {
         let began = self.records.now_ms();
+        let counted = self.find_absent(servers, began).await;
+        let is_counted = counted.is_ok();
+        {
+            let census = &mut self.records.lock().census;
+            census.began = began;
+            census.error = counted.err();
+        }
+
+        if is_counted && let Err(error) = self.share_census(began).await {
+            tracing::debug!(component = "rollout", "each instance has to take its own census: {error}");
+        }
+    }
+
+    /// Counts the running servers, and pings those that have been silent for long.
+    async fn find_absent(&self, servers: &dyn RunningServers, began: i64) -> Result<(), String> {
         let missing = self.count_running(servers).await?;
 
-        let ping = async |(host, name): (Identity, Identity)| (host, self.records.ping(servers, &name).await);
+        let ping = async |server: MissingServer| {
+            let result = self.records.ping(servers, &server.running).await;
+            (server.host, result)
+        };
         let mut pings = futures::stream::iter(missing).map(ping).buffer_unordered(MAX_PINGS);
         while let Some((host, result)) = pings.next().await {
             let state = &mut *self.records.lock();
@@ -117,39 +190,48 @@ impl CensusTaker {
     }
 
     /// Asks all servers at once, and notes who answers. Returns the result of [`Self::note_silence`].
-    pub async fn count_running(
-        &self,
-        servers: &dyn RunningServers,
-    ) -> Result<Vec<(Identity, Identity)>, String> {
+    pub async fn count_running(&self, servers: &dyn RunningServers) -> Result<Vec<MissingServer>, String> {
         let began = self.records.now_ms();
         let found = servers.census().await.map_err(|error| chain(&error))?;
         let is_anybody_heard = !found.running.is_empty();
+        // A removed or replaced machine may still answer, and must not count for the name's record.
         let found = self.without_ousted(servers, found).await;
-        let mut running = HashSet::new();
+
         if let Some(example) = found.twice.first() {
             self.settings.recorder.names_shared(example.as_str(), found.twice.len());
         }
         self.records.lock().census.cloned = found.twice;
+
+        let mut running = HashSet::new();
         for (name, credential) in found.running {
             let state = &mut *self.records.lock();
             let host = state.records.recorded_name(&name).clone();
             self.found_running(state, &host, credential, began);
             running.insert(host);
         }
+
         self.records.lock().census.was_taken = true;
+        self.records.lock().census.is_reported = false;
         self.records.changed.send_replace(());
-        // If nobody answers, it is more likely that we can't hear them.
-        if !is_anybody_heard {
-            let is_serving =
-                |record: &ServerRecord| record.phase() == RecordPhase::Serving && record.since < began;
-            let may_be_gone =
-                |host: &Identity| self.records.admissions().is_some_and(|all| all.is_ephemeral(host));
-            let state = self.records.lock();
-            let is_expected =
-                state.records.all().iter().any(|(host, record)| is_serving(record) && !may_be_gone(host));
-            return if is_expected { Err("none of them answers".to_owned()) } else { Ok(Vec::new()) };
+
+        if is_anybody_heard {
+            return Ok(self.note_silence(&running, began));
         }
-        Ok(self.note_silence(&running, began))
+
+        // If nobody answers, it is more likely that we can't hear the servers than that all are gone.
+        if self.expects_answers(began) { Err("none of them answers".to_owned()) } else { Ok(Vec::new()) }
+    }
+
+    /// Whether any server should have answered a census that began at this Unix time in milliseconds.
+    fn expects_answers(&self, began: i64) -> bool {
+        let is_serving =
+            |record: &ServerRecord| record.phase() == RecordPhase::Serving && record.since < began;
+        let may_be_gone = |host: &Identity| {
+            self.records.admissions().is_some_and(|admissions| admissions.is_ephemeral(host))
+        };
+
+        let state = self.records.lock();
+        state.records.all().iter().any(|(host, record)| is_serving(record) && !may_be_gone(host))
     }
 
     /// Handles an answer to a request that was sent at `asked`. `credential` is the token that has signed it.
@@ -160,91 +242,117 @@ impl CensusTaker {
         credential: Option<ServerCredential>,
         asked: i64,
     ) {
-        if state.census.silent.remove(host).is_some() {
+        let was_silent = state.census.silent.remove(host).is_some();
+        if was_silent {
+            // The renewal of credentials has passed it over while it was silent, so it is scheduled again.
             state.renewal.resting.remove(host);
             state.records.plan_again(host);
             self.records.schedule_changed.notify_one();
         }
 
         let known = state.records.get(host);
-        if known.is_some_and(|known| known.phase().is_pending() || known.since > asked)
-            || (known.is_none() && state.records.is_full())
-            || self.records.is_removed(host)
-        {
+        // The answer may be from before a change that is under way, or that came after the request.
+        let may_be_outdated = known.is_some_and(|known| known.phase().is_pending() || known.since > asked);
+        let lacks_room = known.is_none() && state.records.is_full();
+        if may_be_outdated || lacks_room || self.records.is_removed(host) {
             return;
         }
-        // The token is signed a moment before its record is made.
+
+        // A newer token shows that somebody else has provisioned the server. One that we have issued is
+        // signed a moment before its record is made, so it is never newer.
         let newer = credential.filter(|new| {
-            known.is_none_or(|known| known.version == 0 || known.credential.issued < new.issued)
+            known.is_none_or(|known| known.is_only_sighted() || known.credential.issued < new.issued)
         });
         match (newer, known.map(ServerRecord::phase)) {
             (Some(credential), _) => self.records.apply(state, host, RecordEvent::Discovered(credential)),
+            // A *sighted* record only says that the server runs, and is not stored.
             (None, None) => {
-                drop(self.records.adopt(state, host, Some(ServerRecord::sighted(self.records.now_ms()))));
+                self.records.adopt(state, host, Some(ServerRecord::sighted(self.records.now_ms())));
             }
+            // `Unverified`: the instance that configured it had no login to see it running.
             (None, Some(RecordPhase::Absent | RecordPhase::Unverified)) => self.confirm(state, host),
-            // Only a ping shows whether it has the token of its change.
+            // It has been out of service since we changed it. Only a ping shows whether it has the token of
+            // that change.
             (None, Some(RecordPhase::Lost | RecordPhase::Returned)) => {
-                state
-                    .records
-                    .awaited
-                    .entry(host.clone())
-                    .and_modify(|awaited| awaited.next_check = Some(Instant::now()));
+                if let Some(awaited) = state.records.awaited.get_mut(host) {
+                    awaited.next_check = Some(Instant::now());
+                }
                 self.records.awaited_changed.notify_one();
             }
-            (None, Some(_)) => state.records.note(host, Some(self.records.now_ms()), None),
+            (None, Some(_)) => state.records.note_answer(host, self.records.now_ms()),
         }
     }
 
-    /// Notes who is missing, and drops those that have been absent for long. Returns those that have been silent long enough to
-    /// be absent, with the names under which they run.
-    fn note_silence(&self, running: &HashSet<Identity>, began: i64) -> Vec<(Identity, Identity)> {
-        let (state, now) = (&mut *self.records.lock(), self.records.now());
-        let (mut missing, mut gone) = (Vec::new(), Vec::new());
-        for (host, record) in state
-            .records
-            .all()
-            .iter()
-            .filter(|(host, record)| !running.contains(*host) && record.since < began)
-        {
-            let ServerCredential { issued, expires, .. } = record.credential;
+    /// Notes which servers are silent, and drops those that have been absent for long. Returns those that
+    /// have been silent long enough to be absent.
+    fn note_silence(&self, running: &HashSet<Identity>, began: i64) -> Vec<MissingServer> {
+        let state = &mut *self.records.lock();
+        let now = self.records.now();
+        let mut missing = Vec::new();
+        let mut gone = Vec::new();
+
+        for (host, record) in state.records.all() {
+            let has_changed_meanwhile = record.since >= began;
+            if running.contains(host) || has_changed_meanwhile {
+                continue;
+            }
+
             match record.phase() {
                 RecordPhase::Serving | RecordPhase::Unverified => {
                     let since = *state.census.silent.entry(host.clone()).or_insert(began);
                     if began - since >= millis(self.records.census_interval()) {
-                        missing.push((host.clone(), state.records.running_name(host)));
+                        missing.push(MissingServer {
+                            host: host.clone(),
+                            running: state.records.running_name(host),
+                        });
                     }
                 }
-                RecordPhase::Absent if !self.records.is_bound(host) => {
-                    let keep = expires
-                        .map_or(KEEP_ABSENT, |expires| expires.saturating_sub(issued).min(KEEP_ABSENT));
-                    gone.extend(
-                        (expires.unwrap_or(record.since / 1000).saturating_add(keep) < now)
-                            .then(|| host.clone()),
-                    );
+                // A bound name still belongs to its machine, so it stays listed.
+                RecordPhase::Absent if !self.records.is_bound(host) && kept_until(record) < now => {
+                    gone.push(host.clone());
                 }
                 _ => {}
             }
         }
+
         for host in gone {
             self.settings.recorder.absent_dropped(host.as_str());
             self.records.replace(state, &host, None);
-            self.records.tell_fleet(crate::discovery::SeenHost::Elsewhere(host));
+            self.records.tell_fleet(SeenHost::Elsewhere(host));
         }
         missing
     }
 
+    /// Handles a missing server that has not answered its ping either.
     fn found_absent(&self, state: &mut RolloutState, host: &Identity) {
         let record = state.records.get(host);
-        let times = record.and_then(|record| record.credential.expires).zip(state.census.silent.get(host));
-        // A server that fell silent after its expiry was most likely refused, so it stays stranded.
-        if times.is_some_and(|(expires, since)| expires <= since / 1000) {
+        let expires = record.and_then(|record| record.credential.expires);
+        let has_expired_first = match (expires, state.census.silent.get(host)) {
+            (Some(expires), Some(silent_since)) => expires <= silent_since / 1000,
+            _ => false,
+        };
+
+        // A server that fell silent after its expiry was most likely refused by the broker, so it counts as
+        // lost instead of switched off.
+        if has_expired_first {
             self.records.apply(state, host, RecordEvent::Expired);
-        } else if record.is_some_and(|record| record.version > 0) {
+        } else if record.is_some_and(ServerRecord::is_stored) {
             self.settings.recorder.host_absent(host.as_str());
             self.records.apply(state, host, RecordEvent::Silent);
         } else {
+            // All that was known of it is that it ran, so the record is dropped.
             self.records.adopt(state, host, None);
         }
+    }
+}
+
+/// Until when the record of an absent server is kept, in Unix seconds.
+fn kept_until(record: &ServerRecord) -> i64 {
+    match record.credential.expires {
+        Some(expires) => {
+            let lifetime = expires.saturating_sub(record.credential.issued);
+            expires.saturating_add(lifetime.min(KEEP_ABSENT))
+        }
+        None => (record.since / 1000).saturating_add(KEEP_ABSENT),
     }
 }

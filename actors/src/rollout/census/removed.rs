@@ -1,4 +1,8 @@
-//! Keeps machines that were removed or replaced out of the records, although they may still be running.
+//! Keeps machines that an operator has removed or replaced out of the *records*, our list of servers.
+//!
+//! Choria can't disconnect such an *ousted* machine. So under the name that it has lost, it still answers a
+//! *census*, the broadcast to all running servers. If that name has a new owner, the age of a reply's token
+//! tells the two apart.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,15 +20,22 @@ use crate::rollout::servers::{Census, PingResult, RunningServers};
 const CHECK_EVERY: Duration = Duration::from_secs(2);
 
 impl CensusTaker {
-    /// Drops the records of removed names. They come from a crash during `remove`, from a cycle that had to
-    /// finish, or through the bucket.
+    /// Drops the records of removed names. They come from a crash during `remove`, from another instance, or
+    /// from a provisioning cycle that had to finish. Such a cycle keeps its record until it has ended.
     pub(super) async fn follow_removals(&self) {
         let Some(admissions) = self.records.admissions() else { return };
+
         loop {
             for name in admissions.removed_names() {
-                let is_recorded = self.records.lock().records.get(&name).is_some_and(|it| !it.is_in_cycle());
+                let is_recorded =
+                    self.records.lock().records.get(&name).is_some_and(|record| !record.is_in_cycle());
+                if !is_recorded {
+                    continue;
+                }
+
                 // Another instance may just have admitted the next machine.
-                if is_recorded && admissions.refresh(&name).await.is_ok() && admissions.is_removed(&name) {
+                let is_refreshed = admissions.refresh(&name).await.is_ok();
+                if is_refreshed && admissions.is_removed(&name) {
                     self.records.erase(&name);
                 }
             }
@@ -41,28 +52,39 @@ impl CensusTaker {
                 ousted.insert(name);
                 continue;
             }
+            // An addressee tells a name's owner from earlier machines. A name only has one if it has passed
+            // from one machine to another.
             let Some(addressee) = self.records.addressee(&name) else {
                 found.running.push((name, credential));
                 continue;
             };
 
+            // A second answer is put down to the earlier machine, so the name isn't reported as a duplicate.
             if found.twice.contains(&name) {
                 ousted.insert(name.clone());
             }
-            if credential.map(|it| it.issued) >= addressee.issued_since {
+
+            let is_from_owner = match addressee.issued_since {
+                Some(since) => credential.is_some_and(|credential| credential.issued >= since),
+                None => true,
+            };
+            if is_from_owner {
                 found.running.push((name, credential));
             } else {
                 doubtful.push(name);
             }
         }
 
-        // A census only has the first answer for each name.
+        // A census only has the first answer for each name, so the new owner may be running too. These pings
+        // ignore the answers of earlier machines.
         let ping = async |name: Identity| (self.records.ping(servers, &name).await, name);
         let mut pings = futures::stream::iter(doubtful).map(ping).buffer_unordered(MAX_PINGS);
         while let Some((result, name)) = pings.next().await {
             match result {
                 PingResult::Answered { .. } => found.running.push((name, None)),
-                PingResult::Silent => drop(ousted.insert(name)),
+                PingResult::Silent => {
+                    ousted.insert(name);
+                }
                 PingResult::Unknown => {}
             }
         }
@@ -72,17 +94,20 @@ impl CensusTaker {
         found
     }
 
-    /// A server whose name was given to another key keeps its record until that machine comes.
+    /// Whether only an ousted machine can answer, because the name is *vacant*: its next owner has not come
+    /// yet. A server that was replaced but not removed keeps its record until then.
     fn is_ousted(&self, name: &Identity) -> bool {
         if !self.records.is_vacant(name) {
             return false;
         }
+
         let records = &self.records.lock().records;
         self.records.is_removed(name) || records.get(records.recorded_name(name)).is_none()
     }
 
-    /// Shuts down a removed machine that waits under the name of a running server, unless duplicates are allowed.
-    /// Otherwise, operators would see that server as pending.
+    /// Shuts down a removed machine that waits in provisioning mode under a name that is now bound to a
+    /// running server's host key, unless the site allows duplicates. Otherwise, operators would see that
+    /// server as waiting for their approval.
     pub fn dismiss_removed(self: &Arc<Self>, host: &Identity) {
         if self.settings.duplicates == DuplicatePolicy::Allow || !self.records.is_bound(host) {
             return;
@@ -91,7 +116,13 @@ impl CensusTaker {
         let census = Arc::clone(self);
         let host = host.clone();
         tokio::spawn(async move {
-            if census.reject(&host).await.is_ok() && census.wait_until_duplicate_is_gone(&host).await {
+            if census.reject(&host).await.is_err() {
+                return;
+            }
+
+            let is_gone = census.wait_until_duplicate_is_gone(&host).await;
+            if is_gone {
+                // This takes the name off the list of servers that wait to be provisioned.
                 census.records.tell_fleet(SeenHost::Elsewhere(host));
             }
         });

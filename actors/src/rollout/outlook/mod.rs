@@ -1,4 +1,12 @@
-//! Keeps the latest rehearsal of every server. The results are not stored: each instance works them out from the records.
+//! Keeps the latest rehearsal of every server.
+//!
+//! A *rehearsal* predicts what would happen if a server were *called back* into provisioning mode. It repeats
+//! the decisions of a *cycle* (an attempt to provision) on the *snapshot* in the server's stored record: what
+//! the server reported and was sent last time.
+//!
+//! A result becomes *stale* when the snapshot changes, or the *edition*: a text that stands for the site's
+//! rules, the table in which they look servers up, our keys, and whether this instance is the *responsible*
+//! one, which makes the calls. Results are not stored, because each instance can work them out.
 
 pub(super) mod port;
 mod summary;
@@ -15,24 +23,29 @@ use quartermaster_proto::choria::Identity;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use self::port::{Decider, RehearsalCase, RehearsalPort};
+use self::summary::CachedOutlook;
 use super::RolloutSettings;
 use super::records::record::RecordEvent;
 use super::records::{Records, RolloutState};
-use crate::model::{FleetOutlook, Rehearsal};
+use crate::model::Rehearsal;
 use crate::snapshot::{RecentSnapshots, SealedSnapshot, ServerSnapshot};
 
-/// The pause between two batches in the background, and the same for look-ups over HTTP or while servers are provisioned.
+/// The pause between two batches in the background.
 const PAUSE: Duration = Duration::from_millis(250);
+/// The pause if nothing is stale, for look-ups over HTTP, and while servers are provisioned.
 const LONG_PAUSE: Duration = Duration::from_secs(1);
-/// Servers in one batch, and the same for look-ups over HTTP or during a rush.
+/// Number of servers in one batch.
 const BATCH: usize = 128;
+/// The size of a batch for look-ups over HTTP, and during a rush.
 const SMALL_BATCH: usize = 8;
 /// So many changes of records between two batches are a rush, in which provisioning needs the processors.
 const RUSH: u64 = 300;
 /// The most threads that share a batch for which an operator waits.
 const MAX_THREADS: usize = 4;
+/// How often all servers are rehearsed although no change is known.
 const ALL_EVERY: Duration = Duration::from_hours(24);
-/// The longest time between two samples. They notice what no file shows, such as a change in DNS or an expiry.
+/// The longest time between two samples. They notice what no file shows, such as a change in DNS or an
+/// expiry.
 const SAMPLE_EVERY: Duration = Duration::from_secs(30);
 /// Beyond this size of all snapshots, new ones have no facts. In bytes.
 const MAX_SNAPSHOT_BYTES: usize = 256 << 20;
@@ -45,8 +58,7 @@ pub struct Rehearsals {
     stale: BTreeSet<Identity>,
     edition: String,
     pub recent: RecentSnapshots,
-    /// The last summary, and the generation of its records.
-    summary: Option<(u64, Instant, FleetOutlook)>,
+    summary: Option<CachedOutlook>,
 }
 
 impl Rehearsals {
@@ -66,12 +78,13 @@ impl Rehearsals {
         self.stale.remove(host);
     }
 
+    /// Marks all results as stale. They stay readable until they are replaced.
     fn doubt_all(&mut self) {
         self.stale.extend(self.found.keys().cloned());
         self.summary = None;
     }
 
-    /// The next servers after `last` that `selects`, beginning again after the end. Moves `last` on.
+    /// Selects up to `count` servers round-robin, beginning after `last`. Moves `last` to the last of them.
     fn in_turn(
         &self,
         last: &mut Option<Identity>,
@@ -80,7 +93,8 @@ impl Rehearsals {
     ) -> Vec<Identity> {
         let from = last.clone().map_or(Bound::Unbounded, Bound::Excluded);
         let later = self.found.range((from, Bound::Unbounded));
-        let earlier = self.found.iter().take_while(|(host, _)| Some(*host) <= last.as_ref());
+        let earlier =
+            self.found.iter().take_while(|(host, _)| last.as_ref().is_some_and(|last| *host <= last));
 
         let selected = later.chain(earlier).filter(|(_, found)| selects(found));
         let hosts: Vec<_> = selected.take(count).map(|(host, _)| host.clone()).collect();
@@ -111,14 +125,7 @@ impl Outlook {
             self.follow_edition().await;
             self.follow_bindings();
 
-            let stale: Vec<_> = {
-                let records = &self.records.lock().records;
-                let is_rush = records.generation - generation > RUSH;
-                generation = records.generation;
-
-                let count = if is_rush { SMALL_BATCH } else { self.batch() };
-                records.rehearsals.stale.iter().take(count).cloned().collect()
-            };
+            let stale = self.next_stale_batch(&mut generation);
             self.rehearse(&stale).await;
             self.rekey(&stale);
 
@@ -126,10 +133,13 @@ impl Outlook {
                 let sample = {
                     let rehearsals = &self.records.lock().records.rehearsals;
                     let failing = rehearsals.in_turn(&mut last_failing, self.batch(), Rehearsal::would_fail);
-                    [failing, rehearsals.in_turn(&mut last_good, 1, |found| !found.would_fail())].concat()
+                    let good = rehearsals.in_turn(&mut last_good, 1, |found| !found.would_fail());
+                    [failing, good].concat()
                 };
                 self.rehearse(&sample).await;
-                // A sample would take long to meet the few servers of an older image.
+
+                // A route is where a server's provisioning.jwt leads. A sample would take long to meet the
+                // few servers of an older image that names other brokers.
                 if rehearser.have_routes_changed().await {
                     self.records.lock().records.rehearsals.doubt_all();
                 }
@@ -141,12 +151,29 @@ impl Outlook {
                 doubted_at = Instant::now();
             }
 
+            // Each new machine holds a slot until it is seen serving.
             let is_provisioning = self.records.lock().records.slots().len() > 0;
             let may_hurry = !stale.is_empty() && !is_provisioning && !self.is_over_http();
             sleep(if may_hurry { PAUSE } else { LONG_PAUSE }).await;
         }
     }
 
+    /// The stale servers to rehearse next. `generation` is that of the records at the last batch, and is
+    /// updated.
+    fn next_stale_batch(&self, generation: &mut u64) -> Vec<Identity> {
+        // An instance that calls no server back is in no hurry while others are provisioned.
+        let rush = if self.records.is_responsible() { RUSH } else { RUSH / 10 };
+
+        let records = &self.records.lock().records;
+        let is_rush = records.generation - *generation > rush;
+        *generation = records.generation;
+
+        let count = if is_rush { SMALL_BATCH } else { self.batch() };
+        records.rehearsals.stale.iter().take(count).cloned().collect()
+    }
+
+    /// Whether the rules look servers up in an HTTP service. Rehearsals then cause requests to it, so they
+    /// use small batches and one thread.
     fn is_over_http(&self) -> bool {
         self.rehearser.as_ref().is_some_and(|rehearser| rehearser.decider() == Decider::RulesOverHttp)
     }
@@ -155,7 +182,7 @@ impl Outlook {
         if self.is_over_http() { SMALL_BATCH } else { BATCH }
     }
 
-    /// Doubts all results if the rules, their table, our keys or our role have changed.
+    /// Marks all results as stale if the rules, their table, our keys or our role have changed.
     async fn follow_edition(&self) {
         let Some(rehearser) = &self.rehearser else { return };
         let files = rehearser.edition().await + self.records.digest().as_str();
@@ -173,7 +200,8 @@ impl Outlook {
         }
     }
 
-    /// Doubts the results of the servers whose names have got another machine, here or on another instance.
+    /// Marks the results of servers as stale whose names have got another machine, here or on another
+    /// instance.
     fn follow_bindings(&self) {
         let Some(admissions) = self.records.admissions() else { return };
         let names = admissions.take_rebound();
@@ -206,11 +234,14 @@ impl Outlook {
             has_news |= self.keep(state, case, found);
         }
 
-        // Something has changed that no file shows, and it may concern the other servers too.
+        // A result has changed although none was stale. So something has changed that no file shows, and it
+        // may concern the other servers too.
         let rehearsals = &mut state.records.rehearsals;
         if has_news && was_complete {
             rehearsals.doubt_all();
         }
+
+        // If the edition has changed meanwhile, the new results are already stale.
         for RehearsalCase { host, .. } in &cases {
             if is_current && rehearsals.found.contains_key(host) {
                 rehearsals.stale.remove(host);
@@ -224,7 +255,8 @@ impl Outlook {
         Some(RehearsalCase { host: host.clone(), snapshot })
     }
 
-    /// Returns whether the server had another result before.
+    /// Keeps a result, unless its snapshot was replaced meanwhile. Returns whether it differs from an earlier
+    /// one.
     fn keep(&self, state: &mut RolloutState, case: &RehearsalCase, found: Rehearsal) -> bool {
         let host = &case.host;
         let is_overtaken = state.records.get(host).is_none_or(|record| record.snapshot != case.snapshot);
@@ -236,9 +268,12 @@ impl Outlook {
         let was_held = old.as_ref().is_some_and(Rehearsal::would_fail);
         let has_other_reason = old.as_ref().is_none_or(|old| old.reason != found.reason);
         let is_news = old.is_some_and(|old| has_other_reason || old.changes != found.changes);
+
+        // Without the login for running servers, we call none back, so no call can fail.
         if has_other_reason && found.would_fail() && self.records.sees_servers() {
             self.settings.recorder.call_would_fail(host.as_str(), &found.detail);
         }
+        // Renewal has passed the server over because its call would fail, and has to look at it again.
         if has_other_reason && was_held {
             state.records.plan_again(host);
             self.records.schedule_changed.notify_one();
@@ -248,16 +283,20 @@ impl Outlook {
         is_news
     }
 
-    /// Encrypts snapshots again that have an earlier key, such as that of an instance before it joined a cluster.
+    /// Encrypts snapshots again that have an earlier key, such as that of an instance before it joined a
+    /// cluster.
     fn rekey(&self, hosts: &[Identity]) {
         let Some(rehearser) = &self.rehearser else { return };
         let is_responsible = self.records.is_responsible();
+
         for host in hosts {
             let state = &mut *self.records.lock();
             let Some(record) = state.records.get(host) else { continue };
             let Some(old) = &record.snapshot else { continue };
 
-            // The instance that makes the calls may not have a new key yet.
+            // The instance that makes the calls may not have a new key yet. So the others only convert
+            // snapshots that nobody else can read anyway. A record is pending while its server is being
+            // changed.
             let may_rekey = is_responsible || rehearser.keys().is_only_ours(host, old);
             if may_rekey
                 && let Some(rekeyed) = rehearser.keys().rekeyed(host, old)
@@ -268,8 +307,8 @@ impl Outlook {
         }
     }
 
-    /// Rehearses these servers in their order until the time is over, and returns how many are done. A batch that is
-    /// under way then still ends in the background.
+    /// Rehearses these servers in their order until the time is over, and returns how many are done. A batch
+    /// that is under way then still ends in the background.
     pub async fn refresh(self: &Arc<Self>, hosts: &[Identity], time: Duration) -> usize {
         let end = Instant::now() + time;
         if timeout_at(end, self.follow_edition()).await.is_err() {
@@ -279,7 +318,8 @@ impl Outlook {
         let mut done = 0;
         for batch in hosts.chunks(self.batch() * self.threads()) {
             let running = tokio::spawn(Arc::clone(self).rehearse_on_threads(batch.to_vec()));
-            if !matches!(timeout_at(end, running).await, Ok(Ok(()))) {
+            let is_finished = matches!(timeout_at(end, running).await, Ok(Ok(())));
+            if !is_finished {
                 break;
             }
 
@@ -317,8 +357,8 @@ impl Outlook {
         handle
     }
 
-    /// Like [`Self::refresh`], beginning with those that have not been rehearsed since the last change. Returns how
-    /// many of these are left.
+    /// Like [`Self::refresh`], beginning with those that have not been rehearsed since the last change.
+    /// Returns how many of these are left.
     pub async fn catch_up(self: &Arc<Self>, hosts: &BTreeSet<Identity>, time: Duration) -> usize {
         let began = Instant::now();
         if timeout_at(began + time, self.follow_edition()).await.is_err() {
@@ -334,7 +374,8 @@ impl Outlook {
             return first.len() - done;
         }
 
-        if self.refresh(&others, time.saturating_sub(began.elapsed())).await == others.len() {
+        let others_done = self.refresh(&others, time.saturating_sub(began.elapsed())).await;
+        if others_done == others.len() {
             return 0;
         }
 
@@ -346,7 +387,8 @@ impl Outlook {
             .count()
     }
 
-    /// `None` if no rehearsal could make use of a snapshot.
+    /// `None` if no rehearsal could make use of a snapshot: we can't call servers back, and a helper program
+    /// decides, which rehearsals never run.
     pub(crate) fn rehearser_for_records(&self) -> Option<&dyn RehearsalPort> {
         let rehearser = self.rehearser.as_deref()?;
         (self.records.sees_servers() || rehearser.decider() != Decider::Helper).then_some(rehearser)
@@ -356,20 +398,23 @@ impl Outlook {
         self.records.lock().records.snapshot_bytes < MAX_SNAPSHOT_BYTES
     }
 
+    /// Keeps the snapshot of a server's latest cycle in memory, for [`Self::latest_snapshot`].
     pub(crate) fn keep_recent(&self, host: &Identity, snapshot: ServerSnapshot) {
-        if let Some(sealed) =
-            self.rehearser.as_ref().and_then(|rehearser| rehearser.keys().seal(host, snapshot))
-        {
+        let Some(rehearser) = &self.rehearser else { return };
+        if let Some(sealed) = rehearser.keys().seal(host, snapshot) {
             self.records.lock().records.rehearsals.recent.insert(host, sealed);
         }
     }
 
-    /// The snapshot in a server's record, for a command that has the site's configuration.
+    /// The snapshot in a server's record, encrypted again for a command, which has the site's configuration
+    /// but not this instance's own key.
     pub fn snapshot(&self, host: &Identity) -> Option<SealedSnapshot> {
-        self.rehearser.as_ref()?.keys().for_command(host, &self.case(host)?.snapshot?)
+        let rehearser = self.rehearser.as_ref()?;
+        let sealed = self.case(host)?.snapshot?;
+        rehearser.keys().for_command(host, &sealed)
     }
 
-    /// The same for its latest cycle, even if that has failed.
+    /// Like [`Self::snapshot`], but for the server's latest cycle, even if that has failed.
     pub fn latest_snapshot(&self, host: &Identity) -> Option<SealedSnapshot> {
         let recent = self.records.lock().records.rehearsals.recent.get(host).cloned();
         match recent {

@@ -1,4 +1,8 @@
-//! What the rollout needs of the part that rehearses.
+//! What the rollout, which follows and renews running servers, needs of the part that rehearses.
+//!
+//! A *rehearsal* is a dry run of a *cycle*, an attempt to provision a server. It uses the server's
+//! *snapshot*: what it reported and was sent last time. That needs the cycle's code, which itself depends on
+//! the rollout, so the rollout only knows it by this trait.
 
 use futures::future::BoxFuture;
 use quartermaster_proto::choria::Identity;
@@ -11,12 +15,15 @@ use crate::snapshot::{RouteNote, SealedSnapshot, ServerSnapshot, SnapshotKeys};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Decider {
+    /// The site's own program. Rehearsals don't run it.
     Helper,
+    /// Rules that Quartermaster evaluates itself.
     Rules,
     /// Each decision is a request to somebody else's service.
     RulesOverHttp,
 }
 
+/// A server to rehearse, with the snapshot from its record.
 #[derive(Debug, Clone)]
 pub struct RehearsalCase {
     pub host: Identity,
@@ -24,24 +31,33 @@ pub struct RehearsalCase {
 }
 
 pub trait RehearsalPort: Send + Sync {
+    /// The keys that encrypt snapshots.
     fn keys(&self) -> &SnapshotKeys;
+
     /// The signer, the roots and the provisioning tokens that a cycle would use now.
     fn own_keys(&self) -> BoxFuture<'_, InstanceKeys> {
         Box::pin(async { InstanceKeys::default() })
     }
-    /// Those that a server has.
+
+    /// The keys that a server has according to its snapshot.
     fn keys_in(&self, _: &ServerSnapshot) -> KeySet {
         KeySet::default()
     }
+
     fn decider(&self) -> Decider;
-    /// For the snapshot of a server that has just arrived with these claims.
+
+    /// Notes whether a provisioning.jwt with these claims leads to our brokers, for the snapshot of a server
+    /// that has just arrived.
     fn route<'a>(&'a self, claims: &'a ProvisioningClaims) -> BoxFuture<'a, RouteNote>;
+
     /// Whether the provisioning.jwt of any server leads elsewhere than at its rehearsal.
     fn have_routes_changed(&self) -> BoxFuture<'_, bool> {
         Box::pin(async { false })
     }
-    /// A text that changes with the rules, their table and our login.
+
+    /// A text that changes with the rules, their table and our login. Earlier rehearsals are then repeated.
     fn edition(&self) -> BoxFuture<'_, String>;
+
     /// Returns one result for each case, in the same order.
     fn rehearse<'a>(&'a self, cases: &'a [RehearsalCase]) -> BoxFuture<'a, Vec<Rehearsal>>;
 }

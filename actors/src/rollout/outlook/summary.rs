@@ -1,4 +1,8 @@
-//! What operators see of the rehearsals.
+//! What operators see of the rehearsals: for one server, in groups, and as counts for the whole fleet.
+//!
+//! A *rehearsal* predicts what a server would get if it were *called back* into provisioning mode now, as it
+//! is to renew its credentials. This file adds what only the server's stored *record* shows: a refused call,
+//! or that its provisioning.jwt, without which it can't return, expires too soon.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,12 +24,25 @@ const SUMMARY_KEPT: Duration = Duration::from_secs(1);
 /// A renewal that is due within this time is judged as of then, in seconds.
 const FORESIGHT: i64 = 30 * DAY;
 
+/// The last summary, which is reused because making one visits every record.
+pub(super) struct CachedOutlook {
+    /// The records' count of changes when it was made.
+    generation: u64,
+    made_at: Instant,
+    summary: FleetOutlook,
+}
+
 impl RolloutState {
     /// The server's latest rehearsal, with what only its record shows. `None` if it has had none.
     pub fn outlook_of(&self, host: &Identity, record: &ServerRecord, now: i64) -> Option<Cow<'_, Rehearsal>> {
         let found = self.records.rehearsals.get(host)?;
+        if found.would_fail() {
+            return Some(Cow::Borrowed(found));
+        }
 
         let schedule = &self.records.schedule;
+        // The `true` stands for a call that an operator has requested. It makes no difference to this
+        // obstacle.
         let has_expired_jwt = |at| {
             schedule.obstacle(&record.credential, true, at) == Some(RenewalObstacle::ProvisioningExpired)
         };
@@ -34,7 +51,6 @@ impl RolloutState {
             has_expired_jwt(now + FORESIGHT) && renews().is_some_and(|at| has_expired_jwt(at.max(now)));
 
         let finding = match &record.refusal {
-            _ if found.would_fail() => return Some(Cow::Borrowed(found)),
             Some(refusal) => (RehearsalReason::CallRefused, refusal.clone()),
             None if jwt_ends_first => (
                 RehearsalReason::ProvisioningJwt,
@@ -45,13 +61,15 @@ impl RolloutState {
         Some(Cow::Owned(Rehearsal::new(Some(finding), found.changes.clone())))
     }
 
-    /// Why a renewal that is due soon would give the server no more time.
+    /// Why a renewal that is due soon would give the server no more time: a new token would not last longer,
+    /// its certificate already ends with the CA, or its last renewal did not extend it.
     fn blocks_renewal(&self, host: &Identity, record: &ServerRecord, now: i64) -> Option<RenewalObstacle> {
         use RenewalObstacle::{CaEndsFirst, NotExtended, SignerEndsFirst};
         let schedule = &self.records.schedule;
 
         // An obstacle that is gone by the server's last moment only delays its renewal.
-        let obstacle = schedule.obstacle(&record.credential, false, record.credential.expires?.max(now))?;
+        let last_moment = record.credential.expires?.max(now);
+        let obstacle = schedule.obstacle(&record.credential, false, last_moment)?;
         let is_due_soon = schedule.renews(host, &record.credential)? <= now + FORESIGHT;
         (is_due_soon && matches!(obstacle, SignerEndsFirst | CaEndsFirst | NotExtended)).then_some(obstacle)
     }
@@ -65,7 +83,7 @@ impl Outlook {
         configured.map(|(host, _)| host.clone()).collect()
     }
 
-    /// Those of them that would get something else now.
+    /// Those of [`Self::servers`] that would get something else now.
     pub fn outdated(&self) -> BTreeSet<Identity> {
         let mut hosts = self.servers();
         let state = self.records.lock();
@@ -73,7 +91,8 @@ impl Outlook {
         hosts
     }
 
-    /// Those that are not absent and may be out of date, because their rehearsal fails before it has a reply.
+    /// The serving servers that may be out of date, because their rehearsal fails before it shows what they
+    /// would get.
     pub fn uncompared(&self) -> BTreeSet<Identity> {
         use RehearsalReason::{NotAdmitted, RulesFail, WouldDefer};
         let has_no_reply =
@@ -103,18 +122,22 @@ impl Outlook {
         RehearsalGroup::collect(found.iter().map(|(host, found)| (host.as_str(), found)), named)
     }
 
+    /// The counts for the whole fleet.
     pub fn summary(&self) -> FleetOutlook {
         let state = &mut *self.records.lock();
         let generation = state.records.generation;
-        if let Some((known, at, summary)) = &state.records.rehearsals.summary
-            && *known == generation
-            && at.elapsed() < SUMMARY_KEPT
+        if let Some(cached) = &state.records.rehearsals.summary
+            && cached.generation == generation
+            && cached.made_at.elapsed() < SUMMARY_KEPT
         {
-            return FleetOutlook { has_census: state.census.was_taken, ..summary.clone() };
+            // The census, which asks all running servers to answer, is not part of the records' count of
+            // changes.
+            return FleetOutlook { has_census: state.census.was_taken, ..cached.summary.clone() };
         }
 
         let summary = self.summarize(state);
-        state.records.rehearsals.summary = Some((generation, Instant::now(), summary.clone()));
+        state.records.rehearsals.summary =
+            Some(CachedOutlook { generation, made_at: Instant::now(), summary: summary.clone() });
         summary
     }
 
@@ -129,26 +152,21 @@ impl Outlook {
         };
 
         for (host, record) in state.records.all() {
-            summary.retired += usize::from(record.is_retired());
-            summary.locked_out += usize::from(self.records.is_locked_out(record, now));
-            if record.phase() == RecordPhase::Serving {
-                summary.silent += usize::from(state.census.silent.contains_key(host));
-                summary.unbound +=
-                    usize::from(self.records.admissions().is_some() && !self.records.is_bound(host));
-                if let Some(obstacle) = state.blocks_renewal(host, record, now) {
-                    summary.blocked += 1;
-                    summary.blocked_by.get_or_insert_with(|| obstacle.to_string());
-                }
-            }
+            self.count_record(&mut summary, state, host, record, now);
             if !record.is_configured() {
                 continue;
             }
 
-            summary.unrehearsed += usize::from(state.records.rehearsals.stale.contains(host));
+            if state.records.rehearsals.stale.contains(host) {
+                summary.unrehearsed += 1;
+            }
             let Some(found) = state.outlook_of(host, record, now) else { continue };
-            summary.outdated += usize::from(found.is_outdated());
+            if found.is_outdated() {
+                summary.outdated += 1;
+            }
 
-            // A machine that is gone is often gone from the inventory too.
+            // An absent machine has been silent for long. It is often gone from the site's inventory too, so
+            // a failure of its rehearsal would be a false alarm.
             if record.phase() == RecordPhase::Absent {
                 continue;
             }
@@ -156,12 +174,45 @@ impl Outlook {
                 RehearsalResult::Same => summary.same += 1,
                 RehearsalResult::WouldFail => summary.would_fail += 1,
                 RehearsalResult::Unknown => summary.unknown += 1,
+                // `outdated` has counted it above.
                 RehearsalResult::Differs => {}
             }
             count_reason(&mut reasons, host, &found);
         }
 
         FleetOutlook { reasons: reasons.into_values().collect(), ..summary }
+    }
+
+    /// Adds what is known of a server without a rehearsal. It is *retired* if we have shut it down, *locked
+    /// out* if its certificate expired while it was away, and *unbound* if its name is tied to no host key.
+    fn count_record(
+        &self,
+        summary: &mut FleetOutlook,
+        state: &RolloutState,
+        host: &Identity,
+        record: &ServerRecord,
+        now: i64,
+    ) {
+        if record.is_retired() {
+            summary.retired += 1;
+        }
+        if self.records.is_locked_out(record, now) {
+            summary.locked_out += 1;
+        }
+        if record.phase() != RecordPhase::Serving {
+            return;
+        }
+
+        if state.census.silent.contains_key(host) {
+            summary.silent += 1;
+        }
+        if self.records.admissions().is_some() && !self.records.is_bound(host) {
+            summary.unbound += 1;
+        }
+        if let Some(obstacle) = state.blocks_renewal(host, record, now) {
+            summary.blocked += 1;
+            summary.blocked_by.get_or_insert_with(|| obstacle.to_string());
+        }
     }
 }
 

@@ -1,4 +1,9 @@
-//! What admission means for the records and for renewal.
+//! What admission means for the servers' stored *records*, and for renewal, which *calls* running servers
+//! back into provisioning mode.
+//!
+//! With a section `admission`, a name is *bound* to the key of one machine, until an operator *removes* it or
+//! gives it to another key. A machine that is not admitted under its name is *pending*: it waits in
+//! provisioning mode. Without that section, no name is bound or removed.
 
 use quartermaster_proto::choria::Identity;
 
@@ -10,6 +15,7 @@ use crate::link::Addressee;
 use crate::model::PendingMachine;
 use crate::rollout::servers::{PingResult, RunningServers};
 
+/// Whether the server has returned after a call, and its machine was not admitted.
 fn is_pending(record: &ServerRecord) -> bool {
     record.phase() == RecordPhase::Returned && record.failure_kind == Some(RecordFailureKind::Pending)
 }
@@ -20,12 +26,14 @@ impl RolloutState {
         self.records.awaited_records().filter(|(_, record)| is_pending(record))
     }
 
-    /// A server because of which no other is called back, since the next one would most likely be pending too.
+    /// A server because of which no other is called back, since the next one would most likely be pending
+    /// too. It doesn't count if an operator has run `resume` since, or if its failure was expected when it
+    /// was called (*foreseen*).
     pub fn stops_renewal(&self) -> Option<&Identity> {
-        let unheeded = self
-            .pending_after_call()
-            .filter(|(_, record)| record.since >= self.orders.resumed && !record.is_foreseen());
-        unheeded.map(|(host, _)| host).min()
+        self.pending_after_call()
+            .filter(|(_, record)| record.since >= self.orders.resumed && !record.is_foreseen())
+            .map(|(host, _)| host)
+            .min()
     }
 }
 
@@ -36,6 +44,7 @@ impl Records {
 
     /// Whether we have called this server back, and it has not come into service since.
     pub fn is_called_back(&self, host: &Identity) -> bool {
+        // It was configured after its call, but has not come up.
         let has_failed = |record: &ServerRecord| record.is_in_renewal() && record.phase().is_stranded();
         self.expects(host) || self.lock().records.get(host).is_some_and(has_failed)
     }
@@ -53,11 +62,13 @@ impl Records {
         self.admissions().is_some_and(|admissions| admissions.is_vacant(name))
     }
 
+    /// What tells the owner of this name from machines that had it before.
     pub fn addressee(&self, name: &Identity) -> Option<Addressee> {
         self.admissions()?.addressee(name)
     }
 
-    /// Pings a running server. Machines that had its name before don't count, as far as they can be told from it.
+    /// Pings a running server. Machines that had its name before don't count, as far as they can be told from
+    /// it.
     pub async fn ping(&self, servers: &dyn RunningServers, name: &Identity) -> PingResult {
         if self.is_removed(name) {
             return PingResult::Silent;
@@ -72,12 +83,19 @@ impl Records {
         self.settings.journal.forget(host);
     }
 
-    /// Handles a machine that was not admitted. Unless its name was called back, it says nothing about that server.
+    /// Handles a machine that was not admitted. If the server of this name was called back, its record notes
+    /// that it has returned and is pending. Otherwise the record stays, since any machine can claim a name.
     pub fn machine_pending(&self, state: &mut RolloutState, host: &Identity, machine: &PendingMachine) {
+        // `doubted` has the names that answered in provisioning mode after their restart, until the machine
+        // shows its key. One that was turned away is no sign that the server has stayed in that mode.
         state.census.doubted.remove(host);
 
-        let is_barred =
-            self.admissions().zip(machine.key.as_ref()).is_some_and(|(all, key)| all.is_barred(key));
+        let is_barred = match (self.admissions(), &machine.key) {
+            (Some(admissions), Some(key)) => admissions.is_barred(key),
+            _ => false,
+        };
+        // It may not be the machine that we have called: its key was removed, or a second machine is known to
+        // wait under this name.
         if is_barred || state.census.contested.contains(host) {
             return;
         }
@@ -89,19 +107,26 @@ impl Records {
 
     /// Why the server must not be called, because a removed machine could come in its place.
     pub fn removal_obstacle(&self, running: &Identity) -> Option<String> {
+        // `ousted` has the names under which a removed or replaced machine was found still running.
         let both_answer = self.lock().census.ousted.contains(running);
-        self.admissions()?.may_call_removed(running, both_answer).then(|| {
-            format!(
-                "a removed machine with its name could return in its place: give it the evidence script, and run \
-                 `quartermaster accept {running} --key KEY --why checked`"
-            )
-        })
+        if !self.admissions()?.may_call_removed(running, both_answer) {
+            return None;
+        }
+
+        Some(format!(
+            "a removed machine with its name could return in its place: give it the evidence script, and run \
+             `quartermaster accept {running} --key KEY --why checked`"
+        ))
     }
 
-    /// Stores that a server is about to be called back, so that it is admitted when it returns.
+    /// Stores that a server is about to be called back, so that it is admitted when it returns. `running` is
+    /// the name under which it serves, which differs from `host` if its configuration has renamed it. It may
+    /// return under either.
     pub async fn note_call(&self, host: &Identity, running: &Identity) -> Result<(), String> {
         let Some(admissions) = self.admissions() else { return Ok(()) };
-        for name in std::iter::once(host).chain(Some(running).filter(|running| *running != host)) {
+
+        let new_name = (running != host).then_some(running);
+        for name in std::iter::once(host).chain(new_name) {
             admissions.note_call(name).await.map_err(|error| error.to_string())?;
             if admissions.is_removed(name) {
                 return Err(format!("{name} was removed"));

@@ -1,81 +1,104 @@
-//! What the instances of a cluster share in JetStream. A bucket holds the records and the operators' orders, but no secret. A
-//! governor (Choria's semaphore) keeps two instances from taking the last slot.
+//! What the instances of a cluster share in JetStream.
 //!
-//! Every instance has a copy of the bucket. After each reconnect it compares the two, and writes back what the bucket has lost.
+//! A bucket holds a *record* of each server's state and the operators' *orders* to pause or resume, but no
+//! secret. A governor (Choria's semaphore) has a *slot* for each new server that is not yet seen serving, and
+//! keeps two instances from taking the last one.
+//!
+//! Every instance has a copy of the bucket. After each reconnect it compares the two, and writes back what
+//! the bucket has lost. The bucket gives each write a *sequence number*, which compare-and-swap uses. Which
+//! of two records counts depends on their own *versions*. An empty value stands for a removed record.
+//!
+//! A record is *unwritten* while our change of it has not reached the bucket. Earlier releases kept their
+//! automatic pause under the key `OLD_STAGES`.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
-use futures::StreamExt as _;
-use futures::future::{join_all, try_join_all};
 use quartermaster_proto::choria::Identity;
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::record::{RecordPhase, ServerRecord};
-use super::store::{OLD_STAGES, ORDERS, OldStages, OperatorOrders, RECORD};
+use super::store::{CENSUS, OLD_STAGES, ORDERS, OldStages, OperatorOrders, RECORD};
 use super::{Records, RolloutState};
-use crate::link::{
-    BucketSpec, CasFault, CasKey, GovernorSpec, GovernorUsage, KvSeen, LinkHandle, watch_rebuilding,
-};
+use crate::link::{BucketSpec, GovernorSpec, GovernorUsage, LinkHandle};
+use crate::mirror::{BucketCopy, BucketError, MirroredBucket, QUIET, in_batches, write_back};
 use crate::stored::{StoredError, decode, encode};
 
 /// Timeout of one request to the broker.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of concurrent requests.
-const BATCH: usize = 128;
 /// How long changes are collected before they are written.
 const GATHER: Duration = Duration::from_millis(100);
 /// How often the orders are compared with the bucket, in case the watch is dead without saying so.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
-/// A new watch has delivered all values if it stays quiet for this long.
-const QUIET: Duration = Duration::from_secs(1);
 
+/// Where the instances of a cluster keep what they share.
 pub struct SharedStore {
     pub link: LinkHandle,
     pub governor: GovernorSpec,
     pub bucket: BucketSpec,
 }
 
-/// What this instance knows about the bucket and the governor.
+/// What the bucket has for one server.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+struct RecordStamp {
+    sequence: u64,
+    /// The version of the record, or 0 if it was removed.
+    version: i64,
+}
+
+/// What this instance knows about the bucket.
 #[derive(Default)]
 pub struct BucketState {
-    /// The sequence number and the version of each stored record.
-    stored: HashMap<Identity, (u64, i64)>,
-    /// For each removal that is not written yet: the versions that it may delete.
+    stored: HashMap<Identity, RecordStamp>,
+    /// For each removal that is not written yet: the versions that it may delete, which are ours and the one
+    /// that the bucket had then. Any other is a new record of another instance.
     removed: HashMap<Identity, [i64; 2]>,
-    /// Servers that another instance has forgotten, until the fleet takes them.
+    /// The highest sequence number that this instance has seen.
+    highest_seen: u64,
+    /// Servers about which a watch may be behind, with the sequence number that it has delivered, or 0.
+    doubted: HashMap<Identity, u64>,
+    /// Servers that another instance has removed for good, until our queue of waiting servers drops them too.
     pub forgotten: HashSet<Identity>,
-    /// When the latest watch will have delivered all values; `None` once they were compared with ours.
-    compare_at: Option<Instant>,
     /// The bucket was read once, so nothing is done in ignorance of a pause.
     pub is_read: bool,
     /// `pause_changed` of the last order that this instance has followed.
     pub followed_pause: i64,
-    /// Slots to free in the governor.
-    pub free_slots: Vec<u64>,
-    /// Slots in use in the governor.
-    pub used: usize,
-    /// Since when the governor has had more slots than the records, and its last slot then.
-    pub surplus: Option<(Instant, u64)>,
     pub bucket_error: Option<String>,
     pub governor_error: Option<String>,
 }
 
 impl BucketState {
+    /// The version of a server's record in the bucket, or 0 if it has none.
+    fn stored_version(&self, host: &Identity) -> i64 {
+        self.stored.get(host).map_or(0, |stamp| stamp.version)
+    }
+
+    /// The servers that have an empty value in the bucket.
+    fn empty_values(&self) -> Vec<(Identity, RecordStamp)> {
+        let empty = self.stored.iter().filter(|(_, stamp)| stamp.version == 0);
+        empty.map(|(host, stamp)| (host.clone(), *stamp)).collect()
+    }
+
     /// Notes that this version of a record was removed here.
     pub fn note_removal(&mut self, host: &Identity, version: i64) {
-        let stored = self.stored.get(host).map_or(0, |(_, version)| *version);
+        let stored = self.stored_version(host);
         self.removed.insert(host.clone(), [version, stored]);
     }
 
-    /// Whether a stored record counts instead of ours. A cycle that ends without a change removes its record, and meanwhile
-    /// another instance may have configured the server.
+    /// Whether a stored record counts instead of ours. A *cycle* (attempt to provision) that ends without a
+    /// change removes its record, and meanwhile another instance may have configured the server.
     fn prevails(&self, host: &Identity, found: &ServerRecord, own: Option<&ServerRecord>) -> bool {
         match own {
             Some(own) => found.version >= own.version,
             None => self.removed.get(host).is_some_and(|known| !known.contains(&found.version)),
         }
+    }
+
+    /// Whether this value of a record, or a later one, was already taken into account.
+    fn knows(&self, key: &str, sequence: u64) -> bool {
+        let stored = key.strip_prefix(RECORD).and_then(|host| self.stored.get(host));
+        stored.is_some_and(|stamp| stamp.sequence >= sequence)
     }
 
     /// Why JetStream can't be used.
@@ -84,138 +107,230 @@ impl BucketState {
     }
 }
 
+impl RolloutState {
+    /// The server whose record this value would add or remove. Versions can't tell whether such a value is
+    /// outdated, because a removed record has none.
+    fn added_or_removed(&self, key: &str, value: &[u8]) -> Option<Identity> {
+        let host = Identity::parse(key.strip_prefix(RECORD)?).ok()?;
+        if self.records.unwritten.contains(&host) {
+            return None;
+        }
+
+        let has_record = self.records.get(&host).is_some_and(ServerRecord::is_stored);
+        let is_record = !value.is_empty();
+        (has_record != is_record).then_some(host)
+    }
+
+    /// Whether this instance has the shared records, and follows the latest order to pause.
+    pub const fn is_current(&self) -> bool {
+        self.bucket.is_read
+            && self.bucket.bucket_error.is_none()
+            && self.bucket.followed_pause >= self.orders.pause_changed
+    }
+}
+
 impl SharedStore {
+    const fn mirrored(&self) -> MirroredBucket<'_> {
+        MirroredBucket { link: &self.link, spec: &self.bucket, request_timeout: TIMEOUT }
+    }
+
     /// Creates what is missing. The error names the command for an administrator.
     pub async fn check(&self) -> Result<(), String> {
         self.usage().await?;
-        self.update(ORDERS, None, |_| None).await.map(drop)
+        self.update(ORDERS, None, |_| None).await?;
+        Ok(())
     }
 
     pub(in crate::rollout) async fn usage(&self) -> Result<GovernorUsage, String> {
         self.link.governor_usage(&self.governor, TIMEOUT).await
     }
 
-    /// Takes the slot after number `last`. Returns false if another instance was faster, or the governor is full.
-    pub(in crate::rollout) async fn take_slot(&self, host: &Identity, last: u64) -> Result<bool, String> {
-        self.link.governor_enter(&self.governor, host.as_str(), last, TIMEOUT).await
+    /// Returns the slot's number. `None` if the governor is full, or `previous` is not its latest slot.
+    pub(in crate::rollout) async fn take_slot(
+        &self,
+        holder: &str,
+        previous: Option<u64>,
+    ) -> Result<Option<u64>, String> {
+        self.link.governor_enter(&self.governor, holder, previous, TIMEOUT).await
     }
 
     pub(in crate::rollout) async fn free_slots(&self, slots: &[u64]) -> Result<(), String> {
-        for slots in slots.chunks(BATCH) {
-            try_join_all(slots.iter().map(|slot| self.link.governor_leave(&self.governor, *slot, TIMEOUT)))
-                .await?;
-        }
-        Ok(())
+        in_batches(slots, |slot| self.link.governor_leave(&self.governor, *slot, TIMEOUT)).await
     }
 
-    /// Changes a value with compare-and-set, unless `change` returns `None`, and returns its sequence number. A missing value is
-    /// empty, and one of a newer format is an error. `expected` is a sequence number after which it may be written unread.
-    async fn update(
+    /// Like [`MirroredBucket::update`]. A value of a newer format is an error.
+    pub(in crate::rollout) async fn update(
         &self,
         key: &str,
-        mut expected: Option<u64>,
+        expected: Option<u64>,
         mut change: impl FnMut(&[u8]) -> Option<Vec<u8>>,
     ) -> Result<u64, String> {
-        let key = CasKey { prefix: String::new(), bucket: self.bucket.name.clone(), key: key.to_owned() };
-        let failed = |error: &dyn std::fmt::Display| format!("bucket {}: {error}", key.bucket);
-        loop {
-            let is_unread = expected.is_some();
-            let (sequence, stored) = if let Some(sequence) = expected.take() {
-                (sequence, Vec::new())
-            } else {
-                let mut read = self.link.cas_read(&key, TIMEOUT).await;
-                if matches!(read, Err(CasFault::NoBucket { .. })) {
-                    self.link.open_bucket(&self.bucket, TIMEOUT).await.map_err(|error| failed(&error))?;
-                    read = self.link.cas_read(&key, TIMEOUT).await;
-                }
-                read.map_err(|error| failed(&error))?.unwrap_or_default()
-            };
-            if let Err(error @ StoredError::Newer(_)) = decode::<serde::de::IgnoredAny>(&stored) {
-                return Err(failed(&format!("key {}: {error}", key.key)));
-            }
-            let Some(value) = change(&stored) else { return Ok(sequence) };
-            match self.link.cas_write(&key, &value, sequence, TIMEOUT).await {
-                Err(CasFault::Conflict { .. }) => {}
-                Err(CasFault::NoBucket { .. }) if is_unread => {}
-                written => return written.map_err(|error| failed(&error)),
+        let bucket = self.mirrored();
+        let checked = |stored: &[u8]| match decode::<serde::de::IgnoredAny>(stored) {
+            Err(error @ StoredError::Newer(_)) => Err(bucket.failed(&format_args!("key {key}: {error}"))),
+            _ => Ok(change(stored)),
+        };
+        bucket.update(key, expected, checked).await.map_err(|BucketError(error)| error)
+    }
+}
+
+impl BucketCopy for Records {
+    fn watch_restarted(&self) {
+        let bucket = &mut self.lock().bucket;
+
+        // The last watch may have ended before it delivered our own writes.
+        for (_, stamp) in bucket.stored.drain() {
+            bucket.highest_seen = bucket.highest_seen.max(stamp.sequence);
+        }
+    }
+
+    fn delivered(&self, key: &str, sequence: u64, value: &[u8]) {
+        let state = &mut *self.lock();
+        let is_replayed = sequence <= state.bucket.highest_seen;
+        state.bucket.highest_seen = state.bucket.highest_seen.max(sequence);
+
+        // The watch also delivers our own writes.
+        if state.bucket.knows(key, sequence) {
+            return;
+        }
+
+        // A broker that has lost its disk serves watches while it replays the bucket's history. It can
+        // deliver the record of a forgotten server, and skip the removal because that was purged.
+        if is_replayed && let Some(host) = state.added_or_removed(key, value) {
+            state.bucket.doubted.insert(host, sequence);
+            self.unwritten_changed.notify_one();
+            return;
+        }
+
+        self.changed_elsewhere(state, key, sequence, value);
+    }
+
+    /// Runs when the watch has delivered all values, to find the records that the bucket has lost.
+    fn compare(&self, _: &HashSet<String>) {
+        let state = &mut *self.lock();
+
+        // A broker that is behind may only seem to lack a record, and hide that it was removed.
+        for (host, record) in state.records.all() {
+            if state.bucket.stored_version(host) < record.version {
+                state.bucket.doubted.entry(host.clone()).or_default();
             }
         }
+
+        state.bucket.is_read = true;
+        // Earlier releases kept the requests to call servers back beside the records, and not in them.
+        self.convert_requests(state);
+        self.unwritten_changed.notify_one();
+        self.slots_changed.notify_one();
     }
 }
 
 impl Records {
-    /// Writes changed records to the bucket, and follows the changes of other instances.
-    pub async fn share_records(&self) {
+    /// Writes changed records to the bucket, and follows the changes of other instances. The same watch
+    /// serves `bindings`, the copy of which machine has which name.
+    pub async fn share_records(&self, bindings: Option<&dyn BucketCopy>) {
         let Some(shared) = &self.settings.shared else { return };
         // Not being connected yet is no reason for a warning.
         shared.link.ready(TIMEOUT).await;
-        let write = async {
-            let mut check_at = Instant::now();
-            loop {
-                let mut written = Ok(());
-                if check_at <= Instant::now() {
-                    written = self.write_orders().await.map(|()| self.compare(&mut self.lock()));
-                    check_at = Instant::now() + CHECK_EVERY;
-                }
-                self.follow_pause_order().await;
-                if written.is_ok() {
-                    written = self.write_records().await;
-                }
-                if written.is_err() {
-                    sleep(CHECK_EVERY).await;
-                }
-                self.note_error(|bucket| bucket.bucket_error = written.err());
-                let _ = timeout(CHECK_EVERY, self.unwritten_changed.notified()).await;
-                sleep(GATHER).await;
+
+        let mut check_at = Instant::now();
+        let write = write_back(&self.unwritten_changed, GATHER, async || {
+            let mut written = Ok(());
+            if check_at <= Instant::now() {
+                written = self.write_orders().await;
+                check_at = Instant::now() + CHECK_EVERY;
             }
-        };
+            self.follow_pause_order().await;
+
+            if written.is_ok() {
+                written = self.read_doubted(shared).await;
+            }
+            if written.is_ok() {
+                written = self.write_records().await;
+            }
+            self.note_error(|bucket| bucket.bucket_error = written.clone().err());
+            written
+        });
+
         let follow = async {
             // The watch needs the bucket.
             while shared.update(ORDERS, None, |_| None).await.is_err() {
                 sleep(CHECK_EVERY).await;
             }
-            self.lock().bucket.compare_at = Some(Instant::now() + QUIET);
-            let mut changes = watch_rebuilding(shared.link.watch_client(), &shared.bucket.name, ">");
-            while let Some(seen) = changes.next().await {
-                let state = &mut *self.lock();
-                match seen {
-                    KvSeen::Entry(entry) => {
-                        self.changed_elsewhere(state, &entry.key, entry.revision, &entry.value);
-                        let wait = if entry.delta == 0 { Duration::ZERO } else { QUIET };
-                        state.bucket.compare_at = state.bucket.compare_at.map(|_| Instant::now() + wait);
-                    }
-                    KvSeen::Rebuilt { .. } => {
-                        state.bucket.stored.clear();
-                        state.bucket.compare_at = Some(Instant::now() + QUIET);
-                    }
-                }
-            }
+
+            let mut copies: Vec<&dyn BucketCopy> = vec![self];
+            copies.extend(bindings);
+            shared.mirrored().follow(">", &copies).await;
         };
         tokio::join!(write, follow, self.purge_removed(shared));
     }
 
-    /// A removed record leaves an empty value, from which other instances learn of it. That is purged after a while.
+    /// Reads the doubted records from the stream's leader, which is never behind.
+    async fn read_doubted(&self, shared: &SharedStore) -> Result<(), String> {
+        let doubted: Vec<_> = self.lock().bucket.doubted.clone().into_iter().collect();
+
+        in_batches(&doubted, |(host, delivered)| async move {
+            let read = shared.mirrored().read(&format!("{RECORD}{host}")).await;
+            let (sequence, value) = read.map_err(|BucketError(error)| error)?;
+            self.settle_doubt(host, *delivered, sequence, &value);
+            Ok(())
+        })
+        .await
+    }
+
+    /// Takes the leader's value instead of the one with the sequence number `delivered`.
+    pub(in crate::rollout) fn settle_doubt(
+        &self,
+        host: &Identity,
+        delivered: u64,
+        sequence: u64,
+        value: &[u8],
+    ) {
+        let state = &mut *self.lock();
+        let key = format!("{RECORD}{host}");
+
+        // A value that has arrived meanwhile needs a read of its own.
+        if state.bucket.doubted.get(host) == Some(&delivered) {
+            state.bucket.doubted.remove(host);
+        }
+
+        let is_in_bucket = sequence > 0;
+        if is_in_bucket && !state.bucket.knows(&key, sequence) {
+            let had_record = state.records.get(host).is_some();
+            self.changed_elsewhere(state, &key, sequence, value);
+
+            // News with an old sequence number comes from a new bucket, which counts from the beginning.
+            let was_news = had_record != state.records.get(host).is_some();
+            if was_news && sequence == delivered {
+                state.bucket.highest_seen = sequence;
+            }
+        }
+
+        let own_version = state.records.get(host).map_or(0, |record| record.version);
+        if state.bucket.stored_version(host) < own_version {
+            state.records.unwritten.insert(host.clone());
+        }
+    }
+
+    /// A removed record leaves an empty value, from which other instances learn of it. That is purged after a
+    /// while.
     async fn purge_removed(&self, shared: &SharedStore) {
         loop {
-            let is_removed = |(_, (_, version)): &(&Identity, &(u64, i64))| *version == 0;
-            let removed: Vec<_> = self
-                .lock()
-                .bucket
-                .stored
-                .iter()
-                .filter(is_removed)
-                .map(|(host, stored)| (host.clone(), *stored))
-                .collect();
+            let removed = self.lock().bucket.empty_values();
             sleep(self.census_interval()).await;
-            for (host, stored) in removed {
-                let key = format!("{RECORD}{host}");
-                if self.is_responsible()
-                    && shared.link.purge_key(&shared.bucket.name, &key, stored.0, TIMEOUT).await.is_err()
-                {
-                    break;
+
+            for (host, stamp) in removed {
+                // One instance purges for all.
+                if self.is_responsible() {
+                    let key = format!("{RECORD}{host}");
+                    let purged = shared.mirrored().purge(&key, stamp.sequence).await;
+                    if purged.is_err() {
+                        break;
+                    }
                 }
+
+                // The server may have got a new record meanwhile.
                 let known = &mut self.lock().bucket.stored;
-                if known.get(&host) == Some(&stored) {
+                if known.get(&host) == Some(&stamp) {
                     known.remove(&host);
                 }
             }
@@ -227,27 +342,15 @@ impl Records {
         let bucket = &mut self.lock().bucket;
         let before = bucket.error().cloned();
         change(bucket);
+
         if bucket.error() != before.as_ref() {
             self.settings.recorder.governor_changed(bucket.error().map(String::as_str));
             self.slots_changed.notify_one();
         }
     }
 
-    /// Once a new watch has delivered the bucket's values, finds the records that it lacks.
-    fn compare(&self, state: &mut RolloutState) {
-        if state.bucket.compare_at.take_if(|at| *at <= Instant::now()).is_none() {
-            return;
-        }
-        let stored = |host| state.bucket.stored.get(host).map_or(0, |(_, version)| *version);
-        let lacking = state.records.all().iter().filter(|(host, record)| stored(*host) < record.version);
-        let lacking: Vec<_> = lacking.map(|(host, _)| host.clone()).collect();
-        state.records.unwritten.extend(lacking);
-        state.bucket.is_read = true;
-        self.convert_requests(state);
-        self.slots_changed.notify_one();
-    }
-
-    /// Waits a moment for the records of other instances after a start. The error completes "this instance is …".
+    /// Waits a moment for the records of other instances after a start. The error completes "this instance is
+    /// …".
     pub async fn wait_until_read(&self) -> Result<(), String> {
         let read = async {
             while self.is_shared() && !self.lock().bucket.is_read {
@@ -264,45 +367,64 @@ impl Records {
 
     pub async fn write_records(&self) -> Result<(), String> {
         let hosts: Vec<_> = self.lock().records.unwritten.iter().cloned().collect();
-        for hosts in hosts.chunks(BATCH) {
-            join_all(hosts.iter().map(|host| self.write_record(host)))
-                .await
-                .into_iter()
-                .collect::<Result<(), _>>()?;
-        }
-        Ok(())
+        in_batches(&hosts, |host| self.write_record(host)).await
     }
 
-    /// Writes a server's record to the bucket, unless that has a newer one. In the journal, the next flush writes it.
+    /// Writes a server's record to the bucket, unless that has a newer one. In the journal, the next flush
+    /// writes it.
     pub async fn write_record(&self, host: &Identity) -> Result<(), String> {
         let Some(shared) = &self.settings.shared else { return Ok(()) };
-        let (own, known) = {
+        let _turn = self.write_turns.take(host).await;
+
+        let own;
+        let known;
+        {
             let state = self.lock();
             if !state.records.unwritten.contains(host) {
                 return Ok(());
             }
-            (state.records.get(host).cloned(), state.bucket.stored.get(host).copied().unwrap_or_default())
-        };
-        let (key, mut newer) = (format!("{RECORD}{host}"), None);
-        let version = own.as_ref().map_or(0, |own| own.version);
+            own = state.records.get(host).cloned();
+            known = state.bucket.stored.get(host).copied().unwrap_or_default();
+        }
+
+        // After a conflict, this runs again with the value that the bucket has then.
+        let mut newer = None;
         let change = |stored: &[u8]| {
             newer = None;
             if let Ok(found) = decode::<ServerRecord>(stored) {
                 let state = &mut *self.lock();
-                newer = state.bucket.prevails(host, &found, own.as_ref()).then(|| stored.to_vec());
+                if state.bucket.prevails(host, &found, own.as_ref()) {
+                    newer = Some(stored.to_vec());
+                }
+                // If our change comes to nothing, the record falls back to this one.
                 state.records.follows(host, self.upgraded(found));
             }
-            own.as_ref().map_or(Some(Vec::new()), |own| encode(own).ok()).filter(|_| newer.is_none())
+
+            if newer.is_some() {
+                return None;
+            }
+            match &own {
+                Some(own) => encode(own).ok(),
+                None => Some(Vec::new()),
+            }
         };
-        let sequence = shared.update(&key, (known.1 < version).then_some(known.0), change).await?;
+
+        let key = format!("{RECORD}{host}");
+        let version = own.as_ref().map_or(0, |own| own.version);
+        // If ours is newer than the last known value, the write is tried without reading first.
+        let expected_sequence = (known.version < version).then_some(known.sequence);
+        let sequence = shared.update(&key, expected_sequence, change).await?;
+
         let state = &mut *self.lock();
-        state.bucket.stored.insert(host.clone(), (sequence, version));
-        if state.records.get(host).map_or(0, |record| record.version) == version {
+        state.bucket.stored.insert(host.clone(), RecordStamp { sequence, version });
+        let is_still_current = state.records.get(host).map_or(0, |record| record.version) == version;
+        if is_still_current {
             state.records.unwritten.remove(host);
             state.bucket.removed.remove(host);
             // It may have come from the journal of a single instance.
             self.delete_from_journal(host);
         }
+
         if let Some(newer) = newer {
             self.changed_elsewhere(state, &key, sequence, &newer);
         }
@@ -312,87 +434,120 @@ impl Records {
     /// Merges our orders with those in the bucket. After `resume`, also ends the pause of earlier releases.
     pub async fn write_orders(&self) -> Result<(), String> {
         let Some(shared) = &self.settings.shared else { return Ok(()) };
+
         let mut has_resumed = false;
         let merge = |stored: &[u8]| {
-            let (stored, orders) =
-                (decode::<OperatorOrders>(stored).unwrap_or_default(), &mut self.lock().orders);
+            let stored = decode::<OperatorOrders>(stored).unwrap_or_default();
+            let orders = &mut self.lock().orders;
             has_resumed |= orders.resumed > stored.resumed;
             orders.merge(stored.clone());
-            encode(orders).ok().filter(|_| *orders != stored)
+            if *orders == stored { None } else { encode(orders).ok() }
         };
         shared.update(ORDERS, None, merge).await?;
-        let resume = |stored: &[u8]| {
-            let resumes = decode::<OldStages>(stored).ok().filter(|old| old.paused.is_some())?.resumes + 1;
-            encode(&json!({"revisions": [], "bad": [], "last_good": 0, "paused": null, "resumes": resumes}))
-                .ok()
-        };
+
         if has_resumed {
-            shared.update(OLD_STAGES, None, resume).await?;
+            shared.update(OLD_STAGES, None, resumed_old_stages).await?;
         }
         Ok(())
     }
 
-    /// Follows a new order to pause or resume all instances. An instance that was paused or resumed alone since stays so.
+    /// Follows a new order to pause or resume all instances. An instance that was paused or resumed alone
+    /// since stays so.
     async fn follow_pause_order(&self) {
         let OperatorOrders { pause, pause_changed, .. } = self.lock().orders.clone();
         if self.lock().bucket.followed_pause >= pause_changed {
             return;
         }
-        let (control, own) = (&self.settings.control, self.settings.control.state().paused);
-        match (pause, own.filter(|own| !own.automatic)) {
+
+        let control = &self.settings.control;
+        let own_pause = control.state().paused.filter(|own| !own.automatic);
+        match (pause, own_pause) {
             (Some(pause), None) => drop(control.pause(pause.who, pause.why, pause.since).await),
             (None, Some(own)) if own.since <= pause_changed / 1000 => drop(control.resume().await),
             _ => {}
         }
+
         self.lock().bucket.followed_pause = pause_changed;
         self.slots_changed.notify_one();
     }
 
+    /// Takes over a value from the bucket.
     fn changed_elsewhere(&self, state: &mut RolloutState, key: &str, sequence: u64, value: &[u8]) {
-        if key == ORDERS {
-            state.orders.merge(decode(value).unwrap_or_default());
-            return self.unwritten_changed.notify_one();
+        match key {
+            ORDERS => {
+                state.orders.merge(decode(value).unwrap_or_default());
+                self.unwritten_changed.notify_one();
+            }
+            CENSUS => state.census.report = decode(value).ok(),
+            OLD_STAGES => {
+                state.staging.inherited_pause = decode::<OldStages>(value).ok().and_then(|old| old.paused);
+                self.slots_changed.notify_one();
+            }
+            _ => {
+                let Some(Ok(host)) = key.strip_prefix(RECORD).map(Identity::parse) else { return };
+                if value.is_empty() {
+                    self.record_removed_elsewhere(state, &host, sequence);
+                } else if let Ok(record) = decode::<ServerRecord>(value) {
+                    self.record_written_elsewhere(state, &host, sequence, record);
+                }
+            }
         }
-        if key == OLD_STAGES {
-            state.staging.inherited_pause = decode::<OldStages>(value).ok().and_then(|old| old.paused);
-            return self.slots_changed.notify_one();
-        }
-        let Some(Ok(host)) = key.strip_prefix(RECORD).map(Identity::parse) else { return };
-        let Ok(record) = (!value.is_empty()).then(|| decode::<ServerRecord>(value)).transpose() else {
-            return;
-        };
-        if state.bucket.stored.get(&host).is_some_and(|(known, _)| *known > sequence) {
-            return;
-        }
-        let version = record.as_ref().map_or(0, |record| record.version);
-        let is_first_sight = state.bucket.stored.insert(host.clone(), (sequence, version)).is_none();
-        let own = state.records.get(&host);
+    }
 
+    fn record_removed_elsewhere(&self, state: &mut RolloutState, host: &Identity, sequence: u64) {
+        let previous = state.bucket.stored.insert(host.clone(), RecordStamp { sequence, version: 0 });
+        let own = state.records.get(host);
+
+        // Tell an operator's `forget` from other removals, because only that takes a server out of our queue.
         // A cycle that ends without a change removes its record too, but that server still waits.
         let may_be_forgotten = match own {
             Some(own) => own.phase() != RecordPhase::Configuring,
-            None => is_first_sight && !state.bucket.removed.contains_key(&host),
+            None => previous.is_none() && !state.bucket.removed.contains_key(host),
         };
-        if record.is_none() && may_be_forgotten {
+        if may_be_forgotten {
             state.bucket.forgotten.insert(host.clone());
             self.changed.send_replace(());
         }
 
-        let is_newer = match (own, &record) {
-            (Some(own), Some(record)) => {
-                own.version < version
-                    || (own.version == version && record.phase.is_some() && own.phase != record.phase)
-            }
-            (Some(own), None) => own.version > 0 && !state.records.unwritten.contains(&host),
-            (None, Some(_)) => !state.records.is_full() && !state.records.unwritten.contains(&host),
-            (None, None) => false,
-        };
-        if is_newer {
-            self.adopt(state, &host, record.map(|record| self.upgraded(record)));
-        } else if let Some(record) = record {
-            state.records.follows(&host, self.upgraded(record));
+        if own.is_some_and(ServerRecord::is_stored) && !state.records.unwritten.contains(host) {
+            self.adopt(state, host, None);
         }
     }
+
+    fn record_written_elsewhere(
+        &self,
+        state: &mut RolloutState,
+        host: &Identity,
+        sequence: u64,
+        record: ServerRecord,
+    ) {
+        let version = record.version;
+        state.bucket.stored.insert(host.clone(), RecordStamp { sequence, version });
+
+        let is_newer = match state.records.get(host) {
+            // If two instances have drawn different conclusions from one record, the bucket's counts.
+            // Records of earlier releases have no phase to compare.
+            Some(own) if own.version == version => record.phase.is_some() && own.phase != record.phase,
+            Some(own) => own.version < version,
+            None => !state.records.is_full() && !state.records.unwritten.contains(host),
+        };
+
+        let record = self.upgraded(record);
+        if is_newer {
+            self.adopt(state, host, Some(record));
+        } else {
+            // If our own change comes to nothing, the record falls back to this one.
+            state.records.follows(host, record);
+        }
+    }
+}
+
+/// The value of [`OLD_STAGES`] that ends the pause of earlier releases. `None` if `stored` has no pause.
+fn resumed_old_stages(stored: &[u8]) -> Option<Vec<u8>> {
+    let Ok(OldStages { paused: Some(_), resumes }) = decode::<OldStages>(stored) else { return None };
+
+    let stages = json!({"revisions": [], "bad": [], "last_good": 0, "paused": null, "resumes": resumes + 1});
+    encode(&stages).ok()
 }
 
 #[cfg(test)]
@@ -402,7 +557,7 @@ mod tests {
     #[test]
     fn removal_spares_the_record_of_another_instance() {
         let (mut bucket, host) = (BucketState::default(), Identity::parse("web1").unwrap());
-        bucket.stored.insert(host.clone(), (1, 10));
+        bucket.stored.insert(host.clone(), RecordStamp { sequence: 1, version: 10 });
         bucket.note_removal(&host, 20);
         let prevails = |version| {
             let mut found = ServerRecord::default();

@@ -1,4 +1,11 @@
-//! What the records say about calls and about the operators' requests for them.
+//! What the servers' stored *records* say about calls and about the operators' requests for them.
+//!
+//! A *call* tells a running server to restart in provisioning mode. A *request*, which `quartermaster
+//! reprovision` makes, stays in the server's record until the server is configured or the request is
+//! cancelled. `renewal` decides when each call is made.
+//!
+//! A server needs a valid provisioning.jwt, the login from its image, to return after a call. That token is
+//! *unknown* if the record doesn't have its expiry.
 
 use quartermaster_proto::choria::Identity;
 use tokio::time::Instant;
@@ -10,31 +17,40 @@ use crate::discovery::SeenHost;
 use crate::model::RenewalResult;
 
 impl Records {
+    /// Whether this server was called back and has not been configured since. Moves its record to this name.
     pub fn expects(&self, host: &Identity) -> bool {
         let state = &mut *self.lock();
-        // A server that the helper has renamed returns under its new name.
+
+        // A server whose configuration gave it another name returns under that one.
         let recorded = state.records.recorded_name(host).clone();
         self.move_record(state, &recorded, host);
-        state
-            .records
-            .get(host)
-            .is_some_and(|record| record.called_back && record.phase() != RecordPhase::Serving)
+
+        let Some(record) = state.records.get(host) else { return false };
+        record.called_back && record.phase() != RecordPhase::Serving
     }
 
-    /// Continues the record of a server that was called back under another name than the one with which it has returned.
+    /// Continues the record of a server that was called back under another name than the one with which it
+    /// has returned.
     pub fn move_record(&self, state: &mut RolloutState, from: &Identity, to: &Identity) {
-        if let Some(mut record) =
-            state.records.get(from).filter(|record| record.called_back && from != to).cloned()
-        {
-            record.serves_as = None;
-            record.version = record.version.max(state.records.get(to).map_or(0, |old| old.version + 1));
-            self.replace(state, from, None);
-            self.replace(state, to, Some(record));
-            self.tell_fleet(SeenHost::Elsewhere(from.clone()));
+        let Some(record) = state.records.get(from) else { return };
+        if !record.called_back || from == to {
+            return;
         }
+
+        // It has to win against a record that the new name already has.
+        let min_version = state.records.get(to).map_or(0, |old| old.version + 1);
+        let mut record = record.clone();
+        record.serves_as = None;
+        record.version = record.version.max(min_version);
+
+        self.replace(state, from, None);
+        self.replace(state, to, Some(record));
+        // This takes the old name out of the list of servers in provisioning mode.
+        self.tell_fleet(SeenHost::Elsewhere(from.clone()));
     }
 
-    /// Handles a server that was not changed by the attempt to call it back.
+    /// Handles a server that was not changed by the attempt to call it back. It *rests*: the next attempt
+    /// waits for as long as there is between two counts of the running servers.
     pub fn call_failed(
         &self,
         state: &mut RolloutState,
@@ -43,7 +59,7 @@ impl Records {
         reason: &str,
     ) {
         self.settings.recorder.renewal_ended(host.as_str(), result, reason);
-        state.records.note(host, None, Some(reason));
+        state.records.note_failed_call(host, reason);
         if state.records.get(host).is_some() {
             state.renewal.resting.insert(host.clone(), Instant::now() + self.census_interval());
         }
@@ -60,12 +76,14 @@ impl Records {
         if state.records.phase(host) != Some(RecordPhase::Called) {
             return;
         }
+
         self.apply(state, host, RecordEvent::Unchanged);
-        // A call that had no effect may have been lost on its way.
+        // Only a refusal is stored, because a call that had no effect may have been lost on its way.
         if result == RenewalResult::Refused {
             self.apply(state, host, RecordEvent::Refused(reason.to_owned()));
         }
 
+        // Besides the rest below, the scheduled renewal of its credentials moves to a later time.
         state.records.postpone(host, self.now());
         self.call_failed(state, host, result, reason);
     }
@@ -75,52 +93,58 @@ impl Records {
         self.lock().records.get(host).is_some_and(|record| record.called_back && record.is_foreseen())
     }
 
+    /// Stores a request in a server's record, which is created if necessary.
     pub fn request(&self, state: &mut RolloutState, host: &Identity, request: CallRequest) {
         if self.is_removed(host) {
             return;
         }
+
         if state.records.get(host).is_none() {
             state.records.set(host, Some(ServerRecord::sighted(self.now_ms())));
         }
         self.apply(state, host, RecordEvent::Requested(request));
     }
 
-    /// Moves the requests that earlier releases kept beside the records into them. The records must have been read.
+    /// Moves the requests that earlier releases kept beside the records into them. The records must have been
+    /// read.
     pub fn convert_requests(&self, state: &mut RolloutState) {
         for (host, since) in self.by_host::<i64>(REQUESTED) {
+            // A request is met if the server has got credentials since, or is being changed right now.
             let is_met =
                 |record: &ServerRecord| record.credential.issued > since || record.phase().is_pending();
             if !state.records.get(&host).is_some_and(is_met) {
-                self.request(
-                    state,
-                    &host,
-                    CallRequest { at: since.saturating_mul(1000), ..CallRequest::default() },
-                );
+                let request = CallRequest { at: since.saturating_mul(1000), ..CallRequest::default() };
+                self.request(state, &host, request);
             }
             self.settings.journal.delete(&format!("{REQUESTED}{host}"));
         }
     }
 
+    /// Drops all requests. Returns false if no server was still waiting for its call.
     pub fn cancel_requests(&self) -> bool {
         let is_responsible = self.is_responsible();
         let state = &mut *self.lock();
 
-        // If their call has no effect, it must not be repeated.
-        let called = state
-            .records
-            .awaited_records()
-            .filter(|(_, record)| record.called_back && record.request.is_some());
-        let called: Vec<_> = called.map(|(host, _)| host.clone()).collect();
+        // These servers were already called. If that has no effect, it must not be repeated. Only the
+        // responsible instance makes calls, so these records are left to it.
         if is_responsible {
+            let called: Vec<_> = state
+                .records
+                .awaited_records()
+                .filter(|(_, record)| record.called_back && record.request.is_some())
+                .map(|(host, _)| host.clone())
+                .collect();
             for host in &called {
                 self.apply(state, host, RecordEvent::Cancelled);
             }
         }
 
-        self.drop_requests(state, |_, _| true) > 0
+        let dropped = self.drop_requests(state, |_, _| true);
+        dropped > 0
     }
 
-    /// A lost server whose provisioning.jwt is unknown may not have a valid one, and then the others of its kind have none either.
+    /// Drops the requests for all servers with an unknown provisioning.jwt if one of them was lost after its
+    /// call. It may have had no valid one, and then the others probably have none either.
     pub fn cancel_if_unknown(&self, state: &mut RolloutState, lost: &Identity) {
         if state.has_unknown_token(lost) && state.records.get(lost).is_some_and(|record| record.called_back) {
             let others = self.drop_requests(state, RolloutState::has_unknown_token);
@@ -128,6 +152,7 @@ impl Records {
         }
     }
 
+    /// Drops the requests of the selected servers that have not been called yet, and returns their number.
     fn drop_requests(
         &self,
         state: &mut RolloutState,

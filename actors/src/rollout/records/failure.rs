@@ -1,4 +1,5 @@
-//! Why a server is not serving, as its record stores it.
+//! Why a server is not serving, as its record stores it: a kind for decisions, and a text for operators.
+//! A *call* is our request to a running server to restart in provisioning mode.
 
 use serde::{Deserialize, Serialize};
 
@@ -17,9 +18,10 @@ pub enum RecordFailureKind {
     NoAnswer,
     /// It was not seen after a call or an update.
     NoReturn,
-    /// It has returned after a call, and its machine is not admitted.
+    /// It has returned after a call, and waits for an operator because it has not shown its right to the
+    /// name.
     Pending,
-    /// The rules or the helper have shut it down after a call.
+    /// It was shut down after a call, as the site's rules or helper program have decided.
     Retired,
     /// It was not seen after its restart, and has returned to provisioning mode since.
     Rescued,
@@ -28,7 +30,7 @@ pub enum RecordFailureKind {
 }
 
 impl RecordFailureKind {
-    /// For the records of earlier releases.
+    /// Derives the kind for a record of an earlier release, which only has the text.
     pub fn of_old_text(text: &str) -> Self {
         match text {
             NO_ANSWER => Self::NoAnswer,

@@ -1,4 +1,12 @@
-//! What the records tell the fleet about single servers.
+//! Read-only questions about the *records*, which hold each server's state from its `configure` on.
+//!
+//! The fleet actor asks them, because it only knows servers in provisioning mode. It shows operators each
+//! server's state, a note that explains it, and the dates of its credentials.
+//!
+//! To renew these, we *call a server back* into provisioning mode. It is *stranded* if it is out of service
+//! after a change of ours, *retired* if we have shut it down, and *absent* if it has fallen silent by itself.
+//! It is `Lost` if it wasn't seen in time after a change, and `Returned` if it has followed a call but its
+//! provisioning fails or is deferred. `Called` without `called_back` means that it was told to update itself.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,9 +14,9 @@ use std::time::Duration;
 use quartermaster_proto::choria::Identity;
 use tokio::sync::watch;
 
-use super::Records;
 use super::failure::{NOT_SEEN, RecordFailureKind};
 use super::record::{RecordPhase, ServerRecord};
+use super::{Records, RolloutState};
 use crate::model::{CredentialView, HostState};
 use crate::rollout::renewal::schedule::RenewalObstacle;
 
@@ -36,35 +44,40 @@ impl RecordedStates<'_> {
 }
 
 impl Records {
-    /// Whether the records know more about running servers than this instance's own cycles have shown.
+    /// Whether the records know more about running servers than this instance has seen while provisioning.
     pub fn knows_fleet(&self) -> bool {
         self.settings.servers.is_some() || self.settings.shared.is_some()
     }
 
+    /// Whether this instance has the login `fleet`, with which it reaches running servers.
     pub fn sees_servers(&self) -> bool {
         self.settings.servers.is_some()
     }
 
+    /// Whether the records are in a cluster's bucket.
     pub fn is_shared(&self) -> bool {
         self.settings.shared.is_some()
     }
 
-    /// If another instance has configured the server: when it was last seen, in Unix milliseconds.
+    /// If another instance has configured the server: when it was last seen, in Unix milliseconds. The caller
+    /// compares that with its own last sighting, to tell whether the server still waits to be provisioned.
     pub fn configured_elsewhere(&self, host: &Identity) -> Option<i64> {
         let state = self.lock();
         let record = state.records.get(host).filter(|record| !self.is_own(record) && !record.called_back)?;
-        // While it restarts, it still answers in provisioning mode.
+        // Until it restarts, it still answers in provisioning mode, so it doesn't count as gone yet.
         (record.phase() != RecordPhase::Configuring).then_some(record.seen)
     }
 
-    /// Whether neither the shared records nor the census know this server. If it was configured, it has been forgotten since.
+    /// Whether neither the shared records nor the census, which asks all running servers, know this server.
+    /// If it was configured, it has been forgotten since.
     pub fn is_forgotten(&self, host: &Identity) -> bool {
         let state = self.lock();
         let knows_all = state.bucket.is_read && state.census.was_taken && !state.records.is_full();
         knows_all && state.records.get(host).is_none()
     }
 
-    /// Whether servers can be seen after their restart: through the login `fleet`, or because an event has confirmed one.
+    /// Whether servers can be seen after their restart: through the login `fleet`, or because an event has
+    /// confirmed one.
     pub fn sees_restarts(&self) -> bool {
         self.sees_servers() || self.lock().census.has_seen_restart
     }
@@ -78,13 +91,16 @@ impl Records {
         self.lock().records.phase(host).map(RecordPhase::state)
     }
 
-    /// The time since the server was confirmed, unless it was changed or lost after that.
+    /// The time since the server was seen to come up, unless it was changed or lost after that.
     pub fn served_for(&self, host: &Identity) -> Option<Duration> {
         let state = self.lock();
         let record = state.records.get(host)?;
-        let time =
-            Duration::from_millis(u64::try_from(self.now_ms().saturating_sub(record.since)).unwrap_or(0));
-        matches!(record.phase(), RecordPhase::Serving | RecordPhase::Absent).then_some(time)
+        if !matches!(record.phase(), RecordPhase::Serving | RecordPhase::Absent) {
+            return None;
+        }
+
+        let elapsed = self.now_ms().saturating_sub(record.since);
+        Some(Duration::from_millis(u64::try_from(elapsed).unwrap_or(0)))
     }
 
     /// Tells of changes of any record after this call.
@@ -97,6 +113,7 @@ impl Records {
         read(RecordedStates(self.lock().records.all()));
     }
 
+    /// Whether the server is running with credentials whose dates we have never seen.
     pub fn has_unknown_expiry(&self, record: &ServerRecord) -> bool {
         self.settings.issues_credentials
             && self.sees_servers()
@@ -104,46 +121,85 @@ impl Records {
             && record.phase() == RecordPhase::Serving
     }
 
-    /// Whether its certificate has expired while it was absent. With an expired token, it would return by itself.
+    /// Whether its certificate has expired while it was absent. With an expired token, it would return by
+    /// itself.
     pub fn is_locked_out(&self, record: &ServerRecord, now: i64) -> bool {
-        let has_expired = record.credential.expires.is_some_and(|expires| expires <= now);
+        let has_expired = record.credential.has_expired(now);
+        // A site that issues no tokens uses certificates.
         let has_certificate = self.settings.token_validity.is_none();
         has_certificate && has_expired && record.phase() == RecordPhase::Absent && !record.is_retired()
     }
 
+    /// What operators see of a server's record.
     pub fn record(&self, host: &Identity) -> Option<RecordView> {
-        let (state, now) = (self.lock(), self.now());
-        let (record, schedule) = (state.records.get(host)?, &state.records.schedule);
-        let outlook = record.is_configured().then(|| state.outlook_of(host, record, now)).flatten();
-        let would_fail =
-            outlook.as_ref().filter(|found| found.would_fail()).map(|found| found.detail.clone());
+        let state = self.lock();
+        let now = self.now();
+        let record = state.records.get(host)?;
+
         let credential = record.credential.expires.map(|expires| {
-            let renews = schedule.renews(host, &record.credential);
-            // What will prevent the renewal when it is due.
-            let obstacle = renews.and_then(|at| schedule.obstacle(&record.credential, false, at.max(now)));
-            let problem = match &record.failure {
-                Some(why) if record.phase().is_stranded() => {
-                    Some(format!("it is not serving since it was configured or called back: {why}"))
-                }
-                retired if record.is_retired() => retired.clone(),
-                _ if self.is_locked_out(record, now) => {
-                    Some("its certificate expired while it was absent, so it cannot connect again".to_owned())
-                }
-                _ if obstacle == Some(RenewalObstacle::ProvisioningExpired) => {
-                    obstacle.map(|it| it.to_string())
-                }
-                failure => would_fail
-                    .or_else(|| obstacle.map(|obstacle| obstacle.to_string()))
-                    .or_else(|| failure.clone()),
-            };
+            let renews = state.records.schedule.renews(host, &record.credential);
             CredentialView {
                 issued: record.credential.issued,
                 expires,
                 renews,
                 stranded: record.is_stranded(now),
-                problem,
+                problem: self.renewal_problem(&state, host, record, renews, now),
             }
         });
+
+        Some(RecordView {
+            state: record.phase().state(),
+            since: record.since,
+            seen: record.seen,
+            note: self.state_note(record),
+            credential,
+        })
+    }
+
+    /// The most important reason why the server won't get new credentials at `renews`. Times are Unix
+    /// seconds.
+    fn renewal_problem(
+        &self,
+        state: &RolloutState,
+        host: &Identity,
+        record: &ServerRecord,
+        renews: Option<i64>,
+        now: i64,
+    ) -> Option<String> {
+        if record.phase().is_stranded()
+            && let Some(why) = &record.failure
+        {
+            return Some(format!("it is not serving since it was configured or called back: {why}"));
+        }
+        if record.is_retired() {
+            return record.failure.clone();
+        }
+        if self.is_locked_out(record, now) {
+            return Some(
+                "its certificate expired while it was absent, so it cannot connect again".to_owned(),
+            );
+        }
+
+        // An obstacle follows from expiry dates, and a rehearsal is a dry run of the renewal. A failing
+        // rehearsal comes before all obstacles except an expired provisioning.jwt.
+        let schedule = &state.records.schedule;
+        let obstacle = renews.and_then(|at| schedule.obstacle(&record.credential, false, at.max(now)));
+        if obstacle != Some(RenewalObstacle::ProvisioningExpired)
+            && record.is_configured()
+            && let Some(rehearsal) = state.outlook_of(host, record, now)
+            && rehearsal.would_fail()
+        {
+            return Some(rehearsal.detail.clone());
+        }
+
+        match obstacle {
+            Some(obstacle) => Some(obstacle.to_string()),
+            None => record.failure.clone(),
+        }
+    }
+
+    /// Explains the server's state to operators.
+    fn state_note(&self, record: &ServerRecord) -> Option<String> {
         let note = match (record.phase(), record.failure_kind) {
             (_, Some(RecordFailureKind::Retired)) => record.failure.as_deref(),
             (RecordPhase::Absent, _) => Some("it has not answered for long"),
@@ -161,16 +217,16 @@ impl Records {
             _ if self.has_unknown_expiry(record) => {
                 Some("it is running, but the expiry of its credentials is unknown")
             }
+            // A rescued server was locked out, and has returned to provisioning mode without a call.
             _ => record.rescue().map(|rescue| rescue.cause.note()),
         };
-        let renamed = record.serves_as.as_ref().filter(|_| record.phase() == RecordPhase::Serving);
-        let note = note.map(str::to_owned).or_else(|| renamed.map(|name| format!("it serves as {name}")));
-        Some(RecordView {
-            state: record.phase().state(),
-            since: record.since,
-            seen: record.seen,
-            note,
-            credential,
-        })
+
+        match (note, &record.serves_as) {
+            (Some(note), _) => Some(note.to_owned()),
+            (None, Some(name)) if record.phase() == RecordPhase::Serving => {
+                Some(format!("it serves as {name}"))
+            }
+            (None, _) => None,
+        }
     }
 }

@@ -1,4 +1,11 @@
-//! The record of a server, and the only function that changes it: [`ServerRecord::after`]. ARCHITECTURE.md draws its phases.
+//! The record of a server, and the state machine that changes it: [`ServerRecord::after`].
+//!
+//! A new machine goes from `configuring` through `restarting` to `serving`. A renewal begins with a *call*,
+//! which restarts a running server in provisioning mode, and then takes the same way. The other phases say
+//! how a server has left that way; ARCHITECTURE.md draws them all. This file has no I/O and no clock.
+//!
+//! A *cycle* is one attempt to provision a server, in which the site's *helper* decides what it gets. Results
+//! are counted for each *revision* of helper and configuration, and too many lost servers pause it.
 
 use quartermaster_proto::choria::Identity;
 use serde::{Deserialize, Serialize};
@@ -23,7 +30,8 @@ pub enum RecordPhase {
     Configuring,
     /// Configured, and expected to serve.
     Restarting,
-    /// It has answered through the login `fleet`. Without that login, its startup event was seen.
+    /// It has answered through `fleet`, the optional login for running servers. Without that login, its
+    /// startup event was seen.
     #[default]
     Serving,
     /// Not seen in time by an instance without the login `fleet`, which may be unable to see it.
@@ -45,6 +53,7 @@ impl RecordPhase {
         matches!(self, Self::Returned | Self::Lost)
     }
 
+    /// The coarser state that operators see.
     pub const fn state(self) -> HostState {
         match self {
             // The instance whose cycle is running shows more.
@@ -56,12 +65,12 @@ impl RecordPhase {
     }
 }
 
-/// The permission to configure a new machine.
+/// The permission to configure a new machine. Slots are limited, and each is held until the result is known.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StagingSlot {
-    /// In a governor, the sequence number of its message.
+    /// In a cluster, the sequence number of its message in the shared semaphore.
     pub number: u64,
-    /// Only instances of earlier releases use it, and they need it.
+    /// This release writes 0. It is only stored because instances of earlier releases need the member.
     pub resumes: u64,
 }
 
@@ -71,20 +80,23 @@ pub struct StagingSlot {
 pub struct ServerChange {
     /// Unix milliseconds.
     pub started: i64,
+    /// Identifies the helper and the configuration with which it was made.
     pub revision: String,
     /// The instance that made it.
     pub by: String,
     pub is_renewal: bool,
     /// It tests whether a pause may end.
     pub is_probe: bool,
-    /// Its revision was proven when it began.
+    /// Its revision had already worked for enough servers when it began.
     pub is_proven: bool,
-    /// It was called although it was not expected to serve again, so its failure says nothing about other servers.
+    /// It was called although it was not expected to serve again, so its failure says nothing about other
+    /// servers.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_foreseen: bool,
-    /// The request that it has met.
+    /// The operator's request that this change fulfils, identified by its `CallRequest::at`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub request: Option<i64>,
+    /// Set if the server was locked out, and has returned to provisioning mode without a call.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rescue: Option<ServerRescue>,
 }
@@ -130,8 +142,9 @@ impl PlannedChange {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ServerRecord {
-    /// Of two records of a server, the one with the higher version counts. A change begins with the Unix time in milliseconds,
-    /// and each later event adds one, so an instance that was frozen can't overwrite a newer change. 0: not stored.
+    /// Of two records of a server, the one with the higher version counts. A change begins with the Unix time
+    /// in milliseconds, and each later event adds one, so an instance that was frozen can't overwrite a newer
+    /// change. 0: not stored.
     pub version: i64,
     /// Missing in the records of earlier releases; see [`Self::upgraded`].
     pub phase: Option<RecordPhase>,
@@ -150,7 +163,8 @@ pub struct ServerRecord {
     pub slot: Option<StagingSlot>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub change: Option<ServerChange>,
-    /// After a renewal: its change as a new machine, and when that was confirmed. It still counts for its revision.
+    /// After a renewal: its change as a new machine, and when that was confirmed. It still counts for its
+    /// revision.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub admitted: Option<(ServerChange, i64)>,
     /// Digest of the token that its replies must carry.
@@ -167,7 +181,7 @@ pub struct ServerRecord {
     /// What it reported in its last cycle, and what it was sent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub snapshot: Option<SealedSnapshot>,
-    /// It stays until the server is configured.
+    /// An operator's open request for a call. It stays until the server is configured.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub request: Option<CallRequest>,
     /// Why its last call had no effect.
@@ -178,6 +192,7 @@ pub struct ServerRecord {
     before: Option<Box<Self>>,
 }
 
+/// Something that has happened to a server.
 #[derive(Debug, Clone)]
 pub enum RecordEvent {
     /// `reprovision` is about to be sent.
@@ -198,16 +213,19 @@ pub enum RecordEvent {
     Answered,
     /// It has shown a token that it got elsewhere.
     Discovered(ServerCredential),
+    /// It is out of service after a change of ours, for this reason.
     Lost(RecordFailure),
     /// It has been silent for long.
     Silent,
-    /// The same, but only since its credentials have expired.
+    /// Like `Silent`, but only since its credentials have expired. The broker has most likely refused it, so
+    /// it counts as lost instead of switched off.
     Expired,
     /// It was shut down after its call.
     Retired,
     /// An operator has asked for a call.
     Requested(CallRequest),
-    /// All instances may record this, so it must lose against any change that one of them has begun.
+    /// The request was dropped. All instances may record this, so it must lose against any change that one of
+    /// them has begun.
     Cancelled,
     /// Its call had no effect, for this reason.
     Refused(String),
@@ -220,9 +238,20 @@ impl ServerRecord {
         self.phase.unwrap_or_default()
     }
 
-    /// Whether it is out of service through a change of ours, or its credentials have expired. `now` is in Unix seconds.
+    /// Whether nothing is known of the server except that it is running. See [`Self::sighted`].
+    pub const fn is_only_sighted(&self) -> bool {
+        self.version == 0
+    }
+
+    /// Whether the record belongs in the journal or the bucket.
+    pub const fn is_stored(&self) -> bool {
+        self.version > 0
+    }
+
+    /// Whether it is out of service through a change of ours, or its credentials have expired. `now` is in
+    /// Unix seconds.
     pub fn is_stranded(&self, now: i64) -> bool {
-        let has_expired = self.credential.expires.is_some_and(|expires| expires <= now);
+        let has_expired = self.credential.has_expired(now);
         self.phase().is_stranded() || (has_expired && self.phase() != RecordPhase::Absent)
     }
 
@@ -251,7 +280,8 @@ impl ServerRecord {
         self.called_back || (is_open && self.change.as_ref().is_some_and(|change| change.is_renewal))
     }
 
-    /// Whether the server has come into service since `old`. A change that was cancelled only brings back an earlier record.
+    /// Whether the server has come into service since `old`. A change that was cancelled only brings back an
+    /// earlier record.
     pub fn confirms(&self, old: &Self) -> bool {
         let was_open = !matches!(old.phase(), RecordPhase::Serving | RecordPhase::Absent);
         was_open
@@ -259,9 +289,11 @@ impl ServerRecord {
             && (self.change == old.change || self.since > old.since)
     }
 
-    /// The record after an event at this Unix time in milliseconds. `None` if nothing is left to know of the server.
+    /// The record after an event at this Unix time in milliseconds. `None` if nothing is left to know of the
+    /// server.
     pub fn after(&self, event: RecordEvent, now: i64) -> Option<Self> {
         let version = self.version.saturating_add(1);
+        // The base for an event that begins a phase: it lacks what belonged to the previous one.
         let same = Self {
             version,
             since: now,
@@ -278,24 +310,19 @@ impl ServerRecord {
                 (RecordPhase::Configuring, self.configuring(change, planned, Self { slot, ..same }, now))
             }
             RecordEvent::Unchanged => match self.before.as_deref() {
+                // It had no record before this change.
                 Some(before) if before.phase.is_none() => return None,
                 // The slot of an update ended with this attempt.
                 Some(before) => (before.phase(), Self { version, slot: None, ..before.clone() }),
-                // Another process has called it.
+                // `before` is not stored, so it is missing if another process made the call. The server still
+                // serves.
                 None => (RecordPhase::Serving, Self { called_back: false, change: None, ..same }),
             },
-            RecordEvent::Updating => {
-                let Self { credential, called_back, snapshot, request, .. } =
-                    self.before.as_deref().cloned().unwrap_or_default();
-                (
-                    RecordPhase::Called,
-                    Self { credential, called_back, snapshot, request, slot: self.slot, token: None, ..same },
-                )
-            }
+            RecordEvent::Updating => (RecordPhase::Called, self.updating(same)),
             RecordEvent::Configured => (RecordPhase::Restarting, Self { slot: self.slot, ..same }),
             RecordEvent::Unseen => {
-                // An update says nothing about the revision.
-                let change = self.change.clone().filter(|_| self.phase() != RecordPhase::Called);
+                // In `Called`, it was only told to update itself, which says nothing about the revision.
+                let change = if self.phase() == RecordPhase::Called { None } else { self.change.clone() };
                 (RecordPhase::Unverified, Self { change, ..same })
             }
             RecordEvent::Returned(why) => (RecordPhase::Returned, Self { seen: now, ..same }.failed(why)),
@@ -303,16 +330,12 @@ impl ServerRecord {
                 (RecordPhase::Serving, Self { called_back: false, token: None, seen: now, ..same })
             }
             RecordEvent::Discovered(credential) => {
-                let version = version.max(credential.issued.saturating_mul(1000));
-                let request = self.request.filter(|request| credential.issued <= request.at / 1000);
-                (
-                    RecordPhase::Serving,
-                    Self { version, since: now, seen: now, credential, request, ..Self::default() },
-                )
+                (RecordPhase::Serving, self.discovered(credential, version, now))
             }
             RecordEvent::Lost(why) => (RecordPhase::Lost, same.failed(why)),
             RecordEvent::Silent => (RecordPhase::Absent, same),
             RecordEvent::Expired => {
+                // No change of ours is the cause, so the loss must not count against a revision.
                 let failure = RecordFailure::other("no answer since its credentials expired");
                 (RecordPhase::Lost, Self { change: None, ..same }.failed(failure))
             }
@@ -333,10 +356,12 @@ impl ServerRecord {
                 (self.phase(), Self { version, snapshot: Some(new), ..self.clone() })
             }
         };
+
         Some(Self { phase: Some(phase), lost: phase == RecordPhase::Lost, ..record })
     }
 
-    /// The record to go back to if a change that begins now has no effect.
+    /// The record to go back to if a change that begins now has no effect. After an unfinished attempt to
+    /// configure it, that is still the record from before that attempt.
     fn fallback(&self) -> Box<Self> {
         match &self.before {
             Some(before) if self.phase() == RecordPhase::Configuring => before.clone(),
@@ -345,11 +370,18 @@ impl ServerRecord {
     }
 
     fn called(&self, change: ServerChange, next: Self, now: i64) -> Self {
-        let first = self.change.clone().filter(|first| !first.is_renewal && !self.phase().is_stranded());
+        // Its result as a new machine is kept, because that still counts for its revision.
+        let admitted = match &self.change {
+            Some(first) if !first.is_renewal && !self.phase().is_stranded() => {
+                Some((first.clone(), self.since))
+            }
+            _ => self.admitted.clone(),
+        };
+
         Self {
             version: next.version.max(now),
             change: Some(change),
-            admitted: first.map(|first| (first, self.since)).or_else(|| self.admitted.clone()),
+            admitted,
             called_back: true,
             seen: now,
             before: Some(self.fallback()),
@@ -361,13 +393,17 @@ impl ServerRecord {
         let PlannedChange { mut credential, token, serves_as, snapshot, .. } = planned;
         let before = self.fallback();
 
-        let old = before.credential.expires;
-        // An earlier end only means a shorter validity, and an operator may call a server for other reasons.
-        let has_same_end = before.called_back && old.is_some() && credential.expires == old;
-        let was_to_extend = before.request.is_none() || before.credential.not_extended;
         credential.issued = now / 1000;
-        credential.not_extended =
-            has_same_end && was_to_extend && credential.expires != credential.ca_expires;
+
+        // `not_extended` stops automatic renewals that gain no time. Only the same expiry shows that: an
+        // earlier one means a shorter validity, and an operator may call a server for other reasons than its
+        // expiry.
+        let old_expiry = before.credential.expires;
+        let has_same_end = before.called_back && old_expiry.is_some() && credential.expires == old_expiry;
+        let was_to_extend = before.request.is_none() || before.credential.not_extended;
+        // A certificate that ends with its CA is no fault of the helper, and a new CA cures it.
+        let is_cut_short = credential.ca_expires.is_some_and(|ca| credential.ends_with(ca));
+        credential.not_extended = has_same_end && was_to_extend && !is_cut_short;
 
         Self {
             version: next.version.max(now),
@@ -385,6 +421,21 @@ impl ServerRecord {
         }
     }
 
+    /// A server that updates itself is not configured, so it keeps what it had before this cycle.
+    fn updating(&self, next: Self) -> Self {
+        let Self { credential, called_back, snapshot, request, .. } =
+            self.before.as_deref().cloned().unwrap_or_default();
+        Self { credential, called_back, snapshot, request, slot: self.slot, token: None, ..next }
+    }
+
+    /// The server was provisioned elsewhere, so its record starts afresh. Only a later request still holds.
+    fn discovered(&self, credential: ServerCredential, version: i64, now: i64) -> Self {
+        let version = version.max(credential.issued.saturating_mul(1000));
+        let request = self.request.filter(|request| credential.issued <= request.at / 1000);
+        Self { version, since: now, seen: now, credential, request, ..Self::default() }
+    }
+
+    /// Notes in `change` which request it meets: the open one, or else the one that the last change has met.
     fn meeting_request(&self, change: ServerChange) -> ServerChange {
         let earlier = self.change.as_ref().and_then(|change| change.request);
         ServerChange { request: self.request.map(|request| request.at).or(earlier), ..change }
@@ -394,12 +445,12 @@ impl ServerRecord {
         Self { failure: Some(failure.text), failure_kind: Some(failure.kind), ..self }
     }
 
-    /// Learns of a record that another instance wrote just before this cycle's own. If the cycle changes nothing, that one counts.
+    /// Learns of a record that another instance wrote just before this cycle's own. If the cycle changes
+    /// nothing, that one counts.
     pub fn follows(&mut self, other: Self) {
-        if let Some(before) = self
-            .before
-            .as_mut()
-            .filter(|before| before.version < other.version && other.version < self.version)
+        if let Some(before) = &mut self.before
+            && before.version < other.version
+            && other.version < self.version
         {
             **before = other;
         }
@@ -410,23 +461,36 @@ impl ServerRecord {
         Self { phase: Some(RecordPhase::Serving), since: now, seen: now, ..Self::default() }
     }
 
-    /// Completes the record of an earlier release. These keep their slot after they are confirmed, so it only counts if the
-    /// change began after `recent`. `unchanged` is the phase of a server that is neither called nor lost.
+    /// Completes the record of an earlier release. These keep their slot after they are confirmed, so it only
+    /// counts if the change began after `recent`. `unchanged` is the phase of a server that is neither called
+    /// nor lost.
     pub fn upgraded(mut self, recent: i64, unchanged: RecordPhase) -> Self {
         if self.failure_kind.is_none() {
             self.failure_kind = self.failure.as_deref().map(RecordFailureKind::of_old_text);
         }
 
-        if self.phase.is_none() {
-            self.slot = self.slot.filter(|_| self.version > recent && !self.lost);
-            (self.since, self.seen) = (self.version, self.version);
-            self.phase = Some(match self {
-                Self { lost: true, .. } => RecordPhase::Lost,
-                Self { called_back: true, .. } => RecordPhase::Called,
-                Self { slot: Some(_), .. } if unchanged == RecordPhase::Serving => RecordPhase::Restarting,
-                _ => unchanged,
-            });
-            self.slot = self.slot.filter(|_| self.phase().is_pending());
+        if self.phase.is_some() {
+            return self;
+        }
+
+        // Such a record has no times, but its version began as one.
+        self.since = self.version;
+        self.seen = self.version;
+
+        let holds_slot = self.slot.is_some() && self.version > recent;
+        let phase = if self.lost {
+            RecordPhase::Lost
+        } else if self.called_back {
+            RecordPhase::Called
+        } else if holds_slot && unchanged == RecordPhase::Serving {
+            RecordPhase::Restarting
+        } else {
+            unchanged
+        };
+
+        self.phase = Some(phase);
+        if !holds_slot || !phase.is_pending() {
+            self.slot = None;
         }
         self
     }

@@ -1,6 +1,11 @@
 //! Recognises servers that were locked out and have returned to provisioning mode. See docs/rescue.md.
 //!
-//! A server doesn't say why it is in provisioning mode, so a reset by hand looks like one by the script.
+//! A script on the server performs this *rescue*. A server doesn't say why it is in provisioning mode, so the
+//! cause is inferred from its record, and a reset by hand looks like one by the script. The *record* has its
+//! phase, when it was last seen, and its latest *change*: our last attempt to configure it.
+//!
+//! A server is *locked out* if it can't connect with its configuration or its credentials. In a record,
+//! `seen` is the time of its last answer, and `since` the start of its phase.
 
 use quartermaster_kit::named_enum;
 use serde::{Deserialize, Serialize};
@@ -19,7 +24,9 @@ named_enum! {
     #[derive(Serialize, Deserialize)]
     #[serde(rename_all = "snake_case")]
     pub enum RescueCause {
+        /// It did not come up with its last configuration, or fell silent soon afterwards.
         Configuration = "configuration",
+        /// Its token or certificate had expired.
         Expired = "expired",
     }
 }
@@ -37,27 +44,33 @@ impl RescueCause {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerRescue {
     pub cause: RescueCause,
-    /// The server gets the reply that has locked it out once more.
+    /// The server gets the configuration that has locked it out once more.
     pub is_repetition: bool,
-    /// Its loss counts against the revision of this change until it serves.
+    /// Until it serves, it still counts as lost for this version of the site's rules or helper, so that its
+    /// return doesn't end a pause of provisioning.
     pub is_counted: bool,
 }
 
 impl ServerRecord {
-    /// What the server was rescued from, given that it is in provisioning mode at this Unix time in milliseconds.
-    /// `is_silent`: it has missed the latest census.
+    /// What the server was rescued from, given that it is in provisioning mode at this Unix time in
+    /// milliseconds. `is_silent`: it did not answer when all running servers were last asked.
     pub fn rescue_cause(&self, is_silent: bool, now: i64) -> Option<RescueCause> {
+        // We have sent it into provisioning mode or shut it down ourselves, so it was not locked out.
         if self.called_back || self.is_retired() {
             return None;
         }
 
         let was_missed = match (self.phase(), self.failure_kind) {
+            // It did not answer in time after our change, or this rescue has been noted before.
             (RecordPhase::Lost, Some(RecordFailureKind::NoAnswer | RecordFailureKind::Rescued)) => true,
-            // With a long `confirm_within`, it is back before it counts as lost, or only counts as lost for that.
+            // If `confirm_within` gives servers a long time to come up, the script can act before we miss
+            // the server. Its record then still says `Restarting`, or became `Lost` only through its return.
+            // In both cases, the length of its silence tells whether it had left.
             (RecordPhase::Restarting, _) => now.saturating_sub(self.seen) >= AWAY_FOR,
             (RecordPhase::Lost, Some(RecordFailureKind::Other)) => {
                 self.since.saturating_sub(self.seen) >= AWAY_FOR
             }
+            // It did come up, and has been silent since: for a short time, or for long (`Absent`).
             (RecordPhase::Serving, _) => is_silent && self.has_served_briefly(now),
             (RecordPhase::Absent, _) => self.has_served_briefly(now),
             _ => false,
@@ -66,14 +79,15 @@ impl ServerRecord {
             return Some(RescueCause::Configuration);
         }
 
-        let has_expired = self.credential.expires.is_some_and(|expires| expires <= now / 1000);
+        let has_expired = self.credential.has_expired(now / 1000);
         has_expired.then_some(RescueCause::Expired)
     }
 
+    /// Whether it fell silent right after its change, and has been away for as long as a rescue takes.
     fn has_served_briefly(&self, now: i64) -> bool {
         let Some(change) = &self.change else { return false };
 
-        let has_expired = self.credential.expires.is_some_and(|expires| expires <= now / 1000);
+        let has_expired = self.credential.has_expired(now / 1000);
         let ended_at_once = self.seen.saturating_sub(change.started) < CRASHES_WITHIN;
         let away_for = now.saturating_sub(self.seen);
         ended_at_once && !has_expired && (AWAY_FOR..RETURNS_WITHIN).contains(&away_for)

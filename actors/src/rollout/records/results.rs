@@ -1,5 +1,8 @@
-//! The latest results of changes, in the order in which the changes began. The order of their ends would mislead: those of lost
-//! servers arrive last, and all together. Times are Unix milliseconds.
+//! A sliding window of the latest results of changes. If too many are bad, provisioning and renewal pause.
+//!
+//! A *change* is the provisioning or renewal of one server. Results are ordered by the start of their
+//! changes. The order of their ends would mislead, because those of lost servers arrive last, and all
+//! together. Times are Unix milliseconds.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -12,9 +15,13 @@ pub const WINDOW: usize = 200;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ChangeOutcome {
+    /// The change is under way.
     Pending,
+    /// The server has come into service, as far as this instance can tell.
     Confirmed,
+    /// The server is not serving, for this reason.
     Lost(String),
+    /// The server was shut down, as the site's rules or helper program have decided.
     Retired,
 }
 
@@ -27,7 +34,10 @@ pub struct ChangeResult {
 }
 
 impl ChangeResult {
+    /// The result of a server's latest change, from its stored state. `None` if it has had none that counts.
     pub fn of(record: &ServerRecord) -> Option<Self> {
+        // We expected this when we called the server back into provisioning mode: that it would be shut down,
+        // or have to wait there. So it says nothing about other servers.
         if record.is_foreseen() && (record.is_retired() || record.phase() == RecordPhase::Returned) {
             return None;
         }
@@ -36,10 +46,15 @@ impl ChangeResult {
             _ if record.is_retired() => ChangeOutcome::Retired,
             RecordPhase::Called | RecordPhase::Configuring | RecordPhase::Restarting => match record.rescue()
             {
+                // Its previous change locked it out, until a script on it went back to provisioning mode.
+                // That loss counts until it serves, or its mere return would end a pause.
                 Some(rescue) if rescue.is_counted => ChangeOutcome::Lost(rescue.cause.note().to_owned()),
                 _ => ChangeOutcome::Pending,
             },
+            // `Absent` has served, and fell silent later through no change of ours. `Unverified` was not seen
+            // by an instance that can't ping servers, which is no sign of a failure.
             RecordPhase::Serving | RecordPhase::Unverified | RecordPhase::Absent => ChangeOutcome::Confirmed,
+            // `Returned` is stuck in provisioning mode after we called it back; `Lost` did not come up.
             RecordPhase::Returned | RecordPhase::Lost => {
                 ChangeOutcome::Lost(record.failure.clone().unwrap_or_default())
             }
@@ -47,12 +62,17 @@ impl ChangeResult {
         Some(Self { change: record.change.clone()?, outcome, at: record.since })
     }
 
-    /// The result of a server as a new machine.
+    /// The result of a server as a new machine, which is what limits the provisioning of other new ones. It
+    /// still counts after a renewal, so the record then keeps it in `admitted`.
     pub fn of_admission(record: &ServerRecord) -> Option<Self> {
-        let admitted = || {
-            record.admitted.clone().map(|(change, at)| Self { change, outcome: ChangeOutcome::Confirmed, at })
-        };
-        Self::of(record).filter(|result| !result.change.is_renewal).or_else(admitted)
+        if let Some(latest) = Self::of(record)
+            && !latest.change.is_renewal
+        {
+            return Some(latest);
+        }
+
+        let (change, at) = record.admitted.clone()?;
+        Some(Self { change, outcome: ChangeOutcome::Confirmed, at })
     }
 
     pub const fn is_lost(&self) -> bool {
@@ -72,15 +92,18 @@ impl ChangeResult {
 #[derive(Debug, Default)]
 pub struct ChangeResults {
     ordered: BTreeMap<(i64, Identity), ChangeResult>,
+    /// The start of each server's change, by which its result is found in `ordered`.
     started: HashMap<Identity, i64>,
     pending: usize,
+    lost: usize,
     /// Changes that began before this no longer count.
     from: i64,
 }
 
 impl ChangeResults {
     pub fn get(&self, host: &Identity) -> Option<&ChangeResult> {
-        self.ordered.get(&(*self.started.get(host)?, host.clone()))
+        let started = *self.started.get(host)?;
+        self.ordered.get(&(started, host.clone()))
     }
 
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = (&Identity, &ChangeResult)> + Clone {
@@ -91,25 +114,47 @@ impl ChangeResults {
         self.ordered.values()
     }
 
+    pub const fn lost(&self) -> usize {
+        self.lost
+    }
+
     pub fn remove(&mut self, host: &Identity) -> Option<ChangeResult> {
-        let old = self.ordered.remove(&(self.started.remove(host)?, host.clone()))?;
-        self.pending -= usize::from(old.is_pending());
+        let started = self.started.remove(host)?;
+        let old = self.ordered.remove(&(started, host.clone()))?;
+
+        if old.is_pending() {
+            self.pending -= 1;
+        }
+        if old.is_lost() {
+            self.lost -= 1;
+        }
         Some(old)
     }
 
     /// Returns false if the change is too old to count.
     pub fn insert(&mut self, host: &Identity, result: ChangeResult) -> bool {
         self.remove(host);
-        // Whenever it began, a change that is under way takes up room.
+
+        // A change that is under way is kept whenever it began, because its server is still unconfirmed.
         if result.change.started < self.from && !result.is_pending() {
             return false;
         }
-        self.pending += usize::from(result.is_pending());
+
+        if result.is_pending() {
+            self.pending += 1;
+        }
+        if result.is_lost() {
+            self.lost += 1;
+        }
         self.started.insert(host.clone(), result.change.started);
         self.ordered.insert((result.change.started, host.clone()), result);
-        if self.ordered.len() - self.pending > WINDOW {
+
+        let finished = self.ordered.len() - self.pending;
+        if finished > WINDOW {
             let oldest = self.iter().find(|(_, result)| !result.is_pending()).map(|(host, _)| host.clone());
-            oldest.and_then(|host| self.remove(&host));
+            if let Some(oldest) = oldest {
+                self.remove(&oldest);
+            }
         }
         true
     }
@@ -119,18 +164,25 @@ impl ChangeResults {
         if from <= self.from {
             return false;
         }
+
         self.from = from;
         self.ordered.retain(|(started, _), result| *started >= from || result.is_pending());
+        self.lost = self.values().filter(|result| result.is_lost()).count();
         self.started = self.ordered.keys().map(|(started, host)| (host.clone(), *started)).collect();
         true
     }
 
-    /// The start of the latest `count` changes in a row that `counts` and that were confirmed.
+    /// Finds the latest `count` confirmed changes in a row that all satisfy `counts`, and returns the start
+    /// of the first. Pending changes don't interrupt a row. After such a row, callers disregard the earlier
+    /// losses, which can end a pause.
     pub fn latest_streak(&self, count: usize, counts: impl Fn(&ChangeResult) -> bool) -> Option<i64> {
         let mut streak = 0;
-        self.values().rev().filter(|result| !result.is_pending()).find_map(|result| {
+        for result in self.values().rev().filter(|result| !result.is_pending()) {
             streak = if result.is_confirmed() && counts(result) { streak + 1 } else { 0 };
-            (streak >= count).then_some(result.change.started)
-        })
+            if streak >= count {
+                return Some(result.change.started);
+            }
+        }
+        None
     }
 }

@@ -1,4 +1,7 @@
-//! Where the records and the operators' orders are kept: in the journal, or for several instances in the bucket (`bucket.rs`).
+//! Loads and stores the *record* of each server's state, and the operators' *orders* to pause or resume.
+//!
+//! A single instance keeps them in its journal on disk. In a cluster, records are only marked as unwritten
+//! here, and `bucket.rs` writes them to JetStream. What earlier releases have stored is converted when read.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -12,16 +15,21 @@ use super::{Records, RolloutState};
 use crate::journal::{LastCommand, SavedState};
 use crate::model::PausedBy;
 use crate::rollout::millis;
+use crate::snapshot::SealedSnapshot;
 
 /// Keys in the journal and in the bucket. A server's name follows those that end with a dot.
 pub const RECORD: &str = "credential.";
-/// Only in the journal. A snapshot is large, and changes less often than its record.
+/// Only in the journal. A snapshot, which has what the server reported and was sent, is large and changes
+/// less often than the rest of its record.
 const SNAPSHOT: &str = "snapshot.";
+/// Operators' requests to provision a server again, which earlier releases kept beside the records.
 pub const REQUESTED: &str = "requested.";
 pub const ORDERS: &str = "orders";
-/// The state of staging in earlier releases.
+/// The latest count of running servers. Only in the bucket.
+pub const CENSUS: &str = "census";
+/// Where earlier releases kept an automatic pause, which follows when too many servers don't come up.
 pub const OLD_STAGES: &str = "staging";
-/// Shorter than the timeout of the command line.
+/// The timeout for writing orders to the bucket. It is shorter than that of the command line.
 const SHARE_WITHIN: Duration = Duration::from_secs(4);
 
 /// What operators have ordered for all instances. Times are Unix milliseconds.
@@ -31,7 +39,7 @@ pub struct OperatorOrders {
     pub pause: Option<PausedBy>,
     /// When `pause` was last set or cleared.
     pub pause_changed: i64,
-    /// When the brakes were last released.
+    /// When an operator last ended an automatic pause. Failures of earlier changes no longer count.
     pub resumed: i64,
 }
 
@@ -40,7 +48,8 @@ impl OperatorOrders {
     pub fn merge(&mut self, other: Self) {
         self.resumed = self.resumed.max(other.resumed);
         if other.pause_changed > self.pause_changed {
-            (self.pause, self.pause_changed) = (other.pause, other.pause_changed);
+            self.pause = other.pause;
+            self.pause_changed = other.pause_changed;
         }
     }
 }
@@ -54,30 +63,52 @@ pub struct OldStages {
 }
 
 impl Records {
+    /// Loads orders and records at the start.
     pub fn read_journal(&self) {
-        let (journal, state) = (&self.settings.journal, &mut *self.lock());
+        let journal = &self.settings.journal;
+        let state = &mut *self.lock();
+
         state.orders = journal.values(ORDERS).pop().map(|(_, orders)| orders).unwrap_or_default();
         state.staging.inherited_pause =
             journal.values::<OldStages>(OLD_STAGES).pop().and_then(|(_, stages)| stages.paused);
 
-        let mut snapshots: HashMap<_, _> = self.by_host(SNAPSHOT).collect();
-        for (host, mut record) in self.by_host::<ServerRecord>(RECORD) {
-            record.snapshot = snapshots.remove(&host).or(record.snapshot.take());
-            let record = record.upgraded(i64::MAX, self.settled_phase());
-            state.census.has_seen_restart |=
-                record.phase() == RecordPhase::Serving && record.change.is_some();
-            state.records.set(&host, Some(record));
-            state.records.unwritten.extend(self.settings.shared.is_some().then_some(host));
+        let mut snapshots: HashMap<_, SealedSnapshot> = self.by_host(SNAPSHOT).collect();
+        // The journal keeps its values in memory too. Putting the same text again writes nothing, but makes
+        // the journal share our allocation, so that each snapshot is in memory only once.
+        for (host, snapshot) in &snapshots {
+            journal.put_json(format!("{SNAPSHOT}{host}"), snapshot.json());
         }
+
+        for (host, mut record) in self.by_host::<ServerRecord>(RECORD) {
+            if let Some(snapshot) = snapshots.remove(&host) {
+                record.snapshot = Some(snapshot);
+            }
+            // No change counts as recent here, so no record of an earlier release is taken as restarting.
+            let record = record.upgraded(i64::MAX, self.settled_phase());
+
+            // A server that serves after a change proves that this instance can see servers come up.
+            let was_confirmed = record.phase() == RecordPhase::Serving && record.change.is_some();
+            state.census.has_seen_restart |= was_confirmed;
+            state.records.set(&host, Some(record));
+            // The instance may have run alone before, so the bucket may lack this record.
+            if self.is_shared() {
+                state.records.unwritten.insert(host);
+            }
+        }
+
+        // In a cluster, this waits until the bucket has been read.
         if !self.is_shared() {
             self.convert_requests(state);
         }
     }
 
+    /// Completes a record from the server's row in the journal, where earlier releases kept whether it
+    /// serves. That is not needed if we can ask running servers or other instances (`knows_fleet`).
     pub fn complete(&self, host: &Identity, row: SavedState) {
         if self.knows_fleet() {
             return;
         }
+
         let state = &mut *self.lock();
         let phase = state.records.phase(host);
         let (event, at) = match (row, phase) {
@@ -90,43 +121,51 @@ impl Records {
             }
             _ => return,
         };
+
         let record = state.records.get(host).unwrap_or(&ServerRecord::default()).after(event, at);
         let old = state.records.set(host, record);
         self.store(state, host, old.as_ref());
     }
 
+    /// The journal's values whose keys consist of this prefix and a server's name.
     pub fn by_host<T: DeserializeOwned>(&self, prefix: &str) -> impl Iterator<Item = (Identity, T)> {
         let values = self.settings.journal.values(prefix).into_iter();
         values.filter_map(|(name, value)| Some((Identity::parse(&name).ok()?, value)))
     }
 
-    /// The phase of a server whose change went well.
+    /// The phase of a server whose change went well. Only a login for running servers can verify that.
     pub fn settled_phase(&self) -> RecordPhase {
         if self.settings.servers.is_some() { RecordPhase::Serving } else { RecordPhase::Unverified }
     }
 
     /// Completes a record that an instance of an earlier release may have written just now.
     pub fn upgraded(&self, record: ServerRecord) -> ServerRecord {
-        record.upgraded(self.now_ms() - millis(self.settings.staging.confirm_within), self.settled_phase())
+        let recent = self.now_ms() - millis(self.settings.staging.confirm_within);
+        record.upgraded(recent, self.settled_phase())
     }
 
     /// Stores a server's record or its removal soon. `old` is the one before.
     pub fn store(&self, state: &mut RolloutState, host: &Identity, old: Option<&ServerRecord>) {
-        let is_useful = |record: &ServerRecord| record.version > 0;
-        let is_kept = state.records.get(host).is_some_and(is_useful);
-        if !is_kept && !old.is_some_and(is_useful) {
+        // A server of which we only know that it runs has a record in memory alone.
+        let record = state.records.get(host).filter(|record| record.is_stored());
+        let was_stored = old.is_some_and(ServerRecord::is_stored);
+        if record.is_none() && !was_stored {
             return;
         }
-        match (&self.settings.shared, state.records.get(host).filter(|_| is_kept)) {
-            (Some(_), record) => {
-                if let Some(old) = old.filter(|_| record.is_none()) {
-                    state.bucket.note_removal(host, old.version);
-                }
-                state.records.unwritten.insert(host.clone());
-                self.unwritten_changed.notify_one();
+
+        if self.is_shared() {
+            if record.is_none()
+                && let Some(old) = old
+            {
+                // The version tells the removed record from one that another instance writes meanwhile.
+                state.bucket.note_removal(host, old.version);
             }
-            (None, Some(record)) => self.put_in_journal(host, record.clone()),
-            (None, None) => self.delete_from_journal(host),
+            state.records.unwritten.insert(host.clone());
+            self.unwritten_changed.notify_one();
+        } else if let Some(record) = record {
+            self.put_in_journal(host, record.clone());
+        } else {
+            self.delete_from_journal(host);
         }
     }
 
@@ -134,7 +173,7 @@ impl Records {
         let journal = &self.settings.journal;
         let key = format!("{SNAPSHOT}{host}");
         match record.snapshot.take() {
-            Some(snapshot) => journal.put(key, &snapshot),
+            Some(snapshot) => journal.put_json(key, snapshot.json()),
             None => journal.delete(&key),
         }
         journal.put(format!("{RECORD}{host}"), &record);
@@ -146,23 +185,31 @@ impl Records {
         }
     }
 
+    /// Orders all instances to pause, or with `None` to resume.
     pub async fn pause_all(&self, pause: Option<PausedBy>) -> Result<(), String> {
-        if self.order_pause(pause) { self.store_orders().await } else { Ok(()) }
+        let is_ordered = self.order_pause(pause);
+        if is_ordered { self.store_orders().await } else { Ok(()) }
     }
 
-    /// Returns false if there are no other instances to tell.
+    /// Changes the order in memory only. Returns false if there are no other instances to tell.
     pub fn order_pause(&self, pause: Option<PausedBy>) -> bool {
-        if self.is_shared() {
-            let state = &mut *self.lock();
-            state.orders.pause_changed = self.now_ms().max(state.orders.pause_changed + 1);
-            (state.orders.pause, state.bucket.followed_pause) = (pause, state.orders.pause_changed);
+        if !self.is_shared() {
+            return false;
         }
-        self.is_shared()
+
+        // The new order has to win even if the clock of the last one was ahead of ours.
+        let state = &mut *self.lock();
+        state.orders.pause_changed = self.now_ms().max(state.orders.pause_changed + 1);
+        state.orders.pause = pause;
+        // The caller pauses or resumes this instance itself, so the order counts as followed here.
+        state.bucket.followed_pause = state.orders.pause_changed;
+        true
     }
 
     pub async fn store_orders(&self) -> Result<(), String> {
         let orders = self.lock().orders.clone();
         self.settings.journal.put(ORDERS.to_owned(), &orders);
+
         let written = tokio::time::timeout(SHARE_WITHIN, self.write_orders()).await;
         written.unwrap_or_else(|_| Err("JetStream does not answer".to_owned()))
     }

@@ -1,4 +1,11 @@
-//! The records of all servers, with the indexes and judgements that follow from them. [`RecordTable::set`] keeps these up to date.
+//! The *records* of all servers in memory, each with a server's state, and everything derived from them.
+//!
+//! [`RecordTable::set`] keeps the derived parts up to date: the indexes, the schedule of renewals, and the
+//! results by which `brakes` limits new machines and `pace` limits renewals. Nothing is stored from here. A
+//! renewal begins with a *call*, which sends a running server back into provisioning mode.
+//!
+//! A *change* is one provisioning or renewal of a server, and its *result* says whether the server came up
+//! afterwards. A server is *due* when the time for its renewal has come.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -29,21 +36,24 @@ pub struct RecordTable {
     servers: BTreeMap<Identity, ServerRecord>,
     /// The names of servers that serve under another, by that name.
     renamed: HashMap<Identity, Identity>,
-    /// Servers that are pending or stranded.
+    /// Servers with a change under way (*pending*), or out of service after one (*stranded*).
     pub awaited: HashMap<Identity, Awaited>,
-    /// The number of the slot that each server holds.
+    /// The number of the slot that each new server holds until it is seen serving. Slots are limited.
     slots: HashMap<Identity, u64>,
-    /// There is no login `fleet`, so a change counts as good unless its server comes back.
+    /// We have no login for running servers, so a change counts as good unless its server comes back in
+    /// provisioning mode.
     is_blind: bool,
     pub brakes: Brakes,
     pub pace: RenewalPace,
     pub schedule: RenewalSchedule,
+    /// What a call of each server would lead to. It is predicted from the *snapshot* in its record, which has
+    /// what the server reported and was sent last time.
     pub rehearsals: Rehearsals,
     /// Servers that an operator wants called back, and that have not been called yet.
     pub requested: BTreeSet<Identity>,
     /// The size of all snapshots.
     pub snapshot_bytes: usize,
-    /// Servers whose record has changed here and is not in the bucket yet.
+    /// Servers whose record has changed here, and is not yet in the NATS bucket that instances share.
     pub unwritten: BTreeSet<Identity>,
     /// Counts the changes, so that readers know when to count again.
     pub generation: u64,
@@ -108,17 +118,27 @@ impl RecordTable {
         }
     }
 
-    /// Notes what an answer or a failed call says. This is not worth a write.
-    pub fn note(&mut self, host: &Identity, seen: Option<i64>, failure: Option<&str>) {
-        if let Some(record) =
-            self.servers.get_mut(host).filter(|record| record.phase() == RecordPhase::Serving)
-        {
-            record.seen = seen.unwrap_or(record.seen);
-            record.failure = failure.map(str::to_owned).or(record.failure.take().filter(|_| seen.is_none()));
+    /// Notes that a serving server has answered at this Unix time in milliseconds. This is not worth a write.
+    pub fn note_answer(&mut self, host: &Identity, seen: i64) {
+        if let Some(record) = self.serving_mut(host) {
+            record.seen = seen;
+            record.failure = None;
         }
     }
 
-    /// See [`ServerRecord::follows`].
+    /// Notes why a serving server could not be called back. This is not worth a write either.
+    pub fn note_failed_call(&mut self, host: &Identity, reason: &str) {
+        if let Some(record) = self.serving_mut(host) {
+            record.failure = Some(reason.to_owned());
+        }
+    }
+
+    fn serving_mut(&mut self, host: &Identity) -> Option<&mut ServerRecord> {
+        self.servers.get_mut(host).filter(|record| record.phase() == RecordPhase::Serving)
+    }
+
+    /// Passes on a record that another instance wrote just before our attempt to provision the server. If
+    /// that attempt changes nothing, the server goes back to it. See [`ServerRecord::follows`].
     pub fn follows(&mut self, host: &Identity, other: ServerRecord) {
         if let Some(record) = self.servers.get_mut(host) {
             record.follows(other);
@@ -129,52 +149,80 @@ impl RecordTable {
     pub fn set(&mut self, host: &Identity, new: Option<ServerRecord>) -> Option<ServerRecord> {
         self.generation += 1;
         self.index_calls(host, new.as_ref());
+
         let old = self.servers.remove(host);
         if let Some(name) = old.as_ref().and_then(|old| old.serves_as.as_ref()) {
             self.renamed.remove(name);
         }
         let awaited = self.awaited.remove(host);
-        let result = new.as_ref().and_then(ChangeResult::of);
-        let mut admission = new.as_ref().and_then(ChangeResult::of_admission);
-        match new.as_ref().map(ServerRecord::phase).filter(|_| self.is_blind) {
-            Some(RecordPhase::Restarting) => {
-                admission =
-                    admission.map(|result| ChangeResult { outcome: ChangeOutcome::Confirmed, ..result });
-            }
-            Some(RecordPhase::Called) => admission = None,
-            _ => {}
-        }
-        self.brakes.set(host, admission);
+
+        self.update_brakes(host, new.as_ref());
+        self.update_pace(host, new.as_ref());
         match new.as_ref().and_then(|new| new.slot) {
             Some(slot) => self.slots.insert(host.clone(), slot.number),
             None => self.slots.remove(host),
         };
-        if let Some(result) = &result {
-            self.brakes.note(&result.change);
-        }
-        let renewal = result.filter(|result| result.change.is_renewal);
-        let renewed_with =
-            renewal.as_ref().filter(|it| it.is_confirmed()).map(|it| it.change.revision.clone());
-        self.pace.set(host, renewal);
-        if let Some(revision) = renewed_with {
-            self.brakes.note_renewals(&revision, self.pace.results());
-        }
+
         let Some(new) = new else { return old };
         if let Some(name) = &new.serves_as {
-            // A census may have found it before this record arrived.
-            if self.get(name).is_some_and(|sighted| sighted.version == 0) {
+            // It may have been found running under its new name before this record arrived, and would then be
+            // listed twice.
+            if self.get(name).is_some_and(ServerRecord::is_only_sighted) {
                 self.discard(name);
             }
             self.renamed.insert(name.clone(), host.clone());
         }
+
         if new.phase().is_pending() || new.phase().is_stranded() {
-            let is_same = old.as_ref().is_some_and(|old| (old.phase, old.since) == (new.phase, new.since));
-            let fresh = Awaited { since: Instant::now(), next_check: None };
-            self.awaited.insert(host.clone(), awaited.filter(|_| is_same).unwrap_or(fresh));
+            // An update within the same phase must not restart the wait.
+            let is_same_phase =
+                old.as_ref().is_some_and(|old| old.phase == new.phase && old.since == new.since);
+            let awaited = match awaited {
+                Some(awaited) if is_same_phase => awaited,
+                _ => Awaited { since: Instant::now(), next_check: None },
+            };
+            self.awaited.insert(host.clone(), awaited);
         }
+
         self.schedule.add(host, &new);
         self.servers.insert(host.clone(), new);
         old
+    }
+
+    /// Gives the brakes the server's result as a new machine.
+    fn update_brakes(&mut self, host: &Identity, new: Option<&ServerRecord>) {
+        let result = new.and_then(ChangeResult::of_admission);
+        let result = match new.map(ServerRecord::phase) {
+            Some(RecordPhase::Restarting) if self.is_blind => {
+                result.map(|result| ChangeResult { outcome: ChangeOutcome::Confirmed, ..result })
+            }
+            // A blind instance makes no calls, so the server is updating itself. That says nothing about its
+            // configuration.
+            Some(RecordPhase::Called) if self.is_blind => None,
+            _ => result,
+        };
+
+        self.brakes.set(host, result);
+    }
+
+    /// Gives `pace` the result of the server's renewal. The brakes learn of it too, because it may show that
+    /// a *revision*, one version of the site's rules and configuration, works.
+    fn update_pace(&mut self, host: &Identity, new: Option<&ServerRecord>) {
+        let result = new.and_then(ChangeResult::of);
+        if let Some(result) = &result {
+            self.brakes.note(&result.change);
+        }
+
+        let renewal = result.filter(|result| result.change.is_renewal);
+        let renewed_with = match &renewal {
+            Some(result) if result.is_confirmed() => Some(result.change.revision.clone()),
+            _ => None,
+        };
+
+        self.pace.set(host, renewal);
+        if let Some(revision) = renewed_with {
+            self.brakes.note_renewals(&revision, self.pace.results());
+        }
     }
 
     /// Updates requests and rehearsals for a record that is about to be replaced.
@@ -198,10 +246,11 @@ impl RecordTable {
         }
     }
 
-    /// Removes a record that says nothing worth keeping. Its result still counts.
+    /// Removes a record without telling `brakes` and `pace`, so that its result still counts there.
     pub fn discard(&mut self, host: &Identity) {
         self.generation += 1;
         self.index_calls(host, None);
+
         if let Some(name) = self.servers.remove(host).and_then(|old| old.serves_as) {
             self.renamed.remove(&name);
         }

@@ -1,4 +1,14 @@
-//! Which servers are called back, and which of them is next.
+//! Which running servers are *called back* into provisioning mode, and which of them is next.
+//!
+//! A server is wanted if its renewal is due or an operator has requested it, unless an obstacle stands in the
+//! way or its *rehearsal*, a dry run from stored data, fails. The wanted servers that expire first become
+//! *candidates*, a short list that `mod.rs` checks and calls. A server *rests* for a while after an attempt
+//! has failed. A *last call* is made just before the expiry although provisioning may fail, because the
+//! server can then wait in provisioning mode instead of being locked out.
+//!
+//! The *urgency* of a call rises from `Due` through `Hurried` (requested, or in a long backlog) and
+//! `Expiring` to `LastCall`. With it, the *pace* decides whether one more server may be out of service. An
+//! operator can *force* a request: for a limited time, the call is then made even if it would fail.
 
 use std::collections::VecDeque;
 
@@ -12,9 +22,11 @@ use crate::model::{Rehearsal, RehearsalReason};
 use crate::rollout::records::RolloutState;
 use crate::rollout::records::record::{RecordPhase, ServerCredential};
 
-/// So many servers are checked together at least.
+/// A list of candidates lasts for ten seconds of calls at `renewal.rate`.
+const LISTS_PER_MINUTE: u32 = 6;
+/// The list has room for at least this many candidates.
 const MIN_CANDIDATES: usize = 64;
-/// So many that have been silent are pinged along with them. They take no other server's place.
+/// At most this many silent servers are pinged along with them. They take no other server's place.
 const MAX_SILENT: usize = 64;
 
 impl RolloutState {
@@ -33,13 +45,16 @@ impl RolloutState {
         match reason {
             Some(reason) if reason.is_failure() && !is_forced => {
                 let is_last_chance = is_due && schedule.is_about_to_expire(&record.credential, now);
+                // A last call is no help if the server would never arrive in provisioning mode.
                 (is_last_chance && !reason.loses_server()).then_some(Urgency::LastCall)
             }
+            // Its certificate is about to expire, and a new one would probably end no later.
             _ if schedule.is_called_to_wait(&record.credential, now) => Some(Urgency::LastCall),
             _ => Some(schedule.urgency(&record.credential, is_requested, now)),
         }
     }
 
+    /// What prevents a call, apart from a failing rehearsal.
     pub fn obstacle(
         &self,
         host: &Identity,
@@ -48,8 +63,10 @@ impl RolloutState {
         now: i64,
     ) -> Option<RenewalObstacle> {
         let record = self.records.get(host);
-        if record.is_some_and(|record| record.phase().is_pending() || record.phase() == RecordPhase::Returned)
-        {
+        // A change is under way, or the server is in provisioning mode already.
+        let is_in_progress = record
+            .is_some_and(|record| record.phase().is_pending() || record.phase() == RecordPhase::Returned);
+        if is_in_progress {
             return Some(RenewalObstacle::InProgress);
         }
         if is_forced {
@@ -59,7 +76,8 @@ impl RolloutState {
         let credential = record.map(|record| record.credential).unwrap_or_default();
         let is_outdated = self.records.rehearsals.get(host).is_some_and(Rehearsal::is_outdated);
         match self.records.schedule.blocks(&credential, is_requested, now) {
-            // Other keys or settings are worth a call, even if the credentials would not last longer.
+            // The new credentials would not last longer, because our signing token or the CA expires. But the
+            // rehearsal shows other keys or settings (`is_outdated`), and those are worth a requested call.
             Some(RenewalObstacle::SignerEndsFirst | RenewalObstacle::CaEndsFirst)
                 if is_requested && is_outdated =>
             {
@@ -69,18 +87,21 @@ impl RolloutState {
         }
     }
 
+    /// Whether the expiry of its provisioning.jwt is unknown, which it needs to return after a call.
     pub fn has_unknown_token(&self, host: &Identity) -> bool {
         self.records.get(host).is_none_or(|known| known.credential.provisioning_expires.is_none())
     }
 
-    /// Whether less is known about this server's return than about that of the others.
+    /// Whether the server is *unknown*: we can't predict if it would return from a call, because we lack the
+    /// expiry of its provisioning.jwt, its facts, or its way to our brokers.
     pub fn is_unknown(&self, host: &Identity) -> bool {
         let reason = self.records.rehearsals.get(host).and_then(|found| found.reason);
         self.has_unknown_token(host)
             || matches!(reason, Some(RehearsalReason::FactsUnknown | RehearsalReason::RouteUnknown))
     }
 
-    /// Unknown servers go one at a time. Once one has returned, those in a hurry may follow together.
+    /// Unknown servers go one at a time, because they may all be unable to return. Once one has returned,
+    /// those in a hurry may follow together.
     fn waits_for_unknown(&self, host: &Identity, urgency: Urgency) -> bool {
         let may_follow = self.renewal.has_unknown_returned && urgency > Urgency::Due;
         if may_follow || !self.is_unknown(host) {
@@ -99,7 +120,8 @@ impl RolloutState {
             || matches!(self.records.phase(host), Some(RecordPhase::Absent | RecordPhase::Lost))
     }
 
-    /// Whether the call is expected to end without the server serving, so that this says nothing about other servers.
+    /// Whether the call is expected to end without the server serving, so that this says nothing about other
+    /// servers.
     pub fn is_foreseen(&self, host: &Identity, urgency: Urgency) -> bool {
         let shuts_down = self.records.rehearsals.get(host).is_some_and(Rehearsal::shuts_down);
         let request = self.records.get(host).and_then(|record| record.request);
@@ -110,16 +132,20 @@ impl RolloutState {
     /// Why a requested server is not simply waiting for its turn.
     pub fn why_not_called(&self, host: &Identity, now: i64) -> Option<String> {
         if self.urgency(host, now).is_none() {
-            let failing = self.records.rehearsals.get(host).filter(|found| found.would_fail());
-            let obstacle = || self.obstacle(host, true, false, now).map(|obstacle| obstacle.to_string());
-            return failing.map(|found| found.detail.clone()).or_else(obstacle);
+            return match self.records.rehearsals.get(host) {
+                Some(rehearsal) if rehearsal.would_fail() => Some(rehearsal.detail.clone()),
+                _ => self.obstacle(host, true, false, now).map(|obstacle| obstacle.to_string()),
+            };
         }
 
-        // It has been tried since the request.
-        self.renewal.resting.get(host)?;
+        let was_tried = self.renewal.resting.contains_key(host);
+        if !was_tried {
+            return None;
+        }
         if self.is_silent(host) {
             return Some("it does not answer, and is called when it is back".to_owned());
         }
+
         let record = self.records.get(host)?;
         record.failure.clone().or_else(|| record.refusal.clone())
     }
@@ -147,13 +173,16 @@ impl Renewal {
         let had_last_call =
             record.called_back && records.schedule.has_ending_certificate(&record.credential, now);
         let is_forced = record.request.is_some_and(|request| request.forces(now));
-        let ends_no_later = new.expires.is_some() && new.expires <= record.credential.expires;
+        let ends_no_later = match (new.expires, record.credential.expires) {
+            (Some(new), Some(old)) => new <= old,
+            _ => false,
+        };
         had_last_call && ends_no_later && !is_forced
     }
 
     /// Adds servers that are due or requested, and sorts them by expiry.
     pub(super) fn choose_candidates(&self, candidates: &mut VecDeque<Identity>) {
-        let size = (self.settings.renewal.rate.div_ceil(6) as usize).max(MIN_CANDIDATES);
+        let size = (self.settings.renewal.rate.div_ceil(LISTS_PER_MINUTE) as usize).max(MIN_CANDIDATES);
         let now = self.records.now();
         let state = &mut *self.records.lock();
 
@@ -165,26 +194,32 @@ impl Renewal {
         while chosen.len() < size
             && let Some(host) = state.records.take_due(now)
         {
-            match state.urgency(&host, now) {
-                Some(_) if !state.is_silent(&host) => chosen.push(host),
-                Some(_) if !state.is_resting(&host) => silent.push(host),
-                _ => {}
+            if state.urgency(&host, now).is_none() {
+                continue;
+            }
+
+            if !state.is_silent(&host) {
+                chosen.push(host);
+            } else if !state.is_resting(&host) {
+                silent.push(host);
             }
         }
 
+        // Requested servers get as much room as the due ones had. All are then sorted by expiry.
         let requested = state.records.requested.iter().filter(|host| !state.is_resting(host));
         let requested = requested.filter(|host| state.urgency(host, now).is_some()).cloned();
-        let (off, mut running): (Vec<_>, Vec<_>) = requested.partition(|host| state.is_silent(host));
+        let (requested_silent, mut running): (Vec<_>, Vec<_>) =
+            requested.partition(|host| state.is_silent(host));
         state.sort_by_expiry(&mut running);
         chosen.extend(running.into_iter().take(room));
-        chosen.extend(silent.into_iter().chain(off).take(MAX_SILENT));
+        chosen.extend(silent.into_iter().chain(requested_silent).take(MAX_SILENT));
 
         state.sort_by_expiry(&mut chosen);
         chosen.dedup();
         *candidates = chosen.into();
     }
 
-    /// The position of the candidate to call now; `None` if the brakes permit no call.
+    /// The position of the candidate to call now; `None` if too many servers are away or have failed.
     pub(super) fn next_permitted(&self, candidates: &VecDeque<Identity>) -> Option<usize> {
         let digest = self.records.digest();
         let now = self.records.now();
@@ -192,8 +227,9 @@ impl Renewal {
         let state = &mut *self.records.lock();
         self.staging.advance(state);
 
-        let is_suspect =
-            self.staging.applied_brake(state, &digest).is_some_and(|(brake, _)| !brake.is_proven);
+        // A revision is one version of the site's rules or helper and its configuration. It is suspect if it
+        // has lost too many new machines, and has not worked before.
+        let is_suspect = self.staging.is_revision_suspect(state, &digest);
         let revision = state.records.brakes.latest(&digest);
         let pace = &state.records.pace;
         let needed = pace.seconds_for(candidates.len() + state.records.schedule.backlog(), staging);
@@ -201,6 +237,8 @@ impl Renewal {
         for (position, host) in candidates.iter().enumerate() {
             // A server that is no longer to be called needs no permission to leave the list.
             let Some(mut urgency) = state.urgency(host, now) else { return Some(position) };
+
+            // Hurry if the backlog would take more than half of the time that this server has left.
             let expires = state.records.get(host).and_then(|record| record.credential.expires);
             let is_behind = expires.is_some_and(|expires| expires.saturating_sub(now) / 2 < needed);
             if is_behind {
@@ -210,6 +248,7 @@ impl Renewal {
             if !state.waits_for_unknown(host, urgency) {
                 let is_permitted =
                     pace.permits(urgency, &revision, is_suspect, self.records.now_ms(), staging);
+                // Renewal also stops while a server that was called is refused its name.
                 return (is_permitted && state.stops_renewal().is_none()).then_some(position);
             }
         }

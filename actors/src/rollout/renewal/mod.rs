@@ -1,6 +1,12 @@
 //! Calls running servers back into provisioning mode, when their renewal is due or an operator asks for it.
 //!
-//! `schedule.rs` and `requests.rs` say who is wanted, `choice.rs` who of them is next, and `pace.rs` how many may be away.
+//! `schedule.rs` and `requests.rs` say who is wanted, `choice.rs` who of them is next, and `pace.rs` how many
+//! may be away. The loop in this file chooses a list of *candidates*, checks that they are running and pass a
+//! *rehearsal* (a dry run from stored data), and then calls them one by one at `renewal.rate`. Each is
+//! provisioned like any other server when it returns.
+//!
+//! A *duplicate* is another machine that waits in provisioning mode under a candidate's name. It holds the
+//! call up, because both machines would answer our requests.
 
 mod choice;
 pub(super) mod pace;
@@ -28,13 +34,20 @@ use crate::model::{OwnCredential, RenewalResult};
 
 /// Candidates that have waited this long are chosen and checked again.
 const RECHECK_AFTER: Duration = Duration::from_secs(20);
-/// If this many candidates have fallen silent together, a census finds the others that have, but at most this often.
+/// If this many candidates have fallen silent together, a *census* (a broadcast to all running servers) finds
+/// the others that have, but at most this often.
 const MANY_SILENT: usize = 16;
 const CENSUS_EVERY: Duration = Duration::from_secs(30);
 /// The shortest and the longest time between two pings of a silent server.
 const MIN_REST: Duration = Duration::from_secs(5);
 const MAX_REST: Duration = Duration::from_mins(10);
+/// How often to look again while no call may be made.
 const POLL: Duration = Duration::from_secs(1);
+/// The shortest and the longest time between two searches for candidates while there are none.
+const MIN_IDLE: Duration = Duration::from_millis(100);
+const MAX_IDLE_SECONDS: i64 = 300;
+/// The longest wait for the answer of a duplicate after that of the running server.
+const MAX_DUPLICATE_LAG: Duration = Duration::from_millis(100);
 
 #[derive(Default)]
 pub struct RenewalState {
@@ -46,6 +59,7 @@ pub struct RenewalState {
     counted_at: Option<Instant>,
     /// Why no token can be issued.
     pub signer_error: Option<String>,
+    /// The tokens and certificates of this instance, for reports.
     pub logins: Vec<OwnCredential>,
 }
 
@@ -66,8 +80,10 @@ enum CallAttempt {
 }
 
 impl Renewal {
+    /// Calls servers back for ever. Returns at once without a login for running servers.
     pub async fn renew_servers(self: &Arc<Self>) {
         let Some(servers) = &self.settings.servers else { return };
+
         // The monotonic clock sets the pace, so a jump of the wall clock doesn't cause a burst.
         let gap = Duration::from_mins(1) / self.settings.renewal.rate.max(1);
         let mut next_call = Instant::now() + gap;
@@ -78,32 +94,42 @@ impl Renewal {
         loop {
             sleep_until(next_call).await;
 
-            // Rehearsals notice a broken signer too, and still let a server's last call through.
-            let lacks_signer = self.read_signer().await.is_err() && self.outlook.rehearser.is_none();
+            // Rehearsals notice a broken signer too, and still let a *last call* through: a server that is
+            // about to expire is better off waiting in provisioning mode.
+            let signer = self.read_signer().await;
+            let lacks_signer = signer.is_err() && self.outlook.rehearser.is_none();
             if !self.may_call() || servers.problem().is_some() || lacks_signer {
+                // After the interruption, begin with a single server again.
                 self.records.lock().records.pace.be_careful(self.records.now_ms());
                 checked_at = None;
                 sleep(POLL).await;
                 continue;
             }
 
-            checked_at.take_if(|at| candidates.is_empty() || at.elapsed() > RECHECK_AFTER);
-            let is_stale = checked_at.is_none();
-            if is_stale && (candidates.is_empty() || chosen_at.elapsed() > RECHECK_AFTER) {
+            // `checked_at` is `None` while the list needs a check. Each round then either checks the whole
+            // list or calls one server of a checked list.
+            if candidates.is_empty() || checked_at.is_some_and(|at| at.elapsed() > RECHECK_AFTER) {
+                checked_at = None;
+            }
+            let needs_check = checked_at.is_none();
+            if needs_check && (candidates.is_empty() || chosen_at.elapsed() > RECHECK_AFTER) {
                 self.choose_candidates(&mut candidates);
                 chosen_at = Instant::now();
             }
 
             if candidates.is_empty() {
+                // Every change of a record wakes this loop.
+                next_call = Instant::now() + MIN_IDLE;
                 let _ = timeout(self.idle_time(), self.records.schedule_changed.notified()).await;
                 continue;
             }
+            // No candidate is permitted while too many servers are away or have failed.
             let Some(position) = self.next_permitted(&candidates) else {
                 let _ = timeout(POLL, self.records.schedule_changed.notified()).await;
                 continue;
             };
 
-            if is_stale {
+            if needs_check {
                 candidates = self.check_candidates(servers, candidates.into()).await;
                 checked_at = Some(Instant::now());
                 if candidates.is_empty() {
@@ -120,31 +146,37 @@ impl Renewal {
     }
 
     fn may_call(&self) -> bool {
-        let is_stored = self.settings.shared.is_none() || {
+        // In a cluster, calls need the servers' current records, and a census that this instance has taken
+        // itself, because the report of another one could be forged.
+        if self.records.is_shared() {
             let state = self.records.lock();
-            state.bucket.is_read
-                && state.bucket.bucket_error.is_none()
-                && state.bucket.followed_pause >= state.orders.pause_changed
-        };
-        is_stored
-            && self.settings.control.state().admits()
+            if !state.is_current() || state.census.is_reported {
+                return false;
+            }
+        }
+
+        // This instance must be neither paused nor stopping, and be the one that makes the calls for all.
+        self.settings.control.state().admits()
             && self.records.is_responsible()
             && self.settings.instance.can_provision()
     }
 
+    /// Notes when the signer of tokens expires, or why no token can be issued.
     pub async fn read_signer(&self) -> Result<(), String> {
         let expires = self.settings.instance.signer_expires().await;
+
         let state = &mut *self.records.lock();
         state.renewal.signer_error = expires.clone().err();
         state.records.schedule.signer_expires = expires?;
         Ok(())
     }
 
+    /// How long to wait while there are no candidates.
     fn idle_time(&self) -> Duration {
         let records = &self.records.lock().records;
         let until_due =
             records.schedule.next_due().map_or(i64::MAX, |at| at.saturating_sub(self.records.now()));
-        let longest = if records.requested.is_empty() { 300 } else { 1 };
+        let longest = if records.requested.is_empty() { MAX_IDLE_SECONDS } else { 1 };
         Duration::from_secs(until_due.clamp(1, longest).unsigned_abs())
     }
 
@@ -182,13 +214,16 @@ impl Renewal {
         host: Identity,
     ) -> Option<Identity> {
         let running = self.records.lock().records.running_name(&host);
+        // `running` differs from `host` if the server was renamed by its configuration. It isn't called if a
+        // machine that an operator has removed could return in its place.
         if let Some(why) = self.records.removal_obstacle(&running) {
             self.records.call_failed(&mut self.records.lock(), &host, RenewalResult::Refused, &why);
             return None;
         }
 
         let original = self.records.ping(servers.as_ref(), &running);
-        match tokio::join!(original, self.census.ping_duplicate(servers.as_ref(), &host)) {
+        let duplicate = self.census.ping_duplicate(servers.as_ref(), &host);
+        match tokio::join!(original, duplicate) {
             (PingResult::Answered { .. }, PingResult::Silent) => {
                 let state = &mut *self.records.lock();
                 state.census.silent.remove(&host);
@@ -196,24 +231,29 @@ impl Renewal {
                 return Some(host);
             }
             (PingResult::Answered { .. }, PingResult::Answered { .. }) => {
-                let renewal = Arc::clone(self);
-                tokio::spawn(async move {
-                    let removed = renewal.census.remove_duplicate(&host).await;
-                    let state = &mut *renewal.records.lock();
-                    match removed {
-                        Ok(()) => state.records.plan_again(&host),
-                        Err(why) => renewal.records.call_failed(state, &host, RenewalResult::Refused, &why),
-                    }
-                    renewal.records.schedule_changed.notify_one();
-                });
+                tokio::spawn(Arc::clone(self).retry_without_duplicate(host));
             }
             (PingResult::Silent, _) => self.found_silent(&host),
+            // One of the pings has no clear result, so the server goes back into the schedule.
             _ => self.records.lock().records.plan_again(&host),
         }
         None
     }
 
-    /// A server that is switched off must not count as lost.
+    /// Removes the other machine with this server's name, and then makes the server a candidate again.
+    async fn retry_without_duplicate(self: Arc<Self>, host: Identity) {
+        let removed = self.census.remove_duplicate(&host).await;
+
+        let state = &mut *self.records.lock();
+        match removed {
+            Ok(()) => state.records.plan_again(&host),
+            Err(error) => self.records.call_failed(state, &host, RenewalResult::Refused, &error.to_string()),
+        }
+        self.records.schedule_changed.notify_one();
+    }
+
+    /// Postpones the call of a server that is switched off, because it must not count as lost. The longer it
+    /// has been silent, the longer it rests.
     fn found_silent(&self, host: &Identity) {
         let now = self.records.now_ms();
         let state = &mut *self.records.lock();
@@ -229,7 +269,7 @@ impl Renewal {
 
     /// Rehearses the call, records it and sends it.
     async fn call_back(self: &Arc<Self>, servers: &Arc<dyn RunningServers>, host: Identity) -> CallAttempt {
-        // The table may have changed while the server waited for its turn.
+        // The table in which the rules look the server up may have changed while it waited for its turn.
         self.outlook.rehearse(std::slice::from_ref(&host)).await;
         if !self.is_wanted(&host) {
             return CallAttempt::Skipped;
@@ -248,22 +288,31 @@ impl Renewal {
             }
         };
 
-        if !self.record_call(&host) {
+        let is_recorded = self.record_call(&host);
+        if !is_recorded {
             return CallAttempt::Skipped;
         }
+
+        // The call is stored before it is sent, so that the server is still expected after a crash or a
+        // failover. `note_call` also stores it with the server's name, so that it is admitted under that name
+        // when it returns.
         self.settings.journal.flushed().await;
-        let stored =
-            self.records.note_call(&host, &running).await.and(self.records.write_record(&host).await);
+        let noted = self.records.note_call(&host, &running).await;
+        let written = self.records.write_record(&host).await;
+        let stored = noted.and(written);
         if let Err(error) = &stored {
             self.settings.recorder.call_skipped(host.as_str(), error);
         }
+        // A pause may have begun during the writes. `Unchanged` takes the recorded call back.
         if stored.is_err() || !self.settings.control.state().admits() {
             self.records.apply(&mut self.records.lock(), &host, RecordEvent::Unchanged);
             return CallAttempt::Made;
         }
 
         self.settings.recorder.calling_back(host.as_str());
+        // From now on, not even a pause keeps the server from being provisioned.
         self.settings.control.finish_called(true);
+
         let records = Arc::clone(&self.records);
         let servers = Arc::clone(servers);
         tokio::spawn(async move {
@@ -275,7 +324,9 @@ impl Renewal {
         CallAttempt::Made
     }
 
-    /// Returns false if the server is no longer to be called.
+    /// Notes the call in the server's record, with the version of the site's rules (`revision`) for which its
+    /// result counts, unless a failure is expected (`is_foreseen`). Returns false if the server is no longer
+    /// to be called.
     fn record_call(&self, host: &Identity) -> bool {
         let digest = self.records.digest();
         let state = &mut *self.records.lock();
@@ -308,7 +359,7 @@ async fn ping_original(
     let original = async {
         let began = Instant::now();
         let answer = census.records.ping(servers, running).await;
-        sleep(began.elapsed().min(POLL / 10)).await;
+        sleep(began.elapsed().min(MAX_DUPLICATE_LAG)).await;
         answer
     };
     let duplicate = async {

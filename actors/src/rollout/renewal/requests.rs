@@ -1,4 +1,8 @@
-//! An operator's requests to call servers back. Each is stored in the records of its servers.
+//! Handles `quartermaster reprovision`, an operator's request to call servers back into provisioning mode.
+//!
+//! The request is stored in the *record* of each of its servers, and the loop in `mod.rs` makes the calls
+//! later. The operator gets a [`CallPlan`] at once, which follows from each server's latest *rehearsal* (a
+//! dry run of its provisioning), and can then ask for the [`CallProgress`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,6 +20,7 @@ use crate::model::{Rehearsal, RehearsalGroup, RehearsalResult};
 use crate::rollout::records::record::{CallRequest, RecordPhase};
 use crate::rollout::servers::PingResult;
 
+/// Number of servers that a group names.
 const EXAMPLES: usize = 5;
 /// Maximum number of groups in a response.
 const MAX_GROUPS: usize = 50;
@@ -106,6 +111,7 @@ pub struct CallProgress {
     pub is_blocked: bool,
 }
 
+/// Collects servers by the reason why they are not called.
 #[derive(Default)]
 struct LeftOutGroups(BTreeMap<String, LeftOut>);
 
@@ -127,7 +133,8 @@ impl LeftOutGroups {
 }
 
 impl Renewal {
-    /// Returns false if another instance is responsible.
+    /// Returns false if another instance makes the calls for the cluster. The error completes "this instance
+    /// is …".
     pub async fn takes_requests(&self) -> Result<bool, String> {
         if self.settings.servers.is_none() {
             return Err("without a login for running servers: add `fleet` to its configuration".to_owned());
@@ -150,8 +157,9 @@ impl Renewal {
     pub async fn request_calls(&self, hosts: &BTreeSet<Identity>, options: CallOptions) -> CallPlan {
         let mut calls = self.plan_calls(hosts, options);
         calls.plan.dry_run = options.dry_run;
-        calls.plan.seconds =
-            (calls.plan.hosts as u64 * 60).div_ceil(self.settings.renewal.rate.max(1).into());
+
+        let per_minute = u64::from(self.settings.renewal.rate.max(1));
+        calls.plan.seconds = (calls.plan.hosts as u64 * 60).div_ceil(per_minute);
 
         if !options.dry_run {
             calls.unshared = self.store_requests().await.err();
@@ -159,6 +167,8 @@ impl Renewal {
         calls
     }
 
+    /// Sorts the servers into called, held and refused ones. Except in a dry run, it also records the
+    /// request.
     fn plan_calls(
         &self,
         hosts: &BTreeSet<Identity>,
@@ -171,24 +181,36 @@ impl Renewal {
         let request = CallRequest { at: self.records.now_ms(), is_forced, expects_shutdown: false };
         let mut left_out = LeftOutGroups::default();
         let state = &mut *self.records.lock();
-        state.renewal.has_unknown_returned &= dry_run;
+
+        // A server whose provisioning.jwt or facts are unknown may be unable to return. Such servers are
+        // called singly until one has returned, and each request demands that proof again.
+        if !dry_run {
+            state.renewal.has_unknown_returned = false;
+        }
 
         for host in hosts {
             let found = state.records.rehearsals.get(host);
             let would_fail = found.is_some_and(Rehearsal::would_fail);
             let expects_shutdown = found.is_some_and(Rehearsal::shuts_down);
-            // What it is getting was decided before this request.
+
+            // The configuration of a restarting server was decided before this request.
             let phase = state.records.phase(host);
             let is_up_to_date = found.is_some_and(|found| found.result == RehearsalResult::Same);
             let needs_another_call = phase == Some(RecordPhase::Restarting) && !is_up_to_date;
 
-            // What a rehearsal has found may pass, so it comes before the obstacles that drop the request.
+            // An obstacle, such as an expired provisioning.jwt, drops the request. But a rehearsal's failure
+            // may be temporary, so such a request is held: it stays until the call would work. It is
+            // therefore checked like a forced one, for which only a change in progress is an obstacle.
             if !needs_another_call
                 && let Some(obstacle) = state.obstacle(host, true, is_forced || would_fail, now)
             {
+                // A server that is on its way already gets what the operator wants, unless it is just being
+                // configured with an earlier decision.
                 let is_met =
                     obstacle == RenewalObstacle::InProgress && phase != Some(RecordPhase::Configuring);
-                calls.refused += usize::from(!is_met);
+                if !is_met {
+                    calls.refused += 1;
+                }
                 left_out.add(host, &obstacle.to_string());
                 continue;
             }
@@ -198,8 +220,11 @@ impl Renewal {
                 left_out.add(host, WOULD_FAIL);
             } else {
                 calls.plan.hosts += 1;
-                calls.plan.unknown += usize::from(state.has_unknown_token(host));
+                if state.has_unknown_token(host) {
+                    calls.plan.unknown += 1;
+                }
             }
+
             if !dry_run {
                 self.records.request(state, host, CallRequest { expects_shutdown, ..request });
             }
@@ -210,12 +235,14 @@ impl Renewal {
         calls
     }
 
+    /// Waits a moment until requests and cancellations would survive a failover.
     pub async fn store_requests(&self) -> Result<(), String> {
         self.settings.journal.flushed().await;
         let written = timeout(PART_WITHIN, self.records.write_records()).await;
         written.unwrap_or_else(|_| Err("JetStream has not stored all of it yet".to_owned()))
     }
 
+    /// For each name, the one in the record of its server. Names without a record are pinged first.
     pub async fn recorded_names(&self, names: &[Identity]) -> Vec<Option<Identity>> {
         let recorded = |name: &Identity| {
             let records = &self.records.lock().records;
@@ -231,20 +258,24 @@ impl Renewal {
         names.iter().map(recorded).collect()
     }
 
-    /// A server that somebody else has provisioned has no record until the next census.
+    /// A server that somebody else has provisioned has no record until all running servers are next counted.
     async fn look_for(&self, name: &Identity, asked: i64) {
         let Some(servers) = &self.settings.servers else { return };
-        if matches!(self.records.ping(servers.as_ref(), name).await, PingResult::Answered { .. }) {
+        let result = self.records.ping(servers.as_ref(), name).await;
+        if matches!(result, PingResult::Answered { .. }) {
             self.census.found_running(&mut self.records.lock(), name, None, asked);
         }
     }
 
+    /// Counts the servers of the request with this ID. A record has it in `request` until its server is
+    /// configured, and in `change` afterwards.
     pub fn progress(&self, request: i64) -> CallProgress {
         let digest = self.records.digest();
         let now = self.records.now();
         let is_connected = self.settings.servers.as_ref().is_some_and(|servers| servers.problem().is_none());
         let mut progress =
             CallProgress { is_blocked: !is_connected || !self.may_call(), ..CallProgress::default() };
+
         let state = self.records.lock();
         let mut stuck = LeftOutGroups::default();
 
@@ -255,6 +286,7 @@ impl Renewal {
                 continue;
             }
 
+            // Pending: its change is under way. Stranded: that has left it out of service.
             let failure = record.failure.as_deref().unwrap_or_default();
             if record.phase().is_pending() {
                 progress.away += 1;
@@ -273,10 +305,12 @@ impl Renewal {
 
         let revision = state.records.brakes.latest(&digest);
         let hold = state.records.pace.hold(&revision, self.records.now_ms(), &self.settings.staging);
+        // An operator has to act after a pause, if a called server is refused its name, if too many were lost
+        // or shut down, or if an untried version of the rules has harmed new machines.
         progress.is_stopped = !self.settings.control.state().admits()
             || state.stops_renewal().is_some()
             || matches!(hold, Some(RenewalHold::Stopped(..) | RenewalHold::Retiring(..)))
-            || self.staging.applied_brake(&state, &digest).is_some_and(|(brake, _)| !brake.is_proven);
+            || self.staging.is_revision_suspect(&state, &digest);
         progress.stuck = stuck.into_list();
         progress
     }

@@ -1,4 +1,11 @@
-//! Which server is renewed next, and why one can't be. Times are Unix seconds.
+//! When each server is renewed, and why one can't be.
+//!
+//! Each server has its own moment within `renewal.between` of its credential's life. It is *planned* until
+//! then, and *due* afterwards. An *obstacle* is a reason why calling it back into provisioning mode would be
+//! useless or would lose it. This file has no I/O and no clock; times are Unix seconds.
+//!
+//! A server needs its provisioning.jwt to log in after a call. It then gets a token, which ends no later than
+//! that of our signer, or a certificate, whose CA is in the reply of the site's *helper* program or rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,6 +17,10 @@ use crate::rollout::records::record::{RecordPhase, ServerCredential, ServerRecor
 use crate::rollout::{Percent, RenewalSettings};
 
 pub const DAY: i64 = 86_400;
+/// The shortest time between two attempts to renew a server.
+const MIN_RETRY_DELAY: i64 = 5;
+/// The longest time between two looks at an obstacle. It is short, because looking sends nothing.
+const MAX_OBSTACLE_DELAY: i64 = 300;
 
 /// Why a server is not called back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
@@ -36,6 +47,14 @@ pub enum RenewalObstacle {
     InProgress,
 }
 
+/// A CA that the helper has returned. The order is that of `seen`, and then that of `expires`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct KnownCa {
+    /// When the credential that came with it was issued.
+    seen: i64,
+    pub expires: i64,
+}
+
 #[derive(Debug, Default)]
 pub struct RenewalSchedule {
     settings: RenewalSettings,
@@ -43,14 +62,16 @@ pub struct RenewalSchedule {
     planned: BTreeSet<(i64, Identity)>,
     /// Servers whose time has come, by expiry.
     due: BTreeSet<(i64, Identity)>,
+    /// The time of the last [`Self::take_due`], by which a clock that was set back is noticed.
     last_checked: i64,
-    /// When the helper last returned a CA, and its expiry.
-    pub ca: Option<(i64, i64)>,
+    /// The CA that the helper has returned last.
+    pub ca: Option<KnownCa>,
     /// Expiry of `jwt_signing_token`.
     pub signer_expires: Option<i64>,
     /// `server_jwt_validity` in seconds; `None` if no tokens are issued.
     pub token_validity: Option<i64>,
-    /// For how many more seconds a provisioning.jwt must be valid.
+    /// The seconds that a server has to come up after a call (`staging.confirm_within`). Its provisioning.jwt
+    /// must be valid for at least that long.
     margin: i64,
 }
 
@@ -62,31 +83,52 @@ impl RenewalSchedule {
     /// Plans the renewal of a server whose record has changed.
     pub fn add(&mut self, host: &Identity, record: &ServerRecord) {
         let credential = &record.credential;
-        self.ca = self.ca.max(credential.ca_expires.map(|expires| (credential.issued, expires)));
-        if is_running(record) {
-            self.planned.extend(self.renews(host, credential).map(|at| (at, host.clone())));
+        if let Some(expires) = credential.ca_expires {
+            let ca = KnownCa { seen: credential.issued, expires };
+            if self.ca.is_none_or(|known| known < ca) {
+                self.ca = Some(ca);
+            }
+        }
+
+        if is_running(record)
+            && let Some(at) = self.renews(host, credential)
+        {
+            self.planned.insert((at, host.clone()));
         }
     }
 
+    /// Lets some time pass after a call that has failed.
     pub fn postpone(&mut self, host: &Identity, credential: &ServerCredential, now: i64) {
-        if let Some((at, expires)) = self.renews(host, credential).zip(credential.expires) {
-            self.planned.remove(&(at, host.clone()));
-            self.planned.insert((at.max(now.saturating_add(wait(expires, now, DAY))), host.clone()));
-        }
+        let Some(at) = self.renews(host, credential) else { return };
+        let Some(expires) = credential.expires else { return };
+
+        let retry_at = now.saturating_add(retry_delay(expires, now, DAY));
+        self.planned.remove(&(at, host.clone()));
+        self.planned.insert((at.max(retry_at), host.clone()));
     }
 
     /// When the server is renewed. A hash of its name selects the moment, so it is the same on all instances.
     pub fn renews(&self, host: &Identity, credential: &ServerCredential) -> Option<i64> {
-        let [first, last] = self.settings.enabled.then_some(self.settings.between.0)?;
-        let (first, last) = (credential.at(first)?, credential.at(last)?);
-        let hash = i64::from_be_bytes(*digest(&SHA256, host.as_str().as_bytes()).as_ref().first_chunk()?);
-        Some(first.saturating_add(hash.rem_euclid(last.saturating_sub(first).max(1))))
+        if !self.settings.enabled {
+            return None;
+        }
+
+        let [start, end] = self.settings.between.0;
+        let earliest = credential.at(start)?;
+        let latest = credential.at(end)?;
+        let window = latest.saturating_sub(earliest).max(1);
+
+        let hash = digest(&SHA256, host.as_str().as_bytes());
+        let offset = i64::from_be_bytes(*hash.as_ref().first_chunk()?).rem_euclid(window);
+        Some(earliest.saturating_add(offset))
     }
 
+    /// A server counts as expiring from halfway between the end of `renewal.between` and its expiry.
     pub fn urgency(&self, credential: &ServerCredential, is_requested: bool, now: i64) -> Urgency {
         let [_, end] = self.settings.between.0;
-        let is_past = |share| credential.at(share).is_some_and(|at| at <= now);
-        if is_past(Percent(end.0.midpoint(100))) {
+        let expiring_from = credential.at(Percent(end.0.midpoint(100)));
+
+        if expiring_from.is_some_and(|at| at <= now) {
             Urgency::Expiring
         } else if is_requested {
             Urgency::Hurried
@@ -95,8 +137,8 @@ impl RenewalSchedule {
         }
     }
 
-    /// Whether it is better to wait in provisioning mode than to serve on: in the last 2 % of a credential's life. That
-    /// is extended to the time that a few calls take, but not beyond 10 %.
+    /// Whether it is better to wait in provisioning mode than to serve on: in the last 2 % of a credential's
+    /// life. That is extended to the time that a few calls take, but not beyond 10 %.
     pub fn is_about_to_expire(&self, credential: &ServerCredential, now: i64) -> bool {
         let Some(expires) = credential.expires else { return false };
         let life = expires.saturating_sub(credential.issued);
@@ -105,19 +147,21 @@ impl RenewalSchedule {
         expires.saturating_sub(now) <= last_stretch
     }
 
-    /// Whether it is about to be locked out. A server whose token has expired only needs a restart.
+    /// Whether it is about to be locked out: once its certificate has expired, it can't connect, and so can't
+    /// be called. A server whose token has expired only needs a restart.
     pub fn has_ending_certificate(&self, credential: &ServerCredential, now: i64) -> bool {
         self.settings.enabled && self.token_validity.is_none() && self.is_about_to_expire(credential, now)
     }
 
-    /// Whether it gets its last call although a new certificate would probably end no later.
+    /// Whether it is called back only to wait in provisioning mode, since a new certificate would probably
+    /// end no later.
     pub fn is_called_to_wait(&self, credential: &ServerCredential, now: i64) -> bool {
         let obstacle = self.obstacle(credential, false, now);
         matches!(obstacle, Some(RenewalObstacle::CaEndsFirst | RenewalObstacle::NotExtended))
             && self.has_ending_certificate(credential, now)
     }
 
-    /// `requested`: an operator has asked for this server.
+    /// Why a server with this credential should not be called now. `requested`: an operator has asked for it.
     pub fn obstacle(
         &self,
         credential: &ServerCredential,
@@ -125,28 +169,35 @@ impl RenewalSchedule {
         now: i64,
     ) -> Option<RenewalObstacle> {
         let soon = now.saturating_add(self.margin);
-        let old = credential.expires.unwrap_or(now).max(now);
+        let old_expiry = credential.expires.unwrap_or(now).max(now);
         let signer_ends = self.signer_expires.unwrap_or(i64::MAX);
         // An operator may call a server for a new configuration, even if its next token is shorter.
-        let new_token = self.token_validity.map(|validity| {
+        let new_token_expiry = self.token_validity.map(|validity| {
             if requested { signer_ends } else { now.saturating_add(validity).min(signer_ends) }
         });
 
         if credential.provisioning_expires.is_some_and(|expires| expires <= soon) {
             Some(RenewalObstacle::ProvisioningExpired)
-        } else if new_token.is_some_and(|new| new <= old) {
+        } else if new_token_expiry.is_some_and(|expiry| expiry <= old_expiry) {
             Some(RenewalObstacle::SignerEndsFirst)
-        } else if credential.ca_expires.and(self.ca).is_some_and(|(_, ca)| ca <= old) {
+        } else if credential.ca_expires.is_some()
+            && self.ca.is_some_and(|ca| credential.ends_with(ca.expires))
+        {
             Some(RenewalObstacle::CaEndsFirst)
+        // Such a server may be unable to return, so only an operator can take that risk.
         } else if credential.provisioning_expires.is_none() && !requested {
             Some(RenewalObstacle::ProvisioningUnknown)
+        } else if credential.not_extended && !requested {
+            Some(RenewalObstacle::NotExtended)
         } else {
-            (credential.not_extended && !requested).then_some(RenewalObstacle::NotExtended)
+            None
         }
     }
 
-    /// Like [`Self::obstacle`], but lets one server through now and then to see whether the helper has a new CA: whenever a
-    /// quarter of the time is over that the old one had left. It also lets last calls through.
+    /// Like [`Self::obstacle`], with two exceptions. Servers that are called only to wait are let through.
+    /// And since only a renewal shows whether the helper has a new CA, one is tried whenever a quarter of the
+    /// time is over that the old CA had left when it was last seen. That renewal updates `seen`, which holds
+    /// the other servers back again.
     pub fn blocks(
         &self,
         credential: &ServerCredential,
@@ -157,12 +208,15 @@ impl RenewalSchedule {
             return None;
         }
 
-        let is_worth_a_try = self.ca.is_some_and(|(seen, expires)| {
+        let is_worth_a_try = self.ca.is_some_and(|KnownCa { seen, expires }| {
             let wait = (expires.saturating_sub(seen) / 4).max(self.margin);
             (seen.saturating_add(wait)..expires.saturating_sub(self.margin)).contains(&now)
         });
-        self.obstacle(credential, requested, now)
-            .filter(|obstacle| !is_worth_a_try || *obstacle != RenewalObstacle::CaEndsFirst)
+
+        match self.obstacle(credential, requested, now) {
+            Some(RenewalObstacle::CaEndsFirst) if is_worth_a_try => None,
+            obstacle => obstacle,
+        }
     }
 
     /// The number of servers that [`Self::take_due`] still holds back.
@@ -177,32 +231,38 @@ impl RenewalSchedule {
 
     /// Returns the due server that expires first. It becomes due again later unless it gets new credentials.
     pub fn take_due(&mut self, servers: &BTreeMap<Identity, ServerRecord>, now: i64) -> Option<Identity> {
-        if now < std::mem::replace(&mut self.last_checked, now) {
-            // The clock was set back, so postponed servers may be planned far too late.
+        let was_clock_set_back = now < self.last_checked;
+        self.last_checked = now;
+        if was_clock_set_back {
+            // Postponed servers may now be planned far too late.
             self.planned.clear();
             for (host, record) in servers {
                 self.add(host, record);
             }
         }
+
         while self.planned.first().is_some_and(|(at, _)| *at <= now) {
             let (_, host) = self.planned.pop_first()?;
             let expires = servers.get(&host).and_then(|record| record.credential.expires);
-            self.due.extend(expires.map(|expires| (expires, host)));
+            if let Some(expires) = expires {
+                self.due.insert((expires, host));
+            }
         }
+
         loop {
             let (expires, host) = self.due.pop_first()?;
-            let Some(ServerRecord { credential, .. }) =
-                servers.get(&host).filter(|record| is_running(record))
-            else {
-                continue;
-            };
-            if self.renews(&host, credential).is_none_or(|at| at > now) {
+
+            // The entry is outdated if the server has been changed or renewed since it was planned.
+            let Some(record) = servers.get(&host) else { continue };
+            let credential = &record.credential;
+            if !is_running(record) || self.renews(&host, credential).is_none_or(|at| at > now) {
                 continue;
             }
+
             let is_possible = self.blocks(credential, false, now).is_none();
-            // Looking for an obstacle again sends nothing.
-            let wait = wait(expires, now, if is_possible { DAY } else { 300 });
-            self.planned.insert((now.saturating_add(wait), host.clone()));
+            let max_delay = if is_possible { DAY } else { MAX_OBSTACLE_DELAY };
+            let retry_at = now.saturating_add(retry_delay(expires, now, max_delay));
+            self.planned.insert((retry_at, host.clone()));
             if is_possible {
                 return Some(host);
             }
@@ -211,10 +271,11 @@ impl RenewalSchedule {
 }
 
 /// The time until the next attempt. Attempts are most frequent around the expiry.
-fn wait(expires: i64, now: i64, most: i64) -> i64 {
-    (expires.saturating_sub(now) / 10).abs().clamp(5, most)
+fn retry_delay(expires: i64, now: i64, max_delay: i64) -> i64 {
+    (expires.saturating_sub(now) / 10).abs().clamp(MIN_RETRY_DELAY, max_delay)
 }
 
+/// An `Unverified` server is assumed to run: it was configured by an instance that could not ping it.
 fn is_running(record: &ServerRecord) -> bool {
     matches!(record.phase(), RecordPhase::Serving | RecordPhase::Unverified)
 }

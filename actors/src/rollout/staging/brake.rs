@@ -1,5 +1,16 @@
-//! The brake for new machines: how many may be unconfirmed, and when provisioning pauses. It follows from the records alone, so
-//! all instances agree, and a pause ends when its servers turn up. Times are Unix milliseconds.
+//! The brake for new machines: how many may be unconfirmed, and when provisioning pauses. It follows from the
+//! servers' stored states alone, so all instances agree, and a pause ends when its servers turn up.
+//!
+//! Each *revision*, a version of the configuration and of the helper that decides what servers get, has its
+//! own [`Brake`]. Its limit begins at the setting `canary` and grows as servers are *confirmed* (seen
+//! serving). It pauses if more than the share `pause_at` are *lost* (don't come up). If the revision is
+//! *proven* by earlier results, single servers are then tried as *probes*, and enough good ones end the
+//! pause.
+//!
+//! A *change* is the provisioning of one server, and is *pending* until it has a result. Times are Unix
+//! milliseconds.
+//!
+//! `is_too_many(bad, all)` compares with `pause_at`, but a single bad result is never too many.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -10,7 +21,7 @@ use quartermaster_runtime::backoff::Backoff;
 
 use crate::rollout::records::record::ServerChange;
 use crate::rollout::records::results::{ChangeOutcome, ChangeResult, ChangeResults};
-use crate::rollout::{StagingSettings, millis};
+use crate::rollout::{StagingSettings, counted, millis};
 
 /// Number of remembered revisions.
 const MAX_REVISIONS: usize = 32;
@@ -20,6 +31,8 @@ const NAMED: usize = 5;
 const PROOF: usize = 20;
 /// The factor by which the limit grows.
 const GROWTH: usize = 4;
+/// The longest backoff after probes have failed.
+const MAX_PROBE_DELAY: Duration = Duration::from_hours(1);
 
 /// What a revision may do now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,6 +49,7 @@ pub enum Clearance {
 pub struct Brake {
     revision: String,
     results: ChangeResults,
+    /// How many servers may be unconfirmed.
     pub limit: usize,
     /// Confirmations that have not yet raised the limit.
     confirmed: usize,
@@ -55,56 +69,79 @@ impl Brake {
     fn tally(&self, now: i64, settings: &StagingSettings) -> Tally {
         let confirmed = self.results.values().filter(|result| result.is_confirmed());
         let times = confirmed.clone().map(|result| result.at.saturating_sub(result.change.started));
-        // A server that turned up after it was lost says nothing about the usual time.
+        // A server that turned up after it was lost says nothing about the usual time. Until a time is known,
+        // all pending servers count as slow.
         let slowest = times.filter(|took| *took <= millis(settings.confirm_within)).max().unwrap_or(-1);
         let is_slow = |result: &&ChangeResult| {
             result.is_pending() && now.saturating_sub(result.change.started) > slowest
         };
+
         Tally {
             confirmed: confirmed.count(),
-            lost: self.results.values().filter(|result| result.is_lost()).count(),
+            lost: self.results.lost(),
             slow: self.results.values().filter(is_slow).count(),
         }
     }
 
     /// Ends a pause after enough probes, and raises the limit for each batch that is nearly all confirmed.
     fn advance(&mut self, now: i64, settings: &StagingSettings) {
+        // After `canary` confirmed probes in a row, the losses before them no longer count.
         if let Some(from) = self.results.latest_streak(settings.canary, |result| result.change.is_probe) {
             self.start_over(from, settings);
         }
+        if self.is_proven && self.limit >= settings.max_unconfirmed {
+            return;
+        }
+
+        // Slow servers may still be lost, so the limit only grows if that would cause no pause.
         let Tally { confirmed, lost, slow } = self.tally(now, settings);
         if settings.is_too_many(lost + slow, confirmed + lost + slow) {
             return;
         }
         self.is_proven |= confirmed + lost >= PROOF;
+
+        // A batch has `limit` servers. It counts as done without the share `pause_at` and one more server, so
+        // that a few stragglers don't hold the growth up.
         while self.limit < settings.max_unconfirmed {
             let tolerated = self.limit * usize::from(settings.pause_at.0) / 100 + 1;
-            let Some(left) = self.confirmed.checked_sub(self.limit.saturating_sub(tolerated).max(1)) else {
+            let needed = self.limit.saturating_sub(tolerated).max(1);
+            if self.confirmed < needed {
                 break;
-            };
-            (self.confirmed, self.limit) = (left, (self.limit * GROWTH).min(settings.max_unconfirmed));
+            }
+
+            self.confirmed -= needed;
+            self.limit = (self.limit * GROWTH).min(settings.max_unconfirmed);
         }
     }
 
+    /// Disregards the changes that began before `from`, and returns to the initial limit.
     fn start_over(&mut self, from: i64, settings: &StagingSettings) {
-        if self.results.start_over(from) {
-            self.limit = settings.canary.min(settings.max_unconfirmed);
+        let is_new_start = self.results.start_over(from);
+        if is_new_start {
+            self.limit = settings.initial_limit();
             self.confirmed = self.results.values().filter(|result| result.is_confirmed()).count();
         }
     }
 
     pub fn clearance(&self, now: i64, settings: &StagingSettings) -> Clearance {
+        if self.results.lost() == 0 {
+            return Clearance::Open(self.limit);
+        }
+
         let Tally { confirmed, lost, slow } = self.tally(now, settings);
         if settings.is_too_many(lost, confirmed + lost) {
             let is_due = self.is_proven && self.next_probe(settings).is_some_and(|at| at <= now);
             return if is_due { Clearance::Probe } else { Clearance::Paused };
         }
-        // No further server is harmed between the first bad result and the pause.
+
+        // If the slow servers would cause a pause once they are lost, no others take the places of lost ones.
+        // So no further server is harmed between the first bad result and the pause.
         let withheld = if settings.is_too_many(lost + slow, confirmed + lost + slow) { lost } else { 0 };
         Clearance::Open(self.limit.saturating_sub(withheld))
     }
 
-    /// `None` while a probe is under way.
+    /// When the next probe may begin: at once after a good one, and ever later after each failed one. `None`
+    /// while one is under way.
     fn next_probe(&self, settings: &StagingSettings) -> Option<i64> {
         let probes = self.results.values().rev().take_while(|result| result.change.is_probe);
         match probes.clone().next() {
@@ -112,25 +149,26 @@ impl Brake {
             Some(last) if last.is_confirmed() => return Some(last.at),
             _ => {}
         }
+
         let failed = u32::try_from(probes.take_while(|result| result.is_lost()).count()).unwrap_or(u32::MAX);
-        let delay = Backoff { first: settings.confirm_within, cap: Duration::from_hours(1) }.delay(failed);
+        let delay = Backoff { first: settings.confirm_within, cap: MAX_PROBE_DELAY }.delay(failed);
         let last_loss =
             self.results.values().filter(|result| result.is_lost()).map(|result| result.at).max()?;
         Some(last_loss.saturating_add(millis(delay)))
     }
 
-    /// How much of its name a machine shares with the latest lost ones. Broken machines tend to come in batches, so one that
-    /// shares little is the better probe.
+    /// How much of its name a machine shares with the latest lost ones. Broken machines tend to come in
+    /// batches, so one that shares little is the better probe.
     pub fn likeness(&self, host: &Identity) -> usize {
-        let shared = |lost: &Identity| {
-            lost.as_str().bytes().zip(host.as_str().bytes()).take_while(|(a, b)| a == b).count()
-        };
-        self.lost()
-            .take(NAMED)
-            .map(|(lost, _)| shared(lost))
-            .enumerate()
-            .map(|(age, shared)| shared * (NAMED - age))
-            .sum()
+        let mut likeness = 0;
+        for (age, (lost, _)) in self.lost().take(NAMED).enumerate() {
+            let pairs = lost.as_str().bytes().zip(host.as_str().bytes());
+            let common_prefix = pairs.take_while(|(a, b)| a == b).count();
+
+            // The latest loss weighs most.
+            likeness += common_prefix * (NAMED - age);
+        }
+        likeness
     }
 
     /// The lost servers, the latest first.
@@ -143,11 +181,18 @@ impl Brake {
 
     /// What is wrong; `None` if nothing is.
     pub fn finding(&self, now: i64, settings: &StagingSettings) -> Option<String> {
-        self.lost().next()?;
+        if self.results.lost() == 0 {
+            return None;
+        }
 
         let Tally { confirmed, lost, .. } = self.tally(now, settings);
-        let (all, revision) = (confirmed + lost, &self.revision);
-        let (_, why) = self.lost().next().filter(|_| settings.is_too_many(lost, all))?;
+        let all = confirmed + lost;
+        if !settings.is_too_many(lost, all) {
+            return None;
+        }
+
+        let revision = &self.revision;
+        let (_, why) = self.lost().next()?;
         let names = self.lost().take(NAMED).map(|(host, _)| host.as_str()).collect::<Vec<_>>().join(", ");
         Some(format!(
             "{lost} of the last {all} servers with revision {revision} are not serving, such as {names} ({why})"
@@ -157,9 +202,10 @@ impl Brake {
     /// How its pause ends.
     pub fn advice(&self, settings: &StagingSettings) -> String {
         if self.is_proven {
-            let (wait, canary) = (rounded(settings.confirm_within), settings.canary);
+            let wait = rounded(settings.confirm_within);
+            let good_ones_end = counted(settings.canary, "good one ends", "good ones end");
             format!(
-                "This revision has worked before, so single servers are tried again after {wait}; {canary} good ones end the pause"
+                "This revision has worked before, so single servers are tried again after {wait}; {good_ones_end} the pause"
             )
         } else {
             "Correct the helper or the configuration, or run `quartermaster resume --why REASON`".to_owned()
@@ -188,7 +234,8 @@ impl Brakes {
         self.all.iter().rfind(|brake| brake.revision == revision)
     }
 
-    /// The revision of the helper and configuration with this digest that was used last.
+    /// The revision that was used last among those with this digest of helper and configuration. A revision
+    /// begins with its digest, and the helper may add to that.
     pub fn latest(&self, digest: &str) -> String {
         let brake = self.all.iter().rfind(|brake| brake.revision.starts_with(digest));
         brake.map_or(digest, |brake| &brake.revision).to_owned()
@@ -196,15 +243,22 @@ impl Brakes {
 
     /// Makes this the latest revision.
     pub fn using(&mut self, revision: &str) {
-        let known = self.all.iter().rposition(|brake| brake.revision == revision);
-        let brake = known.and_then(|index| self.all.remove(index)).unwrap_or_else(|| {
-            let mut results = ChangeResults::default();
-            results.start_over(self.resumed);
-            let limit = self.settings.canary.min(self.settings.max_unconfirmed);
-            Brake { revision: revision.to_owned(), results, limit, confirmed: 0, is_proven: false }
-        });
+        let position = self.all.iter().rposition(|brake| brake.revision == revision);
+        let known = position.and_then(|index| self.all.remove(index));
+        let brake = known.unwrap_or_else(|| self.new_brake(revision));
+
         self.all.push_back(brake);
-        self.all.drain(..self.all.len().saturating_sub(MAX_REVISIONS));
+        while self.all.len() > MAX_REVISIONS {
+            self.all.pop_front();
+        }
+    }
+
+    fn new_brake(&self, revision: &str) -> Brake {
+        let mut results = ChangeResults::default();
+        results.start_over(self.resumed);
+
+        let limit = self.settings.initial_limit();
+        Brake { revision: revision.to_owned(), results, limit, confirmed: 0, is_proven: false }
     }
 
     /// Learns of a change, in any order. The revision of the newest one is the latest.
@@ -213,6 +267,7 @@ impl Brakes {
             self.newest = change.started;
             self.using(&change.revision);
         } else if self.get(&change.revision).is_none() && self.all.len() < MAX_REVISIONS {
+            // An older change must not make its revision the latest, so the new brake moves to the front.
             self.using(&change.revision);
             self.all.rotate_right(1);
         }
@@ -229,21 +284,28 @@ impl Brakes {
         brake.is_proven = confirmed >= PROOF && !self.settings.is_too_many(lost, confirmed + lost);
     }
 
-    /// Sets the result of a server's latest change as a new machine. Earlier confirmations still count; anything else ends.
+    /// Sets the result of a server's latest change as a new machine. Its earlier confirmations still count,
+    /// but a loss or a pending change is withdrawn from every revision. That is how a pause ends when lost
+    /// servers turn up.
     pub fn set(&mut self, host: &Identity, result: Option<ChangeResult>) {
         for brake in &mut self.all {
             if brake.results.get(host).is_some_and(|old| !old.is_confirmed()) {
                 brake.results.remove(host);
             }
         }
+
         let Some(result) = result else { return };
         let revision = &result.change.revision;
         self.note(&result.change);
         let Some(brake) = self.all.iter_mut().rfind(|brake| brake.revision == *revision) else { return };
+        // Each change records whether its revision was proven when it began, so the proof can be restored
+        // from the servers' states.
         brake.is_proven |= result.change.is_proven;
+
         let is_known = brake.results.get(host).is_some_and(|old| old.change.started == result.change.started);
         let is_new_confirmation = result.is_confirmed() && !is_known;
-        if brake.results.insert(host, result) && is_new_confirmation {
+        let is_counted = brake.results.insert(host, result);
+        if is_counted && is_new_confirmation {
             brake.confirmed += 1;
         }
     }

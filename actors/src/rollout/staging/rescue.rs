@@ -1,5 +1,10 @@
 //! Counts a rescue against the revision that made it necessary, and keeps one reply from locking a server out
 //! again and again.
+//!
+//! In a *rescue*, a script on a server that can't serve puts it back into provisioning mode. The *reply* is
+//! what the rules or the helper decide for a server, and the *revision* identifies helper and configuration.
+//! A revision's *brake* pauses new machines if too many are lost, and `pace` does the same for renewals,
+//! until an operator runs `resume`. Each server's stored *record* has a *snapshot* of its last reply.
 
 use quartermaster_proto::choria::Identity;
 
@@ -22,8 +27,12 @@ const WITHHELD_FOR: i64 = 24 * 3_600_000;
 pub struct ReplyWithheld;
 
 impl Staging {
-    /// Finds out whether a server in provisioning mode was rescued, before it asks for a slot. `differs` says
-    /// whether the second snapshot has another reply than the first, as after a correction in a table.
+    /// Finds out whether a server in provisioning mode was rescued, before it is configured. `differs` says
+    /// whether the second snapshot has another reply than the first. That happens within one revision if the
+    /// table is corrected in which the rules look servers up.
+    ///
+    /// In the result, `is_repetition` says that the server gets the same reply again. With `is_counted`, it
+    /// counts as lost until it serves, so that its return alone doesn't end a pause.
     pub fn examine_return(
         &self,
         host: &Identity,
@@ -33,6 +42,7 @@ impl Staging {
         let Some((cause, record)) = self.note_rescue(host) else { return Ok(None) };
 
         let has_same_revision = record.change.as_ref().is_some_and(|old| old.revision == planned.revision);
+        // In both cases, the revision that the server gets now is not to blame.
         if cause == RescueCause::Expired || !has_same_revision {
             return Ok(Some(ServerRescue { cause, is_repetition: false, is_counted: false }));
         }
@@ -45,15 +55,17 @@ impl Staging {
             return Err(ReplyWithheld);
         }
 
-        // After `resume` or good probes, earlier losses no longer count.
+        // After `resume`, or after trial servers have ended the pause, earlier losses no longer count.
         let brake = state.records.brakes.get(&planned.revision);
         let is_lost_as_new = brake.is_some_and(|brake| brake.lost().any(|(lost, _)| lost == host));
         let is_lost_in_renewal = state.records.pace.results().get(host).is_some_and(ChangeResult::is_lost);
         Ok(Some(ServerRescue { cause, is_repetition, is_counted: is_lost_as_new || is_lost_in_renewal }))
     }
 
-    /// Records and reports a rescue from a configuration once, however many cycles follow.
+    /// The cause of the server's rescue, if there was one, and its record. A rescue from a configuration is
+    /// recorded and reported only once, however many attempts to provision follow.
     fn note_rescue(&self, host: &Identity) -> Option<(RescueCause, ServerRecord)> {
+        // Without pings of running servers, we can't know that it didn't serve.
         if !self.records.sees_servers() {
             return None;
         }
@@ -74,7 +86,8 @@ impl Staging {
         self.settings.recorder.host_rescued(host.as_str(), cause.name(), cause.note());
     }
 
-    /// Whether the server must not get its last reply again.
+    /// Whether the server must not get its last reply again: that reply was already a repetition after a
+    /// rescue, and has led to another. Nothing is withheld if the settings allow no pauses (`has_brake`).
     pub(super) fn withholds_reply(&self, state: &RolloutState, record: &ServerRecord) -> bool {
         let is_back = record.failure_kind == Some(RecordFailureKind::Rescued);
         let has_failed_twice = is_back && record.rescue().is_some_and(|rescue| rescue.is_repetition);

@@ -6,8 +6,8 @@ use super::*;
 use crate::admission::{AdmissionSettings, Admissions};
 use crate::model::{HostState, PendingMachine};
 
-async fn site_with_bound(number: usize) -> Site {
-    let site = Site::start(|settings| {
+async fn site_with_bound(number: usize) -> SimulatedRollout {
+    let site = SimulatedRollout::start(|settings| {
         let RolloutSettings { journal, recorder, clock, .. } = &*settings;
         let admissions = Admissions::new(
             AdmissionSettings::default(),
@@ -57,7 +57,7 @@ fn only_the_machine_itself_can_say_that_its_restart_failed() {
 #[test]
 fn a_pending_server_stops_renewal_until_resume() {
     simulate(async {
-        let site = Site::renewing(20);
+        let site = SimulatedRollout::renewing(20);
         let machine = PendingMachine { reason: "it shows no evidence".to_owned(), key: None, is_known: true };
         site.world().helper = Some(CycleOutcome::Pending(machine));
         site.world().clock_jump = 364 * DAY;
@@ -78,7 +78,7 @@ fn a_pending_server_stops_renewal_until_resume() {
 #[test]
 fn a_decision_of_a_replaced_helper_gets_no_slot() {
     simulate(async {
-        let site = Site::start(|_| ());
+        let site = SimulatedRollout::start(|_| ());
         for (revision, expected) in [("0bad", false), ("0bad+4f2a", false), ("4f2a", true)] {
             let change = PlannedChange::new(revision.to_owned(), credential(START), None);
             assert_eq!(site.rollout().staging.take_slot(&host(1), change).await, expected, "{revision}");
@@ -90,7 +90,7 @@ fn a_decision_of_a_replaced_helper_gets_no_slot() {
 #[test]
 fn a_server_counts_as_called_back_until_it_serves_again() {
     simulate(async {
-        let site = Site::renewing(1);
+        let site = SimulatedRollout::renewing(1);
         let (rollout, name) = (site.rollout(), host(0));
         assert!(!rollout.records.is_called_back(&name));
         site.world().broken = Some("web");

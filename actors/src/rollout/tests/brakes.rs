@@ -5,7 +5,7 @@ use super::*;
 #[test]
 fn a_bad_revision_reaches_only_the_canaries_and_resume_starts_over() {
     simulate(async {
-        let site = Site::start(|_| ());
+        let site = SimulatedRollout::start(|_| ());
         assert_eq!(site.provision(0..100, MINUTE).await, 100);
         assert_eq!(site.rollout().view().limit, Some(320), "after batches of 5, 20 and 80");
         site.world().revision = "+2".to_owned();
@@ -30,7 +30,7 @@ fn a_bad_revision_reaches_only_the_canaries_and_resume_starts_over() {
 #[test]
 fn a_revision_that_turns_bad_reaches_at_most_the_limit() {
     simulate(async {
-        let site = Site::start(|settings| settings.staging.max_unconfirmed = 100);
+        let site = SimulatedRollout::start(|settings| settings.staging.max_unconfirmed = 100);
         site.world().bad = (500..1000).collect();
         assert_eq!(site.provision(0..1000, 5 * MINUTE).await, 601, "the limit, and one probe");
         assert!(site.is_paused());
@@ -40,7 +40,7 @@ fn a_revision_that_turns_bad_reaches_at_most_the_limit() {
 #[test]
 fn scattered_losses_cause_no_pause_although_their_results_arrive_together() {
     simulate(async {
-        let site = Site::start(|_| ());
+        let site = SimulatedRollout::start(|_| ());
         site.world().bad = (320..500).step_by(20).collect();
         assert_eq!(site.provision(0..500, 15 * MINUTE).await, 500);
         assert!(!site.is_paused());
@@ -50,7 +50,7 @@ fn scattered_losses_cause_no_pause_although_their_results_arrive_together() {
 #[test]
 fn a_reply_with_another_token_confirms_nothing() {
     simulate(async {
-        let site = Site::start(|_| ());
+        let site = SimulatedRollout::start(|_| ());
         site.world().bad = (0..10).collect();
         site.world().serving = (0..10).map(|number| (host(number), "old".to_owned())).collect();
         assert_eq!(site.provision(0..10, 5 * MINUTE).await, 5);
@@ -61,7 +61,7 @@ fn a_reply_with_another_token_confirms_nothing() {
 #[test]
 fn servers_are_not_blamed_while_the_login_is_down() {
     simulate(async {
-        let site = Site::start(|_| ());
+        let site = SimulatedRollout::start(|_| ());
         site.world().is_disconnected = true;
         assert_eq!(site.provision(0..10, 5 * MINUTE).await, 5);
         site.world().is_disconnected = false;
@@ -73,7 +73,7 @@ fn servers_are_not_blamed_while_the_login_is_down() {
 #[test]
 fn without_the_login_only_servers_that_come_back_count() {
     simulate(async {
-        let site = Site::start(|settings| settings.servers = None);
+        let site = SimulatedRollout::start(|settings| settings.servers = None);
         site.world().bad = (0..100).collect();
         assert_eq!(site.provision(0..100, 5 * MINUTE).await, 100);
         let come_back = async |hosts: std::ops::Range<usize>| {
@@ -96,7 +96,7 @@ fn unconfirmed_servers_still_count_after_a_restart() {
     for (hosts, time, configured, is_paused) in [(0..3, 1, 3, false), (3..9, 3, 2, true), (9..20, 1, 0, true)]
     {
         simulate(async {
-            let site = Site::start(|settings| settings.journal = journal.clone());
+            let site = SimulatedRollout::start(|settings| settings.journal = journal.clone());
             site.world().bad = (0..20).collect();
             assert_eq!(
                 (site.provision(hosts, time * MINUTE).await, site.is_paused()),
@@ -108,7 +108,7 @@ fn unconfirmed_servers_still_count_after_a_restart() {
 
 fn simulate_a_year(servers: usize) {
     simulate(async {
-        let site = Site::renewing(servers);
+        let site = SimulatedRollout::renewing(servers);
         let mut busiest_day = 0;
         for day in 1..=366 {
             let before = site.world().calls.len();
@@ -139,7 +139,7 @@ fn nothing_expires_in_a_year_of_a_large_fleet() {
 #[test]
 fn a_jump_of_the_clock_causes_no_storm_and_stranded_servers_are_listed() {
     simulate(async {
-        let site = Site::renewing(300);
+        let site = SimulatedRollout::renewing(300);
         let stranded: BTreeSet<_> = (0..300).step_by(30).map(host).collect();
         site.world().serving.retain(|host, _| !stranded.contains(host));
         let first = credential(START - DAY);
@@ -161,7 +161,7 @@ fn a_jump_of_the_clock_causes_no_storm_and_stranded_servers_are_listed() {
 #[test]
 fn calls_stop_long_before_the_limit_if_servers_do_not_return() {
     simulate(async {
-        let site = Site::renewing(300);
+        let site = SimulatedRollout::renewing(300);
         assert_eq!(site.provision(1000..1400, MINUTE).await, 400);
         site.world().never_return = true;
         site.rollout().reprovision((0..300).map(host).collect(), false).await.unwrap();
@@ -180,7 +180,7 @@ fn calls_stop_long_before_the_limit_if_servers_do_not_return() {
 fn one_server_goes_first_if_provisioning_tokens_are_unknown() {
     for (never_return, dry_run, calls) in [(false, false, 8), (true, false, 1), (false, true, 0)] {
         simulate(async {
-            let site = Site::start(|_| ());
+            let site = SimulatedRollout::start(|_| ());
             site.world().never_return = never_return;
             site.world().serving = (0..8).map(|number| (host(number), String::new())).collect();
             let plan =
@@ -221,7 +221,7 @@ fn a_server_is_only_called_back_if_it_can_return_with_better_credentials() {
 #[test]
 fn partly_bad_revision_stops_in_second_batch() {
     simulate(async {
-        let site = Site::start(|_| ());
+        let site = SimulatedRollout::start(|_| ());
         site.world().bad = (0..1000).step_by(5).collect();
         let configured = site.provision(0..1000, 5 * MINUTE).await;
         assert!(site.is_paused());
@@ -233,7 +233,7 @@ fn partly_bad_revision_stops_in_second_batch() {
 #[test]
 fn calls_stop_if_the_helper_does_not_configure_returned_servers() {
     simulate(async {
-        let site = Site::renewing(100);
+        let site = SimulatedRollout::renewing(100);
         site.world().helper = Some(CycleOutcome::Deferred { message: String::new() });
         site.rollout().reprovision((0..100).map(host).collect(), false).await.unwrap();
         sleep(MINUTE).await;
@@ -248,7 +248,7 @@ fn calls_stop_if_the_helper_does_not_configure_returned_servers() {
 fn a_failed_restart_only_counts_if_the_server_refused_it() {
     for (kind, is_paused) in [(CallFailure::Refused, true), (CallFailure::Other, false)] {
         simulate(async {
-            let site = Site::start(|settings| settings.servers = None);
+            let site = SimulatedRollout::start(|settings| settings.servers = None);
             let error = CycleError::Call { step: Step::Restart, tries: 3, reason: "failed".into(), kind };
             for host in (0..2).map(host) {
                 let change = PlannedChange::new("4f2a".to_owned(), credential(START), None);

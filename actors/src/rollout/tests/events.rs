@@ -15,8 +15,8 @@ impl SeenPort for Confirmations {
 }
 
 /// An instance without the login `fleet`, whose cycle is about to configure one server.
-async fn configuring() -> Site {
-    let site = Site::start(|settings| settings.servers = None);
+async fn configuring() -> SimulatedRollout {
+    let site = SimulatedRollout::start(|settings| settings.servers = None);
     let change = PlannedChange::new("4f2a".to_owned(), credential(START), None);
     assert!(site.rollout().staging.take_slot(&host(1), change).await);
     site
@@ -31,7 +31,7 @@ fn no_reply() -> CycleOutcome {
 fn refused_call_is_no_confirmation() {
     simulate(async {
         let confirmations = Arc::new(Confirmations::default());
-        let site = Site::start(|settings| settings.fleet = confirmations.clone());
+        let site = SimulatedRollout::start(|settings| settings.fleet = confirmations.clone());
         site.provision(0..1, MINUTE).await;
         site.world().refusing = [host(0)].into();
         site.rollout().reprovision([host(0)].into(), false).await.unwrap();

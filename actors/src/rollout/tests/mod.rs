@@ -9,6 +9,7 @@ mod brakes;
 mod events;
 mod recovery;
 mod rehearsed;
+mod replayed;
 mod rescue;
 
 use futures::future::BoxFuture;
@@ -81,12 +82,12 @@ struct World {
 }
 
 #[derive(Clone, Default)]
-struct Site {
+struct SimulatedRollout {
     world: Arc<Mutex<World>>,
     rollout: Arc<OnceLock<Arc<Rollout>>>,
 }
 
-impl Site {
+impl SimulatedRollout {
     fn start(change: impl FnOnce(&mut RolloutSettings)) -> Self {
         let site = Self::default();
         let (journal, recorder) = (JournalHandle::in_memory(), Recorder::new("test").unwrap());
@@ -242,7 +243,7 @@ impl Site {
     }
 }
 
-impl RunningServers for Site {
+impl RunningServers for SimulatedRollout {
     fn problem(&self) -> Option<String> {
         None
     }

@@ -5,12 +5,13 @@ use rand::{RngExt as _, SeedableRng as _};
 
 use super::*;
 
-/// Provisions this many servers, of which a random share stays away. Returns the number of harmed servers, the time until the
-/// last one was configured, and whether there was a pause.
+/// Provisions this many servers, of which a random share stays away. Returns the number of harmed servers,
+/// the time until the last one was configured, and whether there was a pause.
 fn batch(servers: usize, broken: f64, seed: u64) -> (usize, Duration, bool) {
     let mut result = (0, Duration::ZERO, false);
     simulate(async {
-        let (site, began, mut random) = (Site::start(|_| ()), Instant::now(), StdRng::seed_from_u64(seed));
+        let (site, began, mut random) =
+            (SimulatedRollout::start(|_| ()), Instant::now(), StdRng::seed_from_u64(seed));
         site.world().bad = (0..servers).filter(|_| random.random_bool(broken)).collect();
         site.provision(0..servers, Duration::ZERO).await;
         for _ in 0..30 {
@@ -53,7 +54,7 @@ fn healthy_batch_takes_five_rounds() {
 #[test]
 fn pause_ends_when_servers_turn_up() {
     simulate(async {
-        let site = Site::start(|_| ());
+        let site = SimulatedRollout::start(|_| ());
         site.world().bad = (0..5).collect();
         assert_eq!(site.provision(0..50, 5 * MINUTE).await, 5);
         assert!(site.is_paused());
@@ -67,7 +68,7 @@ fn pause_ends_when_servers_turn_up() {
 #[test]
 fn proven_revision_probes_after_scale_in() {
     simulate(async {
-        let site = Site::start(|_| ());
+        let site = SimulatedRollout::start(|_| ());
         assert_eq!(site.provision(0..40, MINUTE).await, 40);
         site.world().bad = (40..46).collect();
         site.provision(40..46, 3 * MINUTE).await;
@@ -80,7 +81,7 @@ fn proven_revision_probes_after_scale_in() {
 #[test]
 fn renewals_prove_a_revision() {
     simulate(async {
-        let site = Site::renewing(40);
+        let site = SimulatedRollout::renewing(40);
         site.rollout().reprovision((0..40).map(host).collect(), false).await.unwrap();
         sleep(2 * MINUTE).await;
 
@@ -94,7 +95,7 @@ fn renewals_prove_a_revision() {
 #[test]
 fn renewal_continues_during_pause_of_new_machines() {
     simulate(async {
-        let site = Site::start(|settings| settings.renewal.enabled = true);
+        let site = SimulatedRollout::start(|settings| settings.renewal.enabled = true);
         assert_eq!(site.provision(0..40, MINUTE).await, 40);
         site.world().bad = (40..46).collect();
         site.provision(40..46, 3 * MINUTE).await;
@@ -109,7 +110,7 @@ fn renewal_continues_during_pause_of_new_machines() {
 #[test]
 fn census_finds_unknown_and_absent_servers() {
     simulate(async {
-        let site = Site::renewing(10);
+        let site = SimulatedRollout::renewing(10);
         site.world().serving.insert(host(77), String::new());
         site.world().serving.remove(&host(3));
         site.count_servers();
@@ -124,7 +125,7 @@ fn census_finds_unknown_and_absent_servers() {
 #[test]
 fn probes_avoid_the_broken_batch() {
     simulate(async {
-        let site = Site::start(|_| ());
+        let site = SimulatedRollout::start(|_| ());
         assert_eq!(site.provision(0..40, MINUTE).await, 40);
         site.world().broken = Some("web9");
         site.provision(900..906, 3 * MINUTE).await;
@@ -138,7 +139,7 @@ fn probes_avoid_the_broken_batch() {
 #[test]
 fn overdue_servers_go_five_at_a_time() {
     simulate(async {
-        let site = Site::renewing(200);
+        let site = SimulatedRollout::renewing(200);
         site.world().bad = (30..200).collect();
         site.world().clock_jump = 300 * DAY;
         sleep(60 * MINUTE).await;
@@ -150,7 +151,7 @@ fn overdue_servers_go_five_at_a_time() {
 #[test]
 fn one_server_looks_for_a_new_ca() {
     simulate(async {
-        let site = Site::start(|settings| settings.renewal.enabled = true);
+        let site = SimulatedRollout::start(|settings| settings.renewal.enabled = true);
         for host in (0..10).map(host) {
             site.knows(&host, ServerCredential { ca_expires: Some(START + YEAR), ..credential(START) });
             site.world().serving.insert(host, String::new());
@@ -173,7 +174,7 @@ fn one_server_looks_for_a_new_ca() {
 #[test]
 fn cycle_of_an_earlier_process_confirms_nothing() {
     simulate(async {
-        let site = Site::start(|_| ());
+        let site = SimulatedRollout::start(|_| ());
         let rollout = site.rollout();
         assert!(
             rollout
@@ -192,7 +193,7 @@ fn cycle_of_an_earlier_process_confirms_nothing() {
 #[test]
 fn unknown_tokens_go_alone_after_other_renewals() {
     simulate(async {
-        let site = Site::renewing(30);
+        let site = SimulatedRollout::renewing(30);
         site.rollout().reprovision((0..30).map(host).collect(), false).await.unwrap();
         sleep(MINUTE).await;
         site.world().serving.extend((30..60).map(|number| (host(number), String::new())));
@@ -206,7 +207,7 @@ fn unknown_tokens_go_alone_after_other_renewals() {
 #[test]
 fn refused_call_changes_nothing() {
     simulate(async {
-        let site = Site::renewing(1);
+        let site = SimulatedRollout::renewing(1);
         site.world().serving.insert(host(7), String::new());
         site.world().refusing = [host(0), host(7)].into();
         site.count_servers();
@@ -224,7 +225,7 @@ fn refused_call_changes_nothing() {
 #[test]
 fn deaf_server_delays_others_once() {
     simulate(async {
-        let site = Site::renewing(10);
+        let site = SimulatedRollout::renewing(10);
         site.world().deaf = [host(0)].into();
         site.world().clock_jump = 300 * DAY;
         sleep(20 * MINUTE).await;
@@ -236,7 +237,7 @@ fn deaf_server_delays_others_once() {
 #[test]
 fn restart_keeps_both_judgements() {
     simulate(async {
-        let site = Site::start(|settings| settings.renewal.enabled = true);
+        let site = SimulatedRollout::start(|settings| settings.renewal.enabled = true);
         site.world().bad = [30, 31, 32].into();
         site.provision(0..60, 5 * MINUTE).await;
         site.world().clock_jump = 300 * DAY;
@@ -256,7 +257,7 @@ fn restart_keeps_both_judgements() {
 #[test]
 fn silent_servers_are_not_serving() {
     simulate(async {
-        let site = Site::renewing(2);
+        let site = SimulatedRollout::renewing(2);
         site.world().refusing = [host(0), host(1)].into();
         site.world().clock_jump = 2 * YEAR;
         site.world().serving.remove(&host(0));
@@ -275,7 +276,7 @@ fn silent_servers_are_not_serving() {
 #[test]
 fn overtaken_cycle_gets_no_slot() {
     simulate(async {
-        let site = Site::start(|_| ());
+        let site = SimulatedRollout::start(|_| ());
         site.provision(0..5, Duration::from_secs(1)).await;
 
         let name = host(9);

@@ -6,7 +6,7 @@ use super::*;
 use crate::model::{HostState, PartChange, Rehearsal, RehearsalReason};
 use crate::snapshot::{RouteNote, SnapshotKeys};
 
-pub(super) struct Predictions(pub Site, pub SnapshotKeys);
+pub(super) struct Predictions(pub SimulatedRollout, pub SnapshotKeys);
 
 impl RehearsalPort for Predictions {
     fn keys(&self) -> &SnapshotKeys {
@@ -35,7 +35,7 @@ impl RehearsalPort for Predictions {
     }
 }
 
-impl Site {
+impl SimulatedRollout {
     fn rehearsing(servers: usize) -> Self {
         let site = Self::renewing(servers);
         let outlook = Arc::clone(&site.rollout().outlook);
@@ -55,7 +55,7 @@ impl Site {
 #[test]
 fn held_servers_delay_nobody_and_follow() {
     simulate(async {
-        let site = Site::rehearsing(220);
+        let site = SimulatedRollout::rehearsing(220);
         site.finds(RehearsalReason::WouldDefer, 0..200);
         site.world().clock_jump = 300 * DAY;
         sleep(MINUTE).await;
@@ -71,7 +71,7 @@ fn held_servers_delay_nobody_and_follow() {
 #[test]
 fn change_stops_calls_that_wait() {
     simulate(async {
-        let site = Site::renewing(60);
+        let site = SimulatedRollout::renewing(60);
         site.world().clock_jump = 300 * DAY;
         sleep(Duration::from_millis(10_500)).await;
         let before = site.called().len();
@@ -86,7 +86,7 @@ fn change_stops_calls_that_wait() {
 #[test]
 fn last_call_needs_a_way_back() {
     simulate(async {
-        let site = Site::rehearsing(30);
+        let site = SimulatedRollout::rehearsing(30);
         site.finds(RehearsalReason::WouldDefer, 0..20);
         site.finds(RehearsalReason::BrokerGone, 20..30);
         site.world().clock_jump = 357 * DAY;
@@ -103,7 +103,7 @@ fn last_call_needs_a_way_back() {
 #[test]
 fn unknown_servers_go_one_at_a_time() {
     simulate(async {
-        let site = Site::rehearsing(30);
+        let site = SimulatedRollout::rehearsing(30);
         site.finds(RehearsalReason::FactsUnknown, 0..30);
         site.world().clock_jump = 300 * DAY;
         sleep(Duration::from_millis(10_500)).await;
@@ -118,7 +118,7 @@ fn unknown_servers_go_one_at_a_time() {
 #[test]
 fn silent_servers_take_no_turns() {
     simulate(async {
-        let site = Site::renewing(10);
+        let site = SimulatedRollout::renewing(10);
         site.world().ping_timeout = Duration::from_secs(2);
         for number in 10..3000 {
             site.knows(&host(number), credential(START - 10));
@@ -133,7 +133,7 @@ fn silent_servers_take_no_turns() {
 #[test]
 fn request_waits_for_its_server() {
     simulate(async {
-        let first = Site::renewing(2);
+        let first = SimulatedRollout::renewing(2);
         first.world().serving.clear();
         first.rollout().reprovision([host(0)].into(), false).await.unwrap();
         sleep(MINUTE).await;
@@ -150,7 +150,7 @@ fn request_waits_for_its_server() {
 #[test]
 fn shut_down_servers_are_retired() {
     simulate(async {
-        let site = Site::renewing(100);
+        let site = SimulatedRollout::renewing(100);
         site.world().helper = Some(CycleOutcome::ShutDown { message: String::new() });
         site.rollout().reprovision([host(0)].into(), false).await.unwrap();
         sleep(10 * MINUTE).await;
@@ -169,7 +169,7 @@ fn shut_down_servers_are_retired() {
 fn background_is_bounded_and_daily() {
     simulate(async {
         // More than the samples of one day reach.
-        let site = Site::rehearsing(4000);
+        let site = SimulatedRollout::rehearsing(4000);
         sleep(MINUTE).await;
         assert!((400..500).contains(&site.world().rehearsals));
 
@@ -189,7 +189,7 @@ fn background_is_bounded_and_daily() {
 fn only_shown_shutdowns_pass_the_brake() {
     for (is_shown, expected) in [(true, 20), (false, 5)] {
         simulate(async {
-            let site = Site::rehearsing(20);
+            let site = SimulatedRollout::rehearsing(20);
             site.world().changes.extend(is_shown.then(PartChange::shutdown));
             sleep(MINUTE).await;
             site.rollout().reprovision((0..20).map(host).collect(), false).await.unwrap();
@@ -205,7 +205,7 @@ fn only_shown_shutdowns_pass_the_brake() {
 #[test]
 fn cancel_ends_an_ignored_call() {
     simulate(async {
-        let site = Site::renewing(1);
+        let site = SimulatedRollout::renewing(1);
         site.world().deaf = [host(0)].into();
         site.rollout().reprovision([host(0)].into(), false).await.unwrap();
         sleep(MINUTE).await;
@@ -220,7 +220,7 @@ fn cancel_ends_an_ignored_call() {
 fn request_of_an_earlier_release_is_met() {
     simulate(async {
         let key = "requested.web0.example.net";
-        let site = Site::start(|settings| {
+        let site = SimulatedRollout::start(|settings| {
             settings.journal.change(|journal| journal.set_value(key.to_owned(), Some(START.to_string())));
         });
         site.world().serving.insert(host(0), String::new());
@@ -234,7 +234,7 @@ fn request_of_an_earlier_release_is_met() {
 #[test]
 fn ending_ca_gets_one_last_call() {
     simulate(async {
-        let site = Site::rehearsing(20);
+        let site = SimulatedRollout::rehearsing(20);
         let ca_expires = Some(START + YEAR);
         site.world().ca_expires = ca_expires;
         for number in 0..20 {
@@ -254,7 +254,7 @@ fn ending_ca_gets_one_last_call() {
 #[test]
 fn only_a_fixed_end_blocks_renewal() {
     simulate(async {
-        let site = Site::rehearsing(1);
+        let site = SimulatedRollout::rehearsing(1);
 
         for (day, end, calls, blocked) in
             [(290, 320, 1, 0), (315, 345, 2, 0), (340, 345, 3, 1), (344, 374, 3, 1)]
@@ -272,7 +272,7 @@ fn only_a_fixed_end_blocks_renewal() {
 #[test]
 fn request_outlasts_a_restart() {
     simulate(async {
-        let site = Site::rehearsing(0);
+        let site = SimulatedRollout::rehearsing(0);
         site.finds(RehearsalReason::HelperDecides, 0..1);
         site.provision(0..1, Duration::from_millis(1500)).await;
         assert_eq!(site.rollout().state(&host(0)), Some(HostState::Restarting));
@@ -287,7 +287,7 @@ fn request_outlasts_a_restart() {
 fn change_is_worth_a_call_without_more_time() {
     for (is_outdated, calls) in [(true, 1), (false, 0)] {
         simulate(async {
-            let site = Site::rehearsing(1);
+            let site = SimulatedRollout::rehearsing(1);
             site.knows(&host(0), ServerCredential { ca_expires: Some(START + YEAR), ..credential(START) });
             let change = PartChange { name: "loglevel".to_owned(), from: None, to: Some("warn".to_owned()) };
             site.world().changes.extend(is_outdated.then_some(change));

@@ -6,7 +6,7 @@ const SECOND: Duration = Duration::from_secs(1);
 /// About the time after which the script acts.
 const LOCKED_OUT: Duration = Duration::from_mins(11);
 
-impl Site {
+impl SimulatedRollout {
     /// From now on, no configuration works.
     fn locking_out(self) -> Self {
         self.world().has_rescue = true;
@@ -31,8 +31,9 @@ impl Site {
     }
 }
 
-async fn withholding(confirm_within: Duration) -> Site {
-    let site = Site::start(|settings| settings.staging.confirm_within = confirm_within).locking_out();
+async fn withholding(confirm_within: Duration) -> SimulatedRollout {
+    let site =
+        SimulatedRollout::start(|settings| settings.staging.confirm_within = confirm_within).locking_out();
     site.provision(0..1, LOCKED_OUT).await;
 
     assert_eq!(site.rescue(0, 5).await, 1);
@@ -75,7 +76,7 @@ fn resume_or_a_day_allows_one_attempt() {
 #[test]
 fn loss_counts_during_second_attempt() {
     simulate(async {
-        let site = Site::start(|_| ()).locking_out();
+        let site = SimulatedRollout::start(|_| ()).locking_out();
         site.provision(0..1, LOCKED_OUT).await;
         site.provision(1..2, 90 * SECOND).await;
 
@@ -87,7 +88,7 @@ fn loss_counts_during_second_attempt() {
 #[test]
 fn resume_discards_rescues() {
     simulate(async {
-        let site = Site::start(|_| ()).locking_out();
+        let site = SimulatedRollout::start(|_| ()).locking_out();
         site.provision(0..5, LOCKED_OUT).await;
         assert_eq!(site.provision(0..5, LOCKED_OUT).await, 0);
 
@@ -100,7 +101,7 @@ fn resume_discards_rescues() {
 #[test]
 fn rescues_do_not_release_renewal() {
     simulate(async {
-        let site = Site::renewing(20).locking_out();
+        let site = SimulatedRollout::renewing(20).locking_out();
         site.world().clock_jump = YEAR * 81 / 100;
         sleep(90 * MINUTE).await;
         let called = site.world().calls.clone();
@@ -123,7 +124,7 @@ fn rescues_do_not_release_renewal() {
 fn crash_after_confirmation_counts() {
     for (served_for, rescues) in [(SECOND * 10, 1), (MINUTE * 30, 0)] {
         simulate(async {
-            let site = Site::start(|_| ());
+            let site = SimulatedRollout::start(|_| ());
             site.world().has_rescue = true;
             site.count_servers();
             site.provision(0..2, served_for).await;
@@ -139,7 +140,7 @@ fn crash_after_confirmation_counts() {
 #[test]
 fn expiry_is_no_fault_of_the_revision() {
     simulate(async {
-        let site = Site::start(|_| ());
+        let site = SimulatedRollout::start(|_| ());
         site.world().has_rescue = true;
         site.provision(0..10, MINUTE).await;
         site.world().clock_jump = 2 * YEAR;

@@ -1,6 +1,15 @@
-//! Issues the certificates of servers, with a CA on this machine or with Vault, and records them.
+//! Issues the certificates of servers, with a CA on this machine or with HashiCorp Vault, and records them.
+//!
+//! [`Certifier`] runs on the signing threads, which must not wait for the network. So [`Certifier::begin`]
+//! only signs with a local CA; for Vault, it hands a client back to its async caller. Either way, a
+//! certificate is verified as the broker will verify it before a server gets it.
 
+mod limits;
+mod mount;
 mod remote;
+mod review;
+mod role;
+mod watch;
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -8,15 +17,19 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use quartermaster_proto::choria::Identity;
-use quartermaster_proto::choria::authority::{Authority, CertificateTerms};
-use quartermaster_proto::choria::certificate::CertificateFacts;
-use quartermaster_proto::helper::NetworkTrust;
+use quartermaster_proto::choria::authority::{Authority, CertificateTerms, CertificateUse};
+use quartermaster_proto::choria::certificate::{CERTIFICATE, CertificateFacts, blocks};
+use quartermaster_proto::choria::trust::{ChainRefusal, verify};
 use quartermaster_runtime::section;
 use serde_json::json;
 use zeroize::Zeroizing;
 
+pub(super) use self::limits::SignerLimits;
+use self::remote::RemoteAnswer;
+pub(super) use self::remote::RemoteCa;
 pub use self::remote::VaultPki;
-use self::remote::{RemoteAnswer, RemoteCa};
+pub use self::review::PkiReview;
+pub use self::watch::PkiWatch;
 use super::files::WatchedFile;
 use super::{KnownNetwork, VaultEnvironment, VaultError, VaultSettings};
 
@@ -59,7 +72,7 @@ impl LocalCa {
     }
 }
 
-/// Both are PEM.
+/// What a server is sent. Both texts are PEM.
 #[derive(Debug, Clone)]
 pub struct IssuedCertificate {
     /// With its intermediate certificates.
@@ -68,15 +81,24 @@ pub struct IssuedCertificate {
     pub ca: String,
 }
 
-/// Both are PEM, and empty if only Vault knows them.
+/// The result of a test of the signer, which no server gets. The certificates are PEM, and empty if only
+/// Vault knows them.
 #[derive(Debug)]
 pub(crate) struct TrialCertificate {
     pub certificate: String,
     pub ca: String,
+    pub limits: Arc<SignerLimits>,
+}
+
+/// Verifies the certificate of a server as its broker will. Both texts are PEM.
+fn verify_server(certificate: &str, roots: &str, now: i64) -> Result<(), ChainRefusal> {
+    verify(&blocks(certificate, CERTIFICATE), &blocks(roots, CERTIFICATE), CertificateUse::Client, now)
 }
 
 pub(super) enum Signing {
     Done(IssuedCertificate),
+    /// The broker would refuse what the local CA has signed.
+    Refused(ChainRefusal),
     /// Ask it, and pass its answer to [`Certifier::accept`].
     Remote(Arc<RemoteCa>),
 }
@@ -88,15 +110,23 @@ pub(super) fn secret_text(text: &str, _: &Path) -> Result<FileText, VaultError> 
     Ok(Zeroizing::new(text.to_owned()))
 }
 
-/// An authority, and the texts that it was made of.
-struct ParsedCa([Arc<FileText>; 2], Arc<Authority>);
+/// A local CA, and the texts that it was parsed from.
+struct ParsedCa {
+    chain: Arc<FileText>,
+    key: Arc<FileText>,
+    authority: Arc<Authority>,
+}
+
+struct LocalCaFiles {
+    chain: WatchedFile<FileText>,
+    key: WatchedFile<FileText>,
+}
 
 pub(super) struct Certifier {
     settings: CertificateSettings,
     environment: VaultEnvironment,
-    network: KnownNetwork,
-    /// Certificate and key of a local CA.
-    files: Option<[WatchedFile<FileText>; 2]>,
+    network: Arc<KnownNetwork>,
+    files: Option<LocalCaFiles>,
     local: Mutex<Option<ParsedCa>>,
     remote: Mutex<Option<Arc<RemoteCa>>>,
 }
@@ -104,11 +134,12 @@ pub(super) struct Certifier {
 impl Certifier {
     pub(super) fn new(vault: &VaultSettings, environment: VaultEnvironment) -> Option<Self> {
         let settings = vault.certificates.clone()?;
-        let files = settings
-            .ca
-            .as_ref()
-            .map(|ca| [WatchedFile::new(CA_CERTIFICATE, &ca.certificate), WatchedFile::new(CA_KEY, &ca.key)]);
-        let network = KnownNetwork::new(vault);
+        let files = settings.ca.as_ref().map(|ca| LocalCaFiles {
+            chain: WatchedFile::new(CA_CERTIFICATE, &ca.certificate),
+            key: WatchedFile::new(CA_KEY, &ca.key),
+        });
+        let network = Arc::new(KnownNetwork::new(vault));
+
         Some(Self {
             settings,
             environment,
@@ -123,6 +154,7 @@ impl Certifier {
         if let Some(remote) = self.remote()? {
             return Ok(Signing::Remote(remote));
         }
+
         let (ca, authority) = self.local()?;
         let seconds = i64::try_from(self.settings.validity.as_secs()).unwrap_or(i64::MAX);
         let terms =
@@ -130,18 +162,30 @@ impl Certifier {
         let signed = authority.certify(name.as_str(), csr, terms);
         let certificate =
             signed.map_err(|source| VaultError::Authority { path: ca.certificate.clone(), source })?;
+
+        // The CA that our own login trusts, or else the top of the signer's chain.
+        let roots = self.network.trusted_ca().unwrap_or_else(|| authority.anchor());
+        if let Err(refusal) = verify_server(&certificate, &roots, terms.now.seconds()) {
+            return Ok(Signing::Refused(refusal));
+        }
+
         self.record(name, &certificate);
-        Ok(Signing::Done(IssuedCertificate {
-            certificate,
-            ca: self.trusted().unwrap_or_else(|| authority.anchor()),
-        }))
+        Ok(Signing::Done(IssuedCertificate { certificate, ca: roots }))
     }
 
-    pub(super) fn try_signing(&self) -> Result<TrialCertificate, VaultError> {
-        if self.settings.vault.is_some() {
+    /// Tests the signer, and finds its *limits*: which names it may sign, and until when. A local CA signs a
+    /// certificate that is not recorded. If Vault signs, the caller has asked it already and passes
+    /// `vault_limits`.
+    pub(super) fn try_signing(
+        &self,
+        vault_limits: Option<Arc<SignerLimits>>,
+    ) -> Result<TrialCertificate, VaultError> {
+        let trusted = self.network.trusted_ca();
+        if let Some(limits) = vault_limits {
             return Ok(TrialCertificate {
                 certificate: String::new(),
-                ca: self.trusted().unwrap_or_default(),
+                ca: trusted.unwrap_or_default(),
+                limits,
             });
         }
 
@@ -152,11 +196,12 @@ impl Certifier {
             random: *self.environment.random()?,
         };
         let signed = authority.try_signing(super::TRIAL_NAME, terms);
-        Ok(TrialCertificate {
-            certificate: signed
-                .map_err(|source| VaultError::Authority { path: ca.certificate.clone(), source })?,
-            ca: self.trusted().unwrap_or_else(|| authority.anchor()),
-        })
+        let certificate =
+            signed.map_err(|source| VaultError::Authority { path: ca.certificate.clone(), source })?;
+
+        let roots = trusted.unwrap_or_else(|| authority.anchor());
+        let limits = SignerLimits::of_local(&authority.chain(), &roots, terms.now.seconds());
+        Ok(TrialCertificate { certificate, ca: roots, limits: Arc::new(limits) })
     }
 
     /// Checks what Vault has returned for this request.
@@ -167,53 +212,58 @@ impl Certifier {
         answer: &RemoteAnswer,
     ) -> Result<IssuedCertificate, VaultError> {
         let issued = answer
-            .checked(name, csr, self.trusted(), self.environment.now().seconds())
+            .checked(name, csr, self.network.trusted_ca(), self.environment.now().seconds())
             .map_err(VaultError::PkiAnswer)?;
         self.record(name, &issued.certificate);
         Ok(issued)
     }
 
+    /// The client for Vault, which is created on first use. `None` unless Vault signs.
     pub(super) fn remote(&self) -> Result<Option<Arc<RemoteCa>>, VaultError> {
         let Some(vault) = &self.settings.vault else { return Ok(None) };
+
         let mut remote = self.remote.lock().unwrap_or_else(PoisonError::into_inner);
         if remote.is_none() {
-            *remote = Some(Arc::new(RemoteCa::new(vault.client()?, self.settings.validity)));
+            *remote = Some(Arc::new(RemoteCa::new(vault, self)?));
         }
         Ok(remote.clone())
     }
 
+    /// The local CA. It is parsed again when one of its files has changed.
     fn local(&self) -> Result<(&LocalCa, Arc<Authority>), VaultError> {
-        let Some((ca, [chain, key])) = self.settings.ca.as_ref().zip(self.files.as_ref()) else {
+        let (Some(ca), Some(files)) = (&self.settings.ca, &self.files) else {
             return Err(VaultError::NotConfigured { what: "certificates.ca" });
         };
+
         let now = self.environment.now();
-        let texts = [chain.get(now, secret_text)?, key.get(now, secret_text)?];
-        let mut parsed = self.local.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(ParsedCa(_, authority)) = parsed.as_ref().filter(|parsed| parsed.0 == texts) {
-            return Ok((ca, Arc::clone(authority)));
+        let chain = files.chain.get(now, secret_text)?;
+        let key = files.key.get(now, secret_text)?;
+
+        let mut cached = self.local.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(parsed) = cached.as_ref()
+            && parsed.chain == chain
+            && parsed.key == key
+        {
+            return Ok((ca, Arc::clone(&parsed.authority)));
         }
-        let [chain, key] = &texts;
-        let authority = Arc::new(ca.authority(chain, key)?);
-        *parsed = Some(ParsedCa(texts, Arc::clone(&authority)));
+
+        let authority = Arc::new(ca.authority(&chain, &key)?);
+        *cached = Some(ParsedCa { chain, key, authority: Arc::clone(&authority) });
         Ok((ca, authority))
     }
 
-    /// The CA of choria.cfg, which verifies brokers and clients.
-    fn trusted(&self) -> Option<String> {
-        match self.network.current().trust {
-            NetworkTrust::Certificates { ca } if !ca.is_empty() => Some(ca),
-            _ => None,
-        }
-    }
-
-    /// A full disk must not stop renewals, so then only the log has the certificate.
+    /// Logs a certificate and appends it to the record. A full disk must not stop renewals, so a failure to
+    /// append is only a warning.
     fn record(&self, name: &Identity, certificate: &str) {
         let Some(CertificateFacts { serial, validity, .. }) = CertificateFacts::first(certificate) else {
             return;
         };
         tracing::info!(target: "quartermaster::vault", host = %name, serial, expires = validity.end, "issued a certificate");
+
         let Some(path) = &self.settings.record else { return };
-        let line = json!({"name": name, "serial": serial, "issued": self.environment.now().seconds(), "expires": validity.end});
+        let issued = self.environment.now().seconds();
+        let line = json!({"name": name, "serial": serial, "issued": issued, "expires": validity.end});
+
         let file = std::fs::File::options().create(true).append(true).open(path);
         if let Err(error) = file.and_then(|mut file| file.write_all(format!("{line}\n").as_bytes())) {
             tracing::warn!(target: "quartermaster::vault", "could not record a certificate in {}: {error}", path.display());

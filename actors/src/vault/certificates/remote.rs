@@ -1,24 +1,38 @@
-//! Asks the PKI of Vault or OpenBao for certificates, and checks what comes back.
+//! Asks the PKI of Vault or OpenBao for the certificates of servers, and checks what comes back.
+//!
+//! The *role* in Vault decides what a certificate contains. One that is too generous could let a server take
+//! another name or pose as a broker, so such certificates are refused here.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use quartermaster_kit::text::escape_bounded;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::certificate::{
-    CERTIFICATE, CertificateFacts, armour, blocks, intermediates, leads_to,
+    CERTIFICATE, CertificateFacts, armour, blocks, intermediates,
 };
 use quartermaster_proto::helper::judge_certificate;
 use quartermaster_runtime::section;
-use quartermaster_vault_client::{HttpResponse, Method, VaultAccess, VaultAuth, VaultClient, error_text};
+use quartermaster_vault_client::{
+    HttpResponse, Method, RequestError, VaultAccess, VaultAuth, VaultClient, error_text,
+};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tokio::sync::Semaphore;
+use tokio::sync::{Mutex, Semaphore};
+use tokio::time::Instant;
 
-use super::IssuedCertificate;
-use crate::vault::{VaultError, is_closed_to_others};
+use super::mount::{PkiMount, VaultReply};
+use super::{CertificateSettings, Certifier, IssuedCertificate, SignerLimits, verify_server};
+use crate::vault::{KnownNetwork, VaultEnvironment, VaultError, is_closed_to_others};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
+/// How long requests for certificates rely on one reading of role and CA.
+const LIMITS_MAX_AGE: Duration = Duration::from_secs(5);
+/// A certificate ends up to this long before its CA, because the request takes time and Vault's clock may be
+/// ahead.
+const END_MARGIN: Duration = Duration::from_mins(1);
 /// Maximum number of concurrent requests.
 const AT_ONCE: usize = 16;
 /// Maximum length of a name in messages, in characters.
@@ -31,7 +45,7 @@ section! {
         address: String = String::new(), example "https://vault.example.net:8200";
         /// The path that signs with a role.
         path: String = String::new(), example "pki/sign/choria";
-        /// File with a token that may update this path. It is read again when Vault refuses the token.
+        /// File with a token that may update this path. The token is renewed, and a changed file is read again.
         token_file: PathBuf = PathBuf::new(), example "/etc/quartermaster/vault.token";
         /// File with the certificate authorities that verify Vault. Default: those of the system.
         ca: Option<PathBuf> = None, example "/etc/quartermaster/vault-ca.pem";
@@ -55,10 +69,18 @@ impl VaultPki {
 }
 
 pub(in crate::vault) struct RemoteCa {
-    client: VaultClient,
-    validity: Duration,
-    places: Semaphore,
+    pub(super) client: VaultClient,
+    pub(super) settings: CertificateSettings,
+    /// Where role and CAs can be read. `None` if the configured path names no role.
+    pub(super) mount: Option<PkiMount>,
+    network: Arc<KnownNetwork>,
+    environment: VaultEnvironment,
+    permits: Semaphore,
+    /// When role and CA were last read, and the result.
+    limits: Mutex<Option<(Instant, LimitsResult)>>,
 }
+
+type LimitsResult = Result<Arc<SignerLimits>, RequestError>;
 
 #[derive(Deserialize)]
 pub(in crate::vault) struct RemoteAnswer {
@@ -69,8 +91,16 @@ pub(in crate::vault) struct RemoteAnswer {
 }
 
 impl RemoteCa {
-    pub(super) const fn new(client: VaultClient, validity: Duration) -> Self {
-        Self { client, validity, places: Semaphore::const_new(AT_ONCE) }
+    pub(super) fn new(vault: &VaultPki, certifier: &Certifier) -> Result<Self, VaultError> {
+        Ok(Self {
+            client: vault.client()?,
+            settings: certifier.settings.clone(),
+            mount: PkiMount::of(&vault.path),
+            network: Arc::clone(&certifier.network),
+            environment: certifier.environment.clone(),
+            permits: Semaphore::new(AT_ONCE),
+            limits: Mutex::default(),
+        })
     }
 
     pub(in crate::vault) async fn sign(
@@ -78,41 +108,90 @@ impl RemoteCa {
         name: &Identity,
         csr: &str,
     ) -> Result<RemoteAnswer, VaultError> {
-        #[derive(Deserialize)]
-        struct Envelope {
-            data: RemoteAnswer,
-        }
-        let request =
-            json!({"csr": csr, "common_name": name, "ttl": format!("{}s", self.validity.as_secs())});
-        match self.post(&request).await? {
-            (200, body) => match serde_json::from_slice(&body) {
-                Ok(Envelope { data }) => Ok(data),
-                Err(_) => Err(VaultError::PkiAnswer("the response is not that of a PKI".to_owned())),
-            },
-            (status, body) => Err(VaultError::PkiRefused { status, message: error_text(&body) }),
+        let _permit = self.permits.acquire().await;
+        let limits = self.limits(LIMITS_MAX_AGE).await?;
+
+        // Vault refuses a certificate that would outlast its CA. If several CAs may be the one that signs,
+        // try the lifetime that each allows, the longest first.
+        let mut lifetimes: BTreeSet<_> =
+            limits.issuers.iter().filter_map(|ca| self.lifetime_until(ca.expires)).collect();
+        loop {
+            let lifetime = lifetimes.pop_last().unwrap_or(self.settings.validity);
+            let ttl = format!("{}s", lifetime.as_secs().max(1));
+            let request = json!({"csr": csr, "common_name": name, "ttl": ttl});
+
+            match self.post(&request).await? {
+                (200, body) => {
+                    return serde_json::from_slice(&body)
+                        .map(|VaultReply { data }| data)
+                        .map_err(|_| VaultError::PkiAnswer("the response is not that of a PKI".to_owned()));
+                }
+                (400, _) if !lifetimes.is_empty() => {}
+                (status, body) => return Err(refused(status, &body)),
+            }
         }
     }
 
-    /// Sends an empty request. If token, path and role are right, Vault only misses its content.
+    /// `None` if this date, in Unix seconds, has passed.
+    pub(super) fn time_until(&self, date: i64) -> Option<Duration> {
+        u64::try_from(date.saturating_sub(self.environment.now().seconds())).ok().map(Duration::from_secs)
+    }
+
+    /// The configured validity, shortened to end before the CA. The margin takes at most 5% of the time left.
+    fn lifetime_until(&self, ca_expires: i64) -> Option<Duration> {
+        let left = self.time_until(ca_expires)?;
+        let margin = END_MARGIN.min(left / 20);
+        Some(left.saturating_sub(margin).min(self.settings.validity))
+    }
+
+    /// Reads the role and the CAs, unless that succeeded less than `max_age` ago. Callers that wait for the
+    /// same reading share its result, even an error.
+    pub(in crate::vault) async fn limits(&self, max_age: Duration) -> Result<Arc<SignerLimits>, VaultError> {
+        let Some(mount) = &self.mount else { return Ok(Arc::default()) };
+        let asked = Instant::now();
+
+        let mut last = self.limits.lock().await;
+        if let Some((read_at, result)) = last.as_ref() {
+            let was_read_meanwhile = *read_at > asked;
+            let is_fresh = result.is_ok() && read_at.elapsed() < max_age;
+            if was_read_meanwhile || is_fresh {
+                return result.clone().map_err(VaultError::PkiRequest);
+            }
+        }
+
+        let trusted = self.network.trusted_ca();
+        let now = self.environment.now().seconds();
+        let result = mount.limits(&self.client, trusted.as_deref(), now).await.map(Arc::new);
+        *last = Some((Instant::now(), result.clone()));
+        result.map_err(VaultError::PkiRequest)
+    }
+
+    /// Sends an empty request. If token, path and role are right, Vault only complains that `csr` is missing.
     pub(in crate::vault) async fn probe(&self) -> Result<(), VaultError> {
         let (status, body) = self.post(&json!({})).await?;
-        let message = error_text(&body);
-        if status == 400 && message.contains("csr") {
-            Ok(())
-        } else {
-            Err(VaultError::PkiRefused { status, message })
-        }
+        let only_lacks_csr = status == 400 && error_text(&body).contains("csr");
+        if only_lacks_csr { Ok(()) } else { Err(refused(status, &body)) }
     }
 
     async fn post(&self, request: &Value) -> Result<HttpResponse, VaultError> {
-        let _place = self.places.acquire().await;
-        let (url, body) = (self.client.url(&[]), request.to_string().into());
+        let url = self.client.url(&[]);
+        let body = request.to_string().into();
         self.client.send(Method::Post, &url, Some(body)).await.map_err(VaultError::PkiRequest)
     }
 }
 
+fn refused(status: u16, body: &[u8]) -> VaultError {
+    let mut message = error_text(body);
+    if status == 403 {
+        message
+            .push_str("; replace the token in `token_file` if it has expired, or allow it to update `path`");
+    }
+    VaultError::PkiRefused { status, message }
+}
+
 impl RemoteAnswer {
-    /// The certificate with its intermediates, if it is what was asked for and no more. `trusted` is the CA of choria.cfg.
+    /// The certificate with its intermediates, if it is what was asked for and no more. `trusted` is the CA
+    /// that our own login trusts.
     pub(super) fn checked(
         &self,
         name: &Identity,
@@ -120,24 +199,27 @@ impl RemoteAnswer {
         trusted: Option<String>,
         now: i64,
     ) -> Result<IssuedCertificate, String> {
-        let above = if self.ca_chain.is_empty() { self.issuing_ca.clone() } else { self.ca_chain.join("\n") };
+        let issuers =
+            if self.ca_chain.is_empty() { self.issuing_ca.clone() } else { self.ca_chain.join("\n") };
         let leaf = blocks(&self.certificate, CERTIFICATE).into_iter().next().unwrap_or_default();
         let facts = CertificateFacts::of(&leaf).ok_or("it is not a PEM certificate")?;
-        let certificate = armour(&leaf) + &intermediates(&blocks(&above, CERTIFICATE));
-        let ca = trusted.unwrap_or(above);
-        if let Some(error) =
-            judge_certificate(&certificate, &ca, Some(csr), name.as_str(), now).errors.into_iter().next()
-        {
+        let certificate = armour(&leaf) + &intermediates(&blocks(&issuers, CERTIFICATE));
+        let ca = trusted.unwrap_or(issuers);
+
+        let errors = judge_certificate(&certificate, &ca, Some(csr), name.as_str(), now).errors;
+        if let Some(error) = errors.into_iter().next() {
             return Err(error);
         }
-        let mut names = std::iter::once(facts.common_name.as_deref().unwrap_or_default())
-            .chain(facts.names.iter().map(String::as_str));
+
+        let common_name = facts.common_name.as_deref().unwrap_or_default();
+        let mut names = std::iter::once(common_name).chain(facts.names.iter().map(String::as_str));
         if let Some(other) = names.find(|other| !other.eq_ignore_ascii_case(name.as_str())) {
             let other = escape_bounded(other, MAX_SHOWN);
             return Err(format!(
                 "it has the name {other:?}: set `use_csr_common_name=false` and `use_csr_sans=false` in the role"
             ));
         }
+
         if facts.is_authority {
             return Err("it is that of a CA: use a path such as `pki/sign/ROLE`".to_owned());
         }
@@ -146,9 +228,9 @@ impl RemoteAnswer {
                 "the server could pose as a broker with it: set `server_flag=false` in the role".to_owned()
             );
         }
-        if !leads_to(&blocks(&certificate, CERTIFICATE), &blocks(&ca, CERTIFICATE), now) {
-            return Err("it does not lead to the CA of choria.cfg: add Vault's root to the CA files of broker and choria.cfg".to_owned());
-        }
+
+        verify_server(&certificate, &ca, now)
+            .map_err(|refusal| format!("the broker would refuse it: {refusal}"))?;
         Ok(IssuedCertificate { certificate, ca })
     }
 }

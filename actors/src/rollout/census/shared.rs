@@ -1,0 +1,162 @@
+//! Lets one instance of a cluster take the *census* for all: the broadcast that finds the running servers.
+//!
+//! Instances share a *record* of each server's state in a bucket. The *responsible* instance, which is the
+//! one that renews servers, adds a report with what the records don't say. The others only ask the servers
+//! themselves if no report arrives in time.
+
+use std::collections::{BTreeSet, HashSet};
+use std::time::Duration;
+
+use quartermaster_proto::choria::Identity;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
+
+use super::{CensusTaker, MissingServer};
+use crate::rollout::records::record::{RecordPhase, ServerRecord};
+use crate::rollout::records::store::CENSUS;
+use crate::stored::encode;
+
+/// The manual has administrators create the bucket for values of 64 KiB, which includes their headers.
+const MAX_REPORT_BYTES: usize = 60 * 1024;
+/// In milliseconds. A new watch delivers the last report again, however old it is.
+const MAX_REPORT_AGE: u64 = 60_000;
+/// The shortest and the longest wait for a report after a census has become due.
+const MIN_GRACE: Duration = Duration::from_secs(5);
+const MAX_GRACE: Duration = Duration::from_mins(1);
+const CHECK_EVERY: Duration = Duration::from_millis(500);
+
+/// The result of a census. All other servers whose stored records say `serving` have answered.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct CensusReport {
+    /// Unix milliseconds.
+    began: i64,
+    ended: i64,
+    /// Servers that have not answered.
+    silent: BTreeSet<Identity>,
+    /// Servers that have answered, and have no stored record. Such a server is *only sighted*: each instance
+    /// has a record of it in memory alone.
+    unrecorded: BTreeSet<Identity>,
+    /// Names to which several machines have answered.
+    cloned: BTreeSet<Identity>,
+    /// Names under which a removed or replaced machine has answered.
+    ousted: BTreeSet<Identity>,
+}
+
+impl CensusTaker {
+    /// Whether another instance is expected to take the census.
+    fn expects_reports(&self) -> bool {
+        self.records.is_shared() && !self.records.is_responsible()
+    }
+
+    /// Tells the other instances of the census that has just ended.
+    pub(super) async fn share_census(&self, began: i64) -> Result<(), String> {
+        let Some(shared) = &self.settings.shared else { return Ok(()) };
+        if self.expects_reports() {
+            return Ok(());
+        }
+
+        let report = encode(&self.report(began)).map_err(|error| error.to_string())?;
+        if report.len() > MAX_REPORT_BYTES {
+            return Err("too many servers are silent or have no record".to_owned());
+        }
+
+        // The report only makes sense with the records that this census has changed.
+        self.records.write_records().await?;
+        shared.update(CENSUS, None, |_| Some(report.clone())).await?;
+        Ok(())
+    }
+
+    fn report(&self, began: i64) -> CensusReport {
+        let state = self.records.lock();
+        let silent: BTreeSet<_> = state.census.silent.keys().cloned().collect();
+        let unrecorded = state
+            .records
+            .all()
+            .iter()
+            .filter(|(host, record)| record.is_only_sighted() && !silent.contains(*host))
+            .map(|(host, _)| host.clone())
+            .collect();
+
+        CensusReport {
+            began,
+            ended: self.records.now_ms(),
+            silent,
+            unrecorded,
+            cloned: state.census.cloned.clone(),
+            ousted: state.census.ousted.clone(),
+        }
+    }
+
+    /// Gives the responsible instance time for a census that is due.
+    pub(super) async fn leave_time_for_report(&self) {
+        let end = Instant::now() + (self.records.census_interval() / 2).clamp(MIN_GRACE, MAX_GRACE);
+
+        while self.expects_reports() && Instant::now() < end {
+            sleep(CHECK_EVERY).await;
+        }
+    }
+
+    /// Waits for the report of a census that began after ours. Returns `None` if this instance has become
+    /// responsible since its last own census. It then needs a new one, because running servers may be able to
+    /// forge a report in the bucket, so no renewal may rely on it.
+    pub(super) async fn next_report(&self) -> Option<CensusReport> {
+        if !self.records.is_shared() {
+            return std::future::pending().await;
+        }
+
+        loop {
+            sleep(CHECK_EVERY).await;
+            let expects_reports = self.expects_reports();
+            let census = &mut self.records.lock().census;
+            if census.is_reported && !expects_reports {
+                return None;
+            }
+
+            let Some(report) = census.report.take() else { continue };
+            let is_fresh = report.ended.abs_diff(self.records.now_ms()) < MAX_REPORT_AGE;
+            let is_later = census.began < report.began && report.began <= report.ended;
+            if expects_reports && is_fresh && is_later {
+                return Some(report);
+            }
+        }
+    }
+
+    /// Takes another instance's census in place of our own.
+    pub(super) fn adopt_report(&self, report: CensusReport) {
+        let CensusReport { began, silent, unrecorded, cloned, ousted, .. } = report;
+
+        let mut running: HashSet<_> = unrecorded.into_iter().collect();
+        for (host, record) in self.records.lock().records.all() {
+            if record.is_stored() && record.phase() == RecordPhase::Serving && !silent.contains(host) {
+                running.insert(host.clone());
+            }
+        }
+
+        // An answer would change a record in any other phase, such as that of an absent server. Changes of
+        // stored records are left to the instance that has heard the servers.
+        for host in &running {
+            let state = &mut *self.records.lock();
+            if matches!(state.records.phase(host), None | Some(RecordPhase::Serving)) {
+                self.found_running(state, host, None, began);
+            }
+        }
+        // These have been silent for long enough to count as absent.
+        let missing = self.note_silence(&running, began);
+
+        let state = &mut *self.records.lock();
+        // No removal of an unstored record arrives through the bucket, so it is dropped when the report no
+        // longer mentions its server.
+        for MissingServer { host, .. } in missing {
+            let is_unstored = state.records.get(&host).is_some_and(ServerRecord::is_only_sighted);
+            if is_unstored && !silent.contains(&host) {
+                self.records.adopt(state, &host, None);
+            }
+        }
+
+        state.census.cloned = cloned;
+        state.census.ousted = ousted;
+        state.census.began = began;
+        state.census.is_reported = true;
+        self.records.changed.send_replace(());
+    }
+}

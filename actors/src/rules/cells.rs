@@ -1,0 +1,123 @@
+//! Changes the expressions of rules so that they read cells by their meaning, whatever the table's format.
+//!
+//! A *cell* is a value in the inventory's row for a server, such as `row.enabled`. In CSV every cell is text,
+//! while JSON and YAML also have numbers and booleans. So when the rules are read, a cell that serves as a
+//! condition is wrapped in the function `CellFlag`, and a comparison with a cell becomes `CellEquals`.
+//!
+//! `CellFlag` takes `true`, `yes`, `on`, `y` and `1` as true, and their opposites as false.
+
+use quartermaster_kit::provider::{Segment, Value};
+use quartermaster_providers::steps::{BinaryOperator, StepFunction, StepReference, StepTemplate};
+
+use super::file::Rule;
+
+/// A name in the scope that rules can't write. It is true if `row` is a whole response of an HTTP inventory
+/// that lists no match. Rules that read `row.count` need that response, but `row == null` must still be true.
+pub(super) const EMPTY_PAGE: &str = "empty page";
+
+const NULL: StepTemplate = StepTemplate::Literal(Value::Null);
+
+impl Rule {
+    /// Rewrites all expressions of this rule. Its conditions and the permissions of a token must be booleans.
+    pub(super) fn interpret_cells(&mut self) {
+        // The endings are `defer` and `shutdown`, which are conditions like `when`.
+        let endings = self.endings.iter_mut().map(|(_, template)| template);
+        for condition in self.when.iter_mut().chain(endings) {
+            interpret(condition);
+            read_as_flag(condition);
+        }
+
+        // What the rule inherits from the section `all`, and what it sets itself.
+        for reply in [&mut self.shared, &mut self.own] {
+            interpret(reply);
+
+            let permissions = member(reply, "server_claims").and_then(|claims| member(claims, "permissions"));
+            if let Some(StepTemplate::Object(permissions)) = permissions {
+                for permission in permissions.values_mut() {
+                    read_as_flag(permission);
+                }
+            }
+        }
+    }
+}
+
+/// The column that a reference reads.
+pub(super) fn column_of(reference: &StepReference) -> Option<&str> {
+    match reference.below("row")? {
+        [Segment::Key(column), ..] => Some(column),
+        _ => None,
+    }
+}
+
+fn member<'t>(template: &'t mut StepTemplate, name: &str) -> Option<&'t mut StepTemplate> {
+    if let StepTemplate::Object(members) = template { members.get_mut(name) } else { None }
+}
+
+fn reads_cell(template: &StepTemplate) -> bool {
+    template.references().into_iter().any(|reference| column_of(reference).is_some())
+}
+
+/// Rewrites the conditions and comparisons in an expression, the innermost first.
+fn interpret(template: &mut StepTemplate) {
+    for part in template.parts_mut() {
+        interpret(part);
+    }
+
+    match template {
+        StepTemplate::Not(inner) => read_as_flag(inner),
+        StepTemplate::Conditional(parts) => {
+            let [condition, ..] = parts.as_mut();
+            read_as_flag(condition);
+        }
+        StepTemplate::Binary(BinaryOperator::And | BinaryOperator::Or, sides) => {
+            for side in sides.as_mut_slice() {
+                read_as_flag(side);
+            }
+        }
+        StepTemplate::Binary(operator @ (BinaryOperator::Equal | BinaryOperator::NotEqual), sides) => {
+            for side in sides.as_mut_slice() {
+                hide_empty_page(side);
+            }
+
+            // `CellEquals` takes the cell as its first argument.
+            let Some(cell) = sides.iter().position(reads_cell) else { return };
+            sides.swap(0, cell);
+
+            let equals = StepTemplate::Call(StepFunction::CellEquals, sides.to_vec());
+            *template =
+                if *operator == BinaryOperator::Equal { equals } else { StepTemplate::Not(Box::new(equals)) };
+        }
+        _ => {}
+    }
+}
+
+/// If the value of this expression may be a cell, makes it convert that cell to a boolean.
+fn read_as_flag(template: &mut StepTemplate) {
+    let passes_value_on = matches!(
+        template,
+        StepTemplate::Reference(_)
+            | StepTemplate::Try(_)
+            | StepTemplate::Conditional(_)
+            | StepTemplate::Call(StepFunction::Lower | StepFunction::Item(_), _)
+    );
+    if passes_value_on && reads_cell(template) {
+        *template = StepTemplate::Call(StepFunction::CellFlag, vec![template.clone()]);
+    }
+}
+
+/// Replaces a bare `row` on one side of a comparison by `EMPTY_PAGE ? null : row`.
+fn hide_empty_page(side: &mut StepTemplate) {
+    match side {
+        StepTemplate::Try(items) => {
+            for item in items {
+                hide_empty_page(item);
+            }
+        }
+        StepTemplate::Reference(reference) if reference.below("row").is_some_and(<[_]>::is_empty) => {
+            let is_empty = StepReference { path: vec![Segment::Key(EMPTY_PAGE.to_owned())] };
+            *side =
+                StepTemplate::Conditional(Box::new([StepTemplate::Reference(is_empty), NULL, side.clone()]));
+        }
+        _ => {}
+    }
+}

@@ -1,0 +1,99 @@
+//! Checks that a value which a rule inserts into an action policy can't change the policy's structure.
+//!
+//! A line of a policy has fields between tabs: `allow` or `deny`, callers, actions, facts and classes. A
+//! field is `*`, or has words between spaces. There is no quoting, so unsafe values are refused. An
+//! [`Insertion`] is the value with the text around it, and `between` narrows that text to the value's line,
+//! field or word.
+//!
+//! A policy says who may call what on a Choria server. The site's own values, such as those of its inventory,
+//! are trusted more than what a server reports: one that fills a whole word or line is *meant as syntax*.
+
+use quartermaster_providers::steps::{Insertion, InsertionProblem, InsertionResult};
+
+use super::syntax::{check_line_length, check_pattern, is_lines_of_site};
+
+const POLICY: &str = "an action policy";
+/// The position of the facts among the fields. They and the classes are *conditions*, such as `site=ams`.
+const FIRST_CONDITION: usize = 3;
+
+pub(super) fn check(policy: Insertion<'_>) -> InsertionResult {
+    let Some(line) = statement(policy)? else { return Ok(()) };
+
+    let field = line.between(&['\t']);
+    if field.text().trim().is_empty() {
+        return Err(InsertionProblem::Effect(
+            "leave a field of the policy empty, so that the next takes its place",
+        ));
+    }
+
+    let word = field.between(&[' ']);
+    if word.is_meant_as_syntax() {
+        return Ok(());
+    }
+    // This refuses white space, control characters, and the characters in the second argument.
+    word.check_word(POLICY, "")?;
+
+    // The number of complete fields before the value.
+    let position = line.before.rsplit('\t').skip(1).filter(|field| !field.is_empty()).count();
+    if position == 0 && !matches!(word.value, "allow" | "deny") {
+        return Err(InsertionProblem::Effect("stand where a policy has `allow` or `deny`"));
+    }
+    if position >= FIRST_CONDITION {
+        check_condition(word)?;
+    }
+
+    // Regular expressions are written as `/…/`, `fact=~…` or `fact=/…/`.
+    let is_in_pattern = word.before.starts_with('/')
+        || word.before.contains("=~")
+        || (word.before.contains("=/") && word.text().ends_with('/'));
+    if is_in_pattern {
+        return check_pattern(word);
+    }
+
+    let text = word.text();
+    if text == "*" || text.starts_with('/') {
+        return Err(InsertionProblem::Effect("be a wildcard or a pattern in the policy"));
+    }
+    Ok(())
+}
+
+/// Each line of the file `groups` has a name and its members, between spaces.
+pub(super) fn check_groups(groups: Insertion<'_>) -> InsertionResult {
+    let Some(line) = statement(groups)? else { return Ok(()) };
+
+    let word = line.between(&[' ']);
+    if word.is_meant_as_syntax() { Ok(()) } else { word.check_word("a group of callers", "#") }
+}
+
+/// Checks that the value stays in its line and field. Returns the line, unless there is nothing more to
+/// check.
+fn statement(file: Insertion<'_>) -> Result<Option<Insertion<'_>>, InsertionProblem> {
+    let line = file.between(&['\n']).without_final_break();
+    // Whole lines from the site are policy that it has written itself.
+    if is_lines_of_site(file) || line.text().is_empty() {
+        return Ok(None);
+    }
+    check_line_length(line.text().len())?;
+
+    let is_comment = line.before.trim_start().starts_with('#');
+    line.refuse(POLICY, |c| c.is_control() && !(is_comment && c == '\t'))?;
+    Ok((!is_comment).then_some(line))
+}
+
+/// Keeps a value from changing how a condition is parsed. It must not make it compound, with `and` or
+/// parentheses, because Choria skips such a line even if it denies. Nor may it add a comparison, because
+/// Choria splits at the last one.
+fn check_condition(word: Insertion<'_>) -> InsertionResult {
+    let is_operand = word.before.contains(['=', '<', '>']);
+    let forbidden = if is_operand { "=<>!~()" } else { "=<>!~()*?#|@" };
+    word.check_word("a condition of a policy", forbidden)?;
+
+    let operand = word.between(&['=', '<', '>', '~']);
+    let text = operand.text();
+    let becomes_pattern = operand.before.is_empty() && text.starts_with('/') && text.ends_with('/');
+    let is_operator = matches!(word.text().as_str(), "and" | "or" | "not");
+    if text.is_empty() || is_operator || (becomes_pattern && !operand.is_meant_as_syntax()) {
+        return Err(InsertionProblem::Effect("change the kind of a condition in the policy"));
+    }
+    Ok(())
+}

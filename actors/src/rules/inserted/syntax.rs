@@ -1,0 +1,70 @@
+//! Checks that keep a value from changing the NATS subject, pattern or line into which a rule inserts it.
+//!
+//! An [`Insertion`] is a value from `${…}` with the text before and after it, and is *whole* if that text is
+//! blank. A whole value from the site, such as one of its inventory, is *meant as syntax*; one that a server
+//! reports never is. Only the site's values and the server's host name *may have dots* where these are
+//! syntax.
+
+use quartermaster_providers::steps::{Insertion, InsertionProblem, InsertionResult};
+
+/// Choria stops reading a file at a line of this many bytes.
+const LINE_LIMIT: usize = 64 << 10;
+
+pub(super) const fn check_line_length(bytes: usize) -> InsertionResult {
+    if bytes >= LINE_LIMIT {
+        return Err(InsertionProblem::Effect("make a line of 64 KiB or more, at which Choria stops reading"));
+    }
+    Ok(())
+}
+
+/// Whether the value is any number of whole lines that the site has written.
+pub(super) fn is_lines_of_site(text: Insertion<'_>) -> bool {
+    let line = text.between(&['\n']);
+    let is_complete = line.value.is_empty() || line.value.ends_with('\n');
+    line.is_meant_as_syntax() || (line.is_from_site() && line.before.is_empty() && is_complete)
+}
+
+pub(super) fn check_subject(subject: Insertion<'_>) -> InsertionResult {
+    if subject.is_meant_as_syntax() {
+        return Ok(());
+    }
+    check_tokens(subject, subject.may_have_dots() || subject.is_whole())
+}
+
+/// The names of a server's collectives (Choria's groups of servers) and of its organisation become a part of
+/// the subjects that the broker permits to it, so a wildcard in them would permit more.
+pub(super) fn check_collective(name: Insertion<'_>) -> InsertionResult {
+    // The check of the reply reports a missing name, where one is needed.
+    if name.text().trim().is_empty() {
+        return Ok(());
+    }
+
+    name.refuse("a list", |c| c == ',')?;
+    check_tokens(name, name.may_have_dots())
+}
+
+fn check_tokens(subject: Insertion<'_>, allows_dots: bool) -> InsertionResult {
+    subject.check_word("a NATS subject", if allows_dots { "*>" } else { "*>." })?;
+
+    let tokens = subject.between(&['.']).text();
+    if tokens.split('.').any(|token| matches!(token, "" | "*" | ">")) {
+        return Err(InsertionProblem::Effect("leave a part of a NATS subject empty"));
+    }
+    Ok(())
+}
+
+/// For a regular expression or a glob, with or without slashes around it.
+pub(super) fn check_pattern(pattern: Insertion<'_>) -> InsertionResult {
+    if pattern.value.trim().is_empty() {
+        return Err(InsertionProblem::Effect("leave a part of a pattern empty, so that it matches more"));
+    }
+
+    // The site may give a whole pattern, or a whole alternative of one.
+    let opens = pattern.before.trim().is_empty() || pattern.before.ends_with(['/', '^', '(', '|', '~']);
+    let closes = pattern.after.trim().is_empty() || pattern.after.starts_with(['/', '$', ')', '|']);
+    if pattern.is_from_site() && opens && closes {
+        return Ok(());
+    }
+
+    pattern.refuse("a pattern", |c| "\\+*?()|[]{}^$/".contains(c) || (c == '.' && !pattern.may_have_dots()))
+}

@@ -1,0 +1,206 @@
+//! The section `lookup` of the rules: finds a server in the site's inventory, which is a file or an HTTP API.
+//!
+//! [`LookupKeys`] is the section as it is written, and [`RowLookup`] the opened inventory. For each server,
+//! it evaluates a *key*, by default the server's name, and gives the rules the entry with that key as `row`.
+
+mod http;
+mod search;
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use quartermaster_kit::provider::{ValidationError, Value};
+use quartermaster_proto::choria::Identity;
+use quartermaster_providers::steps::{PartialValue, Scope, StepReference, StepTemplate};
+use quartermaster_runtime::config::Faults;
+use quartermaster_runtime::section;
+
+use self::http::HttpRows;
+use super::cells::EMPTY_PAGE;
+use super::file::template;
+use super::reply::scalar_text;
+use super::table::{CellAudit, TableFile, TableFormat, TableLayout, normal};
+use super::{RulesError, SeenFiles};
+
+/// Maximum length of a key, in bytes.
+const MAX_KEY: usize = 1024;
+
+section! {
+    pub struct LookupKeys {
+        /// A table, or an inventory of Ansible.
+        file: Option<PathBuf> = None;
+        /// An address with `{key}` in it, instead of a file.
+        url: Option<String> = None;
+        /// What is looked up.
+        key: String = "${server.identity}".to_owned();
+        /// Servers in this domain are also looked up without it.
+        domain: Option<String> = None;
+        /// The column with the keys.
+        column: Option<String> = None;
+        /// The path of the rows in JSON or YAML.
+        rows: Option<String> = None;
+        /// By default, it follows from the name and the content of a file, and is JSON for an address.
+        format: Option<TableFormat> = None;
+        /// File with a token.
+        token_file: Option<PathBuf> = None;
+        /// The word before the token in the header `Authorization`.
+        scheme: String = "Bearer".to_owned();
+        /// File with the authorities that verify the address, or with its own certificate.
+        ca: Option<PathBuf> = None;
+        /// Limit of one request.
+        timeout: Duration = Duration::from_secs(5), in Duration::from_millis(1)..=Duration::from_mins(1);
+    }
+}
+
+pub(super) struct RowLookup {
+    pub key: StepTemplate,
+    /// `lookup.domain` in lower case, with a dot before it.
+    suffix: Option<String>,
+    source: RowSource,
+}
+
+enum RowSource {
+    File(Box<TableFile>),
+    Http(Box<HttpRows>),
+}
+
+enum FoundRow {
+    None,
+    Row(Value),
+    /// There is no row, but the rules read the response that says so, as in `row.count`.
+    EmptyPage(Value),
+}
+
+impl LookupKeys {
+    /// Paths are relative to `folder`. `audit` knows which columns the rules read, and checks their values.
+    /// `seen` collects the files to watch for changes.
+    pub(super) fn open(
+        self,
+        folder: &Path,
+        audit: CellAudit,
+        faults: &mut Faults,
+        seen: &mut SeenFiles,
+    ) -> Option<RowLookup> {
+        let key = template("lookup.key", &self.key.as_str().into(), &["server", "machine"], faults);
+
+        let suffix =
+            self.domain.as_ref().map(|domain| format!(".{}", normal(domain).trim_start_matches('.')));
+        if let Some(suffix) = &suffix
+            && !is_domain_suffix(suffix)
+        {
+            faults.error("lookup.domain", "it is not a domain", "write it like `example.net`");
+        }
+
+        let layout = TableLayout {
+            format: self.format,
+            rows: self.rows.clone(),
+            column: self.column.clone(),
+            wanted: audit.wanted(),
+            is_by_name: key.references().into_iter().all(is_identity),
+        };
+        let source = match (&self.file, &self.url) {
+            (Some(file), None) => {
+                let file = TableFile::read(&folder.join(file), &layout, audit, faults, seen)?;
+                let for_http = ["lookup.token_file", "lookup.scheme", "lookup.ca", "lookup.timeout"];
+                for key in for_http.iter().chain(file.unused_keys()) {
+                    if faults.is_set(key) {
+                        faults.warning(key, "it has no effect for this kind of look-up", "remove it");
+                    }
+                }
+                RowSource::File(Box::new(file))
+            }
+            (None, Some(_)) => {
+                RowSource::Http(Box::new(HttpRows::open(&self, layout, folder, faults, seen)?))
+            }
+            _ => {
+                return faults.reject("lookup", "it needs either `file` or `url`", "see docs/inventories.md");
+            }
+        };
+
+        Some(RowLookup { key, suffix, source })
+    }
+}
+
+/// Whether a short name with this suffix is a valid host name.
+fn is_domain_suffix(suffix: &str) -> bool {
+    suffix != "." && Identity::parse(&format!("a{suffix}")).is_ok()
+}
+
+fn is_identity(reference: &StepReference) -> bool {
+    reference.to_string() == "server.identity"
+}
+
+impl RowLookup {
+    pub(super) const fn is_over_http(&self) -> bool {
+        matches!(self.source, RowSource::Http(_))
+    }
+
+    fn file(&self) -> Option<&TableFile> {
+        if let RowSource::File(file) = &self.source { Some(file) } else { None }
+    }
+
+    /// The columns, if all rows have the same.
+    pub(super) fn columns(&self) -> Option<Vec<String>> {
+        self.file()?.table.columns()
+    }
+
+    /// Describes the table's first defective row, for `quartermaster status`.
+    pub(super) fn warning(&self) -> Option<String> {
+        self.file()?.warning()
+    }
+
+    /// The names of the servers that a table has rows for, if its keys are names.
+    pub(super) fn names(&self) -> Option<impl Iterator<Item = String>> {
+        if !matches!(&self.key, StepTemplate::Reference(key) if is_identity(key)) {
+            return None;
+        }
+
+        Some(self.file()?.table.keys().map(normal).map(|key| match &self.suffix {
+            Some(suffix) if !key.contains('.') => key + suffix,
+            _ => key,
+        }))
+    }
+
+    /// Adds `row` to the scope. It is null if there is none. The hidden name `EMPTY_PAGE` makes `row == null`
+    /// true even if `row` is a response that lists no match.
+    pub(super) async fn add_row(&self, scope: &mut Scope) -> Result<(), RulesError> {
+        let found = self.find(scope).await?;
+        let is_empty_page = matches!(found, FoundRow::EmptyPage(_));
+        let row = match found {
+            FoundRow::None => Value::Null,
+            FoundRow::Row(row) | FoundRow::EmptyPage(row) => row,
+        };
+
+        scope.roots.insert("row".to_owned(), PartialValue::Known(row));
+        scope.roots.insert(EMPTY_PAGE.to_owned(), PartialValue::Known(is_empty_page.into()));
+        Ok(())
+    }
+
+    async fn find(&self, scope: &Scope) -> Result<FoundRow, RulesError> {
+        let failed = |problem| RulesError::Expression { place: "`lookup.key`".to_owned(), problem };
+        let key = self.key.evaluate(scope).map_err(|errors| failed(ValidationError::join(&errors)))?;
+        let Some(key) = key.known().filter(|key| !key.is_null()) else { return Ok(FoundRow::None) };
+        let key =
+            scalar_text(key).ok_or_else(|| failed(format!("it must be text, but is {}", key.kind())))?;
+
+        // The short name must be one label, or `db1.example.org.example.net` would get the row of
+        // `db1.example.org`.
+        let full = normal(&key);
+        let short = self.suffix.as_deref().and_then(|suffix| full.strip_suffix(suffix));
+        let mut keys = vec![key.as_str()];
+        if let Some(short) = short
+            && !short.contains('.')
+        {
+            keys.push(short);
+        }
+
+        // No row has a key that is empty or only dots, and in an address it would mean another path.
+        keys.retain(|key| !normal(key).is_empty() && key.len() <= MAX_KEY);
+
+        let found = match &self.source {
+            RowSource::File(file) => file.row(&keys).map(|row| row.map_or(FoundRow::None, FoundRow::Row)),
+            RowSource::Http(rows) => rows.row(&keys).await.map_err(|error| error.to_string()),
+        };
+        found.map_err(RulesError::Lookup)
+    }
+}

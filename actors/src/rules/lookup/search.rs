@@ -1,0 +1,145 @@
+//! Picks a server's *row*, its entry in the site's HTTP inventory, from the pages of a response. The *key*
+//! that was searched for is usually the server's name. A search may also return similar names, and an
+//! inventory that doesn't know a filter may return all of its rows.
+//!
+//! Most rules see that row as `row`. Some read the page around it instead, as in `row.results[0]`. They get
+//! the first page, changed so that it lists only the matching row.
+
+use quartermaster_kit::provider::Value;
+
+use super::FoundRow;
+use crate::rules::table::{Page, Table, TableError, TableLayout, is_total, normal};
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum RowSearchError {
+    #[error("in the response, {0}")]
+    Row(TableError),
+    #[error("in the response, several rows are for this server; keep one of them")]
+    SeveralRows,
+    #[error("the response is nested too deeply")]
+    TooDeep,
+    #[error("the response has {rows}, but not with this key as the name; set `lookup.column`")]
+    UnknownColumn { rows: &'static str },
+}
+
+/// The search of an HTTP inventory for one key. Add each page, and then finish it.
+pub(super) struct Search<'a> {
+    key: &'a str,
+    layout: &'a TableLayout,
+    /// The number of rows so far, for any key.
+    pub count: usize,
+    found: Option<Value>,
+    /// The key of the first row that has one. While it is `None`, no column of keys was found.
+    example: Option<String>,
+    /// Only if the rules read the page itself.
+    first_page: Option<FirstPage>,
+}
+
+struct FirstPage {
+    /// Says where in the response the list of rows is.
+    page: Page,
+    /// The complete response.
+    whole: Value,
+    /// Only used if it is the search's single row.
+    last_row: Value,
+}
+
+impl<'a> Search<'a> {
+    pub const fn new(key: &'a str, layout: &'a TableLayout) -> Self {
+        Self { key, layout, count: 0, found: None, example: None, first_page: None }
+    }
+
+    pub fn add(&mut self, table: &Table) -> Result<(), RowSearchError> {
+        if let Some(row) = table.row(&[self.key]).map_err(RowSearchError::Row)? {
+            if self.found.is_some() {
+                return Err(RowSearchError::SeveralRows);
+            }
+            self.found = Some(row);
+        }
+
+        if self.count == 0
+            && let Some(page) = &table.page
+            && page.is_read_by_rules
+        {
+            let whole = table.whole().ok_or(RowSearchError::TooDeep)?;
+            let last_row = table.last_row().ok_or(RowSearchError::TooDeep)?;
+            self.first_page = Some(FirstPage { page: page.clone(), whole, last_row });
+        }
+
+        if self.example.is_none() {
+            self.example = table.keys().next().map(normal);
+        }
+        self.count += table.count;
+        Ok(())
+    }
+
+    pub fn finish(mut self) -> Result<FoundRow, RowSearchError> {
+        // Rows without a match only prove that the server is unknown if the right column was compared. That
+        // is so if the rules name the column, or if the key is a host name and the rows have a usual column
+        // for that.
+        let knows_column = self.example.is_some() && (self.layout.is_by_name || self.layout.column.is_some());
+
+        // Rules that read the page rely on the inventory's search, unless it has clearly found another
+        // server.
+        if let Some(first) = &self.first_page
+            && self.found.is_none()
+            && self.count == 1
+            && (!knows_column || self.resembles(&first.last_row))
+        {
+            self.found = Some(first.last_row.clone());
+        }
+
+        if self.found.is_none() && self.count > 0 && !knows_column {
+            let rows = if self.count > 1 { "several rows" } else { "a row" };
+            return Err(RowSearchError::UnknownColumn { rows });
+        }
+
+        Ok(match (self.first_page, self.found) {
+            (None, found) => found.map_or(FoundRow::None, FoundRow::Row),
+            (Some(first), None) => FoundRow::EmptyPage(first.with_rows(Vec::new(), self.count)),
+            (Some(first), Some(row)) => FoundRow::Row(first.with_rows(vec![row], self.count)),
+        })
+    }
+
+    /// Whether the only row has the key in any member, or its name with or without a domain.
+    fn resembles(&self, row: &Value) -> bool {
+        let key = normal(self.key);
+        let name = self.example.as_deref().unwrap_or_default();
+        let is_short_for = |short: &str, full: &str| full.split('.').next() == Some(short);
+
+        is_short_for(name, &key) || is_short_for(&key, name) || mentions(row, &key)
+    }
+}
+
+fn mentions(value: &Value, key: &str) -> bool {
+    match value {
+        Value::String(text) => normal(text) == key,
+        Value::List(items) => items.iter().any(|item| mentions(item, key)),
+        Value::Object(members) => members.values().any(|member| mentions(member, key)),
+        _ => false,
+    }
+}
+
+impl FirstPage {
+    /// The page as it would be if the search had returned only these of its `count` rows.
+    fn with_rows(mut self, rows: Vec<Value>, count: usize) -> Value {
+        if rows.len() == count {
+            return self.whole;
+        }
+
+        if let Value::Object(members) = &mut self.whole {
+            for (_, total) in members.iter_mut().filter(|(name, _)| is_total(name)) {
+                *total = (rows.len() as u64).into();
+            }
+        }
+
+        let list = self.page.path.iter().try_fold(&mut self.whole, |value, name| match value {
+            Value::Object(members) => members.get_mut(name),
+            _ => None,
+        });
+        if let Some(list) = list {
+            *list = rows.into();
+        }
+        self.whole
+    }
+}

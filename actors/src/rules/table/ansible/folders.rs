@@ -1,0 +1,123 @@
+//! Reads the folders `group_vars` and `host_vars` beside an Ansible inventory.
+//!
+//! They have a file or a folder of variables for each group or host, under its name. Every path that is read
+//! is added to [`SeenFiles`], so that the rules are read again when it changes.
+
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use quartermaster_kit::provider::Members;
+use quartermaster_runtime::config::{Fault, Faults, Severity};
+
+use super::{AnsibleInventory, is_encrypted, tree};
+use crate::rules::SeenFiles;
+use crate::rules::table::TableError;
+use crate::rules::table::file::MAX_FILE;
+use crate::rules::table::index::RowIndex;
+use crate::rules::text::read_text;
+
+/// The extensions that may follow the name of a group or host. Only the first that exists is read.
+const ENDINGS: [&str; 4] = ["", ".yml", ".yaml", ".json"];
+/// Maximum nesting of folders, which links can make endless.
+const MAX_DEPTH: usize = 8;
+
+impl AnsibleInventory {
+    pub(in crate::rules::table) fn read_folders(
+        &mut self,
+        inventory: &Path,
+        index: &RowIndex,
+        faults: &mut Faults,
+        seen: &mut SeenFiles,
+    ) {
+        // The output of `ansible-inventory --list` has these variables already.
+        if self.is_export {
+            return;
+        }
+
+        let files = list(&inventory.with_file_name("group_vars"), faults, seen);
+        for group in self.groups.values_mut() {
+            if let Some(path) = find(&files, &group.name) {
+                group.from_folder = read(path, 0, faults, seen);
+            }
+        }
+
+        let files = list(&inventory.with_file_name("host_vars"), faults, seen);
+        for host in index.entries().iter().map(|entry| index.key(entry)) {
+            let Some(path) = find(&files, host) else { continue };
+            // The index has a host once for each of its groups.
+            if self.from_folder.contains_key(host) {
+                continue;
+            }
+
+            // An error in these files only fails their host, so it becomes a warning, and `None` marks the
+            // host.
+            let mut host_faults = Faults::default();
+            let variables = read(path, 0, &mut host_faults, seen);
+            let is_valid = host_faults.may_start();
+            self.from_folder.insert(host.to_owned(), is_valid.then_some(variables));
+
+            for fault in host_faults.list() {
+                faults.push(Fault { severity: Severity::Warning, ..fault.clone() });
+            }
+        }
+    }
+}
+
+fn find<'f>(files: &'f BTreeMap<String, PathBuf>, name: &str) -> Option<&'f PathBuf> {
+    ENDINGS.into_iter().find_map(|ending| files.get(&format!("{name}{ending}")))
+}
+
+/// The entries of a folder by their names. A missing folder is empty.
+fn list(folder: &Path, faults: &mut Faults, seen: &mut SeenFiles) -> BTreeMap<String, PathBuf> {
+    seen.add(folder);
+    let named = |entry: std::fs::DirEntry| (entry.file_name().to_string_lossy().into_owned(), entry.path());
+
+    let files = std::fs::read_dir(folder).and_then(|entries| entries.map(|entry| entry.map(named)).collect());
+    files.unwrap_or_else(|error| {
+        if error.kind() != ErrorKind::NotFound {
+            let what = format!("it cannot be read: {error}");
+            faults.about_file(Severity::Error, folder, None, what, "correct the permissions");
+        }
+        BTreeMap::new()
+    })
+}
+
+/// A file, or the files of a folder in the order of their names.
+fn read(path: &Path, depth: usize, faults: &mut Faults, seen: &mut SeenFiles) -> Members {
+    if !path.is_dir() || depth == MAX_DEPTH {
+        seen.add(path);
+        return read_file(path, faults).unwrap_or_default();
+    }
+
+    let mut variables = Members::new();
+    for (name, path) in list(path, faults, seen) {
+        let ending = name.rfind('.').and_then(|dot| name.get(dot..)).unwrap_or_default();
+        let is_hidden = name.starts_with('.') || name.ends_with('~');
+        let has_valid_ending = ending.is_empty() || (ENDINGS.contains(&ending) && !path.is_dir());
+        if !is_hidden && has_valid_ending {
+            variables.extend(read(&path, depth + 1, faults, seen));
+        }
+    }
+    variables
+}
+
+fn read_file(path: &Path, faults: &mut Faults) -> Option<Members> {
+    let text = read_text(path, MAX_FILE, faults)?;
+    if is_encrypted(&text) {
+        let what = "it is encrypted, so the rules do not see its variables";
+        let help = "if they need them, use the output of `ansible-inventory --list`";
+        faults.about_file(Severity::Warning, path, None, what, help);
+        return None;
+    }
+
+    let invalid = |_| TableError::new(1, "it is not a map of variables", "write `name: value`");
+    let variables = tree::to_json(text).and_then(|json| tree::variables(json.trim()).map_err(invalid));
+    match variables {
+        Ok(variables) => Some(variables),
+        Err(error) => {
+            error.report(Severity::Error, path, faults);
+            None
+        }
+    }
+}

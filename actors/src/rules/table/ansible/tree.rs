@@ -1,0 +1,166 @@
+//! Recognises and reads Ansible's inventories in YAML, and the JSON of `ansible-inventory --list`.
+//!
+//! YAML is converted to JSON first. Both are a map of groups, each with `hosts`, `children` and `vars`.
+//! Values are passed around as slices of the JSON text, whose positions give the lines for messages.
+
+use std::collections::HashMap;
+
+use quartermaster_kit::provider::{Members, Value};
+use zeroize::Zeroizing;
+
+use super::{ALL, AnsibleInventory, MAX_DEPTH, ini, literal};
+use crate::rules::table::index::{EntryKind, RowDefect};
+use crate::rules::table::json::{self, Member, Repeats};
+use crate::rules::table::{Reading, Remark, TableError, TableLayout, invalid_json, yaml};
+
+const GROUP_KEYS: [&str; 3] = ["hosts", "children", "vars"];
+const GROUP_HELP: &str =
+    "a group has `hosts`, `children` and `vars`; for a plugin, save the output of `ansible-inventory --list`";
+const UNKNOWN_KEY: Remark = ("this key of a group is unknown, so it is skipped", "put hosts below `hosts`");
+
+/// Whether this JSON has Ansible's groups, and is not an ordinary table with one row for each server.
+/// `layout` says what the site's rules expect: the path of the rows, and the columns that they read.
+pub(in crate::rules::table) fn is_inventory(text: &str, layout: &TableLayout) -> bool {
+    // If the rules read one of Ansible's own keys as a column, they expect an ordinary table.
+    if layout.rows.is_some() || GROUP_KEYS.into_iter().any(|key| layout.wants(key)) {
+        return false;
+    }
+    let Some(top) = json::members(text.trim()) else { return false };
+    if top.iter().any(|(name, _)| layout.wants(name) && matches!(&**name, "all" | "_meta")) {
+        return false;
+    }
+
+    if ["_meta.hostvars", "all.children", "all.hosts"].into_iter().any(|path| json::at(&top, path).is_some())
+    {
+        return true;
+    }
+
+    // Without those marks, every member must look like a group.
+    let mut has_hosts = false;
+    for (_, group) in top.iter().filter(|(_, group)| *group != "null") {
+        let Some(members) = json::members(group) else { return false };
+        if !members.iter().all(|(key, _)| GROUP_KEYS.contains(&&**key)) {
+            return false;
+        }
+        // Only a map counts as evidence, because a list, as in `{"web": {"hosts": ["a"]}}`, fits an ordinary
+        // table just as well. Such an inventory is only read with `format: ansible`.
+        has_hosts |= members.iter().any(|(key, value)| key != "vars" && value.starts_with('{'));
+    }
+    has_hosts
+}
+
+/// Tells YAML and JSON from INI.
+pub(in crate::rules::table) fn is_yaml(text: &str) -> bool {
+    let word = ini::lines(text).next().and_then(|line| line.split_whitespace().next()).unwrap_or_default();
+    word == "---" || word.starts_with(['{', '%']) || word.ends_with(':')
+}
+
+/// Like Ansible, it tries JSON first.
+pub(in crate::rules::table) fn to_json(text: Zeroizing<String>) -> Result<Zeroizing<String>, TableError> {
+    if json::documents(&text).is_ok() { Ok(text) } else { yaml::to_json(&text, literal::yaml) }
+}
+
+pub(super) fn variables(text: &str) -> Result<Members, RowDefect> {
+    if text.is_empty() || text == "null" {
+        return Ok(Members::new());
+    }
+    match json::value(text, Repeats::LastCounts)? {
+        Value::Object(variables) => Ok(variables),
+        _ => Err(RowDefect::NotAMap),
+    }
+}
+
+/// The members of a map, or the names in a list, each with an empty slice for its place. As in Ansible, a
+/// repeated name has its first position and its last value.
+fn entries(text: &str) -> Option<Vec<Member<'_>>> {
+    let Some(members) = json::members(text) else {
+        let names =
+            json::items(text).unwrap_or_else(|| vec![text]).into_iter().filter(|name| *name != "null");
+        return names.map(|name| Some((json::scalar(name)?, name.get(..0)?))).collect();
+    };
+
+    let mut last: HashMap<&str, &str> = members.iter().map(|(name, value)| (&**name, *value)).collect();
+    if last.len() == members.len() {
+        return Some(members);
+    }
+
+    let mut unique = Vec::new();
+    for (name, _) in &members {
+        if let Some(value) = last.remove(&**name) {
+            unique.push((name.clone(), value));
+        }
+    }
+    Some(unique)
+}
+
+impl AnsibleInventory {
+    pub(in crate::rules::table) fn read_json(reading: &mut Reading<'_>) -> Result<Self, TableError> {
+        let documents = json::documents(reading.text).map_err(|error| invalid_json(&error))?;
+        let top = match documents.as_slice() {
+            [document] if document.starts_with('{') => entries(document).unwrap_or_default(),
+            _ => return Err(TableError::new(1, "it is not one map of groups", GROUP_HELP)),
+        };
+
+        let mut inventory = Self::new();
+        for (name, text) in top.iter().filter(|(name, _)| name != "_meta") {
+            let group = inventory.intern_group(name);
+            inventory.add_group(group, text, 0, reading)?;
+        }
+
+        if let Some(hosts) = json::at(&top, "_meta.hostvars").and_then(json::members) {
+            // The output of `--list` includes the variables from `group_vars` and `host_vars`, so those
+            // folders are not read.
+            inventory.is_export = true;
+
+            // Variables alone don't make a host, so search the index for those that a group has listed.
+            reading.index.finish();
+            for (host, variables) in hosts {
+                if reading.index.find(&host).next().is_some() {
+                    reading.add(&host, variables, EntryKind::Member(ALL));
+                }
+            }
+        }
+
+        // A group's depth decides whose variables win: those of a child override those of its parents.
+        inventory.with_depths()
+    }
+
+    fn add_group(
+        &mut self,
+        group: u32,
+        text: &str,
+        depth: usize,
+        reading: &mut Reading<'_>,
+    ) -> Result<(), TableError> {
+        let invalid = |reading: &Reading<'_>| reading.error(text, "this is not a valid group", GROUP_HELP);
+        let keys = match text.chars().next() {
+            _ if text.is_empty() || text == "null" => Vec::new(),
+            Some('{') if depth < MAX_DEPTH => entries(text).unwrap_or_default(),
+            Some('[') => vec![("hosts".into(), text)],
+            _ => return Err(invalid(reading)),
+        };
+
+        for (key, value) in keys {
+            match &*key {
+                "hosts" => {
+                    for (pattern, variables) in entries(value).ok_or_else(|| invalid(reading))? {
+                        self.add_hosts(&pattern, variables, EntryKind::Member(group), reading);
+                    }
+                }
+                "children" => {
+                    for (name, text) in entries(value).ok_or_else(|| invalid(reading))? {
+                        let child = self.add_child(group, &name);
+                        self.add_group(child, text, depth + 1, reading)?;
+                    }
+                }
+                "vars" => {
+                    for (name, value) in variables(value).map_err(|_| invalid(reading))? {
+                        self.set_variable(group, &name, value);
+                    }
+                }
+                _ => reading.remark(value, UNKNOWN_KEY),
+            }
+        }
+        Ok(())
+    }
+}

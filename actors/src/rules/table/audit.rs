@@ -1,0 +1,239 @@
+//! Tries the conditions of the site's rules on each cell while their inventory, a table with a row for each
+//! server, is read. It finds cells that they would fail on or may misread. Messages don't contain cells,
+//! which may be secret.
+//!
+//! A *probe* is a part of a rule's expression that reads nothing but one column, such as `row.site == "ams"`.
+//! It can be evaluated without a server, so that a cell such as `AMS` gets a warning before its server
+//! arrives.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quartermaster_kit::provider::{Members, ValidationError, Value};
+use quartermaster_providers::steps::{BinaryOperator, Scope, StepFunction, StepTemplate};
+
+use super::TableError;
+use super::index::Span;
+use crate::rules::cells::column_of;
+use crate::rules::reply::scalar_text;
+
+/// This many values of a column are remembered, so that they are only tried once.
+const MAX_REMEMBERED: usize = 256;
+
+/// What is wrong, and what to do.
+type Finding = (String, &'static str);
+
+#[derive(Default)]
+pub(in crate::rules) struct CellAudit {
+    columns: BTreeMap<String, ColumnAudit>,
+    /// Each with the first row that has it.
+    findings: BTreeMap<Finding, Span>,
+}
+
+#[derive(Default)]
+struct ColumnAudit {
+    /// Expressions that read nothing but this column.
+    probes: Vec<StepTemplate>,
+    /// Cells on which the probes have run already.
+    tried: Vec<Value>,
+    /// At least one row has this column.
+    exists: bool,
+}
+
+impl ColumnAudit {
+    fn add_probe(&mut self, probe: StepTemplate) {
+        if !self.probes.contains(&probe) {
+            self.probes.push(probe);
+        }
+    }
+}
+
+impl CellAudit {
+    pub fn of<'t>(templates: impl Iterator<Item = &'t StepTemplate>) -> Self {
+        let mut audit = Self::default();
+        for template in templates {
+            audit.collect(template);
+        }
+        audit
+    }
+
+    /// The columns that the rules refer to, in lower case.
+    pub fn wanted(&self) -> BTreeSet<String> {
+        self.columns.keys().map(|name| name.to_lowercase()).collect()
+    }
+
+    /// Finds the columns and the probes in an expression and in all of its parts.
+    fn collect(&mut self, template: &StepTemplate) {
+        let mut columns: Vec<_> = template.references().into_iter().map(column_of).collect();
+        columns.dedup();
+        if let [Some(name)] = columns.as_slice() {
+            let column = self.columns.entry((*name).to_owned()).or_default();
+            if is_probe(template) {
+                column.add_probe(template.clone());
+            }
+        }
+
+        for part in template.parts() {
+            // A cell that is inserted into text gets a probe of its own, whatever else the text reads.
+            if let (StepTemplate::Text(_), StepTemplate::Reference(reference)) = (template, part)
+                && let Some(name) = column_of(reference)
+            {
+                let in_text = StepTemplate::Text(vec![part.clone()]);
+                self.columns.entry(name.to_owned()).or_default().add_probe(in_text);
+            }
+            self.collect(part);
+        }
+    }
+
+    /// Runs the probes of the column `name` on one of its cells.
+    pub(super) fn see(&mut self, name: &str, cell: &Value, row: Span) {
+        let Some(column) = self.columns.get_mut(name) else { return };
+        column.exists = true;
+
+        if column.probes.is_empty() || column.tried.contains(cell) {
+            return;
+        }
+        if column.tried.len() < MAX_REMEMBERED {
+            column.tried.push(cell.clone());
+        }
+
+        let scope = Scope::known(Members::from([("row".to_owned(), Value::object([(name, cell.clone())]))]));
+        for finding in column.probes.iter().filter_map(|probe| examine(probe, &scope)) {
+            self.findings.entry(finding).or_insert(row);
+        }
+    }
+
+    pub(super) fn warnings(self, text: &str) -> impl Iterator<Item = TableError> {
+        let missing = self.columns.into_iter().filter(|(_, column)| !column.exists).map(|(name, _)| {
+            TableError::new(1, format!("no row has `{name}`, which the rules read"), "check its spelling")
+        });
+        let found =
+            self.findings.into_iter().map(|((what, help), row)| TableError::new(row.line(text), what, help));
+        missing.chain(found)
+    }
+}
+
+/// Whether this kind of expression can fail on a cell, or misread it. `CellEquals` is `==` with a cell, and
+/// `CellFlag` is a cell that serves as a condition.
+fn is_probe(template: &StepTemplate) -> bool {
+    use BinaryOperator::{Greater, GreaterOrEqual, Less, LessOrEqual};
+    use StepFunction::{CellEquals, CellFlag, Contains};
+
+    matches!(
+        template,
+        StepTemplate::Call(CellEquals | CellFlag | Contains, _)
+            | StepTemplate::Binary(Less | LessOrEqual | Greater | GreaterOrEqual, _)
+            | StepTemplate::Try(_)
+    )
+}
+
+fn known(template: &StepTemplate, scope: &Scope) -> Option<Value> {
+    template.evaluate(scope).ok()?.known().cloned()
+}
+
+fn is_empty(value: &Value) -> bool {
+    value.is_null() || value.as_str() == Some("")
+}
+
+/// Runs a probe on the one cell that `scope` has.
+fn examine(probe: &StepTemplate, scope: &Scope) -> Option<Finding> {
+    let reference = *probe.references().first()?;
+    let cell = known(&StepTemplate::Reference(reference.clone()), scope)?;
+
+    if let StepTemplate::Text(_) = probe {
+        let what = format!("`{reference}` is {} here, which a rule cannot put into text", cell.kind());
+        let help = "give it a value, or write \"\" for an empty one";
+        return scalar_text(&cell).is_none().then_some((what, help));
+    }
+
+    if let StepTemplate::Try(items) = probe {
+        let [StepTemplate::Reference(_), StepTemplate::Literal(default)] = items.as_slice() else {
+            return None;
+        };
+        let what = format!("`{reference}` is empty here, and `try` only replaces values that are missing");
+        let help = "fill it in, or write `try(VALUE, null) == null ? DEFAULT : VALUE`";
+        return (is_empty(&cell) && !is_empty(default)).then_some((what, help));
+    }
+
+    if is_empty(&cell) {
+        return None;
+    }
+
+    let result = match probe.evaluate(scope) {
+        Ok(result) => result,
+        Err(errors) => {
+            let problem = ValidationError::join(&errors);
+            let problem = problem.trim_start_matches(&format!("`{reference}`: "));
+            return Some((
+                format!("a rule cannot read `{reference}` here: {problem}"),
+                "correct the value or the rule",
+            ));
+        }
+    };
+
+    let StepTemplate::Call(_, arguments) = probe else { return None };
+    if result.known()?.as_bool()? {
+        return None;
+    }
+
+    let expected = near_miss(arguments, scope)?;
+    Some((
+        format!("`{reference}` is not equal to {expected:?} here, but may mean the same"),
+        "write both in the same way, use `lower`, or compare with `true` or a number without quotes",
+    ))
+}
+
+/// For the arguments of a comparison that is false, the constant that the cell was probably meant to equal.
+fn near_miss(arguments: &[StepTemplate], scope: &Scope) -> Option<String> {
+    let (cells, constants) = match arguments {
+        [constants, cells] if constants.references().is_empty() => (cells, constants),
+        [cells, constants] => (cells, constants),
+        _ => return None,
+    };
+
+    let cells = texts(&known(cells, scope)?);
+    let constants = texts(&known(constants, scope)?);
+    constants.into_iter().find(|expected| cells.iter().any(|cell| may_mean(cell, expected)))
+}
+
+fn texts(value: &Value) -> Vec<String> {
+    value.as_list().unwrap_or(std::slice::from_ref(value)).iter().filter_map(scalar_text).collect()
+}
+
+/// What this text means as a condition of a rule, if anything.
+fn flag(text: &str) -> Option<bool> {
+    let call = StepTemplate::Call(StepFunction::CellFlag, vec![StepTemplate::Literal(text.into())]);
+    known(&call, &Scope::default())?.as_bool()
+}
+
+/// Whether a cell that doesn't equal `expected` may be another spelling of it.
+fn may_mean(cell: &str, expected: &str) -> bool {
+    let folded =
+        |text: &str| text.trim_end_matches('.').to_lowercase().split_whitespace().collect::<String>();
+    let cell = folded(cell);
+    let expected = folded(expected);
+
+    let number = |text: &str| text.replace(',', ".").parse().ok().map(f64::to_bits);
+    let is_same_number = number(&cell).is_some() && number(&cell) == number(&expected);
+
+    // Spreadsheets translate TRUE and FALSE, and people write `x`. So if the rule expects such an answer, any
+    // word that we can't read as one is suspect. `no` is left out, because it is also a country code.
+    let is_same_answer = match flag(&cell) {
+        None => matches!(expected.as_str(), "true" | "false" | "yes"),
+        answer => answer == flag(&expected),
+    };
+
+    // Another code page changes only the letters beyond ASCII.
+    let is_recoded =
+        !expected.is_ascii() && unaccented(&expected).len() > 1 && unaccented(&cell) == unaccented(&expected);
+
+    cell == expected || is_same_number || is_same_answer || is_recoded
+}
+
+/// Only the ASCII letters and digits that have no accent. macOS writes an accent after its letter.
+fn unaccented(text: &str) -> String {
+    let is_accent = |character: char| matches!(character, '\u{300}'..='\u{36f}');
+
+    let following = text.chars().skip(1).chain([' ']);
+    let bare = text.chars().zip(following).filter(|(_, next)| !is_accent(*next));
+    bare.map(|(letter, _)| letter).filter(char::is_ascii_alphanumeric).collect()
+}

@@ -1,0 +1,194 @@
+//! Finds the rows in JSON: a list of rows, a map from keys to rows, or a page around one of these.
+//!
+//! A *row* is an inventory's entry for one server, its *key* is usually the server's name, and a *page* is
+//! the object that an API puts around its results. Rows are added to the table's index as slices of the text,
+//! and [`row`] decodes one when its server needs it.
+//!
+//! The `layout` has what the site's rules say about the inventory, such as the columns that they read. A row
+//! with a *defect* is indexed too, so that its server gets an error and doesn't count as unknown.
+
+use std::borrow::Cow;
+
+use quartermaster_kit::provider::{Members, Value};
+
+use super::index::{EntryKind, RowDefect, Span};
+use super::json::{self, Member, Repeats};
+use super::page::{self, Page};
+use super::{KEY_COLUMNS, Reading, TableError, TableFormat, TableLayout};
+
+const SHAPES: &str = "write a map from names to rows or a list of rows, or set `lookup.rows` to their path";
+
+impl<'t> Reading<'t> {
+    /// Adds the rows of one top-level value. The text has `count` of these: several for JSON Lines or for
+    /// pages that were appended to each other.
+    pub(super) fn add_document(&mut self, document: &'t str, count: usize) -> Result<(), TableError> {
+        let Some(object) = json::members(document) else { return self.add_rows(document) };
+
+        // `found` is the path and the text of the rows within a page. The site can rule out a page: with the
+        // format `row` the object is one row, and with the path `.` it holds the rows directly.
+        let found = match self.layout.rows.as_deref() {
+            _ if self.layout.format == Some(TableFormat::Row) => None,
+            Some(".") => return self.add_rows(document),
+            Some(path) => {
+                let missing = || self.error(document, format!("it has no `{path}`"), "correct `lookup.rows`");
+                let rows = json::at(&object, path).ok_or_else(missing)?;
+                Some((path.split('.').map(str::to_owned).collect(), rows))
+            }
+            None => page::find_rows(&object, self.layout),
+        };
+
+        if let Some((path, rows)) = found {
+            if page::reports_error(&object) {
+                return Err(self.error(document, "it reports an error", "see the log of the inventory"));
+            }
+            self.page = Some(Page::new(&object, path, self.layout));
+            return self.add_rows(rows);
+        }
+
+        // It is not a page. So it is one row of several, the HTTP response for one key, or a file's map of
+        // rows.
+        match self.requested {
+            _ if count > 1 => self.add_row(None, document),
+            Some(key) => self.add_response(key, document, &object)?,
+            None => self.add_map(document, &object),
+        }
+        Ok(())
+    }
+
+    /// A single object is the row that was asked for.
+    fn add_response(
+        &mut self,
+        key: &str,
+        document: &'t str,
+        object: &[Member<'t>],
+    ) -> Result<(), TableError> {
+        if self.layout.format != Some(TableFormat::Row) && page::may_mean_nothing(object, self.layout) {
+            let help = "set `lookup.rows` to the path of the rows, or `lookup.format: row` if this is a row";
+            return Err(self.error(
+                document,
+                "it says nothing about a server, and may mean that there is none",
+                help,
+            ));
+        }
+
+        // If the rules name the column of keys, go by that, so that the row of another server doesn't match.
+        let names_itself = self.layout.column.is_some() && self.key_of(object).is_some();
+        self.add_row(if names_itself { None } else { Some(key) }, document);
+        Ok(())
+    }
+
+    fn add_rows(&mut self, rows: &'t str) -> Result<(), TableError> {
+        if let Some(items) = json::items(rows) {
+            for row in items {
+                self.add_row(None, row);
+            }
+        } else if let Some(object) = json::members(rows) {
+            self.add_map(rows, &object);
+        } else if rows != "null" {
+            return Err(self.error(rows, "the rows are not a JSON object or list", SHAPES));
+        }
+        Ok(())
+    }
+
+    fn add_map(&mut self, map: &'t str, object: &[Member<'t>]) {
+        // PowerShell writes a list of one row as that row. In a real map of rows, most values are objects.
+        let rows = object.iter().filter(|(_, json)| json.starts_with('{')).count();
+        // `requested` is the one key that an HTTP look-up has asked for, so a single row is likely then.
+        let may_be_row = self.requested.is_some() || rows * 2 < object.len();
+        if may_be_row && self.key_of(object).is_some() {
+            return self.add_row(None, map);
+        }
+
+        for (key, row) in object {
+            self.add_row(Some(key), row);
+        }
+    }
+
+    /// Without `key`, the row names itself.
+    fn add_row(&mut self, key: Option<&str>, row: &'t str) {
+        self.count += 1;
+        self.last_row = Span::of(row, self.text);
+
+        let Some(object) = json::members(row) else {
+            // A bare name in a YAML map has the value null, and is a valid row without cells. Any other value
+            // is a defect. In a list, its own text is the only hint of the server that it was meant for.
+            let kind = if row == "null" { EntryKind::Row } else { EntryKind::Defect(RowDefect::NotAMap) };
+            let own_key = json::scalar(row);
+            return self.add(key.or(own_key.as_deref()).unwrap_or_default(), row, kind);
+        };
+
+        let kind = match wanted_cells(&object, self.layout) {
+            Ok(cells) => {
+                for (name, value) in &cells {
+                    // Collect warnings about values that the rules may misread.
+                    self.audit.see(name, value, self.last_row);
+                }
+                EntryKind::Row
+            }
+            Err(defect) => EntryKind::Defect(defect),
+        };
+
+        match key {
+            Some(key) => self.add(key, row, kind),
+            None => self.add_under_own_key(row, &object, kind),
+        }
+    }
+
+    /// Without its dash, a row of YAML becomes a part of the one before it. That row then has several keys,
+    /// and is added as defective under each of them.
+    fn add_under_own_key(&mut self, row: &'t str, object: &[Member<'t>], kind: EntryKind) {
+        let (column, key) = self.key_of(object).unwrap_or_default();
+        let named = object.iter().filter(|(name, _)| !column.is_empty() && name.eq_ignore_ascii_case(column));
+        let others: Vec<_> =
+            named.filter_map(|(_, json)| json::scalar(json)).filter(|other| *other != key).collect();
+
+        let kind = if others.is_empty() { kind } else { EntryKind::Defect(RowDefect::RepeatedMember) };
+        for key in others.iter().chain([&key]) {
+            self.add(key, row, kind);
+        }
+    }
+
+    /// The column with the key, and the key.
+    fn key_of(&self, row: &[Member<'t>]) -> Option<(&'t str, Cow<'t, str>)> {
+        let cell = |column: &'t str| Some((column, json::at(row, column)?));
+        let (column, key) = match &self.layout.column {
+            Some(column) => cell(column),
+            None => KEY_COLUMNS.into_iter().find_map(cell),
+        }?;
+        Some((column, json::scalar(key)?))
+    }
+}
+
+/// The cells that rules refer to. As in CSV, they also have their names in lower case.
+fn wanted_cells(row: &[Member<'_>], layout: &TableLayout) -> Result<Members, RowDefect> {
+    let mut cells = Members::new();
+    for (name, json) in row.iter().filter(|(name, _)| layout.wants(name)) {
+        let value = json::value(json, Repeats::Refuse)?;
+        if cells.get(&**name).is_some_and(|earlier| *earlier != value) {
+            return Err(RowDefect::RepeatedMember);
+        }
+        cells.insert(name.to_string(), value);
+    }
+
+    add_lower_case(&mut cells, layout);
+    Ok(cells)
+}
+
+/// Copies the cells that rules refer to under their names in lower case, so that `row.site` finds `Site`.
+pub(super) fn add_lower_case(cells: &mut Members, layout: &TableLayout) {
+    for wanted in &layout.wanted {
+        if !cells.contains_key(wanted)
+            && let Some((_, value)) = cells.iter().find(|(name, _)| name.trim().to_lowercase() == *wanted)
+        {
+            cells.insert(wanted.clone(), value.clone());
+        }
+    }
+}
+
+/// Decodes a row. Anything but an object, such as the null of a bare name, gives a row without cells.
+pub(super) fn row(text: &str, layout: &TableLayout) -> Result<Value, RowDefect> {
+    // `wanted_cells` has already refused conflicting repetitions in the cells that rules read.
+    let Value::Object(mut cells) = json::value(text, Repeats::LastCounts)? else { return Ok(Value::empty()) };
+    add_lower_case(&mut cells, layout);
+    Ok(cells.into())
+}

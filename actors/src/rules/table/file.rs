@@ -1,0 +1,197 @@
+//! Reads the inventory that the rules name in `lookup.file`, and reports its problems for `check` and
+//! `status`.
+//!
+//! There are three grades of problems. An *error* refuses the whole file. A *defect* concerns one row and
+//! fails only the server of that row. A *remark* fails nothing. Defects and remarks are reported as warnings.
+//!
+//! The inventory is a table with one row for each server, found by a *key* such as its name. The *audit* adds
+//! warnings about values that the rules may misread, and about columns that no row has.
+
+use std::path::{Path, PathBuf};
+
+use quartermaster_kit::provider::Value;
+use quartermaster_proto::choria::Identity;
+use quartermaster_runtime::config::{Faults, Severity};
+
+use super::index::{EntryKind, RowDefect, normal};
+use super::{CellAudit, NO_NAME, RowDecoder, Table, TableError, TableFormat, TableLayout};
+use super::{ansible, invalid_json, json, yaml};
+use crate::rules::SeenFiles;
+use crate::rules::text::{line_start, read_text};
+
+/// Maximum size of the file, in bytes.
+pub(super) const MAX_FILE: u64 = 64 << 20;
+/// Further defective rows are not reported.
+const MAX_DEFECTS: usize = 20;
+
+pub(in crate::rules) struct TableFile {
+    path: PathBuf,
+    pub table: Table,
+    /// The first row that fails its server.
+    defect: Option<TableError>,
+}
+
+impl TableFile {
+    /// Returns `None` after an error, which is in `faults`. `seen` collects the files that were read, so that
+    /// a change of them can be noticed.
+    pub fn read(
+        path: &Path,
+        layout: &TableLayout,
+        mut audit: CellAudit,
+        faults: &mut Faults,
+        seen: &mut SeenFiles,
+    ) -> Option<Self> {
+        seen.add(path);
+        let text = read_text(path, MAX_FILE, faults)?;
+
+        let mut format = layout.format.unwrap_or_else(|| format_of(path, &text));
+        // People write trailing commas and single quotes, which YAML allows. A file that ends early stays an
+        // error.
+        if format == TableFormat::Json
+            && let Err(error) = json::documents(&text)
+            && !error.is_eof()
+            && yaml::to_json(&text, yaml::as_written).is_ok()
+        {
+            let help = "correct it; until then it is read as YAML";
+            TableError { help, ..invalid_json(&error) }.report(Severity::Warning, path, faults);
+            format = TableFormat::Yaml;
+        }
+
+        let parsed = Table::parse(text, format, None, layout, &mut audit).and_then(Table::require_complete);
+        let mut table = match parsed {
+            Ok(table) => table,
+            Err(error) => {
+                error.report(Severity::Error, path, faults);
+                return None;
+            }
+        };
+        if let RowDecoder::Ansible(inventory) = &mut table.decoder {
+            inventory.read_folders(path, &table.index, faults, seen);
+        }
+
+        let mut warnings = table.defects(&mut audit);
+        let defect = warnings.first().cloned();
+        warnings.extend(table.remarks());
+        // Without rows, the audit would report every column as missing.
+        if table.keys().next().is_some() {
+            warnings.extend(audit.warnings(&table.text));
+        }
+
+        for warning in warnings {
+            warning.report(Severity::Warning, path, faults);
+        }
+        Some(Self { path: path.to_owned(), table, defect })
+    }
+
+    pub fn row(&self, keys: &[&str]) -> Result<Option<Value>, String> {
+        self.table.row(keys).map_err(|error| self.located(&error))
+    }
+
+    /// Describes the first defective row, for `quartermaster status`.
+    pub fn warning(&self) -> Option<String> {
+        let defect = self.located(self.defect.as_ref()?);
+        Some(format!("servers with a defective row cannot be provisioned or renewed: {defect}"))
+    }
+
+    /// The keys of the rules that don't apply to its format.
+    pub const fn unused_keys(&self) -> &'static [&'static str] {
+        match self.table.decoder {
+            RowDecoder::Json => &[],
+            RowDecoder::Csv(_) => &["lookup.rows"],
+            RowDecoder::Ansible(_) => &["lookup.rows", "lookup.column"],
+        }
+    }
+
+    fn located(&self, error: &TableError) -> String {
+        format!("{}:{}: {error}", self.path.display(), error.line)
+    }
+}
+
+fn format_of(path: &Path, text: &str) -> TableFormat {
+    match path.extension().unwrap_or_default().to_ascii_lowercase().to_str() {
+        Some("csv" | "tsv") => TableFormat::Csv,
+        Some("json" | "jsonl" | "ndjson") => TableFormat::Json,
+        Some("yaml" | "yml") => TableFormat::Yaml,
+        Some("ini") => TableFormat::Ansible,
+        _ if ansible::has_sections(text) => TableFormat::Ansible,
+        _ if text.trim_start().starts_with(['{', '[']) && json::documents(text).is_ok() => TableFormat::Json,
+        _ if text.lines().any(|line| matches!(line.trim(), "all:" | "hosts:")) => TableFormat::Yaml,
+        _ => TableFormat::Csv,
+    }
+}
+
+impl TableError {
+    pub(super) fn report(self, severity: Severity, file: &Path, faults: &mut Faults) {
+        faults.about_file(severity, file, Some(line_start(self.line)), self.what, self.help);
+    }
+}
+
+impl Table {
+    /// Refuses what a failed export leaves: some of the pages, or JSON that has something else than rows.
+    fn require_complete(self) -> Result<Self, TableError> {
+        if let Some(page) = &self.page
+            && (page.next.is_some() || page.total.is_some_and(|total| total > self.count))
+        {
+            let help = "append the other pages to the file, or use `lookup.url`";
+            return Err(TableError::new(1, "it has only some pages of a longer list", help));
+        }
+
+        // JSON is refused if it has items and none is a row, because they are no maps or have no name. An
+        // empty list is a valid inventory.
+        let entries = self.index.entries();
+        let has_row = entries.iter().any(|entry| entry.kind != EntryKind::Defect(RowDefect::NotAMap));
+        if has_row || self.count == 0 || !matches!(self.decoder, RowDecoder::Json) {
+            return Ok(self);
+        }
+
+        let (what, help) = if entries.is_empty() { NO_NAME } else { RowDefect::NotAMap.texts() };
+        Err(TableError::new(
+            self.last_row.line(&self.text),
+            format!("{what}, and the file has no other usable row"),
+            help,
+        ))
+    }
+
+    /// The rows that fail their servers.
+    fn defects(&self, audit: &mut CellAudit) -> Vec<TableError> {
+        // Inventories also list things such as patch panels, whose names no server can have.
+        let may_be_asked = |key: &&str| !self.layout.is_by_name || Identity::parse(&normal(key)).is_ok();
+        // A key is doubtful unless the index has exactly one plain row for it.
+        let keys = self.index.doubtful_keys().filter(may_be_asked);
+
+        let defects = keys.filter_map(|key| self.examine(key, audit).err());
+        let mut defects: Vec<_> = defects.take(MAX_DEFECTS + 1).collect();
+        if let Some(last) = defects.get_mut(MAX_DEFECTS) {
+            *last = TableError::new(
+                last.line,
+                "this row is defective too, and later ones are not listed",
+                last.help,
+            );
+        }
+
+        defects.dedup_by(|one, other| one.line == other.line && one.what == other.what);
+        defects
+    }
+
+    /// Fails as a look-up of this key would.
+    fn examine(&self, key: &str, audit: &mut CellAudit) -> Result<(), TableError> {
+        let entries = self.entries(&[key])?;
+
+        // The variables of a host are only known when all of its groups have been read.
+        if let (RowDecoder::Ansible(inventory), Some(first)) = (&self.decoder, entries.first()) {
+            let row = inventory.row(self, first, &entries)?;
+            for (name, value) in row.as_object().into_iter().flatten() {
+                audit.see(name, value, first.row);
+            }
+        }
+        Ok(())
+    }
+
+    fn remarks(&self) -> impl Iterator<Item = TableError> {
+        self.remarks.iter().map(|((what, help), rows)| {
+            let count = rows.count;
+            let others = if count > 1 { format!(" ({count} rows are like this)") } else { String::new() };
+            TableError::new(rows.first.line(&self.text), format!("{what}{others}"), help)
+        })
+    }
+}

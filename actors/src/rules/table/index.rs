@@ -1,0 +1,201 @@
+//! The index of an inventory: finds the rows for a key, such as a server's name, in the inventory's text.
+//!
+//! To keep large tables small, it stores positions and sorted hashes in place of a map of strings. Keys are
+//! compared in their [`normal`] form. Repeated and defective rows are indexed too, so that a look-up can
+//! report them.
+
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+
+/// A part of a text. The limits of tables keep texts far below 4 GiB.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Span {
+    start: u32,
+    length: u32,
+}
+
+impl Span {
+    /// `part` must be a slice of `text`.
+    pub fn of(part: &str, text: &str) -> Self {
+        let start = part.as_ptr().addr().saturating_sub(text.as_ptr().addr());
+        Self { start: narrow(start), length: narrow(part.len()) }
+    }
+
+    pub fn within(self, text: &str) -> &str {
+        let start = self.start as usize;
+        text.get(start..start + self.length as usize).unwrap_or_default()
+    }
+
+    /// Counts from the start of the text, so it is only for messages.
+    pub fn line(self, text: &str) -> usize {
+        let before = text.get(..self.start as usize).unwrap_or_default();
+        let lone_returns = before.split('\r').skip(1).filter(|rest| !rest.starts_with('\n')).count();
+        1 + before.matches('\n').count() + lone_returns
+    }
+}
+
+pub(super) fn narrow(number: usize) -> u32 {
+    u32::try_from(number).unwrap_or(u32::MAX)
+}
+
+/// What is wrong with one row.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum RowDefect {
+    OpenQuote,
+    ExtraCells,
+    OtherDelimiter,
+    NotAMap,
+    RepeatedMember,
+    TooDeep,
+    HostVariables,
+}
+
+impl RowDefect {
+    /// What is wrong, and what to do.
+    pub const fn texts(self) -> (&'static str, &'static str) {
+        match self {
+            Self::OpenQuote => {
+                ("a quote in this row is not closed", "close it; write a quote inside of quotes twice")
+            }
+            Self::ExtraCells => (
+                "this row has more cells than the header",
+                "put a value that contains the delimiter in quotes",
+            ),
+            Self::OtherDelimiter => {
+                ("this row has another delimiter than the header", "use the same in all rows")
+            }
+            Self::NotAMap => ("this row is not a map", "write a map from names to rows, or a list of rows"),
+            Self::RepeatedMember => ("a value in this row is set twice", "remove one of the two"),
+            Self::TooDeep => ("this row is nested too deeply", "use fewer levels"),
+            Self::HostVariables => {
+                ("the variables of this host cannot be read", "write `name=value`, and close all quotes")
+            }
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum EntryKind {
+    Row,
+    Defect(RowDefect),
+    /// A line in a quoted cell that looks like a row. It only counts if the key has no other entry.
+    Quoted,
+    /// A host of Ansible, in the group with this number.
+    Member(u32),
+}
+
+/// One place in the text that belongs to a key.
+pub(super) struct Entry {
+    key: Span,
+    pub row: Span,
+    pub kind: EntryKind,
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct HashedEntry {
+    /// The hash of the entry's key.
+    hash: u32,
+    /// Its position in [`RowIndex::entries`].
+    position: u32,
+}
+
+#[derive(Default)]
+pub(super) struct RowIndex {
+    /// All keys as they are written, one after the other.
+    keys: String,
+    /// In the order of the text.
+    entries: Vec<Entry>,
+    /// Sorted, for a binary search.
+    hashes: Vec<HashedEntry>,
+}
+
+impl RowIndex {
+    /// Makes room for a row in each line of this text. Growing step by step would cost more memory, because
+    /// the allocator keeps the outgrown buffers.
+    pub fn reserve_lines(&mut self, text: &str) {
+        const MAX_RESERVED: usize = 1 << 20;
+        const USUAL_KEY: usize = 24;
+
+        let lines = text.lines().take(MAX_RESERVED).count();
+        self.entries.reserve(lines);
+        self.keys.reserve(text.len().min(lines * USUAL_KEY));
+    }
+
+    pub fn add(&mut self, key: &str, row: Span, kind: EntryKind) {
+        let span = Span { start: narrow(self.keys.len()), length: narrow(key.len()) };
+        self.keys.push_str(key);
+        self.entries.push(Entry { key: span, row, kind });
+    }
+
+    /// Must be called before the first search.
+    pub fn finish(&mut self) {
+        let hashes = self
+            .entries
+            .iter()
+            .zip(0..)
+            .map(|(entry, position)| HashedEntry { hash: hash(&normal(self.key(entry))), position });
+        self.hashes = hashes.collect();
+        self.hashes.sort_unstable();
+    }
+
+    pub fn entries(&self) -> &[Entry] {
+        &self.entries
+    }
+
+    pub fn key(&self, entry: &Entry) -> &str {
+        entry.key.within(&self.keys)
+    }
+
+    fn entry_at(&self, position: u32) -> Option<&Entry> {
+        self.entries.get(position as usize)
+    }
+
+    /// The entries of a key, in the order of the text.
+    pub fn find(&self, key: &str) -> impl Iterator<Item = &Entry> + use<'_> {
+        let key = normal(key);
+        let wanted = hash(&key);
+        let first = self.hashes.partition_point(|hashed| hashed.hash < wanted);
+
+        let candidates = self.hashes.iter().skip(first).take_while(move |hashed| hashed.hash == wanted);
+        candidates
+            .filter_map(|hashed| self.entry_at(hashed.position))
+            .filter(move |entry| normal(self.key(entry)) == key)
+    }
+
+    /// The keys to check for errors, in the order of the text: all except those that certainly have exactly
+    /// one entry, a good row.
+    pub fn doubtful_keys(&self) -> impl Iterator<Item = &str> {
+        let mut positions = Vec::new();
+        for run in self.hashes.chunk_by(|one, other| one.hash == other.hash) {
+            // Different keys can have the same hash. Each is listed once.
+            let mut keys = Vec::new();
+            for &HashedEntry { position, .. } in run {
+                let Some(found) = self.entry_at(position) else { continue };
+                if run.len() == 1 && found.kind == EntryKind::Row {
+                    continue;
+                }
+
+                let key = normal(self.key(found));
+                if !keys.contains(&key) {
+                    keys.push(key);
+                    positions.push(position);
+                }
+            }
+        }
+
+        positions.sort_unstable();
+        positions.into_iter().filter_map(|position| self.entry_at(position)).map(|entry| self.key(entry))
+    }
+}
+
+/// The form in which keys are compared: in lower case, without the final dot of DNS, and without the
+/// invisible characters that come with pasted text.
+pub(in crate::rules) fn normal(key: &str) -> String {
+    let is_blank = |next: char| next.is_whitespace() || matches!(next, '\u{200b}'..='\u{200f}' | '\u{feff}');
+    key.trim_matches(is_blank).trim_end_matches('.').to_lowercase()
+}
+
+fn hash(key: &str) -> u32 {
+    let mut hasher = DefaultHasher::new();
+    key.hash(&mut hasher);
+    (hasher.finish() >> 32) as u32
+}

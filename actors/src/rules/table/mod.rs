@@ -1,0 +1,321 @@
+//! The one reader of *inventories*, for files and for HTTP responses. An inventory is the site's list of
+//! servers, in which rules look one up to decide on its configuration. See docs/inventories.md.
+//!
+//! A [`Table`] keeps its text and an `index` of the keys, and decodes a row when a server needs it.
+//! `spreadsheet` finds the rows in CSV, `document` those in JSON, and `ansible` the hosts of its inventories.
+//! `yaml` is converted to JSON first. `file` reads a table from disk and reports on it.
+//!
+//! A *page* is the object in which an API wraps its rows, with members such as their total. The *layout*
+//! comes from the section `lookup` of the rules.
+
+mod ansible;
+mod audit;
+mod document;
+mod file;
+mod index;
+mod json;
+mod page;
+mod records;
+mod spreadsheet;
+mod yaml;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quartermaster_kit::provider::Value;
+use quartermaster_kit::text::escape_bounded;
+use quartermaster_runtime::choices;
+use zeroize::Zeroizing;
+
+use self::ansible::AnsibleInventory;
+pub(super) use self::audit::CellAudit;
+pub(super) use self::file::TableFile;
+pub(super) use self::index::normal;
+use self::index::{Entry, EntryKind, RowDefect, RowIndex, Span};
+pub(super) use self::page::{Page, is_total};
+use self::spreadsheet::Spreadsheet;
+
+/// Without `lookup.column`, the first of these columns has the keys.
+const KEY_COLUMNS: [&str; 7] = ["identity", "fqdn", "hostname", "host name", "host", "server", "name"];
+const NO_NAME: Remark = ("this row has no name", "add `name`, or set `lookup.column`");
+
+choices! {
+    pub enum TableFormat {
+        "csv" => Csv,
+        "json" => Json,
+        "yaml" => Yaml,
+        "ansible" => Ansible,
+        /// JSON in which an object is always one row, and never a page.
+        "row" => Row,
+    }
+}
+
+/// What the rules say about their table.
+#[derive(Clone)]
+pub(super) struct TableLayout {
+    pub format: Option<TableFormat>,
+    /// Where the rows are within JSON or YAML, as a path of members.
+    pub rows: Option<String>,
+    /// The column with the keys.
+    pub column: Option<String>,
+    /// The columns that rules refer to, in lower case.
+    pub wanted: BTreeSet<String>,
+    /// The keys come from the names of servers.
+    pub is_by_name: bool,
+}
+
+impl TableLayout {
+    fn wants(&self, column: &str) -> bool {
+        self.wanted.contains(&column.trim().to_lowercase())
+    }
+}
+
+/// A problem in a table. It contains no cells, except for keys.
+#[derive(Debug, Clone, thiserror::Error)]
+#[error("{what}; {help}")]
+pub(super) struct TableError {
+    line: usize,
+    what: String,
+    help: &'static str,
+}
+
+impl TableError {
+    fn new(line: usize, what: impl Into<String>, help: &'static str) -> Self {
+        Self { line, what: what.into(), help }
+    }
+}
+
+/// Something doubtful in a row that doesn't fail a server, and what to do.
+type Remark = (&'static str, &'static str);
+
+/// The rows to which one remark applies.
+struct RemarkedRows {
+    first: Span,
+    count: usize,
+}
+
+/// What is collected during the one pass over the rows.
+struct Reading<'t> {
+    text: &'t str,
+    layout: &'t TableLayout,
+    /// The key that this text is the response to.
+    requested: Option<&'t str>,
+    /// Collects warnings about values that the rules may misread.
+    audit: &'t mut CellAudit,
+    index: RowIndex,
+    remarks: BTreeMap<Remark, RemarkedRows>,
+    page: Option<Page>,
+    count: usize,
+    last_row: Span,
+}
+
+impl Reading<'_> {
+    /// Here and below, `row` is a slice of the text.
+    fn add(&mut self, key: &str, row: &str, kind: EntryKind) {
+        if key.trim().is_empty() {
+            self.remark(row, NO_NAME);
+        } else {
+            self.index.add(key, Span::of(row, self.text), kind);
+        }
+    }
+
+    fn remark(&mut self, row: &str, remark: Remark) {
+        let first = Span::of(row, self.text);
+        let rows = self.remarks.entry(remark).or_insert(RemarkedRows { first, count: 0 });
+        rows.count += 1;
+    }
+
+    fn error(&self, row: &str, what: impl Into<String>, help: &'static str) -> TableError {
+        TableError::new(Span::of(row, self.text).line(self.text), what, help)
+    }
+}
+
+/// The syntax of the text that a table keeps.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Syntax {
+    Csv,
+    Json,
+    AnsibleIni,
+    AnsibleJson,
+}
+
+/// What is needed to turn the text of a row into a value.
+enum RowDecoder {
+    Csv(Spreadsheet),
+    Json,
+    Ansible(AnsibleInventory),
+}
+
+/// An inventory with a *row* for each server. Rows are found by their *key*, which is usually the server's
+/// name.
+pub(super) struct Table {
+    text: Zeroizing<String>,
+    layout: TableLayout,
+    decoder: RowDecoder,
+    index: RowIndex,
+    remarks: BTreeMap<Remark, RemarkedRows>,
+    last_row: Span,
+    /// What an API has said around the rows. If the text has several pages, this is the last one.
+    pub page: Option<Page>,
+    /// The number of rows, also of those without a key.
+    pub count: usize,
+}
+
+impl Table {
+    /// Reads what an inventory has answered for `key`.
+    pub fn of_response(text: Zeroizing<String>, key: &str, layout: &TableLayout) -> Result<Self, TableError> {
+        let format = layout.format.unwrap_or(TableFormat::Json);
+        Self::parse(text, format, Some(key), layout, &mut CellAudit::default())
+    }
+
+    fn parse(
+        text: Zeroizing<String>,
+        format: TableFormat,
+        requested: Option<&str>,
+        layout: &TableLayout,
+        audit: &mut CellAudit,
+    ) -> Result<Self, TableError> {
+        let (text, syntax) = convert(text, format, layout)?;
+        let is_empty = text.trim().is_empty() || (requested.is_none() && text.trim() == "null");
+        if is_empty {
+            let what = if requested.is_some() { "it is empty" } else { "the file is empty" };
+            return Err(TableError::new(1, what, "see docs/inventories.md"));
+        }
+
+        let mut reading = Reading {
+            text: &text,
+            layout,
+            requested,
+            audit,
+            index: RowIndex::default(),
+            remarks: BTreeMap::new(),
+            page: None,
+            count: 0,
+            last_row: Span::default(),
+        };
+        let decoder = match syntax {
+            Syntax::Csv => RowDecoder::Csv(Spreadsheet::read(&mut reading)?),
+            Syntax::AnsibleIni => RowDecoder::Ansible(AnsibleInventory::read_ini(&mut reading)?),
+            Syntax::AnsibleJson => RowDecoder::Ansible(AnsibleInventory::read_json(&mut reading)?),
+            Syntax::Json => {
+                let documents = json::documents(&text).map_err(|error| invalid_json(&error))?;
+                for document in &documents {
+                    reading.add_document(document, documents.len())?;
+                }
+                RowDecoder::Json
+            }
+        };
+
+        let Reading { mut index, remarks, page, count, last_row, .. } = reading;
+        index.finish();
+        Ok(Self { text, layout: layout.clone(), decoder, index, remarks, last_row, page, count })
+    }
+
+    /// The columns, if all rows have the same.
+    pub fn columns(&self) -> Option<Vec<String>> {
+        if let RowDecoder::Csv(sheet) = &self.decoder { Some(sheet.columns()) } else { None }
+    }
+
+    pub fn keys(&self) -> impl Iterator<Item = &str> {
+        self.index.entries().iter().map(|entry| self.index.key(entry))
+    }
+
+    /// The row that has one of these keys.
+    pub fn row(&self, keys: &[&str]) -> Result<Option<Value>, TableError> {
+        let entries = self.entries(keys)?;
+        let Some(first) = entries.first() else { return Ok(None) };
+
+        let text = first.row.within(&self.text);
+        let row = match &self.decoder {
+            RowDecoder::Csv(sheet) => sheet.row(text),
+            RowDecoder::Json => {
+                document::row(text, &self.layout).map_err(|defect| self.defect(first, defect))?
+            }
+            RowDecoder::Ansible(inventory) => inventory.row(self, first, &entries)?,
+        };
+        Ok(Some(row))
+    }
+
+    /// The last row of JSON, whatever its key. Like `whole`, it serves rules that read an API's page
+    /// themselves, and rely on its search to have found the server.
+    pub fn last_row(&self) -> Option<Value> {
+        document::row(self.last_row.within(&self.text), &self.layout).ok()
+    }
+
+    /// All JSON as one value.
+    pub fn whole(&self) -> Option<Value> {
+        document::row(self.text.trim(), &self.layout).ok()
+    }
+
+    /// The entries of the index for these keys. Fails if one is defective, or if there are several. Only a
+    /// host of Ansible may have several, one for each place where it is listed.
+    fn entries(&self, keys: &[&str]) -> Result<Vec<&Entry>, TableError> {
+        let found = keys.iter().flat_map(|key| self.index.find(key));
+        // `Quoted` lines of CSV may be rows that stray quotes have swallowed. They only matter if there is no
+        // other row, because the server would then count as unknown.
+        let (quoted, entries): (Vec<_>, Vec<_>) = found.partition(|entry| entry.kind == EntryKind::Quoted);
+
+        let Some((first, others)) = entries.split_first() else {
+            let Some(entry) = quoted.first() else { return Ok(entries) };
+            let what = "this line looks like a row, but is inside the quotes of an earlier cell";
+            return Err(self.error(entry, what, "close that quote, or reword the cell"));
+        };
+
+        for entry in &entries {
+            if let EntryKind::Defect(defect) = entry.kind {
+                return Err(self.defect(entry, defect));
+            }
+        }
+
+        // Ansible may list a host in several groups, as long as its name is written in the same way.
+        let is_duplicate =
+            |other: &Entry| other.kind == EntryKind::Row || self.index.key(other) != self.index.key(first);
+        if let Some(second) = others.iter().find(|other| is_duplicate(other)) {
+            let key = escape_bounded(self.index.key(second), 255);
+            let what = match [first, second].map(|entry| entry.row.line(&self.text)) {
+                [one, other] if one == other => format!("several rows are for {key}"),
+                [one, other] => format!("lines {one} and {other} are both for {key}"),
+            };
+            return Err(self.error(second, what, "keep one of them"));
+        }
+        Ok(entries)
+    }
+
+    fn defect(&self, entry: &Entry, defect: RowDefect) -> TableError {
+        let (what, help) = defect.texts();
+        self.error(entry, what, help)
+    }
+
+    fn error(&self, entry: &Entry, what: impl Into<String>, help: &'static str) -> TableError {
+        TableError::new(entry.row.line(&self.text), what, help)
+    }
+}
+
+/// Turns YAML into JSON, and recognises the inventories of Ansible.
+fn convert(
+    text: Zeroizing<String>,
+    format: TableFormat,
+    layout: &TableLayout,
+) -> Result<(Zeroizing<String>, Syntax), TableError> {
+    match format {
+        TableFormat::Csv => Ok((text, Syntax::Csv)),
+        TableFormat::Json if ansible::is_inventory(&text, layout) => Ok((text, Syntax::AnsibleJson)),
+        TableFormat::Json | TableFormat::Row => Ok((text, Syntax::Json)),
+        TableFormat::Ansible if !ansible::is_yaml(&text) => Ok((text, Syntax::AnsibleIni)),
+        TableFormat::Ansible => Ok((ansible::to_json(text)?, Syntax::AnsibleJson)),
+        TableFormat::Yaml => {
+            let json = yaml::to_json(&text, yaml::as_written)?;
+            if !ansible::is_inventory(&json, layout) {
+                return Ok((json, Syntax::Json));
+            }
+
+            // Ansible gives values other types, so convert the text again.
+            drop(json);
+            Ok((ansible::to_json(text)?, Syntax::AnsibleJson))
+        }
+    }
+}
+
+fn invalid_json(error: &serde_json::Error) -> TableError {
+    let what = format!("it is not a JSON object or list: {error}");
+    TableError::new(error.line(), what, "correct it, or set `lookup.format`")
+}

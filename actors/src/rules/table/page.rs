@@ -1,0 +1,223 @@
+//! Recognises the object that an API puts around a list of rows, and reads what it says about further pages.
+//!
+//! An inventory may answer with the *row* of one server, or with a *page* such as
+//! `{"count": 1, "results": […]}`. No standard tells them apart, so this file goes by usual names, and by the
+//! members that the site's rules read (`layout.wants`). The *envelope* is the members that describe the
+//! response itself. Values are slices of JSON.
+
+use std::borrow::Cow;
+
+use super::json::{self, Member};
+use super::{KEY_COLUMNS, TableLayout};
+
+// Names are compared in lower case, and by their letters only.
+
+/// Usual names of the list.
+const LISTS: &str = "results result data items records rows entries objects value values content hits response \
+                     hosts devices nodes servers";
+/// Those of [`LISTS`] that the row of a server may have too.
+const AMBIGUOUS_LISTS: &str = "hosts devices nodes servers";
+/// Usual lists in the row of a server.
+const OWN_LISTS: &str = "tags labels groups roles classes aliases collectives interfaces addresses disks";
+/// Names of the number of matches, the most exact first. Foreman's `total` counts all hosts.
+const TOTALS: &str = "subtotal totalcount totalresults totalelements totalsize odatacount total count";
+/// Other members that describe a response, and not a server.
+const ENVELOPE: &str = "next previous prev page pages perpage pagesize limit offset size search sort query meta \
+                        metadata links pagination paging hasmore cursor nextcursor nextpagetoken nexttoken status \
+                        success ok code message msg detail error errors found took kind apiversion odatacontext \
+                        odatanextlink";
+/// Paths of the address of the next page, or of another sign that there is one.
+const NEXT: [&str; 12] = [
+    "next",
+    "links.next",
+    "links.next.href",
+    "_links.next.href",
+    "meta.next",
+    "paging.next",
+    "pagination.next",
+    "@odata.nextLink",
+    "next_cursor",
+    "nextPageToken",
+    "nextToken",
+    "has_more",
+];
+/// How deep a list is searched for.
+const MAX_DEPTH: usize = 3;
+
+#[derive(Debug, Clone, Default)]
+pub(in crate::rules) struct Page {
+    /// Where the rows are.
+    pub path: Vec<String>,
+    /// The number of rows in all pages.
+    pub total: Option<usize>,
+    /// The number of this page.
+    pub number: Option<usize>,
+    pub next: Option<String>,
+    /// The rules refer to the page itself, as in `row.results[0]` or `row.count`.
+    pub is_read_by_rules: bool,
+}
+
+impl Page {
+    pub(super) fn new(object: &[Member<'_>], path: Vec<String>, layout: &TableLayout) -> Self {
+        let text = |path: &str| json::scalar(json::at(object, path)?);
+        let next = NEXT.into_iter().filter_map(text).find(|next| !matches!(&**next, "" | "false" | "0"));
+
+        let is_structure = |name: &str| is_total(name) || path.first().is_some_and(|first| first == name);
+        let is_read = object.iter().any(|(name, _)| layout.wants(name) && is_structure(name));
+
+        Self {
+            total: total(object).or_else(|| total(&json::members(json::at(object, "meta")?)?)),
+            number: text("page").and_then(|number| number.parse().ok()),
+            next: next.map(Cow::into_owned),
+            is_read_by_rules: is_read && layout.rows.is_none(),
+            path,
+        }
+    }
+}
+
+/// `names` has words with spaces between them.
+fn is_among(name: &str, names: &str) -> bool {
+    let letters = || name.bytes().filter(u8::is_ascii_alphanumeric).map(|letter| letter.to_ascii_lowercase());
+    names.split(' ').any(|known| known.bytes().eq(letters()))
+}
+
+pub(in crate::rules) fn is_total(name: &str) -> bool {
+    is_among(name, TOTALS)
+}
+
+fn is_envelope(name: &str) -> bool {
+    is_total(name) || is_among(name, ENVELOPE)
+}
+
+fn total(object: &[Member<'_>]) -> Option<usize> {
+    TOTALS.split(' ').find_map(|known| {
+        let (_, value) = object.iter().find(|(name, _)| is_among(name, known))?;
+        json::scalar(value)?.parse().ok()
+    })
+}
+
+/// Whether the object names a server, as a row does.
+fn has_name(object: &[Member<'_>]) -> bool {
+    KEY_COLUMNS.into_iter().any(|column| json::at(object, column).and_then(json::scalar).is_some())
+}
+
+/// Whether this is `null`, `[]` or `{}`.
+fn is_empty(json: &str) -> bool {
+    json == "null" || json.strip_prefix(['[', '{']).is_some_and(|rest| rest.trim_start().len() == 1)
+}
+
+/// An empty list counts too.
+fn is_list_of_maps(json: &str) -> bool {
+    json.strip_prefix('[').is_some_and(|rest| rest.trim_start().starts_with(['{', ']']))
+}
+
+/// The path and the JSON of the rows, if this object is a page. The row of a server can have lists too.
+pub(super) fn find_rows<'t>(object: &[Member<'t>], layout: &TableLayout) -> Option<(Vec<String>, &'t str)> {
+    find_below(object, layout, 1)
+}
+
+fn find_below<'t>(
+    object: &[Member<'t>],
+    layout: &TableLayout,
+    depth: usize,
+) -> Option<(Vec<String>, &'t str)> {
+    // A map from names to rows has many members, and a page has few.
+    const MAX_MEMBERS: usize = 64;
+    if object.len() > MAX_MEMBERS || depth > MAX_DEPTH {
+        return None;
+    }
+
+    let content: Vec<_> = object.iter().filter(|(name, _)| !is_envelope(name)).collect();
+    let lists = content.iter().filter(|(_, json)| is_list_of_maps(json)).count();
+    let is_counted = total(object).is_some();
+
+    for (name, json) in &content {
+        let is_usual = is_among(name, LISTS);
+        let is_row = is_row_around(object, name, is_counted, layout);
+        let is_alone = content.len() == 1 && !is_row;
+
+        // A wrapper, such as `data` in `{"data": {"hosts": […]}}`.
+        if is_usual
+            && is_alone
+            && let Some(inner) = json::members(json)
+        {
+            let (mut path, rows) = find_below(&inner, layout, depth + 1)?;
+            path.insert(0, name.to_string());
+            return Some((path, rows));
+        }
+
+        // The less the name says, the more other signs are needed: `results` needs any one, and a list beside
+        // a total must have a usual name or be the only list. Without a total, it must be all of the content.
+        let is_page = if !is_list_of_maps(json) {
+            is_usual && is_counted && !is_row && is_empty(json)
+        } else if name == "results" {
+            is_counted || content.len() == 1 || !is_row
+        } else if is_counted {
+            !is_row && (is_usual || lists == 1)
+        } else {
+            let may_be_cell = layout.wants(name) || is_empty(json);
+            is_alone && (is_usual || depth > 1 || !may_be_cell)
+        };
+        if is_page {
+            return Some((vec![name.to_string()], *json));
+        }
+    }
+    None
+}
+
+/// Whether the object looks like a row that merely has the member `list`: it names a server, or the rules
+/// read another of its members. `is_counted` says that it has a total.
+fn is_row_around(object: &[Member<'_>], list: &str, is_counted: bool, layout: &TableLayout) -> bool {
+    // A page and its rows may both have a `status`, but a server may also have a `status` and `devices`.
+    let may_be_own_list = !is_counted && (!is_among(list, LISTS) || is_among(list, AMBIGUOUS_LISTS));
+    let is_cell = |name: &str| layout.wants(name) && (may_be_own_list || !is_envelope(name));
+
+    let has_other_cell = object.iter().any(|(name, _)| name != list && is_cell(name));
+    has_other_cell || has_name(object)
+}
+
+/// Whether a response that is not a known kind of page may still mean "not found", such as `{}`,
+/// `{"machines": []}` or `{"error": "unknown host"}`. Taken as a row, it would make an unknown server count
+/// as known.
+pub(super) fn may_mean_nothing(object: &[Member<'_>], layout: &TableLayout) -> bool {
+    const VERDICTS: &str = "found exists success";
+    let denies = |(name, json): &Member<'_>| is_among(name, VERDICTS) && *json == "false";
+    let mut read = object.iter().filter(|(name, _)| layout.wants(name));
+
+    if reports_error(object) || object.iter().any(denies) {
+        // Rules that ask for the `status` of a server must not get that of an error.
+        return read.all(|(name, _)| is_among(name, "status name host hostname"));
+    }
+
+    let rules_find_nothing = read.all(|(name, json)| is_among(name, LISTS) && is_empty(json));
+    rules_find_nothing && !has_name(object) && is_empty_result(object, 1)
+}
+
+/// Whether the object has an empty list of rows, a total of zero, or nothing that could describe a server.
+fn is_empty_result(object: &[Member<'_>], depth: usize) -> bool {
+    let holds_nothing = |json: &str| {
+        is_empty(json)
+            || (depth < MAX_DEPTH
+                && json::members(json).is_some_and(|inner| is_empty_result(&inner, depth + 1)))
+    };
+    let may_have_rows = |name: &str, json: &str| {
+        is_among(name, LISTS) || (json.starts_with('[') && !is_among(name, OWN_LISTS))
+    };
+
+    let has_empty_list = object.iter().any(|(name, json)| may_have_rows(name, json) && holds_nothing(json));
+    let has_content = object.iter().any(|(name, json)| !is_envelope(name) && !holds_nothing(json));
+
+    // `{"status": "active"}` and `{"found": true}` are rows.
+    let is_affirmative = |(name, json): &Member<'_>| {
+        !holds_nothing(json) && *json != "false" && !is_among(name, "error errors detail message msg")
+    };
+    let affirms = !object.is_empty() && object.iter().all(is_affirmative);
+
+    has_empty_list || total(object) == Some(0) || !(has_content || affirms)
+}
+
+/// Whether the response says that the search has failed, as GraphQL does with status 200.
+pub(super) fn reports_error(object: &[Member<'_>]) -> bool {
+    let is_set = |json: &str| !is_empty(json) && !matches!(json, "false" | "0" | "\"\"");
+    object.iter().any(|(name, json)| is_among(name, "error errors") && is_set(json))
+}

@@ -1,0 +1,305 @@
+//! Reads the site's inventory of servers from CSV as spreadsheets save it: with any usual delimiter, and with
+//! titles and empty rows around the data. A column is *wanted* if the rules that configure servers read it.
+//!
+//! It finds the header and the column with the *keys*, usually the names of servers, and adds each row to the
+//! table's index. A row with a *defect* fails only its own server, and a *remark* is just a warning.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use quartermaster_kit::provider::Value;
+use quartermaster_kit::text::escape_bounded;
+use quartermaster_proto::choria::Identity;
+
+use super::index::{EntryKind, RowDefect, Span};
+use super::records::{Record, Records};
+use super::{KEY_COLUMNS, Reading, Remark, TableError, TableLayout};
+
+const DELIMITERS: [u8; 4] = *b",;\t|";
+/// The header is among this many rows at the top, not counting comments.
+const MAX_TITLE_ROWS: usize = 20;
+/// After each open quote the text is read again, so their number is limited.
+const MAX_OPEN_QUOTES: usize = 1000;
+const NEEDS_HEADER: &str = "begin with a header, such as `name,site`";
+
+const SHORT_ROW: Remark = (
+    "this row ends before a column that the rules read, so that cell is empty",
+    "add the missing delimiters",
+);
+const LONG_ROW: Remark = (
+    "this row has more delimiters than the header and other rows, so its cells may be in the wrong columns",
+    "put a value that contains the delimiter in quotes",
+);
+const MARKED_ROW: Remark = (
+    "this line begins with `#`, but counts as a row",
+    "to skip a row, put `#` before the name of its server",
+);
+
+pub(super) struct Spreadsheet {
+    delimiter: u8,
+    header: Vec<String>,
+    /// The column with the keys.
+    key: usize,
+}
+
+impl Spreadsheet {
+    pub fn read(reading: &mut Reading<'_>) -> Result<Self, TableError> {
+        let (delimiter, header) = find_header(reading.text, reading.layout)
+            .ok_or_else(|| TableError::new(1, "the file is empty", NEEDS_HEADER))?;
+        let key = key_column(&header, reading)?;
+
+        let sheet = Self { delimiter, header: header.cells().map(str::to_owned).collect(), key };
+        reading.index.reserve_lines(header.rest);
+        sheet.add_rows(header.rest, reading)?;
+        Ok(sheet)
+    }
+
+    /// Each column has its name as written, and in lower case.
+    pub fn columns(&self) -> Vec<String> {
+        self.header.iter().flat_map(|name| spellings(name)).collect()
+    }
+
+    /// Decodes the text of one row into a map from columns to cells.
+    pub fn row(&self, text: &str) -> Value {
+        let Some(record) = Records::new(text, self.delimiter).next() else { return Value::empty() };
+
+        let members = self.header.iter().enumerate().flat_map(|(position, name)| {
+            let cell = Value::from(record.cell(position).replace("\r\n", "\n"));
+            spellings(name).map(move |name| (name, cell.clone()))
+        });
+        members.collect()
+    }
+
+    fn add_rows(&self, text: &str, reading: &mut Reading<'_>) -> Result<(), TableError> {
+        let columns = self.header.iter().enumerate().filter(|(_, name)| reading.layout.wants(name));
+        let wanted: Vec<_> =
+            columns.flat_map(|(position, name)| spellings(name).map(move |name| (position, name))).collect();
+
+        let mut open_quotes = 0;
+        let mut has_exact_row = false;
+        let mut long_row = None;
+        for record in Records::new(text, self.delimiter) {
+            if record.has_open_quote {
+                open_quotes += 1;
+            }
+            if open_quotes > MAX_OPEN_QUOTES {
+                let what = format!("more than {MAX_OPEN_QUOTES} rows have a quote that is not closed");
+                return Err(reading.error(record.text, what, "export the table again"));
+            }
+            if self.is_skipped(&record) {
+                continue;
+            }
+
+            reading.count += 1;
+            if let Some(defect) = self.defect(&record) {
+                self.add_defect(&record, defect, reading);
+                continue;
+            }
+
+            reading.add(record.cell(self.key), record.text, EntryKind::Row);
+            self.add_quoted_lines(&record, reading);
+
+            // Collect warnings about values that the rules may misread.
+            for (position, name) in &wanted {
+                reading.audit.see(name, &record.cell(*position).into(), Span::of(record.text, reading.text));
+            }
+            if wanted.iter().any(|(position, _)| *position >= record.width()) {
+                reading.remark(record.text, SHORT_ROW);
+            }
+            if record.is_marked() {
+                reading.remark(record.text, MARKED_ROW);
+            }
+
+            has_exact_row |= record.width() == self.header.len();
+            if record.width() > self.header.len() {
+                long_row.get_or_insert(record.text);
+            }
+        }
+
+        // Some programs end every row with a delimiter, so a long row is only suspect beside an exact one.
+        if has_exact_row && let Some(row) = long_row {
+            reading.remark(row, LONG_ROW);
+        }
+        Ok(())
+    }
+
+    /// Empty rows, comments, and the header of a further export in the same file.
+    fn is_skipped(&self, record: &Record<'_>) -> bool {
+        let repeats_header =
+            self.header.len() > 1 && record.cells().eq(self.header.iter().map(String::as_str));
+        self.is_comment(record) || record.cells().all(str::is_empty) || repeats_header
+    }
+
+    /// A *marked* line begins with `#`, but so may a first cell, as in `#12`. So unless the key has the `#`,
+    /// the line must also read like prose and not like a row.
+    fn is_comment(&self, record: &Record<'_>) -> bool {
+        let key = record.cell(self.key);
+        if key.starts_with('#') {
+            return true;
+        }
+        if !record.is_marked() {
+            return false;
+        }
+
+        let is_sentence = record.text.starts_with("# ") && key.contains(' ');
+        let is_prose = key.is_empty() || self.defect(record).is_some() || is_sentence;
+        is_prose && !record.cells().any(is_host_name)
+    }
+
+    fn defect(&self, record: &Record<'_>) -> Option<RowDefect> {
+        if record.has_open_quote {
+            Some(RowDefect::OpenQuote)
+        } else if (self.header.len()..record.width()).any(|position| !record.cell(position).is_empty()) {
+            Some(RowDefect::ExtraCells)
+        } else if record.width() == 1 && self.header.len() > 1 && record.cell(0).contains(is_delimiter) {
+            Some(RowDefect::OtherDelimiter)
+        } else {
+            None
+        }
+    }
+
+    /// The server of a damaged row must not count as unknown, so each cell that may be its key gets the
+    /// defect.
+    fn add_defect(&self, record: &Record<'_>, defect: RowDefect, reading: &mut Reading<'_>) {
+        let unquoted = |cell| str::trim_matches(cell, ['"', ' ']);
+        let cells: Vec<&str> = match defect {
+            RowDefect::OpenQuote => record.text.split(char::from(self.delimiter)).map(unquoted).collect(),
+            RowDefect::OtherDelimiter => record.text.split(is_delimiter).map(unquoted).collect(),
+            _ => record.cells().collect(),
+        };
+
+        // Each extra cell may have moved the key to the right, unless it is in the first column.
+        let shift = if self.key == 0 { 0 } else { cells.len().saturating_sub(self.header.len()) };
+        for position in self.key..=self.key + shift {
+            let key = cells.get(position).copied().unwrap_or_default();
+            reading.add(key, record.text, EntryKind::Defect(defect));
+        }
+    }
+
+    /// Two stray quotes make one valid cell of all rows between them. This indexes the lines in a cell that
+    /// look like rows, so that their servers get an error and don't count as unknown.
+    fn add_quoted_lines(&self, record: &Record<'_>, reading: &mut Reading<'_>) {
+        if !record.text.contains('"') {
+            return;
+        }
+
+        for line in record.text.split(['\r', '\n']).skip(1) {
+            let cells: Vec<_> = line.split(char::from(self.delimiter)).map(str::trim).collect();
+            let key = cells.get(self.key).copied().unwrap_or_default();
+            // A single word only counts as a server's name if this row's own key has no domain either.
+            let is_short_name = || !record.cell(self.key).contains('.') && Identity::parse(key).is_ok();
+            if cells.len() == self.header.len() && (is_host_name(key) || is_short_name()) {
+                reading.add(key, line, EntryKind::Quoted);
+            }
+        }
+    }
+}
+
+fn key_names(layout: &TableLayout) -> Vec<String> {
+    match &layout.column {
+        Some(column) => vec![column.to_lowercase()],
+        None => KEY_COLUMNS.map(str::to_owned).to_vec(),
+    }
+}
+
+/// How much a row looks like the header. Greater is better, and earlier fields count first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct HeaderScore {
+    /// One for a column of keys, and one for each column that the rules read.
+    expected_names: usize,
+    /// It has such a name, and is not a comment.
+    is_plain_header: bool,
+    /// A title has only one cell, and so has a row that is split at the wrong delimiter.
+    has_several_cells: bool,
+}
+
+impl HeaderScore {
+    fn of(row: &Record<'_>, keys: &[String], layout: &TableLayout) -> Self {
+        let names: Vec<_> = row.cells().filter(|cell| !cell.is_empty()).map(str::to_lowercase).collect();
+
+        let mut expected_names = layout.wanted.iter().filter(|name| names.contains(name)).count();
+        if names.iter().any(|name| keys.contains(name)) {
+            expected_names += 1;
+        }
+
+        Self {
+            expected_names,
+            is_plain_header: expected_names > 0 && !row.text.starts_with("# "),
+            has_several_cells: names.len() > 1,
+        }
+    }
+}
+
+/// The delimiter and the header: the first row with the most of the expected names.
+fn find_header<'t>(text: &'t str, layout: &TableLayout) -> Option<(u8, Record<'t>)> {
+    let keys = key_names(layout);
+    let candidates = DELIMITERS
+        .into_iter()
+        .flat_map(|delimiter| top_rows(text, delimiter).map(move |row| (delimiter, row)));
+
+    // All rows are slices of one text, so the lower address is the earlier row.
+    candidates.min_by_key(|(_, row)| (Reverse(HeaderScore::of(row, &keys, layout)), row.text.as_ptr()))
+}
+
+/// The rows that may be the header. None of them is empty.
+fn top_rows(text: &str, delimiter: u8) -> impl Iterator<Item = Record<'_>> {
+    let mut rows = 0;
+    let top = Records::new(text, delimiter).take_while(move |row| {
+        if !row.is_marked() || row.has_open_quote {
+            rows += 1;
+        }
+        rows <= MAX_TITLE_ROWS
+    });
+    top.filter(|row| !row.cells().all(str::is_empty))
+}
+
+/// Checks the header, and returns the position of the column with the keys.
+fn key_column(header: &Record<'_>, reading: &Reading<'_>) -> Result<usize, TableError> {
+    let refuse = |what: &str, help| Err(reading.error(header.text, what, help));
+    if header.has_open_quote {
+        let (what, help) = RowDefect::OpenQuote.texts();
+        return refuse(what, help);
+    }
+
+    let layout = reading.layout;
+    let names: Vec<_> = header.cells().map(str::to_lowercase).collect();
+    let found = key_names(layout).iter().find_map(|key| names.iter().position(|name| name == key));
+    let key = match (found, &layout.column) {
+        (Some(key), _) => key,
+        (None, Some(column)) => {
+            return refuse(&format!("the header has no column `{column}`"), "correct `lookup.column`");
+        }
+        (None, None) => names.iter().position(|name| !name.is_empty()).unwrap_or_default(),
+    };
+
+    // A repeated name only matters for a column that is read.
+    let mut known = BTreeSet::new();
+    for name in names.iter().filter(|name| layout.wants(name) || names.get(key) == Some(*name)) {
+        let is_new = known.insert(name);
+        if !is_new {
+            let what = format!("two columns have the name `{}`", escape_bounded(name, 60));
+            return refuse(&what, "rename one of them");
+        }
+    }
+
+    let title = header.cell(key);
+    if layout.column.is_none() && title.contains('.') && Identity::parse(title).is_ok() {
+        return refuse("this row looks like a server, not like a header", NEEDS_HEADER);
+    }
+    Ok(key)
+}
+
+fn is_delimiter(character: char) -> bool {
+    u8::try_from(character).is_ok_and(|byte| DELIMITERS.contains(&byte))
+}
+
+/// A full name, but not an address or a version.
+fn is_host_name(text: &str) -> bool {
+    text.rsplit_once('.').is_some_and(|(_, last)| last.starts_with(char::is_alphabetic))
+        && Identity::parse(text).is_ok()
+}
+
+/// The name as it is written and in lower case, once if these are the same.
+fn spellings(name: &str) -> impl Iterator<Item = String> + use<> {
+    BTreeSet::from([name.to_owned(), name.to_lowercase()]).into_iter().filter(|name| !name.is_empty())
+}

@@ -1,0 +1,303 @@
+//! Converts an inventory in YAML to JSON with the same line numbers, so that one reader serves both formats.
+//!
+//! A tree would need many times the memory of a large table, so the JSON is written straight from the
+//! parser's events. Only if that fails is the text read again as a tree.
+
+use std::collections::{HashMap, HashSet};
+use std::io::{BufReader, Read as _};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use libyaml_safer::{EventData, Parser, ScalarStyle};
+use quartermaster_kit::provider::Value;
+use quartermaster_runtime::config::yaml::{self, YamlNode, YamlValue};
+use zeroize::Zeroizing;
+
+use super::{TableError, json};
+
+const MAX_DEPTH: usize = 32;
+/// How many bytes anchors and aliases may copy.
+const MAX_COPIED: usize = 64 << 20;
+/// Maximum number of values in a file that is read as a tree.
+const MAX_TREE_VALUES: usize = 2_000_000;
+const TYPE_TAGS: [&str; 4] = ["int", "float", "bool", "null"];
+
+/// Gives text without quotes its type.
+pub(super) type PlainScalar = fn(&str) -> Value;
+
+/// What YAML would change, such as `no` or `1.10`, stays text.
+pub(super) fn as_written(text: &str) -> Value {
+    match text {
+        "" | "~" | "null" | "Null" | "NULL" => Value::Null,
+        "true" | "True" | "TRUE" => true.into(),
+        "false" | "False" | "FALSE" => false.into(),
+        _ => json::number(text),
+    }
+}
+
+/// The result is empty if the text has no document.
+pub(super) fn to_json(text: &str, plain: PlainScalar) -> Result<Zeroizing<String>, TableError> {
+    let mut writer = JsonWriter::new(text);
+    if writer.stream(text, plain).is_some() {
+        return Ok(writer.out);
+    }
+
+    // The reader of configuration files explains what is wrong, or knows the syntax that libyaml lacks.
+    let document = yaml::parse_up_to(text, MAX_TREE_VALUES).map_err(|error| {
+        let help =
+            error.help.unwrap_or("indent with spaces, close all brackets, and put values with `*` in quotes");
+        TableError::new(error.place.line, error.what, help)
+    })?;
+    if let Some(second) = document.second {
+        return Err(TableError::new(
+            second.line,
+            "a second document begins here",
+            "keep one document in the file",
+        ));
+    }
+
+    writer = JsonWriter::new(text);
+    if let Some(mut root) = document.root {
+        // The tree has given its values their types already. Those that YAML would change become text again,
+        // so that `plain` decides about them.
+        root.keep_as_written(text);
+        writer
+            .tree(&root, plain)
+            .ok_or_else(|| TableError::new(1, "it is nested too deeply", "use fewer levels"))?;
+    }
+    Ok(writer.out)
+}
+
+/// What a list or map expects next.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Expected {
+    Item,
+    Key,
+    Value,
+    /// The value of `<<`.
+    Merged,
+}
+
+/// A list or map that has begun and not yet ended.
+struct Collection {
+    /// Its position in the output.
+    start: usize,
+    anchor: Option<String>,
+    expected: Expected,
+    has_entries: bool,
+    /// The JSON of the maps that `<<` has named.
+    merged: Vec<String>,
+}
+
+/// Its methods return `None` for invalid YAML and beyond the limits.
+struct JsonWriter {
+    out: Zeroizing<String>,
+    /// The line that the output has reached.
+    line: usize,
+    open: Vec<Collection>,
+    /// The JSON of each anchor, on one line.
+    anchors: HashMap<String, String>,
+    /// How many bytes anchors and aliases have copied so far.
+    copied: usize,
+}
+
+impl JsonWriter {
+    fn new(text: &str) -> Self {
+        let out = Zeroizing::new(String::with_capacity(text.len() + text.len() / 2));
+        Self { out, line: 1, open: Vec::new(), anchors: HashMap::new(), copied: 0 }
+    }
+
+    fn stream(&mut self, text: &str, plain: PlainScalar) -> Option<()> {
+        // The parser copies the prefix of this directive into every tag, so it needs the limits of the tree.
+        if text.contains("%TAG") {
+            return None;
+        }
+
+        // The parser mishandles a block scalar in a last line without a line end.
+        let line_end = if text.ends_with('\n') { "" } else { "\n" };
+        let mut parser = Parser::new();
+        parser.set_input(BufReader::new(text.as_bytes().chain(line_end.as_bytes())));
+
+        loop {
+            // It panics on a few invalid texts.
+            let event = catch_unwind(AssertUnwindSafe(|| parser.parse())).ok()?.ok()?;
+            let line = usize::try_from(event.start_mark.line).ok()? + 1;
+
+            match event.data {
+                EventData::StreamEnd => return Some(()),
+                EventData::DocumentStart { .. } if !self.out.is_empty() => return None,
+                EventData::SequenceStart { anchor, .. } => self.begin(Expected::Item, anchor, line)?,
+                EventData::MappingStart { anchor, .. } => self.begin(Expected::Key, anchor, line)?,
+                EventData::SequenceEnd | EventData::MappingEnd => self.end()?,
+                EventData::Alias { anchor } => {
+                    let copy = self.anchors.get(&anchor)?.clone();
+                    self.count_copy(&copy)?;
+                    self.put(&copy, None, line)?;
+                }
+                EventData::Scalar { anchor, tag, mut value, style, .. } => {
+                    // Remove the line end that was added above.
+                    if event.end_mark.index > text.len() as u64 && value.ends_with('\n') {
+                        value.pop();
+                    }
+
+                    let is_typed = match tag {
+                        Some(tag) => tag
+                            .strip_prefix("tag:yaml.org,2002:")
+                            .is_some_and(|name| TYPE_TAGS.contains(&name)),
+                        None => style == ScalarStyle::Plain,
+                    };
+
+                    let is_key = self.expected() == Some(Expected::Key);
+                    if is_key && is_typed && value == "<<" {
+                        self.open.last_mut()?.expected = Expected::Merged;
+                        continue;
+                    }
+
+                    let value = if is_typed && !is_key { plain(&value) } else { value.into() };
+                    self.put(&value.to_json(), anchor, line)?;
+                }
+                _ => {}
+            }
+        }
+    }
+
+    fn tree(&mut self, node: &YamlNode, plain: PlainScalar) -> Option<()> {
+        let line = node.place.line;
+        let value = match &node.value {
+            YamlValue::List(items) => {
+                self.begin(Expected::Item, None, line)?;
+                for item in items {
+                    self.tree(item, plain)?;
+                }
+                return self.end();
+            }
+            YamlValue::Map(entries) => {
+                self.begin(Expected::Key, None, line)?;
+                for (key, value) in entries {
+                    self.put(&Value::from(key.text.as_str()).to_json(), None, key.place.line)?;
+                    self.tree(value, plain)?;
+                }
+                return self.end();
+            }
+            YamlValue::Null => Value::Null,
+            YamlValue::Bool(flag) => (*flag).into(),
+            YamlValue::Integer(number) => (*number).into(),
+            YamlValue::Float(number) => json::number(&number.to_string()),
+            YamlValue::Text(text) if node.style() == yaml::ScalarStyle::Plain => plain(text),
+            YamlValue::Text(text) => text.as_str().into(),
+        };
+        self.put(&value.to_json(), None, line)
+    }
+
+    fn expected(&self) -> Option<Expected> {
+        self.open.last().map(|collection| collection.expected)
+    }
+
+    fn count_copy(&mut self, json: &str) -> Option<()> {
+        self.copied += json.len();
+        (self.copied <= MAX_COPIED).then_some(())
+    }
+
+    /// Writes what precedes a key or value, and returns its position. A value stays in the line of its key.
+    fn separate(&mut self, line: usize) -> usize {
+        if let Some(parent) = self.open.last_mut()
+            && matches!(parent.expected, Expected::Item | Expected::Key)
+        {
+            if parent.has_entries {
+                self.out.push(',');
+            }
+            parent.has_entries = true;
+
+            self.out.extend(std::iter::repeat_n('\n', line.saturating_sub(self.line)));
+            self.line = self.line.max(line);
+        }
+        self.out.len()
+    }
+
+    /// Writes a complete key or value.
+    fn put(&mut self, json: &str, anchor: Option<String>, line: usize) -> Option<()> {
+        let start = self.separate(line);
+        self.out.push_str(json);
+        self.complete(start, anchor)
+    }
+
+    fn begin(&mut self, expected: Expected, anchor: Option<String>, line: usize) -> Option<()> {
+        let start = self.separate(line);
+        self.out.push(if expected == Expected::Item { '[' } else { '{' });
+        self.open.push(Collection { start, anchor, expected, has_entries: false, merged: Vec::new() });
+        (self.open.len() <= MAX_DEPTH).then_some(())
+    }
+
+    fn end(&mut self) -> Option<()> {
+        let collection = self.open.pop()?;
+        self.out.push(if collection.expected == Expected::Item { ']' } else { '}' });
+        if !collection.merged.is_empty() {
+            self.merge(&collection)?;
+        }
+        self.complete(collection.start, collection.anchor)
+    }
+
+    /// Adds the merged members that the map at the end of the output doesn't have itself.
+    fn merge(&mut self, map: &Collection) -> Option<()> {
+        let own = json::members(self.out.get(map.start..)?)?;
+        let mut names: HashSet<String> = own.into_iter().map(|(name, _)| name.into_owned()).collect();
+
+        // Open the map again. Members are added from the last, because of repeated names the last one counts.
+        self.out.pop();
+        for merged in map.merged.iter().filter(|merged| *merged != "null") {
+            for (name, value) in json::members(merged)?.into_iter().rev() {
+                let comma = if names.is_empty() { "" } else { "," };
+                if names.insert(name.to_string()) {
+                    self.out.extend([comma, &Value::from(&*name).to_json(), ":", value]);
+                }
+            }
+        }
+        self.out.push('}');
+        Some(())
+    }
+
+    /// Takes note of the key or value between `start` and the end of the output.
+    fn complete(&mut self, start: usize, anchor: Option<String>) -> Option<()> {
+        if let Some(anchor) = anchor {
+            let copy = self.out.get(start..)?.replace('\n', "");
+            self.count_copy(&copy)?;
+            self.anchors.insert(anchor, copy);
+        }
+
+        let Some(parent) = self.open.last_mut() else { return Some(()) };
+        match parent.expected {
+            Expected::Item => {}
+            // JSON only has strings as keys.
+            Expected::Key if !self.out.get(start..)?.starts_with('"') => return None,
+            Expected::Key => {
+                self.out.push(':');
+                parent.expected = Expected::Value;
+            }
+            Expected::Value => parent.expected = Expected::Key,
+            Expected::Merged => {
+                // Take the value of `<<` out again, until the map's own members are known.
+                let merged = self.out.split_off(start);
+                self.line -= merged.matches('\n').count();
+                let maps = json::items(&merged).unwrap_or_else(|| vec![merged.as_str()]);
+                parent.merged.extend(maps.into_iter().map(|map| map.replace('\n', "")));
+                parent.expected = Expected::Key;
+            }
+        }
+        Some(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn both_parsers_let_the_caller_type_plain_text() {
+        let values = "- no\n- 'no'\n- !!str no\n- 010\n- 1:30\n";
+
+        // A text that mentions `%TAG` is read as a tree.
+        for comment in ["", "# %TAG\n"] {
+            let json = to_json(&format!("{values}{comment}"), |text| format!("<{text}>").into()).unwrap();
+            assert_eq!(json.replace('\n', ""), r#"["<no>","no","no","<010>","<1:30>"]"#, "{comment}");
+        }
+    }
+}

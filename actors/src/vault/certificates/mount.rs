@@ -1,0 +1,117 @@
+//! Reads from HashiCorp Vault what limits the certificates that it signs for servers.
+//!
+//! `certificates.vault.path` is `MOUNT/sign/ROLE` or `MOUNT/issuer/ISSUER/sign/ROLE`. The *role* says what
+//! may be signed, and an *issuer* is a CA. Issuers are public, but reading a role needs a permission that our
+//! token may lack. What Vault doesn't show is left unknown, and is not an error.
+
+use std::collections::BTreeMap;
+
+use quartermaster_vault_client::{RequestError, VaultClient};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use url::Url;
+
+use super::limits::{PossibleIssuer, SignerLimits};
+use super::role::PkiRole;
+
+/// With more CAs that may sign, none is read.
+const MAX_ISSUERS: usize = 16;
+
+pub(super) struct PkiMount {
+    mount: String,
+    issuer: Option<String>,
+    role: String,
+}
+
+#[derive(Deserialize)]
+pub(super) struct VaultReply<T> {
+    pub data: T,
+}
+
+#[derive(Deserialize)]
+struct IssuerList {
+    key_info: BTreeMap<String, ListedIssuer>,
+}
+
+#[derive(Deserialize)]
+struct ListedIssuer {
+    /// Empty if Vault only has its certificate.
+    key_id: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct IssuerChain {
+    /// It begins with the issuer itself.
+    ca_chain: Vec<String>,
+}
+
+impl PkiMount {
+    /// `None` unless `path` signs with a role.
+    pub fn of(path: &str) -> Option<Self> {
+        let parts: Vec<_> = path.trim_matches('/').split('/').collect();
+        let (mount, issuer, role) = match parts.as_slice() {
+            [mount @ .., "issuer", issuer, "sign", role] if !mount.is_empty() => {
+                (mount, Some(*issuer), *role)
+            }
+            [mount @ .., "sign", role] => (mount, None, *role),
+            _ => return None,
+        };
+        Some(Self { mount: mount.join("/"), issuer: issuer.map(str::to_owned), role: role.to_owned() })
+    }
+
+    pub fn role_path(&self) -> String {
+        format!("{}/roles/{}", self.mount, self.role)
+    }
+
+    /// `trusted` is the CA that our own login trusts, in PEM. Without it, each chain is its own root.
+    pub async fn limits(
+        &self,
+        client: &VaultClient,
+        trusted: Option<&str>,
+        now: i64,
+    ) -> Result<SignerLimits, RequestError> {
+        let role: Option<PkiRole> = read(client, &client.api_url(&[&self.role_path()])).await?;
+        // A chain may require an X.509 certificate policy. An unknown role may add one, so it is not refused.
+        let adds_policies = role.as_ref().is_none_or(PkiRole::adds_policies);
+
+        // Unless the path or the role names the issuer, any that has a key may be the one.
+        let names = match self.issuer.clone().or_else(|| role.as_ref()?.issuer_ref.clone()) {
+            Some(name) => vec![name],
+            None => self.issuers_with_key(client).await?,
+        };
+
+        let mut issuers = Vec::new();
+        for name in names {
+            let url = client.api_url(&[&self.mount, "issuer", &name, "json"]);
+            let Some(IssuerChain { ca_chain }) = read(client, &url).await? else {
+                // It may be the one that signs, so the others prove nothing.
+                return Ok(SignerLimits { role, issuers: Vec::new() });
+            };
+            let chain = ca_chain.join("\n");
+            issuers.extend(PossibleIssuer::new(&chain, trusted.unwrap_or(&chain), adds_policies, now));
+        }
+        Ok(SignerLimits { role, issuers })
+    }
+
+    async fn issuers_with_key(&self, client: &VaultClient) -> Result<Vec<String>, RequestError> {
+        let mut url = client.api_url(&[&self.mount, "issuers"]);
+        url.set_query(Some("list=true"));
+        let Some(IssuerList { mut key_info }) = read(client, &url).await? else { return Ok(Vec::new()) };
+
+        key_info.retain(|_, issuer| issuer.key_id.as_deref() != Some(""));
+        if key_info.len() > MAX_ISSUERS {
+            return Ok(Vec::new());
+        }
+        Ok(key_info.into_keys().collect())
+    }
+}
+
+/// `None` if Vault doesn't show it.
+async fn read<T: DeserializeOwned>(client: &VaultClient, url: &Url) -> Result<Option<T>, RequestError> {
+    let (status, body) = client.get_if_allowed(url).await?;
+    if status != 200 {
+        return Ok(None);
+    }
+
+    Ok(serde_json::from_slice::<VaultReply<T>>(&body).ok().map(|reply| reply.data))
+}

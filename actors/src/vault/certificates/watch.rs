@@ -1,0 +1,141 @@
+//! The background task for sites where HashiCorp Vault signs the certificates of servers.
+//!
+//! It keeps our token for Vault alive, and notices trouble before a server needs a certificate. It gets its
+//! client from [`VaultHandle`], which is not HashiCorp Vault but the part of this process that keeps the
+//! keys.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use quartermaster_runtime::clock;
+use quartermaster_runtime::supervise::{ChildSpec, RestartPolicy, Task, task};
+use quartermaster_runtime::text::chain;
+use quartermaster_vault_client::TokenLife;
+use tokio::time::Instant;
+
+use super::remote::RemoteCa;
+use crate::model::{OwnCredential, VAULT_CA, VAULT_TOKEN};
+use crate::vault::{VaultError, VaultHandle};
+
+/// How often permission, role and CA are read while they are in order. Each request goes to Vault's audit
+/// log.
+const INSPECT_EVERY: Duration = Duration::from_mins(1);
+/// The delay when there is no client, for example because the token's file is missing.
+const RETRY_AFTER: Duration = Duration::from_secs(5);
+
+/// What the timer has last found out. Clones share it.
+#[derive(Debug, Clone, Default)]
+pub struct PkiWatch(Arc<Mutex<PkiCondition>>);
+
+/// The dates are in Unix seconds, and are kept while Vault is away.
+#[derive(Debug, Default)]
+struct PkiCondition {
+    problem: Option<String>,
+    token_expires: Option<i64>,
+    ca_expires: Option<i64>,
+    /// When permission, role and CA were last read. A problem clears it, so that they are read again next
+    /// time.
+    inspected: Option<Instant>,
+}
+
+impl PkiWatch {
+    pub fn child(&self, vault: VaultHandle) -> ChildSpec<Task> {
+        let watch = self.clone();
+        task("pki", RestartPolicy::standard(), move || watch.clone().run(vault.clone()))
+    }
+
+    /// Why no certificate can be issued now.
+    pub fn problem(&self) -> Option<String> {
+        self.condition().problem.clone()
+    }
+
+    /// The expiry dates to warn operators of: that of the CA, and of the token if renewal can't keep it
+    /// alive.
+    pub fn credentials(&self) -> Vec<OwnCredential> {
+        let PkiCondition { token_expires, ca_expires, .. } = *self.condition();
+        [(VAULT_TOKEN, token_expires), (VAULT_CA, ca_expires)]
+            .into_iter()
+            .filter_map(|(key, expires)| Some(OwnCredential { key: key.to_owned(), expires: expires? }))
+            .collect()
+    }
+
+    fn condition(&self) -> MutexGuard<'_, PkiCondition> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn run(self, vault: VaultHandle) -> Result<(), String> {
+        loop {
+            let delay = match vault.remote_ca().await {
+                Ok(Some(remote)) => {
+                    let problem = self.renew_and_inspect(&remote).await.err();
+                    self.publish(problem);
+                    remote.client.keep_alive_interval().await
+                }
+                // The keeper of the keys is starting or busy, which says nothing about Vault.
+                Ok(None) | Err(VaultError::Unanswered(_) | VaultError::Busy { .. }) => RETRY_AFTER,
+                Err(error) => {
+                    self.publish(Some(chain(&error)));
+                    RETRY_AFTER
+                }
+            };
+            tokio::time::sleep(delay).await;
+        }
+    }
+
+    /// The error tells operators why no certificate can be issued.
+    async fn renew_and_inspect(&self, remote: &RemoteCa) -> Result<(), String> {
+        let unavailable = |error| format!("Vault is unavailable: {error}");
+        if remote.client.is_sealed().await.map_err(unavailable)? {
+            return Err("Vault is sealed: unseal it".to_owned());
+        }
+
+        let life = remote.client.keep_alive().await.map_err(unavailable)?;
+        let token_expires = match life {
+            TokenLife::EndsIn(left) => Some(clock::now().seconds().saturating_add_unsigned(left.as_secs())),
+            _ => None,
+        };
+        // A token that has expired can't look itself up, so its date stays until it proves to work.
+        if life != TokenLife::Unknown {
+            self.condition().token_expires = token_expires;
+        }
+
+        if self.condition().inspected.is_some_and(|at| at.elapsed() < INSPECT_EVERY) {
+            return Ok(());
+        }
+
+        // Test that the token may ask for certificates. Then read the CA, and the role that says what it
+        // signs.
+        remote.probe().await.map_err(|error| chain(&error))?;
+        // The argument is the maximum age of a cached answer.
+        let limits = remote.limits(Duration::ZERO).await.map_err(|error| chain(&error))?;
+
+        let mut condition = self.condition();
+        condition.token_expires = token_expires;
+        condition.ca_expires = limits.expires();
+        condition.inspected = Some(Instant::now());
+
+        match limits.defects().into_iter().next() {
+            Some(defect) => Err(defect),
+            None => Ok(()),
+        }
+    }
+
+    /// Stores the current problem, and logs it if it has changed.
+    fn publish(&self, cause: Option<String>) {
+        let problem = cause.map(|cause| format!("no certificate can be issued: {cause}"));
+        let mut condition = self.condition();
+        if problem.is_some() {
+            condition.inspected = None;
+        }
+        if condition.problem == problem {
+            return;
+        }
+
+        if let Some(problem) = &problem {
+            tracing::warn!(target: "quartermaster::vault", "{problem}");
+        } else {
+            tracing::info!(target: "quartermaster::vault", "certificates can be issued by Vault again");
+        }
+        condition.problem = problem;
+    }
+}
