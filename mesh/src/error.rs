@@ -1,14 +1,16 @@
 //! The errors of the operator's commands, of joining and of rollouts.
+//!
+//! A *mesh* keeps files on machines up to date through a NATS broker. Its *site* is the operator's folder
+//! with the keys, `serve` is its central service, and the *vault* stores its secrets.
 
 use std::path::PathBuf;
 
 use async_nats::ConnectError;
 
-use crate::archive::FetchError;
+use crate::files::archive::FetchError;
+use crate::files::offline::OfflineError;
 use crate::format::NewerFormat;
-use crate::offline::OfflineError;
 use crate::wire::FieldError;
-use crate::wire::accounts::Account;
 
 #[derive(Debug, thiserror::Error)]
 pub enum MeshError {
@@ -60,8 +62,10 @@ pub enum MeshError {
         .0.display()
     )]
     NoTemplates(PathBuf),
+    /// Local module files or templates could not be processed.
     #[error(transparent)]
     Offline(#[from] OfflineError),
+    /// Stored data has the format of a later release.
     #[error(transparent)]
     Newer(#[from] NewerFormat),
     #[error("{0} was changed by somebody else at the same time: check it and try again")]
@@ -74,6 +78,7 @@ pub enum MeshError {
     NotConverted,
     #[error("refused: {}", .0.join("; "))]
     Refused(Vec<String>),
+    /// A field of a message or plan is invalid.
     #[error(transparent)]
     Fault(#[from] FieldError),
     #[error("the templates {reference} cannot be checked")]
@@ -85,16 +90,10 @@ impl MeshError {
         Self::Refused(vec![reason.into()])
     }
 
-    /// Whether the broker may just be failing over, so that another attempt can succeed.
+    /// Whether another attempt can succeed: the broker may just be failing over, during which streams can
+    /// seem to be missing, or a compare-and-swap was lost.
     pub(crate) const fn is_transient(&self) -> bool {
         matches!(self, Self::NoAnswer(_) | Self::NoStream(_) | Self::Broker { .. } | Self::Changed(_))
-    }
-
-    pub(crate) fn connect(servers: &str, account: &Account, source: ConnectError) -> Self {
-        match source.kind() {
-            async_nats::ConnectErrorKind::AuthorizationViolation => Self::Login { account: account.name() },
-            _ => Self::Away { servers: servers.to_owned(), source },
-        }
     }
 
     pub(crate) fn read(path: impl Into<PathBuf>) -> impl FnOnce(std::io::Error) -> Self {

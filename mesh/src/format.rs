@@ -1,12 +1,13 @@
 //! The format version of everything that the mesh stores: in files, in databases and on the broker.
 //!
-//! Each store writes its version and refuses a higher one. Its `migrate` module converts older data, which it recognises by its
-//! shape, because the first two releases didn't raise the version.
+//! Each store writes its version and refuses a higher one. Its `migrate` module converts older data, which it
+//! recognises by its shape, because the first two releases didn't raise the version.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use async_nats::HeaderMap;
+use quartermaster_runtime::durable;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -15,17 +16,34 @@ use crate::wire::key;
 
 /// The version that this program writes.
 pub(crate) const CURRENT: u64 = 2;
-/// The version of the engine's ledger, which has the old values of managed keys since 3.
-pub(crate) const LEDGER: u64 = 3;
-/// The version of the state of a mesh with its own broker, and of its operator's folder. Since 3, the broker has the revocations,
-/// and the declaration and the rollouts are one record with its parts.
+/// The version of the engine's ledger, its record of the files that it has written on a machine. It has the
+/// old values of managed keys since 3, and replaced files since 4.
+pub(crate) const LEDGER: u64 = 4;
+/// The version of the state of a mesh with its own broker, and of its operator's folder. Since 3, the broker
+/// has the revocations, and the declaration and the rollouts are one record with its parts.
 pub(crate) const STATE: u64 = 3;
+
+/// The version of the declaration, the operators' signed description of the mesh, on the broker and in its
+/// copies. Since 4, each machine has manifests that list its modules' inputs, which an earlier release would
+/// leave out of date. Its new members have defaults, so 3 needs no conversion.
+pub(crate) const DECLARATION: u64 = 4;
+
+/// The version of a rollout's progress. Since 4, it has layers, unconfirmed machines, and the time at which
+/// it last moved. A record of format 3 is read as one without these. Copies have the version of their folder.
+const PROGRESS: u64 = 4;
+/// The start of the keys that have this version.
+pub(crate) const PROGRESS_KEYS: &str = "progress.";
+
+/// The version of the vault's store. Since 3, it has batches, values for groups, and a sum in its head row.
+pub(crate) const VAULT: u64 = 3;
+/// The version of the engine's copy of its assignments, which has the cause of each change since 3.
+pub(crate) const MIRROR: u64 = 3;
 /// The version of the files of members, which state it since 2.
 pub(crate) const MEMBERS: u64 = 2;
 /// The member of a JSON file, or the key in a database's table `meta`, that has the version.
 pub(crate) const MEMBER: &str = "format";
-/// The header with the version of an entry on the broker. Entries without it have format 1 or 2, which differ only in their
-/// signatures.
+/// The header with the version of an entry on the broker. Entries without it have format 1 or 2, which differ
+/// only in their signatures.
 pub(crate) const HEADER: &str = "Mesh-Format";
 
 /// Data that a newer version wrote. It is left unchanged.
@@ -79,11 +97,7 @@ pub(crate) fn read_store(file: &Path) -> io::Result<Vec<u8>> {
     })
 }
 
-/// Refuses a version that is higher than [`CURRENT`].
-pub(crate) fn check(what: impl std::fmt::Display, found: Option<u64>) -> Result<(), NewerFormat> {
-    check_up_to(CURRENT, what, found)
-}
-
+/// Refuses a version that is higher than the `known` one.
 pub(crate) fn check_up_to(
     known: u64,
     what: impl std::fmt::Display,
@@ -95,23 +109,31 @@ pub(crate) fn check_up_to(
     }
 }
 
-/// Checks the version in a member of a JSON file. A missing or damaged file is left to the code that reads it.
+/// Checks the version in a member of a JSON file. A missing or damaged file is left to the code that reads
+/// it.
 pub(crate) fn check_file(file: &Path, member: &str) -> Result<(), NewerFormat> {
     check_file_up_to(CURRENT, file, member)
 }
 
 pub(crate) fn check_file_up_to(known: u64, file: &Path, member: &str) -> Result<(), NewerFormat> {
     let members = fs::read(file).ok().and_then(|text| serde_json::from_slice::<Map<_, _>>(&text).ok());
-    check_up_to(
-        known,
-        file.display(),
-        members.and_then(|members| members.get(member).and_then(Value::as_u64)),
-    )
+    let found = members.and_then(|members| members.get(member).and_then(Value::as_u64));
+    check_up_to(known, file.display(), found)
 }
 
-/// The version that this program writes into a bucket.
+/// The version that this program writes into an entry.
+pub(crate) fn of_key(bucket: &str, name: &str) -> u64 {
+    // Only the progress has changed its format in this bucket. The other keys keep the earlier version.
+    if bucket == key::ROLLOUTS && !name.starts_with(PROGRESS_KEYS) { STATE } else { of_bucket(bucket) }
+}
+
+/// The highest version that this program reads in a bucket.
 pub(crate) fn of_bucket(bucket: &str) -> u64 {
-    if [key::DECLARED, key::ROLLOUTS].contains(&bucket) { STATE } else { CURRENT }
+    match bucket {
+        key::DECLARED => DECLARATION,
+        key::ROLLOUTS => PROGRESS,
+        _ => CURRENT,
+    }
 }
 
 /// The version of an entry on the broker, if it has one.
@@ -129,8 +151,7 @@ impl MigrationCopy {
 
     /// Writes the copy, with the permissions of the database, and waits until it is on disk.
     pub(crate) fn write(&self, database: &Path) -> io::Result<()> {
-        fs::copy(database, &self.0)?;
-        fs::File::open(&self.0)?.sync_all()
+        durable::copy(database, &self.0)
     }
 
     pub(crate) fn path(&self) -> &Path {

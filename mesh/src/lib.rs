@@ -1,43 +1,27 @@
-//! The node side of Quartermaster: a client that fills the files of every module on a node from NATS KV, and the programs around
-//! it. Secrets are encrypted to a key that exists only in memory.
+//! The node side of Quartermaster: a client that fills the files of every module on a node from NATS KV, and
+//! the programs around it. Secrets are encrypted to a key that exists only in memory.
 //!
-//! Reading order for the client: `template`, [`archive`], [`check`] (validates a plan with its templates), and
-//! `client::module`, whose `Module::reconcile` is what happens to a module.
+//! Reading order for the client: `files::template`, [`files::archive`], [`files::check`] (validates a plan
+//! with its templates), and `machine::client::module`, whose `Module::reconcile` is what happens to a module.
+//!
+//! A *node* is a managed machine. A *module* describes files with templates, and its *plan* lists these files
+//! and what they need on one node.
 
-pub mod archive;
-mod assigned;
-mod backoff;
 pub mod bus;
-pub mod check;
-pub mod client;
 pub mod command;
-pub mod engine;
+pub mod control;
 pub mod error;
-pub mod fetch;
-mod folder;
+pub mod files;
 mod format;
 pub mod join;
+mod local;
+mod logged;
 pub mod machine;
-mod managed;
-mod members;
-pub mod offline;
 pub mod operator;
-mod rollout;
 pub mod sealed;
-pub mod service;
 pub mod signer;
-mod state;
-mod survey;
-mod template;
 pub mod vault;
 pub mod wire;
-
-mod compat;
-mod encoding;
-mod files;
-mod lines;
-mod peers;
-mod tasks;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

@@ -1,5 +1,10 @@
 //! The paths that earlier releases had for items that have moved or have another name.
 
+pub use crate::bus::fetch;
+pub use crate::control::service;
+pub use crate::files::{archive, check, offline};
+pub use crate::machine::{client, engine};
+
 pub mod mesh {
     pub use crate::bus::entries::{BucketEntry, read_entries};
     pub use crate::error::MeshError;

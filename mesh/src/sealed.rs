@@ -43,7 +43,8 @@ impl fmt::Debug for BoxKey {
     }
 }
 
-/// Encrypts a value for the holder of the private key. The result differs each time. Fails if the library rejects the key.
+/// Encrypts a value for the holder of the private key. The result differs each time. Fails if the library
+/// rejects the key.
 pub fn seal(public: &[u8; 32], value: &[u8]) -> Result<Vec<u8>, SealedError> {
     PublicKey::from(*public).seal(&mut OsRng, value).map_err(|_| SealedError)
 }

@@ -1,4 +1,5 @@
-//! Signing keys: the controller's for assignments and the registry, and a node's for its requests to the vault.
+//! Signing keys: the *controller's*, with which operators sign what machines are to do, and a machine's own,
+//! for its requests to the vault. Readers *pin* a public key by configuring it as trusted.
 
 use std::fmt;
 use std::path::Path;
@@ -93,12 +94,14 @@ impl SigningNkey {
         public_of(&self.0)
     }
 
-    /// Returns the signature header for a body that is published to this subject.
+    /// Returns the signature header for a body that is published to this subject. `serial` is signed too, so
+    /// that readers can refuse an older message.
     pub fn sign(&self, serial: u64, subject: &str, body: &[u8]) -> String {
         sign(&self.0, serial, subject, body)
     }
 
-    /// Returns the headers for a request that is sent now.
+    /// Returns the headers for a request that is sent now. Its serial number is the time, which the vault
+    /// checks.
     pub fn sign_request(&self, now: WallClock, subject: &str, body: &[u8]) -> HeaderMap {
         let mut headers = HeaderMap::new();
         headers.insert(HEADER, self.sign(next_serial(0, now), subject, body).as_str());
@@ -107,7 +110,8 @@ impl SigningNkey {
 }
 
 impl SignedText {
-    /// Signs the JSON of a record for a purpose.
+    /// Signs the JSON of a record. `purpose` takes the place of the subject, so that the signature is valid
+    /// for nothing else.
     pub(crate) fn new(signer: &SigningNkey, purpose: &str, record: &impl Serialize) -> Self {
         let text = serde_json::to_string(record).unwrap_or_default();
         Self { signature: signer.sign(0, purpose, text.as_bytes()), text }

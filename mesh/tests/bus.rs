@@ -1,4 +1,5 @@
-//! Tests our bucket watchers with a real broker whose users have exactly the permissions of the mesh's accounts.
+//! Tests our bucket watchers with a real broker whose users have exactly the permissions of the mesh's
+//! accounts.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! Tests the engine in its own process, with declarations in a folder: its socket and status file, removals, rejected requests,
-//! and targets that aren't regular files.
+//! Tests the engine in its own process, with declarations in a folder: its socket and status file, removals,
+//! rejected requests, and targets that aren't regular files.
 
 use std::{
     fs,

@@ -1,5 +1,5 @@
-//! Tests the vault's client for key-value stores with a simulated store that gives recorded replies, with HashiCorp Vault itself,
-//! and with a store given by `QM_KV_ADDRESS` and `QM_KV_TOKEN`.
+//! Tests the vault's client for key-value stores with a simulated store that gives recorded replies, with
+//! HashiCorp Vault itself, and with a store given by `QM_KV_ADDRESS` and `QM_KV_TOKEN`.
 
 use std::{fs, path::PathBuf, time::Duration};
 
@@ -106,8 +106,8 @@ fn role(lab: &KvLab, life: &str, secret: PathBuf) -> KvAuth {
     KvAuth::AppRole { mount: "approle".to_owned(), role: lab.role(life), secret }
 }
 
-/// If the store is sealed between or during requests, an existing value is never reported as missing, and the request never as
-/// rejected.
+/// If the store is sealed between or during requests, an existing value is never reported as missing, and the
+/// request never as rejected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long"]
 async fn hashicorp_vault_that_is_sealed_in_use_is_silent_and_heals() {

@@ -1,4 +1,5 @@
-//! Tests the parts of the mesh with a real broker and real processes. One program for all files is much faster to build.
+//! Tests the parts of the mesh with a real broker and real processes. One program for all files is much
+//! faster to build.
 #![cfg(test)]
 
 mod bus;

@@ -1,10 +1,10 @@
-//! Tests that memory is wiped after it has contained a secret, and that no core files are written. The engine runs in its own
-//! process, whose memory is searched from outside.
+//! Tests that memory is wiped after it has contained a secret, and that no core files are written. The engine
+//! runs in its own process, whose memory is searched from outside.
 
 use std::{
     env, fs,
     os::unix::process::ExitStatusExt as _,
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
     sync::Arc,
     time::Duration,
 };
@@ -14,13 +14,14 @@ use quartermaster_mesh::vault::{
     service::{AdminReply, AdminRequest, run},
 };
 use quartermaster_runtime::clock::now;
+use quartermaster_testkit::process::KillOnDrop;
 use quartermaster_testkit::require;
 use rustix::process::Signal;
 
 use crate::support::{
     child,
     engine::{Engine, count_in_memory},
-    vault_site::{NAME, Site},
+    vault_site::{NAME, VaultSite},
 };
 
 /// Set in the child process that runs a vault: its directory and the broker's port.
@@ -31,26 +32,16 @@ async fn run_vault_if_asked() {
     let Ok(site) = env::var(SITE) else { return };
     let (folder, rest) = site.split_once('\n').unwrap();
     let (servers, credentials) = rest.split_once('\n').unwrap();
-    let settings = Site::settings_in(folder.as_ref(), servers.to_owned(), credentials.into());
+    let settings = VaultSite::settings_in(folder.as_ref(), servers.to_owned(), credentials.into());
     let clock = Arc::new(now);
     run(settings, clock, |_| (), std::future::pending()).await.unwrap();
     panic!("the vault has ended");
 }
 
-/// A child process that is killed on drop.
-struct Killed(Child);
-
-impl Drop for Killed {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 #[actix::test]
 async fn vault_wipes_secrets() {
     run_vault_if_asked().await;
-    let site = Site::start().await;
+    let site = VaultSite::start().await;
     site.make_stream().await;
     let bus = site.settings().bus;
     let about = [
@@ -58,7 +49,7 @@ async fn vault_wipes_secrets() {
         bus.servers,
         bus.credentials.unwrap().display().to_string(),
     ];
-    let vault = Killed(
+    let vault = KillOnDrop(
         child::this_test()
             .env(SITE, about.join("\n"))
             .stdout(Stdio::null())
@@ -148,7 +139,7 @@ fn nothing_of_a_secret_is_left_in_the_engines_memory_when_its_file_is_written() 
         let canaries: Vec<_> = formats().iter().map(|(name, ..)| tail(name)).collect();
         let left = count_in_memory(engine.pid(), &canaries).unwrap();
         let counts: Vec<_> = formats().iter().map(|(name, ..)| *name).zip(left).collect();
-        // The TOML library doesn't wipe what it frees (see docs/reference/mesh.md).
+        // The TOML library doesn't wipe what it frees (see docs/development/mesh.md).
         let unwiped: Vec<_> = counts.iter().filter(|(name, count)| *name != "toml" && *count > 0).collect();
         assert!(unwiped.is_empty(), "round {round}: {unwiped:?} of {counts:?}");
     }
@@ -167,7 +158,7 @@ fn a_program_that_is_aborted_leaves_no_core_file() {
     let mut program = Command::new(env!("CARGO_BIN_EXE_quartermaster-mesh"));
     program.args(arguments).arg("--root").arg(folder.path()).arg("--declarations").arg(folder.path());
     program.current_dir(&folder);
-    let mut program = Killed(program.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap());
+    let mut program = KillOnDrop(program.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap());
     while !socket.exists() {
         assert_eq!(program.0.try_wait().unwrap(), None);
         std::thread::sleep(Duration::from_millis(10));

@@ -1,4 +1,5 @@
-//! Tests archives over HTTPS with the system's root certificates: valid and invalid certificates, redirects, and plain HTTP.
+//! Tests archives over HTTPS with the system's root certificates: valid and invalid certificates, redirects,
+//! and plain HTTP.
 
 use std::{env, process::Command, sync::Arc};
 

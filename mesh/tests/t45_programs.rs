@@ -1,9 +1,8 @@
-//! Tests that programs are notified once of changes, with a real systemd if possible, and that pending notifications survive a
-//! restart of the engine.
+//! Tests that programs are notified once of changes, with a real systemd if possible, and that pending
+//! notifications survive a restart of the engine.
 
 use std::{
     env, fs,
-    os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
     process::{Command, Stdio},
 };
@@ -12,6 +11,7 @@ use quartermaster_mesh::engine::program::{ActionError, SystemRunner};
 use quartermaster_mesh::wire::plan::OnChange;
 use quartermaster_mesh::wire::report::ProgramResult::{Done, Failed};
 use quartermaster_mesh::wire::report::{Action, ProgramResult};
+use quartermaster_testkit::files::{set_mode, write_script};
 use quartermaster_testkit::require;
 use rustix::process::Signal;
 
@@ -21,17 +21,12 @@ use crate::support::engine::{Engine, eventually_blocking};
 /// Set in the process that runs next to its own systemd: the directory of the units.
 const UNITS: &str = "QM_TEST_UNITS";
 
-fn script(path: &Path, body: &str) {
-    fs::write(path, format!("#!/bin/sh\n{body}\n")).unwrap();
-    fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
-}
-
 #[test]
 fn t45_what_is_owed_to_a_program_is_made_up_for_by_the_next_life_of_a_killed_engine() {
     let mut engine = Engine::new();
     let (command, log, go) = (engine.at("commands/tell"), engine.at("log"), engine.at("go"));
     // The command runs, but doesn't end before the test allows it.
-    script(
+    write_script(
         &command,
         &format!("echo told >> {}; while [ ! -e {} ]; do sleep 0.02; done", log.display(), go.display()),
     );
@@ -59,7 +54,7 @@ fn t45_what_is_owed_to_a_program_is_made_up_for_by_the_next_life_of_a_killed_eng
 fn t45_two_files_of_one_program_tell_it_once_and_a_failure_is_tried_again() {
     let mut engine = Engine::new();
     let (command, log, ok) = (engine.at("commands/tell"), engine.at("log"), engine.at("ok"));
-    script(&command, &format!("echo told >> {}; test -e {}", log.display(), ok.display()));
+    write_script(&command, &format!("echo told >> {}; test -e {}", log.display(), ok.display()));
     let members =
         format!(r#""owner-at-runtime":"owned","on-change":{{"command":["{}"]}}"#, command.display());
     let files = [engine.file("a", &members), engine.file("b", &members)];
@@ -79,8 +74,8 @@ fn t45_two_files_of_one_program_tell_it_once_and_a_failure_is_tried_again() {
     assert!(written.programs.is_empty() && told() == 2, "{written:?}");
 }
 
-/// Starts a separate systemd with its own namespaces and control group, and this program next to it. Exit code 99 means
-/// that this isn't possible here.
+/// Starts a separate systemd with its own namespaces and control group, and this program next to it. Exit
+/// code 99 means that this isn't possible here.
 const BESIDE: &str = r#"
 set -u
 dir=$1 program=$2 test=$3
@@ -171,7 +166,7 @@ fn beside_systemd() {
     let units = dir.path().join("config/systemd/user");
     fs::create_dir_all(&units).unwrap();
     fs::create_dir(dir.path().join("run")).unwrap();
-    fs::set_permissions(dir.path().join("run"), fs::Permissions::from_mode(0o700)).unwrap();
+    set_mode(dir.path().join("run"), 0o700);
     let at = dir.path().display();
     let runs = format!(
         "[Service]\nExecStartPre=/bin/sh -c 'echo started >> {at}/log; test ! -e {at}/fails'\nExecStart=/bin/sleep 1000\nExecReload=/bin/sh -c 'echo reloaded >> {at}/log'\n"

@@ -1,5 +1,6 @@
-//! Tests the vault on a real broker: announcements and replies, an audit log that can't be written, and values in a key-value
-//! store. Also tests the exit codes and messages of `quartermaster-mesh vault …` when a request can't be sent.
+//! Tests the vault on a real broker: announcements and replies, an audit log that can't be written, and
+//! values in a key-value store. Also tests the exit codes and messages of `quartermaster-mesh vault …` when a
+//! request can't be sent.
 
 use std::{
     fs::{self, File},
@@ -18,17 +19,18 @@ use quartermaster_mesh::vault::{
 use quartermaster_mesh::wire::key;
 use quartermaster_mesh::wire::vault::GetReply;
 use quartermaster_runtime::clock::now;
+use quartermaster_testkit::wait::eventually;
 use serde_json::json;
 
 use crate::support::{
     kv::FakeKv,
-    vault_site::{CANARY, NAME, Site},
+    vault_site::{CANARY, NAME, VaultSite},
 };
 
 /// A change that couldn't be published is published after a restart.
 #[actix::test]
 async fn t53_a_change_that_could_not_be_said_is_said_after_a_restart() {
-    let site = Site::start().await;
+    let site = VaultSite::start().await;
     let vault = site.vault().await;
     let revision = site.assign("pw").await;
     site.answer(revision).await;
@@ -46,7 +48,7 @@ async fn t53_a_change_that_could_not_be_said_is_said_after_a_restart() {
 /// Replies are only sent to inboxes. Other reply subjects are recorded in the audit log.
 #[actix::test]
 async fn t58_an_answer_goes_into_an_inbox_or_nowhere() {
-    let site = Site::start().await;
+    let site = VaultSite::start().await;
     let vault = site.vault().await;
     let revision = site.assign("pw").await;
     site.answer(revision).await;
@@ -61,7 +63,7 @@ async fn t58_an_answer_goes_into_an_inbox_or_nowhere() {
 
 #[actix::test]
 async fn t60_while_the_audit_cannot_be_written_there_are_no_answers() {
-    let mut site = Site::start().await;
+    let mut site = VaultSite::start().await;
     let vault = site.vault().await;
     let revision = site.assign("pw").await;
     let version = site.set(CANARY).await;
@@ -84,13 +86,24 @@ async fn t60_while_the_audit_cannot_be_written_there_are_no_answers() {
 }
 
 /// A site whose secrets are kept in a simulated key-value store.
-async fn kept() -> (Site, FakeKv) {
-    let mut site = Site::start().await;
+async fn kept() -> (VaultSite, FakeKv) {
+    let mut site = VaultSite::start().await;
     site.make_stream().await;
     let fake = FakeKv::start(true);
     let poll = Duration::from_millis(50);
     site.kv = Some(KvSettings { poll, ..fake.tls_settings(site.folder.path()) });
     (site, fake)
+}
+
+#[actix::test]
+async fn idle_vault_renews_its_token() {
+    let (mut site, fake) = kept().await;
+    site.kv.as_mut().unwrap().poll = Duration::from_hours(1);
+    fake.with(|state| state.token_life = 1);
+
+    let vault = site.vault().await;
+    eventually("three renewals", || fake.with(|state| state.renewals >= 3).then_some(())).await;
+    vault.stop().await;
 }
 
 #[actix::test]
@@ -194,7 +207,7 @@ async fn a_store_keeps_its_values_in_one_place_for_good() {
     let vault = site.vault().await;
     site.set("x").await;
     vault.stop().await;
-    let tried = async |site: &Site| {
+    let tried = async |site: &VaultSite| {
         run(site.settings(), Arc::new(now), |_| (), std::future::pending()).await.unwrap_err()
     };
     site.kv = kv;

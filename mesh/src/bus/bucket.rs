@@ -1,5 +1,8 @@
-//! Follows a bucket or a part of it. Compares what the broker delivers with the known entries, and delays removals if the bucket
-//! seems to be lost or restored from a backup.
+//! Follows a bucket or a part of it. Compares what the broker delivers with the known entries, and delays
+//! removals if the bucket seems to be lost or restored from a backup.
+//!
+//! The broker first sends a *snapshot* of all entries, and then the changes; after an interruption it begins
+//! with a new snapshot. A snapshot whose highest revision is lower than one seen before shows such a loss.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
@@ -33,8 +36,8 @@ pub enum BucketEvent {
         entry: Result<StreamEntry, &'static str>,
     },
     Deleted(String),
-    /// The bucket was restored from a backup, and its entry for this key is older than the last one seen. The last one stays
-    /// valid.
+    /// The bucket was restored from a backup, and its entry for this key is older than the last one seen. The
+    /// last one stays valid.
     Outdated(String),
     /// All existing entries have been sent. Keys without an entry don't exist.
     Loaded,
@@ -73,15 +76,16 @@ impl BucketWatcher {
     /// Waits for changes and returns them in order. It is cancel safe.
     pub async fn next(&mut self) -> Vec<BucketEvent> {
         loop {
-            let end = self.entries.held_until();
+            let release_at = self.entries.held_until();
             let mut changes = tokio::select! {
                 // It doesn't end as long as there is a receiver.
                 () = &mut self.stream => pending().await,
                 Some(event) = self.received.recv() => self.entries.handle(self.began.elapsed(), event),
-                () = sleep_until(self.began + end.unwrap_or_default()), if end.is_some() => {
+                () = sleep_until(self.began + release_at.unwrap_or_default()), if release_at.is_some() => {
                     self.entries.release(self.began.elapsed())
                 }
             };
+
             while let Ok(event) = self.received.try_recv() {
                 changes.extend(self.entries.handle(self.began.elapsed(), event));
             }
@@ -100,13 +104,29 @@ struct Entries {
     prefix: String,
     /// Entries are signed, including deletions, so the receiver must verify each of them.
     is_signed: bool,
+    /// The revisions and times that are remembered on disk, across restarts.
     seen: Seen,
-    /// Revision and hash of each entry. The hash is needed because a bucket that was created again starts with revision 1.
-    known: BTreeMap<String, (u64, u64)>,
+    known: BTreeMap<String, EntryFingerprint>,
     /// The highest revision seen, including earlier runs.
     highest: u64,
     snapshot: Option<Snapshot>,
     held: Option<HeldRemovals>,
+}
+
+/// Tells whether an entry was seen before.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct EntryFingerprint {
+    revision: u64,
+    /// The revision alone is not enough, because a bucket that was created again starts with revision 1.
+    body_hash: u64,
+}
+
+impl EntryFingerprint {
+    fn of(entry: &StreamEntry) -> Self {
+        let mut hasher = DefaultHasher::new();
+        entry.body.hash(&mut hasher);
+        Self { revision: entry.revision, body_hash: hasher.finish() }
+    }
 }
 
 /// A snapshot that is being received.
@@ -157,21 +177,25 @@ impl Entries {
             StreamEvent::Lost => self.snapshot = None,
             StreamEvent::NoBucket => changes.push(BucketEvent::NoBucket),
         }
+
         if let Some(snapshot) = self.snapshot.take_if(|snapshot| snapshot.left == 0) {
             self.finish_snapshot(now, snapshot, &mut changes);
         }
         changes
     }
 
+    /// Records an entry, and returns the change that it means, if any. A *misdirected* entry is a reply of
+    /// the broker that was sent to a subject of the bucket.
     fn entry(&mut self, entry: StreamEntry, is_misdirected: bool) -> Option<BucketEvent> {
         let key = entry.subject.strip_prefix(&self.prefix)?.to_owned();
         let revision = entry.revision;
+
+        // In a signed bucket, old entries and deletions are passed on: the receiver judges them by their
+        // signatures.
         let is_outdated = !is_misdirected && !self.is_signed && self.is_outdated(&key, &entry);
-        let mut hasher = DefaultHasher::new();
-        entry.body.hash(&mut hasher);
-        let version = (revision, hasher.finish());
-        let is_newer = format::of_entry(&entry.headers) > Some(format::CURRENT);
-        let is_deleted = entry.body.is_none() && !self.is_signed && !is_newer;
+        let has_newer_format = format::of_entry(&entry.headers).is_some_and(|found| found > format::CURRENT);
+        let is_deleted = entry.body.is_none() && !self.is_signed && !has_newer_format;
+
         if let Some(snapshot) = &mut self.snapshot {
             snapshot.left = snapshot.left.saturating_sub(1);
             snapshot.highest = snapshot.highest.max(revision);
@@ -181,24 +205,32 @@ impl Entries {
             }
             snapshot.keys.insert(key.clone());
         } else if self.held.is_none() {
+            // While removals are delayed, later snapshots are compared with the revision before the loss.
             self.set_highest(self.highest.max(revision));
         }
-        // After the snapshot, a marker is a deliberate removal, so it is accepted even if the bucket was restored from a backup.
+
+        // After the snapshot, a marker is a deliberate removal, so it is accepted even if the bucket was
+        // restored from a backup.
         if let Some(held) = &mut self.held {
             held.keys.remove(&key);
         }
+
         if is_deleted {
             return self.known.remove(&key).map(|_| BucketEvent::Deleted(key));
         }
-        if self.known.insert(key.clone(), version) == Some(version) {
+
+        let fingerprint = EntryFingerprint::of(&entry);
+        let previous = self.known.insert(key.clone(), fingerprint);
+        if previous == Some(fingerprint) {
             return None;
         }
         if is_outdated {
             return Some(BucketEvent::Outdated(key));
         }
+
         let entry = if is_misdirected {
             Err("it is a broker response that was written into the bucket")
-        } else if is_newer {
+        } else if has_newer_format {
             Err("its format needs a newer version of quartermaster-mesh")
         } else {
             Ok(entry)
@@ -207,10 +239,12 @@ impl Entries {
     }
 
     fn is_outdated(&self, key: &str, entry: &StreamEntry) -> bool {
-        // Revisions start again after a total loss, so a backup from before it can have higher ones. The time alone
-        // only decides about declared values: if a broker's clock was wrong, `serve` writes those again.
+        // Revisions start again after a total loss, so a backup from before it can have higher ones, and only
+        // the time shows its age. That test is limited to entries with the header `MARK`, which
+        // `quartermaster-mesh serve` maintains: if a broker's clock was wrong, it writes them again.
         let may_be_from_backup = self.snapshot.is_some() && entry.headers.get(MARK).is_some();
-        if may_be_from_backup && self.seen.last_time(&self.bucket, key) > Some(entry.time) {
+        if may_be_from_backup && self.seen.last_time(&self.bucket, key).is_some_and(|last| last > entry.time)
+        {
             return true;
         }
 
@@ -220,7 +254,10 @@ impl Entries {
     fn finish_snapshot(&mut self, now: Duration, snapshot: Snapshot, changes: &mut Vec<BucketEvent>) {
         let Snapshot { keys, highest, .. } = snapshot;
         let gone: BTreeSet<String> = self.known.keys().filter(|key| !keys.contains(*key)).cloned().collect();
-        if highest < self.highest {
+
+        let has_gone_back = highest < self.highest;
+        if has_gone_back {
+            // Another snapshot doesn't extend a delay that has begun.
             let until = self.held_until().unwrap_or(now + HOLD);
             let wait = until.saturating_sub(now);
             changes.push(BucketEvent::Held { keys: gone.len(), wait, revision: highest });
@@ -237,7 +274,8 @@ impl Entries {
         let mut changes = Vec::new();
         if let Some(held) = self.held.take_if(|held| held.until <= now) {
             self.remove(held.keys, &mut changes);
-            self.set_highest(self.known.values().map(|(revision, _)| *revision).max().unwrap_or_default());
+            let highest = self.known.values().map(|known| known.revision).max().unwrap_or_default();
+            self.set_highest(highest);
         }
         changes
     }

@@ -1,4 +1,7 @@
 //! Credentials of an account: a seed, alone or with its JWT in a NATS credentials file.
+//!
+//! A *seed* is a private NATS key. A machine has *joined* if it got its JWT by asking the mesh's service for
+//! one. Its file then has further lines after the standard blocks.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -67,22 +70,32 @@ impl Credentials {
             &self.seed,
             "\n------END USER NKEY SEED------\n",
         ];
-        parts.extend(self.join_login.iter().flat_map(|login| [JOIN_LOGIN, login, "\n"]));
-        parts.extend(vault_key.iter().flat_map(|key| [VAULT_KEY, key, "\n"]));
+
+        if let Some(login) = &self.join_login {
+            parts.extend([JOIN_LOGIN, login.as_str(), "\n"]);
+        }
+        if let Some(key) = &vault_key {
+            parts.extend([VAULT_KEY, key.as_str(), "\n"]);
+        }
         Zeroizing::new(parts.concat())
     }
 
+    /// Returns `None` unless the text has a valid seed of a user. Such a seed begins with `SU`, and a JWT
+    /// with `ey`.
     pub(crate) fn parse(text: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(text).ok().filter(|text| text.len() <= MAX_FILE)?;
+
         let mut lines = text.lines().map(str::trim);
         let seed = lines.find(|line| line.starts_with("SU"))?;
         KeyPair::from_seed(seed).ok()?;
+
         let jwt = text
             .lines()
             .skip_while(|line| !line.contains("BEGIN NATS USER JWT"))
             .map(str::trim)
             .find(|line| line.starts_with("ey"))
             .map(str::to_owned);
+
         let line = |prefix| text.lines().find_map(|line| line.strip_prefix(prefix));
         Some(Self {
             jwt,
@@ -96,10 +109,12 @@ impl Credentials {
     pub(super) fn login(&self, nonce: &[u8]) -> Result<Auth, AuthError> {
         let pair = KeyPair::from_seed(&self.seed).map_err(|_| AuthError::new("the seed is not valid"))?;
         let signature = pair.sign(nonce).map_err(|_| AuthError::new("could not sign the nonce"))?;
+
         let mut auth = Auth::new();
         auth.signature = Some(signature);
         match &self.jwt {
             Some(jwt) => auth.jwt = Some(jwt.clone()),
+            // A broker with a fixed list of users knows them by their public keys.
             None => auth.nkey = Some(pair.public_key()),
         }
         Ok(auth)

@@ -1,4 +1,8 @@
-//! Reads and writes bucket entries with the rights of an operator or a service. Writes are acknowledged and, if requested, signed.
+//! Reads and writes bucket entries with the rights of an operator or a service. Writes are acknowledged and,
+//! if requested, signed.
+//!
+//! A *bucket* is a NATS key-value store, which is a stream with one subject for each key. The *revision* of
+//! an entry is its sequence number there, and a write can demand that it is unchanged (compare-and-swap).
 
 use std::io::Read as _;
 
@@ -10,8 +14,8 @@ use bytes::Bytes;
 use quartermaster_runtime::clock::now;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use crate::bus::request::{failed, repeat_if_lost, stream};
-use crate::bus::{Bus, ConsumerError, DeliverPolicy, StreamEntry, StreamFilter, read_all};
+use crate::bus::request::{refused, repeat_if_lost, stream};
+use crate::bus::{BrokerError, Bus, ConsumerError, DeliverPolicy, StreamEntry, StreamFilter, read_all};
 use crate::error::MeshError;
 use crate::format;
 use crate::signer::SigningNkey;
@@ -20,14 +24,17 @@ use crate::wire::key;
 use crate::wire::message::{decode, encode};
 use crate::wire::nkey::PublicNkey;
 use crate::wire::signature::{HEADER, SignatureError, next_serial, verify};
+use crate::wire::transition;
 
 /// Most data that is read from a bucket, in bytes.
 const MAX_READ: usize = 1024 * 1024 * 1024;
 
 /// Largest record that is unpacked, in bytes.
 const MAX_UNPACKED: u64 = 256 * 1024 * 1024;
+/// JetStream's error code for "wrong last sequence" in a replicated stream.
+const REPLICATED_CONFLICT: u64 = 10_164;
 /// The header of [`EntryWrite::mark`].
-pub(super) const MARK: &str = "Mesh-Declared";
+pub(crate) const MARK: &str = "Mesh-Declared";
 
 /// An entry of a bucket. A deleted key has a marker without a value.
 #[derive(Debug, Clone)]
@@ -49,12 +56,15 @@ impl BucketEntry {
     fn read(bucket: &str, entry: StreamEntry) -> Option<Self> {
         let key = entry.subject.strip_prefix(&key::kv_subject(bucket, ""))?.to_owned();
         let header = |name| entry.headers.get(name).map(|value| value.as_str().to_owned());
-        let (signature, mark) = (header(HEADER), header(MARK).and_then(|mark| mark.parse().ok()));
+        let signature = header(HEADER);
+        let mark = header(MARK).and_then(|mark| mark.parse().ok());
+
         let StreamEntry { revision, body: value, subject, time, .. } = entry;
         Some(Self { key, revision, value, time, subject, signature, mark })
     }
 
-    /// Verifies the signature of the controller and returns its serial number.
+    /// Verifies that an operator has signed the entry with this key. Returns the signature's serial number,
+    /// which rises with each change and so reveals a replay.
     pub fn serial(&self, key: &PublicNkey) -> Result<u64, SignatureError> {
         let body = self.value.as_deref().unwrap_or_default();
         verify(self.signature.as_deref(), std::slice::from_ref(key), &self.subject, body)
@@ -63,30 +73,39 @@ impl BucketEntry {
 
 /// Returns all entries whose keys match a NATS subject filter, including the markers of deleted keys.
 ///
-/// An entry of a newer version is an error. In the buckets that machines write it is skipped, so that no machine can block a command.
+/// An entry in the format of a newer release is an error. In the buckets that machines write it is skipped,
+/// so that no machine can block a command.
 pub async fn read_entries(bus: &Bus, bucket: &str, keys: &str) -> Result<Vec<BucketEntry>, MeshError> {
+    Ok(read_matching(bus, bucket, keys).await?)
+}
+
+async fn read_matching(bus: &Bus, bucket: &str, keys: &str) -> Result<Vec<BucketEntry>, BrokerError> {
     let target = StreamFilter::bucket(bucket, keys);
     let found = read_all(bus, &target, DeliverPolicy::LastPerSubject, u64::MAX, MAX_READ).await;
     let mut found = found.map_err(|error| match error {
-        ConsumerError::NoStream => MeshError::NoStream(format!("bucket {bucket}")),
-        ConsumerError::Unreadable => MeshError::NoAnswer(format!("reading {bucket}")),
+        ConsumerError::NoStream => BrokerError::NoStream(format!("bucket {bucket}")),
+        ConsumerError::Unreadable => BrokerError::NoAnswer(format!("reading {bucket}")),
         error @ (ConsumerError::Taken | ConsumerError::Refused { .. }) => {
-            MeshError::Broker { what: format!("reading {bucket}"), why: error.to_string() }
+            BrokerError::Refused { what: format!("reading {bucket}"), why: error.to_string() }
         }
     })?;
+
     let check = |entry: &StreamEntry| {
         let found = format::of_entry(&entry.headers);
         format::check_up_to(format::of_bucket(bucket), entry.subject.escape_debug(), found)
     };
     if WRITTEN_BY_CLIENTS.contains(&bucket) {
         found.retain(|entry| {
-            check(entry)
-                .inspect_err(|error| tracing::warn!(component = "mesh", %error, "skipping an entry"))
-                .is_ok()
+            let Err(error) = check(entry) else { return true };
+            tracing::warn!(component = "mesh", %error, "skipping an entry");
+            false
         });
     } else {
-        found.iter().try_for_each(check)?;
+        for entry in &found {
+            check(entry)?;
+        }
     }
+
     Ok(found.into_iter().filter_map(|entry| BucketEntry::read(bucket, entry)).collect())
 }
 
@@ -99,17 +118,23 @@ pub(crate) fn serial_after(last: u64) -> u64 {
 }
 
 /// Returns the value and the revision of a key. The revision is 0 if there never was one.
-pub(crate) async fn get(bus: &Bus, bucket: &str, key: &str) -> Result<(Option<Vec<u8>>, u64), MeshError> {
-    let entry = get_entry(bus, bucket, key).await?;
-    Ok(entry.map_or((None, 0), |entry| (entry.value.map(Vec::from), entry.revision)))
+pub(crate) async fn get(bus: &Bus, bucket: &str, key: &str) -> Result<(Option<Vec<u8>>, u64), BrokerError> {
+    match get_entry(bus, bucket, key).await? {
+        Some(entry) => Ok((entry.value.map(Vec::from), entry.revision)),
+        None => Ok((None, 0)),
+    }
 }
 
 /// Reads an entry from the leader of its bucket, so it is never out of date.
-pub(crate) async fn get_entry(bus: &Bus, bucket: &str, key: &str) -> Result<Option<BucketEntry>, MeshError> {
+pub(crate) async fn get_entry(
+    bus: &Bus,
+    bucket: &str,
+    key: &str,
+) -> Result<Option<BucketEntry>, BrokerError> {
     repeat_if_lost(bus, || get_entry_once(bus, bucket, key)).await
 }
 
-async fn get_entry_once(bus: &Bus, bucket: &str, key: &str) -> Result<Option<BucketEntry>, MeshError> {
+async fn get_entry_once(bus: &Bus, bucket: &str, key: &str) -> Result<Option<BucketEntry>, BrokerError> {
     let subject = key::kv_subject(bucket, key);
     match stream(bus, &kv_stream(bucket)).await?.get_last_raw_message_by_subject(&subject).await {
         Ok(entry) => {
@@ -125,9 +150,9 @@ async fn get_entry_once(bus: &Bus, bucket: &str, key: &str) -> Result<Option<Buc
                 Ok(None)
             }
             LastRawMessageErrorKind::JetStream(why) => {
-                Err(failed(format!("reading {key} in {bucket}"), Some(why)))
+                Err(refused(format!("reading {key} in {bucket}"), &why))
             }
-            _ => Err(failed(format!("reading {key} in {bucket}"), None)),
+            _ => Err(BrokerError::no_answer(format!("reading {key} in {bucket}"), &error)),
         },
     }
 }
@@ -137,7 +162,7 @@ pub(crate) async fn load<T: DeserializeOwned>(
     bus: &Bus,
     bucket: &str,
     key: &str,
-) -> Result<(Option<T>, u64), MeshError> {
+) -> Result<(Option<T>, u64), BrokerError> {
     let (value, revision) = get(bus, bucket, key).await?;
     Ok((value.as_deref().map(decode).transpose()?, revision))
 }
@@ -147,8 +172,8 @@ pub(crate) async fn load_all<T: DeserializeOwned>(
     bus: &Bus,
     bucket: &str,
     keys: &str,
-) -> Result<Vec<T>, MeshError> {
-    let rows = read_entries(bus, bucket, keys).await?.into_iter().filter_map(|row| row.value);
+) -> Result<Vec<T>, BrokerError> {
+    let rows = read_matching(bus, bucket, keys).await?.into_iter().filter_map(|row| row.value);
     Ok(rows.map(|value| decode(&value)).collect::<Result<_, _>>()?)
 }
 
@@ -159,13 +184,15 @@ pub(crate) async fn save(
     key: &str,
     record: &impl Serialize,
     last: Option<u64>,
-) -> Result<u64, MeshError> {
+) -> Result<u64, BrokerError> {
     put(bus, bucket, key, encode(record), None, last).await
 }
 
 /// Encodes a large record as compressed JSON.
 pub(crate) fn pack(record: &impl Serialize) -> Vec<u8> {
-    let (text, mut packed) = (serde_json::to_vec(record).unwrap_or_default(), Vec::new());
+    let text = serde_json::to_vec(record).unwrap_or_default();
+    let mut packed = Vec::new();
+
     // Reading from memory can't fail.
     let _ =
         flate2::read::GzEncoder::new(text.as_slice(), flate2::Compression::fast()).read_to_end(&mut packed);
@@ -173,8 +200,8 @@ pub(crate) fn pack(record: &impl Serialize) -> Vec<u8> {
 }
 
 /// Decodes the result of [`pack`]. `what` names it in the error.
-pub(crate) fn unpack<T: DeserializeOwned>(packed: &[u8], what: &str) -> Result<T, MeshError> {
-    let damaged = |source| MeshError::Damaged { what: what.to_owned(), source };
+pub(crate) fn unpack<T: DeserializeOwned>(packed: &[u8], what: &str) -> Result<T, BrokerError> {
+    let damaged = |source| BrokerError::Damaged { what: what.to_owned(), source };
     let mut text = Vec::new();
     flate2::read::GzDecoder::new(packed).take(MAX_UNPACKED).read_to_end(&mut text).map_err(damaged)?;
     serde_json::from_slice(&text).map_err(|error| damaged(error.into()))
@@ -188,9 +215,15 @@ pub(crate) struct EntryWrite {
     /// `None` deletes the entry.
     pub(crate) value: Option<String>,
     pub(crate) signature: Option<String>,
-    /// Set on the entries of machines that follow from the declaration. It changes when the broker has lost data.
+    /// Set on the entries that are derived from the operators' description of the mesh, and not written
+    /// directly. The number changes when the broker has lost data; entries with another one are then written
+    /// again.
     #[serde(default)]
     pub(crate) mark: Option<u64>,
+    /// For the assignment of a module: a signed header that says why it changes, and which files move to or
+    /// from other modules.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) transition: Option<String>,
 }
 
 impl EntryWrite {
@@ -198,7 +231,14 @@ impl EntryWrite {
         let body = value.as_deref().unwrap_or_default().as_bytes();
         let signature =
             signing.map(|(signer, serial)| signer.sign(serial, &key::kv_subject(bucket, key), body));
-        Self { bucket: bucket.to_owned(), key: key.to_owned(), value, signature, mark: None }
+        Self {
+            bucket: bucket.to_owned(),
+            key: key.to_owned(),
+            value,
+            signature,
+            mark: None,
+            transition: None,
+        }
     }
 
     pub(crate) fn is_signed_by(&self, pin: PublicNkey) -> bool {
@@ -207,15 +247,21 @@ impl EntryWrite {
     }
 
     /// See [`put`].
-    pub(crate) async fn write(&self, bus: &Bus, last: Option<u64>) -> Result<u64, MeshError> {
-        let Self { bucket, key, value, signature, mark } = self;
-        write(bus, bucket, key, value.clone().map(String::into_bytes), (signature.clone(), *mark), last).await
+    pub(crate) async fn write(&self, bus: &Bus, last: Option<u64>) -> Result<u64, BrokerError> {
+        let value = self.value.clone().map(String::into_bytes);
+        let headers = EntryHeaders {
+            signature: self.signature.clone(),
+            mark: self.mark,
+            transition: self.transition.as_deref(),
+        };
+        write(bus, &self.bucket, &self.key, value, headers, last).await
     }
 }
 
 /// Writes an entry and returns its revision after the broker has stored it.
 ///
-/// With `last`, the write fails if the entry's current revision is another one. 0 means that the entry must not exist.
+/// With `last`, the write fails if the entry's current revision is another one. 0 means that the entry must
+/// not exist.
 pub(crate) async fn put(
     bus: &Bus,
     bucket: &str,
@@ -223,10 +269,17 @@ pub(crate) async fn put(
     value: Vec<u8>,
     signing: Option<Signing<'_>>,
     last: Option<u64>,
-) -> Result<u64, MeshError> {
+) -> Result<u64, BrokerError> {
     let signature =
         signing.map(|(signer, serial)| signer.sign(serial, &key::kv_subject(bucket, key), &value));
-    write(bus, bucket, key, Some(value), (signature, None), last).await
+    write(bus, bucket, key, Some(value), EntryHeaders { signature, mark: None, transition: None }, last).await
+}
+
+/// The optional headers of an entry; see [`EntryWrite`].
+struct EntryHeaders<'a> {
+    signature: Option<String>,
+    mark: Option<u64>,
+    transition: Option<&'a str>,
 }
 
 async fn write(
@@ -234,11 +287,11 @@ async fn write(
     bucket: &str,
     key: &str,
     value: Option<Vec<u8>>,
-    (signature, mark): (Option<String>, Option<u64>),
+    EntryHeaders { signature, mark, transition }: EntryHeaders<'_>,
     last: Option<u64>,
-) -> Result<u64, MeshError> {
+) -> Result<u64, BrokerError> {
     let mut headers = HeaderMap::new();
-    headers.insert(format::HEADER, format::of_bucket(bucket).to_string());
+    headers.insert(format::HEADER, format::of_key(bucket, key).to_string());
     if let Some(mark) = mark {
         headers.insert(MARK, mark.to_string());
     }
@@ -248,9 +301,13 @@ async fn write(
     if let Some(signature) = signature {
         headers.insert(HEADER, signature);
     }
+    if let Some(transition) = transition {
+        headers.insert(transition::HEADER, transition);
+    }
     if let Some(last) = last {
         headers.insert("Nats-Expected-Last-Subject-Sequence", last.to_string());
     }
+
     let what = format!("{key} in {bucket}");
     publish(bus, key::kv_subject(bucket, key), headers, value.unwrap_or_default().into(), &what).await
 }
@@ -261,14 +318,14 @@ pub(crate) async fn delete(
     bucket: &str,
     key: &str,
     signing: Option<Signing<'_>>,
-) -> Result<u64, MeshError> {
+) -> Result<u64, BrokerError> {
     EntryWrite::new(bucket, key, None, signing).write(bus, None).await
 }
 
 /// A replicated stream has its own code for "wrong last sequence".
 fn is_replicated_conflict(error: &dyn std::error::Error) -> bool {
     let refusal = error.source().and_then(|source| source.downcast_ref::<async_nats::jetstream::Error>());
-    refusal.is_some_and(|refusal| refusal.error_code().0 == 10_164)
+    refusal.is_some_and(|refusal| refusal.error_code().0 == REPLICATED_CONFLICT)
 }
 
 /// Publishes to a stream, waits until the message is stored and returns its sequence number.
@@ -278,14 +335,17 @@ pub(crate) async fn publish(
     headers: HeaderMap,
     body: Bytes,
     what: &str,
-) -> Result<u64, MeshError> {
-    let context = bus.jetstream();
-    let stored = async { context.publish_with_headers(subject, headers, body).await?.await }.await;
+) -> Result<u64, BrokerError> {
+    let stored = match bus.jetstream().publish_with_headers(subject, headers, body).await {
+        Ok(acknowledgement) => acknowledgement.await,
+        Err(error) => Err(error),
+    };
+
     stored.map(|stored| stored.sequence).map_err(|error| match error.kind() {
-        PublishErrorKind::StreamNotFound => MeshError::NoStream(format!("stream for {what}")),
-        PublishErrorKind::WrongLastSequence => MeshError::Changed(what.to_owned()),
-        _ if is_replicated_conflict(&error) => MeshError::Changed(what.to_owned()),
-        PublishErrorKind::TimedOut | PublishErrorKind::BrokenPipe => MeshError::NoAnswer(what.to_owned()),
-        _ => MeshError::Broker { what: what.to_owned(), why: error.to_string() },
+        PublishErrorKind::StreamNotFound => BrokerError::NoStream(format!("stream for {what}")),
+        PublishErrorKind::WrongLastSequence => BrokerError::Changed(what.to_owned()),
+        _ if is_replicated_conflict(&error) => BrokerError::Changed(what.to_owned()),
+        PublishErrorKind::TimedOut | PublishErrorKind::BrokenPipe => BrokerError::no_answer(what, &error),
+        _ => BrokerError::Refused { what: what.to_owned(), why: error.to_string() },
     })
 }

@@ -1,4 +1,7 @@
-//! Logins to a mesh's own broker.
+//! Logins to a mesh's own broker: reads their claims, and connects with them.
+//!
+//! A login is a NATS JWT. Those of machines are signed with a *scoped* key, for which the broker has fixed
+//! permissions, so the key that signs a login decides its role.
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use quartermaster_kit::named_enum;
@@ -6,22 +9,20 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::request::request;
-use super::{Bus, Credentials};
-use crate::error::MeshError;
+use super::{BrokerError, Bus, Credentials};
 use crate::signer::SigningNkey;
 use crate::wire::accounts::Account;
-use crate::wire::join::{JoinReply, RenewRequest};
-use crate::wire::key;
 use crate::wire::message::decode;
-use crate::wire::rollout::{ServiceReply, ServiceRequest, VaultStatus};
 
 named_enum! {
-    /// The scoped signing keys.
+/// The role of a machine's login. Each has its own scoped signing key.
     pub(crate) enum MachineRole {
+        /// The program that collects values and fills templates.
         Client = "client",
-        /// The client of a machine with a provider.
+        /// The client of a machine with a module that serves other modules. To find those, it may read the
+        /// assignments of all machines.
         Provider = "provider",
+        /// The program that writes the files.
         Engine = "engine",
     }
 }
@@ -29,8 +30,11 @@ named_enum! {
 /// What a machine needs to know about its JWT.
 #[derive(Default, Deserialize)]
 pub(crate) struct LoginClaims {
+    /// The public key that the login is for.
     pub(crate) sub: String,
+    /// When it was issued, in Unix seconds.
     pub(crate) iat: i64,
+    /// When it expires, in Unix seconds.
     pub(crate) exp: i64,
     nats: Value,
 }
@@ -41,9 +45,10 @@ impl LoginClaims {
         unverified_claims(jwt)
     }
 
+    /// Whether this login has the role `Provider`. The role is the first tag of the JWT.
     pub(crate) fn has_provider(&self) -> bool {
-        self.nats.pointer("/tags/0").and_then(|tag| MachineRole::from_name(tag.as_str()?))
-            == Some(MachineRole::Provider)
+        let role = self.nats.pointer("/tags/0").and_then(Value::as_str).and_then(MachineRole::from_name);
+        role == Some(MachineRole::Provider)
     }
 }
 
@@ -57,18 +62,22 @@ pub(crate) async fn connect(
     servers: &str,
     account: Account,
     credentials: Credentials,
-) -> Result<Bus, MeshError> {
+) -> Result<Bus, BrokerError> {
     let connected = Bus::connect_as(servers, account.clone(), credentials, false).await;
-    recent_enough(connected.map_err(|source| MeshError::connect(servers, &account, source))?)
+    recent_enough(connected.map_err(|source| BrokerError::connect(servers, &account, source))?)
 }
 
 /// Refuses a broker that is too old. One that is not connected yet is not checked.
-pub(crate) fn recent_enough(bus: Bus) -> Result<Bus, MeshError> {
-    bus.too_old().map_or(Ok(bus), |why| Err(MeshError::refused(why)))
+pub(crate) fn recent_enough(bus: Bus) -> Result<Bus, BrokerError> {
+    match bus.too_old() {
+        Some(why) => Err(BrokerError::TooOld(why)),
+        None => Ok(bus),
+    }
 }
 
-/// Connects with the login that all machines share.
-pub(crate) async fn connect_to_join(servers: &str, login: &str) -> Result<Bus, MeshError> {
+/// Connects with the login that all machines share, which may only ask for a machine's own logins. It is a
+/// bearer token, so any key will do.
+pub(crate) async fn connect_to_join(servers: &str, login: &str) -> Result<Bus, BrokerError> {
     connect(servers, Account::Join, Credentials::new(&SigningNkey::generate(), login.to_owned())).await
 }
 
@@ -77,27 +86,6 @@ pub(crate) async fn connect_to_join(servers: &str, login: &str) -> Result<Bus, M
 pub struct Connections {
     /// Reaches machines, their buckets and the vault.
     pub mesh: Bus,
-    /// Reaches groups, members and rollouts.
+    /// Reaches groups, members and rollouts. Machines have no login in this account.
     pub state: Bus,
-}
-
-impl Connections {
-    /// Whether a `quartermaster-mesh serve` responds. It first writes back what the broker has lost.
-    pub(crate) async fn has_service(&self) -> bool {
-        request::<JoinReply>(&self.mesh, key::RENEW, &RenewRequest { node: String::new(), provider: None })
-            .await
-            .is_ok()
-    }
-
-    pub(crate) async fn vault_status(&self) -> Option<VaultStatus> {
-        if let Ok(ServiceReply::Status(status)) = self.ask_vault(ServiceRequest::Status).await {
-            Some(status)
-        } else {
-            None
-        }
-    }
-
-    pub async fn ask_vault(&self, asked: ServiceRequest) -> Result<ServiceReply, MeshError> {
-        request(&self.mesh, key::VAULT_SERVICE, &asked).await.map_err(|_| MeshError::NoVault)
-    }
 }

@@ -1,30 +1,54 @@
-//! Keeps the login of a client or an engine valid.
+//! Keeps the broker login valid for a machine's two programs: the client, which fills templates, and the
+//! engine, which writes the files.
+//!
+//! A machine that has joined logs in with a JWT that expires, and asks `quartermaster-mesh serve` for the
+//! next one in time. The reply can also announce a successor of the *controller's* key, which signs the
+//! assignments. The public keys that the machine trusts for that are its *pins*.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use quartermaster_runtime::clock::now;
+use quartermaster_runtime::durable;
 use quartermaster_runtime::text::causes;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::backoff::RetryDelays;
+use crate::bus::backoff::RetryDelays;
 use crate::bus::login::{LoginClaims, connect_to_join};
+use crate::bus::refusal::RefusalKind;
 use crate::bus::request::request;
-use crate::bus::{Bus, BusError, BusSettings, Credentials, MachineFeed};
-use crate::error::MeshError;
-use crate::tasks::Tasks;
+use crate::bus::{BrokerError, Bus, BusError, BusSettings, Credentials, MachineFeed};
+use crate::format;
+use crate::local::tasks::Tasks;
+use crate::lock;
+use crate::logged::OrLog as _;
 use crate::wire::accounts::Account;
 use crate::wire::join::{JoinReply, KeySuccession, RenewRequest};
 use crate::wire::key;
 use crate::wire::message::{decode, encode};
 use crate::wire::nkey::PublicNkey;
-use crate::{files, format, lock};
 
-/// How often it is checked whether the login has to be renewed.
+/// How often a connection that has met a refusal is checked for whether its login has to be renewed.
 const CHECK_EVERY: Duration = Duration::from_secs(2);
+/// Of this many failed renewals in a row, one is logged as a warning.
+const WARN_EVERY: u32 = 100;
+/// The longest wait for a renewal, whatever a JWT says.
+const MAX_WAIT_SECONDS: i64 = 365 * 86_400;
+
+#[derive(Debug, thiserror::Error)]
+enum RenewError {
+    #[error(transparent)]
+    Connect(#[from] BrokerError),
+    #[error("`quartermaster-mesh serve` does not respond")]
+    NoService(#[source] BrokerError),
+    #[error("this machine is no longer a member of the mesh: run `quartermaster-mesh join`")]
+    Removed,
+    #[error("failed to write {}", file.display())]
+    Write { file: PathBuf, source: std::io::Error },
+}
 
 pub(crate) struct Membership {
     node: String,
@@ -34,7 +58,8 @@ pub(crate) struct Membership {
     login: watch::Sender<Credentials>,
     /// The controller's keys in the settings.
     pins: Vec<PublicNkey>,
-    /// A provider on this machine. While there is one, the client needs a login that may read all assignments.
+    /// A module on this machine that serves other modules. While there is one, the client needs a login that
+    /// may read the assignments of all machines, to find those modules.
     pub(crate) provider: watch::Sender<Option<String>>,
 }
 
@@ -44,7 +69,17 @@ struct LearnedPins {
     /// The keys in the settings at that time. With other settings, this no longer applies.
     configured: Vec<PublicNkey>,
     pins: Vec<PublicNkey>,
+    /// The new version of the login that all machines share. It may only ask for their own logins.
     login: String,
+}
+
+impl LearnedPins {
+    /// Reads them from the state folder, if they were learned with the same `configured` keys.
+    fn read(state: &Path, configured: &[PublicNkey]) -> Option<Self> {
+        let text = std::fs::read(state.join(PINS)).ok()?;
+        let learned: Self = decode(&text).ok()?;
+        (learned.configured == configured).then_some(learned)
+    }
 }
 
 /// The file with the [`LearnedPins`], beside the latest JWT.
@@ -54,6 +89,15 @@ fn claims(credentials: &Credentials) -> LoginClaims {
     LoginClaims::read(credentials.jwt.as_deref().unwrap_or_default())
 }
 
+/// The JWT that an earlier run has saved, unless it is for another key or older than that of the credentials.
+fn saved_jwt(file: &Path, credentials: &Credentials) -> Option<String> {
+    let saved = std::fs::read_to_string(file).unwrap_or_default();
+    let LoginClaims { sub, iat, .. } = LoginClaims::read(&saved);
+
+    let is_usable = sub == credentials.public_key() && iat >= claims(credentials).iat;
+    is_usable.then_some(saved)
+}
+
 impl Membership {
     /// Checks the keys that a machine has learned. Without them, it would trust a retired key again.
     pub(crate) fn check_pins(state: &Path) -> std::io::Result<()> {
@@ -61,7 +105,9 @@ impl Membership {
         format::check_readable::<LearnedPins>(format::CURRENT, &state.join(PINS), remedy)
     }
 
-    /// Starts to connect. If the credentials were written by `join`, adds the task that follows the machine's stream and renews them.
+    /// Starts to connect. If the credentials were written by `join`, adds the task that renews them and runs
+    /// the *feed*, which follows this machine's entries in all buckets. Other credentials are used as they
+    /// are, and there is no `Membership`.
     pub(crate) async fn connect(
         settings: BusSettings,
         pins: &[PublicNkey],
@@ -69,27 +115,31 @@ impl Membership {
         tasks: &mut Tasks,
     ) -> Result<(Bus, Option<Arc<Self>>), BusError> {
         let credentials = settings.credentials.as_deref().and_then(|path| Credentials::read(path).ok());
-        let (Some(mut credentials), Account::Provisioner { node } | Account::Engine { node }) =
-            (credentials.filter(|credentials| credentials.join_login.is_some()), settings.account.clone())
-        else {
+        let Some(mut credentials) = credentials.filter(|credentials| credentials.join_login.is_some()) else {
             return Ok((Bus::connect(settings).await?, None));
         };
+        let (Account::Provisioner { node } | Account::Engine { node }) = settings.account.clone() else {
+            return Ok((Bus::connect(settings).await?, None));
+        };
+
         let file = state.join("login.jwt");
-        let saved = std::fs::read_to_string(&file).unwrap_or_default();
-        let LoginClaims { sub, iat, .. } = LoginClaims::read(&saved);
-        if sub == credentials.public_key() && iat >= claims(&credentials).iat {
+        if let Some(saved) = saved_jwt(&file, &credentials) {
             credentials.jwt = Some(saved);
         }
-        let learned = std::fs::read(state.join(PINS)).ok().and_then(|text| decode::<LearnedPins>(&text).ok());
-        let learned = learned.filter(|learned| learned.configured == pins);
+
+        let learned = LearnedPins::read(state, pins);
         if let Some(learned) = &learned {
             credentials.join_login = Some(learned.login.clone());
         }
-        let (login, servers, feed) =
-            (watch::Sender::new(credentials), settings.servers.clone(), Arc::new(MachineFeed::new(&node)));
+
+        let login = watch::Sender::new(credentials);
+        let servers = settings.servers.clone();
+        let feed = Arc::new(MachineFeed::new(&node));
+
         let mut bus = Bus::start(settings, Some(login.subscribe()), true).await.map_err(BusError::Connect)?;
         bus.feed = Some(Arc::clone(&feed));
         *lock(&bus.pins) = learned.map(|learned| learned.pins);
+
         let membership = Arc::new(Self {
             node,
             servers,
@@ -98,6 +148,7 @@ impl Membership {
             pins: pins.to_vec(),
             provider: watch::Sender::new(None),
         });
+
         let shared = (Arc::clone(&membership), feed, bus.clone());
         tasks.add("membership", &shared, async |(membership, feed, bus)| {
             tokio::join!(feed.run(&bus), membership.keep_valid(&bus));
@@ -110,51 +161,78 @@ impl Membership {
         let _ = self.login.subscribe().wait_for(|login| claims(login).has_provider()).await;
     }
 
-    /// Renews the login after half of its lifetime, when the broker refuses it, and when a provider is assigned.
+    /// Renews the login after half of its lifetime, when the broker refuses it, and when a provider is
+    /// assigned.
     async fn keep_valid(&self, bus: &Bus) {
         let mut provider = self.provider.subscribe();
         let mut current = claims(&self.login.borrow());
-        let (mut due, mut failed) = (renewal_time(&current, now().seconds()), 0);
+        let mut due = renewal_time(&current, now().seconds());
+        // Renewals in a row. One that succeeded counts too, because the broker may refuse the new login as
+        // well.
+        let mut attempts: u32 = 0;
+        let mut refusals = bus.refused.clone();
+
         loop {
-            let _ = timeout(CHECK_EVERY, provider.changed()).await;
-            let is_refused =
-                !bus.is_connected() && bus.refused().is_some_and(|why| why.to_lowercase().contains("auth"));
-            let needs_more = provider.borrow().is_some() && !current.has_provider();
-            if !is_refused && !needs_more && Instant::now() < due {
-                failed = 0;
+            // While all is well, sleep until the renewal is due, or until a provider or a refusal appears.
+            // Otherwise look again soon.
+            let is_well = attempts == 0 && refusals.borrow_and_update().is_none();
+            let pause = if is_well { due.saturating_duration_since(Instant::now()) } else { CHECK_EVERY };
+            tokio::select! {
+                _ = timeout(pause, provider.changed()) => {}
+                Ok(()) = refusals.changed(), if is_well => continue,
+            }
+
+            let is_refused = !bus.is_connected() && bus.has_refused(RefusalKind::Login);
+            let needs_provider_login = provider.borrow().is_some() && !current.has_provider();
+            if !is_refused && !needs_provider_login && Instant::now() < due {
+                attempts = 0;
                 continue;
             }
+
             match self.renew(bus).await {
-                // From now on, this machine's clock doesn't matter.
-                Ok(renewed) => (due, current) = (renewal_time(&renewed, renewed.iat), renewed),
-                Err(error) if failed % 100 == 0 => tracing::warn!(
+                Ok(renewed) => {
+                    // Counted from the time of issue, so that this machine's clock no longer matters.
+                    due = renewal_time(&renewed, renewed.iat);
+                    current = renewed;
+                }
+                Err(error) if attempts.is_multiple_of(WARN_EVERY) => tracing::warn!(
                     component = "join",
                     error = causes(&error),
                     "could not renew the login for the broker, will retry"
                 ),
-                Err(_) => {}
+                Err(error) => tracing::debug!(component = "join", error = causes(&error), "not renewed yet"),
             }
-            sleep(RetryDelays::NO_ANSWER.delay(failed)).await;
-            failed = failed.saturating_add(1);
+
+            sleep(RetryDelays::NO_ANSWER.delay(attempts)).await;
+            attempts = attempts.saturating_add(1);
         }
     }
 
     /// Trusts the controller's new key, if a trusted one has signed it.
-    fn learn(&self, bus: &Bus, succession: &KeySuccession, login: &mut Credentials) -> Result<(), MeshError> {
+    fn learn(
+        &self,
+        bus: &Bus,
+        succession: &KeySuccession,
+        login: &mut Credentials,
+    ) -> Result<(), RenewError> {
         let trusted = bus.trusted(&self.pins);
         let Some(pins) = succession.pins_after(&trusted).filter(|pins| *pins != trusted) else {
             return Ok(());
         };
+
         let learned = LearnedPins { configured: self.pins.clone(), pins, login: succession.login.clone() };
         let file = self.file.with_file_name(PINS);
         let text = encode(&format::Versioned { format: format::CURRENT, content: &learned });
-        files::replace(&file, &text).map_err(MeshError::write(file))?;
+        durable::replace(&file, &text).map_err(|source| RenewError::Write { file, source })?;
+
         tracing::info!(component = "join", pin = %succession.pin, "the controller has a new key");
-        (*lock(&bus.pins), login.join_login) = (Some(learned.pins), Some(learned.login));
+        *lock(&bus.pins) = Some(learned.pins);
+        login.join_login = Some(learned.login);
         Ok(())
     }
 
-    async fn renew(&self, bus: &Bus) -> Result<LoginClaims, MeshError> {
+    /// Gets a new JWT, saves it and reconnects with it. Without a connection, it asks with the shared login.
+    async fn renew(&self, bus: &Bus) -> Result<LoginClaims, RenewError> {
         let mut login = self.login.borrow().clone();
         let asked = RenewRequest { node: self.node.clone(), provider: self.provider.borrow().clone() };
         let connection = if bus.is_connected() {
@@ -162,38 +240,41 @@ impl Membership {
         } else {
             connect_to_join(&self.servers, login.join_login.as_deref().unwrap_or_default()).await?
         };
-        let jwts = match request(&connection, key::RENEW, &asked).await.map_err(|_| MeshError::NoService)? {
-            JoinReply::Logins { client, engine, succession } => {
-                if let Some(succession) = succession {
-                    self.learn(bus, &succession, &mut login)?;
-                }
-                vec![client, engine]
-            }
-            _ => Vec::new(),
+
+        let reply: JoinReply =
+            request(&connection, key::RENEW, &asked).await.map_err(RenewError::NoService)?;
+        let JoinReply::Logins { client, engine, succession } = reply else {
+            return Err(RenewError::Removed);
         };
-        let jwt = jwts.into_iter().find(|jwt| LoginClaims::read(jwt).sub == login.public_key());
-        let jwt = jwt.ok_or_else(|| {
-            MeshError::refused(
-                "this machine is no longer a member of the mesh: run `quartermaster-mesh join`",
-            )
-        })?;
-        if let Err(error) = files::replace(&self.file, jwt.as_bytes()) {
+        if let Some(succession) = succession {
+            self.learn(bus, &succession, &mut login)?;
+        }
+
+        // The reply has the logins of both programs. If neither is for our key, the name now belongs to
+        // another machine.
+        let jwt = [client, engine].into_iter().find(|jwt| LoginClaims::read(jwt).sub == login.public_key());
+        let jwt = jwt.ok_or(RenewError::Removed)?;
+
+        if let Err(error) = durable::replace(&self.file, jwt.as_bytes()) {
             tracing::warn!(component = "join", file = %self.file.display(), %error, "could not save the renewed login");
         }
+
         let renewed = LoginClaims::read(&jwt);
         login.jwt = Some(jwt);
         self.login.send_replace(login);
         tracing::info!(component = "join", "renewed the login for the broker");
+
         if bus.is_connected() {
             // Fails only if the connection is being closed.
-            let _ = bus.client().force_reconnect().await;
+            bus.client().force_reconnect().await.or_log("reconnect");
         }
         Ok(renewed)
     }
 }
 
-/// Shortly before the middle of a login's lifetime, so that machines that joined together don't renew together.
+/// Shortly before the middle of a login's lifetime, so that machines that joined together don't renew
+/// together.
 fn renewal_time(login: &LoginClaims, now: i64) -> Instant {
-    let seconds = login.iat.midpoint(login.exp).saturating_sub(now).clamp(0, 365 * 86_400);
+    let seconds = login.iat.midpoint(login.exp).saturating_sub(now).clamp(0, MAX_WAIT_SECONDS);
     Instant::now() + Duration::from_secs(seconds.unsigned_abs()).mul_f64(rand::random_range(0.9..1.0))
 }

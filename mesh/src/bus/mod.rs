@@ -1,14 +1,27 @@
-//! The NATS connection of the client, the engine, the vault and the command line. Credentials are read for every connection attempt. Watchers create their own consumers,
-//! because those of the library can't be restricted with permissions.
+//! The NATS connection of the client, the engine, the vault and the command line.
+//!
+//! A [`Bus`] reconnects by itself, reads its credentials for every attempt, and remembers what the broker has
+//! refused. The modules below it read, watch and write buckets. Watchers create their own consumers, because
+//! those of the library can't be restricted with permissions.
+//!
+//! A mesh either uses a broker with a fixed list of users, or has its *own broker*, whose logins are JWTs.
+//! Only there can machines *join*, and get their logins from `quartermaster-mesh serve`.
 
+pub(crate) mod assigned;
+pub(crate) mod backoff;
 pub mod bucket;
 mod consumer;
 mod credentials;
 pub mod entries;
+mod error;
 mod feed;
+pub mod fetch;
 pub(crate) mod login;
 pub(crate) mod membership;
 mod patience;
+mod reconnect;
+mod refusal;
+mod relay;
 pub(crate) mod request;
 pub mod seen;
 
@@ -17,6 +30,7 @@ pub(crate) use consumer::{ConsumerError, read_all};
 pub use consumer::{StreamEntry, StreamEvent, StreamFilter, watch};
 pub use credentials::Credentials;
 pub(crate) use credentials::CredentialsError;
+pub(crate) use error::BrokerError;
 pub(crate) use feed::MachineFeed;
 
 use std::collections::BTreeSet;
@@ -31,6 +45,7 @@ use async_nats::{AuthError, Client, ConnectError, ConnectOptions, Event};
 use quartermaster_kit::text::escape_bounded;
 use tokio::sync::watch;
 
+use self::refusal::{Refusal, RefusalKind};
 use crate::lock;
 use crate::wire::accounts::Account;
 use crate::wire::key;
@@ -40,15 +55,19 @@ use crate::wire::nkey::PublicNkey;
 const JETSTREAM_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a connection attempt.
 const CONNECT_LIMIT: Duration = Duration::from_secs(5);
-/// Maximum delay between connection attempts.
-const RECONNECT_CAP: Duration = Duration::from_secs(2);
+/// A broker that needs longer for a request is busy, or has stood still.
+const PROMPT: Duration = Duration::from_secs(1);
+/// Timeout of the request that finds that out.
+const PROBE_LIMIT: Duration = Duration::from_secs(15);
 /// Interval of pings. A connection is closed if it doesn't respond for twice this long.
 const PING_EVERY: Duration = Duration::from_secs(5);
+/// The same for a machine that has joined a single broker. It has no other to turn to, and thousands of new
+/// logins would only make a late broker later.
+const SINGLE_PING_EVERY: Duration = Duration::from_secs(20);
+const SINGLE_CONNECT_LIMIT: Duration = Duration::from_secs(20);
 
 /// Messages that may wait in a subscription. Flow control lets the broker send 32 MB at a time.
 const MAX_WAITING: usize = 256 * 1024;
-/// Maximum length of a reported refusal, in characters.
-const MAX_REFUSAL: usize = 300;
 /// Maximum number of different refusals logged per connection. Further ones appear only in the status.
 const MAX_LOGGED: usize = 16;
 
@@ -76,10 +95,11 @@ pub struct Bus {
     jetstream: Context,
     account: Account,
     connects: watch::Receiver<u64>,
-    refused: watch::Receiver<Option<String>>,
-    /// Set on a machine that has joined.
+    refused: watch::Receiver<Option<Refusal>>,
+    /// Set on a machine that has joined: its part of all buckets, which it receives as one stream.
     pub(crate) feed: Option<Arc<MachineFeed>>,
-    /// On such a machine: the controller's keys, if they are no longer those that it has joined with.
+    /// On such a machine: the keys that it trusts to sign for the operators (the *controller*), if they are
+    /// no longer those that it has joined with.
     pub(crate) pins: Arc<Mutex<Option<Vec<PublicNkey>>>>,
     /// The login is a JWT, so the mesh has its own broker.
     has_jwt: bool,
@@ -87,38 +107,59 @@ pub struct Bus {
     is_unpaced: Arc<AtomicBool>,
     /// The last version of a broker that was logged as too old.
     old_broker: Arc<Mutex<String>>,
+    /// Extends timeouts while the brokers are slow.
     patience: Arc<patience::Patience>,
+    /// Whether streams can be read through `serve`, which saves the broker a consumer.
+    relay: Arc<relay::RelayState>,
 }
 
 /// Publishes the state of the connection.
 struct ConnectionState {
     connects: watch::Sender<u64>,
-    refused: watch::Sender<Option<String>>,
+    refused: watch::Sender<Option<Refusal>>,
     /// Refusals that were logged since the connection was established.
     logged: Mutex<BTreeSet<String>>,
+    relay: Arc<relay::RelayState>,
 }
 
 impl ConnectionState {
     fn update(&self, account: &str, event: &Event) {
         let mut logged = lock(&self.logged);
-        let refusal = match event {
-            Event::Connected => {
-                self.connects.send_modify(|count| *count += 1);
-                self.refused.send_replace(None);
-                logged.clear();
-                return;
-            }
-            Event::ServerError(error) => error.to_string(),
-            Event::ClientError(error) => error.to_string(),
-            event => {
-                tracing::debug!(component = "client", %event, "broker");
-                return;
-            }
+        if matches!(event, Event::Connected) {
+            self.relay.is_refused.send_replace(false);
+            self.connects.send_modify(|count| *count += 1);
+            self.refused.send_replace(None);
+            logged.clear();
+            return;
+        }
+
+        let Some(refused) = Refusal::of(event) else {
+            return tracing::debug!(component = "client", %event, "broker");
         };
-        let refusal = escape_bounded(refusal.trim_start_matches("nats: "), MAX_REFUSAL);
-        self.refused.send_replace(Some(refusal.clone()));
-        // Log each refusal once, however often the operation is retried and whatever else is refused in between.
-        if logged.len() < MAX_LOGGED && logged.insert(refusal.clone()) {
+
+        // Without the permissions to read through `serve`, the machine uses consumers, so its status shows no
+        // fault.
+        if refused.kind == RefusalKind::Relay {
+            let was_refused = self.relay.is_refused.send_replace(true);
+            if !was_refused {
+                tracing::info!(
+                    component = "client",
+                    "reading with consumers, which cost the broker more: run `quartermaster-mesh init` to add the permissions"
+                );
+            }
+            return;
+        }
+
+        let refusal = refused.text.clone();
+        self.refused.send_replace(Some(refused));
+
+        // Log each refusal once, however often the operation is retried and whatever else is refused in
+        // between.
+        if logged.len() >= MAX_LOGGED {
+            return;
+        }
+        let is_new = logged.insert(refusal.clone());
+        if is_new {
             if matches!(event, Event::ClientError(_)) {
                 tracing::warn!(
                     component = "client",
@@ -134,7 +175,8 @@ impl ConnectionState {
 }
 
 impl Bus {
-    /// Starts to connect and retries until it succeeds, so the broker may be unavailable. Fails only if an address is invalid.
+    /// Starts to connect and retries until it succeeds, so the broker may be unavailable. Fails only if an
+    /// address is invalid.
     pub async fn connect(settings: BusSettings) -> Result<Self, BusError> {
         Self::start(settings, None, true).await.map_err(BusError::Connect)
     }
@@ -152,16 +194,19 @@ impl Bus {
         is_retried: bool,
     ) -> Result<Self, ConnectError> {
         let settings = BusSettings { servers: servers.to_owned(), account, credentials: None };
-        Self::start(settings, Some(watch::channel(credentials).1), is_retried).await
+        let (_, login) = watch::channel(credentials);
+        Self::start(settings, Some(login), is_retried).await
     }
 
-    /// If there is a `login`, its current value is used for each connection instead of the file in `settings`.
+    /// If there is a `login`, its current value is used for each connection instead of the file in
+    /// `settings`.
     pub(crate) async fn start(
         settings: BusSettings,
         login: Option<watch::Receiver<Credentials>>,
         is_retried: bool,
     ) -> Result<Self, ConnectError> {
-        let (servers, has_login) = (&settings.servers, settings.credentials.is_some() || login.is_some());
+        let servers = &settings.servers;
+        let has_login = settings.credentials.is_some() || login.is_some();
         if is_retried && has_login && !wants_tls(servers) && !is_local(servers) {
             tracing::warn!(
                 component = "client",
@@ -169,15 +214,28 @@ impl Bus {
                 "the connection to the broker has no TLS, so another server could intercept this login: use --server tls://HOST:PORT"
             );
         }
-        let ((count, connects), (refusal, refused)) = (watch::channel(0), watch::channel(None));
-        let (servers, account) = (settings.servers.clone(), settings.account.clone());
+
+        let servers = settings.servers.clone();
+        let account = settings.account.clone();
         let stored = settings.credentials.as_deref().and_then(|path| Credentials::read(path).ok());
         let has_jwt = login.is_some() || stored.is_some_and(|credentials| credentials.jwt.is_some());
-        let state = ConnectionState { connects: count, refused: refusal, logged: Mutex::default() };
-        let mut options = options(settings, login, state);
+
+        let (connects_sender, connects) = watch::channel(0);
+        let (refused_sender, refused) = watch::channel(None);
+        let relay = Arc::<relay::RelayState>::default();
+        let state = ConnectionState {
+            connects: connects_sender,
+            refused: refused_sender,
+            logged: Mutex::default(),
+            relay: Arc::clone(&relay),
+        };
+
+        let patience = Arc::<patience::Patience>::default();
+        let mut options = options(settings, login, state, Arc::clone(&patience));
         if is_retried {
             options = options.retry_on_initial_connect();
         }
+
         let client = options.connect(addresses(&servers).as_slice()).await?;
         let jetstream = ContextBuilder::new().timeout(JETSTREAM_TIMEOUT).build(client.clone());
         Ok(Self {
@@ -191,7 +249,8 @@ impl Bus {
             has_jwt,
             is_unpaced: Arc::default(),
             old_broker: Arc::default(),
-            patience: Arc::default(),
+            patience,
+            relay,
         })
     }
 
@@ -200,21 +259,25 @@ impl Bus {
         lock(&self.pins).clone().unwrap_or_else(|| configured.to_vec())
     }
 
-    /// Says why the connected broker is too old. Below 2.11, it can't put a name inside of a subject token, and so denies every
-    /// machine that has joined its files. Below 2.10, it can't tell a consumer that exists from a new one.
+    /// Says why the connected broker is too old. Below 2.11, it can't put a name inside of a subject token,
+    /// and so denies every machine that has joined its files. Below 2.10, it can't tell a consumer that
+    /// exists from a new one.
     pub(crate) fn too_old(&self) -> Option<String> {
         let (minor, mesh) = if self.has_jwt { (11, "a mesh with its own broker") } else { (10, "a mesh") };
-        (self.is_connected() && !self.client.is_server_compatible(2, minor, 0)).then(|| {
-            let version = escape_bounded(&self.client.server_info().version, 40);
-            format!("the broker is nats-server {version}, but {mesh} needs 2.{minor} or later")
-        })
+        if !self.is_connected() || self.client.is_server_compatible(2, minor, 0) {
+            return None;
+        }
+
+        let version = escape_bounded(&self.client.server_info().version, 40);
+        Some(format!("the broker is nats-server {version}, but {mesh} needs 2.{minor} or later"))
     }
 
     /// Logs once for each version that is too old.
     fn report_old_broker(&self) {
-        if let Some(error) = self.too_old()
-            && std::mem::replace(&mut *lock(&self.old_broker), error.clone()) != error
-        {
+        let Some(error) = self.too_old() else { return };
+
+        let last_logged = std::mem::replace(&mut *lock(&self.old_broker), error.clone());
+        if last_logged != error {
             tracing::error!(component = "client", error, "upgrade the broker");
         }
     }
@@ -222,6 +285,7 @@ impl Bus {
     /// Whether a consumer gets flow control. A single machine's part of a bucket is too small to need it.
     fn paces(&self, target: &StreamFilter) -> bool {
         let is_large = match self.account {
+            // Operators' commands and `serve` read the entries of all machines.
             Account::Controller | Account::Service | Account::State => true,
             _ => target.filter == key::kv_subject(key::ASSIGNMENTS, ">"),
         };
@@ -230,15 +294,31 @@ impl Bus {
 
     /// Turns flow control off if the broker has refused a reply to it, and returns true then.
     fn gives_up_pacing(&self) -> bool {
-        let is_refused =
-            self.refused.borrow().as_ref().is_some_and(|why| why.to_lowercase().contains("$js.fc."));
-        if is_refused && !self.is_unpaced.swap(true, Ordering::Relaxed) {
+        if !self.has_refused(RefusalKind::FlowControl) {
+            return false;
+        }
+
+        let was_unpaced = self.is_unpaced.swap(true, Ordering::Relaxed);
+        if !was_unpaced {
             tracing::warn!(
                 component = "client",
                 "reading without flow control: run `quartermaster-mesh init` to add the permission"
             );
         }
-        is_refused
+        true
+    }
+
+    /// Whether the broker answers an empty request at once. If not, silence doesn't mean that something was
+    /// lost.
+    async fn is_prompt(&self, subject: String) -> bool {
+        let began = tokio::time::Instant::now();
+        // Any reply will do, also that nobody listens.
+        let _ =
+            self.client.send_request(subject, async_nats::Request::new().timeout(Some(PROBE_LIMIT))).await;
+        if self.feed.is_some() {
+            self.patience.note(began.elapsed());
+        }
+        began.elapsed() < PROMPT
     }
 
     /// The async-nats client, for publishing and requests.
@@ -266,25 +346,33 @@ impl Bus {
         &self.account
     }
 
-    /// Returns the broker's last refusal since the connection was established, or the reason why there is no connection. The text
-    /// comes from the broker and names the subject if a permission is missing.
+    /// Returns the broker's last refusal since the connection was established, or the reason why there is no
+    /// connection. The text comes from the broker and names the subject if a permission is missing.
     pub fn refused(&self) -> Option<String> {
-        self.too_old().or_else(|| self.refused.borrow().clone())
+        self.too_old().or_else(|| self.refused.borrow().as_ref().map(|refusal| refusal.text.clone()))
     }
 
-    /// Changes a moment after each new connection has become usable. Messages may have been missed before that.
+    fn has_refused(&self, kind: RefusalKind) -> bool {
+        self.refused.borrow().as_ref().is_some_and(|refusal| refusal.kind == kind)
+    }
+
+    /// Changes a moment after each new connection has become usable. Messages may have been missed before
+    /// that.
     pub fn connects(&self) -> watch::Receiver<u64> {
         self.connects.clone()
     }
 
-    /// The number of the latest connection. Unlike [`Self::connects`], it changes before the connection can be used.
+    /// The number of the latest connection. Unlike [`Self::connects`], it changes before the connection can
+    /// be used.
     pub(crate) fn connection_number(&self) -> u64 {
         self.client.statistics().connects.load(Ordering::Relaxed)
     }
 
     /// Ends when a later connection than the one at the time of this call is established.
-    fn reconnected(&self) -> impl Future<Output = ()> {
-        let (mut events, current) = (self.connects(), self.connection_number());
+    pub(crate) fn reconnected(&self) -> impl Future<Output = ()> {
+        let mut events = self.connects();
+        let current = self.connection_number();
+
         async move {
             let _ = events.wait_for(|_| self.connection_number() != current).await;
         }
@@ -303,19 +391,23 @@ pub(crate) fn wants_tls(servers: &str) -> bool {
 
 /// Returns true if all of these addresses are on this machine.
 pub(crate) fn is_local(servers: &str) -> bool {
-    let local = ["localhost:", "127.", "[::1]:"];
-    addresses(servers).iter().all(|server| {
-        let address = server.trim_start_matches("nats://");
-        local.iter().any(|local| address.starts_with(local))
-    })
+    let is_loopback = |address: async_nats::ServerAddr| {
+        let host = address.host().trim_matches(['[', ']']);
+        host == "localhost" || host.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_loopback())
+    };
+    addresses(servers).iter().all(|server| server.parse().is_ok_and(is_loopback))
 }
 
 fn options(
     settings: BusSettings,
     login: Option<watch::Receiver<Credentials>>,
     state: ConnectionState,
+    patience: Arc<patience::Patience>,
 ) -> ConnectOptions {
     let BusSettings { servers, account, credentials } = settings;
+    let has_joined = login.is_some() && account.node().is_some();
+    let has_single_broker = has_joined && addresses(&servers).len() == 1;
+
     let options = match (login, credentials) {
         (None, None) => ConnectOptions::new(),
         (Some(login), _) => {
@@ -326,25 +418,18 @@ fn options(
             std::future::ready(credentials.and_then(|credentials| credentials.login(&nonce)))
         }),
     };
+
     let name = account.name();
-    let is_first = AtomicBool::new(true);
+    let reconnects = Mutex::new(reconnect::Reconnects::new(has_joined.then_some(patience)));
     options
         // This also applies to the other addresses and to brokers that the first one announces.
         .require_tls(wants_tls(&servers))
         .name(format!("quartermaster {}", account.name()))
         .custom_inbox_prefix(account.inbox_prefix())
         .subscription_capacity(MAX_WAITING)
-        .connection_timeout(CONNECT_LIMIT)
-        .ping_interval(PING_EVERY)
-        .reconnect_delay_callback(move |tries| {
-            // The NATS client also asks before the first connection.
-            if is_first.swap(false, Ordering::Relaxed) {
-                return Duration::ZERO;
-            }
-            let doubled =
-                Duration::from_millis(50).saturating_mul(1 << u32::try_from(tries.min(8)).unwrap_or(8));
-            doubled.min(RECONNECT_CAP)
-        })
+        .connection_timeout(if has_single_broker { SINGLE_CONNECT_LIMIT } else { CONNECT_LIMIT })
+        .ping_interval(if has_single_broker { SINGLE_PING_EVERY } else { PING_EVERY })
+        .reconnect_delay_callback(move |tries| lock(&reconnects).delay(tries, std::time::Instant::now()))
         .event_callback(move |event| {
             state.update(&name, &event);
             std::future::ready(())
@@ -362,6 +447,8 @@ mod tests {
     #[test]
     fn addresses_on_this_machine_are_known() {
         assert!(is_local("127.0.0.1:4222, nats://localhost:4222,[::1]:4222"));
+        assert!(is_local("localhost,tls://127.0.0.2"));
+        assert!(!is_local("127.example.net:4222"));
         assert!(!is_local("127.0.0.1:4222,nats.example.net:4222"));
     }
 

@@ -1,7 +1,7 @@
 //! Makes a machine wait longer while its brokers are slow.
 //!
-//! A cluster creates consumers one after the other. When thousands of machines start, fixed timeouts would make all of them give
-//! up, delete their consumers and ask again, so that none ever gets one.
+//! A cluster creates consumers one after the other. When thousands of machines start, fixed timeouts would
+//! make all of them give up, delete their consumers and ask again, so that none ever gets one.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -22,7 +22,10 @@ pub(super) struct Patience(Mutex<Option<(Duration, Instant)>>);
 
 impl Patience {
     pub fn extra(&self) -> Duration {
-        lock(&self.0).filter(|(_, since)| since.elapsed() < MEMORY).map_or(Duration::ZERO, |(extra, _)| extra)
+        match *lock(&self.0) {
+            Some((extra, since)) if since.elapsed() < MEMORY => extra,
+            _ => Duration::ZERO,
+        }
     }
 
     /// Records how long a request took until its reply or its timeout.

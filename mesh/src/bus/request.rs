@@ -1,4 +1,4 @@
-//! Requests to services and to JetStream, with errors for the operator.
+//! Requests to services and to JetStream.
 
 use std::time::Duration;
 
@@ -8,8 +8,8 @@ use async_nats::jetstream::{self, ErrorCode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::Bus;
-use crate::error::MeshError;
+use super::{BrokerError, Bus};
+use crate::wire::accounts::Account;
 use crate::wire::message::{decode, encode};
 
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -21,29 +21,35 @@ pub(crate) async fn request<T: DeserializeOwned>(
     bus: &Bus,
     subject: &str,
     body: &impl Serialize,
-) -> Result<T, MeshError> {
-    let reply = bus.client().request(subject.to_owned(), encode(body).into());
-    let reply = tokio::time::timeout(REPLY_TIMEOUT, reply).await.ok().and_then(Result::ok);
-    Ok(decode(&reply.ok_or_else(|| MeshError::NoAnswer(subject.to_owned()))?.payload)?)
-}
+) -> Result<T, BrokerError> {
+    let mut message = async_nats::Request::new().payload(encode(body).into());
+    if matches!(bus.account(), Account::Join) {
+        // This account only asks for a machine's logins, and its connection closes at once. For the library's
+        // inbox, which has a wildcard, the broker would then search the open requests of all machines.
+        message = message.inbox(format!("{}.reply", bus.client().new_inbox()));
+    }
 
-/// The error of a request to JetStream: its refusal, or no answer.
-pub(crate) fn failed(what: String, refusal: Option<jetstream::Error>) -> MeshError {
-    match refusal {
-        Some(why) => MeshError::Broker { what, why: why.to_string() },
-        None => MeshError::NoAnswer(what),
+    let reply = bus.client().send_request(subject.to_owned(), message);
+    match tokio::time::timeout(REPLY_TIMEOUT, reply).await {
+        Ok(Ok(reply)) => Ok(decode(&reply.payload)?),
+        Ok(Err(error)) => Err(BrokerError::no_answer(subject, &error)),
+        Err(elapsed) => Err(BrokerError::no_answer(subject, &elapsed)),
     }
 }
 
-/// Sends a request again if it gets no answer although the connection holds. NATS delivers at most once, so even a
-/// healthy cluster can lose a request. It must do no harm if both arrive.
-pub(super) async fn repeat_if_lost<T, F>(bus: &Bus, send: impl Fn() -> F) -> Result<T, MeshError>
+pub(super) fn refused(what: String, why: &jetstream::Error) -> BrokerError {
+    BrokerError::Refused { what, why: why.to_string() }
+}
+
+/// Sends a request again if it gets no answer although the connection holds. NATS delivers at most once, so
+/// even a healthy cluster can lose a request. It must do no harm if both arrive.
+pub(super) async fn repeat_if_lost<T, F>(bus: &Bus, send: impl Fn() -> F) -> Result<T, BrokerError>
 where
-    F: Future<Output = Result<T, MeshError>>,
+    F: Future<Output = Result<T, BrokerError>>,
 {
     let connection = bus.connection_number();
     match send().await {
-        Err(MeshError::NoAnswer(_)) if bus.is_connected() && bus.connection_number() == connection => {}
+        Err(BrokerError::NoAnswer(_)) if bus.is_connected() && bus.connection_number() == connection => {}
         answered => return answered,
     }
 
@@ -52,37 +58,39 @@ where
 }
 
 /// A handle to a stream. Sends nothing.
-pub(crate) async fn stream(bus: &Bus, name: &str) -> Result<Stream<()>, MeshError> {
+pub(crate) async fn stream(bus: &Bus, name: &str) -> Result<Stream<()>, BrokerError> {
     let stream = bus.jetstream().get_stream_no_info(name).await;
-    stream.map_err(|error| MeshError::Broker { what: name.to_owned(), why: error.to_string() })
+    stream.map_err(|error| BrokerError::Refused { what: name.to_owned(), why: error.to_string() })
 }
 
 /// Returns `None` if the stream doesn't exist.
-pub(crate) async fn stream_config(bus: &Bus, name: &str) -> Result<Option<stream::Config>, MeshError> {
+pub(crate) async fn stream_config(bus: &Bus, name: &str) -> Result<Option<stream::Config>, BrokerError> {
     repeat_if_lost(bus, || stream_config_once(bus, name)).await
 }
 
-async fn stream_config_once(bus: &Bus, name: &str) -> Result<Option<stream::Config>, MeshError> {
+async fn stream_config_once(bus: &Bus, name: &str) -> Result<Option<stream::Config>, BrokerError> {
     match bus.jetstream().get_stream(name).await {
         Ok(stream) => Ok(Some(stream.cached_info().config.clone())),
         Err(error) => match error.kind() {
             GetStreamErrorKind::JetStream(why) if why.error_code() == ErrorCode::STREAM_NOT_FOUND => Ok(None),
-            GetStreamErrorKind::JetStream(why) => Err(failed(name.to_owned(), Some(why))),
-            _ => Err(failed(name.to_owned(), None)),
+            GetStreamErrorKind::JetStream(why) => Err(refused(name.to_owned(), &why)),
+            _ => Err(BrokerError::no_answer(name, &error)),
         },
     }
 }
 
 /// Deletes the messages whose subjects match the filter, if the stream exists.
-pub(crate) async fn purge(bus: &Bus, name: &str, filter: String) -> Result<(), MeshError> {
+pub(crate) async fn purge(bus: &Bus, name: &str, filter: String) -> Result<(), BrokerError> {
     repeat_if_lost(bus, || purge_once(bus, name, &filter)).await
 }
 
-async fn purge_once(bus: &Bus, name: &str, filter: &str) -> Result<(), MeshError> {
+async fn purge_once(bus: &Bus, name: &str, filter: &str) -> Result<(), BrokerError> {
     let Err(error) = stream(bus, name).await?.purge().filter(filter).await else { return Ok(()) };
     match error.kind() {
         PurgeErrorKind::JetStream(why) if why.error_code() == ErrorCode::STREAM_NOT_FOUND => Ok(()),
-        PurgeErrorKind::JetStream(why) => Err(failed(format!("purging {name}"), Some(why))),
-        PurgeErrorKind::Request | PurgeErrorKind::TimedOut => Err(failed(format!("purging {name}"), None)),
+        PurgeErrorKind::JetStream(why) => Err(refused(format!("purging {name}"), &why)),
+        PurgeErrorKind::Request | PurgeErrorKind::TimedOut => {
+            Err(BrokerError::no_answer(format!("purging {name}"), &error))
+        }
     }
 }

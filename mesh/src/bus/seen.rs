@@ -1,5 +1,9 @@
-//! Remembers what earlier runs saw, to detect outdated data: assignments that are replayed, and buckets or a vault that were
-//! restored from a backup.
+//! Remembers what earlier runs saw, to detect outdated data: assignments that are replayed, and buckets or a
+//! vault that were restored from a backup.
+//!
+//! An *assignment* is a signed bucket entry that gives a machine a module. Its age shows in the *serial
+//! number* of its signature, which rises with each change. Unsigned entries only have the revision and the
+//! time that the broker gave them.
 
 mod migrate;
 
@@ -8,14 +12,16 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::{fs, io};
 
+use quartermaster_runtime::durable;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
 
 use crate::bus::StreamEntry;
 use crate::format::{self, NewerFormat};
+use crate::lock;
 use crate::wire::nkey::PublicNkey;
 use crate::wire::signature::{HEADER, SignatureError, verify};
-use crate::{files, lock};
 
 /// Why a signed entry is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -49,11 +55,20 @@ struct SeenState {
     other: SeenMembers,
     #[serde(skip)]
     is_changed: bool,
+    #[serde(skip)]
+    changes: Arc<Notify>,
 }
 
 type SeenMembers = serde_json::Map<String, serde_json::Value>;
 
 impl SeenState {
+    fn note_change(&mut self, is_new: bool) {
+        if is_new {
+            self.is_changed = true;
+            self.changes.notify_one();
+        }
+    }
+
     /// Parses the content of the file. Also returns the number of invalid entries.
     fn read(text: &[u8]) -> serde_json::Result<(Self, usize)> {
         let mut members: SeenMembers = serde_json::from_slice(text)?;
@@ -61,23 +76,30 @@ impl SeenState {
         if !has_version {
             migrate::upgrade(&mut members);
         }
+
         let mut unreadable = 0;
-        let removed = members.remove("removed").map_or_else(|| Ok(BTreeSet::new()), serde_json::from_value);
+        let mut removed = BTreeSet::new();
+        if let Some(value) = members.remove("removed") {
+            match serde_json::from_value(value) {
+                Ok(keys) => removed = keys,
+                Err(_) => unreadable += 1,
+            }
+        }
+
         let state = Self {
             buckets: entries(&mut members, "buckets", &mut unreadable),
             serials: entries(&mut members, "serials", &mut unreadable),
             secrets: entries(&mut members, "secrets", &mut unreadable),
-            removed: removed.unwrap_or_else(|_| {
-                unreadable += 1;
-                BTreeSet::new()
-            }),
+            removed,
             other: members,
             is_changed: !has_version,
+            changes: Arc::default(),
         };
         Ok((state, unreadable))
     }
 }
 
+/// Takes a map out of the file's members. What is invalid is left out, and counted in `unreadable`.
 fn entries<T: DeserializeOwned>(
     members: &mut SeenMembers,
     name: &str,
@@ -85,16 +107,39 @@ fn entries<T: DeserializeOwned>(
 ) -> BTreeMap<String, T> {
     let found = match members.remove(name) {
         Some(serde_json::Value::Object(found)) => found,
-        found => {
-            *unreadable += usize::from(found.is_some());
+        None => return BTreeMap::new(),
+        Some(_) => {
+            *unreadable += 1;
             return BTreeMap::new();
         }
     };
-    let count = found.len();
-    let read = |(key, value)| Some((key, serde_json::from_value(value).ok()?));
-    let entries: BTreeMap<String, T> = found.into_iter().filter_map(read).collect();
-    *unreadable += count - entries.len();
+
+    let mut entries = BTreeMap::new();
+    for (key, value) in found {
+        if let Ok(entry) = serde_json::from_value(value) {
+            entries.insert(key, entry);
+        } else {
+            *unreadable += 1;
+        }
+    }
     entries
+}
+
+/// Keeps a damaged file under another name, and logs that. `read_error` is set if it can't be read at all.
+fn set_aside(file: &Path, unreadable: usize, read_error: Option<io::Error>) {
+    let copy = file.with_extension("unreadable");
+    // An unreadable file can't be copied, but it can be renamed.
+    let kept = if read_error.is_none() { fs::copy(file, &copy).map(drop) } else { fs::rename(file, &copy) };
+    let kept = match kept {
+        Ok(()) => copy.display().to_string(),
+        Err(error) => error.to_string(),
+    };
+
+    let error = read_error.map(|error| error.to_string());
+    tracing::error!(component = "client",
+        file = %file.display(), unreadable, error, kept,
+        "some entries about the last seen versions cannot be read: older assignments and values might be accepted as new"
+    );
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -119,36 +164,32 @@ impl Seen {
         format::check_file(file, format::MEMBER)
     }
 
-    /// Reads the state from a file; it is empty if there is none. If the file is partly or completely unreadable, it is kept
-    /// under another name.
+    /// Reads the state from a file; it is empty if there is none. If the file is partly or completely
+    /// unreadable, it is kept under another name.
     pub fn open(file: PathBuf) -> Self {
         let predecessor = migrate::RevisionFile::find(&file);
         let text = match (fs::read(&file), &predecessor) {
             (Err(error), Some(old)) if error.kind() == io::ErrorKind::NotFound => Ok(old.text()),
             (text, _) => text,
         };
+
         let (state, unreadable) = match &text {
             Ok(text) => SeenState::read(text).unwrap_or_else(|_| (SeenState::default(), 1)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => (SeenState::default(), 0),
             Err(_) => (SeenState::default(), 1),
         };
-        if unreadable > 0 {
-            let copy = file.with_extension("unreadable");
-            // An unreadable file can't be copied, but it can be renamed.
-            let kept = if text.is_ok() { fs::copy(&file, &copy).map(drop) } else { fs::rename(&file, &copy) };
-            let kept = kept.map_or_else(|error| error.to_string(), |()| copy.display().to_string());
-            let error = text.err().map(|error| error.to_string());
-            tracing::error!(component = "client",
-                file = %file.display(), unreadable, error, kept,
-                "some entries about the last seen versions cannot be read: older assignments and values might be accepted as new"
-            );
-        }
+
         let seen = Self { file, state: Arc::new(Mutex::new(state)) };
-        if unreadable == 0 {
-            seen.save();
-            if let Some(old) = predecessor.filter(|_| !lock(&seen.state).is_changed) {
-                old.remove();
-            }
+        if unreadable > 0 {
+            set_aside(&seen.file, unreadable, text.err());
+            return seen;
+        }
+
+        // The file of an earlier release is only removed once its content is saved in the new one.
+        seen.save();
+        let is_saved = !lock(&seen.state).is_changed;
+        if is_saved && let Some(old) = predecessor {
+            old.remove();
         }
         seen
     }
@@ -157,14 +198,26 @@ impl Seen {
     pub fn save(&self) {
         let text = {
             let mut state = lock(&self.state);
-            if !std::mem::take(&mut state.is_changed) {
+            if !state.is_changed {
                 return;
             }
+            state.is_changed = false;
             serde_json::to_vec(&SeenFile { format: format::CURRENT, state: &state }).unwrap_or_default()
         };
-        if let Err(error) = files::replace(&self.file, &text) {
-            lock(&self.state).is_changed = true;
+
+        if let Err(error) = durable::replace(&self.file, &text) {
+            lock(&self.state).note_change(true);
             tracing::warn!(component = "client", file = %self.file.display(), %error, "failed to save the last seen versions");
+        }
+    }
+
+    /// Saves each change within the `delay`, together with those that follow it. Never ends.
+    pub(crate) async fn keep_saved(&self, delay: std::time::Duration) {
+        let changes = Arc::clone(&lock(&self.state).changes);
+        loop {
+            self.save();
+            changes.notified().await;
+            tokio::time::sleep(delay.mul_f64(rand::random_range(0.5..1.0))).await;
         }
     }
 
@@ -177,12 +230,14 @@ impl Seen {
     pub(crate) fn note_highest(&self, bucket: &str, highest: u64) {
         let mut state = lock(&self.state);
         state.buckets.entry(bucket.to_owned()).or_default().highest = highest;
-        state.is_changed = true;
+        state.note_change(true);
     }
 
-    /// Returns true if an entry is older than the last one of its key; otherwise, the entry is recorded. After a bucket is
-    /// restored from a backup, its revisions continue from those of the backup, so the time is needed to tell an old value from a
-    /// new one.
+    /// Returns true if an entry is older than the last one of its key; otherwise, the entry is recorded.
+    /// After a bucket is restored from a backup, its revisions continue from those of the backup, so the time
+    /// is needed to tell an old value from a new one.
+    ///
+    /// The time alone won't do either, because the broker's clock may step back. So both must be lower.
     pub fn is_outdated(&self, bucket: &str, key: &str, revision: u64, time: u64) -> bool {
         let mut state = lock(&self.state);
         let entries = &mut state.buckets.entry(bucket.to_owned()).or_default().entries;
@@ -191,8 +246,9 @@ impl Seen {
             Some(last) if *last == (revision, time) => return false,
             _ => {}
         }
+
         entries.insert(key.to_owned(), (revision, time));
-        state.is_changed = true;
+        state.note_change(true);
         false
     }
 
@@ -201,8 +257,8 @@ impl Seen {
         lock(&self.state).buckets.get(bucket)?.entries.get(key).map(|(_, time)| *time)
     }
 
-    /// Verifies a signed entry, including deletions: its signature must be valid, and it must not be older than the last one of
-    /// its key.
+    /// Verifies a signed entry, including deletions: it must be signed with one of the trusted keys in
+    /// `pins`, and must not be older than the last one of its key.
     pub(crate) fn verify_entry(
         &self,
         pins: &[PublicNkey],
@@ -212,14 +268,21 @@ impl Seen {
         let header = entry.headers.get(HEADER).map(|value| value.as_str().to_owned());
         let body = entry.body.as_deref().unwrap_or_default();
         let serial = verify(header.as_deref(), pins, &entry.subject, body)?;
+
         let mut state = lock(&self.state);
         let last = state.serials.get(key).copied().unwrap_or_default();
+
+        // The same number is accepted, because entries are read again after each start and reconnect.
         if serial < last {
             return Err(EntryError::Replayed { serial, last });
         }
-        state.is_changed |= state.serials.insert(key.to_owned(), serial) != Some(serial);
-        state.is_changed |=
+
+        let is_new = state.serials.insert(key.to_owned(), serial) != Some(serial);
+        state.note_change(is_new);
+
+        let is_new =
             if body.is_empty() { state.removed.insert(key.to_owned()) } else { state.removed.remove(key) };
+        state.note_change(is_new);
         Ok(())
     }
 
@@ -236,7 +299,8 @@ impl Seen {
     /// Records the serial number of an entry that was verified elsewhere.
     pub(crate) fn note_serial(&self, key: &str, serial: u64) {
         let mut state = lock(&self.state);
-        state.is_changed |= state.serials.insert(key.to_owned(), serial) != Some(serial);
+        let is_new = state.serials.insert(key.to_owned(), serial) != Some(serial);
+        state.note_change(is_new);
     }
 
     /// Returns the keys with this prefix whose last signed entry was not a deletion.
@@ -255,7 +319,8 @@ impl Seen {
     /// Records that this version of a secret is in use.
     pub(crate) fn note_secret(&self, name: &str, version: u64) {
         let mut state = lock(&self.state);
-        state.is_changed |= state.secrets.insert(name.to_owned(), version) != Some(version);
+        let is_new = state.secrets.insert(name.to_owned(), version) != Some(version);
+        state.note_change(is_new);
     }
 }
 

@@ -1,33 +1,45 @@
 //! `quartermaster-mesh diff`, `apply` and `export`: a mesh as a folder in git.
+//!
+//! The broker has the mesh's *declaration*: its groups, assignments and values. `diff` and `apply` both work
+//! out a [`Proposal`], which is that declaration with the folder applied; `diff` shows it, and `apply` stores
+//! it. `export` writes the declaration as a folder.
+//!
+//! A *revision* is one version of a module's files and values. A *staged* change reaches a few machines at a
+//! time, in a rollout, and is rolled back if they fail. *Members* are the machines that have joined.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
-use std::time::{Duration, Instant};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
-use quartermaster_runtime::cli::out::{Out, say};
+use quartermaster_runtime::cli::out::Out;
 use quartermaster_runtime::duration::parse_cfg_duration;
 use quartermaster_runtime::exit::Exit;
+use quartermaster_runtime::suggest::{hint, near};
 use serde_json::json;
 
+use super::arrival::Arrival;
+use super::file_changes::describe_files;
 use super::groups::describe;
-use super::rollout::{follow_active, patiently};
-use super::secrets::{SecretFile, ask_remote, read_secret_files, secret_file, set_secrets, start_rollouts};
-use super::site::{CommandResult, SiteArgs, counted, escaped, fail, print, warn};
-use super::status::gather;
+use super::rollout::{Following, follow_rollouts};
+use super::secret_changes::{SentSecrets, modules_with_group_secrets};
+use super::secrets::{SecretFile, ask_remote, read_secret_files, secret_file, start_rollouts};
+use super::site::{CommandResult, SiteArgs, counted, escaped, print, warn};
+use crate::control::members::{MemberRoll, members};
+use crate::control::state::{ALL, DeclaredState, Snapshot};
 use crate::error::MeshError;
-use crate::folder::{Desired, Difference, SiteFolder, differences};
 use crate::lock;
-use crate::members::MemberRoll;
-use crate::operator::{Change, Declared, Intent, ModuleChange, Operator, unused_secrets};
-use crate::state::DeclaredState;
-use crate::survey::Condition;
+use crate::logged::OrLog as _;
+use crate::operator::folder::{Desired, Difference, MeshFacts, SiteFolder, VaultNames, differences};
+use crate::operator::preview::{Preview, PreviewFindings, SecretReaders};
+use crate::operator::{Change, Declared, Intent, ModuleChange, Operator};
 use crate::vault::service::{AdminReply, AdminRequest};
+use crate::wire::rollout::{StagedSecret, TextId};
 
-/// Number of machines that are named when a change hasn't arrived.
-const MAX_NAMED: usize = 10;
 /// Changes are aligned up to this column.
 const MAX_WIDTH: usize = 60;
+/// Number of entries that `apply` names if they stay without `--prune`.
+const MAX_KEPT: usize = 20;
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct FolderArgs {
@@ -37,6 +49,9 @@ pub struct FolderArgs {
     /// Also remove the groups, assignments and values that the folder doesn't have
     #[arg(long)]
     prune: bool,
+    /// Put back the files that removed modules replaced instead of deleting them, and notify their programs
+    #[arg(long)]
+    restore: bool,
     /// Change all machines at once, without a rollout
     #[arg(long)]
     now: bool,
@@ -52,6 +67,9 @@ pub struct DiffArgs {
     /// Exit with 1 if `apply` would change something
     #[arg(long)]
     exit_code: bool,
+    /// Show only the files of this machine
+    #[arg(long, value_name = "NODE")]
+    machine: Option<String>,
 }
 
 #[derive(Debug, Clone, clap::Args)]
@@ -85,39 +103,96 @@ pub struct ExportArgs {
     members: bool,
 }
 
+/// A folder, and what applying it would do now.
+struct Proposal {
+    operator: Operator,
+    site: SiteFolder,
+    /// What the folder declares.
+    desired: Desired,
+    /// The machines that had joined when the folder was exported.
+    members: MemberRoll,
+    /// The present state of the mesh.
+    snapshot: Arc<Snapshot>,
+    after: DeclaredState,
+    /// What changes, by module.
+    planned: BTreeMap<String, ModuleChange>,
+}
+
+/// The latest attempt to store a change. It differs from the [`Proposal`] if another operator was faster.
+#[derive(Default)]
+struct ApplyAttempt {
+    before: DeclaredState,
+    after: DeclaredState,
+    differences: Vec<Difference>,
+}
+
+impl Proposal {
+    /// Fills the files of all machines, and prints the warnings. `given` are the secrets that the command
+    /// sets.
+    async fn review(&self, given: &[SecretFile]) -> Result<(Preview<'_>, PreviewFindings), MeshError> {
+        let connections = &self.operator.connections;
+        let has_secrets =
+            !self.site.secrets.is_empty() || !given.is_empty() || !SecretReaders::new(&self.after).is_empty();
+        let vault = if has_secrets {
+            secret_names(&self.operator).await.map_or(VaultNames::NoReply, VaultNames::Known)
+        } else {
+            VaultNames::NotAsked
+        };
+
+        let (joined, _) = members(&connections.state).await?;
+        let facts = MeshFacts {
+            declared: self.snapshot.declared(),
+            joined: joined.iter().map(|member| member.node().to_owned()).collect(),
+            vault,
+            given: given.iter().map(|(name, _)| name.clone()).collect(),
+        };
+
+        let archives = self.desired.archives(Some(&connections.mesh));
+        let preview = Preview::new(&self.snapshot, &self.planned, archives).await;
+        let mut found = self.site.review(&preview, &self.after, &facts);
+        found.warnings.extend(self.desired.warnings.iter().cloned());
+        warn(&found.warnings);
+        Ok((preview, found))
+    }
+
+    /// What is declared but not in the folder.
+    fn kept(&self) -> Vec<Difference> {
+        differences(&self.after, &self.desired.declared, &BTreeMap::new())
+    }
+
+    /// Refuses certain failures before anything is stored, and says what stays.
+    async fn accept(&self, given: &[SecretFile]) -> Result<(), MeshError> {
+        let (_, found) = self.review(given).await?;
+        found.accept()?;
+
+        let kept = self.kept();
+        warn(
+            kept.iter()
+                .take(MAX_KEPT)
+                .map(|one| format!("{} is not in the folder, but stays without --prune", one.name())),
+        );
+        if kept.len() > MAX_KEPT {
+            warn([format!("{} more stay: see `quartermaster-mesh diff DIR`", kept.len() - MAX_KEPT)]);
+        }
+        Ok(())
+    }
+}
+
 impl FolderArgs {
-    /// Reads and checks the folder, and prints its warnings. `given` are the secrets that the command sets.
-    async fn open(
-        &self,
-        site_args: &SiteArgs,
-        given: &[SecretFile],
-        intent: Intent,
-    ) -> Result<(Operator, Desired, MemberRoll), MeshError> {
-        let folder = SiteFolder::read(&self.dir)?;
+    async fn open(&self, site_args: &SiteArgs, intent: Intent) -> Result<Proposal, MeshError> {
+        let site = SiteFolder::read(&self.dir)?;
         let members = read_members(site_args, &self.dir)?;
         let operator = site_args.session(intent).await?;
-        let current = operator.store.load().await?.declared();
-        let mut desired = folder.desired(&operator.connections.mesh, &current).await?;
-        let names = folder.secrets.iter().chain(given.iter().map(|(name, _)| name));
-        desired.warnings.extend(unused_secrets(&desired.applied_to(current, self.prune), names));
-        let needed: Vec<_> =
-            folder.secrets.iter().filter(|name| !given.iter().any(|(given, _)| given == *name)).collect();
-        if !needed.is_empty() {
-            match secret_names(&operator).await {
-                Some(known) => {
-                    desired.warnings.extend(needed.iter().filter(|name| !known.contains(**name)).map(
-                        |name| format!("the vault has no {name}: run `quartermaster-mesh vault set {name}`"),
-                    ));
-                }
-                None => drop(
-                    desired
-                        .warnings
-                        .insert("the vault does not respond, so the secrets were not checked".to_owned()),
-                ),
-            }
+        if intent == Intent::Change {
+            // The broker may have been restored, so `serve` first gets the chance to write back what it lost.
+            operator.catch_up().await?;
         }
-        warn(&desired.warnings);
-        Ok((operator, desired, members))
+
+        let snapshot = operator.store.load().await?;
+        let desired = site.desired(Some(&operator.connections.mesh), &snapshot.declared()).await?;
+        let change = self.change(&desired, snapshot.declared());
+        let planned = change.plan(&snapshot);
+        Ok(Proposal { operator, site, desired, members, snapshot, after: change.after, planned })
     }
 
     fn change(&self, desired: &Desired, current: DeclaredState) -> Change {
@@ -125,10 +200,13 @@ impl FolderArgs {
             .ok()
             .and_then(|dir| Some(dir.file_name()?.to_string_lossy().into_owned()));
         let what = format!("apply {}", name.unwrap_or_default());
+
         Change {
             after: desired.applied_to(current, self.prune),
+            // Machines get all that is declared for these modules, even where the declaration is unchanged.
             whole: desired.modules(),
             at_once: self.now,
+            restore: self.restore,
             what,
             ..Change::default()
         }
@@ -137,21 +215,23 @@ impl FolderArgs {
 
 /// Reads the members that `export` has written into a folder.
 fn read_members(site_args: &SiteArgs, dir: &Path) -> Result<MemberRoll, MeshError> {
-    let broker = site_args.own_broker()?.ok_or(MeshError::NoOwnBroker)?;
+    let broker = site_args.own_broker()?;
     let file = dir.join(MemberRoll::FILE);
     MemberRoll::exported(&file, broker.controller.public()).map_err(MeshError::read(&file))
 }
 
+/// Returns `None` if the vault doesn't list them.
 async fn secret_names(operator: &Operator) -> Option<BTreeSet<String>> {
-    let AdminReply::Values(values) = ask_remote(operator, &AdminRequest::List).await.ok()? else {
-        return None;
-    };
+    let reply = ask_remote(operator, &AdminRequest::List.into()).await.or_log("list the secrets")?;
+    let AdminReply::Values(values) = reply else { return None };
     Some(values.into_iter().map(|(name, _)| name).collect())
 }
 
+/// A line for each difference, with its number of machines in a second column.
 fn lines(found: &[Difference]) -> String {
     let texts: Vec<_> = found.iter().map(|one| escaped(&one.to_string())).collect();
     let width = texts.iter().map(|text| text.chars().count()).max().unwrap_or_default().min(MAX_WIDTH);
+
     let line = |(one, text): (&Difference, String)| {
         format!(
             "{text:width$}  ({}{})\n",
@@ -164,234 +244,282 @@ fn lines(found: &[Difference]) -> String {
 
 /// The message for each of these modules, whose revisions were rolled back before.
 fn rolled_back<'a>(modules: impl IntoIterator<Item = (&'a String, &'a ModuleChange)>) -> Vec<String> {
-    modules.into_iter().map(|(name, _)| format!("this revision of {name} was rolled back: see `quartermaster-mesh rollout status {name}`, and change it or use `apply --retry`")).collect()
+    let mut messages = Vec::new();
+    for (name, _) in modules {
+        messages.push(format!(
+            "this revision of {name} was rolled back: see `quartermaster-mesh rollout status {name}`, and change it or use `apply --retry`"
+        ));
+    }
+    messages
+}
+
+impl ApplyArgs {
+    /// Refuses to repeat a revision that was rolled back, unless `--retry` is given.
+    fn check_repeats(
+        &self,
+        modules: &BTreeMap<String, ModuleChange>,
+        was_rolled_back: impl Fn(&String, &ModuleChange) -> bool,
+    ) -> Result<(), MeshError> {
+        if self.retry {
+            return Ok(());
+        }
+
+        let faults = rolled_back(modules.iter().filter(|(name, module)| was_rolled_back(name, module)));
+        if faults.is_empty() { Ok(()) } else { Err(MeshError::Refused(faults)) }
+    }
 }
 
 pub(super) async fn diff(
     site_args: &SiteArgs,
-    DiffArgs { folder, exit_code }: &DiffArgs,
+    DiffArgs { folder, exit_code, machine }: &DiffArgs,
     out: &mut Out,
 ) -> CommandResult {
-    let (operator, desired, _) = folder.open(site_args, &[], Intent::Read).await?;
-    let snapshot = operator.store.load().await?;
-    let (before, change) = (snapshot.declared(), folder.change(&desired, snapshot.declared()));
-    let modules = change.plan(&snapshot);
-    let (found, rejected) = (
-        differences(&before, &change.after, &modules),
-        rolled_back(modules.iter().filter(|(_, module)| module.was_rolled_back)),
-    );
-    let kept = differences(&change.after, &desired.declared, &BTreeMap::new());
+    let proposal = folder.open(site_args, Intent::Read).await?;
+    let (mut preview, findings) = proposal.review(&[]).await?;
+    let before = proposal.snapshot.declared();
+
+    if let Some(node) = machine {
+        let known = &before.machines(ALL) | &proposal.after.machines(ALL);
+        if !known.contains(node) {
+            let similar = hint(near(node, known.iter().map(String::as_str)));
+            return Err(MeshError::refused(format!("no machine {node} is declared{similar}")));
+        }
+        preview.narrow(node);
+    }
+
+    let modules = &proposal.planned;
+    let found = differences(&before, &proposal.after, modules);
+    let files = preview.changes(folder.restore);
+    let kept = proposal.kept();
+    let rejected = rolled_back(modules.iter().filter(|(_, module)| module.was_rolled_back));
     warn(&rejected);
+
     let is_same = found.is_empty() && !modules.values().any(|module| module.is_new);
     let mut text = if is_same { "no changes\n".to_owned() } else { lines(&found) };
-    for (name, module) in modules.iter().filter(|(_, module)| found.is_empty() && module.is_new) {
-        text.push_str(&escaped(&format!(
-            "~ {name}: {} without what is declared",
-            counted(module.changed.len(), "machine")
-        )));
-        text.push('\n');
+    // The declaration is the same, but machines can still lack it, as after a rolled-back change of groups.
+    if found.is_empty() {
+        for (name, module) in modules.iter().filter(|(_, module)| module.is_new) {
+            text.push_str(&escaped(&format!(
+                "~ {name}: {} without what is declared",
+                counted(module.changed.len(), "machine")
+            )));
+            text.push('\n');
+        }
     }
     text.extend(kept.iter().map(|one| format!("{}  (only with --prune)\n", escaped(&one.to_string()))));
-    print(
-        out,
-        folder.json,
-        &json!({"changes": found, "only_with_prune": kept, "rolled_back": rejected, "warnings": desired.warnings}),
-        &text,
-    );
+    text.push_str(&describe_files(&files));
+
+    let value = json!({
+        "changes": found, "files": files, "only_with_prune": kept, "rolled_back": rejected,
+        "faults": findings.faults, "warnings": findings.warnings, "missing": findings.missing,
+    });
+    print(out, folder.json, &value, &text);
+    findings.accept()?;
     Ok(if *exit_code && !is_same { Exit::Failure } else { Exit::Success })
 }
 
 pub(super) async fn apply(site_args: &SiteArgs, args: &ApplyArgs, out: &mut Out) -> CommandResult {
-    let (folder, values) = (&args.folder, read_secret_files(&args.secrets, false)?);
-    let (operator, desired, members) = folder.open(site_args, &args.secrets, Intent::Change).await?;
-    operator.catch_up().await?;
-    let check = |modules: &BTreeMap<String, ModuleChange>,
-                 was_rolled_back: &dyn Fn(&String, &ModuleChange) -> bool| {
-        let faults =
-            rolled_back(modules.iter().filter(|(name, module)| !args.retry && was_rolled_back(name, module)));
-        if faults.is_empty() { Ok(()) } else { Err(MeshError::Refused(faults)) }
-    };
-    // A revision with other secrets is another revision.
-    let snapshot = operator.store.load().await?;
-    let planned = folder.change(&desired, snapshot.declared()).plan(&snapshot);
+    let folder = &args.folder;
+    let values = read_secret_files(&args.secrets, false)?;
+    let proposal = folder.open(site_args, Intent::Change).await?;
+    proposal.accept(&args.secrets).await?;
+
+    let Proposal { operator, site, desired, members, planned, .. } = proposal;
+    let names = site.secrets.keys().chain(args.secrets.iter().map(|(name, _)| name));
+    // The declaration notes which modules have secrets for groups, so that later changes of groups are
+    // staged.
+    let group_secrets = modules_with_group_secrets(names.map(String::as_str));
+
+    // A revision with other secrets is another revision. A fingerprint identifies both together.
     let fingerprints: BTreeMap<_, _> = planned
         .iter()
         .filter_map(|(name, module)| Some((name, operator.fingerprint(name, module, &values)?)))
         .collect();
-    check(&planned, &|name, module| {
-        fingerprints.get(name).map_or(module.was_rolled_back, |its| module.rollouts.rejected.contains(its))
+    args.check_repeats(&planned, |name, module| match fingerprints.get(name) {
+        Some(fingerprint) => module.rollouts.rejected.contains(fingerprint),
+        None => module.was_rolled_back,
     })?;
+
     operator.prepare_for(&desired.declared, &desired.archives).await?;
     let restored = operator.restore_members(&members).await?;
-    warn(
-        (restored > 0)
-            .then(|| format!("the broker had lost {}, now written back", counted(restored, "member"))),
-    );
-    let (stored, secrets) = set_secrets(&operator, values, folder.now, true).await?;
-    let new = stored.iter().map(|(name, _)| name).chain(secrets.iter().map(|secret| &secret.name));
-    let new_secrets: BTreeSet<_> = new.collect();
+    if restored > 0 {
+        warn([format!("the broker had lost {}, now written back", counted(restored, "member"))]);
+    }
+
+    // The vault keeps the secrets of a changed module aside, as a batch, until the declaration names it.
+    let SentSecrets { names: new_secrets, staged: secrets, batches } =
+        SentSecrets::send(&operator, values, &planned, folder.now).await?;
+    // The second part of a secret's name is its module.
     let with_new_secrets: BTreeSet<_> =
         new_secrets.iter().filter_map(|name| name.split('/').nth(1)).collect();
-    let seen = Mutex::new((DeclaredState::default(), DeclaredState::default(), Vec::new()));
+
+    // `declare` calls both closures again if another operator was faster.
+    let last_attempt = Mutex::new(ApplyAttempt::default());
     let edit = |current: DeclaredState| {
-        let change = Change { secrets: secrets.clone(), ..folder.change(&desired, current.clone()) };
-        *lock(&seen) = (current, change.after.clone(), Vec::new());
+        let change = Change {
+            secrets: secrets.clone(),
+            batches: batches.clone(),
+            group_secrets: group_secrets.clone(),
+            ..folder.change(&desired, current.clone())
+        };
+        *lock(&last_attempt) =
+            ApplyAttempt { before: current, after: change.after.clone(), differences: Vec::new() };
         Ok(change)
     };
-    let note = |modules: &BTreeMap<String, ModuleChange>| {
-        let (before, after, found) = &mut *lock(&seen);
-        *found = differences(before, after, modules);
-        check(modules, &|name, module| module.was_rolled_back && !with_new_secrets.contains(name.as_str()))
+    let check = |modules: &BTreeMap<String, ModuleChange>| {
+        let mut attempt = lock(&last_attempt);
+        attempt.differences = differences(&attempt.before, &attempt.after, modules);
+        // The check is repeated for the latest declaration. A module with new secrets was judged by its
+        // fingerprint above.
+        args.check_repeats(modules, |name, module| {
+            module.was_rolled_back && !with_new_secrets.contains(name.as_str())
+        })
     };
-    let mut done = operator.declare(edit, note).await?;
-    let more = start_rollouts(&operator, &secrets).await?;
-    done.rollouts.extend(
-        more.into_iter()
-            .filter(|new| !done.rollouts.iter().any(|known| known.module == new.module))
-            .collect::<Vec<_>>(),
-    );
-    for (name, fingerprint) in fingerprints {
-        let started = done.rollouts.iter().find(|started| started.module == *name);
-        operator
-            .note_fingerprint(name, started.map(|started| started.rollout.id.as_str()), fingerprint)
-            .await?;
-    }
-    let found = std::mem::take(&mut lock(&seen).2);
-    let (text, mut value) = describe(&done, true);
-    value.insert("changes".to_owned(), json!(found));
-    value.insert("secrets".to_owned(), json!(new_secrets));
-    let mut changes = lines(&found);
-    changes.extend(new_secrets.iter().map(|name| format!("~ secret {}\n", escaped(name))));
-    let text = Some(changes + &text).filter(|text| !text.is_empty());
-    print(out, folder.json, &value.into(), text.as_deref().unwrap_or("no changes\n"));
+    let mut done = operator.declare(edit, check).await?;
+    roll_out_secrets(&operator, &secrets, fingerprints, &mut done).await?;
+
+    let found = std::mem::take(&mut lock(&last_attempt).differences);
+    print_applied(&done, &found, &new_secrets, folder.json, out);
+
     if !args.wait {
         return Ok(Exit::Success);
     }
-    match follow_active(&operator, &done, &desired.modules(), folder.json, out).await? {
-        Exit::Success => arrival(&operator, args, &desired, &done).await,
-        failure => Ok(failure),
-    }
+    wait(&operator, args, &desired, &done, out).await
 }
 
-/// Waits until the machines that a change concerns have it. If nothing has changed, an earlier `apply` may not have arrived, so all
-/// machines with the folder's modules count.
-async fn arrival(
+/// Adds the rollouts of staged secrets to `done`. Each gets its module's fingerprint, by which a later
+/// `apply` recognizes the same secrets if they are rolled back.
+async fn roll_out_secrets(
+    operator: &Operator,
+    secrets: &[StagedSecret],
+    fingerprints: BTreeMap<&String, TextId>,
+    done: &mut Declared,
+) -> Result<(), MeshError> {
+    let mut more = start_rollouts(operator, secrets).await?;
+    // `declare` may already have started a rollout for the module.
+    more.retain(|new| !done.rollouts.iter().any(|known| known.module == new.module));
+    done.rollouts.extend(more);
+
+    for (name, fingerprint) in fingerprints {
+        let started = done.rollouts.iter().find(|started| started.module == *name);
+        let id = started.map(|started| started.rollout.id.as_str());
+        operator.note_fingerprint(name, id, fingerprint).await?;
+    }
+    Ok(())
+}
+
+fn print_applied(
+    done: &Declared,
+    found: &[Difference],
+    new_secrets: &BTreeSet<String>,
+    is_json: bool,
+    out: &mut Out,
+) {
+    let (summary, mut value) = describe(done, true);
+    value.insert("changes".to_owned(), json!(found));
+    value.insert("secrets".to_owned(), json!(new_secrets));
+
+    let mut text = lines(found);
+    text.extend(new_secrets.iter().map(|name| format!("~ secret {}\n", escaped(name))));
+    text.push_str(&summary);
+    if text.is_empty() {
+        text.push_str("no changes\n");
+    }
+
+    print(out, is_json, &value.into(), &text);
+}
+
+/// `apply --wait`: follows the rollouts, and then waits until the machines have the change.
+async fn wait(
     operator: &Operator,
     args: &ApplyArgs,
     desired: &Desired,
-    result: &Declared,
+    done: &Declared,
+    out: &mut Out,
 ) -> CommandResult {
-    let (began, modules, changed) = (Instant::now(), desired.modules(), &result.changed);
-    let is_whole = changed.values().all(BTreeSet::is_empty) || !args.secrets.is_empty();
-    let counts = |node: &String, module: &String| {
-        is_whole && modules.contains(module) || changed.get(module).is_some_and(|nodes| nodes.contains(node))
-    };
-    loop {
-        let status = patiently(true, async || gather(operator).await).await?;
-        let current = operator.store.latest().declared();
-        if !differences(&current, &desired.applied_to(current.clone(), false), &BTreeMap::new()).is_empty() {
-            return Ok(fail(
-                "the declaration was changed or rolled back in the meantime: see `quartermaster-mesh diff DIR`",
-            ));
-        }
-        let mut lacking = Vec::new();
-        // Ephemeral machines are only missed if no other has the module.
-        let is_alone = |module: &String| {
-            !status.views.values().any(|view| view.is_online && view.modules.contains_key(module))
-        };
-        for (node, view) in
-            status.views.iter().chain(&status.away).filter(|(_, view)| view.is_online || !args.allow_offline)
-        {
-            let is_missed = |module: &String| {
-                counts(node, module) && (status.views.contains_key(node) || is_alone(module))
-            };
-            let findings = view
-                .modules
-                .iter()
-                .filter(|(module, found)| found.state != Condition::Applied && is_missed(module));
-            lacking.extend(
-                findings.map(|(module, found)| {
-                    (node, module, format!("{}: {}", found.state.name(), found.reason))
-                }),
-            );
-            let removed = changed
-                .iter()
-                .filter(|(module, nodes)| nodes.contains(node) && !view.modules.contains_key(*module));
-            let removed = removed.filter(|_| !view.is_online && status.views.contains_key(node));
-            lacking.extend(
-                removed.map(|(module, _)| (node, module, "offline: it may still have the module".to_owned())),
-            );
-        }
-        if lacking.is_empty() {
-            let reached = status.views.iter().filter(|(node, view)| {
-                let is_changed = changed.values().any(|nodes| nodes.contains(*node));
-                view.is_online && (is_changed || view.modules.keys().any(|module| counts(node, module)))
-            });
-            say(&match reached.count() {
-                0 => "the change is stored, but no machine that it concerns is online\n".to_owned(),
-                reached => format!("the change has arrived on {}\n", counted(reached, "machine")),
-            });
-            return Ok(Exit::Success);
-        }
-        if began.elapsed() >= args.timeout {
-            for (node, module, found) in lacking.iter().take(MAX_NAMED) {
-                say(&format!("{}\n", escaped(&format!("{node} {module}: {found}"))));
-            }
-            let machines: BTreeSet<_> = lacking.iter().map(|(node, _, _)| node).collect();
-            return Ok(fail(&format!(
-                "the change has not arrived on {}",
-                counted(machines.len(), "machine")
-            )));
-        }
-        tokio::time::sleep(Duration::from_millis(300 + status.views.len() as u64)).await;
+    let modules = desired.modules();
+    let following = if args.allow_offline { Following::WithoutOffline } else { Following::ToEnd };
+    let exit = follow_rollouts(operator, done, &modules, following, args.folder.json, out).await?;
+    if exit != Exit::Success {
+        return Ok(exit);
     }
+
+    // If nothing has changed, an earlier `apply` may not have arrived, so all of the folder's modules count.
+    // So they do with secrets, which can affect machines that `changed` doesn't list.
+    let is_whole = done.changed.values().all(BTreeSet::is_empty) || !args.secrets.is_empty();
+    let arrival = Arrival {
+        changed: &done.changed,
+        modules: if is_whole { modules } else { BTreeSet::new() },
+        is_pruned: is_whole && args.folder.prune,
+        allows_offline: args.allow_offline,
+        timeout: args.timeout,
+    };
+    // Another operator may replace the change while this command waits.
+    let is_declared = |current: DeclaredState| {
+        differences(&current, &desired.applied_to(current.clone(), false), &BTreeMap::new()).is_empty()
+    };
+    arrival.wait(operator, is_declared).await
 }
 
 pub(super) async fn export(
     site_args: &SiteArgs,
-    ExportArgs { dir, members }: &ExportArgs,
+    ExportArgs { dir, members: only_members }: &ExportArgs,
     out: &mut Out,
 ) -> CommandResult {
-    if !members
-        && dir.read_dir().is_ok_and(|mut entries| {
-            entries.any(|entry| entry.is_ok_and(|entry| entry.file_name() != ".git"))
-        })
-    {
+    if !only_members && has_files(dir) {
         return Err(MeshError::refused(format!(
             "{} is not empty: choose another folder, or use --members to update only the members",
             dir.display()
         )));
     }
+
     let earlier = read_members(site_args, dir)?;
     let operator = site_args.reader().await?;
     operator.wait_for_serve().await?;
-    let mut files = BTreeMap::new();
-    if !members {
-        let (snapshot, secrets) = (operator.store.load().await?, secret_names(&operator).await);
-        warn(
-            (secrets.is_none() && snapshot.needs_vault())
-                .then_some("the vault does not respond, so the names of the secrets are missing"),
-        );
-        let same = Change {
-            after: snapshot.declared(),
-            whole: snapshot.modules.keys().cloned().collect(),
-            ..Change::default()
-        };
-        for (name, module) in same.plan(&snapshot).iter().filter(|(_, module)| !module.changed.is_empty()) {
-            let machines = counted(module.changed.len(), "machine");
-            warn([format!(
-                "a change of groups was rolled back for {name}; `apply` of this export would try it again on {machines}"
-            )]);
-        }
-        let secrets = secrets.into_iter().flatten().filter(|name| name.starts_with("own/")).collect();
-        files = crate::folder::export(&operator.connections.mesh, &snapshot.declared(), &secrets).await?;
-    }
+
+    let mut files = if *only_members { BTreeMap::new() } else { declaration_files(&operator).await? };
     files.insert(MemberRoll::FILE.into(), operator.export_members(&earlier).await?);
-    for (path, content) in files.iter().map(|(path, content)| (dir.join(path), content)) {
-        let written = std::fs::create_dir_all(path.parent().unwrap_or(Path::new(".")))
-            .and_then(|()| crate::files::write_keeping_mode(&path, content));
-        written.map_err(MeshError::write(&path))?;
+
+    for (path, content) in &files {
+        let path = dir.join(path);
+        std::fs::create_dir_all(path.parent().unwrap_or(Path::new("."))).map_err(MeshError::write(&path))?;
+        crate::local::private::write_keeping_mode(&path, content).map_err(MeshError::write(&path))?;
     }
+
     out.text(&format!("wrote {} into {}\n", counted(files.len(), "file"), dir.display()));
     Ok(Exit::Success)
+}
+
+/// Whether a folder contains anything besides `.git`.
+fn has_files(dir: &Path) -> bool {
+    let Ok(mut entries) = dir.read_dir() else { return false };
+    entries.any(|entry| entry.is_ok_and(|entry| entry.file_name() != ".git"))
+}
+
+/// Returns the files of an export by their paths, except for that of the members.
+async fn declaration_files(operator: &Operator) -> Result<BTreeMap<PathBuf, Vec<u8>>, MeshError> {
+    let snapshot = operator.store.load().await?;
+    let secrets = secret_names(operator).await;
+    if secrets.is_none() && snapshot.needs_vault() {
+        warn(["the vault does not respond, so the names of the secrets are missing"]);
+    }
+
+    // Applying the same declaration again shows which machines don't have what is declared.
+    let same = Change {
+        after: snapshot.declared(),
+        whole: snapshot.modules.keys().cloned().collect(),
+        ..Change::default()
+    };
+    for (name, module) in same.plan(&snapshot).iter().filter(|(_, module)| !module.changed.is_empty()) {
+        let machines = counted(module.changed.len(), "machine");
+        warn([format!(
+            "a change of groups was rolled back for {name}; `apply` of this export would try it again on {machines}"
+        )]);
+    }
+
+    let readers = SecretReaders::new(&same.after);
+    // Only the modules' own secrets are exported, and of those only the names that some machine reads.
+    let is_used = |name: &String| name.starts_with("own/") && readers.fault(name).is_none();
+    let secrets = secrets.into_iter().flatten().filter(is_used).collect();
+    crate::operator::folder::export(&operator.connections.mesh, &snapshot.declared(), &secrets).await
 }

@@ -1,4 +1,8 @@
 //! `quartermaster-mesh bind`: sets the values of a provider that has no helper.
+//!
+//! A module, the *consumer*, can ask for a *provision*, such as a database, from another module, the
+//! *provider*. Normally the provider's helper program answers with the values to use. This command writes
+//! that answer instead, with the helper's account.
 
 use quartermaster_runtime::cli::out::Out;
 use quartermaster_runtime::exit::Exit;
@@ -51,6 +55,7 @@ pub(super) async fn bind(site_args: &SiteArgs, args: &BindArgs, out: &mut Out) -
         Some(reason) => Some(Bound::Refused { reason: reason.clone() }),
         None => args.entry.as_ref().map(|text| Bound::read(text.as_bytes())).transpose()?,
     };
+
     let (provider, at) = if let Some(provider) = &args.provider {
         (provider.clone(), args.at.clone())
     } else {
@@ -59,6 +64,7 @@ pub(super) async fn bind(site_args: &SiteArgs, args: &BindArgs, out: &mut Out) -
     };
     let account = provider_account(&Site::open(&site_args.site)?, &provider, at)?;
     let (_, bus) = site_args.connect(&account).await?;
+
     let binding = Binding {
         provider,
         provision: args.provision.clone(),
@@ -71,29 +77,34 @@ pub(super) async fn bind(site_args: &SiteArgs, args: &BindArgs, out: &mut Out) -
         Some(entry) => ("bound", operator::bind(&bus, &binding, entry).await?),
         None => ("unbound", unbind(&bus, &binding).await?),
     };
+
     let Binding { provider, provision, node, module, local } = &binding;
     let account = account.name();
     let value = json!({
         "node": node, "module": module, "provision": provision, "local": local, "state": what,
         "provider": provider, "account": account, "revision": revision,
     });
+
     let [provision, module, node] = [provision, module, node].map(|name| escaped(name));
     let text = format!("{provision} of {module} on {node} is {what}, as {account}\n");
     print(out, args.json, &value, &text);
     Ok(Exit::Success)
 }
 
-/// Returns the provision's entry in the consumer's plan.
+/// Returns the provision's entry in the consumer's *plan*, the part of its assignment that says what it needs
+/// from which provider.
 async fn planned_provision(site_args: &SiteArgs, args: &BindArgs) -> Result<ProvisionPlan, MeshError> {
     let (site, bus) = site_args.connect(&Account::Controller).await?;
     let selection = Selection { node: Some(args.node.clone()), module: Some(args.module.clone()) };
     let found = modules(&bus, &site.signer()?.public(), &selection).await?;
+
     let plan = found.first().and_then(|assigned| assigned.assignment.plan());
     let named = plan.and_then(|plan| {
         let is_meant =
             |entry: &&ProvisionPlan| entry.provision == args.provision && entry.local == args.local;
         plan.contents.provisions.iter().find(is_meant).cloned()
     });
+
     let asked =
         args.local.as_ref().map_or_else(String::new, |local| format!(" with the local name `{local}`"));
     named.ok_or_else(|| {
@@ -104,12 +115,14 @@ async fn planned_provision(site_args: &SiteArgs, args: &BindArgs) -> Result<Prov
     })
 }
 
-/// Returns the account of the provider's helper on machine `at`. Without `at`, the provider must have exactly one account.
+/// Returns the account of the provider's helper on machine `at`. Without `at`, the provider must have exactly
+/// one account.
 fn provider_account(site: &Site, provider: &str, at: Option<String>) -> Result<Account, MeshError> {
     let module = provider.to_owned();
     if let Some(node) = at {
         return Ok(Account::Provider { node, module });
     }
+
     let has = |account: &Account| matches!(account, Account::Provider { module, .. } if module == provider);
     let mut found = site.accounts()?.into_iter().filter(has);
     match (found.next(), found.next()) {

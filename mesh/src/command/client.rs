@@ -1,4 +1,8 @@
-//! `quartermaster-mesh node …`: runs the client that fills in a machine's files, and shows the state of its modules.
+//! `quartermaster-mesh node …`: runs the client that fills in a machine's files, and shows the state of its
+//! modules.
+//!
+//! The client gathers the templates and values of the machine's modules from the broker, and hands the filled
+//! files to the *engine*, a separate process that writes them.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -12,10 +16,12 @@ use quartermaster_runtime::exit::Exit;
 use quartermaster_runtime::suggest::{hint, near};
 
 use super::site::{escaped, fail};
-use crate::client::service;
-use crate::client::service::{ModuleStatus, NodeError, NodeMetrics, Running, Settings, Status, ask_status};
+use crate::command::compat::NodeCheckArgs;
 use crate::command::daemon::{MetricsServer, failed, serve, systemd_credential, watched};
-use crate::compat::NodeCheckArgs;
+use crate::machine::client::service;
+use crate::machine::client::service::{
+    ModuleStatus, NodeError, NodeMetrics, Running, Settings, Status, ask_status,
+};
 use crate::wire::nkey::PublicNkey;
 use crate::wire::stamp;
 
@@ -35,11 +41,12 @@ pub struct NodeArgs {
     /// Brokers
     #[arg(long = "server", value_name = "HOST:PORT,...", required = true)]
     pub servers: Option<String>,
-    /// Credentials file of this machine's account, read again for every connection [default: provisioner-broker of the systemd
-    /// credentials]
+    /// Credentials file of this machine's account, read again for every connection [default:
+    /// provisioner-broker of the systemd credentials]
     #[arg(long = "creds", value_name = "FILE")]
     pub credentials: Option<PathBuf>,
-    /// Public key of the controller; entries that are not signed with it are rejected. May be given more than once
+    /// Public key of the controller; entries that are not signed with it are rejected. May be given more than
+    /// once
     #[arg(long = "pin", value_name = "NKEY")]
     pub pins: Vec<PublicNkey>,
     /// The engine's socket
@@ -63,7 +70,8 @@ pub struct NodeArgs {
 pub enum NodeCommand {
     /// Show the state of each module, what it waits for and since when
     Status(NodeStatusArgs),
-    /// Print the public key with which this machine signs its requests to the vault, for `quartermaster-mesh vault register`
+    /// Print the public key with which this machine signs its requests to the vault, for
+    /// `quartermaster-mesh vault register`
     Key {
         /// Folder of the client's state
         #[arg(long = "state-dir", value_name = "DIR", default_value = STATE)]
@@ -130,6 +138,7 @@ fn run(args: &NodeArgs, log: &LogArgs) -> Exit {
         allow_root: args.allow_root,
         pace: args.pace,
     };
+
     let metrics = match NodeMetrics::new() {
         Ok(metrics) => metrics,
         Err(error) => return failed(&error),
@@ -139,25 +148,27 @@ fn run(args: &NodeArgs, log: &LogArgs) -> Exit {
         Ok(server) => server,
         Err(exit) => return exit,
     };
-    let exit = |error: &NodeError| if error.is_configuration() { Exit::Config } else { Exit::Failure };
+
+    // The reporter notifies systemd until it is dropped.
     let mut reporter = None;
-    let begun = |running: Running| {
-        let told = running.clone();
-        reporter = watched(running.heartbeat(), move || in_words(told.modules()));
+    let on_start = |running: Running| {
+        let client = running.clone();
+        reporter = watched(running.heartbeat(), move || systemd_status(client.modules()));
         if let Some((server, ())) = server {
             server.serve(move || running.refresh_metrics());
         }
     };
+
     let host = settings.node.clone();
     let work =
-        |stop| service::run(settings, metrics, Arc::new(quartermaster_runtime::clock::now), begun, stop);
-    let exit = serve(log, Some(&host), work, exit);
+        |stop| service::run(settings, metrics, Arc::new(quartermaster_runtime::clock::now), on_start, stop);
+    let exit_code = |error: &NodeError| if error.is_configuration() { Exit::Config } else { Exit::Failure };
+    let exit = serve(log, Some(&host), work, exit_code);
     drop(reporter);
     exit
 }
 
-/// Returns the status text for systemd.
-fn in_words((modules, applied): (i64, i64)) -> String {
+fn systemd_status((modules, applied): (i64, i64)) -> String {
     format!("{applied} of {modules} modules applied")
 }
 
@@ -184,44 +195,51 @@ pub struct NodeStatusArgs {
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) fn status(args: &NodeStatusArgs, out: &mut Out) -> Exit {
-    let end = args.applied_within.map(|time| Instant::now() + time);
-    let asked = loop {
-        let asked = ask_status(&args.state);
-        let is_over = end.is_none_or(|end| Instant::now() >= end);
-        if is_over || asked.as_ref().is_ok_and(|status| is_settled(status, args.module.as_deref())) {
-            break asked;
+    let deadline = args.applied_within.map(|time| Instant::now() + time);
+    let reply = loop {
+        let reply = ask_status(&args.state);
+        let is_over = deadline.is_none_or(|deadline| Instant::now() >= deadline);
+        if is_over || reply.as_ref().is_ok_and(|status| is_settled(status, args.module.as_deref())) {
+            break reply;
         }
         std::thread::sleep(POLL_INTERVAL);
     };
-    let mut status = match asked {
+
+    let mut status = match reply {
         Ok(status) => status,
         Err(error) => return failed(&error),
     };
+
     if let Some(module) = &args.module {
         if !status.modules.contains_key(module) {
             return fail(&unknown(module, &status));
         }
         status.modules.retain(|name, _| name == module);
     }
+
     if args.json {
         out.escaped(&format!("{}\n", serde_json::to_string_pretty(&status).unwrap_or_default()));
     } else {
         out.text(&status_text(&status));
     }
-    // Without modules, the machine is only idle if the client is connected and nothing was refused.
-    let is_idle = status.modules.is_empty() && status.connected && status.refused.is_none();
-    if end.is_some() && !is_idle && (status.modules.is_empty() || !status.modules.values().all(is_done)) {
-        return Exit::Failure;
-    }
-    Exit::Success
+
+    let is_applied = if status.modules.is_empty() {
+        // The client may not have received its assignments.
+        status.connected && status.refused.is_none()
+    } else {
+        status.modules.values().all(is_done)
+    };
+    if deadline.is_some() && !is_applied { Exit::Failure } else { Exit::Success }
 }
 
-/// Returns whether `--applied-within` can stop waiting: the selected modules are all done, or one of them failed.
+/// Returns whether `--applied-within` can stop waiting: the selected modules are all done, or one of them
+/// failed.
 fn is_settled(status: &Status, module: Option<&str>) -> bool {
-    let meant = status.modules.iter().filter(|(name, _)| module.is_none_or(|module| *name == module));
-    let meant: Vec<&ModuleStatus> = meant.map(|(_, module)| module).collect();
-    let is_failed = meant.iter().any(|module| module.state == "failed");
-    !meant.is_empty() && (is_failed || meant.iter().all(|module| is_done(module)))
+    let selected = status.modules.iter().filter(|(name, _)| module.is_none_or(|module| *name == module));
+    let selected: Vec<&ModuleStatus> = selected.map(|(_, module)| module).collect();
+
+    let is_failed = selected.iter().any(|module| module.state == "failed");
+    !selected.is_empty() && (is_failed || selected.iter().all(|module| is_done(module)))
 }
 
 /// Returns whether the module's files are applied, or it has no plan and therefore no files.
@@ -229,7 +247,8 @@ fn is_done(module: &ModuleStatus) -> bool {
     ["applied", "unplanned"].contains(&module.state.as_str())
 }
 
-/// Returns the message for a module that the machine doesn't have. It suggests a similar name, if there is one.
+/// Returns the message for a module that the machine doesn't have. It suggests a similar name, if there is
+/// one.
 fn unknown(module: &str, status: &Status) -> String {
     let meant = hint(near(module, status.modules.keys().map(String::as_str)).map(shown));
     format!("{} has no module `{}`{meant}", shown(&status.node), shown(module))
@@ -238,18 +257,24 @@ fn unknown(module: &str, status: &Status) -> String {
 fn status_text(status: &Status) -> String {
     let bus = if status.connected { "connected" } else { "not connected to a broker" };
     let mut lines = vec![format!("{}: {bus}, {} modules", status.node, status.modules.len())];
-    lines.extend(status.refused.as_ref().map(|refused| format!("  broker: {}", shown(refused))));
+    if let Some(refused) = &status.refused {
+        lines.push(format!("  broker: {}", shown(refused)));
+    }
+
     for (name, module) in &status.modules {
         lines.push(format!("  {name}: {}", module_line(module)));
         for missing in &module.waiting {
             let waiting = &missing.waiting;
-            let (kind, name) = (shown(&waiting.kind), shown(&waiting.name));
-            let (why, since) = (waiting.why.name(), stamp::text(waiting.since));
+            let kind = shown(&waiting.kind);
+            let name = shown(&waiting.name);
+            let why = waiting.why.name();
+            let since = stamp::text(waiting.since);
             let space = if name.is_empty() { "" } else { " " };
             let looked = suffix("; expected ", missing.looked.as_deref());
             let near = hint(missing.near.as_deref().map(shown));
             lines.push(format!("    waits for {kind}{space}{name}: {why}, since {since}{looked}{near}"));
         }
+
         if let Some(reason) = &module.reason {
             let retry = suffix("; next attempt at ", module.retry_at.as_deref());
             lines.push(format!("    {}{retry}", shown(reason)));
@@ -282,7 +307,7 @@ mod tests {
     use quartermaster_kit::time::WallClock;
 
     use super::*;
-    use crate::client::service::Missing;
+    use crate::machine::client::service::Missing;
 
     fn module(state: &str) -> ModuleStatus {
         ModuleStatus {

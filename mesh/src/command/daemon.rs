@@ -1,4 +1,5 @@
-//! Code shared by all long-running commands: logging, signals, notifications to systemd, and the listener for metrics.
+//! Code shared by all long-running commands: logging, signals, notifications to systemd, and the listener for
+//! metrics.
 
 use std::io::ErrorKind;
 use std::net::TcpListener;
@@ -21,8 +22,8 @@ use super::site::fail;
 
 /// Runs a program until it ends or receives a stop signal. `work` gets a future that resolves on the signal.
 ///
-/// `host` is added to all log lines. It also notifies systemd that the program is stopping; [`watched`] sends the other
-/// notifications.
+/// `host` is added to all log lines. It also notifies systemd that the program is stopping; [`watched`] sends
+/// the other notifications.
 pub(super) fn serve<F, E>(
     log: &LogArgs,
     host: Option<&str>,
@@ -36,6 +37,7 @@ where
     let level = if log.debug { LogLevel::Debug } else { LogLevel::Info };
     // Can't fail, because no log file is opened.
     let _ = telemetry::init(&LogConfig { target: LogTarget::Stderr, level }, log.log_format, host);
+
     let done = actix::System::new().block_on(async {
         let mut signals =
             Signals::listen().map_err(|error| fail(&format!("cannot listen for signals: {error}")))?;
@@ -44,15 +46,21 @@ where
             tracing::info!("{signal}: stopping");
             notify::stopping();
         };
+
         work(Box::pin(stop)).await.map_err(|error| {
             failed(&error);
             exit(&error)
         })
     });
-    done.map_or_else(|exit| exit, |()| Exit::Success)
+
+    match done {
+        Ok(()) => Exit::Success,
+        Err(exit) => exit,
+    }
 }
 
-/// Notifies systemd that the program is ready, then sends watchdog and status notifications until the result is dropped.
+/// Notifies systemd that the program is ready, then sends watchdog and status notifications until the result
+/// is dropped.
 ///
 /// `status` must not block.
 pub(super) fn watched(
@@ -67,7 +75,8 @@ pub(super) fn watched(
     reporter
 }
 
-/// Returns the path of a systemd credential, whether or not the file exists. Returns `None` if `CREDENTIALS_DIRECTORY` isn't set.
+/// Returns the path of a systemd credential, whether or not the file exists. Returns `None` if
+/// `CREDENTIALS_DIRECTORY` isn't set.
 pub(super) fn systemd_credential(name: &str) -> Option<PathBuf> {
     std::env::var_os("CREDENTIALS_DIRECTORY").map(|folder| Path::new(&folder).join(name))
 }
@@ -117,24 +126,30 @@ impl MetricsServer {
         Ok((Self { registry, listener: listen(address)? }, metrics))
     }
 
-    /// Serves the metrics on the current actix system until it stops. `refresh` is called before each response.
+    /// Serves the metrics on the current actix system until it stops. `refresh` is called before each
+    /// response.
     pub(super) fn serve(self, refresh: impl Fn() + Clone + Send + 'static) {
         let Self { registry, listener } = self;
         // Useful if the system chose the port.
         if let Ok(address) = listener.local_addr() {
             tracing::info!(%address, "serving metrics");
         }
+
         let routes = move |routes: &mut web::ServiceConfig| {
             let page = move || {
                 refresh();
                 let text = TextEncoder::new().encode_to_string(&registry.gather());
                 std::future::ready(match text {
                     Ok(text) => HttpResponse::Ok().content_type(CONTENT_TYPE).body(text),
-                    Err(_) => HttpResponse::InternalServerError().finish(),
+                    Err(error) => {
+                        tracing::debug!(%error, "could not encode the metrics");
+                        HttpResponse::InternalServerError().finish()
+                    }
                 })
             };
             routes.route("/metrics", web::get().to(page));
         };
+
         if let Err(error) = serve_http(vec![listener], None, routes) {
             tracing::warn!(%error, "could not start the listener for metrics");
         }

@@ -1,4 +1,7 @@
 //! `quartermaster-mesh engine`: writes the machine's files. `engine status` shows what it wrote.
+//!
+//! The engine has the rights to write files, and gets their contents from the machine's client. It reads the
+//! *declarations*, which say what each module may write, by itself: from the broker, or from a folder.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -11,7 +14,7 @@ use serde_json::json;
 use super::site::print;
 use crate::bus::BusSettings;
 use crate::command::daemon::{MetricsServer, failed, serve, watched};
-use crate::engine::service::{
+use crate::machine::engine::service::{
     self, DeclarationSource, EngineConfig, EngineError, EngineMetrics, EngineOptions, EngineStatus,
     RunningEngine, STATE,
 };
@@ -19,7 +22,7 @@ use crate::wire::accounts::Account;
 use crate::wire::nkey::PublicNkey;
 
 /// Poll interval for the folder of declarations.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, clap::Args)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
@@ -37,7 +40,8 @@ pub struct EngineArgs {
     /// Credentials file of this machine's engine, read again for every connection
     #[arg(long = "creds", value_name = "FILE", requires = "servers")]
     pub credentials: Option<PathBuf>,
-    /// Public key of the controller; entries that are not signed with it are rejected. May be given more than once
+    /// Public key of the controller; entries that are not signed with it are rejected. May be given more than
+    /// once
     #[arg(long = "pin", value_name = "NKEY", requires = "servers")]
     pub pins: Vec<PublicNkey>,
     /// Folder of declarations to use instead of a broker, one `<module>.json` each
@@ -65,9 +69,10 @@ pub fn engine(args: &EngineArgs, log: &LogArgs, out: &mut Out) -> Exit {
     if let Some(EngineCommand::Status { state, json }) = &args.command {
         return status(state, *json, out);
     }
+
     let Some(node) = args.node.clone() else { return Exit::Usage };
     let source = match (&args.declarations, &args.servers) {
-        (Some(folder), _) => DeclarationSource::Folder { folder: folder.clone(), every: LOOK_EVERY },
+        (Some(folder), _) => DeclarationSource::Folder { folder: folder.clone(), every: POLL_INTERVAL },
         (None, Some(servers)) => DeclarationSource::Mirror {
             bus: BusSettings {
                 servers: servers.clone(),
@@ -78,32 +83,35 @@ pub fn engine(args: &EngineArgs, log: &LogArgs, out: &mut Out) -> Exit {
         },
         (None, None) => return Exit::Usage,
     };
+
     let bind = |address: &str| MetricsServer::bind(address, EngineMetrics::new);
     let (server, metrics) = match args.metrics.as_deref().map(bind).transpose() {
         Ok(bound) => bound.unzip(),
         Err(exit) => return exit,
     };
     let settings = EngineConfig { node, options: args.options.clone(), source, metrics };
-    let exit = |error: &EngineError| if error.is_configuration() { Exit::Config } else { Exit::Failure };
+
+    // The reporter notifies systemd until it is dropped.
     let mut reporter = None;
-    let begun = |running: RunningEngine| {
+    let on_start = |running: RunningEngine| {
         if let Some(server) = server {
             server.serve(|| {});
         }
-        reporter = watched(running.heartbeat(), move || in_words(running.modules()));
+        reporter = watched(running.heartbeat(), move || systemd_status(running.modules()));
     };
+
     let host = settings.node.clone();
-    let exit = serve(log, Some(&host), |stop| service::run(settings, begun, stop), exit);
+    let exit_code = |error: &EngineError| if error.is_configuration() { Exit::Config } else { Exit::Failure };
+    let exit = serve(log, Some(&host), |stop| service::run(settings, on_start, stop), exit_code);
     drop(reporter);
     exit
 }
 
-/// Returns the status text for systemd.
-fn in_words(modules: Option<usize>) -> String {
-    modules.map_or_else(
-        || "waiting for the declarations".to_owned(),
-        |modules| format!("{modules} modules declared"),
-    )
+fn systemd_status(modules: Option<usize>) -> String {
+    match modules {
+        Some(modules) => format!("{modules} modules declared"),
+        None => "waiting for the declarations".to_owned(),
+    }
 }
 
 fn status(state: &Path, json: bool, out: &mut Out) -> Exit {
@@ -111,6 +119,7 @@ fn status(state: &Path, json: bool, out: &mut Out) -> Exit {
         Ok(status) => status,
         Err(error) => return failed(&error),
     };
+
     print(out, json, &for_scripts(&status), &for_people(&status));
     Exit::Success
 }
@@ -122,7 +131,9 @@ fn for_scripts(status: &EngineStatus) -> serde_json::Value {
         .iter()
         .map(|(path, module, how)| json!({"path": path, "module": module, "how": how}))
         .collect();
-    json!({"node": status.node, "modules": status.modules, "removed": removed, "unreadable": status.unreadable})
+    json!({
+        "node": status.node, "modules": status.modules, "removed": removed, "unreadable": status.unreadable,
+    })
 }
 
 fn for_people(status: &EngineStatus) -> String {
@@ -141,6 +152,7 @@ fn for_people(status: &EngineStatus) -> String {
         lines.push(format!("  {name}: {declared}, {} files{owed}", module.files.len()));
         lines.extend(module.files.iter().map(|path| format!("    {path}")));
     }
+
     for (path, module, how) in &status.removed {
         lines.push(format!("  {how}: {path} ({module})"));
     }
@@ -152,7 +164,7 @@ fn for_people(status: &EngineStatus) -> String {
 mod tests {
     use std::collections::BTreeMap;
 
-    use crate::engine::service::ModuleFiles;
+    use crate::machine::engine::service::ModuleFiles;
 
     use super::*;
 

@@ -1,6 +1,14 @@
 //! `quartermaster-mesh group …`, and how other commands change what is declared for groups and machines.
+//!
+//! Modules and values are declared for a *target*: a machine, a group such as `@web`, or `@all`. Each command
+//! gives [`Operator::declare`] a function that edits the declaration, and then prints which machines were
+//! updated and which rollouts have begun.
+//!
+//! The *declaration* is the mesh's desired state. A *setting* in it is a config value of a module or, without
+//! `config`, its *assignment*, which gives the module to a target. A *rollout* changes a few machines at a
+//! time.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quartermaster_runtime::cli::out::Out;
 use quartermaster_runtime::cli::{list, table};
@@ -8,11 +16,12 @@ use quartermaster_runtime::exit::Exit;
 use quartermaster_runtime::suggest::{hint, near};
 use serde_json::{Map, Value, json};
 
-use super::rollout::follow_active;
+use super::arrival::follow_active;
 use super::site::{CommandResult, SiteArgs, counted, escaped, print, warn};
+use crate::control::state::{ALL, DeclaredState, ModuleRolloutState, ModuleSetting};
 use crate::error::MeshError;
+use crate::operator::preview::doubtful_machines;
 use crate::operator::{Change, Declared, Operator, StartedRollout, check_names, unused_values};
-use crate::state::{ALL, DeclaredState, ModuleRolloutState, ModuleSetting};
 use crate::wire::is_bucket_name;
 use crate::wire::join::NamePattern;
 
@@ -22,7 +31,8 @@ pub enum GroupCommand {
     Add {
         #[command(flatten)]
         args: GroupArgs,
-        /// If several groups of a machine have a value, the highest priority wins, then the first name [default: 0]
+        /// If several groups of a machine have a value, the highest priority wins, then the first name
+        /// [default: 0]
         #[arg(long, value_name = "N", allow_negative_numbers = true)]
         priority: Option<i32>,
     },
@@ -53,17 +63,20 @@ pub struct ChangeArgs {
     /// Change all machines at once, without a rollout
     #[arg(long)]
     pub now: bool,
-    /// Follow the rollouts that this starts; the exit code is 1 unless all of them succeed
+    /// Wait for the change; exit with 1 if a rollout or machine fails, and warn of offline machines
     #[arg(long)]
     pub wait: bool,
     /// Print JSON
     #[arg(long)]
     pub json: bool,
+    /// Only `unassign` has this option.
+    #[arg(skip)]
+    pub restore: bool,
 }
 
 fn group_name(text: &str) -> Result<String, &'static str> {
     let name = text.strip_prefix('@').unwrap_or(text);
-    is_bucket_name(name).then(|| format!("@{name}")).ok_or("use only letters, digits, `_` and `-`")
+    if is_bucket_name(name) { Ok(format!("@{name}")) } else { Err("use only letters, digits, `_` and `-`") }
 }
 
 pub(super) async fn group(site_args: &SiteArgs, command: &GroupCommand, out: &mut Out) -> CommandResult {
@@ -71,53 +84,64 @@ pub(super) async fn group(site_args: &SiteArgs, command: &GroupCommand, out: &mu
         GroupCommand::Add { args, .. } | GroupCommand::Remove(args) => args,
         GroupCommand::List { json } => return list_groups(site_args, *json, out).await,
     };
-    let edit = |mut after: DeclaredState| {
-        let mut group = after.groups.remove(&args.group).unwrap_or_default();
-        let nodes = args.nodes.iter().flat_map(NamePattern::names);
-        if let GroupCommand::Add { priority, .. } = command {
-            group.priority = priority.unwrap_or(group.priority);
-            group.machines.extend(nodes);
-        } else if nodes.filter(|node| group.machines.remove(node)).count() == 0 {
+
+    let operator = site_args.operator().await?;
+    let done = operator.declare(|declared| edit_group(declared, command, args), |_| Ok(())).await?;
+
+    let size = done.after.groups.get(&args.group).map_or(0, |group| group.machines.len());
+    let heading = format!("{} has {}\n", args.group, counted(size, "machine"));
+    finish(&operator, &args.group, &heading, &done, &args.change, out).await
+}
+
+fn edit_group(
+    mut after: DeclaredState,
+    command: &GroupCommand,
+    args: &GroupArgs,
+) -> Result<Change, MeshError> {
+    let mut group = after.groups.remove(&args.group).unwrap_or_default();
+    let nodes = args.nodes.iter().flat_map(NamePattern::names);
+    if let GroupCommand::Add { priority, .. } = command {
+        group.priority = priority.unwrap_or(group.priority);
+        group.machines.extend(nodes);
+    } else {
+        let size_before = group.machines.len();
+        for node in nodes {
+            group.machines.remove(&node);
+        }
+        if group.machines.len() == size_before {
             return Err(MeshError::refused(format!("none of these machines is in {}", args.group)));
         }
-        if !group.machines.is_empty() || after.values.values().any(|values| values.contains_key(&args.group))
-        {
-            after.groups.insert(args.group.clone(), group);
-        }
-        Ok(Change {
-            after,
-            at_once: args.change.now,
-            what: format!("members of {}", args.group),
-            ..Change::default()
-        })
-    };
-    let operator = site_args.operator().await?;
-    let done = operator.declare(edit, |_| Ok(())).await?;
-    let size = done.after.groups.get(&args.group).map_or(0, |group| group.machines.len());
-    finish(
-        &operator,
-        &args.group,
-        &format!("{} has {}\n", args.group, counted(size, "machine")),
-        &done,
-        &args.change,
-        out,
-    )
-    .await
+    }
+
+    // An empty group only stays if something is declared for it.
+    let has_settings = after.values.values().any(|values| values.contains_key(&args.group));
+    if !group.machines.is_empty() || has_settings {
+        after.groups.insert(args.group.clone(), group);
+    }
+
+    Ok(Change {
+        after,
+        at_once: args.change.now,
+        what: format!("members of {}", args.group),
+        ..Change::default()
+    })
 }
 
 async fn list_groups(site_args: &SiteArgs, json: bool, out: &mut Out) -> CommandResult {
     let declared = site_args.reader().await?.store.load().await?.declared();
-    let (mut table, mut rows) = (table(&["group", "priority", "machines", "modules"]), Vec::new());
-    let groups = declared.ordered_groups().into_iter().filter(|(name, _)| *name != "@all");
-    for (name, priority) in
-        groups.map(|(name, group)| (name.as_str(), Some(group.priority))).chain([("@all", None)])
-    {
+    let named = declared.ordered_groups().into_iter().filter(|(name, _)| *name != ALL);
+    let groups = named.map(|(name, group)| (name.as_str(), Some(group.priority))).chain([(ALL, None)]);
+
+    let mut table = table(&["group", "priority", "machines", "modules"]);
+    let mut rows = Vec::new();
+    for (name, priority) in groups {
         let assigned = declared
             .values
             .iter()
             .filter(|(setting, values)| setting.config.is_none() && values.contains_key(name));
-        let (modules, machines): (Vec<_>, _) =
-            (assigned.map(|(setting, _)| setting.module.as_str()).collect(), declared.machines(name));
+        let modules: Vec<_> = assigned.map(|(setting, _)| setting.module.as_str()).collect();
+        let machines = declared.machines(name);
+
         table.add_row([
             name,
             &priority.map_or_else(|| "last".to_owned(), |priority| priority.to_string()),
@@ -126,16 +150,9 @@ async fn list_groups(site_args: &SiteArgs, json: bool, out: &mut Out) -> Command
         ]);
         rows.push(json!({"group": name, "priority": priority, "machines": machines, "modules": modules}));
     }
+
     print(out, json, &rows.into(), &list(table));
     Ok(Exit::Success)
-}
-
-/// Whether changes are declared first. On a broker with a fixed list of users, they are written directly.
-pub(super) fn is_declared(site_args: &SiteArgs, target: &str) -> Result<bool, MeshError> {
-    match site_args.own_broker()? {
-        None if target.starts_with('@') => Err(MeshError::NoOwnBroker),
-        broker => Ok(broker.is_some()),
-    }
 }
 
 /// Sets or removes an assignment or a config value.
@@ -149,59 +166,78 @@ pub(super) async fn change_value(
 ) -> CommandResult {
     check_names(target, &setting.module)?;
     setting.key(target)?;
-    let name = setting.config.as_ref().unwrap_or(&setting.module);
+
     let edit = |mut after: DeclaredState| {
-        let source =
-            after.sources(&after.targets(target), &setting).next().map(|(source, _)| source.to_owned());
-        let refusal = match source {
-            Some(source) if value.is_none() && source != target => {
-                format!("{target} has {name} from {source}: change the group instead")
-            }
-            // With --now, the removal is written anyway, for machines that have missed it.
-            None if value.is_none() && !args.now => format!("{target} does not have {name}"),
-            _ if value.is_some()
-                && target.starts_with('@')
-                && target != ALL
-                && !after.groups.contains_key(target) =>
-            {
-                let like = hint(near(target, after.groups.keys().map(String::as_str)));
-                format!(
-                    "there is no group {target}: create it with `quartermaster-mesh group add GROUP NODE`{like}"
-                )
-            }
-            _ => {
-                after.set(&setting, target, value.as_deref());
-                let what = setting.config.as_ref().map_or_else(
-                    || format!("assignment of {target}"),
-                    |name| format!("config {name} of {target}"),
-                );
-                let named = [(setting.clone(), target.to_owned())].into();
-                return Ok(Change { after, named, at_once: args.now, what, ..Change::default() });
-            }
+        if value.is_some() {
+            check_group_exists(&after, target)?;
+        } else {
+            check_removal(&after, target, &setting, args.now)?;
+        }
+
+        after.set(&setting, target, value.as_deref());
+        let what = match &setting.config {
+            Some(name) => format!("config {name} of {target}"),
+            None => format!("assignment of {target}"),
         };
-        Err(MeshError::refused(refusal))
+        // The target's machines get a `named` setting even if it was declared before.
+        let named = [(setting.clone(), target.to_owned())].into();
+        Ok(Change { after, named, at_once: args.now, restore: args.restore, what, ..Change::default() })
     };
     let done = operator.declare(edit, |_| Ok(())).await?;
-    warn(
-        unused_values(
-            &operator.connections.mesh,
-            &done.after,
-            value.as_ref().map(|_| &setting),
-            &BTreeMap::new(),
-        )
-        .await,
-    );
+
+    if value.is_some() {
+        let bus = Some(&operator.connections.mesh);
+        warn(unused_values(bus, &done.after, [&setting], &BTreeMap::new()).await);
+    }
     finish(operator, target, "", &done, args, out).await
+}
+
+fn check_group_exists(declared: &DeclaredState, target: &str) -> Result<(), MeshError> {
+    if !target.starts_with('@') || target == ALL || declared.groups.contains_key(target) {
+        return Ok(());
+    }
+
+    let like = hint(near(target, declared.groups.keys().map(String::as_str)));
+    Err(MeshError::refused(format!(
+        "there is no group {target}: create it with `quartermaster-mesh group add GROUP NODE`{like}"
+    )))
+}
+
+/// A setting can only be removed from the target that it is declared for.
+fn check_removal(
+    declared: &DeclaredState,
+    target: &str,
+    setting: &ModuleSetting,
+    at_once: bool,
+) -> Result<(), MeshError> {
+    let name = setting.config.as_ref().unwrap_or(&setting.module);
+    let targets = declared.targets(target);
+    // The target whose value is in effect. For a machine, that may be one of its groups.
+    let source = declared.sources(&targets, setting).next();
+
+    match source {
+        Some((source, _)) if source != target => {
+            Err(MeshError::refused(format!("{target} has {name} from {source}: change the group instead")))
+        }
+        // With --now, the removal is written anyway, for machines that have missed it.
+        None if !at_once => Err(MeshError::refused(format!("{target} does not have {name}"))),
+        _ => Ok(()),
+    }
 }
 
 /// What a change has done, as text and as the members `updated` and `rollouts`.
 pub(super) fn describe(done: &Declared, has_heading: bool) -> (String, Map<String, Value>) {
-    let (mut lines, mut rollouts) = (Vec::new(), Vec::new());
-    if !done.updated.is_empty() || !has_heading && done.rollouts.is_empty() {
+    let mut lines = Vec::new();
+    let has_other_output = has_heading || !done.rollouts.is_empty();
+    if !done.updated.is_empty() || !has_other_output {
         lines.push(format!("updated {}\n", counted(done.updated.len(), "machine")));
     }
+
+    let mut rollouts = Vec::new();
     for StartedRollout { module, rollout, machines, limit } in &done.rollouts {
-        let (count, name, id) = (counted(*machines, "machine"), escaped(module), &rollout.id);
+        let count = counted(*machines, "machine");
+        let name = escaped(module);
+        let id = &rollout.id;
         lines.push(if rollout.state == ModuleRolloutState::Paused {
             format!("the rollout to {count} is paused, like the one that it replaces: run `quartermaster-mesh rollout resume {name}`\n")
         } else {
@@ -209,15 +245,14 @@ pub(super) fn describe(done: &Declared, has_heading: bool) -> (String, Map<Strin
         });
         rollouts.push(json!({"module": module, "machines": machines, "id": id}));
     }
-    (
-        lines.concat(),
-        Map::from_iter([
-            ("updated".to_owned(), json!(done.updated)),
-            ("rollouts".to_owned(), rollouts.into()),
-        ]),
-    )
+
+    let mut members = Map::new();
+    members.insert("updated".to_owned(), json!(done.updated));
+    members.insert("rollouts".to_owned(), rollouts.into());
+    (lines.concat(), members)
 }
 
+/// Prints the warnings and the result of a change, and waits for it if `--wait` is given.
 async fn finish(
     operator: &Operator,
     target: &str,
@@ -226,9 +261,14 @@ async fn finish(
     args: &ChangeArgs,
     out: &mut Out,
 ) -> CommandResult {
+    warn(&done.warnings);
+    // This warns if the target looks like a misspelled machine.
+    warn(doubtful_machines(&done.after, &BTreeSet::new(), |node| node == target));
+
     let (text, mut value) = describe(done, !heading.is_empty());
     value.insert("target".to_owned(), target.into());
     print(out, args.json, &value.into(), &format!("{heading}{text}"));
+
     if !args.wait {
         return Ok(Exit::Success);
     }

@@ -1,26 +1,41 @@
-//! `quartermaster-mesh init` creates keys, buckets, streams, the registry and the configuration of the broker.
-//! `quartermaster-mesh accounts` only prints the broker permissions of the given accounts.
+//! `quartermaster-mesh init` creates keys, buckets, streams, the registry and the configuration of the
+//! broker. `quartermaster-mesh accounts` only prints the broker permissions of the given accounts.
+//!
+//! `init` can be run again at any time. Without a broker to connect to, it only writes the operator's folder.
+//! A mesh either has its *own broker* (`--broker`), which machines join by themselves, or a *fixed list of
+//! users* in the configuration of another one (`--server`).
+//!
+//! The *controller's* key is the operator's signing key, and the *pin* its public half. The *registry* tells
+//! machines where each kind of value is, and has the *box key*, which encrypts *deposits* into the vault.
+//!
+//! With its own broker, a mesh also runs `serve`, the service that gives machines their logins. `trust` names
+//! the issuers and CAs whose Choria servers may join.
+
+use std::path::Path;
 
 use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::exit::Exit;
 use serde_json::{Value, json};
 
 use super::site::{CommandResult, SiteArgs, counted, escaped, print, warn};
+use crate::control::members::AccessList;
+use crate::control::state::{Scope, deliver};
 use crate::error::MeshError;
 use crate::join::JoinTrust;
 use crate::operator::{
     MeshKind, OwnBroker, PreparedStore, SignedAgain, Site, User, configuration, prepare, prepare_service,
     register, restore_kept, sign_again,
 };
-use crate::state::{Scope, deliver};
 use crate::wire::accounts::Account;
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct InitArgs {
-    /// Give the mesh its own broker, which machines reach at this address, and write its configuration; three addresses make a cluster
+    /// Give the mesh its own broker, which machines reach at this address, and write its configuration; three
+    /// addresses make a cluster
     #[arg(long, value_name = "[tls://]HOST:PORT,...")]
     broker: Option<String>,
-    /// Change the kind of an existing mesh, with --broker or --server; its present broker then refuses this folder
+    /// Change the kind of an existing mesh, with --broker or --server; its present broker then refuses this
+    /// folder
     #[arg(
         long,
         value_name = "KIND",
@@ -45,7 +60,8 @@ pub struct InitArgs {
     /// Switch even if some machines don't have it; they have to join again
     #[arg(long, requires = "retire_controller_key")]
     force: bool,
-    /// Replicas of each bucket in a cluster of brokers [default: 3 if --broker names at least three, otherwise 1]
+    /// Replicas of each bucket in a cluster of brokers [default: 3 if --broker names at least three,
+    /// otherwise 1]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=5))]
     replicas: Option<u8>,
     /// Reset all entries of the registry, including changed ones, to their defaults
@@ -84,76 +100,88 @@ fn remember(site: &Site, site_args: &SiteArgs, args: &InitArgs) -> Result<bool, 
     let mut settings = site.settings()?;
     let has_moved = args.broker.is_some() && (settings.broker.is_none() || args.broker != settings.servers);
     if has_moved && settings.broker.is_none() {
+        // A mesh that returns to its own broker keeps the keys that it had revoked there.
         settings.broker = Some(site.former_settings()?.broker.unwrap_or_default());
     }
+
+    let needs_own_broker = args.trust != JoinTrust::default()
+        || args.replace_service_keys
+        || args.replace_controller_key
+        || args.retire_controller_key;
     if let Some(own) = &mut settings.broker {
         settings.servers = args.broker.clone().or(settings.servers);
         let is_cluster = has_moved
             && settings.servers.as_deref().is_some_and(|servers| OwnBroker::broker_count(servers) >= 3);
-        own.replicas = own.replicas.max(args.replicas.map_or(if is_cluster { 3 } else { 1 }, usize::from));
+        let default_replicas = if is_cluster { 3 } else { 1 };
+        own.replicas = own.replicas.max(args.replicas.map_or(default_replicas, usize::from));
         if args.trust != JoinTrust::default() {
             own.trust = args.trust.clone();
         }
-    } else if args.trust != JoinTrust::default()
-        || args.replace_service_keys
-        || args.replace_controller_key
-        || args.retire_controller_key
-    {
+    } else if needs_own_broker {
         return Err(MeshError::refused(
             "these options need a mesh with its own broker: for a new mesh, add --broker HOST:PORT",
         ));
     } else {
         settings.servers = site_args.servers.clone().or(settings.servers);
     }
+
     settings.box_key = args.box_key.clone().or(settings.box_key);
-    site.remember(&settings).map(|()| has_moved)
+    site.remember(&settings)?;
+    Ok(has_moved)
 }
 
 async fn change_controller_key(site_args: &SiteArgs, args: &InitArgs, out: &mut Out) -> CommandResult {
     let mut operator = site_args.operator().await?;
     let (pin, next) = if args.replace_controller_key {
-        (operator.announce_key().await?, "machines are learning it; run `quartermaster-mesh init --retire-controller-key` with this folder".to_owned())
+        let pin = operator.announce_key().await?;
+        let next = "machines are learning it; run `quartermaster-mesh init --retire-controller-key` with this folder";
+        (pin, next.to_owned())
     } else {
         let files: Vec<_> =
             operator.broker.configurations().iter().map(|path| path.display().to_string()).collect();
         let steps = "run `quartermaster-mesh init`, and start `serve` and the vault with their new files and this pin";
-        (
-            operator.retire_key(args.force).await?,
-            format!("stop `serve` and the vault, restart the brokers with {}, {steps}", files.join(" ")),
-        )
+        let pin = operator.retire_key(args.force).await?;
+        (pin, format!("stop `serve` and the vault, restart the brokers with {}, {steps}", files.join(" ")))
     };
-    print(
-        out,
-        args.json,
-        &json!({"site": site_args.site, "pin": pin}),
-        &format!("new public key of the controller: {pin}\nnext: {next}\n"),
-    );
+
+    let text = format!("new public key of the controller: {pin}\nnext: {next}\n");
+    print(out, args.json, &json!({"site": site_args.site, "pin": pin}), &text);
     Ok(Exit::Success)
 }
 
-/// Brings the mesh's own broker up to date. Returns its buckets, and the key for deposits if the registry needs it.
+/// Brings the mesh's own broker up to date. Returns its buckets, and the key for deposits if the registry
+/// needs it.
 async fn update_own_broker(
     site_args: &SiteArgs,
     args: &InitArgs,
 ) -> Result<(Vec<PreparedStore>, Option<String>), MeshError> {
     let mut operator = site_args.operator().await?;
+    // If the broker was restored from a backup, let `serve` write back what was lost before building on it.
     operator.catch_up().await?;
+
     let stores = prepare_service(&operator.connections, operator.broker.settings.replicas).await?;
+    // Write back the templates, the registry and the machines' entries, in case the broker has lost them.
     restore_kept(&operator.connections.mesh, &operator.store).await?;
     for module in operator.store.load().await?.modules.keys() {
         deliver(&operator.connections, &operator.store, module, &Scope::default()).await?;
     }
+
+    // The folder's key must not replace one in the registry, which another operator may have changed.
     let box_key = args.box_key.clone().or(operator.missing_box_key().await?);
-    operator
-        .broker
-        .update(&operator.connections.state, |list| list.generation += u32::from(args.replace_service_keys))
-        .await?;
+    let update = |list: &mut AccessList| {
+        if args.replace_service_keys {
+            // The keys of `serve` are derived from this number.
+            list.generation += 1;
+        }
+    };
+    operator.broker.update(&operator.connections.state, update).await?;
     Ok((stores, box_key))
 }
 
 pub(super) async fn init(site_args: &SiteArgs, args: &InitArgs, out: &mut Out) -> CommandResult {
     let site = Site::create(&site_args.site)?;
     let _lock = site.lock()?;
+
     check_kind(&site, site_args, args)?;
     if args.switch_to == Some(MeshKind::FixedUsers) {
         site.leave_own_broker()?;
@@ -163,33 +191,23 @@ pub(super) async fn init(site_args: &SiteArgs, args: &InitArgs, out: &mut Out) -
     if args.replace_controller_key || args.retire_controller_key {
         return change_controller_key(site_args, args, out).await;
     }
-    let (settings, broker, own) = (site.settings()?, site.write_broker()?, OwnBroker::open(&site)?);
+
+    let settings = site.settings()?;
+    let broker = site.write_broker()?;
+    let own = OwnBroker::open(&site)?;
     let signer = site.signer()?;
-    let pin = signer.public().to_string();
-    let keys = format!(
-        "the keys of the mesh are in {}\npublic key of the controller, for --pin: {pin}\n",
-        site_args.site.display()
-    );
+    let output = InitOutput {
+        site: &site_args.site,
+        broker: &broker,
+        pin: signer.public().to_string(),
+        is_json: args.json,
+    };
+    // A broker at a new address must first be started with the files that were just written.
     if settings.servers.is_none() || has_moved {
-        warn(own.iter().flat_map(OwnBroker::outdated_configurations).map(|file| {
- format!("{} lacks an address or TLS for the other brokers: add it, or delete the file and run `init` again", file.display())
-}));
-        let files = own.map(|own| own.configurations()).unwrap_or_default();
-        let commands: Vec<_> =
-            files.iter().map(|file| format!("`nats-server -c {}`", file.display())).collect();
-        let next = if has_moved {
-            format!("next: start {} and `quartermaster-mesh serve`\n", commands.join(", "))
-        } else {
-            format!(
-                "next: include {} in the broker's configuration, then run `quartermaster-mesh init --server \
-                 HOST:PORT` to create the buckets\n",
-                broker.display()
-            )
-        };
-        let value = json!({"site": site_args.site, "pin": pin, "broker": broker, "brokers": files});
-        print(out, args.json, &value, &(keys + &next));
+        output.print_next_step(own.as_ref(), has_moved, out);
         return Ok(Exit::Success);
     }
+
     let own_stores =
         if own.is_some() { Some(Box::pin(update_own_broker(site_args, args)).await?) } else { None };
     let (_, bus) = site_args.connect(&Account::Controller).await.inspect_err(|error| {
@@ -199,41 +217,97 @@ pub(super) async fn init(site_args: &SiteArgs, args: &InitArgs, out: &mut Out) -
             say(&format!("the keys were created; include {broker} in the broker's configuration\n"));
         }
     })?;
+
     let (stores, box_key) = match own_stores {
         Some((stores, box_key)) if !args.anew => (stores, box_key),
+        // `--anew` resets the registry, so it needs the folder's key even if it had one.
         Some((stores, _)) => (stores, settings.box_key),
         None => (prepare(&bus, args.replicas.map_or(1, usize::from)).await?, settings.box_key),
     };
+
+    // Entries of the first release have signatures without a serial number, which machines refuse.
     let upgrade = sign_again(&bus, &signer).await?;
     for (key, why) in &upgrade.refused {
-        let (key, why) = (escaped(key), escaped(why));
+        let key = escaped(key);
+        let why = escaped(why);
         say(&format!(
             "warning: the assignment {key} was not signed again, because {why}. Machines with a pin refuse it: \
              assign the module again, or unassign it\n"
         ));
     }
-    let refused: Value = upgrade.refused.iter().map(|(key, why)| json!({"key": key, "why": why})).collect();
+
     let kinds = register(&bus, &signer, box_key.as_deref(), args.anew).await?;
     let kinds: Vec<&str> = kinds.iter().map(|kind| kind.name()).collect();
-    let made: Vec<Value> = stores
-        .iter()
-        .map(|store| json!({"name": store.name, "new": store.is_new, "differs": store.differs}))
-        .collect();
-    let value = json!({
-        "site": site_args.site, "pin": pin, "broker": broker, "made": made, "registered": kinds,
-        "signed": {"assignments": upgrade.assignments, "registry": upgrade.registry}, "not_signed": refused,
-        "needs_vault_register": upgrade.vault_users,
-    });
-    let registry =
-        if kinds.is_empty() { "up to date".to_owned() } else { format!("wrote {}", kinds.join(" ")) };
-    let stores: String = stores.iter().map(store_line).collect();
-    print(
-        out,
-        args.json,
-        &value,
-        &format!("{keys}{stores}registry: {registry}\n{}", upgrade_lines(&upgrade)),
-    );
+    output.print_result(&stores, &kinds, &upgrade, out);
     Ok(Exit::Success)
+}
+
+/// What `init` prints, with or without a broker.
+struct InitOutput<'a> {
+    site: &'a Path,
+    /// The broker's configuration file.
+    broker: &'a Path,
+    /// The controller's public key.
+    pin: String,
+    is_json: bool,
+}
+
+impl InitOutput<'_> {
+    fn key_lines(&self) -> String {
+        let pin = &self.pin;
+        format!(
+            "the keys of the mesh are in {}\npublic key of the controller, for --pin: {pin}\n",
+            self.site.display()
+        )
+    }
+
+    /// Says how to get a broker running with the files that were just written.
+    fn print_next_step(&self, own: Option<&OwnBroker>, has_moved: bool, out: &mut Out) {
+        for file in own.map(OwnBroker::outdated_configurations).unwrap_or_default() {
+            warn([format!(
+                "{} lacks an address or TLS for the other brokers: add it, or delete the file and run `init` again",
+                file.display()
+            )]);
+        }
+
+        let files = own.map(OwnBroker::configurations).unwrap_or_default();
+        let next = if has_moved {
+            let commands: Vec<_> =
+                files.iter().map(|file| format!("`nats-server -c {}`", file.display())).collect();
+            format!("next: start {} and `quartermaster-mesh serve`\n", commands.join(", "))
+        } else {
+            format!(
+                "next: include {} in the broker's configuration, then run `quartermaster-mesh init --server \
+                 HOST:PORT` to create the buckets\n",
+                self.broker.display()
+            )
+        };
+
+        let value = json!({"site": self.site, "pin": self.pin, "broker": self.broker, "brokers": files});
+        print(out, self.is_json, &value, &(self.key_lines() + &next));
+    }
+
+    /// Says what was done on the broker. `kinds` are the entries of the registry that were written.
+    fn print_result(&self, stores: &[PreparedStore], kinds: &[&str], upgrade: &SignedAgain, out: &mut Out) {
+        let refused: Value =
+            upgrade.refused.iter().map(|(key, why)| json!({"key": key, "why": why})).collect();
+        let made: Vec<Value> = stores
+            .iter()
+            .map(|store| json!({"name": store.name, "new": store.is_new, "differs": store.differs}))
+            .collect();
+        let value = json!({
+            "site": self.site, "pin": self.pin, "broker": self.broker, "made": made, "registered": kinds,
+            "signed": {"assignments": upgrade.assignments, "registry": upgrade.registry},
+            "not_signed": refused, "needs_vault_register": upgrade.vault_users,
+        });
+
+        let keys = self.key_lines();
+        let stores: String = stores.iter().map(store_line).collect();
+        let registry =
+            if kinds.is_empty() { "up to date".to_owned() } else { format!("wrote {}", kinds.join(" ")) };
+        let text = format!("{keys}{stores}registry: {registry}\n{}", upgrade_lines(upgrade));
+        print(out, self.is_json, &value, &text);
+    }
 }
 
 /// What was signed again, and the steps that are left to the operator.
@@ -241,6 +315,7 @@ fn upgrade_lines(signed: &SignedAgain) -> String {
     if signed.assignments.is_empty() && signed.registry.is_empty() {
         return String::new();
     }
+
     let mut lines = vec![
         format!(
             "signed again: {} and {} of the registry",
@@ -249,6 +324,7 @@ fn upgrade_lines(signed: &SignedAgain) -> String {
         ),
         "next: reload the broker, because its configuration has changed".to_owned(),
     ];
+
     if !signed.vault_users.is_empty() {
         lines.push(
             "next: register the key of each machine that gets secrets. `quartermaster-mesh node key` prints it on \
@@ -301,11 +377,15 @@ fn permissions(accounts: &[String], json: bool) -> Result<String, String> {
     let accounts: Vec<_> = accounts.iter().map(|text| account_and_key(text)).collect::<Result<_, _>>()?;
     if json {
         let row = |(account, _): &(Account, _)| {
-            let (name, inbox, grant) = (account.name(), account.inbox_prefix(), account.grant());
-            json!({"account": name, "inbox_prefix": inbox, "publish": grant.publish, "subscribe": grant.subscribe})
+            let grant = account.grant();
+            json!({
+                "account": account.name(), "inbox_prefix": account.inbox_prefix(),
+                "publish": grant.publish, "subscribe": grant.subscribe,
+            })
         };
         return Ok(format!("{:#}\n", accounts.iter().map(row).collect::<Value>()));
     }
+
     let mut users = Vec::new();
     for (account, key) in accounts {
         let name = account.name();

@@ -1,4 +1,7 @@
 //! `quartermaster-mesh invite`, `join` and `accept`: how a machine becomes a member.
+//!
+//! An operator prints a signed invitation with `invite`, and `join` uses it on the machine. If a machine with
+//! that name has joined before, the operator confirms the new keys with `accept`.
 
 use std::io;
 use std::io::{IsTerminal as _, Read as _};
@@ -19,7 +22,7 @@ use super::site::{CommandResult, SiteArgs, escaped, fail};
 use crate::error::MeshError;
 use crate::join::{InvitationToken, JoinSettings, MeshAddress};
 use crate::machine::run_machine;
-use crate::operator::{OwnBroker, Site};
+use crate::operator::Site;
 use crate::signer::SigningNkey;
 use crate::wire::join::{Invitation, NamePattern, purpose};
 use crate::wire::message::encode;
@@ -39,7 +42,8 @@ pub struct InviteArgs {
     /// How long it can be used
     #[arg(long, value_name = "TIME", default_value = "1h", value_parser = parse_cfg_duration)]
     valid_for: Duration,
-    /// For machines that come and go: a name can be used again after ten minutes offline, and machines that stay away are forgotten
+    /// For machines that come and go: a name can be used again after ten minutes offline, and machines that
+    /// stay away are forgotten
     #[arg(long)]
     ephemeral: bool,
     /// Print the three settings for the `configuration` in a helper's reply instead
@@ -49,13 +53,16 @@ pub struct InviteArgs {
 
 pub(super) fn invite(site_args: &SiteArgs, args: &InviteArgs, out: &mut Out) -> CommandResult {
     // Machines get the address that `init` has saved; the operator may use another one.
-    let broker = OwnBroker::open(&Site::open(&site_args.site)?)?.ok_or(MeshError::NoOwnBroker)?;
+    let broker = SiteArgs { servers: None, ..site_args.clone() }.own_broker()?;
     let mesh = broker.address();
+    // With `--choria`, machines prove their names with their Choria credentials, and need only the address.
     let Some(names) = args.names.clone() else {
         let [servers, pin, login] = MeshAddress::CHORIA_KEYS;
         out.text(&format!("{:#}\n", json!({servers: mesh.servers, pin: mesh.pin, login: mesh.login})));
         return Ok(Exit::Success);
     };
+
+    // The token has this key's private half, with which a machine proves that it holds the invitation.
     let key = SigningNkey::generate();
     let invitation = Invitation {
         names,
@@ -64,6 +71,7 @@ pub(super) fn invite(site_args: &SiteArgs, args: &InviteArgs, out: &mut Out) -> 
         expires: now().seconds().saturating_add_unsigned(args.valid_for.as_secs()),
     };
     let signature = broker.controller.sign(0, purpose::INVITE, &encode(&invitation));
+
     out.text(&InvitationToken { mesh, invitation, signature, key }.encode());
     out.text("\n");
     Ok(Exit::Success)
@@ -71,13 +79,15 @@ pub(super) fn invite(site_args: &SiteArgs, args: &InviteArgs, out: &mut Out) -> 
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct JoinArgs {
-    /// Join as the Choria server with this configuration, instead of reading an invitation from standard input
+    /// Join as the Choria server with this configuration, instead of reading an invitation from standard
+    /// input
     #[arg(long, value_name = "FILE")]
     choria_config: Option<PathBuf>,
     /// This machine's name [default: the one in the invitation, or the host name if that has several]
     #[arg(long, value_name = "NAME", conflicts_with = "choria_config")]
     node: Option<String>,
-    /// Folder for keys and settings. With the default, the systemd units of client and engine are enabled and started
+    /// Folder for keys and settings. With the default, the systemd units of client and engine are enabled and
+    /// started
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
     /// For trials: run client and engine in this process, and write all files below DIR/root
@@ -90,33 +100,45 @@ pub struct JoinArgs {
 
 pub(super) async fn join(args: &JoinArgs, log: &LogArgs, out: &mut Out) -> CommandResult {
     log_to_stderr(log);
-    let mut settings =
-        args.choria_config.as_deref().map_or_else(read_invitation, JoinSettings::from_choria)?;
+    let mut settings = match &args.choria_config {
+        Some(path) => JoinSettings::from_choria(path)?,
+        None => read_invitation()?,
+    };
     settings.node = args.node.clone().unwrap_or(settings.node);
+
     let dir = args.dir.as_deref().unwrap_or(Path::new(DIR));
     crate::join::join(&settings, dir, args.timeout).await?;
     out.text(&format!("{} has joined the mesh\n", escaped(&settings.node)));
+
     if args.run {
-        return Ok(Box::pin(run_machine(&settings, dir))
-            .await
-            .map_or_else(|error| failed(&*error), |()| Exit::Success));
+        return match Box::pin(run_machine(&settings, dir)).await {
+            Ok(()) => Ok(Exit::Success),
+            Err(error) => Ok(failed(&*error)),
+        };
     }
-    let systemctl = |verb| {
-        let status = system_tool("systemctl")
-            .args([verb, "--quiet", "quartermaster-engine", "quartermaster-node"])
-            .status();
-        status.is_ok_and(|status| status.success())
-    };
-    if args.dir.is_none() && !["enable", "restart"].into_iter().all(systemctl) {
-        return Ok(fail("could not start the units quartermaster-engine and quartermaster-node"));
+
+    if args.dir.is_none() {
+        let has_started = systemctl("enable") && systemctl("restart");
+        if !has_started {
+            return Ok(fail("could not start the units quartermaster-engine and quartermaster-node"));
+        }
     }
     Ok(Exit::Success)
+}
+
+/// Runs `systemctl` for the units of client and engine, and returns whether it has succeeded.
+fn systemctl(verb: &str) -> bool {
+    let status = system_tool("systemctl")
+        .args([verb, "--quiet", "quartermaster-engine", "quartermaster-node"])
+        .status();
+    status.is_ok_and(|status| status.success())
 }
 
 fn read_invitation() -> Result<JoinSettings, MeshError> {
     if io::stdin().is_terminal() {
         say("Paste the output of `quartermaster-mesh invite NAMES`, then press Enter and Ctrl-D:\n");
     }
+
     let mut token = Zeroizing::new(String::with_capacity(MAX_TOKEN.into()));
     io::stdin()
         .take(MAX_TOKEN.into())

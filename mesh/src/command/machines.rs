@@ -1,24 +1,31 @@
 //! `quartermaster-mesh machine …`: the accounts of machines.
+//!
+//! A machine gets its logins in one of two ways. `machine add` creates a key for each of its programs in the
+//! operator's folder; these are its *accounts*. Or it joins with keys of its own, and becomes a *member*.
+//! `remove` handles both.
+//!
+//! The programs are the *client* (the account `Provisioner`), which fetches templates and values, the
+//! *engine*, which writes the files, a tool runner, and a helper for each module that *provides* a service.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::cli::{list, table};
+use quartermaster_runtime::clock::rfc3339;
 use quartermaster_runtime::exit::Exit;
 use serde_json::{Value, json};
 
 use super::site::{CommandResult, SiteArgs, escaped, fail, print, print_json};
+use crate::control::state::{ALL, DeclaredState};
+use crate::control::survey::{last_seen, online};
 use crate::error::MeshError;
 use crate::operator::{Site, members};
-use crate::state::ALL;
-use crate::survey::{last_seen, online};
 use crate::vault::SecretValue;
 use crate::vault::service::{AdminClient, AdminReply, AdminRequest};
 use crate::wire::accounts::Account;
-use crate::wire::join::NamePattern;
+use crate::wire::join::{JoinRequest, MeshMember, NamePattern};
 use crate::wire::{is_bucket_name, is_name};
-use quartermaster_runtime::clock::rfc3339;
 
 /// The module that owns the clients' NATS credentials in the vault.
 const CLIENT_MODULE: &str = "mesh-provisioner-client";
@@ -39,7 +46,8 @@ pub enum MachineCommand {
     Rotate(MachineArgs),
     /// Delete every key of a machine, so that the broker refuses its logins
     Remove(MachineArgs),
-    /// List the machines that have joined, wait to be accepted, or are only named in a group, and whether they are online
+    /// List the machines that have joined, wait to be accepted, or are only named in a group, and whether
+    /// they are online
     List {
         /// Print JSON
         #[arg(long)]
@@ -71,43 +79,58 @@ pub(super) async fn machine(site_args: &SiteArgs, command: &MachineCommand, out:
         say(&format!("error: {why}\n"));
         return Ok(Exit::Usage);
     }
+
     let site = Site::open(&site_args.site)?;
     let _lock = site.lock()?;
     let is_removal = matches!(command, MachineCommand::Remove(_));
-    let range = args.node.parse::<NamePattern>().ok().filter(|_| is_removal);
-    let nodes: Vec<String> = range.map_or_else(|| vec![args.node.clone()], |range| range.names().collect());
-    let (mut changed, mut owners) = (Vec::new(), Vec::new());
+    let nodes: Vec<String> = match args.node.parse::<NamePattern>() {
+        Ok(range) if is_removal => range.names().collect(),
+        _ => vec![args.node.clone()],
+    };
+
+    let mut changed = Vec::new();
+    let mut owners = Vec::new();
     let known = site.accounts()?;
-    for node in
-        nodes.iter().filter(|node| !is_removal || known.iter().any(|account| account.node() == Some(node)))
-    {
+    for node in &nodes {
+        // A member has no keys in the folder. `revoke` removes it below.
+        if is_removal && !known.iter().any(|account| account.node() == Some(node.as_str())) {
+            continue;
+        }
         changed.extend(change_accounts(&site, node, command)?);
         owners.push(node);
     }
+
     let broker = site.write_broker()?;
-    let (is_own, mut removed) = (site_args.own_broker()?.is_some(), Vec::new());
-    if is_own && !matches!(command, MachineCommand::Add { .. }) {
-        removed = site_args.operator().await?.remove(if is_removal { &nodes } else { &[] }).await?;
+    let mesh = site_args.mesh()?;
+    let removed = match command {
+        MachineCommand::Remove(_) => mesh.revoke(&nodes).await?,
+        // The old keys are revoked, but no member is removed.
+        MachineCommand::Rotate(_) => mesh.revoke(&[]).await?,
+        _ => Vec::new(),
+    };
+    if !args.json {
+        for node in &removed {
+            out.text(&format!("{node} was removed from the mesh and disconnected\n"));
+        }
     }
-    for node in removed.iter().filter(|_| !args.json) {
-        out.text(&format!("{node} was removed from the mesh and disconnected\n"));
-    }
+
     if changed.is_empty() && removed.is_empty() {
-        let why = if is_own && is_removal {
-            "is not a member: see `quartermaster-mesh machine list`"
-        } else {
-            "has no accounts"
-        };
+        let why = if is_removal { mesh.unknown_machine() } else { "has no accounts" };
         return Ok(fail(&format!("{} {why}", escaped(&args.node))));
     }
+
+    // The keys have changed even if the vault fails, so its error comes after the result.
     let stored = owners.into_iter().try_for_each(|node| store_credentials(&site, args, node, command));
     show(&site, args, &changed, &removed, &broker, out);
     if matches!(command, MachineCommand::Rotate(_)) && !args.json {
         out.text(&format!("next: copy these files to {}\n", escaped(&args.node)));
     }
-    if !is_own && !args.json {
-        out.text(&format!("next: reload {} in the broker (nats-server --signal reload)\n", broker.display()));
+    if !args.json
+        && let Some(step) = mesh.next_step(&broker)
+    {
+        out.text(&format!("next: {step}\n"));
     }
+
     if let Err(why) = stored {
         return Ok(fail(&why));
     }
@@ -118,6 +141,7 @@ fn check_names(command: &MachineCommand, node: &str) -> Result<(), String> {
     if !is_name(node) {
         return Err("the machine's name must be 1 to 255 bytes without `/` and control characters".to_owned());
     }
+
     let MachineCommand::Add { providers, .. } = command else { return Ok(()) };
     match providers.iter().find(|provider| !is_bucket_name(provider)) {
         Some(bad) => Err(format!(
@@ -141,6 +165,7 @@ fn change_accounts(
         };
         return site.of_machine(node)?.into_iter().map(change).collect();
     };
+
     let node = || node.to_owned();
     let mut accounts = vec![
         Account::Provisioner { node: node() },
@@ -149,6 +174,7 @@ fn change_accounts(
     ];
     accounts
         .extend(providers.iter().map(|module| Account::Provider { node: node(), module: module.clone() }));
+
     let add = |account: Account| {
         let is_new = site.add(&account)?;
         Ok::<_, MeshError>((account, if is_new { "new" } else { "kept" }))
@@ -156,7 +182,8 @@ fn change_accounts(
     accounts.into_iter().map(add).collect()
 }
 
-/// Stores the client's NATS credentials in the vault, if one is given. `machine remove` deletes them.
+/// Stores the client's NATS credentials in the vault, if one is given. As a secret of the module
+/// `CLIENT_MODULE`, they then reach the machine without being copied by hand. `machine remove` deletes them.
 fn store_credentials(
     site: &Site,
     args: &MachineArgs,
@@ -173,6 +200,7 @@ fn store_credentials(
             std::fs::read(&path).map_err(|error| format!("failed to read {}: {error}", path.display()))?;
         AdminRequest::Set { name, value: SecretValue::new(seed), at_once: true }
     };
+
     match AdminClient::connect(socket).and_then(|client| client.ask(&request)) {
         Ok(AdminReply::Error(why)) => Err(format!("the vault refused: {}", escaped(&why))),
         Ok(_) => Ok(()),
@@ -190,6 +218,7 @@ fn show(
     broker: &Path,
     out: &mut Out,
 ) {
+    // The controller's key signs the operator's changes. Machines are given its public half as their pin.
     let pin = site.signer().map(|signer| signer.public().to_string()).unwrap_or_default();
     if args.json {
         let accounts: Vec<Value> = changed
@@ -204,6 +233,7 @@ fn show(
         );
         return;
     }
+
     for (account, what) in changed {
         out.text(&format!("{}: {what} ({})\n", account.name(), site.path_of(account).display()));
     }
@@ -212,31 +242,65 @@ fn show(
     }
 }
 
+/// A row of `machine list`.
+struct ListedMachine {
+    state: &'static str,
+    /// The public key of its client.
+    key: Option<String>,
+    is_ephemeral: bool,
+}
+
+/// Merges what is known of machines. A *pending* request, one to join with new keys under a known name, takes
+/// precedence over that member, because it waits for the operator.
+fn listed_machines(
+    declared: &DeclaredState,
+    members: Vec<MeshMember>,
+    pending: Vec<JoinRequest>,
+) -> BTreeMap<String, ListedMachine> {
+    let mut machines = BTreeMap::new();
+    for node in declared.machines(ALL) {
+        machines.insert(node, ListedMachine { state: "not-joined", key: None, is_ephemeral: false });
+    }
+
+    for member in members {
+        let listed = ListedMachine {
+            state: if member.removed.is_some() { "removed" } else { "joined" },
+            key: Some(member.request.keys.client.to_string()),
+            is_ephemeral: member.is_ephemeral(),
+        };
+        machines.insert(member.request.keys.node, listed);
+    }
+
+    for request in pending {
+        let key = Some(request.keys.client.to_string());
+        machines.insert(request.keys.node, ListedMachine { state: "pending", key, is_ephemeral: false });
+    }
+    machines
+}
+
 async fn list_machines(site_args: &SiteArgs, json: bool, out: &mut Out) -> CommandResult {
     let operator = site_args.reader().await?;
-    let (connections, declared) = (&operator.connections, operator.store.load().await?.declared());
+    let connections = &operator.connections;
+    let declared = operator.store.load().await?.declared();
     let (members, pending) = members(&connections.state).await?;
-    let mut machines: BTreeMap<_, _> =
-        declared.machines(ALL).into_iter().map(|node| (node, ("not-joined", None, false))).collect();
-    let members = members.into_iter().map(|member| {
-        (if member.removed.is_some() { "removed" } else { "joined" }, member.is_ephemeral(), member.request)
-    });
-    for (state, is_ephemeral, request) in
-        members.chain(pending.into_iter().map(|request| ("pending", false, request)))
-    {
-        machines.insert(request.keys.node, (state, Some(request.keys.client.to_string()), is_ephemeral));
-    }
-    let (online, seen) =
-        (online(&connections.mesh, machines.keys()).await?, last_seen(&connections.state).await?);
-    let (mut table, mut rows) = (table(&["machine", "state", "groups", "key", "seen"]), Vec::new());
-    for (node, (state, key, is_ephemeral)) in &machines {
+    let machines = listed_machines(&declared, members, pending);
+    let online = online(&connections.mesh, machines.keys()).await?;
+    let seen = last_seen(&connections.state).await?;
+
+    let mut table = table(&["machine", "state", "groups", "key", "seen"]);
+    let mut rows = Vec::new();
+    for (node, ListedMachine { state, key, is_ephemeral }) in &machines {
+        // The first target is the machine itself.
         let groups: Vec<_> = declared.targets(node).into_iter().skip(1).collect();
-        let (is_online, last_seen) = (online.contains(node), seen.get(node).copied().map(rfc3339));
+        let is_online = online.contains(node);
+        let last_seen = seen.get(node).copied().map(rfc3339);
         let shown = match &last_seen {
             _ if is_online => "online".to_owned(),
             Some(at) => format!("offline, last seen {at}"),
-            None => if *state == "joined" { "offline" } else { "" }.to_owned(),
+            None if *state == "joined" => "offline".to_owned(),
+            None => String::new(),
         };
+
         table.add_row([
             &escaped(node),
             *state,
@@ -245,9 +309,11 @@ async fn list_machines(site_args: &SiteArgs, json: bool, out: &mut Out) -> Comma
             &shown,
         ]);
         rows.push(json!({
-            "node": node, "state": state, "groups": groups, "key": key, "online": is_online, "last_seen": last_seen, "ephemeral": is_ephemeral,
+            "node": node, "state": state, "groups": groups, "key": key,
+            "online": is_online, "last_seen": last_seen, "ephemeral": is_ephemeral,
         }));
     }
+
     print(out, json, &rows.into(), &list(table));
     Ok(Exit::Success)
 }

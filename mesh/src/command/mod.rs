@@ -1,20 +1,29 @@
 //! The command-line interface of `quartermaster-mesh`.
 //!
-//! [`MeshCommand`] lists the commands. `client`, `engine` and `vault` are the services; all others are for operators and use
-//! [`crate::operator`].
+//! [`MeshCommand`] lists the commands. `client`, `engine` and `vault` are the services; all others are for
+//! operators and use [`crate::operator`].
 
 mod apply;
+mod arrival;
+mod bare_value;
 mod bind;
 mod client;
+mod compat;
 mod daemon;
 mod engine;
+mod file_changes;
+mod fixed_users;
 mod groups;
 mod init;
 mod joining;
+mod kind;
 mod machines;
 mod modules;
+mod own_broker;
+mod render;
 mod reports;
 mod rollout;
+mod secret_changes;
 mod secrets;
 mod service;
 mod show;
@@ -43,6 +52,7 @@ use self::machines::{MachineArgs, MachineCommand, machine};
 use self::modules::{
     AssignArgs, CheckModulesArgs, PublishArgs, UnassignArgs, assign, check, publish, unassign,
 };
+use self::render::{RenderArgs, render};
 use self::reports::{NeedsArgs, ReportArgs, needs, report};
 use self::rollout::{RolloutCommand, rollout};
 use self::service::{ServeArgs, run_service};
@@ -51,7 +61,7 @@ use self::site::{Subcommands, WithSite, block_on, exit_code};
 use self::status::{StatusArgs, WatchArgs, status, watch};
 use self::values::{ConfigCommand, config};
 use self::vault::{VaultArgs, vault};
-use crate::compat::{Translated, translate};
+use crate::command::compat::{Translated, translate};
 
 #[derive(Debug, clap::Subcommand)]
 pub enum MeshCommand {
@@ -109,12 +119,14 @@ pub enum OperatorCommand {
     Report(WithSite<ReportArgs>),
     /// Show what modules need, and who provides it
     Needs(WithSite<NeedsArgs>),
-    /// Check a catalogue, a module's file or an assignment without a broker
+    /// Check a folder with mesh.yaml, a catalogue, a module's file or an assignment without a broker
     Check(CheckModulesArgs),
     /// Show assignments and their state, or everything about one module
     Show(WithSite<ShowArgs>),
     /// Print the permissions of each account as configuration of the broker
     Accounts(AccountsArgs),
+    /// Print the files that a folder with mesh.yaml gives a machine, without a broker
+    Render(RenderArgs),
 }
 
 impl Program for MeshCommand {
@@ -181,6 +193,7 @@ impl OperatorCommand {
             Self::Bind(WithSite { site, args }) => block_on(bind(site, args, out)),
             Self::Report(WithSite { site, args }) => block_on(report(site, args, out)),
             Self::Needs(WithSite { site, args }) => block_on(needs(site, args, out)),
+            Self::Render(args) => block_on(render(args, out)),
             Self::Check(args) => check(args, out),
             Self::Show(WithSite { site, args }) => block_on(show(site, args, out)),
             Self::Accounts(args) => accounts(args, out),

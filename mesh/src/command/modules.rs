@@ -1,4 +1,9 @@
-//! `quartermaster-mesh publish`, `assign`, `unassign` and `check`: upload templates, assign modules, and check them offline.
+//! `quartermaster-mesh publish`, `assign`, `unassign` and `check`: upload templates, assign modules, and
+//! check them offline.
+//!
+//! A *module* is a `module.json` that describes files, with their templates. Templates go to the broker's
+//! object store as one archive, which an assignment names by its *reference*. *Placement* values, such as
+//! ports and directories, are part of the assignment.
 
 use std::path::{Path, PathBuf};
 
@@ -6,20 +11,19 @@ use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::exit::Exit;
 use serde_json::{Value, json};
 
-use super::groups::{ChangeArgs, change_value, is_declared};
-use super::site::{CommandResult, SiteArgs, counted, escaped, fail, print, print_json};
-use crate::check::plans::{plan_faults, plan_for};
+use super::groups::ChangeArgs;
+use super::render::check_site;
+use super::site::{CommandResult, SiteArgs, block_on, counted, escaped, fail, print, print_json};
+use crate::bus::Bus;
 use crate::command::daemon::failed;
 use crate::error::MeshError;
-use crate::offline::{
+use crate::files::check::plans::{plan_faults, plan_for};
+use crate::files::offline::{
     Findings, MODULE, OfflineError, check as check_modules, check_template, read_file, read_templates,
+    read_templates_for,
 };
-use crate::operator;
-use crate::operator::{
-    AssignResult, NewAssignment, Operator, Published, bundle, check_assignment, object_name, prepare_service,
-    publish_archive, register,
-};
-use crate::state::{ANY_NODE, ModuleSetting, with_node};
+use crate::operator::folder::SiteFolder;
+use crate::operator::{NewAssignment, Published, bundle, object_name, publish_archive};
 use crate::wire::accounts::Account;
 use crate::wire::plan::{Digest, ModuleFile, Placement, Reference, read_module_file};
 use crate::wire::value::Json;
@@ -30,7 +34,8 @@ pub struct PublishArgs {
     /// Folder of templates, or an archive of them (tar, plain or compressed with gzip or zstd)
     #[arg(value_name = "DIR|ARCHIVE")]
     templates: PathBuf,
-    /// Name in the object store [default: for a folder its name and the start of the digest, for an archive its file name]
+    /// Name in the object store [default: for a folder its name and the start of the digest, for an archive
+    /// its file name]
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
     /// Print JSON
@@ -49,10 +54,12 @@ pub struct AssignArgs {
     /// The module's file (module.json); without it, none of its files are written
     #[arg(long = "module", value_name = "FILE")]
     file: Option<PathBuf>,
-    /// Its templates: a reference printed by `publish`, or a folder to publish now [default: the reference in FILE]
+    /// Its templates: a reference printed by `publish`, or a folder to publish now [default: the reference in
+    /// FILE]
     #[arg(long, value_name = "REFERENCE|DIR", requires = "file")]
     templates: Option<String>,
-    /// A placement value for this machine: `port.http=3000`, `dir.data=/var/lib/forge`; may be given more than once
+    /// A placement value for this machine: `port.http=3000`, `dir.data=/var/lib/forge`; may be given more
+    /// than once
     #[arg(long = "set", value_name = "KIND.NAME=VALUE", value_parser = parse_placement, requires = "file")]
     placement: Vec<(Kind, String, Json)>,
     #[command(flatten)]
@@ -67,6 +74,9 @@ pub struct UnassignArgs {
     /// The module
     #[arg(value_name = "MODULE")]
     module: String,
+    /// Put back the files that the module replaced instead of deleting them, and notify their programs
+    #[arg(long)]
+    restore: bool,
     #[command(flatten)]
     change: ChangeArgs,
 }
@@ -80,6 +90,7 @@ fn parse_placement(text: &str) -> Result<(Kind, String, Json), String> {
     if name.is_empty() {
         return Err("the name is empty".to_owned());
     }
+
     Ok((kind, name.to_owned(), Json::read(value).unwrap_or_else(|| Json::string(value))))
 }
 
@@ -88,23 +99,28 @@ pub(super) async fn publish(site_args: &SiteArgs, args: &PublishArgs, out: &mut 
     let name = args.name.as_ref().unwrap_or(&name);
     let (_, bus) = site_args.connect(&Account::Controller).await?;
     let Published { reference, digest, is_new } = publish_archive(&bus, name, bytes).await?;
-    let (reference, digest) = (reference.to_string(), digest.to_string());
+
+    let reference = reference.to_string();
+    let digest = digest.to_string();
     let text = format!("reference {reference}\ndigest {digest}\n");
     print(out, args.json, &json!({"reference": reference, "digest": digest, "new": is_new}), &text);
     Ok(Exit::Success)
 }
 
-/// Returns an archive of templates and its name in the object store. A folder is packed, an archive is read unchanged.
+/// Returns an archive of templates and its name in the object store. A folder is packed, an archive is read
+/// unchanged.
 fn pack(path: &Path) -> Result<(String, Vec<u8>), MeshError> {
     if !path.is_dir() {
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         return Ok((name, read_file(path)?));
     }
+
     let bytes = bundle(&read_templates(path)?)?;
     Ok((object_name(&archive_base_name(path), &Digest::of(&bytes)), bytes))
 }
 
-/// Returns the first part of a folder's object name: the folder's name, or that of its parent if it is called `templates`.
+/// Returns the first part of a folder's object name: the folder's name, or that of its parent if it is called
+/// `templates`.
 fn archive_base_name(folder: &Path) -> String {
     let folder = std::fs::canonicalize(folder).unwrap_or_else(|_| folder.to_owned());
     let name = |path: &Path| path.file_name().map(|name| name.to_string_lossy().into_owned());
@@ -120,58 +136,39 @@ pub(super) async fn assign(site_args: &SiteArgs, args: &AssignArgs, out: &mut Ou
     for (kind, name, value) in &args.placement {
         placement.entry(*kind).or_default().insert(name.clone(), value.clone());
     }
-    let mut reference: Option<Reference> = args.templates.as_deref().and_then(|text| text.parse().ok());
-    let folder = args.templates.as_deref().filter(|_| reference.is_none());
-    let packed = folder.map(|folder| pack_checked(args, file.as_ref(), &placement, Path::new(folder)));
-    let packed = packed.transpose()?;
-    let service = if is_declared(site_args, &args.node)? { Some(site_args.operator().await?) } else { None };
-    if service.is_none() && file.as_ref().is_some_and(|file| file.contents.rollout.is_some()) {
-        return Err(MeshError::NoOwnBroker);
-    }
-    let (site, bus) = site_args.connect(&Account::Controller).await?;
-    if let Some((name, bytes)) = packed {
-        reference = Some(publish_archive(&bus, &name, bytes).await?.reference);
-    }
-    let (node, module) = (args.node.clone(), args.module.clone());
-    let order = NewAssignment { node, module, file, placement, reference };
-    if let Some(operator) = service {
-        let Operator { broker, connections, .. } = &operator;
-        let (value, checked) = check_assignment(&bus, &broker.controller, &order).await?;
-        warn(&checked);
-        register(&bus, &broker.controller, operator.missing_box_key().await?.as_deref(), false).await?;
-        prepare_service(connections, broker.settings.replicas).await?;
-        let setting = ModuleSetting { module: order.module, config: None };
-        let value = with_node(&String::from_utf8_lossy(&value), ANY_NODE);
-        return change_value(&operator, &args.node, setting, Some(value), &args.change, out).await;
-    }
-    let done = operator::assign(&bus, &site.signer()?, &order).await?;
-    warn(&done);
-    let digest = done.digest.map(|digest| digest.to_string());
-    let (serial, revision) = (done.serial, done.revision);
-    let value = json!({
-        "node": args.node, "module": args.module, "serial": serial, "revision": revision, "digest": digest,
-    });
-    let what = digest.map_or_else(
-        || "without a plan: none of its files are written".to_owned(),
-        |digest| format!("templates {digest}"),
-    );
-    let (node, module) = (escaped(&args.node), escaped(&args.module));
-    let text = format!("{module} is assigned to {node}, serial {serial}, revision {revision}, {what}\n");
-    print(out, args.change.json, &value, &text);
-    Ok(Exit::Success)
+
+    // `--templates` is a folder unless it is a valid reference.
+    let reference: Option<Reference> = args.templates.as_deref().and_then(|text| text.parse().ok());
+    let archive = match &args.templates {
+        Some(folder) if reference.is_none() => {
+            Some(pack_checked(args, file.as_ref(), &placement, Path::new(folder))?)
+        }
+        _ => None,
+    };
+
+    let order =
+        NewAssignment { node: args.node.clone(), module: args.module.clone(), file, placement, reference };
+    site_args.mesh()?.assign(PackedAssignment { order, archive }, &args.change, out).await
 }
 
-fn warn(done: &AssignResult) {
-    for (path, other) in &done.shared {
-        let conflict = format!("{} also belongs to {}", escaped(path), escaped(other));
-        say(&format!("warning: {conflict}; the engine uses the module whose name sorts first\n"));
-    }
-    for what in done.unserved.iter().chain(&done.warnings) {
-        say(&format!("warning: {}\n", escaped(what)));
+/// An assignment whose templates may still have to be published.
+pub(super) struct PackedAssignment {
+    pub order: NewAssignment,
+    /// The name and content of the archive.
+    archive: Option<(String, Vec<u8>)>,
+}
+
+impl PackedAssignment {
+    pub async fn publish(mut self, bus: &Bus) -> Result<NewAssignment, MeshError> {
+        if let Some((name, bytes)) = self.archive {
+            self.order.reference = Some(publish_archive(bus, &name, bytes).await?.reference);
+        }
+        Ok(self.order)
     }
 }
 
-/// Packs a folder of templates and checks the plan with them, so that templates of an invalid plan aren't published.
+/// Packs a folder of templates and checks the *plan*, the module's file as this machine gets it, with them,
+/// so that templates of an invalid plan aren't published.
 fn pack_checked(
     args: &AssignArgs,
     file: Option<&ModuleFile>,
@@ -181,10 +178,12 @@ fn pack_checked(
     if !folder.is_dir() {
         return Err(MeshError::NoTemplates(folder.to_owned()));
     }
-    let templates = read_templates(folder)?;
+
+    let templates = read_templates_for(folder, file.map(|file| &file.contents))?;
     let bytes = bundle(&templates)?;
     let digest = Digest::of(&bytes);
     let name = object_name(&args.module, &digest);
+
     if let Some(file) = file {
         let reference = Reference::NatsObject { bucket: key::TEMPLATES.to_owned(), name: name.clone() };
         let plan = plan_for(file, placement, reference, digest);
@@ -198,7 +197,7 @@ fn pack_checked(
 
 /// Reads a module's file. Unknown members are printed.
 fn module_file(path: &Path) -> Result<ModuleFile, MeshError> {
-    let (file, unknown) = read_module_file(&crate::offline::read_document(path)?)
+    let (file, unknown) = read_module_file(&crate::files::offline::read_document(path)?)
         .map_err(|fault| MeshError::refused(format!("{}: {fault}", path.display())))?;
     for place in unknown {
         let place = escaped(&place);
@@ -208,26 +207,14 @@ fn module_file(path: &Path) -> Result<ModuleFile, MeshError> {
 }
 
 pub(super) async fn unassign(site_args: &SiteArgs, args: &UnassignArgs, out: &mut Out) -> CommandResult {
-    if is_declared(site_args, &args.node)? {
-        let setting = ModuleSetting { module: args.module.clone(), config: None };
-        return change_value(&site_args.operator().await?, &args.node, setting, None, &args.change, out)
-            .await;
-    }
-    let (site, bus) = site_args.connect(&Account::Controller).await?;
-    let revision = operator::unassign(&bus, &site.signer()?, &args.node, &args.module).await?;
-    let (node, module) = (escaped(&args.node), escaped(&args.module));
-    let is_removed = revision.is_some();
-    let value =
-        json!({"node": args.node, "module": args.module, "removed": is_removed, "revision": revision});
-    let text = if is_removed { format!("{module} was removed from {node}\n") } else { String::new() };
-    print(out, args.change.json, &value, &text);
-    Ok(if is_removed { Exit::Success } else { fail(&format!("{module} is not assigned to {node}")) })
+    let change = ChangeArgs { restore: args.restore, ..args.change.clone() };
+    site_args.mesh()?.unassign(&args.node, &args.module, &change, out).await
 }
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct CheckModulesArgs {
-    /// A module's file, an assignment, a module's folder, or a catalogue: a folder with a folder for each module, which has a module.json and
-    /// a folder templates
+    /// A folder with mesh.yaml, a module's file, an assignment, a module's folder, or a catalogue: a folder
+    /// with a folder for each module, which has a module.json and a folder templates
     #[arg(value_name = "FILE|DIR")]
     path: PathBuf,
     /// Its templates: an archive or a folder [default: the folder `templates` beside the file]
@@ -245,6 +232,10 @@ pub struct CheckModulesArgs {
 }
 
 pub(super) fn check(args: &CheckModulesArgs, out: &mut Out) -> Exit {
+    if SiteFolder::is_at(&args.path) {
+        return block_on(check_site(&args.path, args.json, out));
+    }
+
     match findings(args) {
         Ok(found) if found.is_empty() => {
             fail(&format!("{} contains neither {MODULE} nor a folder with one", args.path.display()))
@@ -258,17 +249,25 @@ fn findings(args: &CheckModulesArgs) -> Result<Vec<Findings>, OfflineError> {
     if !args.template {
         return check_modules(&args.path, args.templates.as_deref());
     }
+
     let findings = check_template(&read_file(&args.path)?, args.filters);
     Ok(vec![Findings { file: args.path.clone(), ..findings }])
 }
 
+/// Prints the result of `check`. The `needs` are the values that the templates use; only faults fail it.
 fn print_findings(found: &[Findings], is_json: bool, out: &mut Out) -> Exit {
     let count: usize = found.iter().map(|found| found.faults.len()).sum();
     let needs = |found: &Findings| -> Vec<String> {
         found.needs.iter().map(|(need, by)| format!("{need}, used by {}", by.join(", "))).collect()
     };
+
     if is_json {
-        let file = |found: &Findings| json!({"file": found.file, "faults": found.faults, "warnings": found.warnings, "unknown": found.unknown, "needs": needs(found)});
+        let file = |found: &Findings| {
+            json!({
+                "file": found.file, "faults": found.faults, "warnings": found.warnings,
+                "unknown": found.unknown, "needs": needs(found),
+            })
+        };
         print_json(out, &json!({"ok": count == 0, "files": found.iter().map(file).collect::<Value>()}));
     } else {
         for found in found {
@@ -287,6 +286,7 @@ fn print_findings(found: &[Findings], is_json: bool, out: &mut Out) -> Exit {
         }
         out.text(&format!("checked {}, {}\n", counted(found.len(), "file"), counted(count, "fault")));
     }
+
     if count == 0 { Exit::Success } else { Exit::Failure }
 }
 

@@ -1,4 +1,8 @@
 //! `quartermaster-mesh report` and `needs`: show the reports of the machines' clients.
+//!
+//! The broker stores each client's last *report* on a module, and its *needs*, the values that the module's
+//! templates use. A report may be outdated, so `report` also asks the machines for their *present* state, if
+//! the mesh has its own broker.
 
 use std::collections::BTreeMap;
 
@@ -10,11 +14,12 @@ use quartermaster_runtime::exit::Exit;
 use serde_json::{Value, json};
 
 use super::site::{CommandResult, SiteArgs, counted, escaped, print_json, warn};
-use super::status::{Findings, present};
-use crate::bus::Bus;
+use super::status::Findings;
+use crate::bus::{BrokerError, Bus};
+use crate::control::survey::{Condition, Finding};
 use crate::error::MeshError;
+use crate::logged::OrLog as _;
 use crate::operator::{Selection, needs as read_needs, reports};
-use crate::survey::{Condition, Finding};
 use crate::wire::accounts::Account;
 use crate::wire::report::{MissingValue, Outcome, ProgramResult, Report};
 
@@ -56,59 +61,75 @@ pub(super) async fn report(site_args: &SiteArgs, args: &ReportArgs, out: &mut Ou
     if args.watch {
         return watch(&bus, args, out).await;
     }
+
     let found = reports(&bus, &args.selection).await?;
     let nodes = found.iter().map(|report| &report.node).chain(&args.selection.node).cloned().collect();
-    let present = present(site_args, &args.selection, nodes, true).await?;
+    let present = site_args.mesh()?.present(&args.selection, nodes, true).await?;
+
     let is_unknown = args.selection.node.is_some() && found.is_empty() && present.is_empty();
     if is_unknown {
         let mismatch = args.selection.mismatch(&bus).await?;
         warn([mismatch.as_deref().unwrap_or("the machine's client has sent no report yet")]);
     }
+
     let current = |report: &Report| present.get(&(report.node.clone(), report.module.clone()));
     if args.json {
-        let row = |report| match (json!(report), current(report)) {
-            (Value::Object(mut members), Some(current)) => {
+        let row = |report| {
+            let mut row = json!(report);
+            if let Value::Object(members) = &mut row
+                && let Some(current) = current(report)
+            {
                 members.insert("current".to_owned(), json!(current));
-                members.into()
             }
-            (value, _) => value,
+            row
         };
         print_json(out, &found.iter().map(row).collect());
     } else {
         out.text(&overview(&found, &present));
     }
-    let is_reported = |report: &Report| {
-        args.fails_on(report.outcome.as_str())
-            && (current(report).is_none() || !matches!(report.outcome, Outcome::Applied { .. }))
-    };
-    let is_present = |found: &Finding| {
-        args.fails_on(found.state.name()) && !(found.is_expected && found.state == Condition::Offline)
-    };
+
+    // A stored `applied` gives way to any present state. A stored problem only gives way to a present
+    // `applied`, so it still counts while the machine is offline and can't say what has become of it.
+    let fails_by_report = found.iter().any(|report| {
+        let is_outdated = current(report).is_some_and(|current| {
+            matches!(report.outcome, Outcome::Applied { .. }) || current.state == Condition::Applied
+        });
+        args.fails_on(report.outcome.as_str()) && !is_outdated
+    });
+    let fails_now = present.values().any(|finding| {
+        // Ephemeral machines, as in autoscaling, come and go. `is_expected` is set while they are offline.
+        let may_be_offline = finding.is_expected && finding.state == Condition::Offline;
+        args.fails_on(finding.state.name()) && !may_be_offline
+    });
     let fails_as_unknown = is_unknown && args.fails_on(Condition::Unknown.name());
-    Ok(if fails_as_unknown || found.iter().any(is_reported) || present.values().any(is_present) {
-        Exit::Failure
-    } else {
-        Exit::Success
-    })
+    Ok(if fails_by_report || fails_now || fails_as_unknown { Exit::Failure } else { Exit::Success })
 }
 
-/// The state and its explanation. What the machine says now goes before its last report, which has more details if they agree.
+/// The state and its explanation. What the machine says now goes before its last report, which has more
+/// details if they agree.
 pub(super) fn state_now(report: Option<&Report>, present: &Finding) -> (String, String) {
-    let report = report.filter(|report| report.outcome.as_str() == present.state.name());
-    (present.state.name().to_owned(), report.map_or_else(|| escaped(&present.reason), summarize))
+    let state = present.state.name();
+    let explanation = match report {
+        Some(report) if report.outcome.as_str() == state => summarize(report),
+        _ => escaped(&present.reason),
+    };
+    (state.to_owned(), explanation)
 }
 
 fn overview(reports: &[Report], present: &Findings) -> String {
     let mut rows: BTreeMap<_, _> = present.keys().map(|place| (place.clone(), None)).collect();
     rows.extend(reports.iter().map(|report| ((report.node.clone(), report.module.clone()), Some(report))));
+
     let mut table = table(&["machine", "module", "state", "at", "what"]);
     for (place, report) in rows {
-        let reported = || {
-            report.map(|report| (report.outcome.as_str().to_owned(), summarize(report))).unwrap_or_default()
+        let (state, what) = match (present.get(&place), report) {
+            (Some(present), _) => state_now(report, present),
+            (None, Some(report)) => (report.outcome.as_str().to_owned(), summarize(report)),
+            (None, None) => (String::new(), String::new()),
         };
-        let (state, what) = present.get(&place).map_or_else(reported, |present| state_now(report, present));
         let at = report.map(|report| rfc3339(report.at.seconds())).unwrap_or_default();
-        table.add_row([escaped(&place.0), escaped(&place.1), state, at, what]);
+        let (node, module) = &place;
+        table.add_row([escaped(node), escaped(module), state, at, what]);
     }
     list(table)
 }
@@ -123,6 +144,7 @@ pub fn summarize(report: &Report) -> String {
             }
             let mut parts: Vec<String> =
                 counts.iter().map(|(action, count)| format!("{count} {action}")).collect();
+
             for (result, word) in [
                 (ProgramResult::Done, "notified"),
                 (ProgramResult::Skipped, "cannot be notified here"),
@@ -133,11 +155,12 @@ pub fn summarize(report: &Report) -> String {
                     parts.push(format!("{} {word}", counted(count, "program")));
                 }
             }
-            parts.extend(
-                files
-                    .iter()
-                    .filter_map(|file| Some(escaped(&format!("{}: {}", file.path, file.note.as_ref()?)))),
-            );
+
+            for file in files {
+                if let Some(note) = &file.note {
+                    parts.push(escaped(&format!("{}: {note}", file.path)));
+                }
+            }
             if parts.is_empty() { "no files".to_owned() } else { parts.join(", ") }
         }
         Outcome::Waiting { waiting } => {
@@ -155,13 +178,15 @@ pub fn summarize(report: &Report) -> String {
     }
 }
 
-/// Prints the latest reports, then each new one. After a reconnect, reads the latest reports again to catch up on missed ones.
+/// Prints the latest reports, then each new one. After a reconnect, reads the latest reports again to catch
+/// up on missed ones.
 async fn watch(bus: &Bus, args: &ReportArgs, out: &mut Out) -> CommandResult {
     let subscribed = bus.client().subscribe(SUBJECTS).await;
-    let mut messages = subscribed.map_err(|_| MeshError::NoAnswer(SUBJECTS.to_owned()))?;
+    let mut messages = subscribed.map_err(|error| BrokerError::no_answer(SUBJECTS, &error))?;
     let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
     let mut connects = bus.connects();
     connects.mark_unchanged();
+
     let mut shown: BTreeMap<(String, String), Report> = BTreeMap::new();
     let mut received = reports(bus, &args.selection).await?;
     if received.is_empty()
@@ -172,12 +197,14 @@ async fn watch(bus: &Bus, args: &ReportArgs, out: &mut Out) -> CommandResult {
             return Ok(Exit::Failure);
         }
     }
+
     loop {
         for report in received.drain(..) {
             let key = (report.node.clone(), report.module.clone());
             if shown.get(&key) == Some(&report) {
                 continue;
             }
+
             if args.json {
                 print_json(out, &json!(report));
             } else {
@@ -188,6 +215,7 @@ async fn watch(bus: &Bus, args: &ReportArgs, out: &mut Out) -> CommandResult {
             }
             shown.insert(key, report);
         }
+
         if out.is_closed() {
             return Ok(Exit::Success);
         }
@@ -195,7 +223,7 @@ async fn watch(bus: &Bus, args: &ReportArgs, out: &mut Out) -> CommandResult {
             _ = &mut interrupt => return Ok(Exit::Success),
             message = messages.next() => {
                 let Some(message) = message else { return Err(MeshError::NoAnswer(SUBJECTS.to_owned())) };
-                received.extend(Report::read(&message.payload).ok());
+                received.extend(Report::read(&message.payload).or_log("read a report"));
                 received.retain(|report| args.selection.takes(&report.node, &report.module));
             }
             _ = connects.changed() => received = reports(bus, &args.selection).await?,
@@ -204,7 +232,9 @@ async fn watch(bus: &Bus, args: &ReportArgs, out: &mut Out) -> CommandResult {
 }
 
 fn line(report: &Report) -> String {
-    let (at, node, module) = (rfc3339(report.at.seconds()), escaped(&report.node), escaped(&report.module));
+    let at = rfc3339(report.at.seconds());
+    let node = escaped(&report.node);
+    let module = escaped(&report.module);
     format!("{at} {node} {module}: {} {}\n", report.outcome.as_str(), summarize(report))
 }
 
@@ -214,10 +244,12 @@ pub(super) async fn needs(site_args: &SiteArgs, args: &NeedsArgs, out: &mut Out)
     if found.is_empty() {
         warn(args.selection.mismatch(&bus).await?);
     }
+
     if args.json {
         print_json(out, &json!(found));
         return Ok(Exit::Success);
     }
+
     let mut table = table(&["machine", "module", "kind", "name", "owner", "used by"]);
     for need in found {
         let owner = need.owner.as_deref().map_or_else(|| "nobody".to_owned(), escaped);

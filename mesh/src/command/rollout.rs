@@ -1,4 +1,10 @@
 //! `quartermaster-mesh rollout …`: shows and controls rollouts.
+//!
+//! A *rollout* gives a change of a module to a few machines at a time. The service `quartermaster-mesh serve`
+//! runs it; these commands only read and edit its record. A new secret is first *staged* in the vault, and
+//! has no rollout until somebody notices it there, so the commands see to that before they look.
+//!
+//! A finished rollout is *superseded* once its module has been changed again without a rollout.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -8,18 +14,23 @@ use quartermaster_runtime::exit::Exit;
 use quartermaster_runtime::suggest::{hint, near};
 use serde_json::json;
 
-use super::site::{CommandResult, SiteArgs, escaped, print};
+use super::site::{CommandResult, SiteArgs, escaped, fail, print};
+use crate::control::rollout::{has_staged_secrets, start_staged_secrets};
+use crate::control::state::{
+    MachineState, ModuleRevisions, ModuleRolloutState, ModuleRollouts, RolloutView, Snapshot,
+};
 use crate::error::MeshError;
+use crate::logged::OrLog as _;
 use crate::operator::{Declared, Intent, Operator};
-use crate::rollout::{has_staged_secrets, start_staged_secrets};
-use crate::state::{ModuleRevisions, ModuleRolloutState, ModuleRollouts, RolloutView, Snapshot};
 use crate::wire::rollout::{MaxParallel, ServiceReply, ServiceRequest};
 
 /// How long a command that waits tolerates a broker or vault that doesn't respond.
-const OUTAGE_LIMIT: Duration = Duration::from_mins(5);
+const OUTAGE_TIMEOUT: Duration = Duration::from_mins(5);
 /// How long `rollout status` gives the service to notice a secret that was just set.
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(5);
 const NOTICE_POLL: Duration = Duration::from_millis(100);
+/// How long machines must stay offline before they are skipped. After a failover, they only need a moment.
+const RECONNECT_TIME: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone, clap::Subcommand)]
@@ -62,18 +73,21 @@ pub struct RolloutArgs {
 
 pub(super) async fn rollout(site_args: &SiteArgs, command: &RolloutCommand, out: &mut Out) -> CommandResult {
     use RolloutCommand::{Finish, Pause, Resume, Status, Undo};
+
     let is_change = !matches!(command, Status { .. });
     let operator = site_args.session(if is_change { Intent::Change } else { Intent::Read }).await?;
     let store = &operator.store;
     if is_change {
+        // The broker may have been restored, so the service first writes back what it has lost.
         operator.catch_up().await?;
     }
+
     let has_service = warn_without_service(&operator).await;
     if let Status { module: Some(module), id: None, watch: true, .. } = command {
         wait_for_secret_rollout(&operator, module).await?;
     } else if is_change {
         // The service may not have noticed a secret that was just set. It retries if this fails.
-        let _ = start_staged_secrets(&operator.connections, store).await;
+        start_staged_secrets(&operator.connections, store).await.or_log("start the rollouts of secrets");
     } else if has_service {
         let noticed = tokio::time::timeout(NOTICE_TIMEOUT, wait_until_noticed(&operator, None)).await;
         if noticed.is_err() {
@@ -83,53 +97,85 @@ pub(super) async fn rollout(site_args: &SiteArgs, command: &RolloutCommand, out:
             );
         }
     }
+
     match command {
         Status { module: Some(module), id, watch, json } => {
-            let snapshot = patiently(*watch, async || store.load().await).await?;
-            check_declared(&snapshot, module)?;
-            let last = snapshot.rollouts(module).last;
-            let Some(wanted) = id.as_ref().or(last.as_ref().map(|last| &last.id)) else {
-                say(&format!(
-                    "{} has had no rollout; `quartermaster-mesh report` shows its state\n",
-                    escaped(module)
-                ));
-                return Ok(Exit::Success);
-            };
-            let exit = follow(&operator, module, wanted, *watch, *json, out).await?;
-            if *watch && id.is_none() && last.as_ref().is_some_and(|last| last.is_superseded) {
-                say("the module was changed after this rollout, without another one\n");
-                return Ok(Exit::Success);
-            }
-            return Ok(exit);
+            show_one(&operator, module, id.as_deref(), *watch, *json, out).await
         }
-        Status { module: None, json, .. } => {
-            let (snapshot, mut is_empty) = (store.load().await?, true);
-            for module in snapshot.modules.keys() {
-                if let Some(view) = RolloutView::load(store, &snapshot, module, None).await? {
-                    print(out, *json, &json!(view), &text(&view));
-                    is_empty = false;
-                }
-            }
-            if is_empty {
-                say("there are no rollouts\n");
-            }
-        }
+        Status { module: None, json, .. } => show_all(&operator, *json, out).await,
         Pause(args) | Resume { args, .. } | Undo(args) | Finish(args) => {
-            check_declared(&*store.load().await?, &args.module)?;
-            let snapshot = store
-                .update_rollouts(&args.module, |rollouts, module| {
-                    control(command, &args.module, rollouts, module)
-                })
-                .await?;
-            operator.wait_for_copy().await;
-            out.text(
-                &RolloutView::load(store, &snapshot, &args.module, None)
-                    .await?
-                    .as_ref()
-                    .map(text)
-                    .unwrap_or_default(),
-            );
+            change_rollout(&operator, command, &args.module, out).await
         }
+    }
+}
+
+/// Shows the module's rollout with this ID, or its last one.
+async fn show_one(
+    operator: &Operator,
+    module: &str,
+    id: Option<&str>,
+    watch: bool,
+    json: bool,
+    out: &mut Out,
+) -> CommandResult {
+    let snapshot = patiently(watch, async || operator.store.load().await).await?;
+    check_declared(&snapshot, module)?;
+
+    let last = snapshot.rollouts(module).last;
+    let Some(wanted) = id.or(last.as_ref().map(|last| last.id.as_str())) else {
+        say(&format!(
+            "{} has had no rollout; `quartermaster-mesh report` shows its state\n",
+            escaped(module)
+        ));
+        return Ok(Exit::Success);
+    };
+
+    let following = if watch { Following::ToEnd } else { Following::No };
+    let exit = follow(operator, module, wanted, following, json, out).await?;
+    // Without an ID, the user asks about the module's last change. An older rollout's failure must not become
+    // its exit code.
+    if watch && id.is_none() && last.as_ref().is_some_and(|last| last.is_superseded) {
+        say("the module was changed after this rollout, without another one\n");
+        return Ok(Exit::Success);
+    }
+    Ok(exit)
+}
+
+/// Shows the last rollout of each module.
+async fn show_all(operator: &Operator, json: bool, out: &mut Out) -> CommandResult {
+    let snapshot = operator.store.load().await?;
+
+    let mut is_empty = true;
+    for module in snapshot.modules.keys() {
+        if let Some(view) = RolloutView::load(&operator.store, &snapshot, module, None).await? {
+            print(out, json, &json!(view), &text(&view));
+            is_empty = false;
+        }
+    }
+
+    if is_empty {
+        say("there are no rollouts\n");
+    }
+    Ok(Exit::Success)
+}
+
+/// Pauses, resumes, undoes or finishes the last rollout of a module, and shows the result.
+async fn change_rollout(
+    operator: &Operator,
+    command: &RolloutCommand,
+    name: &str,
+    out: &mut Out,
+) -> CommandResult {
+    let store = &operator.store;
+    check_declared(&*store.load().await?, name)?;
+
+    let snapshot =
+        store.update_rollouts(name, |rollouts, module| control(command, name, rollouts, module)).await?;
+    // The brokers may lose the change, so wait until the service has a copy of it.
+    operator.wait_for_copy().await;
+
+    if let Some(view) = RolloutView::load(store, &snapshot, name, None).await? {
+        out.text(&text(&view));
     }
     Ok(Exit::Success)
 }
@@ -142,11 +188,13 @@ fn check_declared(snapshot: &Snapshot, module: &str) -> Result<(), MeshError> {
     Err(MeshError::refused(format!("there is no module {module}{}", hint(similar))))
 }
 
-/// If the vault has a new secret for the module, waits until its rollout has begun, so that an earlier one isn't taken for it.
+/// If the vault has a new secret for the module, waits until its rollout has begun, so that an earlier one
+/// isn't taken for it.
 async fn wait_for_secret_rollout(operator: &Operator, name: &str) -> Result<(), MeshError> {
-    let (connections, store) = (&operator.connections, &operator.store);
+    let Operator { connections, store, .. } = operator;
     let start = async || {
-        // Without the service, the state may be an older copy.
+        // Without the service, the broker may have outdated rollouts from a backup, so only the vault is
+        // asked.
         while !connections.has_service().await {
             if !has_staged_secrets(connections, name).await? {
                 return Ok(());
@@ -155,12 +203,18 @@ async fn wait_for_secret_rollout(operator: &Operator, name: &str) -> Result<(), 
         }
         wait_until_noticed(operator, Some(name)).await
     };
+
     match patiently(true, &start).await {
         Err(MeshError::NoVault) => {}
         Err(error) if error.is_transient() => return Err(error),
         // The service tries again if this has failed.
-        _ => return Ok(()),
+        result => {
+            result.or_log("wait for the rollout of a secret");
+            return Ok(());
+        }
     }
+
+    // The vault doesn't respond. That only matters if the module's secrets are rolled out.
     let snapshot = patiently(true, async || store.load().await).await?;
     let rolls_out_secrets = snapshot.modules.get(name).is_some_and(|module| {
         module.policy_for(module.target.machines.keys()).is_some()
@@ -169,29 +223,35 @@ async fn wait_for_secret_rollout(operator: &Operator, name: &str) -> Result<(), 
     if !rolls_out_secrets {
         return Ok(());
     }
+
     if snapshot.rollouts(name).active().is_some() {
         say("warning: the vault may have a new secret that this rollout doesn't include\n");
         return Ok(());
     }
+
     say(
         "waiting for the vault, which may have a new secret to roll out; with --id, this command doesn't need it\n",
     );
     retry_during(|error| matches!(error, MeshError::NoVault) || error.is_transient(), start).await
 }
 
-/// Waits until the service has brought the rollouts of one module, or of all, in step with the staged secrets.
+/// Waits until the service has brought the rollouts of one module, or of all, in step with the staged
+/// secrets.
 async fn wait_until_noticed(operator: &Operator, only: Option<&str>) -> Result<(), MeshError> {
     loop {
         let reply = operator.connections.ask_vault(ServiceRequest::ListStaged).await?;
         let ServiceReply::Staged(staged, held) = reply else { return Ok(()) };
         let snapshot = operator.store.load().await?;
 
+        // The service is behind if a staged secret is in no rollout yet, or if a running rollout still has
+        // one that is no longer staged. `discarded` has those of a rollback that this rollout has cut short.
         let is_behind = |module: &String| {
             let last = snapshot.rollouts(module).last;
             let is_known = |secret| {
                 last.iter().any(|last| last.secrets.contains(secret) || last.discarded.contains(secret))
             };
             let mut own = staged.iter().filter(|secret| secret.parts().0 == module);
+            // The command that has set a `held` secret starts its rollout itself.
             let has_new = own.any(|secret| !held.contains(&secret.name) && !is_known(secret));
 
             let running = last.iter().filter(|last| last.state == ModuleRolloutState::Running);
@@ -216,6 +276,7 @@ async fn warn_without_service(operator: &Operator) -> bool {
     has_service
 }
 
+/// Applies a command to the record of the module's last rollout.
 fn control(
     command: &RolloutCommand,
     name: &str,
@@ -224,8 +285,11 @@ fn control(
 ) -> Result<(), MeshError> {
     use ModuleRolloutState::{Done, Paused, RollingBack, Running};
     use RolloutCommand::{Finish, Pause, Resume, Undo};
+
     let rollout =
         rollouts.last.as_mut().ok_or_else(|| MeshError::refused(format!("{name} has no rollout")))?;
+
+    // `phase` counts a paused rollout as running, so storing the phase ends the pause.
     match (command, rollout.state.phase()) {
         (Pause(_), Running) => rollout.state = Paused,
         (Resume { max_parallel, .. }, phase @ (Running | RollingBack)) => {
@@ -236,6 +300,7 @@ fn control(
         (Undo(_), Done) if !rollout.secrets.is_empty() => {
             return Err(MeshError::refused("the vault no longer has the old value: set it again"));
         }
+        // `base` is the old revision, which is only kept until the module's next change.
         (Undo(_), Done) if rollout.is_superseded || module.base.is_none() => {
             return Err(MeshError::refused(
                 "the module was changed after this rollout: assign or set the old state again",
@@ -266,7 +331,7 @@ async fn retry_during<T>(
     let began = Instant::now();
     loop {
         match attempt().await {
-            Err(error) if is_outage(&error) && began.elapsed() < OUTAGE_LIMIT => {
+            Err(error) if is_outage(&error) && began.elapsed() < OUTAGE_TIMEOUT => {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
             result => return result,
@@ -274,64 +339,124 @@ async fn retry_during<T>(
     }
 }
 
-/// Shows a rollout, and with `watch` each change of it until its end.
-pub(super) async fn follow(
+/// Whether a command keeps showing a rollout while it runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Following {
+    No,
+    ToEnd,
+    /// Finish it when only machines that are offline are left.
+    WithoutOffline,
+}
+
+fn count(view: &RolloutView, state: MachineState) -> usize {
+    view.machines.get(&state).map_or(0, Vec::len)
+}
+
+fn waits_only_for_offline(view: &RolloutView) -> bool {
+    let is_busy = count(view, MachineState::Waiting) + count(view, MachineState::Changing) > 0;
+    view.state == ModuleRolloutState::Running && !is_busy && count(view, MachineState::Offline) > 0
+}
+
+/// Does what `rollout finish` does. Returns false instead if more than `max_parallel` machines would get a
+/// change that none has tried.
+async fn skip_offline(operator: &Operator, view: &RolloutView) -> Result<bool, MeshError> {
+    if count(view, MachineState::Healthy) == 0 && count(view, MachineState::Offline) > view.max_parallel {
+        return Ok(false);
+    }
+
+    let skip = |rollouts: &mut ModuleRollouts, _: &ModuleRevisions| {
+        if let Some(last) = rollouts.last.as_mut().filter(|last| last.id == view.id) {
+            last.skips_offline = true;
+        }
+        Ok(())
+    };
+    patiently(true, async || operator.store.update_rollouts(&view.module, skip).await).await?;
+    Ok(true)
+}
+
+/// Shows a rollout, and each change of it while it is followed.
+async fn follow(
     operator: &Operator,
     module: &str,
     id: &str,
-    watch: bool,
+    following: Following,
     json: bool,
     out: &mut Out,
 ) -> CommandResult {
+    let watch = following != Following::No;
     let mut last = String::new();
+    let mut stalled_since = None;
+
     loop {
         let load = async || {
             RolloutView::load(&operator.store, &*operator.store.load().await?, module, Some(id)).await
         };
         let unknown = || MeshError::refused(format!("{id} is not one of the last rollouts of {module}"));
         let view = patiently(watch, load).await?.ok_or_else(unknown)?;
+
         let text = text(&view);
         if text != last {
             print(out, json, &json!(view), &text);
         }
-        if !watch || !view.state.is_active() {
-            return Ok(if watch && view.state != ModuleRolloutState::Done {
-                Exit::Failure
-            } else {
-                Exit::Success
-            });
+        if !watch {
+            return Ok(Exit::Success);
         }
+        if !view.state.is_active() {
+            return Ok(if view.state == ModuleRolloutState::Done { Exit::Success } else { Exit::Failure });
+        }
+
+        if following == Following::WithoutOffline && waits_only_for_offline(&view) {
+            let since = *stalled_since.get_or_insert_with(Instant::now);
+            if since.elapsed() >= RECONNECT_TIME {
+                let has_skipped = skip_offline(operator, &view).await?;
+                if !has_skipped {
+                    return Ok(fail(&format!(
+                        "no machine is online to try the change, so the rollout keeps waiting; to store it without a check, run `quartermaster-mesh rollout finish {module}`"
+                    )));
+                }
+            }
+        } else {
+            stalled_since = None;
+        }
+
         last = text;
-        tokio::time::sleep(Duration::from_millis(
-            250 + view.machines.values().map(Vec::len).sum::<usize>() as u64 / 2,
-        ))
-        .await;
+        tokio::time::sleep(poll_interval(&view)).await;
     }
 }
 
+/// Larger rollouts are read less often.
+fn poll_interval(view: &RolloutView) -> Duration {
+    let machines: usize = view.machines.values().map(Vec::len).sum();
+    Duration::from_millis(250 + machines as u64 / 2)
+}
+
 /// Follows the rollouts that a change has started, and those that these modules had then.
-pub(super) async fn follow_active<'a>(
+pub(super) async fn follow_rollouts<'a>(
     operator: &Operator,
     done: &Declared,
     modules: impl IntoIterator<Item = &'a String>,
+    following: Following,
     json: bool,
     out: &mut Out,
 ) -> CommandResult {
     let snapshot = operator.store.latest();
-    let active = |module: &String| {
-        Some((
-            module.clone(),
-            snapshot.rollouts(module).active().filter(|one| !one.state.is_undone())?.id.clone(),
-        ))
-    };
-    let mut ids: BTreeMap<_, _> = modules.into_iter().filter_map(active).collect();
+    let mut ids = BTreeMap::new();
+    for module in modules {
+        if let Some(active) = snapshot.rollouts(module).active()
+            && !active.state.is_undone()
+        {
+            ids.insert(module.clone(), active.id.clone());
+        }
+    }
     ids.extend(done.rollouts.iter().map(|started| (started.module.clone(), started.rollout.id.clone())));
+
     if !ids.is_empty() {
         warn_without_service(operator).await;
     }
+
     let mut exit = Exit::Success;
     for (module, id) in ids {
-        if follow(operator, &module, &id, true, json, out).await? != Exit::Success {
+        if follow(operator, &module, &id, following, json, out).await? != Exit::Success {
             exit = Exit::Failure;
         }
     }

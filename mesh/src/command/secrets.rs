@@ -1,9 +1,13 @@
 //! Operators' requests to a running vault: over its socket, or from any other machine over the broker.
+//!
+//! The vault stores the mesh's secrets. If a module has rollouts, the vault only *stages* a new value, and a
+//! rollout then gives it to a few machines at a time. This file reads values, sends the request, starts such
+//! rollouts, and prints the reply.
 
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::Read;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use quartermaster_runtime::cli::out::Out;
 use quartermaster_runtime::cli::{list, table};
@@ -11,17 +15,21 @@ use quartermaster_runtime::exit::Exit;
 use serde_json::json;
 use zeroize::Zeroizing;
 
+use super::arrival::{follow_active, wait_for_secrets};
 use super::groups::describe;
-use super::rollout::follow_active;
+use super::secret_changes::{declare_group_secrets, modules_with_group_secrets};
 use super::site::{CommandResult, SITE, SiteArgs, escaped, fail, warn};
+use crate::control::rollout::start_staged_secrets;
+use crate::control::state::{ModuleRollout, Progress};
+use crate::control::survey::online;
 use crate::error::MeshError;
+use crate::logged::OrLog as _;
 use crate::operator::{Declared, Operator, StartedRollout};
-use crate::rollout::start_staged_secrets;
 use crate::signer::SigningNkey;
-use crate::state::Progress;
-use crate::survey::online;
-use crate::vault::service::{AdminClient, AdminReply, AdminRequest, SOCKET, ask_sealed};
-use crate::vault::{SecretError, SecretValue};
+use crate::vault::SecretValue;
+use crate::vault::service::{
+    AdminClient, AdminReply, AdminRequest, OperatorRequest, RevisionRequest, SOCKET, ask_sealed,
+};
 use crate::wire::accounts::Account;
 use crate::wire::rollout::{ServiceReply, ServiceRequest, StagedSecret, StagingAction};
 use crate::wire::vault::{MAX_VALUE, SecretName};
@@ -29,7 +37,8 @@ use crate::wire::vault::{MAX_VALUE, SecretName};
 /// How a running vault is reached.
 #[derive(Debug, Clone, clap::Args)]
 pub struct SocketArgs {
-    /// Socket of the running vault [default: vault/admin.sock in --site, /run/quartermaster-vault/admin.sock, or else the mesh's broker]
+    /// Socket of the running vault [default: vault/admin.sock in --site, /run/quartermaster-vault/admin.sock,
+    /// or else the mesh's broker]
     #[arg(long, value_name = "PATH")]
     socket: Option<PathBuf>,
     /// The operator's folder
@@ -51,21 +60,17 @@ pub(super) fn read_secret_files(
     trim: bool,
 ) -> Result<Vec<(String, SecretValue)>, MeshError> {
     let mut names = BTreeSet::new();
-    let read = |(name, path): &SecretFile| {
-        if !names.insert(name.clone()) {
+    let mut values = Vec::new();
+    for (name, path) in files {
+        if !names.insert(name) {
             return Err(MeshError::refused(format!("{name} is given twice")));
         }
-        Ok((
-            name.clone(),
-            read_secret(
-                File::open(path).map_err(MeshError::read(path))?,
-                trim,
-                &format!("{}: ", path.display()),
-            )
-            .map_err(MeshError::refused)?,
-        ))
-    };
-    files.iter().map(read).collect()
+
+        let file = File::open(path).map_err(MeshError::read(path))?;
+        let value = read_secret(file, trim, &format!("{}: ", path.display())).map_err(MeshError::refused)?;
+        values.push((name.clone(), value));
+    }
+    Ok(values)
 }
 
 /// Reads a value, and warns about what is probably a mistake. Messages begin with the `place`.
@@ -93,10 +98,13 @@ fn trimmed(value: &[u8]) -> &[u8] {
     value.strip_prefix(BYTE_ORDER_MARK).unwrap_or(value).trim_ascii()
 }
 
-/// What `echo` and editors add to a value. Several lines, such as PEM, usually end with a newline.
+/// Returns a warning if a value is empty, or has what `echo` and editors add. Several lines, such as PEM,
+/// usually end with a newline.
 fn doubt(value: &[u8]) -> Option<&'static str> {
     if value.trim_ascii().is_empty() {
-        Some("the value is empty or only white space")
+        Some(
+            "the value is empty or only white space; `quartermaster-mesh vault undo NAME` brings back the one that it replaces",
+        )
     } else if value.starts_with(BYTE_ORDER_MARK) {
         Some("the value begins with a byte order mark, which is stored too; --trim removes it")
     } else if value.ends_with(b"\n") && !value.trim_ascii_end().contains(&b'\n') {
@@ -106,29 +114,13 @@ fn doubt(value: &[u8]) -> Option<&'static str> {
     }
 }
 
-pub(super) async fn ask_remote(operator: &Operator, request: &AdminRequest) -> Result<AdminReply, MeshError> {
+/// Sends an encrypted request to the vault over the broker.
+pub(super) async fn ask_remote(
+    operator: &Operator,
+    request: &OperatorRequest,
+) -> Result<AdminReply, MeshError> {
     let login = SigningNkey::read(&operator.broker.site.path_of(&Account::Vault))?;
     ask_sealed(&operator.connections, &operator.broker.controller, &login, request).await
-}
-
-/// Stores several values over the broker. Returns the versions of those that all machines get at once, and those that are staged.
-pub(super) async fn set_secrets(
-    operator: &Operator,
-    values: Vec<(String, SecretValue)>,
-    at_once: bool,
-    is_held: bool,
-) -> Result<(Vec<(String, u64)>, Vec<StagedSecret>), MeshError> {
-    if values.is_empty() {
-        return Ok(Default::default());
-    }
-    // So that the vault knows which values are being rolled back. If it doesn't respond, the next request says so.
-    let _ = start_staged_secrets(&operator.connections, &operator.store).await;
-    match ask_remote(operator, &AdminRequest::SetAll { values, at_once, is_held }).await? {
-        AdminReply::Changed { stored, staged } => {
-            Ok((stored, staged.into_iter().map(|(name, version)| StagedSecret { name, version }).collect()))
-        }
-        reply => Err(MeshError::refused(reply_text(reply, false).trim_end())),
-    }
 }
 
 /// Starts the rollouts of these staged secrets unless somebody else has, and returns them.
@@ -136,113 +128,186 @@ pub(super) async fn start_rollouts(
     operator: &Operator,
     secrets: &[StagedSecret],
 ) -> Result<Vec<StartedRollout>, MeshError> {
-    let (connections, mut started) = (&operator.connections, Vec::<StartedRollout>::new());
+    let connections = &operator.connections;
+    // The vault may be holding them for this command, so that nobody starts their rollouts too early.
     for secret in secrets {
         connections.ask_vault(ServiceRequest::Staged(secret.clone(), StagingAction::Release)).await?;
     }
+
+    let mut started = Vec::<StartedRollout>::new();
     for secret in secrets {
         let name = secret.parts().0;
-        let rollout = loop {
-            start_staged_secrets(connections, &operator.store).await?;
-            let last =
-                operator.store.load().await?.rollouts(name).last.filter(|last| last.secrets.contains(secret));
-            let listed = connections.ask_vault(ServiceRequest::ListStaged).await?;
-            let is_left = matches!(listed, ServiceReply::Staged(staged, _) if staged.contains(secret));
-            if last.is_some() || !is_left || !operator.store.latest().modules.contains_key(name) {
-                break last;
-            }
-        };
-        let module = operator
-            .store
-            .latest()
-            .modules
-            .get(name)
-            .cloned()
-            .filter(|_| !started.iter().any(|known| known.module == name));
-        if let Some((rollout, module)) = rollout.zip(module) {
-            let mut progress = Progress::default();
-            progress.follow(&rollout, &module);
-            let (machines, online) = (
-                progress.machines.len(),
-                online(&connections.mesh, module.target.machines.keys()).await.unwrap_or_default(),
-            );
-            started.push(StartedRollout {
-                module: name.to_owned(),
-                limit: rollout.limit(machines, online.len()),
-                rollout,
-                machines,
-            });
+        let Some(rollout) = start_rollout(operator, secret).await? else { continue };
+        let Some(module) = operator.store.latest().modules.get(name).cloned() else { continue };
+        if started.iter().any(|known| known.module == name) {
+            continue;
         }
+
+        // `follow` fills an empty progress with the machines that the rollout has to change, which gives
+        // their number.
+        let mut progress = Progress::default();
+        progress.follow(&rollout, &module);
+        let machines = progress.machines.len();
+        let online = online(&connections.mesh, module.target.machines.keys())
+            .await
+            .or_log("ask the machines")
+            .unwrap_or_default();
+        started.push(StartedRollout {
+            module: name.to_owned(),
+            limit: rollout.limit(machines, online.len()),
+            rollout,
+            machines,
+        });
     }
     Ok(started)
+}
+
+/// Tries until a rollout has the secret. Returns `None` if it is no longer staged, or its module is gone.
+async fn start_rollout(
+    operator: &Operator,
+    secret: &StagedSecret,
+) -> Result<Option<ModuleRollout>, MeshError> {
+    let Operator { connections, store, .. } = operator;
+    let module = secret.parts().0;
+
+    loop {
+        start_staged_secrets(connections, store).await?;
+        let rollout = store.load().await?.rollouts(module).last.filter(|last| last.secrets.contains(secret));
+
+        let listed = connections.ask_vault(ServiceRequest::ListStaged).await?;
+        let is_staged = matches!(listed, ServiceReply::Staged(staged, _) if staged.contains(secret));
+        if rollout.is_some() || !is_staged || !store.latest().modules.contains_key(module) {
+            return Ok(rollout);
+        }
+    }
 }
 
 impl SocketArgs {
     /// Sends a request and prints the reply. With `wait`, follows the rollouts that it starts.
     pub(super) async fn ask(
         &self,
-        request: AdminRequest,
+        request: OperatorRequest,
         json: bool,
         wait: bool,
         out: &mut Out,
     ) -> CommandResult {
         let site_args = SiteArgs { site: self.site.clone(), servers: std::env::var("QM_MESH_SERVER").ok() };
-        let has_broker = site_args.own_broker().is_ok_and(|broker| broker.is_some());
+        let has_broker = site_args.own_broker().is_ok();
         if wait && !has_broker {
             return Err(MeshError::refused(
                 "--wait needs the operator's folder of a mesh with its own broker: use --site",
             ));
         }
-        // Without the right to look for the site's socket, the error is about that one, unless there is another.
-        let may_be_there =
-            |path: &PathBuf| path.try_exists().unwrap_or_else(|_| !PathBuf::from(SOCKET).exists());
-        let in_site = Some(self.site.join("vault/admin.sock")).filter(may_be_there);
-        let path = self.socket.clone().or(in_site).unwrap_or_else(|| SOCKET.into());
-        let (shown, may_go_remote, mut operator) =
-            (path.display(), has_broker && self.socket.is_none(), None);
-        let reply = match AdminClient::connect(&path).map(|client| client.ask(&request)) {
-            Ok(Ok(reply))
-                if !may_go_remote || reply != AdminReply::Error(SecretError::Standby.to_string()) =>
-            {
-                reply
+
+        // Once a group has its own value of a secret, moving a machine between groups can change its files.
+        // The module's declaration must say so before the value is stored.
+        let new_names = request.new_names();
+        if !modules_with_group_secrets(new_names.iter().copied()).is_empty() {
+            if has_broker {
+                declare_group_secrets(&site_args.operator().await?, &new_names).await?;
+            } else {
+                warn([
+                    "groups can only be checked with the operator's folder of a mesh with its own broker: use --site",
+                ]);
             }
+        }
+
+        // The socket comes first. Unless the operator has named it, the broker is the fallback.
+        let path = self.socket_path();
+        let shown = path.display();
+        let may_go_remote = has_broker && self.socket.is_none();
+        let mut operator = None;
+        let reply = match AdminClient::connect(&path).map(|client| client.send(&request)) {
+            Ok(Ok(reply)) if !may_go_remote || !is_from_standby(&reply, &path) => reply,
             Ok(Err(error)) => return Ok(fail(&format!("the vault on {shown} did not reply: {error}"))),
             Err(error) if !may_go_remote => {
                 return Ok(fail(&format!("could not connect to the vault on {shown}: {error}")));
             }
-            _ if matches!(request, AdminRequest::List | AdminRequest::Keys) => {
+            // These requests only read, so they need no session that can change the mesh.
+            _ if matches!(request, OperatorRequest::Admin(AdminRequest::List | AdminRequest::Keys)) => {
                 ask_remote(&site_args.reader().await?, &request).await?
             }
-            _ => ask_remote(operator.insert(site_args.operator().await?), &request).await?,
+            _ => {
+                let session = operator.insert(site_args.operator().await?);
+                ask_remote(session, &request).await?
+            }
         };
-        let names: Vec<String> = match &reply {
+
+        let staged_names: Vec<String> = match &reply {
             AdminReply::Error(reason) => return Ok(fail(&escaped(reason))),
             AdminReply::Staged(name) => vec![name.clone()],
             AdminReply::Changed { staged, .. } => staged.iter().map(|(name, _)| name.clone()).collect(),
             _ => Vec::new(),
         };
-        if names.is_empty() || !wait && operator.is_none() {
+        // Without `wait`, a request that went over the socket leaves the rollouts to `serve`, the mesh's
+        // central service, so that the command needs no connection to the broker.
+        let starts_rollouts = !staged_names.is_empty() && (wait || operator.is_some());
+        if !starts_rollouts {
             out.text(&reply_text(reply, json));
-            return Ok(Exit::Success);
+            return match &request {
+                _ if !wait => Ok(Exit::Success),
+                OperatorRequest::Admin(AdminRequest::Rotate { name, .. }) => {
+                    wait_for_secrets(&site_args, &[name]).await
+                }
+                OperatorRequest::Revision(RevisionRequest::Undo { names, .. }) => {
+                    wait_for_secrets(&site_args, names).await
+                }
+                _ => wait_for_secrets(&site_args, &new_names).await,
+            };
         }
+
+        let mut stored_names = Vec::new();
         if let AdminReply::Changed { stored, .. } = reply {
             out.text(&version_lines(&stored));
+            stored_names.extend(stored.into_iter().map(|(name, _)| name));
         }
         let operator = match operator {
             Some(operator) => operator,
             None => site_args.operator().await?,
         };
-        let ServiceReply::Staged(mut staged, _) =
-            operator.connections.ask_vault(ServiceRequest::ListStaged).await?
-        else {
-            return Err(MeshError::NoVault);
-        };
-        staged.retain(|secret| names.contains(&secret.name));
-        operator.catch_up().await?;
-        let done = Declared { rollouts: start_rollouts(&operator, &staged).await?, ..Declared::default() };
-        out.text(&describe(&done, true).0);
-        if wait { follow_active(&operator, &done, [], false, out).await } else { Ok(Exit::Success) }
+        let exit = roll_out_staged(&operator, &staged_names, wait, out).await?;
+
+        // The secrets of modules without rollouts were stored at once, and can fail too.
+        if wait && exit == Exit::Success && !stored_names.is_empty() {
+            return wait_for_secrets(&site_args, &stored_names).await;
+        }
+        Ok(exit)
     }
+
+    fn socket_path(&self) -> PathBuf {
+        if let Some(socket) = &self.socket {
+            return socket.clone();
+        }
+
+        // Without the right to look for the site's socket, it is still chosen, so that the error names it.
+        // The system's socket takes precedence then, if it exists.
+        let in_site = self.site.join("vault/admin.sock");
+        let may_exist = in_site.try_exists().unwrap_or_else(|_| !Path::new(SOCKET).exists());
+        if may_exist { in_site } else { SOCKET.into() }
+    }
+}
+
+/// Starts and prints the rollouts of the staged secrets with these names. With `wait`, follows them.
+async fn roll_out_staged(operator: &Operator, names: &[String], wait: bool, out: &mut Out) -> CommandResult {
+    let reply = operator.connections.ask_vault(ServiceRequest::ListStaged).await?;
+    let ServiceReply::Staged(mut staged, _) = reply else { return Err(MeshError::NoVault) };
+    staged.retain(|secret| names.contains(&secret.name));
+
+    // The rollouts must not build on an old state that a restore of the broker has left.
+    operator.catch_up().await?;
+    let done = Declared { rollouts: start_rollouts(operator, &staged).await?, ..Declared::default() };
+    let (text, _) = describe(&done, true);
+    out.text(&text);
+
+    if wait { follow_active(operator, &done, [], false, out).await } else { Ok(Exit::Success) }
+}
+
+/// Whether the reply is from a spare vault that waits to take over; the active one is then reached over the
+/// broker. Only a vault on standby refuses even to name its public key.
+fn is_from_standby(reply: &AdminReply, socket: &Path) -> bool {
+    let key = || AdminClient::connect(socket)?.ask(&AdminRequest::Key);
+    matches!(reply, AdminReply::Error(_))
+        && matches!(key().or_log("ask the vault"), Some(AdminReply::Error(_)))
 }
 
 fn version_lines(stored: &[(String, u64)]) -> String {
@@ -266,7 +331,9 @@ fn reply_text(reply: AdminReply, json: bool) -> String {
         AdminReply::Changed { stored, staged } => {
             let rollouts: BTreeSet<_> =
                 staged.into_iter().map(|(name, _)| reply_text(AdminReply::Staged(name), json)).collect();
-            rollouts.into_iter().fold(version_lines(&stored), |text, line| text + &line)
+            let mut text = version_lines(&stored);
+            text.extend(rollouts);
+            text
         }
         AdminReply::Deleted(name) => format!("{name} was deleted\n"),
         AdminReply::BoxKey(key) => format!("{key}\n"),
@@ -285,6 +352,7 @@ fn rows<T: ToString + serde::Serialize>(names: [&str; 2], rows: Vec<(String, T)>
         let row = |(name, value): (String, T)| json!({ first: name, second: value });
         return format!("{}\n", rows.into_iter().map(row).collect::<serde_json::Value>());
     }
+
     let mut table = table(&names);
     table.add_rows(rows.into_iter().map(|(name, value)| [name, value.to_string()]));
     list(table)

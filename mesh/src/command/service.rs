@@ -1,4 +1,8 @@
-//! `quartermaster-mesh serve`.
+//! `quartermaster-mesh serve`: starts the service that lets machines join, runs rollouts and watches the
+//! mesh.
+//!
+//! This file reads its settings and binds the listeners for metrics and the status page. The work itself is
+//! in [`crate::control::service`].
 
 use std::net::TcpListener;
 use std::path::PathBuf;
@@ -13,11 +17,11 @@ use quartermaster_runtime::http::serve_http;
 
 use super::daemon::{MetricsServer, listen, misconfigured, serve, systemd_credential, watched};
 use super::site::SiteArgs;
+use crate::control::service::{self, RunningService, ServeMetrics, ServeOptions, page_routes};
+use crate::control::state::StateCopy;
 use crate::error::MeshError;
 use crate::format;
 use crate::operator::{MAX_LOGIN_SECONDS, ServeSettings};
-use crate::service::{self, RunningService, ServeMetrics, ServeOptions, page_routes};
-use crate::state::StateCopy;
 use crate::wire::message::decode;
 use crate::wire::plan::Digest;
 
@@ -29,7 +33,8 @@ pub struct ServeArgs {
     /// Seconds for which the logins of machines are valid; they are renewed after half of that
     #[arg(long, value_name = "SECONDS", default_value_t = MAX_LOGIN_SECONDS, value_parser = 5..=MAX_LOGIN_SECONDS)]
     login_lifetime: i64,
-    /// Folder for the copies from which a broker is repaired [default: systemd's StateDirectory, or `copy` in --site]
+    /// Folder for the copies from which a broker is repaired [default: systemd's StateDirectory, or `copy` in
+    /// --site]
     #[arg(long = "state-dir", value_name = "DIR", env = "STATE_DIRECTORY")]
     state: Option<PathBuf>,
     /// How long an ephemeral machine must stay away before it is forgotten; at least ten minutes
@@ -53,44 +58,59 @@ pub(super) fn run_service(site_args: &SiteArgs, args: &ServeArgs, log: &LogArgs)
     start(site_args, args, log).unwrap_or_else(|exit| exit)
 }
 
-fn start(site_args: &SiteArgs, args: &ServeArgs, log: &LogArgs) -> Result<Exit, Exit> {
+/// Reads the file that `init` has written. The error is the exit code, and has already been printed.
+fn read_settings(site_args: &SiteArgs) -> Result<ServeSettings, Exit> {
     let path =
         systemd_credential(ServeSettings::FILE).unwrap_or_else(|| site_args.site.join(ServeSettings::FILE));
     format::check_file(&path, format::MEMBER).map_err(|error| misconfigured(&error))?;
+
     let settings = match read_bytes(&path, SMALL_FILE) {
         Ok(text) => decode::<ServeSettings>(&text).map_err(|_| MeshError::Settings(path)),
-        Err(_) if matches!(site_args.own_broker(), Ok(None)) => Err(MeshError::NoOwnBroker),
+        Err(_) if matches!(site_args.own_broker(), Err(MeshError::NoOwnBroker)) => {
+            Err(MeshError::NoOwnBroker)
+        }
         Err(source) => Err(MeshError::Read { path, source }),
     };
+
     let mut settings = settings.map_err(|error| misconfigured(&error))?;
     settings.servers = site_args.servers.clone().unwrap_or(settings.servers);
+    Ok(settings)
+}
+
+/// Runs the service until it ends. The error is the exit code if it couldn't start.
+fn start(site_args: &SiteArgs, args: &ServeArgs, log: &LogArgs) -> Result<Exit, Exit> {
+    let settings = read_settings(site_args)?;
     let options = ServeOptions {
         login_seconds: args.login_lifetime,
         state: args.state.clone().unwrap_or_else(|| site_args.site.join(StateCopy::FOLDER)),
         reuse_after: args.reuse_after,
         forget_after: args.forget_after.max(args.reuse_after),
     };
+
     let metrics =
         args.metrics.as_deref().map(|address| MetricsServer::bind(address, ServeMetrics::new)).transpose()?;
     let page = args.page.as_deref().map(listen).transpose()?;
-    let token = page
-        .as_ref()
-        .map(|page| page_token(args, page))
-        .transpose()
-        .map_err(|error| misconfigured(&error))?
-        .flatten();
+    let token = match &page {
+        Some(page) => page_token(args, page).map_err(|error| misconfigured(&error))?,
+        None => None,
+    };
+
+    // The reporter notifies systemd until it is dropped.
     let mut reporter = None;
-    let begun = |running: RunningService| {
-        let (bus, running) = (running.bus.clone(), Arc::new(running));
+    let on_start = |running: RunningService| {
+        let bus = running.bus.clone();
+        let running = Arc::new(running);
         if let Some((server, metrics)) = metrics {
             let running = Arc::clone(&running);
             server.serve(move || metrics.refresh(&running));
         }
-        reporter = watched(running.heartbeat.clone(), move || {
-            bus.too_old().unwrap_or_else(|| {
-                if bus.is_connected() { "connected" } else { "waiting for the broker" }.to_owned()
-            })
+
+        reporter = watched(running.heartbeat.clone(), move || match bus.too_old() {
+            Some(problem) => problem,
+            None if bus.is_connected() => "connected".to_owned(),
+            None => "waiting for the broker".to_owned(),
         });
+
         let Some(page) = page else { return };
         if let Ok(address) = page.local_addr() {
             tracing::info!(%address, "serving the page");
@@ -99,12 +119,13 @@ fn start(site_args: &SiteArgs, args: &ServeArgs, log: &LogArgs) -> Result<Exit, 
             tracing::warn!(%error, "could not start the listener for the page");
         }
     };
+
     let exit = |error: &MeshError| match error {
         // A restart doesn't repair a file.
         MeshError::Read { .. } => Exit::Config,
         _ => Exit::Failure,
     };
-    Ok(serve(log, None, |stop| service::run(settings, options, begun, stop), exit))
+    Ok(serve(log, None, |stop| service::run(settings, options, on_start, stop), exit))
 }
 
 /// The digest of the page's password.
@@ -117,6 +138,7 @@ fn page_token(args: &ServeArgs, page: &TcpListener) -> Result<Option<Digest>, Me
             Err(MeshError::refused("a page that other machines can reach needs --page-token-file"))
         };
     };
+
     let token = read_bytes(path, SMALL_FILE).map_err(MeshError::read(path))?;
     if token.trim_ascii().len() < MIN_TOKEN {
         return Err(MeshError::refused(format!(

@@ -1,4 +1,12 @@
 //! `quartermaster-mesh show`: lists the assignments and their state, or the details of one module.
+//!
+//! It combines what the broker has stored, the signed assignments and the last reports of the machines'
+//! clients, with what the machines say now, if they can be asked.
+//!
+//! An assignment's *plan* describes the module's files, and its *needs* are the values that its templates
+//! use. The *registry* tells machines where each kind of value is, so its faults concern all modules.
+//! *Placement* values, such as ports, are in the plan itself. A *provision* is a service, such as a database,
+//! that one module provides to another.
 
 use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::cli::{list, table};
@@ -8,13 +16,12 @@ use serde_json::{Value, json};
 
 use super::reports::{state_now, summarize};
 use super::site::{CommandResult, SiteArgs, escaped, print_json};
-use super::status::present;
-use crate::compat::ShowCompat;
+use crate::command::compat::ShowCompat;
 use crate::operator::{AssignedModule, Selection, modules, needs, registry_faults};
 use crate::wire::accounts::Account;
-use crate::wire::plan::Assignment;
+use crate::wire::plan::{Assignment, Plan};
 use crate::wire::records::Need;
-use crate::wire::report::Outcome;
+use crate::wire::report::{Outcome, Report};
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct ShowArgs {
@@ -30,15 +37,18 @@ pub struct ShowArgs {
 
 pub(super) async fn show(site_args: &SiteArgs, args: &ShowArgs, out: &mut Out) -> CommandResult {
     let (site, bus) = site_args.connect(&Account::Controller).await?;
+    // The operator's public key, with which the stored entries are verified as machines would do it.
     let pin = site.signer()?.public();
     let selection = &args.selection;
     let mut found = modules(&bus, &pin, selection).await?;
-    let mut present =
-        present(site_args, selection, found.iter().map(|one| one.assignment.node.clone()).collect(), false)
-            .await?;
+
+    // `present` is what these machines say now, which goes before their stored reports.
+    let nodes = found.iter().map(|one| one.assignment.node.clone()).collect();
+    let mut present = site_args.mesh()?.present(selection, nodes, false).await?;
     for one in &mut found {
         one.present = present.remove(&(one.assignment.node.clone(), one.assignment.module.clone()));
     }
+
     let registry = registry_faults(&bus, &pin).await?;
     let is_one = selection.node.is_some() && selection.module.is_some();
     if found.is_empty()
@@ -46,6 +56,7 @@ pub(super) async fn show(site_args: &SiteArgs, args: &ShowArgs, out: &mut Out) -
     {
         say(&format!("{}: {}\n", if is_one { "error" } else { "warning" }, escaped(&mismatch)));
     }
+
     if args.json {
         let needs = needs(&bus, selection).await?;
         let mut modules: Vec<Value> = found.iter().map(|assigned| module_json(assigned, &needs)).collect();
@@ -55,7 +66,7 @@ pub(super) async fn show(site_args: &SiteArgs, args: &ShowArgs, out: &mut Out) -
         let registry: Vec<Value> =
             registry.iter().map(|(kind, what)| json!({"kind": kind, "fault": what})).collect();
         print_json(out, &json!({"modules": modules, "registry": registry}));
-    } else if let (true, [assigned]) = (is_one, found.as_slice()) {
+    } else if is_one && let [assigned] = found.as_slice() {
         out.text(&details(assigned, &needs(&bus, selection).await?));
     } else if !is_one {
         out.text(&overview(&found));
@@ -63,6 +74,7 @@ pub(super) async fn show(site_args: &SiteArgs, args: &ShowArgs, out: &mut Out) -
             out.text(&format!("registry: {kind}: {}\n", escaped(what)));
         }
     }
+
     Ok(if is_one && found.is_empty() { Exit::Failure } else { Exit::Success })
 }
 
@@ -75,6 +87,7 @@ fn module_json(assigned: &AssignedModule, needs: &[Need]) -> Value {
     // The assignment as stored in NATS.
     let stored: Value = serde_json::from_slice(&assignment.encode()).unwrap_or_default();
     let (state, what) = state_of(assigned);
+
     json!({
         "node": assignment.node,
         "module": assignment.module,
@@ -115,8 +128,10 @@ fn state_of(assigned: &AssignedModule) -> (String, String) {
     if let Some(present) = &assigned.present {
         return state_now(assigned.report.as_ref(), present);
     }
+
     match &assigned.report {
         None => ("unknown".to_owned(), "no report from its client yet".to_owned()),
+        // The revision is that of the assignment in its bucket, so this report is about another assignment.
         Some(report) if report.revision != assigned.revision => {
             let state = if matches!(report.outcome, Outcome::Applied { .. }) {
                 "behind"
@@ -137,56 +152,75 @@ fn details(assigned: &AssignedModule, needs: &[Need]) -> String {
         format!("  state      {state}{}", if what.is_empty() { what } else { format!(": {what}") }),
         format!("  serial     {}, revision {}", assigned.serial, assigned.revision),
     ];
-    if let Some(plan) = assigned.assignment.plan() {
-        lines.push(format!("  templates  {}", escaped(&plan.templates.reference.to_string())));
-        lines.push(format!("             {}", plan.templates.digest));
-        for path in crate::operator::paths(plan) {
-            lines.push(format!("  file       {}", escaped(path)));
-        }
-        for (kind, values) in &plan.placement {
-            for (name, value) in values {
-                let (name, value) = (escaped(name), escaped(value.get()));
-                lines.push(format!("  placement  {} {name} = {value}", kind.name()));
-            }
-        }
-        for entry in &plan.contents.provisions {
-            let local = entry.local.as_ref().map_or_else(String::new, |local| format!(".{local}"));
-            let from = format!("{}{local} of {}", entry.provision, entry.provider);
-            lines.push(format!("  provision  {}, credential {}", escaped(&from), entry.credential.name()));
-        }
-        for provision in &plan.contents.provides {
-            lines.push(format!("  provides   {}", escaped(provision)));
-        }
+
+    if let Some(plan) = assignment.plan() {
+        lines.extend(plan_lines(plan));
     }
     for need in needs {
         let owner = need.owner.as_deref().map_or_else(|| "nobody".to_owned(), escaped);
         lines.push(format!("  needs      {} {} of {owner}", escaped(&need.kind), escaped(&need.name)));
     }
     if let Some(report) = &assigned.report {
-        let at = rfc3339(report.at.seconds());
-        lines.push(format!("  report     {at}, run {}", escaped(&report.run)));
-        if let Outcome::Applied { files, .. } = &report.outcome {
-            for file in files {
-                let (path, digest) = (escaped(&file.path), escaped(&file.digest));
-                lines.push(format!("    {} {path} {digest}", file.action.name()));
-            }
-        }
-        if let Outcome::Waiting { waiting } = &report.outcome {
-            for one in waiting {
-                let since = rfc3339(one.since.seconds());
-                let (kind, name) = (escaped(&one.kind), escaped(&one.name));
-                lines.push(format!("    waits for {kind} {name} ({}) since {since}", one.why.name()));
-            }
-        }
+        lines.extend(report_lines(report));
     }
     lines.join("\n") + "\n"
+}
+
+fn plan_lines(plan: &Plan) -> Vec<String> {
+    let mut lines = vec![
+        format!("  templates  {}", escaped(&plan.templates.reference.to_string())),
+        format!("             {}", plan.templates.digest),
+    ];
+    for path in crate::operator::paths(plan) {
+        lines.push(format!("  file       {}", escaped(path)));
+    }
+
+    for (kind, values) in &plan.placement {
+        for (name, value) in values {
+            let name = escaped(name);
+            let value = escaped(value.get());
+            lines.push(format!("  placement  {} {name} = {value}", kind.name()));
+        }
+    }
+
+    for entry in &plan.contents.provisions {
+        let local = entry.local.as_ref().map_or_else(String::new, |local| format!(".{local}"));
+        let from = format!("{}{local} of {}", entry.provision, entry.provider);
+        lines.push(format!("  provision  {}, credential {}", escaped(&from), entry.credential.name()));
+    }
+    for provision in &plan.contents.provides {
+        lines.push(format!("  provides   {}", escaped(provision)));
+    }
+    lines
+}
+
+fn report_lines(report: &Report) -> Vec<String> {
+    let at = rfc3339(report.at.seconds());
+    let mut lines = vec![format!("  report     {at}, run {}", escaped(&report.run))];
+
+    if let Outcome::Applied { files, .. } = &report.outcome {
+        for file in files {
+            let path = escaped(&file.path);
+            let digest = escaped(&file.digest);
+            lines.push(format!("    {} {path} {digest}", file.action.name()));
+        }
+    }
+
+    if let Outcome::Waiting { waiting } = &report.outcome {
+        for one in waiting {
+            let since = rfc3339(one.since.seconds());
+            let kind = escaped(&one.kind);
+            let name = escaped(&one.name);
+            lines.push(format!("    waits for {kind} {name} ({}) since {since}", one.why.name()));
+        }
+    }
+    lines
 }
 
 #[cfg(test)]
 mod tests {
 
     use crate::wire::plan::read_assignment;
-    use crate::wire::report::Report;
     use quartermaster_kit::time::WallClock;
 
     use super::*;

@@ -1,4 +1,5 @@
-//! Options and helpers shared by the operator commands: the folder with the mesh's keys, the NATS server, and output.
+//! Options and helpers shared by the operator commands: the folder with the mesh's keys, the NATS server, and
+//! output.
 
 use std::path::PathBuf;
 
@@ -8,11 +9,11 @@ use quartermaster_runtime::exit::Exit;
 use quartermaster_runtime::telemetry::plain_text;
 use serde_json::Value;
 
-use crate::bus::Bus;
 use crate::bus::login::recent_enough;
+use crate::bus::{BrokerError, Bus};
 use crate::command::daemon::failed;
 use crate::error::MeshError;
-use crate::operator::{Intent, Operator, OwnBroker, Site};
+use crate::operator::{Intent, Operator, Site};
 use crate::wire::accounts::Account;
 
 /// Default of `--site`.
@@ -52,22 +53,19 @@ impl SiteArgs {
             Some(servers) => servers.clone(),
             None => site.settings()?.servers.ok_or(MeshError::NoServers)?,
         };
+
         let login = site.login(account, &servers)?;
-        let bus =
-            Bus::connect_once(login).await.map_err(|source| MeshError::connect(&servers, account, source))?;
+        let bus = Bus::connect_once(login)
+            .await
+            .map_err(|source| BrokerError::connect(&servers, account, source))?;
         Ok((site, recent_enough(bus)?))
     }
 
-    /// Returns `None` if the mesh uses a broker with a fixed list of users.
-    pub(super) fn own_broker(&self) -> Result<Option<OwnBroker>, MeshError> {
-        let broker = OwnBroker::open(&Site::open(&self.site)?)?;
-        Ok(broker
-            .map(|broker| OwnBroker { servers: self.servers.clone().unwrap_or(broker.servers), ..broker }))
-    }
-
-    /// Connects to the mesh's own broker, which may have just been started for the first time.
+    /// Connects to the mesh's own broker, which may have just been started for the first time. Fails for the
+    /// other kind of mesh, whose broker has a fixed list of users. With `Intent::Read`, nothing that is
+    /// stored is converted or repaired on the way.
     pub(super) async fn session(&self, intent: Intent) -> Result<Operator, MeshError> {
-        Box::pin(Operator::connect(self.own_broker()?.ok_or(MeshError::NoOwnBroker)?, intent)).await
+        Box::pin(Operator::connect(self.own_broker()?, intent)).await
     }
 
     /// The session of a command that changes the mesh.
@@ -106,7 +104,9 @@ pub(super) fn exit_code(result: CommandResult) -> Exit {
 }
 
 pub(super) fn warn(warnings: impl IntoIterator<Item = impl AsRef<str>>) {
-    warnings.into_iter().for_each(|warning| say(&format!("warning: {}\n", escaped(warning.as_ref()))));
+    for warning in warnings {
+        say(&format!("warning: {}\n", escaped(warning.as_ref())));
+    }
 }
 
 /// Prints an error message, which must already be escaped.

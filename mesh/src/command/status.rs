@@ -1,4 +1,8 @@
 //! `quartermaster-mesh status` and `watch`, and what `report` and `show` learn from the machines themselves.
+//!
+//! These commands ask the machines what they have, instead of relying on stored reports. A *finding* is the
+//! resulting state of a module on a machine. [`MeshStatus`] draws the verdict; this file only prints it, as a
+//! screen for a terminal or as plain text.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,18 +17,19 @@ use serde_json::json;
 
 use super::rollout;
 use super::site::{CommandResult, SiteArgs, escaped, print};
+use crate::control::members::members;
+use crate::control::state::{RolloutView, removed_machines};
+use crate::control::survey::{Condition, Finding, MeshStatus, Standing, survey};
 use crate::error::MeshError;
-use crate::members::members;
 use crate::operator::{Operator, Selection};
-use crate::state::{RolloutView, removed_machines};
-use crate::survey::{Condition, Finding, MeshStatus, Standing, survey};
 
 /// Number of findings in the text.
 const MAX_FINDINGS: usize = 15;
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct StatusArgs {
-    /// Exit with 1 if a module is in one of these states, if one of the `services` has a problem, or on `any` problem
+    /// Exit with 1 if a module is in one of these states, if one of the `services` has a problem, or on `any`
+    /// problem
     #[arg(long, value_name = "STATE,...", value_delimiter = ',', value_parser = ["failed", "offline", "waiting", "behind", "unknown", "services", "any"])]
     fail_on: Vec<String>,
     /// Print JSON
@@ -42,10 +47,10 @@ pub struct WatchArgs {
     json: bool,
 }
 
-/// Shows the status until Ctrl-C. A look that fails is shown as that, and the next one is tried.
+/// Shows the status until Ctrl-C. If it can't be gathered, the error is shown until the next attempt.
 pub(super) async fn watch(site_args: &SiteArgs, args: &WatchArgs, out: &mut Out) -> CommandResult {
     let operator = site_args.reader().await?;
-    let looks = async {
+    let refresh = async {
         while !out.is_closed() {
             let (value, shown) = match gather(&operator).await {
                 Ok(status) => (json!(status), text(&status)),
@@ -57,6 +62,7 @@ pub(super) async fn watch(site_args: &SiteArgs, args: &WatchArgs, out: &mut Out)
                     (json!({"ok": false, "verdict": verdict}), format!("✗ {verdict}\n"))
                 }
             };
+
             let time = rfc3339(now().seconds());
             let shown = match Terminal::of_stdout() {
                 Some(_) => format!("{REDRAW}{shown}\n{time}   Ctrl-C ends\n"),
@@ -66,9 +72,10 @@ pub(super) async fn watch(site_args: &SiteArgs, args: &WatchArgs, out: &mut Out)
             tokio::time::sleep(args.every.max(Duration::from_secs(1))).await;
         }
     };
+
     tokio::select! {
         _ = tokio::signal::ctrl_c() => {}
-        () = looks => {}
+        () = refresh => {}
     }
     Ok(Exit::Success)
 }
@@ -83,32 +90,46 @@ pub(super) async fn gather(operator: &Operator) -> Result<MeshStatus, MeshError>
 pub(super) async fn status(site_args: &SiteArgs, args: &StatusArgs, out: &mut Out) -> CommandResult {
     let status = gather(&site_args.reader().await?).await?;
     print(out, args.json, &json!(status), &text(&status));
+
     let is_met = |name: &String| match name.as_str() {
         "any" => !status.ok,
         "services" => status.services.values().any(Option::is_some),
+        // `views` lacks the offline machines that were invited to come and go, the *ephemeral* ones. They
+        // only count if no other machine is left.
         "offline" => status.is_deserted() || status.views.values().any(|view| !view.is_online),
         name => status.modules.iter().any(|(state, count)| state.name() == name && *count > 0),
     };
     Ok(if args.fail_on.iter().any(is_met) { Exit::Failure } else { Exit::Success })
 }
 
+/// For example `applied 12   failed 1`. Only the first state is shown even with a count of zero.
+fn count_line<'a>(counts: impl IntoIterator<Item = (&'a str, usize)>) -> String {
+    let mut shown = Vec::new();
+    for (name, count) in counts {
+        if shown.is_empty() || count > 0 {
+            shown.push(format!("{name} {count}"));
+        }
+    }
+    shown.join("   ")
+}
+
 fn text(status: &MeshStatus) -> String {
-    let counts = |counts: Vec<(&str, usize)>| {
-        let shown = counts.iter().enumerate().filter(|(at, (_, count))| *at == 0 || *count > 0);
-        shown.map(|(_, (name, count))| format!("{name} {count}")).collect::<Vec<_>>().join("   ")
-    };
-    let machines = MeshStatus::MACHINE_STATES
-        .map(|state| (state, status.machines.get(state).copied().unwrap_or_default()));
-    let modules = status.modules.iter().rev().map(|(state, count)| (state.name(), *count));
-    let (machines, modules) = (counts(machines.into()), counts(modules.collect()));
+    let machines = count_line(
+        MeshStatus::MACHINE_STATES
+            .map(|state| (state, status.machines.get(state).copied().unwrap_or_default())),
+    );
+    // Reversed, so that `applied` comes first.
+    let modules = count_line(status.modules.iter().rev().map(|(state, count)| (state.name(), *count)));
     if let Some(terminal) = Terminal::of_stdout() {
         let counts = vec![format!("machines  {machines}"), format!("modules   {modules}")];
         return Screen { counts, ..screen(status) }.render(terminal);
     }
+
     let mut parts = vec![
         format!("{} {}\n", if status.ok { "✓" } else { "✗" }, status.verdict),
         format!("machines  {machines}\nmodules   {modules}\n"),
     ];
+
     let mut findings = table(&["machines", "module", "state", "example"]);
     for group in status.findings.iter().take(MAX_FINDINGS) {
         let example = format!("{}: {}", group.machines.first().map_or("", String::as_str), group.reason);
@@ -116,18 +137,17 @@ fn text(status: &MeshStatus) -> String {
             [&group.machines.len().to_string(), &group.module, group.state.name(), &example].map(escaped),
         );
     }
-    let more = status.findings.len().checked_sub(MAX_FINDINGS).filter(|more| *more > 0);
-    parts.push(
-        list(findings)
-            + &more
-                .map(|more| format!("and {more} more: see `quartermaster-mesh show`\n"))
-                .unwrap_or_default(),
-    );
+    let more = status.findings.len().saturating_sub(MAX_FINDINGS);
+    let footer =
+        if more > 0 { format!("and {more} more: see `quartermaster-mesh show`\n") } else { String::new() };
+    parts.push(list(findings) + &footer);
+
     parts.push(status.rollouts.iter().map(rollout::text).collect());
     let service = |(name, problem): (&&str, &Option<String>)| {
         format!("{name:<10}{}\n", problem.as_deref().map_or_else(|| status.remark(name).to_owned(), escaped))
     };
     parts.push(status.services.iter().map(service).collect::<Vec<_>>().concat());
+
     parts.retain(|part| !part.is_empty());
     parts.join("\n")
 }
@@ -139,25 +159,28 @@ fn screen(status: &MeshStatus) -> Screen {
         example: format!("{}: {}", group.machines.first().map_or("", String::as_str), group.reason),
         remedy: group.remedy.clone(),
     });
-    let (mut troubles, mut notes) = (Vec::new(), Vec::new());
+
+    let mut notes = Vec::new();
     let more = status.findings.len().saturating_sub(MAX_FINDINGS);
-    notes.extend(
-        (more > 0).then(|| ("more", format!("{more} further problems: see `quartermaster-mesh show`"))),
-    );
+    if more > 0 {
+        notes.push(("more", format!("{more} further problems: see `quartermaster-mesh show`")));
+    }
     notes.extend(status.rollouts.iter().flat_map(RolloutView::lines).map(|line| ("rollout", line)));
-    for (name, problem) in &status.services {
-        let Some(problem) = problem else {
-            notes.push((*name, status.remark(name).to_owned()));
+
+    let mut troubles = Vec::new();
+    for name in status.services.keys().copied() {
+        let Some(problem) = status.problems.get(name) else {
+            notes.push((name, status.remark(name).to_owned()));
             continue;
         };
-        let (text, remedy) = match (problem.rsplit_once(": run "), *name) {
-            (Some((text, command)), _) => (text, command.trim_matches('`')),
-            (None, "serve") => (problem.as_str(), "on its machine: systemctl status quartermaster-mesh"),
-            (None, "vault") => (problem.as_str(), "on its machine: systemctl status quartermaster-vault"),
-            (None, _) => (problem.as_str(), "read the logs of the brokers"),
-        };
-        troubles.push((format!("{name}: {text}"), remedy.to_owned()));
+        let remedy = problem.command.as_deref().unwrap_or(match name {
+            "serve" => "on its machine: systemctl status quartermaster-mesh",
+            "vault" => "on its machine: systemctl status quartermaster-vault",
+            _ => "read the logs of the brokers",
+        });
+        troubles.push((format!("{name}: {}", problem.what), remedy.to_owned()));
     }
+
     Screen {
         is_good: status.ok,
         verdict: status.verdict.clone(),
@@ -173,37 +196,44 @@ fn screen(status: &MeshStatus) -> Screen {
 /// The present states of modules, by machine and module.
 pub(super) type Findings = BTreeMap<(String, String), Finding>;
 
-/// Asks these machines, and with `with_members` all that have joined, about the selected modules. On a broker with a fixed list of
-/// users, machines can't be asked.
+/// Asks these machines, and with `with_members` all that have joined, about the selected modules.
 pub(super) async fn present(
-    site_args: &SiteArgs,
+    operator: &Operator,
     selection: &Selection,
     mut nodes: BTreeSet<String>,
     with_members: bool,
 ) -> Result<Findings, MeshError> {
-    if site_args.own_broker()?.is_none() {
-        return Ok(Findings::new());
-    }
-    let operator = site_args.reader().await?;
-    let (mut away, state) = (BTreeSet::new(), &operator.connections.state);
+    let state = &operator.connections.state;
+    let mut ephemeral = BTreeSet::new();
     if with_members {
-        for member in members(state).await?.0.into_iter().filter(|member| member.removed.is_none()) {
-            away.extend(member.is_ephemeral().then(|| member.node().to_owned()));
+        let (joined, _) = members(state).await?;
+        for member in joined.into_iter().filter(|member| member.removed.is_none()) {
+            if member.is_ephemeral() {
+                ephemeral.insert(member.node().to_owned());
+            }
             nodes.insert(member.request.keys.node);
         }
     }
     nodes.retain(|node| selection.node.as_ref().is_none_or(|wanted| wanted == node));
-    let (views, removed) =
-        (survey(&operator.connections, &operator.store, &nodes).await?, removed_machines(state).await?);
+
+    let views = survey(&operator.connections, &operator.store, &nodes).await?;
+    let removed = removed_machines(state).await?;
+
     let mut findings = Findings::new();
     for (node, view) in views {
-        for (module, mut found) in
-            view.modules.into_iter().filter(|(module, _)| selection.takes(&node, module))
-        {
-            if found.state == Condition::Offline && removed.contains(&node) {
+        for (module, mut found) in view.modules {
+            if !selection.takes(&node, &module) {
+                continue;
+            }
+
+            let is_offline = found.state == Condition::Offline;
+            if is_offline && removed.contains(&node) {
                 "it was removed from the mesh".clone_into(&mut found.reason);
             }
-            found.is_expected |= found.state == Condition::Offline && away.contains(&node);
+            // Such a machine was invited to come and go, so being offline is no problem.
+            if is_offline && ephemeral.contains(&node) {
+                found.is_expected = true;
+            }
             findings.insert((node.clone(), module), found);
         }
     }

@@ -1,22 +1,25 @@
 //! `quartermaster-mesh config …`: sets and shows config values.
+//!
+//! Templates are filled with these values. Each is set for a *target*, which is a machine or a group such as
+//! `@web`. A machine's own value takes precedence over those of its groups.
+//!
+//! *Declared* values are those that operators have set. A *rollout* brings a change to a few machines at a
+//! time.
 
 use std::path::PathBuf;
 
-use quartermaster_runtime::cli::out::{Out, say};
+use quartermaster_runtime::cli::out::Out;
 use quartermaster_runtime::cli::{list, table};
 use quartermaster_runtime::exit::Exit;
-use quartermaster_runtime::suggest::near;
 use serde_json::json;
 
-use super::groups::{ChangeArgs, change_value, is_declared};
-use super::site::{CommandResult, SiteArgs, escaped, fail, print};
-use crate::bus::entries::{get, read_entries};
+use super::bare_value::Ambiguity;
+use super::groups::ChangeArgs;
+use super::site::{CommandResult, SiteArgs, escaped, fail, print, warn};
+use crate::bus::entries::get;
+use crate::control::state::ModuleSetting;
 use crate::error::MeshError;
-use crate::operator::{Selection, needs, set_config, unset_config};
-use crate::state::{DeclaredState, ModuleSetting};
-use crate::wire::accounts::Account;
-use crate::wire::key::{CONFIG, ConfigKey};
-use crate::wire::value::Json;
+use crate::wire::value::{Json, shown};
 
 #[derive(Debug, Clone, clap::Subcommand)]
 pub enum ConfigCommand {
@@ -78,54 +81,34 @@ pub enum ConfigCommand {
 pub struct ConfigArgs {
     /// The machine or the group
     #[arg(value_name = "NODE|@GROUP")]
-    node: String,
+    pub(super) node: String,
     /// The module
     #[arg(value_name = "MODULE")]
-    module: String,
+    pub(super) module: String,
     /// The key
     #[arg(value_name = "KEY")]
-    key: String,
+    pub(super) key: String,
     #[command(flatten)]
-    change: ChangeArgs,
-}
-
-/// Returns the config key that was probably meant, if the module needs a similar key but not this one. Returns `None` if its
-/// needs are unknown, for example because it has no plan yet.
-async fn similar_key(site_args: &SiteArgs, args: &ConfigArgs) -> Option<String> {
-    let (_, bus) = site_args.connect(&Account::Controller).await.ok()?;
-    let selection = Selection { node: Some(args.node.clone()), module: Some(args.module.clone()) };
-    let needs = needs(&bus, &selection).await.ok()?;
-    let keys: Vec<&str> =
-        needs.iter().filter(|need| need.kind == "config").map(|need| need.name.as_str()).collect();
-    if keys.contains(&args.key.as_str()) {
-        return None;
-    }
-    near(&args.key, keys).map(str::to_owned)
-}
-
-/// The output with `--json`.
-#[derive(serde::Serialize)]
-struct ChangedConfig<'a> {
-    node: &'a str,
-    module: &'a str,
-    key: &'a str,
-    /// Exactly as stored; `null` after `unset`.
-    value: Option<&'a Json>,
-    revision: u64,
+    pub(super) change: ChangeArgs,
 }
 
 pub(super) async fn config(site_args: &SiteArgs, command: &ConfigCommand, out: &mut Out) -> CommandResult {
     let (args, value) = match command {
         ConfigCommand::Set { args, value: Some(value), .. } => {
+            // A Jinja template would read an argument such as `no` or `1.10` differently than it looks.
+            if let Some(ambiguity) = Ambiguity::of(value) {
+                // The operator's folder may only have the account that writes values. It then stays unknown
+                // whether the module has such templates.
+                let declared = site_args.mesh()?.values(Some(&args.node)).await.unwrap_or_default();
+                warn(ambiguity.check(&declared, &args.module)?);
+            }
             (args, Some(Json::read(value.trim()).unwrap_or_else(|| Json::string(value))))
         }
-        ConfigCommand::Set { args, file, json_file, .. } => (
-            args,
-            file.as_ref()
-                .or(json_file.as_ref())
-                .map(|path| Json::from_file(path, json_file.is_some()))
-                .transpose()?,
-        ),
+        ConfigCommand::Set { args, file, json_file, .. } => {
+            let path = file.as_ref().or(json_file.as_ref());
+            let value = path.map(|path| Json::from_file(path, json_file.is_some())).transpose()?;
+            (args, value)
+        }
         ConfigCommand::List { target, module, json } => {
             return list_values(site_args, target.as_deref(), module.as_deref(), *json, out).await;
         }
@@ -139,55 +122,12 @@ pub(super) async fn config(site_args: &SiteArgs, command: &ConfigCommand, out: &
             return why(site_args, node, setting, *json, out).await;
         }
     };
-    let ConfigArgs { node, module, key, change } = args;
+
     if value.as_ref().is_some_and(|value| value.get() == "null") {
         let help = "to remove a value, run `quartermaster-mesh config unset NODE MODULE KEY`";
         return Err(MeshError::refused(format!("null is not a valid value; {help}")));
     }
-    if is_declared(site_args, node)? {
-        let setting = ModuleSetting { module: module.clone(), config: Some(key.clone()) };
-        let value = value.map(|value| value.get().to_owned());
-        return change_value(&site_args.operator().await?, node, setting, value, change, out).await;
-    }
-    if value.is_some()
-        && let Some(needed) = similar_key(site_args, args).await
-    {
-        let [module, node, needed, key] = [module, node, &needed, key].map(|name| escaped(name));
-        say(&format!("warning: {module} on {node} needs `{needed}`, but not `{key}`\n"));
-    }
-    let (_, bus) = site_args.connect(&Account::Config).await?;
-    let revision = match &value {
-        Some(value) => set_config(&bus, node, module, key, value).await?,
-        None => unset_config(&bus, node, module, key).await?,
-    };
-    if change.json {
-        let done = ChangedConfig { node, module, key, value: value.as_ref(), revision };
-        out.text(&format!("{}\n", serde_json::to_string(&done).unwrap_or_default()));
-    } else {
-        let what = if value.is_some() { "set" } else { "unset" };
-        out.text(&format!("{} of {} on {} is {what}\n", escaped(key), escaped(module), escaped(node)));
-    }
-    Ok(Exit::Success)
-}
-
-/// On a broker with a fixed list of users, the values in the bucket count as declared for their machines.
-async fn declared_values(site_args: &SiteArgs, target: Option<&str>) -> Result<DeclaredState, MeshError> {
-    if is_declared(site_args, target.unwrap_or_default())? {
-        return Ok(site_args.reader().await?.store.load().await?.declared());
-    }
-    let ((_, bus), mut declared) = (site_args.connect(&Account::Controller).await?, DeclaredState::default());
-    for row in read_entries(&bus, CONFIG, ">").await? {
-        if let (Some(ConfigKey { node, module, name, .. }), Some(value)) =
-            (ConfigKey::read(&row.key), row.value)
-        {
-            declared.set(
-                &ModuleSetting { module, config: Some(name) },
-                &node,
-                Some(&String::from_utf8_lossy(&value)),
-            );
-        }
-    }
-    Ok(declared)
+    site_args.mesh()?.set_value(args, value, out).await
 }
 
 async fn list_values(
@@ -197,22 +137,32 @@ async fn list_values(
     json: bool,
     out: &mut Out,
 ) -> CommandResult {
-    let declared = declared_values(site_args, target).await?;
+    let declared = site_args.mesh()?.values(target).await?;
     let targets =
         target.map(|target| if target.starts_with('@') { vec![target] } else { declared.targets(target) });
-    let (mut table, mut rows) = (table(&["target", "module", "key", "value"]), Vec::new());
-    for (setting, values) in declared.values.iter().filter(|(setting, _)| {
-        setting.config.is_some() && module.is_none_or(|module| module == setting.module)
-    }) {
+
+    let mut table = table(&["target", "module", "key", "value"]);
+    let mut rows = Vec::new();
+    for (setting, values) in &declared.values {
+        // A setting without `config` is the assignment of the module, and not a value.
+        let is_selected = setting.config.is_some() && module.is_none_or(|module| module == setting.module);
+        if !is_selected {
+            continue;
+        }
+
+        // A machine's `targets` are itself and its groups, by precedence, so the first source applies.
         let found: Vec<(&str, &str)> = match &targets {
             Some(targets) => declared.sources(targets, setting).take(1).collect(),
             None => values.iter().map(|(target, value)| (target.as_str(), value.as_str())).collect(),
         };
         for (target, value) in found {
-            table.add_row([target, &setting.module, setting.name(), value].map(escaped));
-            rows.push(json!({"target": target, "module": setting.module, "key": setting.config, "value": Json::read(value)}));
+            table.add_row([target, &setting.module, setting.name(), &shown(value)].map(escaped));
+            rows.push(json!({
+                "target": target, "module": setting.module, "key": setting.config, "value": Json::read(value),
+            }));
         }
     }
+
     print(out, json, &rows.into(), &list(table));
     Ok(Exit::Success)
 }
@@ -224,7 +174,7 @@ async fn get_value(
     raw: bool,
     out: &mut Out,
 ) -> CommandResult {
-    let declared = declared_values(site_args, Some(target)).await?;
+    let declared = site_args.mesh()?.values(Some(target)).await?;
     let targets = if target.starts_with('@') { vec![target] } else { declared.targets(target) };
     let Some((_, value)) = declared.sources(&targets, setting).next() else {
         return Ok(fail(&escaped(&format!(
@@ -234,9 +184,12 @@ async fn get_value(
             targets.join(", ")
         ))));
     };
-    out.text(
-        &serde_json::from_str::<String>(value).ok().filter(|_| raw).unwrap_or_else(|| format!("{value}\n")),
-    );
+
+    if raw && let Ok(text) = serde_json::from_str::<String>(value) {
+        out.text(&text);
+    } else {
+        out.text(&format!("{}\n", value.trim_end()));
+    }
     Ok(Exit::Success)
 }
 
@@ -248,20 +201,27 @@ async fn why(
     out: &mut Out,
 ) -> CommandResult {
     let operator = site_args.reader().await?;
-    let (connections, declared) = (&operator.connections, operator.store.load().await?.declared());
+    let declared = operator.store.load().await?.declared();
     let targets = declared.targets(node);
     let sources: Vec<_> = declared.sources(&targets, &setting).collect();
-    let (current, _) = get(&connections.mesh, setting.bucket(), &setting.key(node)?).await?;
+
+    // During a rollout, the machine may not have the declared value yet.
+    let (current, _) = get(&operator.connections.mesh, setting.bucket(), &setting.key(node)?).await?;
     let current = current.as_deref().map(String::from_utf8_lossy);
-    let mut lines: Vec<_> = sources.iter().map(|(target, value)| format!("{value} from {target}")).collect();
-    lines.iter_mut().skip(1).for_each(|line| line.insert_str(0, "overrides "));
+
+    let mut lines: Vec<_> =
+        sources.iter().map(|(target, value)| format!("{} from {target}", shown(value))).collect();
+    for line in lines.iter_mut().skip(1) {
+        line.insert_str(0, "overrides ");
+    }
     if sources.is_empty() {
         lines.push(format!("not set for {}", targets.join(", ")));
     }
     if current.as_deref() != sources.first().map(|(_, value)| *value) {
-        let current = current.as_deref().unwrap_or("no value");
+        let current = shown(current.as_deref().unwrap_or("no value"));
         lines.push(format!("{node} currently has {current}: see `quartermaster-mesh rollout status`"));
     }
+
     let listed: Vec<_> =
         sources.iter().map(|(target, value)| json!({"target": target, "value": Json::read(value)})).collect();
     let value = json!({"sources": listed, "current": current.as_deref().and_then(Json::read)});

@@ -1,4 +1,8 @@
-//! `quartermaster-mesh vault`: runs the vault. Its subcommands send requests to a running vault, and never print secret values.
+//! `quartermaster-mesh vault`: runs the vault. Its subcommands send requests to a running vault, and never
+//! print secret values.
+//!
+//! The vault keeps the mesh's secrets in an encrypted file, its *store*, or in OpenBao or HashiCorp Vault,
+//! and gives each to the machines that need it. Only `init` and `rekey` work on that file directly.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -9,16 +13,16 @@ use quartermaster_runtime::cli::out::Out;
 use quartermaster_runtime::exit::Exit;
 
 use super::secrets::{SecretFile, SocketArgs, read_secret, read_secret_files, secret_file};
-use super::site::{SITE, block_on, exit_code, fail};
+use super::site::{SITE, SiteArgs, block_on, exit_code, fail};
 use crate::bus::BusSettings;
 use crate::command::daemon::{MetricsServer, failed, misconfigured, serve, systemd_credential, watched};
 use crate::error::MeshError;
 use crate::join::JoinTrust;
-use crate::operator::{OwnBroker, Site};
 use crate::vault::kv::{KvAuth, KvClient, KvConfigError, KvSettings};
 use crate::vault::service;
 use crate::vault::service::{
-    AdminRequest, ExternalStore, RunningVault, ServiceError, VaultConfig, VaultMetrics, VaultOptions,
+    AdminRequest, ExternalStore, RevisionRequest, RunningVault, ServiceError, VaultConfig, VaultMetrics,
+    VaultOptions,
 };
 use crate::wire::accounts::Account;
 
@@ -36,7 +40,8 @@ pub struct VaultArgs {
     pub command: Option<VaultCommand>,
     #[command(flatten)]
     pub store: StoreArgs,
-    /// Without --server: the operator's folder. All settings come from there, and the vault's files are in DIR/vault
+    /// Without --server: the operator's folder. All settings come from there, and the vault's files are in
+    /// DIR/vault
     #[arg(long, value_name = "DIR", env = "QM_MESH_SITE", default_value = SITE)]
     pub site: PathBuf,
     #[command(flatten)]
@@ -62,7 +67,8 @@ pub struct StoreArgs {
     /// File of the store
     #[arg(long, value_name = "FILE", default_value = STORE)]
     pub store: PathBuf,
-    /// File with the store's key: 32 bytes or 64 hexadecimal digits, mode 0400 or 0600 [default: vault-key of the systemd credentials]
+    /// File with the store's key: 32 bytes or 64 hexadecimal digits, mode 0400 or 0600 [default: vault-key of
+    /// the systemd credentials]
     #[arg(long, value_name = "FILE")]
     pub key_file: Option<PathBuf>,
 }
@@ -81,13 +87,14 @@ pub enum VaultCommand {
     },
     /// Store a value from standard input, or several from files as one change
     Set {
-        /// Its name: own/MODULE/NAME[/MACHINE], provision/... or pair/...
+        /// Its name: `own/MODULE/NAME[/MACHINE|/@GROUP]`, provision/... or pair/...
         #[arg(required_unless_present = "files")]
         name: Option<String>,
-        /// A name and the file with its value; may be given more than once. Values that are the same as before are left alone
+        /// A name and the file with its value; may be given more than once. Values that are the same as
+        /// before are left alone
         #[arg(long = "file", value_name = "NAME=FILE", value_parser = secret_file, conflicts_with = "name")]
         files: Vec<SecretFile>,
-        /// Follow the rollouts that this starts; the exit code is 1 unless all of them succeed
+        /// Wait for the change; exit with 1 if a rollout or machine fails, and warn of offline machines
         #[arg(long)]
         wait: bool,
         /// Give it to all machines at once, without a rollout
@@ -106,10 +113,24 @@ pub enum VaultCommand {
         /// How many random bytes
         #[arg(long, value_name = "BYTES", default_value_t = 32)]
         random: usize,
-        /// Follow the rollout that this starts; the exit code is 1 unless it succeeds
+        /// Wait for the change; exit with 1 if a rollout or machine fails, and warn of offline machines
         #[arg(long)]
         wait: bool,
         /// Give it to all machines at once, without a rollout
+        #[arg(long)]
+        now: bool,
+        #[command(flatten)]
+        socket: SocketArgs,
+    },
+    /// Bring back values that were replaced by empty ones, as one change
+    Undo {
+        /// Their names
+        #[arg(value_name = "NAME", required = true)]
+        names: Vec<String>,
+        /// Wait for the change; exit with 1 if a rollout or machine fails, and warn of offline machines
+        #[arg(long)]
+        wait: bool,
+        /// Give them to all machines at once, without a rollout
         #[arg(long)]
         now: bool,
         #[command(flatten)]
@@ -159,13 +180,15 @@ pub enum VaultCommand {
 /// A key-value store that keeps the values.
 #[derive(Debug, Clone, clap::Args)]
 pub struct KvArgs {
-    /// Address of OpenBao or HashiCorp Vault, whose key-value store (version 2) keeps the values instead of the vault's own file
+    /// Address of OpenBao or HashiCorp Vault, whose key-value store (version 2) keeps the values instead of
+    /// the vault's own file
     #[arg(long, value_name = "https://HOST:PORT")]
     pub kv: Option<String>,
     /// Mount of the key-value store
     #[arg(long, value_name = "PATH", default_value = "secret", requires = "kv")]
     pub kv_mount: String,
-    /// File with the token for the login, mode 0400 or 0600 [default: vault-kv-token of the systemd credentials]
+    /// File with the token for the login, mode 0400 or 0600 [default: vault-kv-token of the systemd
+    /// credentials]
     #[arg(long, value_name = "FILE", requires = "kv", conflicts_with = "kv_role")]
     pub kv_token_file: Option<PathBuf>,
     /// Role id of an AppRole for the login, instead of a token
@@ -196,19 +219,24 @@ impl KvArgs {
             let file = self.kv_token_file.clone().or_else(|| systemd_credential(TOKEN));
             KvAuth::Token { file: file.unwrap_or_else(|| TOKEN.into()) }
         };
-        let settings = KvSettings::new(address, self.kv_mount.clone(), auth);
-        Ok(Some(Box::new(KvClient::new(KvSettings {
+
+        let settings = KvSettings {
             ca: self.kv_ca.clone(),
             namespace: self.kv_namespace.clone(),
-            ..settings
-        })?)))
+            ..KvSettings::new(address, self.kv_mount.clone(), auth)
+        };
+        let client = KvClient::new(settings)?;
+        Ok(Some(Box::new(client)))
     }
 }
 
 pub fn vault(args: &VaultArgs, log: &LogArgs, out: &mut Out) -> Exit {
     let (socket, request, json) = match &args.command {
         None if args.servers.is_none() => {
-            return from_site(args).map_or_else(|error| misconfigured(&error), |args| run(&args, log));
+            return match from_site(args) {
+                Ok(args) => run(&args, log),
+                Err(error) => misconfigured(&error),
+            };
         }
         None => return run(args, log),
         Some(VaultCommand::Init(store)) => {
@@ -233,6 +261,10 @@ pub fn vault(args: &VaultArgs, log: &LogArgs, out: &mut Out) -> Exit {
         Some(VaultCommand::Rotate { name, random, now, socket, .. }) => {
             (socket, AdminRequest::Rotate { name: name.clone(), random: *random, at_once: *now }, false)
         }
+        Some(VaultCommand::Undo { names, wait, now, socket }) => {
+            let request = RevisionRequest::Undo { names: names.clone(), at_once: *now };
+            return block_on(socket.ask(request.into(), false, *wait, out));
+        }
         Some(VaultCommand::Delete { name, socket }) => {
             (socket, AdminRequest::Delete { name: name.clone() }, false)
         }
@@ -245,18 +277,22 @@ pub fn vault(args: &VaultArgs, log: &LogArgs, out: &mut Out) -> Exit {
         Some(VaultCommand::Keys { json, socket }) => (socket, AdminRequest::Keys, *json),
         Some(VaultCommand::List { json, socket }) => (socket, AdminRequest::List, *json),
     };
+
     let wait = matches!(
         args.command,
         Some(VaultCommand::Set { wait: true, .. } | VaultCommand::Rotate { wait: true, .. })
     );
-    block_on(socket.ask(request, json, wait, out))
+    block_on(socket.ask(request.into(), json, wait, out))
 }
 
 /// Completes the arguments from the operator's folder.
 fn from_site(args: &VaultArgs) -> Result<VaultArgs, MeshError> {
-    let site = Site::open(&args.site)?;
-    let broker = OwnBroker::open(&site)?
-        .ok_or_else(|| MeshError::refused("this mesh has no broker of its own: use --server"))?;
+    let site_args = SiteArgs { site: args.site.clone(), servers: None };
+    let broker = site_args.own_broker().map_err(|error| match error {
+        MeshError::NoOwnBroker => MeshError::refused("this mesh has no broker of its own: use --server"),
+        error => error,
+    })?;
+
     let file = |name| args.site.join("vault").join(name);
     Ok(VaultArgs {
         store: StoreArgs { store: file("store"), key_file: Some(file("key")) },
@@ -267,7 +303,7 @@ fn from_site(args: &VaultArgs) -> Result<VaultArgs, MeshError> {
             ..args.options.clone()
         },
         servers: Some(broker.servers),
-        credentials: Some(site.path_of(&Account::Vault)),
+        credentials: Some(broker.site.path_of(&Account::Vault)),
         trust: broker.settings.trust,
         ..args.clone()
     })
@@ -279,11 +315,13 @@ fn run(args: &VaultArgs, log: &LogArgs) -> Exit {
         Ok(external) => external,
         Err(error) => return misconfigured(&error),
     };
+
     let bind = |address: &str| MetricsServer::bind(address, VaultMetrics::new);
     let (server, metrics) = match args.metrics.as_deref().map(bind).transpose() {
         Ok(bound) => bound.unzip(),
         Err(exit) => return exit,
     };
+
     let settings = VaultConfig {
         store: args.store.store.clone(),
         key_file: key_file(&args.store),
@@ -293,16 +331,19 @@ fn run(args: &VaultArgs, log: &LogArgs) -> Exit {
         metrics,
         trust: args.trust.clone(),
     };
-    let exit = |error: &ServiceError| if error.is_configuration() { Exit::Config } else { Exit::Failure };
+
+    // The reporter notifies systemd until it is dropped.
     let mut reporter = None;
-    let begun = |running: RunningVault| {
+    let on_start = |running: RunningVault| {
         if let Some(server) = server {
             server.serve(|| {});
         }
         reporter = watched(running.heartbeat.clone(), move || running.status().to_owned());
     };
-    let work = |stop| service::run(settings, Arc::new(quartermaster_runtime::clock::now), begun, stop);
-    let exit = serve(log, None, work, exit);
+
+    let work = |stop| service::run(settings, Arc::new(quartermaster_runtime::clock::now), on_start, stop);
+    let exit_for = |error: &ServiceError| if error.is_configuration() { Exit::Config } else { Exit::Failure };
+    let exit = serve(log, None, work, exit_for);
     drop(reporter);
     exit
 }

@@ -1,14 +1,16 @@
 //! How a machine becomes a member of a mesh.
 //!
-//! It makes its keys and sends their public halves with a proof of its name ([`join`]). `quartermaster-mesh serve` checks the proof
-//! ([`JoinTrust`]) and replies with logins for the broker, which client and engine renew from then on (`Membership`).
+//! It makes its keys and sends their public halves with a proof of its name ([`join`]).
+//! `quartermaster-mesh serve` checks the proof ([`JoinTrust`]) and replies with logins for the broker, which
+//! client and engine renew from then on (`Membership`).
+//!
+//! The *client* fetches the machine's templates and values, and the *engine* writes its files. The proof is
+//! an operator's invitation, or the token or certificate of the Choria server on the machine.
 
 mod proof;
 
 pub use proof::{JoinTrust, MachineIdentity};
 
-use std::fs::DirBuilder;
-use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -16,25 +18,26 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use quartermaster_proto::choria::certificate::{CertificateFacts, armour, certificates};
 use quartermaster_proto::choria::token::parse_server;
+use quartermaster_runtime::durable;
 use quartermaster_runtime::file::{SMALL_FILE, read_any_text};
 use quartermaster_runtime::text::causes;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 use zeroize::Zeroizing;
 
-use crate::backoff::RetryDelays;
-use crate::bus::Credentials;
+use crate::bus::backoff::RetryDelays;
 use crate::bus::login::connect_to_join;
 use crate::bus::request::request;
+use crate::bus::{BrokerError, Credentials};
 use crate::error::MeshError;
-use crate::files;
 use crate::signer::SigningNkey;
 use crate::wire::join::{IdentityDocument, Invitation, JoinReply, JoinRequest, MachineKeys, purpose};
 use crate::wire::key;
 use crate::wire::message::{decode, encode};
 use crate::wire::nkey::PublicNkey;
 
-/// The key from which a machine's other keys are derived. It is stored before they are sent, so that a retry has the same.
+/// The key from which a machine's other keys are derived. It is stored before they are sent, so that a retry
+/// has the same.
 const MACHINE_KEY: &str = "machine.nk";
 /// The files that the systemd units read.
 pub(crate) const CLIENT_CREDENTIALS: &str = "provisioner-broker";
@@ -45,6 +48,7 @@ const ENVIRONMENT: &str = "mesh.env";
 #[derive(Clone, Serialize, Deserialize)]
 pub struct MeshAddress {
     pub servers: String,
+    /// The public half of the operator's signing key, with which the machine verifies its assignments.
     pub pin: PublicNkey,
     /// A JWT that needs no key, and only allows requests for logins.
     pub login: String,
@@ -60,7 +64,9 @@ impl MeshAddress {
 pub struct InvitationToken {
     pub mesh: MeshAddress,
     pub invitation: Invitation,
+    /// The operator's signature of `invitation`.
     pub signature: String,
+    /// The invitation's private key, with which a machine signs its own keys to prove that it was invited.
     pub key: SigningNkey,
 }
 
@@ -84,6 +90,7 @@ impl JoinSettings {
         let InvitationToken { mesh, invitation, signature, key } = decode(&json).map_err(|_| {
             MeshError::refused("this is not a complete token of `quartermaster-mesh invite NAMES`")
         })?;
+
         let node = match invitation.names.names().take(2).collect::<Vec<_>>().as_slice() {
             [only] => only.clone(),
             _ => rustix::system::uname().nodename().to_string_lossy().into_owned(),
@@ -94,50 +101,20 @@ impl JoinSettings {
 
     /// Reads the configuration of a provisioned Choria server, and its token or certificate.
     pub fn from_choria(config: &Path) -> Result<Self, MeshError> {
-        let read = |path: &Path| read_any_text(path, SMALL_FILE).map_err(MeshError::read(path));
-        let text = read(config)?;
-        let setting = |name: &str| {
-            text.lines()
-                .rev()
-                .find_map(|line| Some(line.trim().strip_prefix(name)?.trim().strip_prefix('=')?.trim()))
+        let config = ChoriaServerConfig { path: config, text: read_text(config)? };
+        let mesh = config.mesh_address()?;
+        let (node, identity) = if config.uses_certificate() {
+            config.certificate_identity()?
+        } else {
+            config.token_identity()?
         };
-        let invalid = |what: &str| MeshError::refused(format!("{}: {what}", config.display()));
-        let needed = |name: &str| {
-            setting(name).ok_or_else(|| invalid(&format!("{name} is missing: add it to the helper's reply")))
-        };
-        let [servers, pin, login] = MeshAddress::CHORIA_KEYS.map(needed);
-        let mesh = MeshAddress {
-            servers: servers?.to_owned(),
-            pin: pin?.parse().map_err(|error| invalid(&format!("plugin.mesh.pin: {error}")))?,
-            login: login?.to_owned(),
-        };
-        let file =
-            |name, default| setting(name).map_or_else(|| config.with_file_name(default), PathBuf::from);
-        let token = file("plugin.security.choria.token_file", "server.jwt");
-        if setting("plugin.security.provider") != Some("choria")
-            && (setting("plugin.security.file.key").is_some() || !token.exists())
-        {
-            // The file may also contain the private key.
-            let chain =
-                certificates(&read(&file("plugin.security.file.certificate", "ssl/certificate.pem"))?)
-                    .map_err(|error| invalid(&format!("the server's certificate cannot be read: {error}")))?;
-            let certificate: String = chain.iter().map(|der| armour(der)).collect();
-            let key = read(&file("plugin.security.file.key", "ssl/private.pem"))?;
-            let node = CertificateFacts::first(&certificate).and_then(|facts| facts.common_name);
-            let node = node.ok_or_else(|| invalid("the server's certificate has no common name"))?;
-            return Ok(Self { mesh, node, identity: MachineIdentity::X509 { certificate, key } });
-        }
-        let token = read(&token)?.trim().to_owned();
-        let node = parse_server(&token).map_err(|error| invalid(&error.to_string()))?.identity;
-        let mut seed = Zeroizing::new([0; 32]);
-        let digits = read(&file("plugin.security.choria.seed_file", "server.seed"))?;
-        hex::decode_to_slice(digits.trim(), seed.as_mut_slice())
-            .map_err(|_| invalid("the server's seed is not 64 hexadecimal digits"))?;
-        let identity = MachineIdentity::Ed25519(IdentityDocument::Token(token), SigningNkey::from_seed(seed));
+
         Ok(Self { mesh, node, identity })
     }
 
-    /// Creates the request for the client's, the engine's and the vault key.
+    /// Creates the request for three keys: the client's, the engine's, and the one that signs requests for
+    /// secrets to the vault. Each signs the request, so that nobody can join with another machine's public
+    /// keys.
     pub fn request(&self, private: &[SigningNkey; 3]) -> Result<JoinRequest, MeshError> {
         let [client, engine, vault] = private.each_ref().map(SigningNkey::public);
         let keys = MachineKeys { mesh: self.mesh.pin, node: self.node.clone(), client, engine, vault };
@@ -146,52 +123,156 @@ impl JoinSettings {
     }
 }
 
-/// Joins a mesh and writes the credentials and settings of client and engine into `dir`. Retries until the `timeout`.
+/// The configuration file of a Choria server, with lines of the form `name = value`.
+struct ChoriaServerConfig<'a> {
+    path: &'a Path,
+    text: Zeroizing<String>,
+}
+
+impl ChoriaServerConfig<'_> {
+    /// If a setting is repeated, the last line counts.
+    fn setting(&self, name: &str) -> Option<&str> {
+        self.text.lines().rev().find_map(|line| {
+            let rest = line.trim().strip_prefix(name)?;
+            let value = rest.trim().strip_prefix('=')?;
+            Some(value.trim())
+        })
+    }
+
+    fn required(&self, name: &str) -> Result<&str, MeshError> {
+        self.setting(name)
+            .ok_or_else(|| self.invalid(&format!("{name} is missing: add it to the helper's reply")))
+    }
+
+    /// The path in a setting, or else `default` beside the configuration file.
+    fn file(&self, name: &str, default: &str) -> PathBuf {
+        self.setting(name).map_or_else(|| self.path.with_file_name(default), PathBuf::from)
+    }
+
+    fn invalid(&self, what: &str) -> MeshError {
+        MeshError::refused(format!("{}: {what}", self.path.display()))
+    }
+
+    fn mesh_address(&self) -> Result<MeshAddress, MeshError> {
+        let [servers, pin, login] = MeshAddress::CHORIA_KEYS.map(|name| self.required(name));
+        Ok(MeshAddress {
+            servers: servers?.to_owned(),
+            pin: pin?.parse().map_err(|error| self.invalid(&format!("plugin.mesh.pin: {error}")))?,
+            login: login?.to_owned(),
+        })
+    }
+
+    fn token_file(&self) -> PathBuf {
+        self.file("plugin.security.choria.token_file", "server.jwt")
+    }
+
+    /// Whether the server proves its name with a certificate rather than with a token.
+    fn uses_certificate(&self) -> bool {
+        if self.setting("plugin.security.provider") == Some("choria") {
+            return false;
+        }
+        self.setting("plugin.security.file.key").is_some() || !self.token_file().exists()
+    }
+
+    /// The server's name and identity, from its certificate and private key.
+    fn certificate_identity(&self) -> Result<(String, MachineIdentity), MeshError> {
+        // The file may also contain the private key, so only its certificates are passed on.
+        let pem = read_text(&self.file("plugin.security.file.certificate", "ssl/certificate.pem"))?;
+        let chain = certificates(&pem)
+            .map_err(|error| self.invalid(&format!("the server's certificate cannot be read: {error}")))?;
+        let certificate: String = chain.iter().map(|der| armour(der)).collect();
+        let key = read_text(&self.file("plugin.security.file.key", "ssl/private.pem"))?;
+
+        let node = CertificateFacts::first(&certificate).and_then(|facts| facts.common_name);
+        let node = node.ok_or_else(|| self.invalid("the server's certificate has no common name"))?;
+        Ok((node, MachineIdentity::X509 { certificate, key }))
+    }
+
+    /// The server's name and identity, from its token and seed.
+    fn token_identity(&self) -> Result<(String, MachineIdentity), MeshError> {
+        let token = read_text(&self.token_file())?.trim().to_owned();
+        let node = parse_server(&token).map_err(|error| self.invalid(&error.to_string()))?.identity;
+
+        let mut seed = Zeroizing::new([0; 32]);
+        let digits = read_text(&self.file("plugin.security.choria.seed_file", "server.seed"))?;
+        hex::decode_to_slice(digits.trim(), seed.as_mut_slice())
+            .map_err(|_| self.invalid("the server's seed is not 64 hexadecimal digits"))?;
+
+        Ok((node, MachineIdentity::Ed25519(IdentityDocument::Token(token), SigningNkey::from_seed(seed))))
+    }
+}
+
+fn read_text(path: &Path) -> Result<Zeroizing<String>, MeshError> {
+    read_any_text(path, SMALL_FILE).map_err(MeshError::read(path))
+}
+
+/// Joins a mesh and writes the credentials and settings of client and engine into `dir`. Retries until the
+/// `timeout`.
 pub async fn join(settings: &JoinSettings, dir: &Path, timeout: Duration) -> Result<(), MeshError> {
     let JoinSettings { mesh: MeshAddress { servers, pin, login }, node, .. } = settings;
-    let write = |name: &str, text: &str| {
-        files::replace(&dir.join(name), text.as_bytes()).map_err(MeshError::write(dir.join(name)))
-    };
-    DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(MeshError::write(dir))?;
+
+    durable::create_private_folder(dir).map_err(MeshError::write(dir))?;
     if !dir.join(MACHINE_KEY).exists() {
-        write(MACHINE_KEY, &SigningNkey::generate().text())?;
+        write_private(dir, MACHINE_KEY, &SigningNkey::generate().text())?;
     }
-    let (began, mut failed) = (Instant::now(), 0);
+
+    let began = Instant::now();
+    let mut failed = 0;
     loop {
+        // The key is read for each attempt, because the reply `Removed` replaces it.
         let machine_key = SigningNkey::read(&dir.join(MACHINE_KEY))?;
         let keys = ["client", "engine", "vault"]
             .map(|purpose| machine_key.derive(&format!("{purpose} {pin} {node}")));
         let asked = settings.request(&keys)?;
+
         let reply = async { request(&connect_to_join(servers, login).await?, key::JOIN, &asked).await };
         let error = match reply.await {
             Ok(JoinReply::Logins { client, engine, .. }) => {
-                let [client_key, engine_key, vault_key] = keys;
-                write(ENVIRONMENT, &format!("NODE={node}\nSERVERS={servers}\nPIN={pin}\n"))?;
-                for (file, key, jwt, vault_key) in [
-                    (ENGINE_CREDENTIALS, engine_key, engine, None),
-                    (CLIENT_CREDENTIALS, client_key, client, Some(vault_key)),
-                ] {
-                    let mut credentials = Credentials::new(&key, jwt);
-                    (credentials.join_login, credentials.vault_key) = (Some(login.clone()), vault_key);
-                    write(file, &credentials.encode())?;
-                }
-                return Ok(());
+                return write_logins(settings, dir, keys, client, engine);
             }
             Ok(JoinReply::Refused(reason)) => return Err(MeshError::refused(reason)),
             Ok(JoinReply::Removed) => {
-                write(MACHINE_KEY, &SigningNkey::generate().text())?;
+                // The keys of a removed machine are revoked.
+                write_private(dir, MACHINE_KEY, &SigningNkey::generate().text())?;
                 MeshError::refused(format!("{node} was removed from the mesh; the next attempt has new keys"))
             }
             Ok(JoinReply::Pending) => MeshError::refused(format!(
                 "{node} has joined with other keys before: an operator must run `quartermaster-mesh accept {node} --key {}`",
                 asked.keys.client
             )),
-            Err(MeshError::NoAnswer(_)) => MeshError::NoService,
-            Err(error) => error,
+            Err(BrokerError::NoAnswer(_)) => MeshError::NoService,
+            Err(error) => error.into(),
         };
+
         let Some(left) = timeout.checked_sub(began.elapsed()) else { return Err(error) };
         tracing::warn!(error = causes(&error), "could not join yet, will retry");
         sleep(RetryDelays::ENGINE.delay(failed).min(left)).await;
         failed += 1;
     }
+}
+
+/// Writes the files that the units of client and engine read.
+fn write_logins(
+    settings: &JoinSettings,
+    dir: &Path,
+    [client_key, engine_key, vault_key]: [SigningNkey; 3],
+    client_jwt: String,
+    engine_jwt: String,
+) -> Result<(), MeshError> {
+    let JoinSettings { mesh: MeshAddress { servers, pin, login }, node, .. } = settings;
+    write_private(dir, ENVIRONMENT, &format!("NODE={node}\nSERVERS={servers}\nPIN={pin}\n"))?;
+
+    // With the shared login for joining, both can ask for new logins after their own have expired.
+    let mut engine = Credentials::new(&engine_key, engine_jwt);
+    engine.join_login = Some(login.clone());
+    write_private(dir, ENGINE_CREDENTIALS, &engine.encode())?;
+
+    let mut client = Credentials::new(&client_key, client_jwt);
+    client.join_login = Some(login.clone());
+    client.vault_key = Some(vault_key);
+    write_private(dir, CLIENT_CREDENTIALS, &client.encode())
+}
+
+fn write_private(dir: &Path, name: &str, text: &str) -> Result<(), MeshError> {
+    durable::replace(&dir.join(name), text.as_bytes()).map_err(MeshError::write(dir.join(name)))
 }

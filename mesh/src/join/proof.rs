@@ -1,4 +1,10 @@
 //! Creates and verifies the proof of a machine's name.
+//!
+//! A machine that joins has a document that ties its name to a key: a Choria token, a certificate, or an
+//! operator's invitation. The proof is that document, and a signature of the machine's new keys with that
+//! key.
+//!
+//! The *controller* is the operator's signing key, and a *pin* is its public half, which identifies the mesh.
 
 use aws_lc_rs::signature::{ED25519, UnparsedPublicKey};
 use quartermaster_kit::time::WallClock;
@@ -33,28 +39,30 @@ pub enum MachineIdentity {
 }
 
 impl MachineIdentity {
+    /// Signs the machine's new public keys.
     pub fn prove(&self, keys: &MachineKeys) -> Result<JoinProof, MeshError> {
         let text = encode(keys);
         let (document, signature) = match self {
             Self::Ed25519(document, key) => (document.clone(), key.sign_bytes(&text)),
             Self::X509 { certificate, key } => {
-                let schemes = default_provider().signature_verification_algorithms.supported_schemes();
-                let sign = || {
-                    let key = private_key(key).ok()?;
-                    any_supported_type(&PrivateKeyDer::try_from(key.der()).ok()?)
-                        .ok()?
-                        .choose_scheme(&schemes)?
-                        .sign(&text)
-                        .ok()
-                };
-                let signature = sign().ok_or_else(|| {
+                let signature = sign_with_pem_key(key, &text).ok_or_else(|| {
                     MeshError::refused("the server's private key is not an unencrypted PEM key")
                 })?;
                 (IdentityDocument::Certificate(certificate.clone()), signature)
             }
         };
+
         Ok(JoinProof { document, signature: hex::encode(signature) })
     }
+}
+
+fn sign_with_pem_key(pem: &str, text: &[u8]) -> Option<Vec<u8>> {
+    let key = private_key(pem).ok()?;
+    let der = PrivateKeyDer::try_from(key.der()).ok()?;
+    let signing_key = any_supported_type(&der).ok()?;
+
+    let schemes = default_provider().signature_verification_algorithms.supported_schemes();
+    signing_key.choose_scheme(&schemes)?.sign(text).ok()
 }
 
 /// The issuers and CAs that are trusted to name Choria servers. The comments of the fields are help texts.
@@ -88,52 +96,87 @@ fn ensure(is_good: bool, reason: &str) -> Result<(), String> {
     if is_good { Ok(()) } else { Err(reason.to_owned()) }
 }
 
+/// Checks that the controller has signed an invitation, and that it is valid for this machine now.
+fn check_invitation(
+    invitation: &Invitation,
+    signature: &str,
+    pins: &[PublicNkey],
+    node: &str,
+    now: WallClock,
+) -> Result<(), String> {
+    let Invitation { names, expires, .. } = invitation;
+
+    let is_ours = verify(Some(signature), pins, purpose::INVITE, &encode(invitation)).is_ok();
+    ensure(is_ours, "the invitation is not signed by this mesh")?;
+
+    let reason = "the invitation has expired: create another with `quartermaster-mesh invite NAMES`";
+    ensure(now.seconds() < *expires, reason)?;
+
+    let reason = format!("the invitation is only for {names}: use --node");
+    ensure(names.contains(node), &reason)
+}
+
 impl JoinTrust {
-    /// Verifies that the keys in a request belong to the machine that it names. `pins` are the controller's keys.
+    /// Verifies that the keys in a request belong to the machine that it names. `pins` are the controller's
+    /// keys.
     pub fn verify(&self, request: &JoinRequest, pins: &[PublicNkey], now: WallClock) -> Result<(), String> {
         let JoinRequest { keys, proof, .. } = request;
         let reason = "the machine's name may only contain letters, digits, `.`, `-` and `_`";
         ensure(is_host_name(&keys.node), reason)?;
         ensure(pins.contains(&keys.mesh), "the pin belongs to another mesh")?;
-        let (text, signature) = (encode(keys), hex::decode(&proof.signature).unwrap_or_default());
+
+        let text = encode(keys);
+        let signature = hex::decode(&proof.signature).unwrap_or_default();
         let is_signed_by =
             |key: &[u8]| UnparsedPublicKey::new(&ED25519, key).verify(&text, &signature).is_ok();
+
         let is_signed = match &proof.document {
             IdentityDocument::Token(jwt) => is_signed_by(&self.token_key(jwt, &keys.node, now)?),
             IdentityDocument::Invitation { invitation, signature } => {
-                let Invitation { names, key, expires, .. } = invitation;
-                let is_ours = verify(Some(signature), pins, purpose::INVITE, &encode(invitation)).is_ok();
-                ensure(is_ours, "the invitation is not signed by this mesh")?;
-                let reason =
-                    "the invitation has expired: create another with `quartermaster-mesh invite NAMES`";
-                ensure(now.seconds() < *expires, reason)?;
-                let reason = format!("the invitation is only for {names}: use --node");
-                ensure(names.contains(&keys.node), &reason)?;
-                is_signed_by(key.bytes())
+                check_invitation(invitation, signature, pins, &keys.node, now)?;
+                is_signed_by(invitation.key.bytes())
             }
             IdentityDocument::Certificate(pem) => {
-                let reason = "the mesh trusts no CA: run `quartermaster-mesh init --ca FILE`";
-                ensure(!self.authorities.is_empty(), reason)?;
-                let chain: Vec<_> = certificates(pem).collect();
-                let (first, intermediates) = chain.split_first().ok_or("the certificate is not PEM")?;
-                ensure(common_name(first).as_ref() == Some(&keys.node), "the certificate has another name")?;
-                let invalid = |error| format!("the certificate is not valid: {error}");
-                let certificate = webpki::EndEntityCert::try_from(first).map_err(invalid)?;
-                let roots: Vec<_> = self.authorities.iter().flat_map(|pem| certificates(pem)).collect();
-                let roots: Vec<_> = roots.iter().flat_map(webpki::anchor_from_trusted_cert).collect();
-                let algorithms = default_provider().signature_verification_algorithms.all;
-                let time =
-                    UnixTime::since_unix_epoch(std::time::Duration::from_secs(now.seconds().unsigned_abs()));
-                let usage = webpki::KeyUsage::client_auth();
-                certificate
-                    .verify_for_usage(algorithms, &roots, intermediates, time, usage, None, None)
-                    .map_err(invalid)?;
-                algorithms
-                    .iter()
-                    .any(|algorithm| certificate.verify_signature(*algorithm, &text, &signature).is_ok())
+                self.is_signed_by_certificate(pem, &keys.node, &text, &signature, now)?
             }
         };
+
+        // The new keys must have signed too. Otherwise, removing this machine could revoke somebody else's.
         ensure(is_signed && request.has_its_keys(), "the request is not signed with the right keys")
+    }
+
+    /// Whether the key of a certificate has signed the text. Fails unless a trusted CA has issued the
+    /// certificate to this machine.
+    fn is_signed_by_certificate(
+        &self,
+        pem: &str,
+        node: &str,
+        text: &[u8],
+        signature: &[u8],
+        now: WallClock,
+    ) -> Result<bool, String> {
+        let reason = "the mesh trusts no CA: run `quartermaster-mesh init --ca FILE`";
+        ensure(!self.authorities.is_empty(), reason)?;
+
+        let chain: Vec<_> = certificates(pem).collect();
+        let (first, intermediates) = chain.split_first().ok_or("the certificate is not PEM")?;
+        ensure(common_name(first).as_deref() == Some(node), "the certificate has another name")?;
+
+        let invalid = |error| format!("the certificate is not valid: {error}");
+        let certificate = webpki::EndEntityCert::try_from(first).map_err(invalid)?;
+        let roots: Vec<_> = self.authorities.iter().flat_map(|pem| certificates(pem)).collect();
+        let roots: Vec<_> = roots.iter().flat_map(webpki::anchor_from_trusted_cert).collect();
+
+        let algorithms = default_provider().signature_verification_algorithms.all;
+        let time = UnixTime::since_unix_epoch(std::time::Duration::from_secs(now.seconds().unsigned_abs()));
+        let usage = webpki::KeyUsage::client_auth();
+        certificate
+            .verify_for_usage(algorithms, &roots, intermediates, time, usage, None, None)
+            .map_err(invalid)?;
+
+        Ok(algorithms
+            .iter()
+            .any(|algorithm| certificate.verify_signature(*algorithm, text, signature).is_ok()))
     }
 
     /// Verifies a server's token and returns the public key in it.
@@ -143,9 +186,8 @@ impl JoinTrust {
             match VerifyKey::from_text(issuer).and_then(|key| verify_server(jwt, &key, now)) {
                 Ok(claims) => {
                     ensure(claims.identity == node, "the token has another identity")?;
-                    return Ok(
-                        hex::decode(claims.standard.public_key.unwrap_or_default()).unwrap_or_default()
-                    );
+                    let public_key = claims.standard.public_key.unwrap_or_default();
+                    return Ok(hex::decode(public_key).unwrap_or_default());
                 }
                 Err(error) => reason = format!("the server's token is not valid: {error}"),
             }

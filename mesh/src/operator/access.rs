@@ -1,4 +1,11 @@
 //! Changes the list of revoked keys on the broker, and sends it to the broker's accounts.
+//!
+//! Operators share this *access list* as a signed entry, and each keeps a copy in their folder. It takes
+//! effect when the broker receives it as the JWTs of its accounts. The list also has the *generation* of the
+//! service's keys, a number that grows whenever they are replaced.
+//!
+//! The *service* is `quartermaster-mesh serve`. The *controller's* key is the operator's signing key, from
+//! which the service's keys are derived.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -14,9 +21,11 @@ use super::{Intent, MAX_LOGIN_SECONDS, OwnBroker, prepare_service};
 use crate::bus::entries::{load, load_all, save};
 use crate::bus::login::{Connections, connect, unverified_claims};
 use crate::bus::request::stream_config;
-use crate::bus::{Bus, Credentials};
+use crate::bus::{BrokerError, Bus, Credentials};
+use crate::control::members::{
+    ACCESS, Access, AccessList, DISPLACED, UNMERGED, account_jwts, erase, send_accounts,
+};
 use crate::error::MeshError;
-use crate::members::{ACCESS, Access, AccessList, DISPLACED, UNMERGED, account_jwts, erase, send_accounts};
 use crate::signer::SigningNkey;
 use crate::wire::accounts::Account;
 use crate::wire::join::JoinRequest;
@@ -28,7 +37,7 @@ use crate::wire::rollout::SignedText;
 /// How often other copies of the folder may have replaced the service's keys since this one was used.
 const MAX_MISSED_GENERATIONS: u32 = 100;
 /// How long a command waits for a broker that is starting.
-const START_LIMIT: Duration = Duration::from_secs(3);
+const START_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a command waits for the brokers of a cluster to elect their leaders.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -47,21 +56,24 @@ struct AccountKeys {
 }
 
 impl OwnBroker {
-    /// Connects with the service's logins, and creates the buckets of a new broker. If the broker has other service keys than this
-    /// folder, the older side catches up; for [`Intent::Read`], only in memory.
+    /// Connects with the service's logins, and creates the buckets of a new broker. If the broker has other
+    /// service keys than this folder, the older side catches up; for [`Intent::Read`], only in memory.
     pub(crate) async fn connect(&mut self, intent: Intent) -> Result<Connections, MeshError> {
-        let (began, mut has_caught_up) = (Instant::now(), false);
+        let began = Instant::now();
+        let mut has_caught_up = false;
         let connections = loop {
             match self.service().connect(false).await {
-                Err(MeshError::Away { .. }) if began.elapsed() < START_LIMIT => {
+                Err(MeshError::Away { .. }) if began.elapsed() < START_TIMEOUT => {
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
-                Err(MeshError::Login { .. }) if !std::mem::replace(&mut has_caught_up, true) => {
+                Err(MeshError::Login { .. }) if !has_caught_up => {
+                    has_caught_up = true;
                     self.match_generations(intent).await?;
                 }
                 connected => break connected?,
             }
         };
+
         let is_cluster = connections.mesh.client().server_info().cluster.is_some();
         loop {
             match self.prepare_if_new(&connections).await {
@@ -73,6 +85,7 @@ impl OwnBroker {
         }
     }
 
+    /// Adopts the broker's generation of the service's keys, or sends ours if the broker's is older.
     async fn match_generations(&mut self, intent: Intent) -> Result<(), MeshError> {
         let system = self.connect_system().await?;
         let Some(generation) = self.generation_of(&self.newest_claims(&system).await?) else {
@@ -103,7 +116,7 @@ impl OwnBroker {
     async fn connect_system(&self) -> Result<Bus, MeshError> {
         let key = SigningNkey::generate();
         let login = self.user_of("system", &Account::System, key.public(), Value::Null);
-        connect(&self.servers, Account::System, Credentials::new(&key, login)).await
+        Ok(connect(&self.servers, Account::System, Credentials::new(&key, login)).await?)
     }
 
     async fn newest_claims(&self, system: &Bus) -> Result<AccountClaims, MeshError> {
@@ -112,14 +125,16 @@ impl OwnBroker {
         Ok(claims.max_by_key(|claims| claims.iat).unwrap_or_default())
     }
 
-    /// Returns `None` if the broker has an older generation.
-    fn generation_of(&self, theirs: &AccountClaims) -> Option<u32> {
-        let has = |generation: &u32| {
+    /// Finds the broker's generation by deriving the key of each, from ours upwards. Returns `None` if the
+    /// broker has an older one.
+    fn generation_of(&self, claims: &AccountClaims) -> Option<u32> {
+        let is_trusted = |generation: &u32| {
             let key = self.key(&format!("mesh {generation}")).public_as(KeyPairType::Account);
-            theirs.nats.signing_keys.contains(&key.into())
+            claims.nats.signing_keys.contains(&key.into())
         };
+
         let own = self.settings.access.generation;
-        (own..=own.saturating_add(MAX_MISSED_GENERATIONS)).find(has)
+        (own..=own.saturating_add(MAX_MISSED_GENERATIONS)).find(is_trusted)
     }
 
     /// The list of revoked keys as this folder knows it.
@@ -132,13 +147,16 @@ impl OwnBroker {
         let accounts = ACCOUNTS.map(|name| (name.to_owned(), self.account(name, list.updated.max(1))));
         Access {
             accounts: accounts.into(),
+            // A broker ignores a JWT that it has. `serve` sends this one first, to make it check its
+            // connections again.
             earlier: Some(self.account("mesh", (list.updated - 1).max(1))),
             list,
         }
     }
 
-    /// Changes the list on the broker by compare-and-swap, together with what only this folder knows. The brokers then close the
-    /// connections that are no longer allowed. That works even if their stores are full.
+    /// Changes the list on the broker by compare-and-swap, together with what only this folder knows. The
+    /// brokers then close the connections that are no longer allowed. That works even if their stores are
+    /// full.
     pub(crate) async fn update(
         &mut self,
         state: &Bus,
@@ -146,48 +164,67 @@ impl OwnBroker {
     ) -> Result<(), MeshError> {
         let system = self.connect_system().await?;
         let sent = self.newest_claims(&system).await?;
+        // Just after the controller's key was replaced, the stored lists still have the former signature.
         let pins: Vec<_> = self.settings.former.into_iter().chain([self.controller.public()]).collect();
         let own = self.settings.access.clone();
+
+        // These machines got logins for a name while the broker had lost its real owner. Their keys are
+        // revoked for as long as a login can last.
         let displaced: Vec<JoinRequest> = load_all(state, MEMBERS, &format!("{DISPLACED}.*")).await?;
         let until = now().seconds() + MAX_LOGIN_SECONDS;
         let has_next_key = self.site.dir.join(NEXT).exists();
-        let stored = loop {
+
+        // A failure to store the list is only returned after the brokers have received the accounts.
+        let saved = loop {
             let (signed, revision) = load::<SignedText>(state, MEMBERS, ACCESS).await?;
+            // These are older lists with revocations that the current one lacks.
             let unmerged: Vec<SignedText> = load_all(state, MEMBERS, &format!("{UNMERGED}.*")).await?;
             let stored = signed.as_ref().and_then(|signed| Access::open(signed, &pins));
             let unmerged: Vec<_> = unmerged.iter().filter_map(|signed| Access::open(signed, &pins)).collect();
-            // Accounts that this key signs now would keep the brokers from starting with the new one.
-            if stored.as_ref().is_some_and(|stored| stored.list.retired == Some(self.controller.public()))
-                && !has_next_key
-            {
+
+            // Accounts that a retired key signs would keep the brokers from starting with the new one. Only
+            // the folder that is replacing the key, and so has the file `NEXT`, may go on.
+            let is_retired =
+                stored.as_ref().is_some_and(|stored| stored.list.retired == Some(self.controller.public()));
+            if is_retired && !has_next_key {
                 return Err(MeshError::refused(
                     "the controller's key in this folder was retired: get the new one, and its site.json",
                 ));
             }
+
             let list = &mut self.settings.access;
             list.clone_from(&own);
-            stored.iter().chain(&unmerged).for_each(|other| list.merge(&other.list));
-            // Earlier releases kept revocations only in the JWT.
+            for other in stored.iter().chain(&unmerged) {
+                list.merge(&other.list);
+            }
+
+            // Earlier releases kept revocations only in the JWT. So if the broker's JWT (`sent`) is newer
+            // than the stored list, its revocations are added.
             if sent.iat > stored.as_ref().map_or(0, |stored| stored.list.updated) {
-                sent.nats.revocations.iter().for_each(|(key, until)| list.revoke(*key, *until));
+                for (key, until) in &sent.nats.revocations {
+                    list.revoke(*key, *until);
+                }
                 list.updated = list.updated.max(sent.iat);
             }
-            for keys in displaced.iter().filter(|request| request.has_its_keys()).map(|request| &request.keys)
-            {
-                list.revoke(keys.client, until);
-                list.revoke(keys.engine, until);
+            // Without proof that they own these keys, they could have somebody else's revoked.
+            for request in displaced.iter().filter(|request| request.has_its_keys()) {
+                list.revoke(request.keys.client, until);
+                list.revoke(request.keys.engine, until);
             }
+
             change(list);
             list.trim(now().seconds());
+
             if stored != Some(self.access()) {
                 self.settings.access.updated = now().seconds().max(self.settings.access.updated + 1);
                 let signed = self.signed_access();
                 match save(state, MEMBERS, ACCESS, &signed, Some(revision)).await {
-                    Err(MeshError::Changed(_)) => continue,
-                    Err(error) => break Err(error),
+                    Err(BrokerError::Changed(_)) => continue,
+                    Err(error) => break Err(MeshError::from(error)),
                     Ok(_) => {}
                 }
             }
+
             for merged in unmerged {
                 erase(state, &format!("{UNMERGED}.{}", merged.list.updated)).await?;
             }
@@ -196,20 +233,37 @@ impl OwnBroker {
             }
             break Ok(());
         };
+
         self.save()?;
-        let mut access = self.access();
+        let access = self.access();
         send_accounts(&system, &access).await?;
+        // The `state` connection has a login of the old generation, which the brokers now refuse.
         if own.generation != access.list.generation {
-            return self.write_files().and(stored);
+            self.write_files()?;
+            return saved;
         }
-        // Another operator may have sent a newer list just before.
-        while let Some(newer) =
-            load(state, MEMBERS, ACCESS).await?.0.and_then(|signed| Access::open(&signed, &pins))
-            && newer.list.updated > access.list.updated
-        {
-            access = newer;
-            send_accounts(&system, &access).await?;
+
+        send_newer_lists(&system, state, &pins, access.list.updated).await?;
+        saved
+    }
+}
+
+/// Another operator may have sent a newer list just before ours, which was updated at `sent`. This sends the
+/// stored list until there is no newer one.
+async fn send_newer_lists(
+    system: &Bus,
+    state: &Bus,
+    pins: &[PublicNkey],
+    mut sent: i64,
+) -> Result<(), MeshError> {
+    loop {
+        let (signed, _) = load::<SignedText>(state, MEMBERS, ACCESS).await?;
+        let Some(stored) = signed.and_then(|signed| Access::open(&signed, pins)) else { return Ok(()) };
+        if stored.list.updated <= sent {
+            return Ok(());
         }
-        stored
+
+        send_accounts(system, &stored).await?;
+        sent = stored.list.updated;
     }
 }

@@ -1,19 +1,27 @@
 //! Checks modules, assigns them to nodes and removes them, with signed entries in the assignments bucket.
+//!
+//! An assignment contains the module's *plan*: its files, and where their templates are. The signature has a
+//! serial number that grows with each change, so that a machine can refuse an old entry. A *provider* is a
+//! module that offers something to others, such as a database.
+//!
+//! A plan lists what it offers under `provides`, and what it needs from providers under `provisions`.
 
 use quartermaster_runtime::suggest::{hint, near};
 
-use super::setup::prepare_bound;
 use super::state::{Selection, reports};
-use crate::archive;
 use crate::bus::Bus;
-use crate::bus::entries::{delete, put, read_entries, serial_after};
-use crate::check::plans::{merge_warnings, plan_faults, plan_for, plan_warnings};
+use crate::bus::entries::{EntryWrite, put, read_entries, serial_after};
+use crate::bus::fetch::Fetcher;
+use crate::control::setup::prepare_bound;
 use crate::error::MeshError;
-use crate::fetch::Fetcher;
+use crate::files::archive;
+use crate::files::check::plans::{merge_warnings, plan_faults, plan_for, plan_warnings};
 use crate::signer::SigningNkey;
 use crate::wire::plan::{
-    Assignment, Digest, ModuleFile, Placement, Plan, Planned, Reference, read_assignment,
+    Assignment, Digest, ModuleFile, Placement, Plan, Planned, Reference, Validators, read_assignment,
 };
+use crate::wire::signature::restoring;
+use crate::wire::transition::{ChangeCause, Transition};
 use crate::wire::{FieldError, esc, is_name, key};
 
 #[derive(Debug, Clone)]
@@ -22,7 +30,8 @@ pub struct NewAssignment {
     pub module: String,
     /// The module file; `None` for a module without files to fill.
     pub file: Option<ModuleFile>,
-    /// Placement values of the node. They take precedence over those of the module file.
+    /// Values that are part of the assignment, such as the node's ports and directories. They take precedence
+    /// over those of the module file.
     pub placement: Placement,
     /// Location of the templates. It takes precedence over the one in the module file.
     pub reference: Option<Reference>,
@@ -44,7 +53,8 @@ pub struct AssignResult {
     pub warnings: Vec<String>,
 }
 
-/// Checks a module with its templates and, if it is valid, writes its assignment. For a provider, also creates its bucket.
+/// Checks a module with its templates and, if it is valid, writes its assignment. For a provider, also
+/// creates the bucket in which it answers the modules that use it.
 ///
 /// # Errors
 /// The module is invalid, its templates can't be fetched, or the broker doesn't store the assignment.
@@ -61,56 +71,71 @@ pub async fn assign(
     Ok(AssignResult { revision, ..checked })
 }
 
-/// Like [`assign`], but returns the assignment instead of writing it. The revision is that of the current one.
+/// Like [`assign`], but returns the assignment instead of writing it. The revision is that of the current
+/// one.
 pub(crate) async fn check_assignment(
     bus: &Bus,
     signer: &SigningNkey,
     order: &NewAssignment,
 ) -> Result<(Vec<u8>, AssignResult), MeshError> {
-    let (node, module) = (order.node.as_str(), order.module.as_str());
+    let node = order.node.as_str();
+    let module = order.module.as_str();
     check_names(node, module)?;
     let own = key::module_key(node, module)?;
-    let mut shared = Vec::new();
+
     let (plan, warnings) = match &order.file {
-        Some(file) => checked_plan(bus, order, file).await.map(|(plan, warnings)| (Some(plan), warnings))?,
+        Some(file) => {
+            let (plan, warnings) = checked_plan(bus, order, file).await?;
+            (Some(plan), warnings)
+        }
         None => (None, Vec::new()),
     };
-    let (mut before, mut last) = (0, 0);
+
     // Providers may be on any node.
-    let is_bound = plan.as_ref().is_some_and(|plan| !plan.contents.provisions.is_empty());
-    let keys = if is_bound { ">".to_owned() } else { format!("{}.>", esc(node)) };
+    let needs_providers = plan.as_ref().is_some_and(|plan| !plan.contents.provisions.is_empty());
+    let keys = if needs_providers { ">".to_owned() } else { format!("{}.>", esc(node)) };
+
+    let mut revision = 0;
+    let mut last_serial = 0;
     let mut others = Vec::new();
     for row in read_entries(bus, key::ASSIGNMENTS, &keys).await? {
         let read = row.value.as_deref().and_then(|value| read_assignment(&row.key, value).ok());
         if row.key == own {
-            before = row.revision;
-            last = row.serial(&signer.public()).unwrap_or_default();
+            revision = row.revision;
+            last_serial = row.serial(&signer.public()).unwrap_or_default();
         } else if let Some((other, _)) = read {
             others.push(other);
         }
     }
+
+    let mut shared = Vec::new();
     let mut unserved = Vec::new();
     if let Some(plan) = &plan {
         for other in others.iter().filter(|other| other.node == node) {
             shared.extend(shared_paths(plan, other).into_iter().map(|path| (path, other.module.clone())));
         }
+
         let providers = providers(plan, &others);
         if !providers.wrong.is_empty() {
             return Err(MeshError::Refused(providers.wrong));
         }
         unserved = providers.missing;
     }
+
     let digest = plan.as_ref().map(|plan| plan.templates.digest);
     let is_provider = plan.as_ref().is_some_and(|plan| !plan.contents.provides.is_empty());
-    let serial = serial_after(last);
-    let value = encode_assignment(node, module, plan)?;
+    let serial = serial_after(last_serial);
+    let validators = order.file.as_ref().map(|file| file.validators.clone()).unwrap_or_default();
+    let value = encode_assignment(node, module, plan, &validators)?;
+
     if is_provider {
         prepare_bound(bus, module).await?;
     }
-    Ok((value, AssignResult { revision: before, serial, digest, shared, unserved, warnings }))
+    Ok((value, AssignResult { revision, serial, digest, shared, unserved, warnings }))
 }
 
-/// Signs any bytes and writes them as an assignment, without checking them. For tests of how readers handle invalid assignments.
+/// Signs any bytes and writes them as an assignment, without checking them. For tests of how readers handle
+/// invalid assignments.
 pub async fn assign_unchecked(
     bus: &Bus,
     signer: &SigningNkey,
@@ -119,29 +144,55 @@ pub async fn assign_unchecked(
     value: Vec<u8>,
 ) -> Result<u64, MeshError> {
     let own = key::module_key(node, module)?;
-    put(bus, key::ASSIGNMENTS, &own, value, Some((signer, serial_after(0))), None).await
+    Ok(put(bus, key::ASSIGNMENTS, &own, value, Some((signer, serial_after(0))), None).await?)
 }
 
-/// Removes a module from a node with a signed removal. Returns the revision of the removal, or `None` if the module was not
-/// assigned. The bucket may lack an assignment after a restore from a backup, so the removal is also written if the node still
-/// reports the module.
+/// Removes a module from a node with a signed removal. Returns the revision of the removal, or `None` if the
+/// module was not assigned. The bucket may lack an assignment after a restore from a backup, so the removal
+/// is also written if the node still reports the module.
 pub async fn unassign(
     bus: &Bus,
     signer: &SigningNkey,
     node: &str,
     module: &str,
 ) -> Result<Option<u64>, MeshError> {
-    check_names(node, module)?;
-    let own = key::module_key(node, module)?;
-    let entries = read_entries(bus, key::ASSIGNMENTS, &own).await?;
-    let selection = Selection { node: Some(node.to_owned()), module: Some(module.to_owned()) };
-    if !entries.iter().any(|row| row.value.is_some()) && reports(bus, &selection).await?.is_empty() {
-        return Ok(None);
-    }
-    let last = entries.iter().filter_map(|row| row.serial(&signer.public()).ok()).max().unwrap_or_default();
-    delete(bus, key::ASSIGNMENTS, &own, Some((signer, serial_after(last)))).await.map(Some)
+    remove_assignment(bus, signer, node, module, false).await
 }
 
+/// Like [`unassign`]. With `restore`, the node gets back the files that the module replaced.
+pub(crate) async fn remove_assignment(
+    bus: &Bus,
+    signer: &SigningNkey,
+    node: &str,
+    module: &str,
+    restore: bool,
+) -> Result<Option<u64>, MeshError> {
+    check_names(node, module)?;
+    let own = key::module_key(node, module)?;
+
+    let entries = read_entries(bus, key::ASSIGNMENTS, &own).await?;
+    let selection = Selection { node: Some(node.to_owned()), module: Some(module.to_owned()) };
+    let is_assigned = entries.iter().any(|row| row.value.is_some());
+    if !is_assigned && reports(bus, &selection).await?.is_empty() {
+        return Ok(None);
+    }
+
+    let last = entries.iter().filter_map(|row| row.serial(&signer.public()).ok()).max().unwrap_or_default();
+    let serial = serial_after(last);
+
+    let mut removal = EntryWrite::new(key::ASSIGNMENTS, &own, None, Some((signer, serial)));
+    if restore {
+        // The transition is a header that tells the node why the module goes. The signature is for another
+        // subject, so that earlier releases, which would delete the files, refuse this removal.
+        let subject = key::kv_subject(key::ASSIGNMENTS, &own);
+        let transition = Transition { cause: ChangeCause::Restore, ..Transition::default() };
+        removal.signature = Some(signer.sign(serial, &restoring(&subject), b""));
+        removal.transition = transition.header(signer.expose(), serial, &subject);
+    }
+    Ok(Some(removal.write(bus, None).await?))
+}
+
+/// Fetches the templates and checks the module against them. Returns its plan and the warnings.
 async fn checked_plan(
     bus: &Bus,
     order: &NewAssignment,
@@ -152,10 +203,13 @@ async fn checked_plan(
             "templates.reference: is missing: add it to the file, or use --templates",
         ));
     };
+
     let fetched = Fetcher::new(Some(bus.clone())).fetch(&reference).await;
     let bytes =
         fetched.map_err(|source| MeshError::Templates { reference: reference.to_string(), source })?;
+
     let digest = Digest::of(&bytes);
+    // The digest in the file belongs to the file's own reference, not to one that overrides it.
     if order.reference.is_none()
         && let Some(declared) = file.digest.filter(|declared| *declared != digest)
     {
@@ -163,6 +217,7 @@ async fn checked_plan(
             "templates.digest: is {declared}, but {reference} has the digest {digest}"
         )));
     }
+
     let templates = archive::read(&bytes).map_err(|error| MeshError::refused(error.to_string()))?;
     let plan = plan_for(file, &order.placement, reference, digest);
     let faults = plan_faults(&order.node, &order.module, &plan, &templates);
@@ -181,17 +236,24 @@ pub(crate) fn check_names(node: &str, module: &str) -> Result<(), FieldError> {
 }
 
 /// Encodes an assignment. Fails if readers couldn't parse it.
-pub(crate) fn encode_assignment(node: &str, module: &str, plan: Option<Plan>) -> Result<Vec<u8>, FieldError> {
+pub(crate) fn encode_assignment(
+    node: &str,
+    module: &str,
+    plan: Option<Plan>,
+    validators: &Validators,
+) -> Result<Vec<u8>, FieldError> {
     let planned = plan.map_or(Planned::Nothing, |plan| Planned::Plan(Box::new(plan)));
     let assignment = Assignment { node: node.to_owned(), module: module.to_owned(), planned };
-    let bytes = assignment.encode();
+    let bytes = assignment.encode_with(validators);
+
     match read_assignment(&key::module_key(node, module)?, &bytes)?.0.planned {
         Planned::Unreadable(fault) => Err(fault),
         _ => Ok(bytes),
     }
 }
 
-/// Returns the paths that another plan on the same node writes too. The engine lets only one module write a path.
+/// Returns the paths that another plan on the same node writes too. The engine lets only one module write a
+/// path.
 pub(super) fn shared_paths(plan: &Plan, other: &Assignment) -> Vec<String> {
     let Some(others) = other.plan() else { return Vec::new() };
     let taken = paths(others);
@@ -200,11 +262,7 @@ pub(super) fn shared_paths(plan: &Plan, other: &Assignment) -> Vec<String> {
 
 /// Returns every path that a plan writes.
 pub fn paths(plan: &Plan) -> Vec<&str> {
-    let contents = &plan.contents;
-    let files = contents.files.iter().map(|file| file.path.as_str());
-    let secrets = contents.secrets.iter().filter_map(|secret| secret.path.as_deref());
-    let credentials = contents.provisions.iter().filter_map(|entry| entry.path.as_deref());
-    files.chain(secrets).chain(credentials).collect()
+    plan.paths().collect()
 }
 
 /// Problems with the providers of a plan.
@@ -225,12 +283,13 @@ pub(super) fn providers(plan: &Plan, others: &[Assignment]) -> ProviderFaults {
         };
         let place = format!("provisions[{at}]");
         let provider = &entry.provider;
+
         let mut assigned = others.iter().filter(is_provider).peekable();
         if assigned.peek().is_none() {
-            let machine = entry
-                .at
-                .as_deref()
-                .map_or_else(|| "no machine has".to_owned(), |at| format!("{at} does not have"));
+            let machine = match &entry.at {
+                Some(at) => format!("{at} does not have"),
+                None => "no machine has".to_owned(),
+            };
             let known = others
                 .iter()
                 .filter(|other| other.plan().is_some_and(|plan| !plan.contents.provides.is_empty()));
@@ -238,6 +297,7 @@ pub(super) fn providers(plan: &Plan, others: &[Assignment]) -> ProviderFaults {
             found.missing.push(format!("{place}.provider: {machine} the module `{provider}`{like}"));
             continue;
         }
+
         let Some(plans) = assigned.map(Assignment::plan).collect::<Option<Vec<&Plan>>>() else { continue };
         let offered = plans.into_iter().flat_map(|plan| &plan.contents.provides).map(String::as_str);
         let offered: Vec<&str> = offered.collect();
@@ -254,8 +314,8 @@ pub(super) fn providers(plan: &Plan, others: &[Assignment]) -> ProviderFaults {
 mod tests {
     use std::sync::Arc;
 
-    use crate::archive::Templates;
-    use crate::check::plans::provision_faults;
+    use crate::files::archive::Templates;
+    use crate::files::check::plans::provision_faults;
     use crate::wire::plan::read_module_file;
 
     use super::*;
@@ -303,13 +363,16 @@ mod tests {
         let module = file(r#"{"placement":{"port":{"http":80,"admin":81},"dir":{"data":"/d"}}}"#);
         let machine = file(r#"{"placement":{"port":{"http":3000}}}"#).placement;
         let plan = plan_for(&module, &machine, reference(), Digest::of(b""));
-        let bytes = encode_assignment("web1", "forge", Some(plan)).unwrap();
+        let bytes = encode_assignment("web1", "forge", Some(plan), &module.validators).unwrap();
         let text = String::from_utf8(bytes).unwrap();
         assert!(
             text.contains(r#""placement":{"dir":{"data":"/d"},"port":{"admin":81,"http":3000}}"#),
             "{text}"
         );
-        assert_eq!(encode_assignment("web1", "x", None).unwrap(), br#"{"node":"web1","module":"x"}"#);
+        assert_eq!(
+            encode_assignment("web1", "x", None, &Validators::new()).unwrap(),
+            br#"{"node":"web1","module":"x"}"#
+        );
     }
 
     #[test]

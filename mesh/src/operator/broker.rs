@@ -1,8 +1,15 @@
-//! Keys and JWTs for the mesh's own NATS server. The server trusts JWTs, so its configuration stays the same when machines change.
+//! Keys and JWTs for the mesh's own NATS server. The server trusts JWTs, so its configuration stays the same
+//! when machines change.
 //!
-//! It has two NATS accounts besides the system's: one for machines and everything they read, and one for groups, members and
-//! rollouts. They are separate because any user can make the broker write into its account's buckets, by naming them as reply subject.
-//! Machines get their JWTs from *scoped* signing keys, whose permissions the account fixes.
+//! It has two NATS accounts besides the system's: one for machines and everything they read, and one for
+//! groups, members and rollouts. They are separate because any user can make the broker write into its
+//! account's buckets, by naming them as reply subject. Machines get their JWTs from *scoped* signing keys,
+//! whose permissions the account fixes. These keys change with each *epoch*, and those of `serve` with each
+//! *generation*. The broker accepts the last two epochs, but only the current generation.
+//!
+//! A new epoch makes old revocations unnecessary. The *controller's* key is the operator's signing key.
+//! `serve` is the service that lets machines join and signs their JWTs. A machine's *role* is that of its
+//! engine, of its client, or of a client that may read all assignments (`Provider`).
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -11,6 +18,7 @@ use std::path::PathBuf;
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use nkeys::KeyPairType;
 use quartermaster_runtime::clock::now;
+use quartermaster_runtime::durable;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
@@ -18,10 +26,10 @@ use zeroize::Zeroizing;
 use super::{ServeSettings, Site, SiteSettings};
 use crate::bus::Credentials;
 use crate::bus::login::{MachineRole, unverified_claims};
+use crate::control::members::{AccessList, FOREVER};
 use crate::error::MeshError;
 use crate::format::{self, Versioned};
 use crate::join::{JoinTrust, MeshAddress};
-use crate::members::{AccessList, FOREVER};
 use crate::signer::SigningNkey;
 use crate::wire::accounts::{Account, Grant};
 use crate::wire::esc;
@@ -29,8 +37,8 @@ use crate::wire::message::encode;
 use crate::wire::nkey::PublicNkey;
 use crate::wire::plan::Digest;
 
-/// The time of issue of JWTs that are the same whenever they are created. The broker keeps the latest JWT of an account, so the one
-/// in its configuration doesn't replace a later one.
+/// The time of issue of JWTs that are the same whenever they are created. The broker keeps the latest JWT of
+/// an account, so the one in its configuration doesn't replace a later one.
 pub(super) const LONG_AGO: i64 = 1;
 /// Limits for each connection of a machine.
 const MAX_SUBSCRIPTIONS: i64 = 64;
@@ -41,10 +49,12 @@ const MAX_JOIN: i64 = 32 * 1024;
 pub struct BrokerSettings {
     pub trust: JoinTrust,
     pub replicas: usize,
-    /// The newest that this folder has seen. The broker has the original.
+    /// The revoked keys, the epoch and the generation, as this folder last saw them. The broker has the
+    /// original.
     #[serde(flatten)]
     pub access: AccessList,
-    /// The public keys of the accounts by their names, once the controller's key is no longer the one that they come from.
+    /// The public keys of the accounts by their names, once the controller's key is no longer the one that
+    /// they come from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) accounts: Option<BTreeMap<String, String>>,
     /// The controller's last key, until everything that it has signed is signed again.
@@ -73,26 +83,33 @@ impl MachineRole {
         let now = now().seconds();
         let nats =
             json!({"type": "user", "version": 2, "issuer_account": service.account, "tags": [self.name()]});
+
         // The name becomes a part of subjects. Escaped, it can't contain wildcards.
         let claims = json!({"name": esc(node), "sub": key, "iat": now, "exp": now + seconds, "nats": nats});
         jwt(&self.key(&service.signer, epoch), KeyPairType::Account, claims)
     }
 
+    /// The account's entry for this role's signing key. The broker fills in the name of the user.
     fn scope(self, signer: &SigningNkey, epoch: u32) -> Value {
+        // A name is escaped in subjects, which would spoil the broker's `{{name()}}`. So the permissions are
+        // built for a plain name that is then replaced.
         const NAME: &str = "MACHINE-NAME";
         let node = NAME.to_owned();
         let account =
             if self == Self::Engine { Account::Engine { node } } else { Account::Provisioner { node } };
+
         let mut grant = account.joined_grant(self == Self::Provider);
         for subject in grant.publish.iter_mut().chain(&mut grant.subscribe) {
             *subject = subject.replace(NAME, "{{name()}}");
         }
+
         let key = self.key(signer, epoch).public_as(KeyPairType::Account);
         let template = merged(permissions(&grant), json!({"subs": MAX_SUBSCRIPTIONS}));
         json!({"kind": "user_scope", "key": key, "role": self.name(), "template": template})
     }
 }
 
+/// Adds the members of `more` to a JSON object.
 fn merged(mut object: Value, more: Value) -> Value {
     if let (Value::Object(members), Value::Object(more)) = (&mut object, more) {
         members.extend(more);
@@ -110,6 +127,7 @@ fn permissions(Grant { publish, subscribe }: &Grant) -> Value {
 pub(super) fn jwt(issuer: &SigningNkey, kind: KeyPairType, claims: Value) -> String {
     let id = Digest::of(&encode(&claims)).hex();
     let claims = merged(claims, json!({"iss": issuer.public_as(kind), "jti": id}));
+
     let header = URL_SAFE_NO_PAD.encode(r#"{"typ":"JWT","alg":"ed25519-nkey"}"#);
     let text = format!("{header}.{}", URL_SAFE_NO_PAD.encode(encode(&claims)));
     format!("{text}.{}", URL_SAFE_NO_PAD.encode(issuer.sign_bytes(text.as_bytes())))
@@ -157,27 +175,34 @@ impl OwnBroker {
         kept.cloned().unwrap_or_else(|| self.key(name).public_as(KeyPairType::Account))
     }
 
-    /// Signs a JWT that never expires. After the controller's key was replaced, the broker no longer trusts the accounts' own keys.
+    /// Signs a JWT that never expires, for the user `account` in the NATS account `name`. After the
+    /// controller's key was replaced, the broker no longer trusts the accounts' own keys, so a signing key
+    /// that is derived from the new one takes their place.
     pub(super) fn user_of(&self, name: &str, account: &Account, key: PublicNkey, more: Value) -> String {
         if self.settings.accounts.is_none() {
             return user(&self.key(name), account, key, more);
         }
+
         let more = merged(json!({"issuer_account": self.account_id(name)}), more);
         user(&self.key(&format!("users of {name}")), account, key, more)
     }
 
+    /// What a machine needs to join, with a login that all share and that only allows requests for logins.
     pub fn address(&self) -> MeshAddress {
         let limits = json!({"bearer_token": true, "subs": 2, "payload": MAX_JOIN});
         let login = self.user_of("mesh", &Account::Join, self.key("join").public(), limits);
         MeshAddress { servers: self.servers.clone(), pin: self.controller.public(), login }
     }
 
+    /// The settings of `serve`. Its private keys are the current generation's, and never the controller's, so
+    /// a new generation makes a stolen copy useless.
     pub fn service(&self) -> ServeSettings {
         let key = self.service_key("service");
         let login = |name, account| {
             let issuer = json!({"issuer_account": self.account_id(name)});
             user(&self.service_key(name), &account, key.public(), issuer)
         };
+
         ServeSettings {
             servers: self.servers.clone(),
             pin: self.controller.public(),
@@ -195,12 +220,23 @@ impl OwnBroker {
 
     /// The JWT of the account `mesh`, `state` or `system`.
     pub(super) fn account(&self, name: &str, issued: i64) -> String {
-        let mut limits = json!({"subs": -1, "data": -1, "payload": -1, "imports": -1, "exports": -1, "conn": -1, "wildcards": true});
-        let (access, public) =
-            (&self.settings.access, |key: SigningNkey| json!(key.public_as(KeyPairType::Account)));
-        let (mut keys, mut revoked) = (Vec::new(), BTreeMap::new());
-        keys.extend(self.settings.accounts.as_ref().map(|_| public(self.key(&format!("users of {name}")))));
+        let access = &self.settings.access;
+        let public = |key: SigningNkey| json!(key.public_as(KeyPairType::Account));
+        let is_controller_replaced = self.settings.accounts.is_some();
+
+        // For the broker, -1 means unlimited.
+        let mut limits = json!({
+            "subs": -1, "data": -1, "payload": -1, "imports": -1, "exports": -1, "conn": -1,
+            "wildcards": true,
+        });
+        let mut keys = Vec::new();
+        let mut revoked = BTreeMap::new();
+        if is_controller_replaced {
+            keys.push(public(self.key(&format!("users of {name}"))));
+        }
+
         if name == "system" {
+            // The system logins of `serve` don't end with their generation, so each old one is revoked.
             revoked.extend(
                 (0..access.generation).map(|old| (self.key(&format!("service {old}")).public(), FOREVER)),
             );
@@ -209,17 +245,27 @@ impl OwnBroker {
                 merged(limits, json!({"mem_storage": -1, "disk_storage": -1, "streams": -1, "consumer": -1}));
             keys.push(public(self.service_key(name)));
         }
+
         if name == "mesh" {
             for epoch in access.epoch.saturating_sub(1)..=access.epoch {
                 keys.extend(MachineRole::ALL.map(|role| role.scope(&self.service_key("scopes"), epoch)));
             }
-            let next = access.succession.as_ref().filter(|next| next.pin != self.controller.public());
-            keys.extend(next.and_then(|next| unverified_claims::<Value>(&next.login).get("iss").cloned()));
+
+            // The login for joining that the controller's next key has issued must be valid already.
+            if let Some(next) = &access.succession
+                && next.pin != self.controller.public()
+            {
+                let claims = unverified_claims::<Value>(&next.login);
+                keys.extend(claims.get("iss").cloned());
+            }
             revoked.clone_from(&access.revoked);
         }
-        let nats = json!({"type": "account", "version": 2, "limits": limits, "signing_keys": keys, "revocations": revoked});
+
+        let nats = json!({
+            "type": "account", "version": 2, "limits": limits, "signing_keys": keys, "revocations": revoked,
+        });
         let claims = json!({"name": name, "sub": self.account_id(name), "iat": issued, "nats": nats});
-        let signer = if self.settings.accounts.is_some() { "accounts" } else { "operator" };
+        let signer = if is_controller_replaced { "accounts" } else { "operator" };
         jwt(&self.key(signer), KeyPairType::Operator, claims)
     }
 
@@ -227,25 +273,30 @@ impl OwnBroker {
         self.site.remember(&SiteSettings { broker: Some(self.settings.clone()), ..self.site.settings()? })
     }
 
-    /// Adds JWTs to the keys in the folder and writes the files of the service, the vault and the broker. Returns the path of
-    /// `nats.conf`.
+    /// Adds JWTs to the keys in the folder and writes the files of the service, the vault and the broker.
+    /// Returns the path of `nats.conf`.
     pub(super) fn write_files(&self) -> Result<PathBuf, MeshError> {
         let site = &self.site;
         for account in site.accounts()? {
             let path = site.path_of(&account);
             let key = SigningNkey::read(&path)?;
             let login = self.user_of("mesh", &account, key.public(), Value::Null);
-            if Credentials::read(&path).ok().and_then(|found| found.jwt).as_ref() != Some(&login) {
+            let stored_login = Credentials::read(&path).ok().and_then(|found| found.jwt);
+            if stored_login.as_ref() != Some(&login) {
                 site.replace(&path, Credentials::new(&key, login).encode().as_bytes(), 0o600)?;
             }
         }
+
         let service = encode(&Versioned { format: format::CURRENT, content: &self.service() });
         site.replace(&site.dir.join(ServeSettings::FILE), &Zeroizing::new(service), 0o600)?;
+
         let vault = site.dir.join("vault");
         if !vault.exists() {
             std::fs::DirBuilder::new().mode(0o700).create(&vault).map_err(MeshError::write(&vault))?;
+            durable::sync_parent(&vault).map_err(MeshError::write(&vault))?;
             site.replace(&vault.join("key"), SigningNkey::generate().expose(), 0o600)?;
         }
+
         self.write_configurations()
     }
 }

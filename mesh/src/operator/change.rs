@@ -1,12 +1,23 @@
 //! Works out what a change of the declaration means for each module and machine. It needs no broker.
+//!
+//! A *setting* is a module's plan or one of its values, declared for a *target*: a machine, a group or
+//! `@all`. A machine's *inputs* are the settings that apply to it, and a [`Revision`] has those of all
+//! machines. During a rollout, machines move from the module's `base` revision to its `target` revision, or
+//! back if the rollout is undone. A change either begins a rollout, or is made *at once*, in both revisions.
+//!
+//! A *plan* describes a module's files, and may have the *policy* that calls for rollouts. The *declared*
+//! revision is the target, or the base once the rollout is undone.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::state::{
+use super::scopes::ScopedPlans;
+use crate::control::state::{
     ALL, DeclaredState, Groups, Inputs, ModuleRevisions, ModuleRolloutState, ModuleRollouts, ModuleSetting,
     PLAN, Revision, Side, Snapshot, Values,
 };
+use crate::wire::revision::BatchId;
 use crate::wire::rollout::StagedSecret;
+use crate::wire::transition::ChangeCause;
 
 /// Settings by machine.
 pub(crate) type Touched = BTreeMap<String, BTreeSet<String>>;
@@ -15,16 +26,24 @@ pub(crate) type Touched = BTreeMap<String, BTreeSet<String>>;
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Change {
     pub after: DeclaredState,
-    /// The settings and targets that the operator has named. Their machines get them even if the declaration had them before.
+    /// The settings and targets that the operator has named. Their machines get them even if the declaration
+    /// had them before.
     pub named: BTreeSet<(ModuleSetting, String)>,
     /// All machines get all that is declared for these modules.
     pub whole: BTreeSet<String>,
     /// Without a rollout.
     pub at_once: bool,
-    /// For people.
+    /// Machines that lose a module get back the files that it replaced, and notify their programs.
+    pub restore: bool,
+    /// The description of the change, which its rollouts show.
     pub what: String,
-    /// Secrets that the vault has staged for this change.
+    /// New secrets that the vault holds back, so that this change's rollout gives them out machine by
+    /// machine.
     pub secrets: Vec<StagedSecret>,
+    /// By module, the IDs of sets of secrets that the vault only puts into effect once this change is stored.
+    pub batches: BTreeMap<String, BatchId>,
+    /// The modules that get a secret for a group.
+    pub group_secrets: BTreeSet<String>,
 }
 
 /// The result for a module.
@@ -43,7 +62,8 @@ pub(crate) struct ModuleChange {
     pub is_started: bool,
     /// There is something to store.
     pub is_new: bool,
-    /// This change, or one with the same result, was rolled back before.
+    /// This change, or one with the same result, was rolled back before. `apply` refuses it without
+    /// `--retry`.
     pub was_rolled_back: bool,
 }
 
@@ -54,11 +74,13 @@ impl Targets {
     pub fn of(declared: &DeclaredState) -> Self {
         let own = |node: String| (node.clone(), vec![node]);
         let mut targets: BTreeMap<_, _> = declared.machines(ALL).into_iter().map(own).collect();
+
         for (name, group) in declared.ordered_groups().into_iter().filter(|(name, _)| *name != ALL) {
             for node in &group.machines {
                 targets.entry(node.clone()).or_default().push(name.clone());
             }
         }
+
         for targets in targets.values_mut() {
             targets.push(ALL.to_owned());
         }
@@ -69,15 +91,41 @@ impl Targets {
         self.0.keys()
     }
 
-    fn get(&self, node: &str) -> &[String] {
+    pub fn get(&self, node: &str) -> &[String] {
         self.0.get(node).map_or(&[], Vec::as_slice)
     }
 
+    /// A machine's groups in their order of precedence, without `@all`.
+    pub fn groups(&self, node: &str) -> Vec<String> {
+        self.get(node).iter().skip(1).filter(|target| *target != ALL).cloned().collect()
+    }
+
+    /// Returns a machine's inputs. Each comes from the most specific target that has the setting.
     pub fn resolve(&self, values: &Values, node: &str) -> Inputs {
-        let value = |(name, values): (&String, &BTreeMap<_, _>)| {
-            Some((name.clone(), *self.get(node).iter().find_map(|target| values.get(target))?))
-        };
-        values.iter().filter_map(value).collect()
+        let mut inputs = Inputs::new();
+        for (name, by_target) in values {
+            if let Some(id) = self.get(node).iter().find_map(|target| by_target.get(target)) {
+                inputs.insert(name.clone(), *id);
+            }
+        }
+        inputs
+    }
+
+    /// Whether a setting for `target` reaches a machine, because no more specific target has a value.
+    fn reaches(&self, values: &Values, setting: &str, target: &str, node: &str) -> bool {
+        if target == node {
+            return true;
+        }
+
+        for candidate in self.get(node) {
+            if candidate == target {
+                return true;
+            }
+            if values.get(setting).is_some_and(|by_target| by_target.contains_key(candidate)) {
+                return false;
+            }
+        }
+        false
     }
 }
 
@@ -99,16 +147,45 @@ pub(super) fn set_inputs(revision: &mut Revision, node: &str, inputs: Inputs) {
     }
 }
 
+fn add_touched(touched: &mut Touched, more: &Touched) {
+    for (node, names) in more {
+        touched.entry(node.clone()).or_default().extend(names.iter().cloned());
+    }
+}
+
+/// Stores the results of a change that begins no rollout. While one is undone, its base is the declared side.
+fn set_revisions(next: &mut ModuleRevisions, declared: Revision, other: Option<Revision>, is_undone: bool) {
+    match other {
+        Some(other) if is_undone => {
+            next.target = other;
+            next.base = Some(declared);
+        }
+        other => {
+            next.target = declared;
+            next.base = other;
+        }
+    }
+}
+
+/// Whether the last rollout had neither new values nor secrets, so that only groups can have made it fail.
+fn is_only_regrouping(module: &ModuleRevisions, rollouts: &ModuleRollouts) -> bool {
+    let has_secrets = rollouts.last.as_ref().is_some_and(|last| !last.secrets.is_empty());
+    !has_secrets && module.base.as_ref().is_some_and(|base| base.values == module.target.values)
+}
+
 /// A revision with new values or groups.
 #[derive(Default)]
 struct Patched {
     revision: Revision,
     changed: Touched,
     named: Touched,
-    /// The new values or groups have changed an input, rather than only the naming.
+    /// An input has changed because of new values or groups, and not just because the operator has named it.
     is_declared: bool,
+    /// More has changed than the groups in machines' plans.
+    has_new_inputs: bool,
 }
 
+/// Applies a change to one module at a time.
 struct Planner<'a> {
     change: &'a Change,
     before: Targets,
@@ -117,6 +194,12 @@ struct Planner<'a> {
 }
 
 impl Change {
+    /// Why a machine loses the module, if the operator has named its assignment.
+    pub fn removal_cause(&self, module: &ModuleChange, node: &str) -> Option<ChangeCause> {
+        let cause = if self.restore { ChangeCause::Restore } else { ChangeCause::Ordinary };
+        module.named.get(node)?.contains(PLAN).then_some(cause)
+    }
+
     /// Returns the modules that the change concerns.
     pub fn plan(&self, snapshot: &Snapshot) -> BTreeMap<String, ModuleChange> {
         let declared = snapshot.declared();
@@ -128,43 +211,61 @@ impl Change {
             after: Targets::of(&self.after),
             removed_groups,
         };
+
+        // A change of the groups may concern any module.
         let has_moved = planner.before.0 != planner.after.0;
         let settings = declared.values.keys().chain(self.after.values.keys());
         let edited = settings
             .filter(|setting| has_moved || declared.values.get(setting) != self.after.values.get(setting));
         let named = self.named.iter().map(|(setting, _)| setting);
-        let modules: BTreeSet<_> =
-            edited.chain(named).map(|setting| &setting.module).chain(&self.whole).collect();
+        let modules: BTreeSet<_> = edited
+            .chain(named)
+            .map(|setting| &setting.module)
+            .chain(&self.whole)
+            .chain(&self.group_secrets)
+            .chain(self.batches.keys())
+            .collect();
         modules.into_iter().map(|module| (module.clone(), planner.module(snapshot, module))).collect()
     }
 }
 
 impl Planner<'_> {
-    /// Gives a revision new values. A machine's input only changes if its source does, or if it `is_named`. So a change of a group
-    /// that was rolled back stays so.
-    fn patch(&self, module: &str, from: &Revision, values: Values, is_named: bool) -> Patched {
-        let mut result =
-            Patched { revision: Revision { values, machines: from.machines.clone() }, ..Patched::default() };
+    /// Gives a revision new values. A machine's input only changes if what is declared for it does, so a
+    /// change of groups that was rolled back stays so. With `is_named`, the settings that the operator has
+    /// named are given out in any case.
+    fn patch(
+        &self,
+        module: &str,
+        next: &mut ModuleRevisions,
+        from: &Revision,
+        values: Values,
+        is_named: bool,
+    ) -> Patched {
+        let revision = Revision { values, machines: from.machines.clone(), batch: from.batch };
+        let mut result = Patched { revision, ..Patched::default() };
+        let mut plans = ScopedPlans::new(next, &self.before, &self.after);
+
         let is_whole = is_named && self.change.whole.contains(module);
         let named =
             self.change.named.iter().filter(|(setting, _)| is_named && !is_whole && setting.module == module);
         let named: Vec<_> = named.map(|(setting, target)| (setting.name(), target)).collect();
+
         let single = named.iter().map(|(_, target)| *target).filter(|target| !target.starts_with('@'));
         let nodes =
             self.before.machines().chain(self.after.machines()).chain(from.machines.keys()).chain(single);
+
         for node in nodes.collect::<BTreeSet<_>>() {
-            let (old, new) =
-                (self.before.resolve(&from.values, node), self.after.resolve(&result.revision.values, node));
+            let mut old = self.before.resolve(&from.values, node);
+            let mut new = self.after.resolve(&result.revision.values, node);
+            // A machine's plan may list its groups, so other groups can make it another plan.
+            plans.add_scopes(node, from.plan_of(node), &mut old, &mut new);
+
             let mut inputs = from.machines.get(node).cloned().unwrap_or_default();
-            // A target is named for a machine unless a more specific one has a value.
-            let is_for_it = |(name, target): &&(&str, &String)| {
-                let has = |its: &&String| {
-                    its == target
-                        || result.revision.values.get(*name).is_some_and(|values| values.contains_key(*its))
-                };
-                *target == node || self.after.get(node).iter().find(has) == Some(*target)
-            };
-            let wanted: BTreeSet<&str> = named.iter().filter(is_for_it).map(|(name, _)| *name).collect();
+            let wanted: BTreeSet<&str> = named
+                .iter()
+                .filter(|(name, target)| self.after.reaches(&result.revision.values, name, target, node))
+                .map(|(name, _)| *name)
+                .collect();
             let settings: BTreeSet<String> = old
                 .keys()
                 .chain(new.keys())
@@ -172,14 +273,19 @@ impl Planner<'_> {
                 .cloned()
                 .chain(wanted.iter().map(|name| (*name).to_owned()))
                 .collect();
+
             for name in settings {
                 let is_declared = old.get(&name) != new.get(&name);
                 if !is_declared && !is_whole && !wanted.contains(name.as_str()) {
                     continue;
                 }
+
                 if inputs.get(&name) != new.get(&name) {
-                    inputs.remove(&name);
-                    inputs.extend(new.get(&name).map(|id| (name.clone(), *id)));
+                    result.has_new_inputs |= name != PLAN || !plans.is_same_plan(node, &inputs, &new);
+                    match new.get(&name) {
+                        Some(id) => inputs.insert(name.clone(), *id),
+                        None => inputs.remove(&name),
+                    };
                     result.changed.entry(node.clone()).or_default().insert(name.clone());
                     result.is_declared |= is_declared;
                 }
@@ -198,52 +304,90 @@ impl Planner<'_> {
                 .flat_map(|(name, values)| values.keys().map(move |target| (name.clone(), target.clone())))
                 .collect()
         };
+
         for (name, target) in [places(&values), places(old), places(new)].concat() {
             let get = |values: &Values| values.get(&name)?.get(&target).copied();
             let is_named = self.change.whole.contains(module)
                 || self.change.named.contains(&(ModuleSetting::new(module, &name), target.clone()));
-            if get(old) != get(new) || self.change.at_once && is_named {
-                let its = values.entry(name.clone()).or_default();
-                its.remove(&target);
-                its.extend(get(new).map(|id| (target, id)));
+            if get(old) != get(new) || (self.change.at_once && is_named) {
+                let by_target = values.entry(name.clone()).or_default();
+                match get(new) {
+                    Some(id) => by_target.insert(target, id),
+                    None => by_target.remove(&target),
+                };
             }
         }
+
         values.retain(|_, values| !values.is_empty());
         values
     }
 
+    /// Works out the next revisions of a module, and whether they need a rollout.
     fn module(&self, snapshot: &Snapshot, module: &str) -> ModuleChange {
-        let (change, mut rollouts) = (self.change, snapshot.rollouts(module));
+        let change = self.change;
+        let mut rollouts = snapshot.rollouts(module);
         let mut next: ModuleRevisions =
             snapshot.modules.get(module).map(|part| ModuleRevisions::clone(part)).unwrap_or_default();
-        let (is_active, is_undone) = (rollouts.active().is_some(), rollouts.side() == Side::Undo);
+
+        let is_active = rollouts.active().is_some();
+        let is_undone = rollouts.side() == Side::Undo;
+        let blames_groups = is_undone && is_only_regrouping(&next, &rollouts);
         if !is_active {
+            // The last rollout is over, so only the revision that machines ended up with is kept. `earlier`
+            // and `at_once` are notes for that rollout's writes.
             next.settle(is_undone);
-            (next.earlier, next.at_once) = Default::default();
+            next.earlier.clear();
+            next.at_once.clear();
         }
+
+        let gets_group_secrets = !next.has_group_secrets && change.group_secrets.contains(module);
+        let regrouped = self.regroup(&mut next, gets_group_secrets);
+        let batch = change.batches.get(module).copied();
+
         let current = next.revision(rollouts.side()).clone();
         let values = values_of(&change.after, module, &mut next);
-        let own = self.patch(module, &current, values, true);
-        // The revision of an active rollout that isn't the declared one.
+        let own = self.patch(module, &mut next, &current, values, true);
+
+        // The revision of an active rollout that isn't the declared one. It gets the same edits, so that a
+        // change without a rollout of its own holds whichever way the active one ends.
         let other = next.base.as_ref().map(|base| if is_undone { &next.target } else { base }).cloned();
         let patched_other = other.as_ref().map(|other| {
             let values = self.same_edits(module, other.values.clone(), &current.values, &own.revision.values);
-            self.patch(module, other, values, change.at_once)
+            self.patch(module, &mut next, other, values, change.at_once)
         });
+
+        // A rollout begins if a rollout policy applies to the machines that change, in either revision.
         let policy_of = |from: &Revision, patched: &Patched| {
             let mut both = next.clone();
-            (both.base, both.target) = (Some(from.clone()), patched.revision.clone());
+            both.base = Some(from.clone());
+            both.target = patched.revision.clone();
             both.policy_for(patched.changed.keys())
         };
         let policy =
             policy_of(&current, &own).or_else(|| policy_of(other.as_ref()?, patched_other.as_ref()?));
+
         let is_new = own.revision != current
+            || gets_group_secrets
+            || batch.is_some()
+            || !regrouped.is_empty()
             || patched_other.as_ref().map(|patched| &patched.revision) != other.as_ref();
         let is_replaced = own.revision.values != current.values;
-        let is_repeated =
-            if is_replaced { rollouts.rejected.contains(&own.revision.id()) } else { !own.is_declared };
+
+        // New values repeat a rollback if they give a rejected revision. With the same values, the change
+        // repeats one if it only gives machines what was already declared for them. The groups in plans go
+        // back with every rollback, though, so they alone only count if that rollout changed nothing else.
+        let is_repeated = if is_replaced {
+            rollouts.rejected.contains(&own.revision.id())
+        } else {
+            !own.is_declared && (blames_groups || own.has_new_inputs)
+        };
+
         let Patched { revision, changed, mut named, .. } = own;
-        let policy = policy.filter(|_| !change.at_once);
+        for node in regrouped {
+            named.entry(node).or_default().insert(PLAN.to_owned());
+        }
+
+        let policy = if change.at_once { None } else { policy };
         let is_started = policy.is_some();
         if let Some(policy) = policy {
             self.begin(&mut next, &current, revision);
@@ -253,27 +397,29 @@ impl Planner<'_> {
                 rollout.secrets.push(secret.clone());
             }
         } else {
-            let other = patched_other.map(|Patched { revision, changed, .. }| {
-                for (node, names) in changed {
-                    named.entry(node).or_default().extend(names);
-                }
-                revision
-            });
-            (next.target, next.base) = match other {
-                Some(other) if is_undone => (other, Some(revision)),
-                other => (revision, other),
-            };
-            for (node, names) in named.iter().filter(|_| is_active && is_new) {
-                next.at_once.entry(node.clone()).or_default().extend(names.iter().cloned());
+            if let Some(patched) = &patched_other {
+                add_touched(&mut named, &patched.changed);
+            }
+            set_revisions(&mut next, revision, patched_other.map(|patched| patched.revision), is_undone);
+
+            // A machine that still has the target of a replaced rollout is left alone until its turn, except
+            // for the settings in `at_once`.
+            if is_active && is_new {
+                add_touched(&mut next.at_once, &named);
             }
             self.note_at_once(&mut rollouts, &next, is_new, is_replaced);
         }
-        let staged = rollouts
-            .active()
-            .filter(|_| !change.at_once && is_new)
-            .map(|active| next.staged(&active.secrets));
-        let staged = staged.unwrap_or_default();
-        let was_rolled_back = (is_started || change.at_once && is_replaced) && is_repeated;
+        if let Some(batch) = batch {
+            next.add_batch(batch, is_started);
+        }
+
+        let staged = match rollouts.active() {
+            Some(active) if !change.at_once && is_new => next.staged(&active.secrets),
+            _ => BTreeSet::new(),
+        };
+        // With the same values, `is_repeated` can hold although no input changes, and only counts if a
+        // rollout begins. Rejected values also count if the operator skips the rollout.
+        let was_rolled_back = is_repeated && (is_started || (change.at_once && is_replaced));
         ModuleChange {
             revisions: next,
             rollouts,
@@ -286,19 +432,45 @@ impl Planner<'_> {
         }
     }
 
+    /// Updates the groups in the plans where that needs no rollout. Returns the machines that must get them
+    /// now.
+    fn regroup(&self, next: &mut ModuleRevisions, gets_group_secrets: bool) -> BTreeSet<String> {
+        let mut regrouped = ScopedPlans::new(next, &self.before, &self.after).regroup();
+
+        if gets_group_secrets {
+            // From now on, the vault chooses secrets by the groups in a machine's plan, so changes of groups
+            // wait for a rollout. The first pass has updated the plans that list groups while that was still
+            // allowed. The second adds the list to plans that an earlier release stored without one.
+            next.has_group_secrets = true;
+            regrouped.extend(ScopedPlans::new(next, &self.before, &self.after).regroup());
+        } else {
+            // A group that a rollback has brought back is no reason for a change.
+            regrouped.retain(|node| self.before.get(node) != self.after.get(node));
+        }
+        regrouped
+    }
+
     /// Makes a revision the target of a rollout. A machine that gets the module now has the old values first.
     fn begin(&self, next: &mut ModuleRevisions, current: &Revision, target: Revision) {
         let mut base = next.base.take().unwrap_or_else(|| current.clone());
-        for node in base.machines.keys().chain(target.machines.keys()).cloned().collect::<BTreeSet<_>>() {
-            if base.plan_of(&node).and(target.plan_of(&node)).is_none() {
-                let mut inputs = self.after.resolve(&base.values, &node);
-                // It got the module from a target that is now replaced.
-                if !inputs.contains_key(PLAN) && current.plan_of(&node).and(target.plan_of(&node)).is_some() {
-                    inputs = current.machines.get(&node).cloned().unwrap_or_default();
-                }
-                set_inputs(&mut base, &node, inputs);
+        let mut plans = ScopedPlans::new(next, &self.before, &self.after);
+        let nodes: BTreeSet<_> = base.machines.keys().chain(target.machines.keys()).cloned().collect();
+        for node in nodes {
+            let will_have_module = target.plan_of(&node).is_some();
+            if will_have_module && base.plan_of(&node).is_some() {
+                continue;
             }
+
+            let mut inputs = self.after.resolve(&base.values, &node);
+            plans.add_scope(&node, &mut inputs);
+            // The machine got the module from the target revision that is now replaced.
+            if will_have_module && !inputs.contains_key(PLAN) && current.plan_of(&node).is_some() {
+                inputs = current.machines.get(&node).cloned().unwrap_or_default();
+            }
+            set_inputs(&mut base, &node, inputs);
         }
+
+        // Machines may still have the values that only the replaced target revision had.
         let replaced = std::mem::replace(&mut next.target, target);
         for (node, inputs) in replaced.machines {
             let is_new = |name: &String| {
@@ -306,11 +478,15 @@ impl Planner<'_> {
             };
             next.earlier.extend(inputs.into_keys().filter(is_new));
         }
+
+        // A rollback needs the removed groups that the base has values for.
         let used: BTreeSet<_> = base.values.values().flat_map(BTreeMap::keys).collect();
         next.former_groups.extend(self.removed_groups.clone());
         next.former_groups
             .retain(|name, _| used.contains(name) && !self.change.after.groups.contains_key(name));
-        (next.base, next.at_once) = (Some(base), Touched::new());
+
+        next.base = Some(base);
+        next.at_once = Touched::new();
     }
 
     /// Records a change without a rollout. If it leaves nothing for the running one to do, that ends.
@@ -322,12 +498,19 @@ impl Planner<'_> {
         is_replaced: bool,
     ) {
         let Some(last) = &mut rollouts.last else { return };
-        last.is_superseded |= is_new && !last.state.is_active();
+        if is_new && !last.state.is_active() {
+            // The last rollout can no longer be undone.
+            last.is_superseded = true;
+        }
+
         if self.change.at_once
             && last.state.phase() == ModuleRolloutState::Running
             && next.staged(&last.secrets).is_empty()
         {
             let policy = last.policy.clone();
+            // With other values, the running rollout never reaches its own target. Starting another records
+            // it as replaced instead of done. `Finishing` only stores the change for machines that are
+            // offline.
             let last = if is_replaced {
                 rollouts.start(format!("{}, at once", self.change.what), policy)
             } else {

@@ -1,6 +1,11 @@
-//! Converts the state of format 2, which had an entry for each declared value and several for each machine of a rollout.
+//! Converts the state of format 2, which had an entry for each declared value and several for each machine of
+//! a rollout.
 //!
-//! Machines keep exactly what they have, and a rollout continues where it was.
+//! Today's format has a signed declaration with up to two revisions of each module. An operator's first
+//! change converts the state. Machines keep exactly what they have, and a rollout continues where it was.
+//!
+//! A *revision* has the *plan*, which describes the module's files, and the config values of every machine. A
+//! rollout leads from the `base` revision to the `target`. In a key, a target is a machine or a group.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,24 +13,27 @@ use serde::Deserialize;
 
 use super::Operator;
 use super::change::{Targets, set_inputs, values_of};
-use crate::bus::entries::{EntryWrite, load_all, read_entries};
+use crate::bus::entries::{BucketEntry, EntryWrite, load_all, read_entries};
 use crate::bus::request::purge;
-use crate::error::MeshError;
-use crate::format::check_readable;
-use crate::state::{
+use crate::control::state::{
     ANY_NODE, DeclaredState, MachineProgress, ModuleRevisions, ModuleRollout, ModuleRolloutState,
     ModuleRollouts, ModuleSetting, PLAN, Progress, Revision, Scope, deliver, read_module, with_node,
 };
+use crate::error::MeshError;
+use crate::format::check_readable;
+use crate::logged::OrLog as _;
 use crate::wire::accounts::kv_stream;
 use crate::wire::key::{DECLARED, ROLLOUT_QUEUE, ROLLOUTS, kv_subject};
 use crate::wire::message::decode;
 use crate::wire::misdirected::is_broker_answer;
+use crate::wire::nkey::PublicNkey;
 use crate::wire::rollout::{RolloutPolicy, StagedSecret};
 use crate::wire::unesc;
 
 /// The file in the operator's folder with the last serial number of each declared entry.
 const VERSIONS: &str = "versions.json";
 
+/// A write that a rollout makes, and the one that rolls it back.
 #[derive(Deserialize)]
 struct OldChange {
     apply: EntryWrite,
@@ -41,8 +49,11 @@ struct OldRollout {
     state: ModuleRolloutState,
     reason: Option<String>,
     skips_offline: bool,
+    /// The module was changed again after this rollout.
     is_superseded: bool,
+    /// The new secret that it rolls out, if any.
     secret: Option<StagedSecret>,
+    /// Its change of the declaration. The changes of each machine are separate entries.
     declared: Option<OldChange>,
 }
 
@@ -59,10 +70,12 @@ fn place(key: &str) -> Option<(String, Option<ModuleSetting>)> {
     Some((parts.next()?, parts.next().map(|module| ModuleSetting { module, config: parts.next() })))
 }
 
+/// The text as it is stored today, where machines share a plan and so it names none of them.
 fn canonical(setting: &str, text: &str) -> String {
     if setting == PLAN { with_node(text, ANY_NODE) } else { text.to_owned() }
 }
 
+/// The keys of today's format share the bucket, and have four tokens.
 fn is_old_key(key: &str) -> bool {
     key.split('.').count() <= 3
 }
@@ -76,20 +89,27 @@ impl Operator {
 
     /// Does nothing in a new mesh.
     pub(super) async fn convert(&self) -> Result<(), MeshError> {
-        let (state, before) = (&self.connections.state, self.store.load().await?);
+        let state = &self.connections.state;
+        let before = self.store.load().await?;
         if before.exists() {
             return Ok(());
         }
+
         let (declared, mut serial) = self.old_declaration().await?;
+        // There is no old declaration either.
         if serial == 0 {
             return Ok(());
         }
+
         let old: Vec<OldRollout> = load_all(state, ROLLOUTS, "rollout.*").await?;
         let ids: Vec<_> = old.iter().map(|rollout| rollout.id.clone()).collect();
         let mut old: BTreeMap<_, _> =
             old.into_iter().map(|rollout| (rollout.module.clone(), rollout)).collect();
         let names: BTreeSet<String> =
             declared.values.keys().map(|setting| &setting.module).chain(old.keys()).cloned().collect();
+
+        // Machines refuse serial numbers below those that they have seen. Signing uses this one and the next
+        // two.
         serial = before.next_serial().max(serial + 2);
         let mut modules = BTreeMap::new();
         for name in &names {
@@ -103,21 +123,30 @@ impl Operator {
             );
             modules.insert(name.clone(), (revisions, rollouts));
         }
-        match self
-            .store
-            .declare(&before, &self.broker.controller, serial + 2, &declared.groups, modules)
-            .await
-        {
+
+        let signer = &self.broker.controller;
+        match self.store.declare(&before, signer, serial + 2, &declared.groups, modules).await {
+            Ok(_) => {}
+            // Another operator was faster.
             Err(MeshError::Changed(_)) => return Ok(()),
-            stored => drop(stored?),
+            Err(error) => return Err(error),
         }
         tracing::warn!(
             component = "mesh",
             "the state of the mesh was converted: upgrade `serve` and the programs of all operators"
         );
+
         for name in &names {
             deliver(&self.connections, &self.store, name, &Scope::default()).await?;
         }
+
+        self.delete_old_state(&ids).await?;
+        self.broker.save()
+    }
+
+    /// `ids` are those of the old rollouts.
+    async fn delete_old_state(&self, ids: &[String]) -> Result<(), MeshError> {
+        let state = &self.connections.state;
         let declared = ["*", "*.*", "*.*.*"].map(|keys| (DECLARED, keys.to_owned()));
         let rollouts = ids
             .iter()
@@ -127,15 +156,18 @@ impl Operator {
         for (bucket, keys) in declared.into_iter().chain(rollouts) {
             purge(state, &kv_stream(bucket), kv_subject(bucket, &keys)).await?;
         }
+
         // A failure of these only wastes space.
-        let _ = state.jetstream().delete_stream(ROLLOUT_QUEUE).await;
-        let _ = std::fs::remove_file(self.broker.site.dir.join(VERSIONS));
-        self.broker.save()
+        state.jetstream().delete_stream(ROLLOUT_QUEUE).await.or_log("delete the old queue");
+        std::fs::remove_file(self.broker.site.dir.join(VERSIONS)).or_log("delete the old versions");
+        Ok(())
     }
 
     /// Returns the declaration and its highest serial number.
     async fn old_declaration(&self) -> Result<(DeclaredState, u64), MeshError> {
-        let (mut declared, mut serials) = (DeclaredState::default(), BTreeMap::new());
+        let mut declared = DeclaredState::default();
+        let mut serials = BTreeMap::new();
+
         let rows = read_entries(&self.connections.state, DECLARED, ">").await?;
         for row in rows.into_iter().filter(|row| is_old_key(&row.key)) {
             let serial = row.serial(&self.store.pin).map_err(|error| {
@@ -144,34 +176,44 @@ impl Operator {
                     row.key
                 ))
             })?;
+
             match (row.value.as_deref(), place(&row.key)) {
                 (Some(value), Some((target, Some(setting)))) => {
-                    declared.set(
-                        &setting,
-                        &target,
-                        Some(&canonical(setting.name(), &String::from_utf8_lossy(value))),
-                    );
+                    let text = canonical(setting.name(), &String::from_utf8_lossy(value));
+                    declared.set(&setting, &target, Some(&text));
                 }
-                (Some(value), Some((target, None))) => drop(declared.groups.insert(target, decode(value)?)),
+                (Some(value), Some((target, None))) => {
+                    declared.groups.insert(target, decode(value)?);
+                }
                 _ => {}
             }
             serials.insert(row.key, serial);
         }
+
+        self.check_old_serials(&serials)?;
+        Ok((declared, serials.into_values().max().unwrap_or_default()))
+    }
+
+    /// Fails if the operator's folder has seen a later version of an entry than the broker has.
+    fn check_old_serials(&self, serials: &BTreeMap<String, u64>) -> Result<(), MeshError> {
         let file = self.broker.site.dir.join(VERSIONS);
         let remedy = "restore it, or delete it if the broker was not restored from a backup";
-        // Its members are the keys of entries, so none of them is a version.
+        // The file has no format version, but one of its keys could be taken for one. `u64::MAX` accepts any.
         check_readable::<BTreeMap<String, u64>>(u64::MAX, &file, remedy)
             .map_err(MeshError::read(&self.broker.site.dir))?;
         let known: BTreeMap<String, u64> =
             std::fs::read(&file).ok().and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default();
-        if let Some((key, _)) = known.iter().find(|(key, serial)| serials.get(*key) < Some(serial)) {
+
+        let outdated =
+            known.iter().find(|(key, serial)| serials.get(*key).is_none_or(|stored| stored < *serial));
+        if let Some((key, _)) = outdated {
             return Err(MeshError::refused(format!(
                 "the broker has an old version of {}: if it was restored from a backup, delete {} and repeat the later changes",
                 key.replace("=40", "@"),
                 file.display()
             )));
         }
-        Ok((declared, serials.into_values().max().unwrap_or_default()))
+        Ok(())
     }
 
     async fn old_module(
@@ -180,94 +222,129 @@ impl Operator {
         name: &str,
         old: Option<OldRollout>,
     ) -> Result<(ModuleRevisions, ModuleRollouts), MeshError> {
-        let (state, mut module) = (&self.connections.state, ModuleRevisions::default());
-        let found = read_module(&self.connections.mesh, name, &Scope::default()).await?;
-        // `edit` is the rollout's change of the declaration, and `entries` are its changes of machines.
-        let mut revision = |edit: Option<&EntryWrite>, entries: Vec<&EntryWrite>| {
-            let mut declared = declared.clone();
-            if let Some((edit, (target, Some(setting)))) =
-                edit.and_then(|edit| Some((edit, place(&edit.key)?)))
-            {
-                declared.set(
-                    &setting,
-                    &target,
-                    edit.value.as_ref().map(|value| canonical(setting.name(), value)).as_deref(),
-                );
-            }
-            let (targets, values) = (Targets::of(&declared), values_of(&declared, name, &mut module));
-            let mut machines: BTreeMap<_, _> =
-                targets.machines().map(|node| (node.clone(), targets.resolve(&values, node))).collect();
-            for ((node, setting), row) in &found {
-                let is_valid = if setting == PLAN {
-                    row.serial(&self.store.pin).is_ok()
-                } else {
-                    !row.value.as_deref().is_some_and(is_broker_answer)
-                };
-                if let (Some(value), true, true) = (&row.value, is_valid, values.contains_key(setting)) {
-                    let id = module.intern(&canonical(setting, &String::from_utf8_lossy(value)));
-                    machines
-                        .entry(node.clone())
-                        .or_default()
-                        .entry(setting.clone())
-                        .and_modify(|known| *known = id);
-                }
-            }
-            for entry in entries {
-                let Some((node, Some(setting))) = place(&entry.key) else { continue };
-                let inputs = machines.entry(node).or_default();
-                inputs.remove(setting.name());
-                let id = entry.value.as_ref().map(|value| module.intern(&canonical(setting.name(), value)));
-                inputs.extend(id.map(|id| (setting.name().to_owned(), id)));
-            }
-            let mut revision = Revision { values, machines: BTreeMap::new() };
-            for (node, inputs) in machines {
-                set_inputs(&mut revision, &node, inputs);
-            }
-            revision
-        };
-        let (mut target, mut base, mut rollouts) =
-            (revision(None, Vec::new()), None, ModuleRollouts::default());
-        if let Some(old) = old {
-            let OldRollout { id, what, policy, state: phase, reason, skips_offline, is_superseded, .. } = old;
-            if phase.is_active() || !is_superseded {
-                let changes: Vec<Vec<OldChange>> =
-                    load_all(state, ROLLOUTS, &format!("{id}.changes.*")).await?;
-                let unstaged: Vec<EntryWrite> =
-                    load_all(state, ROLLOUTS, &format!("{id}.unstaged.*")).await?;
-                let (changes, edit) = (|| changes.iter().flatten(), old.declared.as_ref());
-                target =
-                    revision(edit.map(|edit| &edit.apply), changes().map(|change| &change.apply).collect());
-                base = Some(revision(
-                    edit.map(|edit| &edit.undo),
-                    changes().map(|change| &change.undo).chain(&unstaged).collect(),
-                ));
-            }
-            let machines: Vec<OldProgress> = load_all(state, ROLLOUTS, &format!("{id}.progress.*")).await?;
-            let machines: BTreeMap<_, _> = machines.into_iter().map(|old| (old.node, old.progress)).collect();
-            let mut progress = Progress {
-                rollout: id.clone(),
-                chain: id.clone(),
-                changes: 0,
-                online: machines.len(),
-                machines,
-            };
-            self.store.save_progress(name, &mut progress, None).await?;
-            let (chain, secrets, discarded) = (id.clone(), old.secret.into_iter().collect(), Vec::new());
-            rollouts.last = Some(ModuleRollout {
-                id,
-                chain,
-                what,
-                policy,
-                state: phase,
-                reason,
-                skips_offline,
-                is_superseded,
-                secrets,
-                discarded,
-                fingerprint: None,
-            });
+        let state = &self.connections.state;
+        let delivered = read_module(&self.connections.mesh, name, &Scope::default()).await?;
+        let source = OldModule { name, declared, delivered, pin: self.store.pin };
+
+        let mut module = ModuleRevisions::default();
+        let mut rollouts = ModuleRollouts::default();
+        module.target = source.revision(&mut module, None, &[]);
+        let Some(old) = old else { return Ok((module, rollouts)) };
+
+        // Both revisions are needed while the rollout runs or can still be undone, which a later change of
+        // the module rules out.
+        if old.state.is_active() || !old.is_superseded {
+            let id = &old.id;
+            let changes: Vec<Vec<OldChange>> = load_all(state, ROLLOUTS, &format!("{id}.changes.*")).await?;
+            // These are the rollbacks of machines that got the change without waiting for their turn.
+            let unstaged: Vec<EntryWrite> = load_all(state, ROLLOUTS, &format!("{id}.unstaged.*")).await?;
+            let applied: Vec<_> = changes.iter().flatten().map(|change| &change.apply).collect();
+            let undone: Vec<_> =
+                changes.iter().flatten().map(|change| &change.undo).chain(&unstaged).collect();
+
+            let edit = old.declared.as_ref();
+            module.target = source.revision(&mut module, edit.map(|edit| &edit.apply), &applied);
+            module.base = Some(source.revision(&mut module, edit.map(|edit| &edit.undo), &undone));
         }
-        (module.target, module.base) = (target, base);
+
+        self.convert_progress(name, &old.id).await?;
+        rollouts.last = Some(ModuleRollout {
+            id: old.id.clone(),
+            // A chain is a series of rollouts that have replaced each other, named after the first.
+            chain: old.id,
+            what: old.what,
+            policy: old.policy,
+            state: old.state,
+            reason: old.reason,
+            skips_offline: old.skips_offline,
+            is_superseded: old.is_superseded,
+            secrets: old.secret.into_iter().collect(),
+            discarded: Vec::new(),
+            fingerprint: None,
+        });
         Ok((module, rollouts))
+    }
+
+    /// Stores how far each machine has come in the rollout with this ID.
+    async fn convert_progress(&self, module: &str, id: &str) -> Result<(), MeshError> {
+        let state = &self.connections.state;
+        let machines: Vec<OldProgress> = load_all(state, ROLLOUTS, &format!("{id}.progress.*")).await?;
+        let machines: BTreeMap<_, _> = machines.into_iter().map(|old| (old.node, old.progress)).collect();
+
+        let progress = Progress {
+            rollout: id.to_owned(),
+            chain: id.to_owned(),
+            moved: None,
+            online: machines.len(),
+            machines,
+        };
+        self.store.replace_progress(module, &progress).await?;
+        Ok(())
+    }
+}
+
+/// What the broker has of a module in the old format.
+struct OldModule<'a> {
+    name: &'a str,
+    declared: &'a DeclaredState,
+    /// The entries that machines read, by machine and setting.
+    delivered: BTreeMap<(String, String), BucketEntry>,
+    /// The controller's public key.
+    pin: PublicNkey,
+}
+
+impl OldModule<'_> {
+    /// Builds a revision, and adds its texts to `module`. `edit` is a rollout's change of the declaration,
+    /// and `entries` are its changes of machines.
+    fn revision(
+        &self,
+        module: &mut ModuleRevisions,
+        edit: Option<&EntryWrite>,
+        entries: &[&EntryWrite],
+    ) -> Revision {
+        let mut declared = self.declared.clone();
+        if let Some(edit) = edit
+            && let Some((target, Some(setting))) = place(&edit.key)
+        {
+            let text = edit.value.as_ref().map(|value| canonical(setting.name(), value));
+            declared.set(&setting, &target, text.as_deref());
+        }
+
+        let targets = Targets::of(&declared);
+        let values = values_of(&declared, self.name, module);
+        let mut machines: BTreeMap<_, _> =
+            targets.machines().map(|node| (node.clone(), targets.resolve(&values, node))).collect();
+
+        // What a machine has takes precedence over what is declared for it.
+        for ((node, setting), row) in &self.delivered {
+            let Some(value) = &row.value else { continue };
+            // Values are not signed, but a reply of the broker that has landed in the bucket is no value.
+            let is_valid =
+                if setting == PLAN { row.serial(&self.pin).is_ok() } else { !is_broker_answer(value) };
+            if !is_valid || !values.contains_key(setting) {
+                continue;
+            }
+
+            let id = module.intern(&canonical(setting, &String::from_utf8_lossy(value)));
+            if let Some(input) = machines.entry(node.clone()).or_default().get_mut(setting) {
+                *input = id;
+            }
+        }
+
+        for entry in entries {
+            let Some((node, Some(setting))) = place(&entry.key) else { continue };
+            let name = setting.name();
+            let inputs = machines.entry(node).or_default();
+            match &entry.value {
+                Some(value) => inputs.insert(name.to_owned(), module.intern(&canonical(name, value))),
+                None => inputs.remove(name),
+            };
+        }
+
+        let mut revision = Revision { values, ..Revision::default() };
+        for (node, inputs) in machines {
+            set_inputs(&mut revision, &node, inputs);
+        }
+        revision
     }
 }

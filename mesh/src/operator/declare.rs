@@ -1,16 +1,29 @@
 //! Stores a change of the declaration, and gives it to the machines that needn't wait for a rollout.
+//!
+//! The *declaration* is the signed record of a mesh's groups, assignments and values. [`Operator::declare`]
+//! works out what a change means for each module, checks and signs it, and stores it by compare-and-swap.
+//!
+//! A *plan* describes a module's files on a machine, and is signed with a serial number that must never fall.
+//! A module's `named` settings are those that change or that the operator has set again, by machine.
+//!
+//! A *rollout* gives a change to a few machines at a time; the *staged* ones wait for their turn. A change
+//! that is made `at_once` has none. `serve` is the service that runs rollouts and repairs the broker.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::change::{Change, ModuleChange};
+use super::preview::guard;
 use super::{Operator, keep_archives};
-use crate::error::MeshError;
-use crate::state::{
-    DeclaredState, ModuleRevisions, ModuleRollout, ModuleRollouts, ModuleSetting, PLAN, Scope, Side, deliver,
+use crate::control::state::{
+    DeclaredState, ModuleRevisions, ModuleRollout, ModuleRollouts, ModuleSetting, PLAN, Scope, Side,
+    Snapshot, activate_batches, deliver, sign_transitions,
 };
-use crate::survey::online;
+use crate::control::survey::online;
+use crate::error::MeshError;
+use crate::logged::OrLog as _;
 use crate::vault::SecretValue;
 use crate::wire::plan::Digest;
+use crate::wire::revision::{BatchId, MANIFEST};
 use crate::wire::rollout::TextId;
 
 /// Attempts while other operators and rollouts change the state.
@@ -18,14 +31,20 @@ const TRIES: usize = 50;
 /// Longest value or plan, in bytes. The broker takes messages of 4 MB.
 const MAX_TEXT: usize = 3 * 1024 * 1024;
 
+/// The modules that are to be stored, by name.
+type SignedModules = BTreeMap<String, (ModuleRevisions, ModuleRollouts)>;
+
 #[derive(Debug)]
 pub(crate) struct StartedRollout {
     pub module: String,
     pub rollout: ModuleRollout,
+    /// Number of machines that wait for their turn.
     pub machines: usize,
+    /// How many of them may change at the same time.
     pub limit: usize,
 }
 
+/// The result of [`Operator::declare`].
 #[derive(Debug, Default)]
 pub(crate) struct Declared {
     pub after: DeclaredState,
@@ -34,78 +53,114 @@ pub(crate) struct Declared {
     /// All machines that get something new, by module.
     pub changed: BTreeMap<String, BTreeSet<String>>,
     pub rollouts: Vec<StartedRollout>,
+    /// What machines will wait for, or fail with as they did before.
+    pub warnings: Vec<String>,
 }
 
 impl Operator {
-    /// Stores the result of `edit`, which is called again if somebody else was faster. `check` may refuse its consequences. If this
-    /// is interrupted afterwards, `serve` does the rest.
+    /// Stores the result of `edit`, which is called again if somebody else was faster. `check` may refuse its
+    /// consequences. If this is interrupted afterwards, `serve` does the rest.
     pub async fn declare(
         &self,
         edit: impl Fn(DeclaredState) -> Result<Change, MeshError>,
         check: impl Fn(&BTreeMap<String, ModuleChange>) -> Result<(), MeshError>,
     ) -> Result<Declared, MeshError> {
+        // A change must not build on a state that the broker has from a backup, so `serve` repairs it first.
         self.catch_up().await?;
+
         let mut tries = 0;
+        let mut warnings;
         let (change, modules) = loop {
             let before = self.store.load().await?;
             let change = edit(before.declared())?;
             let mut modules = change.plan(&before);
+
             check_limits(&change, &modules)?;
             check(&modules)?;
-            let (serial, mut stored) = (before.next_serial(), BTreeMap::new());
-            // This change may replace a lost one. Machines that have seen that one refuse all earlier signatures.
+            // This fills the machines' files in memory, and refuses what is certain to fail.
+            warnings = guard(&self.connections.mesh, &before, &modules).await?;
+
+            let serial = before.next_serial();
+            // If `serve` didn't answer, or the state was written back from a copy, a later change may have
+            // been lost. Machines that have seen it refuse all earlier signatures, so every plan is then
+            // signed again.
             let may_be_old = self.may_be_old(&before);
+            let mut stored = SignedModules::new();
+            // `is_new` means that there is something to store. A change at once is signed and written even
+            // if it changes nothing, which repairs machines that are ahead of a restored broker.
             for (name, module) in modules.iter_mut().filter(|(_, module)| module.is_new || change.at_once) {
                 let old = before.modules.get(name).cloned().unwrap_or_default();
-                let named = module.named.iter().filter(|(_, names)| change.at_once && names.contains(PLAN));
-                let mut forced: BTreeSet<String> = named.map(|(node, _)| node.clone()).collect();
-                // A machine may already have the signature for the rollback of the last target.
-                let differs = |node: &str| old.target.plan_of(node) != old.revision(Side::Undo).plan_of(node);
-                let is_forced = |node: &&String| may_be_old || module.is_started && differs(node);
-                forced.extend(old.machines().into_iter().filter(is_forced).cloned());
+                let forced = machines_to_sign_again(&change, module, &old, may_be_old);
                 module.revisions.sign(name, &old, &self.broker.controller, serial, &forced);
                 stored.insert(name.clone(), (module.revisions.clone(), module.rollouts.clone()));
             }
+
             if stored.is_empty() && **before.groups == change.after.groups {
                 break (change, modules);
             }
-            for (name, old) in before.modules.iter().filter(|_| may_be_old) {
-                stored.entry(name.clone()).or_insert_with(|| {
-                    let (mut module, all) =
-                        (ModuleRevisions::clone(old), old.machines().into_iter().cloned());
-                    module.sign(name, old, &self.broker.controller, serial, &all.collect());
-                    (module, before.rollouts(name))
-                });
+            if may_be_old {
+                self.sign_other_modules(&before, serial, &mut stored);
             }
-            match self
-                .store
-                .declare(&before, &self.broker.controller, serial + 2, &change.after.groups, stored)
-                .await
-            {
+
+            // Transitions tell machines why a plan changes, and which files move between modules.
+            let asked = |name: &str, node: &str| change.removal_cause(modules.get(name)?, node);
+            let signer = &self.broker.controller;
+            sign_transitions(&before, &mut stored, signer, serial, asked);
+            // Three serial numbers are used: for the old plans, the new ones, and a rollback.
+            match self.store.declare(&before, signer, serial + 2, &change.after.groups, stored).await {
+                Ok(_) => break (change, modules),
                 Err(MeshError::Changed(_)) if tries < TRIES => tries += 1,
-                stored => break stored.map(|_| (change, modules))?,
+                Err(error) => return Err(error),
             }
         };
+
+        // `serve` and this folder keep copies, in case the broker loses the change or its templates.
         self.wait_for_copy().await;
         keep_archives(&self.connections.mesh, &self.store).await;
-        let mut done = Declared { after: change.after, ..Declared::default() };
-        for (name, module) in modules.into_iter().filter(|(_, module)| !module.named.is_empty()) {
-            let mut only = module.named;
-            if module.rollouts.active().is_some() && !change.at_once {
-                for (node, names) in &mut only {
-                    names.extend(module.revisions.settings_of(node).into_iter().map(str::to_owned));
-                }
+        self.activate(&change.batches).await?;
+
+        self.deliver_change(change, modules, warnings).await
+    }
+
+    /// Adds the modules that the change leaves as they are, with new signatures for all their machines.
+    fn sign_other_modules(&self, before: &Snapshot, serial: u64, stored: &mut SignedModules) {
+        for (name, old) in &before.modules {
+            if stored.contains_key(name) {
+                continue;
             }
-            let scope = Scope { only: Some(only), is_forced: change.at_once };
+
+            let machines: BTreeSet<_> = old.machines().into_iter().cloned().collect();
+            let mut module = ModuleRevisions::clone(old);
+            module.sign(name, old, &self.broker.controller, serial, &machines);
+            stored.insert(name.clone(), (module, before.rollouts(name)));
+        }
+    }
+
+    /// Writes the entries of the machines that needn't wait, and describes the rollouts for the others.
+    async fn deliver_change(
+        &self,
+        change: Change,
+        modules: BTreeMap<String, ModuleChange>,
+        warnings: Vec<String>,
+    ) -> Result<Declared, MeshError> {
+        let mut done = Declared { after: change.after, warnings, ..Declared::default() };
+        for (name, module) in modules.into_iter().filter(|(_, module)| !module.named.is_empty()) {
+            let scope = Scope { only: Some(module.named), is_forced: change.at_once };
             let written = deliver(&self.connections, &self.store, &name, &scope).await?;
             let changed: BTreeSet<String> = module.changed.into_keys().collect();
             done.updated.extend(changed.difference(&module.staged).cloned().chain(written));
             done.changed.insert(name.clone(), changed);
-            if let Some(rollout) = module.rollouts.last.filter(|_| module.is_started) {
+
+            if module.is_started
+                && let Some(rollout) = module.rollouts.last
+            {
+                // A limit in percent refers to the machines that have the module and are online.
                 let running =
                     module.revisions.target.machines.iter().filter(|(_, inputs)| inputs.contains_key(PLAN));
-                let online =
-                    online(&self.connections.mesh, running.map(|(node, _)| node)).await.unwrap_or_default();
+                let online = online(&self.connections.mesh, running.map(|(node, _)| node))
+                    .await
+                    .or_log("ask the machines")
+                    .unwrap_or_default();
                 let machines = module.staged.len();
                 done.rollouts.push(StartedRollout {
                     module: name,
@@ -118,8 +173,34 @@ impl Operator {
         Ok(done)
     }
 
-    /// Identifies what a change makes of a module together with these secrets, if any is the module's. It says nothing about them to
-    /// those without the controller's key.
+    /// Has the vault put into effect the *batches*: the secrets that it has kept aside until this change was
+    /// stored.
+    async fn activate(&self, batches: &BTreeMap<String, BatchId>) -> Result<(), MeshError> {
+        if batches.is_empty() {
+            return Ok(());
+        }
+
+        let vault = activate_batches(&self.connections, &self.store).await.inspect_err(|_| {
+            tracing::warn!(
+                component = "mesh",
+                "the change is declared, and machines get it when the vault has stored its secrets"
+            );
+        })?;
+
+        for (module, batch) in batches {
+            let is_applied = vault.get(module).is_some_and(|stored| stored.applied.contains(batch));
+            if !is_applied {
+                return Err(MeshError::refused(format!(
+                    "the vault has lost the new secrets of {module}, but the rest is declared: run the command again"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// A digest of the module's new revision together with its secrets, by which `apply` refuses a
+    /// combination that was rolled back. `None` if none of these secrets (`own/MODULE/NAME`) is the module's.
+    /// It is derived with the operator's signing key, so others can't use it to test guesses of a secret.
     pub fn fingerprint(
         &self,
         name: &str,
@@ -136,7 +217,8 @@ impl Operator {
         (!own.is_empty()).then(|| TextId::of(key.public().to_string()))
     }
 
-    /// Gives the rollout with this ID its fingerprint, which no longer counts as rolled back unless that rollout was.
+    /// Stores the fingerprint in the rollout with this ID. The combination is being tried again, so it leaves
+    /// the list `rejected`. It is put back if that rollout has been rolled back meanwhile.
     pub async fn note_fingerprint(
         &self,
         module: &str,
@@ -147,7 +229,9 @@ impl Operator {
             rollouts.rejected.retain(|known| *known != fingerprint);
             if let Some(last) = rollouts.last.as_mut().filter(|last| Some(last.id.as_str()) == id) {
                 last.fingerprint = Some(fingerprint);
-                rollouts.rejected.splice(..0, last.state.is_undone().then_some(fingerprint));
+                if last.state.is_undone() {
+                    rollouts.rejected.insert(0, fingerprint);
+                }
             }
             Ok(())
         };
@@ -155,17 +239,54 @@ impl Operator {
     }
 }
 
-/// Refuses what could be declared but never delivered.
-fn check_limits(change: &Change, modules: &BTreeMap<String, ModuleChange>) -> Result<(), MeshError> {
-    for (name, module) in modules {
-        for (node, settings) in &module.named {
-            settings.iter().try_for_each(|setting| ModuleSetting::new(name, setting).key(node).map(drop))?;
+/// The machines whose plans need a new signature even if they stay the same.
+fn machines_to_sign_again(
+    change: &Change,
+    module: &ModuleChange,
+    old: &ModuleRevisions,
+    may_be_old: bool,
+) -> BTreeSet<String> {
+    let mut machines = BTreeSet::new();
+    for (node, settings) in &module.named {
+        if change.at_once && settings.contains(PLAN) {
+            machines.insert(node.clone());
         }
     }
+
+    // `Side::Undo` has the plans for a rollback of the last rollout, with the highest serial number. A
+    // machine may have received that plan, and would refuse the lower numbers if a new rollout reused them.
+    let differs = |node: &str| old.target.plan_of(node) != old.revision(Side::Undo).plan_of(node);
+    for node in old.machines() {
+        if may_be_old || (module.is_started && differs(node)) {
+            machines.insert(node.clone());
+        }
+    }
+    machines
+}
+
+/// Refuses what could be declared but never delivered.
+fn check_limits(change: &Change, modules: &BTreeMap<String, ModuleChange>) -> Result<(), MeshError> {
+    if let Some(ModuleSetting { module, .. }) = change.after.values.keys().find(|one| one.name() == MANIFEST)
+    {
+        return Err(MeshError::refused(format!(
+            "the key {MANIFEST} of {module} is reserved: choose another"
+        )));
+    }
+
+    // Each setting of a machine must have a valid key in its bucket.
+    for (name, module) in modules {
+        for (node, settings) in &module.named {
+            for setting in settings {
+                ModuleSetting::new(name, setting).key(node)?;
+            }
+        }
+    }
+
     let is_long = |(_, values): &(_, &BTreeMap<_, String>)| values.values().any(|text| text.len() > MAX_TEXT);
     let Some((ModuleSetting { module, config }, _)) = change.after.values.iter().find(is_long) else {
         return Ok(());
     };
+
     let what = config.as_ref().map_or_else(|| "the plan".to_owned(), |name| format!("the value {name}"));
     Err(MeshError::refused(format!(
         "{what} of {module} has more than {MAX_TEXT} bytes: put it into a template"

@@ -1,5 +1,8 @@
 //! The two kinds of mesh, and the change of an operator's folder from one to the other.
 //!
+//! With a *fixed list of users*, the broker's configuration names every key. A mesh's *own broker* trusts
+//! JWTs instead, so machines can join by themselves.
+//!
 //! A broker of one kind refuses all logins of the other, so the kind only changes on request, and the change
 //! can be undone.
 
@@ -51,6 +54,7 @@ impl Site {
             self.replace(&self.dir.join(FORMER_SETTINGS), &text, 0o600)?;
         }
 
+        // Each account's file is rewritten with only its private key, which drops the JWT.
         for account in self.accounts()? {
             let path = self.path_of(&account);
             let seed = SigningNkey::read(&path)?.text();

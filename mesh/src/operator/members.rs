@@ -1,4 +1,14 @@
 //! The operator's decisions about machines that have joined.
+//!
+//! Such a machine is a *member*, and the broker has a record with its keys. An operator can accept new keys
+//! for it or remove it; both decisions are signed with the controller's key. The records can also be exported
+//! to a file, a [`MemberRoll`], and written back when the broker has lost them.
+//!
+//! The *controller's* key is the operator's signing key. A machine's *proof* is the invitation, token or
+//! certificate that shows its name; `has_its_keys` checks that it owns the keys in its request.
+//!
+//! The *access list* is the signed list of revoked keys. `catch_up` comes before a change, so that it doesn't
+//! build on the old records of a broker that was restored from a backup.
 
 use std::collections::BTreeMap;
 
@@ -7,12 +17,12 @@ use quartermaster_runtime::clock::now;
 
 use super::{MAX_LOGIN_SECONDS, Operator};
 use crate::bus::entries::{load, load_all, serial_after};
-use crate::error::MeshError;
-use crate::members::{
-    ACCESS, Access, MemberRoll, UNMERGED, dated_members, delete_records, erase, member_key, members,
-    pending_key, restore_member, save_member,
+use crate::control::members::{
+    ACCESS, Access, AccessList, MemberRoll, UNMERGED, dated_members, delete_records, erase, member_key,
+    members, pending_key, restore_member, save_member,
 };
-use crate::state::{Scope, deliver};
+use crate::control::state::{Scope, deliver};
+use crate::error::MeshError;
 use crate::wire::join::{JoinRequest, MeshMember, purpose};
 use crate::wire::key::MEMBERS;
 use crate::wire::message::encode;
@@ -22,9 +32,12 @@ use crate::wire::signature::verify;
 
 /// Number of machines that are handled at once.
 const AT_ONCE: usize = 16;
+/// How long a revocation outlasts the longest login, for a renewal at that moment and for clocks that differ.
+const REVOCATION_MARGIN_SECONDS: i64 = 86_400;
 
 impl Operator {
-    /// Signs a decision about a machine's keys, with a higher serial number than the one about its `last` record.
+    /// Signs a decision about a machine's keys, with a higher serial number than the one about its `last`
+    /// record.
     pub(super) fn decide(&self, purpose: &str, request: &JoinRequest, last: Option<&MeshMember>) -> String {
         let serial = |last: &MeshMember| {
             let signed = [(&last.accepted, purpose::ACCEPT), (&last.removed, purpose::REMOVE)].into_iter();
@@ -35,22 +48,26 @@ impl Operator {
                 })
                 .max()
         };
-        self.broker.controller.sign(
-            serial_after(last.and_then(serial).unwrap_or_default()),
-            purpose,
-            &encode(&request.keys),
-        )
+
+        let last_serial = last.and_then(serial).unwrap_or_default();
+        self.broker.controller.sign(serial_after(last_serial), purpose, &encode(&request.keys))
     }
 
-    /// Replaces a machine's keys with those that it has asked for, and returns the client's. With `key`, only that one is accepted,
-    /// even if its proof has expired or it is already in use.
+    /// Replaces a machine's keys with those that it has asked for, and returns the client's. With `key`, only
+    /// that one is accepted. The operator then vouches for it, so its proof may have expired, and it may be
+    /// the member's present key.
     pub async fn accept(&mut self, node: &str, key: Option<PublicNkey>) -> Result<PublicNkey, MeshError> {
         self.catch_up().await?;
+
         let state = self.connections.state.clone();
         let (pending, _) = load::<JoinRequest>(&state, MEMBERS, &pending_key(node)).await?;
         let (member, revision) = load::<MeshMember>(&state, MEMBERS, &member_key(node)).await?;
-        let current = member.clone().filter(|member| member.removed.is_none()).map(|member| member.request);
-        let mut candidates = pending.into_iter().chain(key.and(current.clone()));
+
+        let current = match &member {
+            Some(member) if key.is_some() && member.removed.is_none() => Some(member.request.clone()),
+            _ => None,
+        };
+        let mut candidates = pending.into_iter().chain(current);
         let request = candidates.find(|request| {
             request.keys.node == node
                 && key.is_none_or(|key| key == request.keys.client && request.has_its_keys())
@@ -60,6 +77,7 @@ impl Operator {
                 "there is no such request of {node}: see `quartermaster-mesh machine list`"
             ))
         })?;
+
         if key.is_none() {
             self.broker
                 .settings
@@ -67,40 +85,43 @@ impl Operator {
                 .verify(&request, &[self.store.pin], now())
                 .map_err(MeshError::refused)?;
         }
-        // Also those of a removed machine, in case `remove` was interrupted.
+
+        // The old keys of a removed machine are revoked too, in case `remove` was interrupted.
         if let Some(old) = member.as_ref().filter(|old| old.request.keys != request.keys) {
             check_record(node, old)?;
             self.revoke(std::slice::from_ref(old)).await?;
         }
-        let (accepted, key) =
-            (Some(self.decide(purpose::ACCEPT, &request, member.as_ref())), request.keys.client);
-        save_member(
-            &state,
-            &MeshMember { request, accepted, removed: None, joined: Some(now().seconds()) },
-            revision,
-        )
-        .await?;
+
+        let key = request.keys.client;
+        let accepted = Some(self.decide(purpose::ACCEPT, &request, member.as_ref()));
+        let record = MeshMember { request, accepted, removed: None, joined: Some(now().seconds()) };
+        save_member(&state, &record, revision).await?;
         erase(&state, &pending_key(node)).await?;
-        // It got nothing new while it was removed.
+
+        // The machine got nothing new while it was removed.
         let node = node.to_owned();
-        for (name, module) in
-            self.store.load().await?.modules.iter().filter(|(_, module)| module.machines().contains(&node))
+        let snapshot = self.store.load().await?;
+        for (name, module) in snapshot.modules.iter().filter(|(_, module)| module.machines().contains(&node))
         {
             deliver(&self.connections, &self.store, name, &Scope::machines(module, [&node])).await?;
         }
         Ok(key)
     }
 
-    /// Disconnects machines, deletes their records and removes their keys from the vault. Returns those that had joined.
+    /// Disconnects machines, deletes their records and removes their keys from the vault. Returns those that
+    /// had joined.
     pub async fn remove(&mut self, nodes: &[String]) -> Result<Vec<String>, MeshError> {
         self.catch_up().await?;
         let connections = self.connections.clone();
         let state = &connections.state;
+
+        // Marks a member as removed, and returns its record together with the result of saving it.
         let mark = async |node: &String| loop {
             let (Some(mut member), revision) = load::<MeshMember>(state, MEMBERS, &member_key(node)).await?
             else {
                 return Ok::<_, MeshError>(None);
             };
+
             check_record(node, &member)?;
             member.removed = Some(self.decide(purpose::REMOVE, &member.request, Some(&member)));
             match save_member(state, &member, revision).await {
@@ -108,16 +129,24 @@ impl Operator {
                 saved => return Ok(Some((member, saved))),
             }
         };
+
         let marked: Vec<_> = stream::iter(nodes).map(mark).buffered(AT_ONCE).collect().await;
         let members: Vec<_> = marked.iter().flatten().flatten().map(|(member, _)| member.clone()).collect();
-        // Whatever has failed so far, because a machine may have filled the broker's store.
+
+        // Revoke the keys before any error is returned. Otherwise a machine could prevent its removal by
+        // filling the broker's store, so that its record can't be saved.
         self.revoke(&members).await?;
         stream::iter(&members)
             .map(|member| delete_records(&connections, member.node()))
             .buffered(AT_ONCE)
             .try_collect::<()>()
             .await?;
-        marked.into_iter().try_for_each(|marked| marked?.map_or(Ok(()), |(_, saved)| saved))?;
+        for result in marked {
+            if let Some((_, saved)) = result? {
+                saved?;
+            }
+        }
+
         for member in &members {
             if connections.ask_vault(ServiceRequest::Member(Box::new(member.clone()))).await.is_err() {
                 tracing::warn!(
@@ -135,6 +164,9 @@ impl Operator {
         let state = &self.connections.state;
         let stored: BTreeMap<_, _> =
             members(state).await?.0.into_iter().map(|member| (member.node().to_owned(), member)).collect();
+
+        // `decided` is the serial number of the operator's last decision. Anybody may have edited the file,
+        // so a record needs such a decision or a valid proof.
         let is_lost = |member: &&MeshMember| {
             stored.get(member.node()).is_none_or(|stored| roll.decided(member) > roll.decided(stored))
                 && roll.is_proven(member, &self.broker.settings.trust)
@@ -153,17 +185,25 @@ impl Operator {
         let restoring = stream::iter(self.lost_members(roll).await?)
             .map(|member| restore_member(state, self.store.pin, member));
         let restored: Vec<bool> = restoring.buffer_unordered(AT_ONCE).try_collect().await?;
+
         let kept: Vec<_> = roll.access.iter().map(|(access, _)| &access.list).collect();
         let current =
             load(state, MEMBERS, ACCESS).await?.0.and_then(|signed| Access::open(&signed, &[self.store.pin]));
-        if !kept
+        let has_all_revocations = kept
             .iter()
-            .all(|list| current.as_ref().is_some_and(|current| current.list.covers(list, now().seconds())))
-        {
-            self.broker.clone().update(state, |list| kept.iter().for_each(|kept| list.merge(kept))).await?;
+            .all(|list| current.as_ref().is_some_and(|current| current.list.covers(list, now().seconds())));
+        if !has_all_revocations {
+            let merge = |list: &mut AccessList| {
+                for exported in &kept {
+                    list.merge(exported);
+                }
+            };
+            self.broker.clone().update(state, merge).await?;
         }
+
+        // Other machines may have joined under these names while the broker had lost them.
         self.revoke_leftovers().await?;
-        Ok(restored.into_iter().filter(|is| *is).count())
+        Ok(restored.into_iter().filter(|was_written| *was_written).count())
     }
 
     /// Returns the file with the members and revocations. It keeps those of the `earlier` file and of the
@@ -173,6 +213,7 @@ impl Operator {
         let mut roll = MemberRoll::new(&[self.store.pin]);
 
         let mut lists = Vec::from_iter(load::<SignedText>(state, MEMBERS, ACCESS).await?.0);
+        // A restore can leave older lists with revocations that the current one lacks.
         lists.extend(load_all::<SignedText>(state, MEMBERS, &format!("{UNMERGED}.*")).await?);
         lists.extend(earlier.access.iter().map(|(_, signed)| signed.clone()));
         lists.push(self.broker.signed_access());
@@ -189,6 +230,7 @@ impl Operator {
                 "the broker has lost members, which stay in the file: `quartermaster-mesh apply DIR` writes them back"
             );
         }
+        // Ephemeral machines come and go, and are forgotten when they stay away.
         for member in stored.iter().chain(lost).filter(|member| !member.is_ephemeral()) {
             roll.offer(member);
         }
@@ -196,17 +238,19 @@ impl Operator {
     }
 
     async fn revoke(&mut self, members: &[MeshMember]) -> Result<(), MeshError> {
-        // One more day, for a renewal at this moment and for clocks that differ.
-        let until = now().seconds() + MAX_LOGIN_SECONDS + 86_400;
-        let keys =
-            || members.iter().flat_map(|member| [member.request.keys.client, member.request.keys.engine]);
-        self.broker
-            .update(&self.connections.state, |list| keys().for_each(|key| list.revoke(key, until)))
-            .await
+        let until = now().seconds() + MAX_LOGIN_SECONDS + REVOCATION_MARGIN_SECONDS;
+        let revoke = |list: &mut AccessList| {
+            for member in members {
+                list.revoke(member.request.keys.client, until);
+                list.revoke(member.request.keys.engine, until);
+            }
+        };
+        self.broker.update(&self.connections.state, revoke).await
     }
 }
 
-/// Otherwise, removing a machine could revoke the keys of somebody else.
+/// Fails unless the record and its keys belong to this machine. Otherwise, removing a machine could revoke
+/// the keys of somebody else.
 fn check_record(node: &str, member: &MeshMember) -> Result<(), MeshError> {
     if member.node() != node || !member.request.has_its_keys() {
         return Err(MeshError::refused(format!("the record of {node} was modified on the broker")));

@@ -1,8 +1,13 @@
-//! Signs the entries of the first release again, whose signatures have no serial number. The values stay the same.
+//! Signs the entries of the first release again, whose signatures have no serial number. The values stay the
+//! same.
 //!
-//! An old signature proves that the controller once wrote this value under this key, but not that it is the latest one. So an
-//! entry that looks replayed is not signed, and a new signature never has a higher serial number than the value had: a machine
-//! that has seen a later value still refuses it. Old removals have no signature, so they aren't signed either.
+//! An old signature proves that the controller once wrote this value under this key, but not that it is the
+//! latest one. So an entry that looks replayed is not signed, and a new signature never has a higher serial
+//! number than the value had: a machine that has seen a later value still refuses it. Old removals have no
+//! signature, so they aren't signed either.
+//!
+//! The *controller* is the operator's signing key, which machines check if they have it as their *pin*. It
+//! signs the assignments of modules, and the *registry*, which says where each kind of value is.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,7 +21,8 @@ use crate::wire::nkey::PublicNkey;
 use crate::wire::plan::{Plan, read_assignment};
 use crate::wire::signature::{SignatureError, serial_in_assignment};
 
-/// Longest time between the signing of an assignment and its arrival at the broker, including the difference of the clocks.
+/// Longest time between the signing of an assignment and its arrival at the broker, including the difference
+/// of the clocks.
 const MAX_DELAY: Duration = Duration::from_mins(5);
 /// Old entries of the registry have no serial number. This one is lower than that of any later entry.
 const REGISTRY_SERIAL: u64 = 1;
@@ -30,14 +36,16 @@ pub struct SignedAgain {
     pub registry: Vec<String>,
     /// Keys of assignments that machines with a pin refuse, each with the reason why it wasn't signed.
     pub refused: Vec<(String, String)>,
-    /// Machines whose assignments were signed again and need the vault. The first release registered no keys there.
+    /// Machines whose assignments were signed again and need the vault. The first release registered no keys
+    /// there.
     pub vault_users: BTreeSet<String>,
 }
 
 /// Signs the assignments and entries of the registry that have a valid signature of the first release.
 ///
 /// # Errors
-/// An entry was written by a newer version, or was changed meanwhile. It is safe to run again after any error.
+/// An entry was written by a newer version, or was changed meanwhile. It is safe to run again after any
+/// error.
 pub(crate) async fn sign_again(bus: &Bus, signer: &SigningNkey) -> Result<SignedAgain, MeshError> {
     let public = signer.public();
     let assignments = read_entries(bus, key::ASSIGNMENTS, ">").await?;
@@ -84,8 +92,11 @@ fn serial_to_sign(entry: &BucketEntry, value: &[u8], public: &PublicNkey) -> Res
         Err(SignatureError::Outdated) => {}
         Err(error) => return Err(error.to_string()),
     }
+
     read_assignment(&entry.key, value).map_err(|fault| fault.to_string())?;
     let serial = serial_in_assignment(value).ok_or("it has no serial number")?;
+
+    // An old serial number is the time of signing, in milliseconds.
     let delay = Duration::from_nanos(entry.time).saturating_sub(Duration::from_millis(serial));
     if delay > MAX_DELAY {
         let minutes = delay.as_secs() / 60;

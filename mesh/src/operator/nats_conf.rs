@@ -1,4 +1,9 @@
 //! The configuration files of the mesh's own brokers. They are written once, and operators may edit them.
+//!
+//! A single nats-server uses `nats.conf`. A cluster has `nats-1.conf`, `nats-2.conf` and so on, with the
+//! *routes* between its brokers. Existing files only change to add TLS or to trust a new controller's key.
+//!
+//! The *controller's* key is the operator's signing key. The keys and the password here are derived from it.
 
 use std::path::{Path, PathBuf};
 
@@ -14,6 +19,7 @@ use crate::wire::plan::Digest;
 /// The brokers of a cluster reach each other at their ports plus this.
 const ROUTE_OFFSET: u16 = 2_000;
 const SINGLE: &str = "nats.conf";
+const DEFAULT_PORT: u16 = 4222;
 
 /// The host and the port of each address.
 fn addresses(servers: &str) -> Vec<(&str, u16)> {
@@ -23,7 +29,7 @@ fn addresses(servers: &str) -> Vec<(&str, u16)> {
         server
             .rsplit_once(':')
             .and_then(|(host, port)| Some((host, port.parse().ok()?)))
-            .unwrap_or((server, 4222))
+            .unwrap_or((server, DEFAULT_PORT))
     };
     servers.split(',').map(address).collect()
 }
@@ -47,7 +53,11 @@ impl OwnBroker {
         let routes = addresses(&self.servers)
             .into_iter()
             .map(|(host, port)| format!("@{host}:{}", port.saturating_add(ROUTE_OFFSET)));
-        let needed: Vec<_> = routes.chain(wants_tls(&self.servers).then(|| "ca_file".to_owned())).collect();
+        let mut needed: Vec<_> = routes.collect();
+        if wants_tls(&self.servers) {
+            needed.push("ca_file".to_owned());
+        }
+
         let lacks = |path: &PathBuf| {
             !path.ends_with(SINGLE)
                 && std::fs::read_to_string(path)
@@ -56,68 +66,89 @@ impl OwnBroker {
         self.configurations().into_iter().filter(lacks).collect()
     }
 
-    /// Writes the files that don't exist, and adds TLS to those that lack it. Returns the path of `nats.conf`, which has what all
-    /// brokers of a cluster share.
+    /// Writes the files that don't exist, and adds TLS to those that lack it. Returns the path of
+    /// `nats.conf`, which has what all brokers of a cluster share.
     pub(super) fn write_configurations(&self) -> Result<PathBuf, MeshError> {
         let dir = std::path::absolute(&self.site.dir).map_err(MeshError::read(&self.site.dir))?;
         let single = self.site.dir.join(SINGLE);
-        let members = self.configurations().into_iter().zip(1..).filter(|(path, _)| *path != single);
-        for (path, number) in
-            members.map(|(path, number)| (path, Some(number))).chain([(single.clone(), None)])
-        {
-            // The files of a cluster contain the password of its routes.
-            let mode = if number.is_some() { 0o600 } else { 0o644 };
-            let Ok(text) = std::fs::read_to_string(&path) else {
-                self.site.replace(&path, self.configuration(&dir, number).as_bytes(), mode)?;
-                continue;
-            };
-            if wants_tls(&self.servers)
-                && !text.lines().any(|line| line.starts_with("tls") || line.starts_with("include"))
-            {
-                let note = "# For machines that still have an address without tls://. Delete the next line when there are none.";
-                let text = format!("{text}tls {{ {} }}\n{note}\nallow_non_tls: true\n", certificate(&dir));
-                self.site.replace(&path, text.as_bytes(), mode)?;
+
+        for (path, number) in self.configurations().into_iter().zip(1..) {
+            if path != single {
+                self.write_configuration(&dir, &path, Some(number))?;
             }
         }
+        self.write_configuration(&dir, &single, None)?;
         Ok(single)
     }
 
+    fn write_configuration(&self, dir: &Path, path: &Path, number: Option<usize>) -> Result<(), MeshError> {
+        // The files of a cluster contain the password of its routes.
+        let mode = if number.is_some() { 0o600 } else { 0o644 };
+        let mut content = match std::fs::read(path) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+                return self.site.replace(path, self.configuration(dir, number).as_bytes(), mode);
+            }
+            read => read.map_err(MeshError::read(path))?,
+        };
+
+        let text = String::from_utf8_lossy(&content);
+        let may_have_tls = text.lines().any(|line| line.starts_with("tls") || line.starts_with("include"));
+        if wants_tls(&self.servers) && !may_have_tls {
+            let note = "# For machines that still have an address without tls://. Delete the next line when there are none.";
+            let tls = format!("tls {{ {} }}\n{note}\nallow_non_tls: true\n", certificate(dir));
+            content.extend_from_slice(tls.as_bytes());
+            self.site.replace(path, &content, mode)?;
+        }
+        Ok(())
+    }
+
     /// The lines that say whom the broker trusts, and the first JWTs of its accounts.
+    ///
+    /// `issued` dates the latter. A broker keeps the latest JWT of an account, so one from `LONG_AGO` never
+    /// replaces what it has received since, while those for a new key need a later time.
     fn trust(&self, issued: i64) -> Vec<(String, String)> {
-        let (operator, system) = (self.key("operator"), self.account_id("system"));
+        let operator = self.key("operator");
+        let system = self.account_id("system");
+
         let mut nats = json!({"type": "operator", "version": 2, "system_account": system});
-        if let (Some(_), Value::Object(nats)) = (&self.settings.accounts, &mut nats) {
+        // The accounts keep their IDs, which are keys derived from the old controller's key. Strict usage
+        // makes the broker accept only separate signing keys, so that the old key can issue no logins.
+        let is_controller_replaced = self.settings.accounts.is_some();
+        if is_controller_replaced && let Value::Object(nats) = &mut nats {
             nats.insert("strict_signing_key_usage".to_owned(), true.into());
             nats.insert(
                 "signing_keys".to_owned(),
                 json!([self.key("accounts").public_as(KeyPairType::Operator)]),
             );
         }
-        let claims = json!({"name": "mesh", "sub": operator.public_as(KeyPairType::Operator), "iat": LONG_AGO, "nats": nats});
-        let accounts = ACCOUNTS.map(|name| (self.account_id(name), self.account(name, issued)));
-        [("operator".to_owned(), jwt(&operator, KeyPairType::Operator, claims))]
-            .into_iter()
-            .chain(accounts)
-            .collect()
+        let subject = operator.public_as(KeyPairType::Operator);
+        let claims = json!({"name": "mesh", "sub": subject, "iat": LONG_AGO, "nats": nats});
+
+        let mut lines = vec![("operator".to_owned(), jwt(&operator, KeyPairType::Operator, claims))];
+        lines.extend(ACCOUNTS.map(|name| (self.account_id(name), self.account(name, issued))));
+        lines
     }
 
     /// Makes the existing files trust the controller's new key.
     pub(super) fn rewrite_trust(&self) -> Result<(), MeshError> {
         let trust = self.trust(self.settings.access.updated);
         let password = format!("  authorization {{ user: route, password: {} }}", self.route_password());
+
         let rewrite = |line: &str| {
             let name = line.split(':').next().unwrap_or_default();
-            match trust.iter().find(|(its, _)| its == name.trim()) {
-                Some((_, value)) => format!("{name}: {value}\n"),
-                None if line.starts_with("  authorization { user: route") => format!("{password}\n"),
-                None => match line.split_once("://route:").zip(line.split_once('@')) {
-                    Some(((start, _), (_, end))) => {
-                        format!("{start}://route:{}@{end}\n", self.route_password())
-                    }
-                    None => format!("{line}\n"),
-                },
+            if let Some((_, value)) = trust.iter().find(|(key, _)| key == name.trim()) {
+                format!("{name}: {value}\n")
+            } else if line.starts_with("  authorization { user: route") {
+                format!("{password}\n")
+            } else if let Some((start, _)) = line.split_once("://route:")
+                && let Some((_, end)) = line.split_once('@')
+            {
+                format!("{start}://route:{}@{end}\n", self.route_password())
+            } else {
+                format!("{line}\n")
             }
         };
+
         for path in self.configurations().into_iter().chain([self.site.dir.join(SINGLE)]) {
             let text = std::fs::read_to_string(&path).map_err(MeshError::read(&path))?;
             let mode = if path.ends_with(SINGLE) { 0o644 } else { 0o600 };
@@ -133,12 +164,13 @@ impl OwnBroker {
     /// `number` is that of a cluster's broker, from 1.
     fn configuration(&self, dir: &Path, number: Option<usize>) -> String {
         let all = addresses(&self.servers);
-        let host = if is_local(&self.servers.replace("tls://", "")) { "127.0.0.1" } else { "0.0.0.0" };
-        let port = all.get(number.unwrap_or(1) - 1).map_or(4222, |(_, port)| *port);
+        let host = if is_local(&self.servers) { "127.0.0.1" } else { "0.0.0.0" };
+        let port = all.get(number.unwrap_or(1) - 1).map_or(DEFAULT_PORT, |(_, port)| *port);
         let store = dir.join(number.map_or_else(|| "broker".to_owned(), |number| format!("broker-{number}")));
-        let [store, accounts] =
-            [store.clone(), store.join("accounts")].map(|path| json!(path.to_string_lossy()));
+        let accounts = json!(store.join("accounts").to_string_lossy());
+        let store = json!(store.to_string_lossy());
         let has_tls = wants_tls(&self.servers);
+
         let mut lines = vec![
             "# Written by `quartermaster-mesh init`, and you can edit it. It needs nats-server 2.11."
                 .to_owned(),
@@ -146,19 +178,27 @@ impl OwnBroker {
             "# The JWT of an account lists the keys of machines that were removed.\nmax_payload: 4MB"
                 .to_owned(),
             "max_control_line: 16KB".to_owned(),
+            "# After an outage, all machines log in at once.\nauthorization { timeout: 20 }".to_owned(),
             format!("jetstream {{ store_dir: {store}, sync_interval: \"2s\" }}"),
             format!("resolver {{ type: full, dir: {accounts}, interval: \"2s\" }}"),
         ];
-        lines.extend(has_tls.then(|| format!("tls {{ {} }}", certificate(dir))));
+        if has_tls {
+            lines.push(format!("tls {{ {} }}", certificate(dir)));
+        }
+
         if let Some(number) = number {
-            let (password, route) = (self.route_password(), |port: u16| port.saturating_add(ROUTE_OFFSET));
+            let password = self.route_password();
+            let route = |port: u16| port.saturating_add(ROUTE_OFFSET);
             lines.push(format!(
                 "server_name: mesh-{number}\ncluster {{\n  name: mesh\n  listen: \"{host}:{}\"",
                 route(port)
             ));
             lines.push(format!("  # Keep this file private: the password opens everything on the brokers.\n  authorization {{ user: route, password: {password} }}"));
-            let authority = json!(dir.join("broker-ca.crt").to_string_lossy());
-            lines.extend(has_tls.then(|| format!("  tls {{ {}, ca_file: {authority} }}", certificate(dir))));
+            if has_tls {
+                let authority = json!(dir.join("broker-ca.crt").to_string_lossy());
+                lines.push(format!("  tls {{ {}, ca_file: {authority} }}", certificate(dir)));
+            }
+
             lines.push("  routes: [".to_owned());
             lines.extend(
                 all.iter()
@@ -166,6 +206,8 @@ impl OwnBroker {
             );
             lines.push("  ]\n}".to_owned());
         }
+
+        // The operator's JWT comes first, and those of the accounts follow in `resolver_preload`.
         let mut trust = self.trust(LONG_AGO).into_iter().map(|(name, value)| format!("{name}: {value}"));
         lines.extend(trust.next());
         lines.push(format!("system_account: {}\nresolver_preload {{", self.account_id("system")));

@@ -1,16 +1,23 @@
 //! An operator's connection to a mesh with its own broker.
+//!
+//! The brokers may lose the mesh's state, for example when they are restored from a backup. The service
+//! `quartermaster-mesh serve` keeps a copy and writes it back. So a command waits for `serve` before a
+//! change, to build on the latest state, and after it, to have the change copied.
+//!
+//! The *state* is the rollouts and the *declaration* of groups, modules and values, which is signed with the
+//! operator's key, the *controller's*.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::setup::prepare_bound;
 use super::{OwnBroker, prepare_service, publish_archive, register};
 use crate::bus::entries::{get, read_entries, serial_after};
 use crate::bus::login::Connections;
+use crate::control::members::needs_controller;
+use crate::control::setup::prepare_bound;
+use crate::control::state::{DeclaredState, Snapshot, StateCopy, StateStore, read_plan};
 use crate::error::MeshError;
-use crate::members::needs_controller;
-use crate::state::{DeclaredState, Snapshot, StateCopy, StateStore, read_plan};
 use crate::wire::key::{LEADER, REGISTRY, ROLLOUTS};
 use crate::wire::registry::{RegistryEntry, ValueSource};
 
@@ -18,7 +25,8 @@ use crate::wire::registry::{RegistryEntry, ValueSource};
 const SERVE_TRIES: usize = 12;
 /// The same after the state was written back, while [`RESTORED_LATELY`] lasts.
 const RESTORED_TRIES: usize = 80;
-/// For this many milliseconds after that, a `serve` may still bring a newer state than that of an operator's copy.
+/// For this many milliseconds after that, a `serve` may still bring a newer state than that of an operator's
+/// copy.
 const RESTORED_LATELY: u64 = 20_000;
 const SERVE_PAUSE: Duration = Duration::from_millis(250);
 
@@ -34,7 +42,9 @@ pub(crate) struct Operator {
     pub broker: OwnBroker,
     pub connections: Connections,
     pub store: StateStore,
+    /// `serve` answered the last time that the command waited for it.
     has_met_serve: Cell<bool>,
+    /// The command has given up on `serve`, and doesn't wait for it again.
     has_missed_serve: Cell<bool>,
 }
 
@@ -86,7 +96,9 @@ impl Operator {
         Ok(())
     }
 
-    /// Creates what the plans of a declaration need: these archives, the registry, and the buckets of providers.
+    /// Creates what the modules of a declaration need: these archives of templates, the *registry*, which
+    /// tells machines where each kind of value is, and a bucket for each module that provides values to
+    /// others.
     pub async fn prepare_for(
         &self,
         declared: &DeclaredState,
@@ -96,13 +108,22 @@ impl Operator {
         for (name, bytes) in archives {
             publish_archive(mesh, name, bytes.clone()).await?;
         }
-        register(mesh, &self.broker.controller, self.missing_box_key().await?.as_deref(), false).await?;
+
+        let box_key = self.missing_box_key().await?;
+        register(mesh, &self.broker.controller, box_key.as_deref(), false).await?;
+
         for (setting, plans) in declared.values.iter().filter(|(setting, _)| setting.config.is_none()) {
             let is_provider = plans
                 .values()
                 .filter_map(|text| read_plan(text))
                 .any(|plan| !plan.contents.provides.is_empty());
-            if is_provider && prepare_bound(mesh, &setting.module).await?.is_new {
+            if !is_provider {
+                continue;
+            }
+
+            let bucket = prepare_bound(mesh, &setting.module).await?;
+            if bucket.is_new {
+                // The stream that machines read must copy the new bucket too.
                 prepare_service(&self.connections, self.broker.settings.replicas).await?;
             }
         }
@@ -117,22 +138,36 @@ impl Operator {
 
     /// Lets `serve` write back what the broker may just have lost.
     pub async fn wait_for_serve(&self) -> Result<(), MeshError> {
-        for tries in 0..if self.has_missed_serve.get() { 0 } else { RESTORED_TRIES } {
-            // A broker that has lost everything doesn't know that there is a `serve`.
+        if self.has_missed_serve.get() {
+            return Ok(());
+        }
+
+        for tries in 0..RESTORED_TRIES {
+            // Serial numbers are times in milliseconds.
             let is_restored =
                 serial_after(0) < self.store.latest().restored().saturating_add(RESTORED_LATELY);
             self.has_met_serve.set(self.connections.has_service().await);
-            if self.has_met_serve.get()
-                || (!is_restored && get(&self.connections.state, ROLLOUTS, LEADER).await?.0.is_none())
-            {
+            if self.has_met_serve.get() {
                 return Ok(());
             }
+
+            // A running `serve` writes the leader's entry. Without one there is none to wait for, unless the
+            // broker has lost that entry too.
+            if !is_restored {
+                let (leader, _) = get(&self.connections.state, ROLLOUTS, LEADER).await?;
+                if leader.is_none() {
+                    return Ok(());
+                }
+            }
+
             if tries >= SERVE_TRIES && !is_restored {
                 break;
             }
             tokio::time::sleep(SERVE_PAUSE).await;
         }
-        if !self.has_missed_serve.replace(true) {
+
+        let has_warned = self.has_missed_serve.replace(true);
+        if !has_warned {
             tracing::warn!(
                 component = "mesh",
                 "`serve` does not respond; if the brokers were restored from a backup, start it before you change anything"
@@ -141,7 +176,8 @@ impl Operator {
         Ok(())
     }
 
-    /// Call this after a change. It waits until `serve` has a copy, because the brokers may lose theirs at any time.
+    /// Call this after a change. It waits until `serve` has a copy, because the brokers may lose theirs at
+    /// any time.
     pub async fn wait_for_copy(&self) {
         if self.has_met_serve.get() && !self.connections.has_service().await {
             tracing::warn!(
@@ -156,7 +192,8 @@ impl Operator {
         self.has_missed_serve.get() || state.is_written_back()
     }
 
-    /// Revokes the keys that a restore has let back in.
+    /// Revokes the keys that a restore has let back in. `serve` can't, because the list of revoked keys needs
+    /// the controller's signature. An update without an edit is enough to add them.
     pub(super) async fn revoke_leftovers(&self) -> Result<(), MeshError> {
         if needs_controller(&self.connections.state).await? {
             self.broker.clone().update(&self.connections.state, |_| {}).await?;
@@ -164,14 +201,17 @@ impl Operator {
         Ok(())
     }
 
-    /// The folder's key for deposits, unless the registry has one. Another operator may have replaced it.
+    /// The folder's copy of the public key with which values are encrypted for the vault, unless the registry
+    /// has one. Another operator may have replaced it.
     pub async fn missing_box_key(&self) -> Result<Option<String>, MeshError> {
         let rows = read_entries(&self.connections.mesh, REGISTRY, ">").await?;
         let signed = rows.iter().filter(|row| row.serial(&self.store.pin).is_ok());
         let mut entries = signed.filter_map(|row| RegistryEntry::read(&row.key, row.value.as_ref()?).ok());
         let has_one =
             entries.any(|entry| matches!(entry.source, ValueSource::Vault(vault) if vault.box_key.is_some()));
-        Ok(self.broker.site.settings()?.box_key.filter(|_| !has_one))
+
+        let settings = self.broker.site.settings()?;
+        Ok(if has_one { None } else { settings.box_key })
     }
 }
 

@@ -1,22 +1,27 @@
-//! The operator's folder: the controller's key, a key for each account, and the broker configuration generated from them.
+//! The operator's folder: the controller's key, a key for each account, and the broker configuration
+//! generated from them.
+//!
+//! The *controller's* key signs the assignments that machines follow. An *account* is the login of one
+//! program, such as the vault or a machine's client, with the permissions that this program needs.
+//!
+//! A mesh's *own broker* trusts JWTs, so keys must be revoked there. Any other broker has a list of all keys
+//! in its configuration, and refuses those that are no longer in it.
 
 use std::fmt::Write as _;
-use std::fs::{self, Permissions};
-use std::io::Write as _;
-use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
+use std::fs;
 use std::path::{Path, PathBuf};
 
 use nkeys::KeyPair;
+use quartermaster_runtime::durable;
 use quartermaster_runtime::file::{DATA_FILE, read_bytes};
 use serde::{Deserialize, Serialize};
-use tempfile::NamedTempFile;
 use zeroize::Zeroizing;
 
 use super::broker::{BrokerSettings, OwnBroker};
 use crate::bus::{BusSettings, Credentials};
+use crate::control::members::FOREVER;
 use crate::error::MeshError;
 use crate::format;
-use crate::members::FOREVER;
 use crate::signer::SigningNkey;
 use crate::wire::accounts::Account;
 use crate::wire::nkey::PublicNkey;
@@ -55,9 +60,11 @@ impl Site {
     pub fn create(dir: &Path) -> Result<Self, MeshError> {
         let site = Self { dir: dir.to_owned() };
         site.check_format()?;
+
         let accounts = site.dir.join(ACCOUNTS);
-        let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(&accounts);
+        let created = durable::create_private_folder(&accounts);
         created.map_err(MeshError::write(&accounts))?;
+
         let controller = site.dir.join(CONTROLLER);
         if !controller.exists() {
             site.new_key(&controller)?;
@@ -77,7 +84,9 @@ impl Site {
         if exists { Ok(site) } else { Err(MeshError::NoSite(dir.to_owned())) }
     }
 
-    /// The version in the settings is that of the whole folder. Earlier releases wrote none, and their folders need no conversion.
+    /// Refuses the folder of a later release. The version in the settings is that of the whole folder; with
+    /// an own broker, it is that of the state on the broker. Earlier releases wrote none, and their folders
+    /// need no conversion.
     fn check_format(&self) -> Result<(), MeshError> {
         let known = if self.settings().is_ok_and(|settings| settings.broker.is_some()) {
             format::STATE
@@ -120,6 +129,7 @@ impl Site {
             let entry = entry.map_err(MeshError::read(&folder))?;
             names.extend(entry.file_name().into_string());
         }
+
         names.sort_unstable();
         Ok(names.iter().filter_map(|name| Account::parse(name).ok()).collect())
     }
@@ -141,6 +151,7 @@ impl Site {
             };
             return Err(MeshError::NoAccount { account: account.name(), help });
         }
+
         Credentials::read(&path).map_err(|_| MeshError::NoSeed(path.clone()))?;
         Ok(BusSettings { servers: servers.to_owned(), account: account.clone(), credentials: Some(path) })
     }
@@ -151,7 +162,9 @@ impl Site {
         if path.exists() {
             return Ok(false);
         }
-        self.new_key(&path).map(|()| true)
+
+        self.new_key(&path)?;
+        Ok(true)
     }
 
     /// Replaces the key of an account.
@@ -181,11 +194,13 @@ impl Site {
         if let Some(broker) = OwnBroker::open(self)? {
             return broker.write_files();
         }
+
         let user = |account: Account| {
             let key = SigningNkey::read(&self.path_of(&account))?.public();
             Ok(User { account, key })
         };
         let users = self.accounts()?.into_iter().map(user).collect::<Result<Vec<_>, MeshError>>()?;
+
         let path = self.dir.join(BROKER);
         let text = "# Written by `quartermaster-mesh`. Include this file in the broker's configuration, which must enable jetstream.\n"
             .to_owned()
@@ -198,10 +213,13 @@ impl Site {
     /// Waits until no other command changes the mesh. The lock ends when the file is closed.
     pub fn lock(&self) -> Result<fs::File, MeshError> {
         let path = self.dir.join(CONTROLLER);
-        fs::File::open(&path).and_then(|file| file.lock().map(|()| file)).map_err(MeshError::read(path))
+        let file = fs::File::open(&path).map_err(MeshError::read(&path))?;
+        file.lock().map_err(MeshError::read(&path))?;
+        Ok(file)
     }
 
-    /// Records that the key of an account is revoked. Its JWT never expires.
+    /// Records that the key of an account is revoked, forever because its JWT never expires. Does nothing
+    /// without an own broker or a readable key.
     fn revoke(&self, account: &Account) -> Result<(), MeshError> {
         match (OwnBroker::open(self)?, SigningNkey::read(&self.path_of(account))) {
             (Some(mut broker), Ok(key)) => {
@@ -220,14 +238,7 @@ impl Site {
 
     /// Replaces a file atomically.
     pub(super) fn replace(&self, path: &Path, content: &[u8], mode: u32) -> Result<(), MeshError> {
-        let written = || {
-            let mut file = NamedTempFile::new_in(&self.dir)?;
-            file.write_all(content)?;
-            file.as_file().set_permissions(Permissions::from_mode(mode))?;
-            file.as_file().sync_all()?;
-            file.persist(path).map(drop).map_err(|error| error.error)
-        };
-        written().map_err(MeshError::write(path))
+        durable::replace_with_mode(path, content, mode, &self.dir).map_err(MeshError::write(path))
     }
 }
 
@@ -239,8 +250,8 @@ pub struct User {
     pub key: PublicNkey,
 }
 
-/// Returns the part of a nats-server configuration that defines these users, each with the permissions in the table and no
-/// others.
+/// Returns the part of a nats-server configuration that defines these users, each with the permissions of
+/// `Account::grant` and no others.
 ///
 /// All users belong to one account of the broker, which must have JetStream enabled.
 pub fn configuration(users: &[User]) -> String {
@@ -264,14 +275,17 @@ pub fn configuration(users: &[User]) -> String {
 
 /// Quotes each subject, so that a dollar sign is literal.
 fn subjects(subjects: &[String]) -> String {
-    subjects.iter().fold(String::new(), |mut text, subject| {
+    let mut text = String::new();
+    for subject in subjects {
         let _ = writeln!(text, "          \"{subject}\"");
-        text
-    })
+    }
+    text
 }
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
     use super::*;
 
     fn web1() -> Account {

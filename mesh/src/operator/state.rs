@@ -1,4 +1,7 @@
 //! Reads the state of a mesh, for display.
+//!
+//! It comes from the broker's buckets: the modules that are assigned to machines, the machines' *reports* on
+//! them, and their *needs*, the values that the modules use. The *registry* says where each kind of value is.
 
 use std::collections::BTreeMap;
 
@@ -6,8 +9,9 @@ use quartermaster_runtime::suggest::{hint, near};
 
 use crate::bus::Bus;
 use crate::bus::entries::{BucketEntry, read_entries};
+use crate::control::survey::Finding;
 use crate::error::MeshError;
-use crate::survey::Finding;
+use crate::logged::OrLog as _;
 use crate::wire::nkey::PublicNkey;
 use crate::wire::plan::{Assignment, Planned, read_assignment};
 use crate::wire::records::Need;
@@ -29,10 +33,10 @@ pub struct Selection {
 impl Selection {
     /// A subject filter that includes the selected keys.
     fn keys(&self) -> String {
-        self.node
-            .as_deref()
-            .filter(|node| is_name(node))
-            .map_or_else(|| ">".to_owned(), |node| format!("{}.>", esc(node)))
+        match self.node.as_deref() {
+            Some(node) if is_name(node) => format!("{}.>", esc(node)),
+            _ => ">".to_owned(),
+        }
     }
 
     pub fn takes(&self, node: &str, module: &str) -> bool {
@@ -40,18 +44,26 @@ impl Selection {
             && self.module.as_deref().is_none_or(|wanted| wanted == module)
     }
 
-    /// Returns a message if the selected machine has no modules, or lacks the selected one. It suggests a similar name.
+    /// Returns a message if the selected machine has no modules, or lacks the selected one. It suggests a
+    /// similar name.
     pub(crate) async fn mismatch(&self, bus: &Bus) -> Result<Option<String>, MeshError> {
         if self.node.is_none() {
             return Ok(None);
         }
+
         let assignments = async |keys: &str| {
             let rows = read_entries(bus, key::ASSIGNMENTS, keys).await?.into_iter();
-            let read = |row: BucketEntry| Some(read_assignment(&row.key, &row.value?).ok()?.0);
+            let read = |row: BucketEntry| {
+                let (assignment, _) = read_assignment(&row.key, &row.value?).or_log("read an assignment")?;
+                Some(assignment)
+            };
             Ok::<Vec<_>, MeshError>(rows.filter_map(read).collect())
         };
+
+        // The assignments of other machines are only needed to suggest a name.
         let own = assignments(&self.keys()).await?;
-        Ok(self.mismatch_among(&if own.is_empty() { assignments(">").await? } else { own }))
+        let candidates = if own.is_empty() { assignments(">").await? } else { own };
+        Ok(self.mismatch_among(&candidates))
     }
 
     pub(crate) fn mismatch_among(&self, all: &[Assignment]) -> Option<String> {
@@ -62,6 +74,7 @@ impl Selection {
             let similar = near(node, all.iter().map(|one| one.node.as_str()));
             return Some(format!("nothing is assigned to {node}{}", hint(similar)));
         }
+
         let module = self.module.as_deref().filter(|module| !modules.contains(module))?;
         Some(format!("{module} is not assigned to {node}{}", hint(near(module, modules))))
     }
@@ -93,8 +106,9 @@ impl AssignedModule {
 /// Returns the latest reports, sorted by node and module.
 pub async fn reports(bus: &Bus, selection: &Selection) -> Result<Vec<Report>, MeshError> {
     let found = read_entries(bus, key::APPLIED, &selection.keys()).await?;
-    let read = |row: BucketEntry| Report::read(&row.value?).ok();
+    let read = |row: BucketEntry| Report::read(&row.value?).or_log("read a report");
     let mut found: Vec<Report> = found.into_iter().filter_map(read).collect();
+
     found.retain(|report| selection.takes(&report.node, &report.module));
     found.sort_by_cached_key(|report| (report.node.clone(), report.module.clone()));
     Ok(found)
@@ -103,7 +117,9 @@ pub async fn reports(bus: &Bus, selection: &Selection) -> Result<Vec<Report>, Me
 /// Returns the needs, sorted by node, module, kind and name.
 pub async fn needs(bus: &Bus, selection: &Selection) -> Result<Vec<Need>, MeshError> {
     let found = read_entries(bus, key::NEEDS, &selection.keys()).await?;
-    let mut found: Vec<Need> = found.into_iter().filter_map(|row| Need::read(&row.value?).ok()).collect();
+    let mut found: Vec<Need> =
+        found.into_iter().filter_map(|row| Need::read(&row.value?).or_log("read a need")).collect();
+
     found.retain(|need| selection.takes(&need.node, &need.module));
     found.sort_by_cached_key(|need| [&need.node, &need.module, &need.kind, &need.name].map(Clone::clone));
     Ok(found)
@@ -118,6 +134,7 @@ pub async fn modules(
     let latest = reports(bus, selection).await?;
     let mut latest: BTreeMap<(String, String), Report> =
         latest.into_iter().map(|report| ((report.node.clone(), report.module.clone()), report)).collect();
+
     let mut found = Vec::new();
     for row in read_entries(bus, key::ASSIGNMENTS, &selection.keys()).await? {
         let Some(value) = &row.value else { continue };
@@ -138,6 +155,7 @@ pub async fn modules(
             });
         }
     }
+
     found.sort_by_cached_key(|placed| (placed.assignment.node.clone(), placed.assignment.module.clone()));
     Ok(found)
 }
@@ -149,13 +167,17 @@ pub async fn registry_faults(
 ) -> Result<Vec<(&'static str, String)>, MeshError> {
     let found: BTreeMap<String, BucketEntry> =
         read_entries(bus, key::REGISTRY, ">").await?.into_iter().map(|row| (row.key.clone(), row)).collect();
+
     let fault = |kind: Kind| {
         let row = found.get(kind.name());
         let Some((row, value)) = row.and_then(|row| Some((row, row.value.as_deref()?))) else {
             return Some("has no entry".to_owned());
         };
-        let read = RegistryEntry::read(&row.key, value).err().map(|fault| fault.to_string());
-        read.or_else(|| row.serial(controller).err().map(|error| error.to_string()))
+        if let Err(fault) = RegistryEntry::read(&row.key, value) {
+            return Some(fault.to_string());
+        }
+        row.serial(controller).err().map(|error| error.to_string())
     };
+
     Ok(Kind::ALL.into_iter().filter_map(|kind| Some((kind.name(), fault(kind)?))).collect())
 }

@@ -1,18 +1,28 @@
-//! Replaces the controller's key. First the old key tells the machines about the new one; then the new one signs everything again.
+//! Replaces the controller's key. First the old key tells the machines about the new one; then the new one
+//! signs everything again.
+//!
+//! Machines only follow what is signed with a key that they have *pinned*. So the steps are
+//! [`Operator::announce_key`], then [`Operator::retire_key`] once all machines have pinned the new key, and
+//! finally [`Operator::sign_with_new_key`], when the operator next connects for a change.
+//!
+//! The *controller's* key is the operator's signing key. The `AccessList` is the shared record of who may log
+//! in; its *succession* is the announcement that machines get with each new login.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use quartermaster_runtime::clock::now;
+use quartermaster_runtime::durable;
 
 use super::broker::ACCOUNTS;
 use super::site::{ALWAYS, CONTROLLER};
 use super::{Operator, OwnBroker};
 use crate::bus::entries::{load, put, read_entries, serial_after};
+use crate::control::members::{AccessList, MemberRoll, dated_members, member_key, members, save_member};
+use crate::control::state::{ModuleRevisions, Scope, StateStore, deliver, sign_transitions};
+use crate::control::survey::ask_machines;
 use crate::error::MeshError;
-use crate::members::{MemberRoll, dated_members, member_key, members, save_member};
+use crate::logged::OrLog as _;
 use crate::signer::SigningNkey;
-use crate::state::{ModuleRevisions, Scope, StateStore, deliver};
-use crate::survey::ask_machines;
 use crate::wire::accounts::Account;
 use crate::wire::join::{KeySuccession, MeshMember, purpose};
 use crate::wire::key::{MEMBERS, REGISTRY};
@@ -20,11 +30,14 @@ use crate::wire::nkey::PublicNkey;
 
 /// The file of the new key until the old one is retired.
 pub(super) const NEXT: &str = "controller.next.nk";
+/// Number of machines that a message names.
+const MAX_NAMED: usize = 10;
 
 impl OwnBroker {
     /// This broker as it is with the new key.
     fn successor(&self) -> Result<Self, MeshError> {
         let mut next = Self { controller: SigningNkey::read(&self.site.dir.join(NEXT))?, ..self.clone() };
+        // The NATS accounts keep their IDs, which were derived from the old key, and with them their data.
         next.settings.accounts = Some(ACCOUNTS.map(|name| (name.to_owned(), self.account_id(name))).into());
         next.settings.former = Some(self.controller.public());
         Ok(next)
@@ -32,27 +45,37 @@ impl OwnBroker {
 }
 
 impl Operator {
-    /// Creates the new key and returns its public half. Machines learn it with their next login, which they all need now.
+    /// Creates the new key and returns its public half. Machines learn it with their next login, which they
+    /// all need now.
     pub async fn announce_key(&mut self) -> Result<PublicNkey, MeshError> {
         let path = self.broker.site.dir.join(NEXT);
         if !path.exists() {
             self.broker.site.new_key(&path)?;
         }
+
         let address = self.broker.successor()?.address();
         let mut next =
             KeySuccession { pin: address.pin, login: address.login, signature: String::new(), retired: None };
         next.signature = self.broker.controller.sign(0, purpose::SUCCEED, &next.body());
-        let announce = |list: &mut crate::members::AccessList| {
-            if list.succession.replace(next.clone()).as_ref() != Some(&next) {
+
+        let announce = |list: &mut AccessList| {
+            if list.succession.as_ref() != Some(&next) {
+                list.succession = Some(next.clone());
+                // Logins are signed with the keys of an epoch, and the broker accepts the last two. So this
+                // ends all logins of machines.
                 list.epoch += 2;
             }
         };
-        self.broker.update(&self.connections.state, announce).await.map(|()| next.pin)
+        self.broker.update(&self.connections.state, announce).await?;
+        Ok(next.pin)
     }
 
-    /// Makes the new key the folder's, and writes the brokers' configurations for it. Unless `is_forced`, all machines must know it.
+    /// Makes the new key the folder's, and writes the brokers' configurations for it. Unless `is_forced`, all
+    /// machines must know it.
     pub async fn retire_key(&mut self, is_forced: bool) -> Result<PublicNkey, MeshError> {
+        // An empty change merges the broker's list into the folder's.
         self.broker.update(&self.connections.state, |_| {}).await?;
+
         let not_announced = || {
             MeshError::refused(
                 "this folder has no new key: run `quartermaster-mesh init --replace-controller-key` first",
@@ -67,45 +90,65 @@ impl Operator {
             .as_mut()
             .filter(|next| next.pin == pin)
             .ok_or_else(not_announced)?;
+        // With this signature of the new key, machines stop trusting the old one.
         succession.retired = Some(next.controller.sign(0, purpose::RETIRE, &succession.body()));
-        let (members, _) = members(&self.connections.state).await?;
-        let present: Vec<_> = members.iter().filter(|member| member.removed.is_none()).collect();
-        let answers =
-            ask_machines(&self.connections.mesh, present.iter().map(|member| &member.request.keys.node))
-                .await?;
-        let lacks = |member: &&&MeshMember| match answers.get(member.node()) {
-            Some(answers) => {
-                !answers.iter().all(|answer| answer.as_ref().is_some_and(|answer| answer.pins.contains(&pin)))
-            }
-            None => !member.is_ephemeral(),
-        };
-        // Logins from `machine add` are not renewed, so their machines never learn the new key.
-        let accounts = next.site.accounts()?;
-        let lacking: BTreeSet<_> = present
-            .iter()
-            .filter(lacks)
-            .map(|member| member.node())
-            .chain(accounts.iter().filter_map(Account::node))
-            .collect();
-        let lacking = Vec::from_iter(lacking);
+
+        let lacking = self.machines_without(pin).await?;
         if !lacking.is_empty() && !is_forced {
-            let names = lacking.get(..10).unwrap_or(&lacking).join(" ");
+            let names = lacking.get(..MAX_NAMED).unwrap_or(&lacking).join(" ");
             return Err(MeshError::refused(format!(
                 "machines that are offline, too old, not ready or from `machine add` do not have the new key ({} in all: {names}); try again, or use --force and let them join or add them again",
                 lacking.len()
             )));
         }
+
+        // This stops operators whose folders only have the old key. Accounts that they signed now would keep
+        // the brokers from starting with the new one.
         let old = self.broker.controller.public();
         self.broker.update(&self.connections.state, |list| list.retired = Some(old)).await?;
         next.settings.access.merge(&self.broker.settings.access);
+        // This dates the accounts' new JWTs. Brokers keep the latest, so it must be after the old ones.
         next.settings.access.updated = now().seconds().max(next.settings.access.updated) + 1;
+
         let dir = &next.site.dir;
         next.rewrite_trust()?;
         next.save()?;
-        std::fs::rename(dir.join(NEXT), dir.join(CONTROLLER))
+        durable::rename(&dir.join(NEXT), &dir.join(CONTROLLER))
             .map_err(MeshError::write(dir.join(CONTROLLER)))?;
-        ALWAYS.iter().try_for_each(|account| next.site.new_key(&next.site.path_of(account)))?;
-        next.write_files().map(|_| pin)
+
+        // The logins that every mesh has (controller, vault and config) get new keys too.
+        for account in &ALWAYS {
+            next.site.new_key(&next.site.path_of(account))?;
+        }
+        next.write_files()?;
+        Ok(pin)
+    }
+
+    /// Asks the machines for their keys. Returns those that aren't known to have this one, sorted by name.
+    async fn machines_without(&self, pin: PublicNkey) -> Result<Vec<String>, MeshError> {
+        let (members, _) = members(&self.connections.state).await?;
+        let present: Vec<_> = members.iter().filter(|member| member.removed.is_none()).collect();
+        let nodes = present.iter().map(|member| &member.request.keys.node);
+        let answers = ask_machines(&self.connections.mesh, &self.store.latest(), nodes).await?;
+
+        let mut lacking = BTreeSet::new();
+        for member in &present {
+            let is_ready = match answers.get(member.node()) {
+                Some(answers) => answers
+                    .iter()
+                    .all(|answer| answer.as_ref().is_some_and(|answer| answer.pins.contains(&pin))),
+                // An ephemeral machine comes and goes, and may never return.
+                None => member.is_ephemeral(),
+            };
+            if !is_ready {
+                lacking.insert(member.node().to_owned());
+            }
+        }
+
+        // Logins from `machine add` are not renewed, so their machines never learn the new key.
+        let accounts = self.broker.site.accounts()?;
+        lacking.extend(accounts.iter().filter_map(Account::node).map(str::to_owned));
+        Ok(lacking.into_iter().collect())
     }
 
     /// Signs with the new key what the former one has signed. It can be repeated.
@@ -113,42 +156,67 @@ impl Operator {
         let Some(former) = self.broker.settings.former.filter(|former| *former != self.store.pin) else {
             return Ok(());
         };
-        let (mesh, state, signer) =
-            (&self.connections.mesh, &self.connections.state, &self.broker.controller);
-        if self.store.load().await.is_err() {
-            let before = StateStore::new(state.clone(), former, self.broker.copy()).load().await?;
-            let (serial, mut modules) = (before.next_serial(), BTreeMap::new());
-            for (name, old) in &before.modules {
-                let mut module = ModuleRevisions::clone(old);
-                module.sign(
-                    name,
-                    old,
-                    signer,
-                    serial,
-                    &old.machines().into_iter().cloned().collect::<BTreeSet<_>>(),
-                );
-                modules.insert(name.clone(), (module, before.rollouts(name)));
-            }
-            self.store.declare(&before, signer, serial + 2, &before.groups, modules).await?;
+
+        let is_signed = self.store.load().await.or_log("read the state with the new key").is_some();
+        if !is_signed {
+            self.sign_declaration_again(former).await?;
         }
+        // This writes the entries of all machines again. It is forced, because only their signatures differ.
         for name in self.store.load().await?.modules.keys() {
             deliver(&self.connections, &self.store, name, &Scope { only: None, is_forced: true }).await?;
         }
+
+        self.sign_registry_again(former).await?;
+        self.sign_members_again(former).await?;
+        self.broker.update(&self.connections.state, |_| {}).await?;
+
+        self.broker.settings.former = None;
+        self.broker.save()
+    }
+
+    async fn sign_declaration_again(&self, former: PublicNkey) -> Result<(), MeshError> {
+        let signer = &self.broker.controller;
+        let before =
+            StateStore::new(self.connections.state.clone(), former, self.broker.copy()).load().await?;
+        let serial = before.next_serial();
+
+        let mut modules = BTreeMap::new();
+        for (name, old) in &before.modules {
+            let machines: BTreeSet<_> = old.machines().into_iter().cloned().collect();
+            let mut module = ModuleRevisions::clone(old);
+            module.sign(name, old, signer, serial, &machines);
+            modules.insert(name.clone(), (module, before.rollouts(name)));
+        }
+
+        // Transitions are signed headers of the assignments. Each assignment uses up to three serial numbers:
+        // for its old revision, its new one, and a rollback.
+        sign_transitions(&before, &mut modules, signer, serial, |_, _| None);
+        self.store.declare(&before, signer, serial + 2, &before.groups, modules).await?;
+        Ok(())
+    }
+
+    async fn sign_registry_again(&self, former: PublicNkey) -> Result<(), MeshError> {
+        let mesh = &self.connections.mesh;
         for row in read_entries(mesh, REGISTRY, ">").await? {
-            if let (Ok(serial), Some(value)) = (row.serial(&former), &row.value) {
-                put(
-                    mesh,
-                    REGISTRY,
-                    &row.key,
-                    value.to_vec(),
-                    Some((signer, serial_after(serial))),
-                    Some(row.revision),
-                )
-                .await?;
+            if let Ok(serial) = row.serial(&former)
+                && let Some(value) = &row.value
+            {
+                let signing = Some((&self.broker.controller, serial_after(serial)));
+                put(mesh, REGISTRY, &row.key, value.to_vec(), signing, Some(row.revision)).await?;
             }
         }
-        // Their proofs name the former key, so they count as accepted from now on.
+        Ok(())
+    }
+
+    /// The requests with which the members joined name the former key, and would no longer be valid. So each
+    /// that was valid gets an operator's acceptance, signed with the new key.
+    ///
+    /// A *member* is a machine that has joined, and its *proof* is the invitation, token or certificate with
+    /// which it did. One that is `decided` with the new key was dealt with by an earlier run.
+    async fn sign_members_again(&self, former: PublicNkey) -> Result<(), MeshError> {
+        let state = &self.connections.state;
         let roll = MemberRoll::new(&[former]);
+
         for known in dated_members(state).await?.iter().filter(|member| !member.is_ephemeral()) {
             if !roll.is_proven(known, &self.broker.settings.trust) {
                 if known.request.keys.mesh == former
@@ -163,14 +231,13 @@ impl Operator {
                 }
                 continue;
             }
+
             let (_, revision) = load::<MeshMember>(state, MEMBERS, &member_key(known.node())).await?;
             let decide = |purpose| self.decide(purpose, &known.request, None);
-            let (accepted, removed) =
-                (Some(decide(purpose::ACCEPT)), known.removed.as_ref().map(|_| decide(purpose::REMOVE)));
+            let accepted = Some(decide(purpose::ACCEPT));
+            let removed = known.removed.is_some().then(|| decide(purpose::REMOVE));
             save_member(state, &MeshMember { accepted, removed, ..known.clone() }, revision).await?;
         }
-        self.broker.update(state, |_| {}).await?;
-        self.broker.settings.former = None;
-        self.broker.save()
+        Ok(())
     }
 }

@@ -1,26 +1,35 @@
-//! Finds declared values and secrets that nothing uses, which are mostly misspelled.
+//! Finds declared values that nothing uses, which are mostly misspelled.
+//!
+//! A value is used if a template in any of its module's assignments has a placeholder for it. If the
+//! templates can't be read, there is no warning.
+//!
+//! A *setting* is either a value, named in `config`, or without `config` the module's assignment (`PLAN`).
+//! The text of an assignment is a *plan*, which names the module's templates.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use quartermaster_runtime::suggest::{hint, near};
 
-use crate::archive::{self, Templates};
 use crate::bus::Bus;
-use crate::check;
-use crate::fetch::Fetcher;
-use crate::state::{DeclaredState, ModuleSetting, PLAN, read_plan};
+use crate::bus::fetch::Fetcher;
+use crate::control::state::{DeclaredState, ModuleSetting, PLAN, read_plan};
+use crate::files::archive::{self, Templates};
+use crate::files::check;
+use crate::logged::OrLog as _;
 use crate::wire::Kind;
 use crate::wire::plan::Digest;
 
-/// Returns a warning for each of these settings that no plan needs. Templates that are not `known` are fetched.
+/// Returns a warning for each of these settings that no plan needs. Templates that are not `known` are
+/// fetched.
 pub(crate) async fn unused_values<'a>(
-    bus: &Bus,
+    bus: Option<&Bus>,
     declared: &DeclaredState,
     settings: impl IntoIterator<Item = &'a ModuleSetting>,
     known: &BTreeMap<Digest, Templates>,
 ) -> BTreeSet<String> {
-    let (mut used, mut warnings) = (BTreeMap::new(), BTreeSet::new());
+    let mut used = BTreeMap::new();
+    let mut warnings = BTreeSet::new();
     let assigned = || {
         declared
             .values
@@ -28,6 +37,7 @@ pub(crate) async fn unused_values<'a>(
             .filter(|setting| setting.config.is_none())
             .map(|setting| setting.module.as_str())
     };
+
     for ModuleSetting { module, config } in settings {
         let Some(name) = config else { continue };
         let Some(plans) = declared.values.get(&ModuleSetting::new(module, PLAN)) else {
@@ -37,6 +47,7 @@ pub(crate) async fn unused_values<'a>(
             ));
             continue;
         };
+
         if !used.contains_key(module) {
             used.insert(module, config_names(bus, plans.values().collect(), known).await);
         }
@@ -52,41 +63,25 @@ pub(crate) async fn unused_values<'a>(
     warnings
 }
 
-/// Returns a warning for each of these names that begins with `own/` and is in no plan.
-pub(crate) fn unused_secrets<'a>(
-    declared: &DeclaredState,
-    names: impl IntoIterator<Item = &'a String>,
-) -> Vec<String> {
-    let mut used = BTreeSet::new();
-    for (setting, plans) in declared.values.iter().filter(|(setting, _)| setting.config.is_none()) {
-        let secrets =
-            plans.values().filter_map(|text| read_plan(text)).flat_map(|plan| plan.contents.secrets);
-        used.extend(secrets.map(|secret| format!("own/{}/{}", setting.module, secret.name)));
-    }
-    let is_for_one_machine = |name: &str| name.rsplit_once('/').is_some_and(|(name, _)| used.contains(name));
-    names
-        .into_iter()
-        .filter(|name| name.starts_with("own/") && !used.contains(*name) && !is_for_one_machine(name))
-        .map(|name| {
-            let similar = near(name, used.iter().map(String::as_str));
-            format!("no assigned module uses the secret {name}{}", hint(similar))
-        })
-        .collect()
-}
-
 /// The config values in the templates of these assignments; `None` if that isn't known for one of them.
 async fn config_names(
-    bus: &Bus,
+    bus: Option<&Bus>,
     assignments: BTreeSet<&String>,
     known: &BTreeMap<Digest, Templates>,
 ) -> Option<BTreeSet<String>> {
-    let (mut names, mut fetched) = (BTreeSet::new(), known.clone());
+    let mut names = BTreeSet::new();
+    let mut fetched = known.clone();
+
     for text in assignments {
         let plan = read_plan(text)?;
         if let Entry::Vacant(place) = fetched.entry(plan.templates.digest) {
-            let bytes = Fetcher::new(Some(bus.clone())).fetch(&plan.templates.reference).await.ok()?;
-            place.insert(archive::read(&bytes).ok()?);
+            let bytes = Fetcher::new(bus.cloned())
+                .fetch(&plan.templates.reference)
+                .await
+                .or_log("fetch an archive")?;
+            place.insert(archive::read(&bytes).or_log("read an archive")?);
         }
+
         let sources = check::read(&plan.contents, fetched.get(&plan.templates.digest)?).ok()?;
         let placeholders =
             sources.files.iter().chain(&sources.items).flat_map(|source| source.template.placeholders());

@@ -1,4 +1,9 @@
-//! Writes config values and the values of providers in place of their owners.
+//! Writes config values and the values of providers for an operator, with the accounts of the programs that
+//! would otherwise write them.
+//!
+//! These functions write directly to the buckets from which machines fill their templates, and return the
+//! entry's revision. A *provider* is a module that offers something to others, such as a database. A
+//! [`Binding`] names one use of it by a module on a machine.
 
 use super::assign::check_names;
 use crate::bus::Bus;
@@ -19,13 +24,13 @@ pub async fn set_config(
 ) -> Result<u64, MeshError> {
     check_names(node, module)?;
     let key = key::config_key(node, module, name)?;
-    put(bus, key::CONFIG, &key, value.get().as_bytes().to_vec(), None, None).await
+    Ok(put(bus, key::CONFIG, &key, value.get().as_bytes().to_vec(), None, None).await?)
 }
 
 /// Deletes a config value, with the account `mesh-config`.
 pub(crate) async fn unset_config(bus: &Bus, node: &str, module: &str, name: &str) -> Result<u64, MeshError> {
     check_names(node, module)?;
-    delete(bus, key::CONFIG, &key::config_key(node, module, name)?, None).await
+    Ok(delete(bus, key::CONFIG, &key::config_key(node, module, name)?, None).await?)
 }
 
 fn binding_key(binding: &Binding) -> Result<String, FieldError> {
@@ -43,10 +48,10 @@ fn binding_key(binding: &Binding) -> Result<String, FieldError> {
 /// Writes the values that a provider serves, or its refusal, with the provider's account.
 pub async fn bind(bus: &Bus, binding: &Binding, entry: &Bound) -> Result<u64, MeshError> {
     let key = binding_key(binding)?;
-    put(bus, &key::bound_bucket(&binding.provider), &key, entry.encode(), None, None).await
+    Ok(put(bus, &key::bound_bucket(&binding.provider), &key, entry.encode(), None, None).await?)
 }
 
 /// Deletes the values that a provider serves.
 pub(crate) async fn unbind(bus: &Bus, binding: &Binding) -> Result<u64, MeshError> {
-    delete(bus, &key::bound_bucket(&binding.provider), &binding_key(binding)?, None).await
+    Ok(delete(bus, &key::bound_bucket(&binding.provider), &binding_key(binding)?, None).await?)
 }

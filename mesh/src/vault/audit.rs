@@ -1,15 +1,19 @@
-//! The audit log: one JSON line per request, synced to disk before the reply is sent.
+//! The vault's audit log, which records who has requested or changed which secret.
+//!
+//! It has one JSON line per request, synced to disk before the reply is sent.
 
 use std::collections::HashMap;
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io::{self, Write as _};
-use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use quartermaster_kit::time::WallClock;
+use quartermaster_runtime::durable;
 use serde::Serialize;
 
 use super::identity::Requester;
+use crate::logged::OrLog as _;
 use crate::wire::stamp;
 
 const MODE: u32 = 0o640;
@@ -23,11 +27,11 @@ const REJECTED_ACCOUNTS: usize = 10_000;
 pub enum Operation {
     /// An account requested a value.
     Get,
-    /// A provider deposited a value.
+    /// A module stored a credential that it has issued to another module.
     Put,
     /// An operator stored a value, or the vault generated one.
     Set,
-    /// An operator stored a value for a rollout, or it was discarded.
+    /// An operator stored a value that is to reach machines a few at a time, or it was discarded.
     Stage,
     /// An operator deleted a value.
     Delete,
@@ -73,9 +77,16 @@ pub struct AuditEntry {
 impl AuditEntry {
     /// An entry without key, version and reason.
     pub fn new(now: WallClock, op: Operation, account: &str, name: &str, outcome: AuditOutcome) -> Self {
-        let [account, name] = [account, name].map(str::to_owned);
-        let at = stamp::text(WallClock::from_seconds(now.seconds()));
-        Self { at, op, account, key: String::new(), name, outcome, version: 0, reason: String::new() }
+        Self {
+            at: stamp::text(WallClock::from_seconds(now.seconds())),
+            op,
+            account: account.to_owned(),
+            key: String::new(),
+            name: name.to_owned(),
+            outcome,
+            version: 0,
+            reason: String::new(),
+        }
     }
 
     /// An entry for a request with a verified signature.
@@ -100,11 +111,13 @@ pub struct AuditLog {
 impl AuditLog {
     /// Opens the file for appending. Creates it with mode 0640 if it doesn't exist.
     pub fn open(path: &Path) -> io::Result<Self> {
-        let file = OpenOptions::new().create(true).append(true).mode(MODE).open(path)?;
+        let file = durable::open_or_create(path, MODE)?;
+
         let mode = file.metadata()?.permissions().mode() & 0o777;
         if mode & !MODE != 0 {
             tracing::warn!(path = %path.display(), mode = format!("{mode:04o}"), "other users can read or change the audit file");
         }
+
         Ok(Self { path: path.to_owned(), file, rejections: Rejections::default() })
     }
 
@@ -122,21 +135,23 @@ impl AuditLog {
     /// # Errors
     /// If the entry can't be written. A partly written line is removed if possible.
     pub fn write(&mut self, record: &AuditEntry) -> io::Result<()> {
-        let before = self.file.metadata()?.len();
+        let old_length = self.file.metadata()?.len();
         let mut line = serde_json::to_vec(record)?;
         line.push(b'\n');
+
         let written = self.file.write_all(&line).and_then(|()| self.file.sync_data());
         if written.is_err() {
             // A partial line would corrupt the next one.
-            let _ = self.file.set_len(before);
+            self.file.set_len(old_length).or_log("remove an incomplete line");
         }
         written
     }
 
-    /// Appends an entry for a rejected request. Only a limited number per account and minute is recorded, because anyone with a
-    /// login can send them.
+    /// Appends an entry for a rejected request. Only a limited number per account and minute is recorded,
+    /// because anyone with a login can send them.
     pub(crate) fn write_rejected(&mut self, record: &AuditEntry, now: WallClock) -> io::Result<()> {
-        if self.rejections.is_recorded(&record.account, now) { self.write(record) } else { Ok(()) }
+        let is_within_limit = self.rejections.count(&record.account, now);
+        if is_within_limit { self.write(record) } else { Ok(()) }
     }
 }
 
@@ -149,15 +164,18 @@ struct Rejections {
 
 impl Rejections {
     /// Counts a rejected request. Returns false if it is over the limit.
-    fn is_recorded(&mut self, account: &str, now: WallClock) -> bool {
+    fn count(&mut self, account: &str, now: WallClock) -> bool {
         let minute = now.seconds() / 60;
         // Entries may arrive slightly late, so the previous minute doesn't start a new count.
         if minute > self.minute || minute + 1 < self.minute {
             *self = Self { minute, by_account: HashMap::new() };
         }
+
+        // This bounds the memory that requests under many names can take.
         if self.by_account.len() == REJECTED_ACCOUNTS && !self.by_account.contains_key(account) {
             return false;
         }
+
         let count = self.by_account.entry(account.to_owned()).or_default();
         *count = count.saturating_add(1);
         if *count == REJECTED_PER_MINUTE {

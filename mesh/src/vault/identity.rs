@@ -1,7 +1,15 @@
-//! Verifies who sent a request.
+//! Verifies who sent a request to the vault, and keeps the public keys of the accounts.
 //!
-//! Requests are signed with keys that operators register on the vault's own socket, or that come with a machine's proof of its name.
-//! Neither the NATS server nor `quartermaster-mesh serve` is trusted, so they can't send requests on behalf of a machine.
+//! Requests are signed with keys that operators register on the vault's own socket, or that come with a
+//! machine's proof of its name. Neither the NATS server nor `quartermaster-mesh serve` is trusted, so they
+//! can't send requests on behalf of a machine.
+//!
+//! A *member* is a machine that has joined the mesh. An *ephemeral* one comes and goes, so its name can be
+//! used again with another key. *Pins* are the trusted public keys of the controller, which signs for the
+//! operators.
+//!
+//! An *account* names a program: `Provisioner` is a machine's client, `Provider` acts for a module that
+//! offers a service to others, and `Service` is `serve`, which passes the members on to the vault.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,20 +24,34 @@ use crate::wire::accounts::Account;
 use crate::wire::join::{MeshMember, purpose};
 use crate::wire::nkey::PublicNkey;
 use crate::wire::signature::{SignatureError, next_serial, verify};
-use crate::wire::vault::SecretName;
 
 /// Maximum difference between a machine's clock and the vault's, in milliseconds.
 const MAX_SKEW: u64 = 5 * 60 * 1_000;
-/// Maximum number of recent requests stored per key, to detect repeated ones. If it is reached, older requests are rejected.
+/// Maximum number of recent requests stored per key, to detect repeated ones. If it is reached, older
+/// requests are rejected.
 const REMEMBERED: usize = 4_096;
-/// Prefix of the store's rows for account keys. It is not a valid secret name, so these rows can't be requested.
-const ROW: &str = "key/";
+/// Prefix of the store's rows for account keys. It is not a valid secret name, so these rows can't be
+/// requested.
+const KEY_PREFIX: &str = "key/";
 /// Prefix of the rows for keys that were replaced or removed. A replayed proof doesn't bring them back.
 const RETIRED: &str = "retired/";
 /// Prefix of the rows for the accounts of ephemeral machines, whose keys can be replaced without an operator.
 const EPHEMERAL: &str = "ephemeral/";
-/// The row whose version is the last time at which this store had all members.
+/// The row whose version is the last time at which `serve` had sent this store all members. The version of a
+/// row is the time of its last change, in milliseconds.
 const MEMBERS_SENT: &str = "members-sent";
+
+fn key_row(account: &str) -> String {
+    format!("{KEY_PREFIX}{account}")
+}
+
+fn retired_row(key: PublicNkey) -> String {
+    format!("{RETIRED}{key}")
+}
+
+fn ephemeral_row(account: &str) -> String {
+    format!("{EPHEMERAL}{account}")
+}
 
 /// An account whose request had a valid signature.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -77,34 +99,45 @@ pub enum RequesterError {
 /// Recent requests of each key, as signing time and the first 8 bytes of their hash.
 #[derive(Debug, Default)]
 pub(super) struct RecentRequests {
-    /// Requests signed before this time are rejected, because they may have been answered before the vault was restarted.
+    /// Requests signed before this time are rejected, because they may have been answered before the vault
+    /// was restarted.
     began: u64,
     by_key: BTreeMap<PublicNkey, BTreeSet<(u64, u64)>>,
 }
 
 impl RecentRequests {
-    /// Returns false for a repeated request. Requests older than `MAX_SKEW` are rejected by their time and needn't be stored.
+    /// Remembers a request that was signed at the time `serial`. Returns false if it may be a repeated one.
     fn is_new(&mut self, key: PublicNkey, serial: u64, body: &[u8], now: u64) -> bool {
-        let last = self.by_key.entry(key).or_default();
-        while last.first().is_some_and(|(serial, _)| *serial < now.saturating_sub(MAX_SKEW)) {
-            last.pop_first();
+        let recent = self.by_key.entry(key).or_default();
+
+        // Older requests are rejected by their time and needn't be stored.
+        let cutoff = now.saturating_sub(MAX_SKEW);
+        while recent.first().is_some_and(|(oldest, _)| *oldest < cutoff) {
+            recent.pop_first();
         }
-        let is_full = last.len() == REMEMBERED;
-        if serial <= self.began || (is_full && last.first().is_some_and(|(oldest, _)| serial <= *oldest)) {
+
+        let is_full = recent.len() == REMEMBERED;
+        let may_be_forgotten = is_full && recent.first().is_some_and(|(oldest, _)| serial <= *oldest);
+        if serial <= self.began || may_be_forgotten {
             return false;
         }
+
         let hash: [u8; 32] = Sha256::digest(body).into();
         let hash = hash.first_chunk().map_or(0, |start| u64::from_be_bytes(*start));
-        if is_full {
-            last.pop_first();
+        let is_new = recent.insert((serial, hash));
+
+        // The set must stay full, because only then are the requests that it has dropped rejected.
+        if recent.len() > REMEMBERED {
+            recent.pop_first();
         }
-        last.insert((serial, hash))
+        is_new
     }
 }
 
 impl Vault {
     /// Rejects all requests signed before `now`.
     pub fn begin(&mut self, now: WallClock) {
+        // Serial numbers are times in milliseconds, so the next one after 0 is `now`.
         self.recent.began = next_serial(0, now);
     }
 
@@ -120,20 +153,26 @@ impl Vault {
     ) -> Result<Result<Requester, RequesterError>, StorageError> {
         let name = account.name();
         let Some(key) = self.key_of(&name)? else {
+            // If the store can't be written, that may be why the key is missing, and registering it won't
+            // help.
             return Ok(Err(match self.store.fault() {
                 Some(cause) => RequesterError::KeyNotStored { account: name, cause: cause.to_owned() },
                 None => RequesterError::NoKey(name),
             }));
         };
+
         let serial = match verify(request.header, &[key], request.subject, request.body) {
             Ok(serial) => serial,
             Err(why) => return Ok(Err(RequesterError::Signature { account: name, why })),
         };
+
+        // The serial number of a signature is its time in milliseconds.
         let now = next_serial(0, now);
         let skew = serial.abs_diff(now);
         if skew > MAX_SKEW {
             return Ok(Err(RequesterError::Clock { account: name, seconds: skew / 1_000 }));
         }
+
         if !self.recent.is_new(key, serial, request.body, now) {
             return Ok(Err(RequesterError::Repeated));
         }
@@ -141,8 +180,8 @@ impl Vault {
     }
 
     fn key_of(&self, account: &str) -> Result<Option<PublicNkey>, StorageError> {
-        let stored = self.store.get(&format!("{ROW}{account}"))?;
-        Ok(stored.and_then(|stored| std::str::from_utf8(stored.expose()).ok()?.parse().ok()))
+        let Some(stored) = self.store.get(&key_row(account))? else { return Ok(None) };
+        Ok(std::str::from_utf8(stored.expose()).ok().and_then(|text| text.parse().ok()))
     }
 
     /// Registers an account's public key and replaces an earlier one.
@@ -153,6 +192,7 @@ impl Vault {
         if !matches!(Account::parse(account), Ok(Account::Provisioner { .. } | Account::Provider { .. })) {
             return Err(SecretError::Account(account.to_owned()));
         }
+
         self.store_key(ADMIN, account, key, now)
     }
 
@@ -164,8 +204,10 @@ impl Vault {
         now: WallClock,
     ) -> Result<(), SecretError> {
         self.retire_key_of(account, now)?;
+
         let value = SecretValue::new(key.to_string().into_bytes());
-        self.store_value(&format!("{ROW}{account}"), &value, now)?;
+        self.store_value(&key_row(account), &value, now)?;
+
         let record = AuditEntry::new(now, Operation::Key, by, account, AuditOutcome::Stored);
         self.record(&AuditEntry { key: key.to_string(), ..record })
     }
@@ -176,26 +218,34 @@ impl Vault {
     /// If there is no key, or it can't be removed.
     pub fn unregister(&mut self, account: &str, now: WallClock) -> Result<(), SecretError> {
         self.retire_key_of(account, now)?;
-        if !self.delete_value(&format!("{ROW}{account}"), now)? {
+
+        let existed = self.delete_value(&key_row(account), now)?;
+        if !existed {
             return Err(SecretError::NoKey(account.to_owned()));
         }
+
         self.record(&AuditEntry::new(now, Operation::Key, ADMIN, account, AuditOutcome::Deleted))
     }
 
     fn retire_key_of(&mut self, account: &str, now: WallClock) -> Result<(), StorageError> {
-        self.key_of(account).unwrap_or_default().map_or(Ok(()), |key| self.retire(key, now))
+        match self.key_of(account) {
+            Ok(Some(key)) => self.retire(key, now),
+            // A key that can't be read must not prevent its own replacement.
+            Ok(None) | Err(_) => Ok(()),
+        }
     }
 
     fn retire(&mut self, key: PublicNkey, now: WallClock) -> Result<(), StorageError> {
-        let row = format!("{RETIRED}{key}");
+        let row = retired_row(key);
         if !self.store.has(&row) {
-            self.store.put(&row, &SecretValue::new(Vec::new()), now, &[])?;
+            self.store.put_marker(&row, now)?;
         }
         Ok(())
     }
 
-    /// Registers the key of a machine that has joined, or removes it. Only the first key of a name, or of one that was ephemeral,
-    /// is accepted with the machine's own proof; everything else needs the controller's signature. The inner error is the reason for a refusal.
+    /// Registers the key of a machine that has joined, or removes it. Only the first key of a name, or of one
+    /// that was ephemeral, is accepted with the machine's own proof; everything else needs the controller's
+    /// signature. The inner error is the reason for a refusal.
     pub fn update_member(
         &mut self,
         member: &MeshMember,
@@ -205,8 +255,9 @@ impl Vault {
     ) -> Result<Result<(), String>, SecretError> {
         let keys = &member.request.keys;
         let account = Account::Provisioner { node: keys.node.clone() }.name();
-        let (is_current, ephemeral) =
-            (self.key_of(&account)? == Some(keys.vault), format!("{EPHEMERAL}{account}"));
+        let ephemeral = ephemeral_row(&account);
+        let is_current = self.key_of(&account)? == Some(keys.vault);
+
         if keys.is_signed(member.removed.as_deref(), pins, purpose::REMOVE) {
             if is_current {
                 self.unregister(&account, now)?;
@@ -215,62 +266,87 @@ impl Vault {
             self.store.delete(&ephemeral, now, &[])?;
             return Ok(Ok(()));
         }
+
         let is_accepted = keys.is_signed(member.accepted.as_deref(), pins, purpose::ACCEPT);
-        let verified = if is_current {
+        if is_current {
+            // A machine that an operator has accepted is no longer ephemeral.
             if is_accepted {
                 self.store.delete(&ephemeral, now, &[])?;
             }
             return Ok(Ok(()));
-        } else if self.store.has(&format!("{RETIRED}{}", keys.vault)) {
+        }
+
+        let verified = if self.store.has(&retired_row(keys.vault)) {
             Err("this key was replaced or removed".to_owned())
         } else if is_accepted {
             Ok(())
-        } else if self.change_of(&format!("{ROW}{account}")) > 0 && !self.store.has(&ephemeral) {
+        } else if self.had_permanent_key(&account) {
             Err("the machine had another key before".to_owned())
         } else {
-            // A proof that has expired counts if the machine joined while this store was not told of members.
-            let sent = i64::try_from(self.change_of(MEMBERS_SENT) / 1_000).unwrap_or(i64::MAX);
-            let joined = member
-                .joined
-                .map_or(now, |joined| WallClock::from_seconds(joined.max(sent).min(now.seconds())));
-            trust.verify(&member.request, pins, now).or_else(|_| trust.verify(&member.request, pins, joined))
+            self.verify_proof(member, trust, pins, now)
         };
-        match &verified {
-            Ok(()) => {
-                if !is_accepted && member.request.is_ephemeral() {
-                    self.store.put(&ephemeral, &SecretValue::new(Vec::new()), now, &[])?;
-                } else {
-                    self.store.delete(&ephemeral, now, &[])?;
-                }
-                self.store_key(&Account::Service.name(), &account, keys.vault, now)?;
-            }
-            Err(reason) => self.reject(Operation::Key, &account, AuditOutcome::Refused, reason, now)?,
+        if let Err(reason) = verified {
+            self.reject(Operation::Key, &account, AuditOutcome::Refused, &reason, now)?;
+            return Ok(Err(reason));
         }
-        Ok(verified)
+
+        if !is_accepted && member.request.is_ephemeral() {
+            self.store.put_marker(&ephemeral, now)?;
+        } else {
+            self.store.delete(&ephemeral, now, &[])?;
+        }
+        self.store_key(&Account::Service.name(), &account, keys.vault, now)?;
+        Ok(Ok(()))
+    }
+
+    /// Whether the account has or had a key that only an operator may replace.
+    fn had_permanent_key(&self, account: &str) -> bool {
+        // `change_of` also counts deletions, so it is only 0 for a row that never existed.
+        self.change_of(&key_row(account)) > 0 && !self.store.has(&ephemeral_row(account))
+    }
+
+    /// Verifies a machine's own proof of its name: a Choria token, a certificate or an invitation.
+    fn verify_proof(
+        &self,
+        member: &MeshMember,
+        trust: &JoinTrust,
+        pins: &[PublicNkey],
+        now: WallClock,
+    ) -> Result<(), String> {
+        if trust.verify(&member.request, pins, now).is_ok() {
+            return Ok(());
+        }
+
+        // The proof may have expired since the machine joined. The claimed time of joining only counts back
+        // to when this store last had all members, because it would know a machine that joined before that.
+        let members_sent = i64::try_from(self.change_of(MEMBERS_SENT) / 1_000).unwrap_or(i64::MAX);
+        let joined = match member.joined {
+            Some(joined) => WallClock::from_seconds(joined.max(members_sent).min(now.seconds())),
+            None => now,
+        };
+        trust.verify(&member.request, pins, joined)
     }
 
     pub(super) fn note_members_sent(&mut self, now: WallClock) -> Result<(), StorageError> {
-        self.store.put(MEMBERS_SENT, &SecretValue::new(Vec::new()), now, &[]).map(drop)
+        self.store.put_marker(MEMBERS_SENT, now)
     }
 
-    /// Removes the key of an ephemeral machine, and returns the names of its credentials. Other machines are left alone.
+    /// Removes the key of an ephemeral machine, and returns the names of its credentials. Other machines are
+    /// left alone.
     pub(super) fn forget_machine(&mut self, node: &str, now: WallClock) -> Result<Vec<String>, SecretError> {
         let account = Account::Provisioner { node: node.to_owned() }.name();
-        if !self.store.has(&format!("{EPHEMERAL}{account}")) {
+        if !self.store.has(&ephemeral_row(&account)) {
             return Ok(Vec::new());
         }
+
         // The key is not retired, because a machine that was only switched off joins with it again.
-        if self.delete_value(&format!("{ROW}{account}"), now)? {
-            self.record(&AuditEntry::new(
-                now,
-                Operation::Key,
-                &Account::Service.name(),
-                &account,
-                AuditOutcome::Deleted,
-            ))?;
+        let existed = self.delete_value(&key_row(&account), now)?;
+        if existed {
+            let by = Account::Service.name();
+            self.record(&AuditEntry::new(now, Operation::Key, &by, &account, AuditOutcome::Deleted))?;
         }
-        let is_its = |name: &String| matches!(name.parse(), Ok(SecretName::Provision(binding) | SecretName::Pair(binding)) if binding.node == node);
-        Ok(self.list().into_iter().map(|(name, _)| name).filter(is_its).collect())
+
+        Ok(self.store.secrets().credentials_of(node))
     }
 
     /// All accounts with a registered key, and their keys.
@@ -279,9 +355,8 @@ impl Vault {
             Ok(Some(key)) => key.to_string(),
             Ok(None) | Err(_) => "cannot be read".to_owned(),
         };
-        let listed = self.store.list().into_iter();
-        let accounts = listed.filter_map(|(name, _)| name.strip_prefix(ROW).map(str::to_owned));
-        accounts.map(|account| (account.clone(), key(&account))).collect()
+
+        self.store.list_below(KEY_PREFIX).map(|(account, _)| (account.to_owned(), key(account))).collect()
     }
 }
 
@@ -304,5 +379,18 @@ mod tests {
         assert_eq!(requests.by_key[&key].len(), REMEMBERED);
         assert!(requests.is_new(key, 1_000_000, b"a", 1_000_000));
         assert_eq!(requests.by_key[&key].len(), 1, "what is refused by its time is forgotten");
+    }
+
+    #[test]
+    fn duplicate_evicts_nothing() {
+        let mut requests = RecentRequests::default();
+        let key = PublicNkey::user([1; 32]);
+        let mut is_new = |serial| requests.is_new(key, serial, b"a", 10_000);
+        for serial in 1..=10_000 {
+            assert!(is_new(serial));
+        }
+
+        assert!(!is_new(10_000));
+        assert!(!is_new(1));
     }
 }

@@ -1,10 +1,15 @@
-//! The keys of the store and of deposits, and the encryption of the store's rows.
+//! The vault's two keys, and the encryption of its store.
+//!
+//! The *store key* comes from the operator's key file and encrypts each row of the store. The *box key* is
+//! kept in the store; providers use its public half to encrypt *deposits*, the credentials that they hand to
+//! the vault.
 
 use std::fmt;
 use std::io::Read as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
+use aws_lc_rs::hmac;
 use chacha20poly1305::aead::{AeadInPlace as _, KeyInit as _};
 use chacha20poly1305::{XChaCha20Poly1305, XNonce};
 use quartermaster_kit::time::WallClock;
@@ -12,7 +17,7 @@ use sha2::{Digest as _, Sha256};
 use zeroize::Zeroizing;
 
 use super::store::{SecretStore, SecretValue, StorageError};
-use crate::files::is_private;
+use crate::local::private::is_private;
 use crate::sealed::BoxKey;
 
 const KEY_BYTES: usize = 32;
@@ -48,21 +53,24 @@ impl StoreKey {
         Self(Zeroizing::new(bytes))
     }
 
-    /// Reads a key from a file with 32 bytes, or 64 hexadecimal digits and an optional line feed. Only the owner may have
-    /// access.
+    /// Reads a key from a file with 32 bytes, or 64 hexadecimal digits and an optional line feed. Only the
+    /// owner may have access.
     pub fn from_file(path: &Path) -> Result<Self, KeyError> {
         let name = || path.display().to_string();
         let unreadable = |source| KeyError::Unreadable { path: name(), source };
+
         let file = std::fs::File::open(path).map_err(unreadable)?;
         let mode = file.metadata().map_err(unreadable)?.permissions().mode() & 0o7777;
         if !is_private(path, mode) {
             return Err(KeyError::TooOpen { path: name(), mode });
         }
+
         // One byte more than the longest valid content, to detect files that are too long.
         let limit = 2 * KEY_BYTES + 2;
         // The buffer is never full, so it doesn't grow and leave a copy in memory.
         let mut content = Zeroizing::new(Vec::with_capacity(2 * limit));
         file.take(limit as u64).read_to_end(&mut content).map_err(unreadable)?;
+
         Self::parse(&content).ok_or_else(|| KeyError::Shape { path: name() })
     }
 
@@ -71,9 +79,17 @@ impl StoreKey {
         if content.len() == KEY_BYTES {
             key.copy_from_slice(content);
         } else {
-            hex::decode_to_slice(content.strip_suffix(b"\n").unwrap_or(content), key.as_mut_slice()).ok()?;
+            let digits = content.strip_suffix(b"\n").unwrap_or(content);
+            hex::decode_to_slice(digits, key.as_mut_slice()).ok()?;
         }
         Some(Self(key))
+    }
+
+    /// A MAC, with a key that is derived from this one.
+    pub(super) fn authenticate(&self, message: &[u8]) -> hmac::Tag {
+        let derived = Sha256::new().chain_update(b"qm-vault-rows\0").chain_update(self.0.as_slice());
+        let derived = Zeroizing::new(<[u8; 32]>::from(derived.finalize()));
+        hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, derived.as_slice()), message)
     }
 
     /// Identifies the key that a row is encrypted with. Derived from a hash, so it doesn't reveal the key.
@@ -90,18 +106,22 @@ impl StoreKey {
 pub fn box_key(store: &mut SecretStore) -> Result<BoxKey, StorageError> {
     let stored = match store.get(BOX_KEY) {
         Err(StorageError::Newer { .. }) => None,
-        held => held?.map(|held| <[u8; 32]>::try_from(held.expose()).map(Zeroizing::new)),
+        stored => stored?,
     };
+    if let Some(stored) = stored
+        && let Ok(bytes) = <[u8; 32]>::try_from(stored.expose()).map(Zeroizing::new)
+    {
+        return Ok(BoxKey::from_bytes(&bytes));
+    }
+
     let key = BoxKey::generate();
-    match stored {
-        Some(Ok(bytes)) => return Ok(BoxKey::from_bytes(&bytes)),
-        None if !store.has(BOX_KEY) => {
-            let value = SecretValue::new(key.to_bytes().to_vec());
-            store.put(BOX_KEY, &value, WallClock::from_seconds(0), &[])?;
-        }
-        _ => tracing::error!(
+    if store.has(BOX_KEY) {
+        tracing::error!(
             "cannot read the key for deposits, because a newer version wrote it: deposits are rejected"
-        ),
+        );
+    } else {
+        let value = SecretValue::new(key.to_bytes().to_vec());
+        store.put(BOX_KEY, &value, WallClock::from_seconds(0), &[])?;
     }
     Ok(key)
 }
@@ -139,12 +159,14 @@ fn associated_data(name: &str, version: u64) -> Vec<u8> {
 /// [`SealError::Format`] if the value is too long for the cipher, which can't happen here.
 pub(super) fn seal(key: &StoreKey, name: &str, version: u64, value: &[u8]) -> Result<Vec<u8>, SealError> {
     let nonce: [u8; NONCE_BYTES] = rand::random();
+
     // Encrypt in place in a buffer that is large enough, so that no plaintext copy is left in memory.
     let mut row = Zeroizing::new(Vec::with_capacity(HEAD_BYTES + value.len() + TAG_BYTES));
     row.push(ROW_FORMAT);
     row.extend_from_slice(&key.id());
     row.extend_from_slice(&nonce);
     row.extend_from_slice(value);
+
     let cipher = XChaCha20Poly1305::new((&*key.0).into());
     let body = row.get_mut(HEAD_BYTES..).ok_or(SealError::Format)?;
     let tag = cipher
@@ -166,11 +188,13 @@ pub(super) fn open(
         Some((&format, _)) if format > ROW_FORMAT => return Err(SealError::Format),
         _ => return Err(SealError::Mismatch),
     };
+
     let (id, row) = row.split_first_chunk::<ID_BYTES>().ok_or(SealError::Mismatch)?;
     let (nonce, row) = row.split_first_chunk::<NONCE_BYTES>().ok_or(SealError::Mismatch)?;
     if *id != key.id() {
         return Err(SealError::OtherKey);
     }
+
     let (body, tag) = row.split_last_chunk::<TAG_BYTES>().ok_or(SealError::Mismatch)?;
     let mut value = Zeroizing::new(body.to_vec());
     XChaCha20Poly1305::new((&*key.0).into())

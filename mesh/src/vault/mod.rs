@@ -1,10 +1,22 @@
-//! The vault: stores the secrets of a mesh and sends each one only to the machines that need it, encrypted for the requester.
+//! The vault: stores the secrets of a mesh and sends each one only to the machines that need it, encrypted
+//! for the requester.
 //!
-//! A good reading order is `StoreKey`, the encrypted `SecretStore`, the site's `Rules`, the policy based on all assignments
-//! (`may_get`), the `AuditLog`, and [`Vault`], which combines them. [`service`] receives requests and answers them. Values can
-//! also be kept in an external store ([`kv`]) instead of the vault's own file.
+//! A good reading order is `StoreKey`, the encrypted `SecretStore`, the site's `Rules`, the policy based on
+//! all assignments (`may_get`), the `AuditLog`, and [`Vault`], which combines them. [`service`] receives
+//! requests and answers them. Values can also be kept in an external store ([`kv`]) instead of the vault's
+//! own file.
+//!
+//! An *assignment* says that a machine has a module, and so which secrets it needs. A *deposit* is a
+//! credential that a *provider*, a module such as a database, has issued to another module and hands to the
+//! vault. An *announcement* tells an account that a value it reads has changed.
+//!
+//! An *account* is the login of a machine or a provider. The store gives each change a rising number, and a
+//! value's *version* is that of its last change.
 
 mod audit;
+mod batches;
+mod denials;
+mod groups;
 mod identity;
 mod key;
 mod policy;
@@ -99,13 +111,15 @@ pub struct FoundValue {
     pub version: u64,
 }
 
-/// Checks deposits, accesses the store and writes the audit log, without NATS or sockets. Callers authorize reads with `may_get`.
+/// Checks deposits, accesses the store and writes the audit log, without NATS or sockets. Callers authorize
+/// reads with `may_get`.
 pub struct Vault {
     store: SecretStore,
     audit: AuditLog,
     rules: Rules,
     assignments: AssignmentIndex,
-    /// False from `forget_assignments` until `know_assignments`. A missing assignment then doesn't mean that there is none.
+    /// False from `forget_assignments` until `know_assignments`. A missing assignment then doesn't mean that
+    /// there is none.
     assignments_loaded: bool,
     recent: RecentRequests,
     box_key: BoxKey,
@@ -167,7 +181,8 @@ impl Vault {
         Ok(record.reason)
     }
 
-    /// Reads the first of these values that exists in the vault's own store, or generates one.
+    /// Reads the first of `access.names` that exists in the vault's own store, or generates a value. There
+    /// can be several names, because a value for one machine or group overrides the general one.
     pub fn find(
         &mut self,
         requester: &Requester,
@@ -176,12 +191,19 @@ impl Vault {
     ) -> Result<Option<FoundValue>, SecretError> {
         let stored = access.names.iter().find_map(|name| self.store.get(name).transpose());
         let mut found = stored.transpose()?;
-        if let (None, true, Some(name)) = (&found, access.is_generated, access.names.first()) {
+
+        // A credential that a provider shares with its user is created when the first of them asks for it.
+        if found.is_none()
+            && access.is_generated
+            && let Some(name) = access.names.first()
+        {
             let value = random_value(GENERATED_BYTES);
             let version = self.store_value(name, &value, now)?;
             self.record_generated(requester, name, version, now)?;
             found = Some(value);
         }
+
+        // All names count, so that the version also rises when a preferred value is deleted.
         Ok(found.map(|value| FoundValue { value, version: self.store.version_among(&access.names) }))
     }
 
@@ -211,12 +233,14 @@ impl Vault {
             self.record(&record(AuditOutcome::Absent))?;
             return Ok(GetReply::Absent { reason: "not stored yet".to_owned() });
         };
+
         let version = *version;
         let Ok(sealed) = seal(&request.key, &request.answer(version, value.expose())) else {
             let reason = "the key is not one that a value can be encrypted with".to_owned();
             let reason = self.refuse(requester, Operation::Get, &request.name, reason, now)?;
             return Ok(GetReply::Refused { reason });
         };
+
         self.record(&AuditEntry { version, ..record(AuditOutcome::Sealed) })?;
         Ok(GetReply::Sealed { sealed, version })
     }
@@ -232,12 +256,14 @@ impl Vault {
     ) -> Result<(String, SecretValue), String> {
         let name = may_put(&self.rules, &self.assignments, &requester.account, &request.name)?;
         let value = self.box_key.open(&request.sealed).map_err(|error| error.to_string())?;
+
         self.check_latest(&name, requester).map_err(|error| error.to_string())?;
         self.deposits.insert(name.clone(), (requester.key, requester.signed_at));
         Ok((name, SecretValue::new(value)))
     }
 
-    /// Checks that the same key hasn't signed a newer deposit of this value. One that was delayed on its way doesn't replace it.
+    /// Checks that the same key hasn't signed a newer deposit of this value. One that was delayed on its way
+    /// doesn't replace it.
     fn check_latest(&self, name: &str, requester: &Requester) -> Result<(), SecretError> {
         match self.deposits.get(name) {
             Some((key, last)) if *key == requester.key && *last > requester.signed_at => {
@@ -289,16 +315,27 @@ fn random_value(bytes: usize) -> SecretValue {
     SecretValue::new(text)
 }
 
-/// Every change is also announced with this as account and name, so that a store restored from a backup can detect that it is out
-/// of date. No real account has this name.
+/// Every change is also announced with this as account and name, so that a store restored from a backup can
+/// detect that it is out of date. No real account has this name.
 const LAST_CHANGE: &str = "last";
-/// Prefix of the entries for changes whose readers aren't known yet, followed by the value's name. No NATS subject of the vault
-/// starts with it.
+/// Prefix of the entries for changes whose readers aren't known yet, followed by the value's name. No NATS
+/// subject of the vault starts with it.
 const UNADDRESSED: char = '?';
 /// Number of changes processed at a time.
-const AT_ONCE: usize = 64;
+const UNADDRESSED_AT_ONCE: usize = 64;
 
-/// A change is announced to each account that may read the value. These are only known once all assignments are loaded.
+impl Announcement {
+    /// Tells `account` that the value which it requests as `name` has a new version.
+    fn secret_changed(account: &str, name: String, version: u64, now: WallClock) -> Self {
+        Self {
+            subject: secret_changed_subject(SECRET_CHANGED, account, &name),
+            payload: SecretChanged { name, version, at: now }.encode(),
+        }
+    }
+}
+
+/// A change is announced to each account that may read the value. These are only known once all assignments
+/// are loaded.
 impl Vault {
     /// Clears the assignments. Changes are not announced until they are loaded again.
     pub(crate) fn forget_assignments(&mut self) {
@@ -309,11 +346,14 @@ impl Vault {
     /// Call when all assignments are loaded. Creates the announcements for changes made in the meantime.
     pub(crate) fn know_assignments(&mut self, now: WallClock) -> Result<(), StorageError> {
         self.assignments_loaded = true;
+
         loop {
-            let waiting = self.store.unsent(&UNADDRESSED.to_string(), AT_ONCE)?;
+            let waiting = self.store.unsent(&UNADDRESSED.to_string(), UNADDRESSED_AT_ONCE)?;
             if waiting.is_empty() {
-                return Ok(());
+                // Clients keep secrets in memory, and must be told if a rule now denies them one.
+                return self.announce_denials(now);
             }
+
             for (change, entry) in waiting {
                 let name = entry.subject.trim_start_matches(UNADDRESSED);
                 let announcements = self.announcements_of(name, change, now);
@@ -327,18 +367,18 @@ impl Vault {
         if !self.assignments_loaded {
             return vec![Announcement { subject: format!("{UNADDRESSED}{name}"), payload: Vec::new() }];
         }
+
         self.announcements_of(name, self.store.next_change(now), now)
     }
 
     /// The announcements for a change with this number.
     fn announcements_of(&self, name: &str, version: u64, now: WallClock) -> Vec<Announcement> {
-        let readers = readers(&self.rules, &self.assignments, name).into_iter();
-        let readers = readers.map(|(account, name)| (account.name(), name));
-        let last = (LAST_CHANGE.to_owned(), LAST_CHANGE.to_owned());
-        let announcement = |(account, name): (String, String)| Announcement {
-            subject: secret_changed_subject(SECRET_CHANGED, &account, &name),
-            payload: SecretChanged { name, version, at: now }.encode(),
-        };
-        readers.chain([last]).map(announcement).collect()
+        let mut announcements = Vec::new();
+        for (account, requested_as) in readers(&self.rules, &self.assignments, name) {
+            announcements.push(Announcement::secret_changed(&account.name(), requested_as, version, now));
+        }
+
+        announcements.push(Announcement::secret_changed(LAST_CHANGE, LAST_CHANGE.to_owned(), version, now));
+        announcements
     }
 }

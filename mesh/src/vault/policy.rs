@@ -1,9 +1,16 @@
-//! Decides who may read or deposit a value, based on the assignments and the site's rules. Requests can't influence it.
+//! Decides who may read or deposit a value, based on the assignments and the site's rules. Requests can't
+//! influence it.
+//!
+//! An *assignment* gives a machine a module, and its *plan* lists the module's own secrets (`own/…`) and its
+//! *bindings*: what it consumes from another module, the provider. The consumer requests the credential of a
+//! binding as `provision/…`, and the provider as `pair/…`. `Account::Provisioner` is the client on a machine.
+//! `Account::Provider` is the login of a provider's own software.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::wire::accounts::Account;
 use crate::wire::plan::{Assignment, Credential, Plan, ProvisionPlan};
+use crate::wire::revision::secret_names;
 use crate::wire::vault::{Binding, SecretName};
 
 /// All assignments of the mesh.
@@ -11,17 +18,43 @@ use crate::wire::vault::{Binding, SecretName};
 pub struct AssignmentIndex {
     /// By machine and module.
     assignments: BTreeMap<String, BTreeMap<String, Assignment>>,
+    /// The machines of each module.
+    machines: BTreeMap<String, BTreeSet<String>>,
+    /// The machine's groups, by machine and module, if the assignment lists them. A group can have its own
+    /// value of a secret.
+    groups: BTreeMap<(String, String), Vec<String>>,
 }
 
 impl AssignmentIndex {
     pub fn put(&mut self, assignment: Assignment) {
+        self.machines.entry(assignment.module.clone()).or_default().insert(assignment.node.clone());
         let modules = self.assignments.entry(assignment.node.clone()).or_default();
         modules.insert(assignment.module.clone(), assignment);
     }
 
+    /// Sets the groups of the assignment at `place`, a machine and a module. Returns true if they have
+    /// changed.
+    pub(super) fn set_groups(&mut self, place: (String, String), groups: Option<Vec<String>>) -> bool {
+        let previous = self.groups.remove(&place);
+        let is_changed = previous != groups;
+
+        if let Some(groups) = groups {
+            self.groups.insert(place, groups);
+        }
+        is_changed
+    }
+
+    pub(super) fn groups(&self, node: &str, module: &str) -> Option<&[String]> {
+        self.groups.get(&(node.to_owned(), module.to_owned())).map(Vec::as_slice)
+    }
+
     pub fn remove(&mut self, node: &str, module: &str) {
+        self.groups.remove(&(node.to_owned(), module.to_owned()));
         if let Some(modules) = self.assignments.get_mut(node) {
             modules.remove(module);
+        }
+        if let Some(nodes) = self.machines.get_mut(module) {
+            nodes.remove(node);
         }
     }
 
@@ -40,12 +73,31 @@ impl AssignmentIndex {
 
     /// The machines that a module is assigned to.
     pub(super) fn nodes_of<'a>(&'a self, module: &'a str) -> impl Iterator<Item = &'a str> {
-        self.nodes().filter(move |node| self.is_assigned(node, module))
+        self.machines.get(module).into_iter().flatten().map(String::as_str)
+    }
+
+    /// The machines that have a module: all, or `only` this one.
+    pub(super) fn select<'a>(&'a self, module: &'a str, only: Option<&'a str>) -> Vec<&'a str> {
+        match only {
+            Some(node) if self.is_assigned(node, module) => vec![node],
+            Some(_) => Vec::new(),
+            None => self.nodes_of(module).collect(),
+        }
+    }
+
+    /// All plans, with machine and module.
+    pub(super) fn plans(&self) -> impl Iterator<Item = (&str, &str, &Plan)> {
+        let all = self.assignments.values().flat_map(BTreeMap::values);
+        all.filter_map(|assignment| {
+            let plan = assignment.plan()?;
+            Some((assignment.node.as_str(), assignment.module.as_str(), plan))
+        })
     }
 
     /// Finds this binding in the consumer's plan.
     fn binding(&self, binding: &Binding) -> Option<&ProvisionPlan> {
-        self.plan(&binding.node, &binding.module)?.contents.provisions.iter().find(|entry| {
+        let plan = self.plan(&binding.node, &binding.module)?;
+        plan.contents.provisions.iter().find(|entry| {
             entry.provider == binding.provider
                 && entry.provision == binding.provision
                 && entry.local == binding.local
@@ -67,13 +119,14 @@ impl ReadAccess {
         Self { names: names.into_iter().collect(), is_generated: false }
     }
 
-    /// Access to a credential that both sides can read.
+    /// Access to a `pair/…` value, which the vault generates at the first request.
     fn generated(name: &SecretName) -> Self {
         Self { names: vec![name.to_string()], is_generated: true }
     }
 }
 
-/// Checks whether an account may read a value. The site's `deny` rules come first, then the assignments, then the `allow` rules.
+/// Checks whether an account may read a value. The site's `deny` rules come first, then the assignments, then
+/// the `allow` rules.
 ///
 /// # Errors
 /// The reason if it is not allowed.
@@ -83,16 +136,19 @@ pub(crate) fn may_get(
     account: &Account,
     name: &SecretName,
 ) -> Result<ReadAccess, String> {
-    let (who, what) = (account.name(), name.to_string());
+    let who = account.name();
+    let what = name.to_string();
     if rules.denies(&who, &what) {
         return Err(format!("a rule denies {what} to {who}"));
     }
+
     match assigned(assignments, account, name) {
         Err(_) if rules.allows(&who, &what) => Ok(ReadAccess::existing([what])),
         access => access,
     }
 }
 
+/// The access that follows from the assignments alone.
 fn assigned(
     assignments: &AssignmentIndex,
     account: &Account,
@@ -101,6 +157,7 @@ fn assigned(
     let Account::Provisioner { node } = account else {
         return Err(format!("{} has no access to the vault", account.name()));
     };
+
     match name {
         SecretName::Own { module, name: secret, node: None } => {
             let is_named = assignments
@@ -109,39 +166,73 @@ fn assigned(
             if !is_named {
                 return Err(format!("{name} is not in the plan of {node}.{module}"));
             }
-            Ok(ReadAccess::existing([format!("{name}/{node}"), name.to_string()]))
+
+            // The machine's own value comes first, then those of its groups, and then the shared one.
+            let groups = assignments.groups(node, module).unwrap_or_default();
+            Ok(ReadAccess::existing(secret_names(&name.to_string(), node, groups)))
         }
-        SecretName::Own { .. } => Err(format!("{name} was requested without its machine")),
-        SecretName::Provision(binding) => {
-            let entry =
-                assignments.binding(binding).filter(|entry| entry.name.is_some() && binding.node == *node);
-            match entry.map(|entry| entry.credential) {
-                Some(Credential::Pair) => Ok(ReadAccess::generated(&SecretName::Pair(binding.clone()))),
-                Some(Credential::Issued) => Ok(ReadAccess::existing([name.to_string()])),
-                Some(Credential::None) => Err(format!("{name} has no credential")),
-                None => Err(format!("{name} is not in the plan of {node}.{}", binding.module)),
-            }
-        }
-        SecretName::Pair(binding) => {
-            if !assignments.is_assigned(node, &binding.provider) {
-                return Err(format!("{} is not assigned to {node}", binding.provider));
-            }
-            let entry = assignments.binding(binding);
-            match entry.filter(|entry| entry.at.as_ref().is_none_or(|at| at == node)) {
-                Some(entry) if entry.credential == Credential::None => {
-                    Err(format!("{name} has no credential"))
-                }
-                Some(_) => Ok(ReadAccess::generated(name)),
-                None => {
-                    let Binding { node: consumer, module, provider, .. } = binding;
-                    Err(format!("{consumer}.{module} does not use {provider} on {node} in this way"))
-                }
-            }
-        }
+        // This name includes a machine or a group, which is refused whatever the plan says. Machines must
+        // request the shared name, and the vault chooses the machine's or group's value.
+        SecretName::Own { .. } => Err(format!("{name} must be requested without its machine")),
+        SecretName::Provision(binding) => consumer_access(assignments, node, name, binding),
+        SecretName::Pair(binding) => provider_access(assignments, node, name, binding),
     }
 }
 
-/// Checks whether an account may deposit a value, and returns the name to store it under.
+/// The access of the machine `node` to a credential that it requests as the consumer.
+fn consumer_access(
+    assignments: &AssignmentIndex,
+    node: &str,
+    name: &SecretName,
+    binding: &Binding,
+) -> Result<ReadAccess, String> {
+    let credential = match assignments.binding(binding) {
+        // Templates can't use a credential that has no name in the plan.
+        Some(entry) if entry.name.is_some() && binding.node == node => entry.credential,
+        _ => return Err(format!("{name} is not in the plan of {node}.{}", binding.module)),
+    };
+
+    match credential {
+        // The vault creates this one, and stores it once for both sides.
+        Credential::Pair => Ok(ReadAccess::generated(&SecretName::Pair(binding.clone()))),
+        // The provider creates this one and deposits it, so the consumer has to wait for that.
+        Credential::Issued => Ok(ReadAccess::existing([name.to_string()])),
+        Credential::None => Err(format!("{name} has no credential")),
+    }
+}
+
+/// The access of the machine `node` to a credential that it requests as the provider.
+fn provider_access(
+    assignments: &AssignmentIndex,
+    node: &str,
+    name: &SecretName,
+    binding: &Binding,
+) -> Result<ReadAccess, String> {
+    if !assignments.is_assigned(node, &binding.provider) {
+        return Err(format!("{} is not assigned to {node}", binding.provider));
+    }
+
+    let Some(entry) = assignments.binding(binding).filter(|entry| uses_provider_on(entry, node)) else {
+        let Binding { node: consumer, module, provider, .. } = binding;
+        return Err(format!("{consumer}.{module} does not use {provider} on {node} in this way"));
+    };
+    if entry.credential == Credential::None {
+        return Err(format!("{name} has no credential"));
+    }
+
+    // This includes `Credential::Issued`. The provider's client requests `pair/…` for every consumer that has
+    // a credential, and a refusal would leave that one out of its list of consumers. Such a consumer doesn't
+    // get the generated value: it reads what the provider deposits under `provision/…`.
+    Ok(ReadAccess::generated(name))
+}
+
+/// A consumer uses its provider on any machine, unless its plan names one.
+fn uses_provider_on(entry: &ProvisionPlan, node: &str) -> bool {
+    entry.at.as_deref().is_none_or(|at| at == node)
+}
+
+/// Checks whether an account may *deposit* a value: only a provider may, for a credential that a consumer's
+/// plan asks it to issue. Returns the name to store it under.
 ///
 /// # Errors
 /// The reason if it is not allowed.
@@ -151,16 +242,19 @@ pub(crate) fn may_put(
     account: &Account,
     name: &SecretName,
 ) -> Result<String, String> {
-    let (who, what) = (account.name(), name.to_string());
+    let who = account.name();
+    let what = name.to_string();
     if rules.denies(&who, &what) {
         return Err(format!("a rule denies {what} to {who}"));
     }
+
     let (Account::Provider { node, module }, SecretName::Provision(binding)) = (account, name) else {
         return Err(format!("{who} is not allowed to deposit {what}"));
     };
-    let entry = assignments.binding(binding).filter(|_| binding.provider == *module);
+
+    let entry = if binding.provider == *module { assignments.binding(binding) } else { None };
     match entry {
-        Some(entry) if entry.at.as_ref().is_some_and(|at| at != node) => {
+        Some(entry) if !uses_provider_on(entry, node) => {
             Err(format!("{}.{} uses {module} on another machine", binding.node, binding.module))
         }
         Some(entry) if entry.credential == Credential::Issued => Ok(what),
@@ -170,38 +264,59 @@ pub(crate) fn may_put(
 
 /// All accounts that may currently read this value, each with the name it uses to request it.
 pub fn readers(rules: &Rules, assignments: &AssignmentIndex, row: &str) -> Vec<(Account, String)> {
-    let provisioner = |node: &str| Account::Provisioner { node: node.to_owned() };
     let Ok(stored) = row.parse::<SecretName>() else { return Vec::new() };
-    let mut asked: Vec<(Account, SecretName)> = Vec::new();
-    match stored.clone() {
-        SecretName::Own { module, name, node } => {
-            let for_all = SecretName::Own { module: module.clone(), name, node: None };
-            let nodes =
-                assignments.nodes_of(&module).filter(|own| node.as_deref().is_none_or(|node| node == *own));
-            asked.extend(nodes.map(|node| (provisioner(node), for_all.clone())));
-        }
-        SecretName::Provision(binding) => {
-            asked.push((provisioner(&binding.node), SecretName::Provision(binding)));
-        }
-        SecretName::Pair(binding) => {
-            asked.push((provisioner(&binding.node), SecretName::Provision(binding.clone())));
-            let providers = assignments.nodes_of(&binding.provider);
-            asked.extend(providers.map(|node| (provisioner(node), SecretName::Pair(binding.clone()))));
+
+    let mut candidates = assigned_requests(assignments, &stored);
+    for rule in rules.allow.iter().filter(|rule| glob(&rule.name, row)) {
+        for account in rule.machines(assignments) {
+            candidates.push((account, stored.clone()));
         }
     }
-    let allowed = assignments.nodes().map(provisioner).filter(|account| rules.allows(&account.name(), row));
-    asked.extend(allowed.map(|account| (account, stored.clone())));
-    let mut readers: Vec<(Account, String)> = Vec::new();
+
+    let mut readers = Vec::new();
     let mut listed = BTreeSet::new();
-    for (account, name) in asked {
+    for (account, name) in candidates {
         let access = may_get(rules, assignments, &account, &name);
+        let may_read_row = access.is_ok_and(|access| access.names.iter().any(|name| name == row));
+        if !may_read_row {
+            continue;
+        }
+
         let reader = (account, name.to_string());
-        let is_read = access.is_ok_and(|access| access.names.iter().any(|name| name == row));
-        if is_read && listed.insert(reader.clone()) {
+        let is_new = listed.insert(reader.clone());
+        if is_new {
             readers.push(reader);
         }
     }
     readers
+}
+
+/// The requests that a stored value might answer, as account and requested name. [`may_get`] has the last
+/// word.
+fn assigned_requests(assignments: &AssignmentIndex, stored: &SecretName) -> Vec<(Account, SecretName)> {
+    let client_on = |node: &str| Account::Provisioner { node: node.to_owned() };
+    let mut requests = Vec::new();
+
+    match stored {
+        SecretName::Own { module, name, node: target } => {
+            let shared = SecretName::Own { module: module.clone(), name: name.clone(), node: None };
+            // A target with `@` is a group, to which any machine with the module may belong.
+            let machine = target.as_deref().filter(|target| !target.starts_with('@'));
+            for node in assignments.select(module, machine) {
+                requests.push((client_on(node), shared.clone()));
+            }
+        }
+        SecretName::Provision(binding) => requests.push((client_on(&binding.node), stored.clone())),
+        SecretName::Pair(binding) => {
+            requests.push((client_on(&binding.node), SecretName::Provision(binding.clone())));
+
+            let at = assignments.binding(binding).and_then(|entry| entry.at.as_deref());
+            for node in assignments.select(&binding.provider, at) {
+                requests.push((client_on(node), stored.clone()));
+            }
+        }
+    }
+    requests
 }
 
 /// An invalid line in the rules.
@@ -212,7 +327,8 @@ pub struct RulesError {
     pub line: usize,
 }
 
-/// The site's rules, which extend or restrict the assignments. Each line is `deny` or `allow`, an account and a name.
+/// The site's rules, which extend or restrict the assignments. Each line is `deny` or `allow`, an account and
+/// a name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Rules {
     deny: Vec<Rule>,
@@ -225,15 +341,33 @@ struct Rule {
     name: String,
 }
 
+impl Rule {
+    /// The accounts that this rule matches, among the machines that have modules.
+    fn machines(&self, assignments: &AssignmentIndex) -> Vec<Account> {
+        if self.account.contains('*') {
+            let all = assignments.nodes().map(|node| Account::Provisioner { node: node.to_owned() });
+            return all.filter(|account| glob(&self.account, &account.name())).collect();
+        }
+
+        let has_modules = |node: &str| assignments.assignments.get(node).is_some_and(|own| !own.is_empty());
+        match Account::parse(&self.account) {
+            Ok(Account::Provisioner { node }) if has_modules(&node) => vec![Account::Provisioner { node }],
+            _ => Vec::new(),
+        }
+    }
+}
+
 impl Rules {
     /// Parses rules. `#` starts a comment, and `*` matches any number of characters in accounts and names.
     pub fn parse(text: &str) -> Result<Self, RulesError> {
         let mut rules = Self::default();
+
         for (at, line) in text.lines().enumerate() {
             let line = line.split('#').next().unwrap_or_default();
             let words: Vec<&str> = line.split_whitespace().collect();
             let rule =
                 |account: &str, name: &str| Rule { account: account.to_owned(), name: name.to_owned() };
+
             match words.as_slice() {
                 [] => {}
                 ["deny", account, name] => rules.deny.push(rule(account, name)),
@@ -244,7 +378,11 @@ impl Rules {
         Ok(rules)
     }
 
-    fn denies(&self, account: &str, name: &str) -> bool {
+    pub(super) fn has_denials(&self) -> bool {
+        !self.deny.is_empty()
+    }
+
+    pub(super) fn denies(&self, account: &str, name: &str) -> bool {
         matches_any(&self.deny, account, name)
     }
 
@@ -262,6 +400,7 @@ fn glob(pattern: &str, text: &str) -> bool {
     let mut parts = pattern.split('*');
     let Some(mut rest) = parts.next().and_then(|first| text.strip_prefix(first)) else { return false };
     let Some(last) = parts.next_back() else { return rest.is_empty() };
+
     for part in parts {
         let Some((_, after)) = rest.split_once(part) else { return false };
         rest = after;

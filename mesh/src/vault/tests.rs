@@ -1,5 +1,7 @@
 use std::sync::{Arc, MutexGuard};
 
+mod revisions;
+
 use quartermaster_kit::time::WallClock;
 
 use super::audit::{AuditLog, AuditOutcome, Operation};
@@ -33,8 +35,8 @@ fn provider(node: &str, module: &str) -> Account {
 
 /// Assignments for the tests.
 ///
-/// `web1` has `forge`, with a secret and bindings to `postgres` (pair) and `hub` (issued). `web2` has the same, but only uses
-/// the `postgres` on `db1`. `db1` and `db2` have `postgres`, and `db1` has `hub`.
+/// `web1` has `forge`, with a secret and bindings to `postgres` (pair) and `hub` (issued). `web2` has the
+/// same, but only uses the `postgres` on `db1`. `db1` and `db2` have `postgres`, and `db1` has `hub`.
 fn assignments() -> AssignmentIndex {
     let digest = format!("sha256:{}", "0".repeat(64));
     let forge = |at: &str| {
@@ -141,14 +143,14 @@ fn everybody_who_may_have_a_value_hears_of_its_change_and_nobody_else() {
 const LAST_CHANGE: &str = "mesh-vault.secret-changed.last.last";
 
 /// A vault without NATS and sockets.
-struct Site {
+struct OfflineVault {
     folder: tempfile::TempDir,
     service: Arc<VaultService>,
     runtime: tokio::runtime::Runtime,
     key: BoxKey,
 }
 
-impl Site {
+impl OfflineVault {
     fn new() -> Self {
         Self::open(tempfile::tempdir().unwrap(), "audit")
     }
@@ -180,7 +182,9 @@ impl Site {
     fn try_get(&self, node: &str, name: &str) -> Result<GetReply, SecretError> {
         let request =
             GetRequest { name: name.parse().unwrap(), key: self.key.public(), revision: 0, nonce: 0 };
-        self.runtime.block_on(self.service.get(requester(&provisioner(node)), request, NOW))
+        self.runtime
+            .block_on(self.service.get(requester(&provisioner(node)), request, NOW))
+            .map(|answer| answer.unwrap().reply)
     }
 
     fn get(&self, node: &str, name: &str) -> Result<(String, u64), String> {
@@ -245,7 +249,7 @@ fn secret(text: &str) -> SecretValue {
 
 #[test]
 fn a_secret_is_absent_then_sealed_to_its_asker_and_the_audit_tells_both() {
-    let site = Site::new();
+    let site = OfflineVault::new();
     assert_eq!(site.get("web1", "own/forge/pw"), Err("not stored yet".to_owned()));
     let version = site.set("own/forge/pw", "canary");
     assert_eq!(site.get("web1", "own/forge/pw"), Ok(("canary".to_owned(), version)));
@@ -261,7 +265,7 @@ fn a_secret_is_absent_then_sealed_to_its_asker_and_the_audit_tells_both() {
 
 #[test]
 fn a_value_for_one_machine_goes_before_the_one_for_all_and_versions_do_not_fall() {
-    let site = Site::new();
+    let site = OfflineVault::new();
     site.set("own/forge/pw", "all");
     let own = site.set("own/forge/pw/web1", "one");
     assert_eq!(site.get("web1", "own/forge/pw"), Ok(("one".to_owned(), own)));
@@ -275,7 +279,7 @@ fn a_value_for_one_machine_goes_before_the_one_for_all_and_versions_do_not_fall(
 #[test]
 fn both_ends_of_a_pair_get_one_value_whoever_asks_first() {
     for first in ["consumer", "provider"] {
-        let site = Site::new();
+        let site = OfflineVault::new();
         let ask = |who: &str| match who {
             "consumer" => site.get("web1", "provision/postgres/db/web1/forge/main"),
             _ => site.get("db1", "pair/postgres/db/web1/forge/main"),
@@ -289,7 +293,7 @@ fn both_ends_of_a_pair_get_one_value_whoever_asks_first() {
 
 #[test]
 fn an_issued_credential_is_deposited_by_its_provider_alone() {
-    let site = Site::new();
+    let site = OfflineVault::new();
     let name = "provision/hub/read/web1/forge";
     assert_eq!(site.get("web1", name), Err("not stored yet".to_owned()));
     let public =
@@ -321,10 +325,10 @@ fn an_issued_credential_is_deposited_by_its_provider_alone() {
 
 #[test]
 fn an_account_is_known_by_the_key_that_an_operator_registered() {
-    let site = Site::new();
+    let site = OfflineVault::new();
     let (subject, body) = ("mesh-vault.get.provisioner.web1", b"{}");
     let now = 1_795_975_200_000;
-    let ask = |site: &Site, seed: u8, serial: u64| {
+    let ask = |site: &OfflineVault, seed: u8, serial: u64| {
         let header = sign(&[seed; 32], serial, subject, body);
         let request = SignedRequest { subject, header: Some(&header), body };
         site.vault().identify(&provisioner("web1"), request, NOW).unwrap().map(|requester| requester.key)
@@ -355,9 +359,9 @@ fn an_account_is_known_by_the_key_that_an_operator_registered() {
 
 #[test]
 fn the_last_change_is_announced_whatever_it_was() {
-    let site = Site::new();
+    let site = OfflineVault::new();
     let mut last = 0;
-    let mut is_newer = |site: &Site| {
+    let mut is_newer = |site: &OfflineVault| {
         let [(subject, version)] = &site.all_unsent()[..] else { panic!("{:?}", site.all_unsent()) };
         assert_eq!(subject, LAST_CHANGE);
         std::mem::replace(&mut last, *version) < *version
@@ -372,8 +376,9 @@ fn the_last_change_is_announced_whatever_it_was() {
 
 #[test]
 fn requests_that_get_nothing_cannot_fill_the_audit() {
-    let site = Site::new();
-    let lines = |site: &Site, node: &str| site.audit().matches(&format!("provisioner.{node}")).count();
+    let site = OfflineVault::new();
+    let lines =
+        |site: &OfflineVault, node: &str| site.audit().matches(&format!("provisioner.{node}")).count();
     for _ in 0..1_000 {
         site.vault()
             .reject(Operation::Get, "provisioner.web1", AuditOutcome::Refused, "not signed", NOW)
@@ -393,7 +398,7 @@ fn requests_that_get_nothing_cannot_fill_the_audit() {
 
 #[test]
 fn a_rotation_makes_another_value_and_is_said_to_all_who_have_it() {
-    let site = Site::new();
+    let site = OfflineVault::new();
     let first = site.set("own/forge/pw", "first");
     let second = site.rotate("own/forge/pw", 16).unwrap();
     assert!(second > first);
@@ -407,7 +412,7 @@ fn a_rotation_makes_another_value_and_is_said_to_all_who_have_it() {
 
 #[test]
 fn operators_name_secrets_and_nothing_else() {
-    let site = Site::new();
+    let site = OfflineVault::new();
     assert!(matches!(site.try_set("box-key", "x"), Err(SecretError::Name(_))));
     assert!(matches!(site.delete("box-key"), Err(SecretError::Name(_))));
     assert!(matches!(site.delete("own/forge/pw"), Err(SecretError::Absent(_))));
@@ -420,21 +425,21 @@ fn operators_name_secrets_and_nothing_else() {
 fn nothing_leaves_when_the_audit_cannot_be_written() {
     let folder = tempfile::tempdir().unwrap();
     std::os::unix::fs::symlink("/dev/full", folder.path().join("full")).unwrap();
-    let site = Site::open(folder, "full");
+    let site = OfflineVault::open(folder, "full");
     assert!(site.try_get("web1", "own/forge/pw").is_err());
     assert!(site.try_set("own/forge/pw", "x").is_err());
 }
 
 #[test]
 fn the_key_for_deposits_outlives_a_restart() {
-    let site = Site::new();
+    let site = OfflineVault::new();
     let first = site.vault().public_box_key();
     assert_eq!(site.restart().vault().public_box_key(), first);
 }
 
 #[test]
 fn a_change_before_the_assignments_are_known_is_said_once_they_are() {
-    let site = Site::new();
+    let site = OfflineVault::new();
     site.vault().forget_assignments();
     let first = site.set("own/forge/pw", "one");
     let second = site.set("own/forge/pw", "two");

@@ -1,8 +1,21 @@
-//! Permissions of the mesh's accounts. The broker's configuration and its tests are generated from this table.
+//! The accounts of the mesh, which are users of the NATS broker, and the subjects that each may use.
+//!
+//! The broker's configuration and its tests are generated from these permissions. An account reads a bucket
+//! by creating a consumer, whose name and filter are part of the request's subject. So the permission to
+//! publish that request decides what the account can read.
+//!
+//! An *assignment* gives a machine a module, and the *registry* says where each kind of value is stored. A
+//! *provider* is a module that serves others, which it finds in the assignments of all machines. A machine is
+//! either in the broker's fixed list of users, or has *joined* and got its login from `mesh-service`.
+//!
+//! Clients publish their reports on `prov.applied`. A tool runner asks its machine's client for config values
+//! on `prov.ask`, and hears of changes on `prov.changed`. An account that answers requests may publish to the
+//! inboxes of those that ask.
 
 use super::{
     FieldError, key,
     key::{esc, is_bucket_name, is_name, unesc},
+    relay,
 };
 
 /// The subject on which a broker accepts a new JWT of a NATS account.
@@ -22,19 +35,19 @@ pub(crate) const WRITTEN_BY_CLIENTS: [&str; 3] = [key::NEEDS, key::COLLECT, key:
 /// A user of the broker. Each program has its own.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Account {
-    /// `provisioner.<node>`: the client on a machine.
+    /// `provisioner.<node>`: the client, which fills the templates on a machine.
     Provisioner { node: String },
     /// `engine.<node>`: writes the files of a machine.
     Engine { node: String },
     /// `toolrunner.<node>`: runs code of modules on a machine.
     ToolRunner { node: String },
-    /// `mesh-vault`.
+    /// `mesh-vault`: stores the secrets.
     Vault,
-    /// `mesh-config`.
+    /// `mesh-config`: sets config values.
     Config,
-    /// `provider.<node>.<module>`: the helper of a provider.
+    /// `provider.<node>.<module>`: stores the values and credentials that a provider offers to other modules.
     Provider { node: String, module: String },
-    /// `mesh-controller`.
+    /// `mesh-controller`: the operators' commands, which write assignments and templates.
     Controller,
     /// `mesh-service`: lets machines join and runs rollouts.
     Service,
@@ -53,6 +66,12 @@ pub struct Grant {
     pub publish: Vec<String>,
     /// Subjects that the user may subscribe to.
     pub subscribe: Vec<String>,
+}
+
+impl Grant {
+    const fn publish_only(publish: Vec<String>) -> Self {
+        Self { publish, subscribe: Vec::new() }
+    }
 }
 
 impl Account {
@@ -80,6 +99,7 @@ impl Account {
     pub fn parse(name: &str) -> Result<Self, FieldError> {
         let bad = || FieldError::new("account", "is not an account of the mesh");
         let node = |token: &str| unesc(token).filter(|name| is_name(name)).ok_or_else(bad);
+
         let tokens: Vec<&str> = name.split('.').collect();
         match *tokens.as_slice() {
             ["provisioner", token] => Ok(Self::Provisioner { node: node(token)? }),
@@ -111,8 +131,8 @@ impl Account {
         format!("_INBOX_{}", self.name())
     }
 
-    /// The name of the consumer with which the account follows a stream. The broker allows no other names, so an account can't
-    /// use up a stream's consumers.
+    /// The name of the consumer with which the account follows a stream. The broker allows no other names, so
+    /// an account can't use up a stream's consumers.
     pub fn follower(&self) -> String {
         self.name().replace('.', ":")
     }
@@ -124,124 +144,171 @@ impl Account {
 
     /// The permissions of the account. Everything else is denied.
     pub fn grant(&self) -> Grant {
-        let inbox = format!("{}.>", self.inbox_prefix());
-        let (follower, reader) = (self.follower(), self.reader());
-        let follow = |bucket: &str, keys: &str| follow(bucket, &follower, keys);
-        let (publish, mut subscribe) = match self {
-            Self::Provisioner { node } => {
-                let (me, node) = (self.name(), esc(node));
-                let (mut publish, subscribe) = self.client_grant(&node);
-                publish.extend([
-                    create("*", &follower, &format!("$KV.*.{node}.>")),
-                    follow(key::ASSIGNMENTS, ">"),
-                    flow_control(&follower),
-                    create(key::CHANGED_STREAM, &follower, &format!("{}.{me}.>", key::SECRET_CHANGED)),
-                ]);
-                (publish, subscribe)
-            }
-            Self::Engine { node } => {
-                let own = format!("{}.>", esc(node));
-                (vec![follow(key::ASSIGNMENTS, &own), delete("*", &follower)], vec![])
-            }
-            Self::ToolRunner { node } => {
-                let node = esc(node);
-                (vec![format!("prov.ask.{node}")], vec![format!("prov.changed.{node}.>")])
-            }
-            Self::Vault => (
-                vec![
-                    follow(key::ASSIGNMENTS, ">"),
-                    flow_control(&follower),
-                    delete("*", &follower),
-                    create(key::CHANGED_STREAM, &reader, &format!("{}.>", key::SECRET_CHANGED)),
-                    delete("*", &reader),
-                    format!("{}.>", key::SECRET_CHANGED),
-                    "_INBOX_provisioner.*.>".to_owned(),
-                    "_INBOX_provider.*.*.>".to_owned(),
-                    "_INBOX_mesh-service.>".to_owned(),
-                ],
-                vec![
-                    format!("{}.>", key::VAULT_GET),
-                    format!("{}.>", key::VAULT_PUT),
-                    key::VAULT_SERVICE.to_owned(),
-                ],
-            ),
-            Self::Config => (
-                vec![
-                    follow(key::NEEDS, ">"),
-                    follow(key::ASSIGNMENTS, ">"),
-                    flow_control(&follower),
-                    delete("*", &follower),
-                    key::kv_subject(key::CONFIG, ">"),
-                ],
-                vec![],
-            ),
-            Self::Provider { module, .. } => (
-                vec![
-                    follow(key::REGISTRY, ">"),
-                    delete("*", &follower),
-                    key::kv_subject(&key::bound_bucket(module), ">"),
-                    format!("{}.{}", key::VAULT_PUT, self.name()),
-                ],
-                vec![],
-            ),
-            Self::Controller => (
-                vec![
-                    "$JS.API.>".to_owned(),
-                    "$JS.FC.>".to_owned(),
-                    key::kv_subject(key::ASSIGNMENTS, ">"),
-                    key::kv_subject(key::REGISTRY, ">"),
-                    format!("$O.{}.>", key::TEMPLATES),
-                ],
-                vec!["prov.applied.>".to_owned()],
-            ),
-            Self::Service => (
-                vec![
-                    "$JS.API.>".to_owned(),
-                    "$JS.FC.>".to_owned(),
-                    key::kv_subject(key::ASSIGNMENTS, ">"),
-                    key::kv_subject(key::CONFIG, ">"),
-                    // To write them back into a broker that has lost them.
-                    key::kv_subject(key::REGISTRY, ">"),
-                    format!("$O.{}.>", key::TEMPLATES),
-                    format!("{}.*", key::HEALTH),
-                    key::VAULT_SERVICE.to_owned(),
-                    // Commands use this login to see whether the service runs.
-                    key::RENEW.to_owned(),
-                    inbox.clone(),
-                    "_INBOX_mesh-join.>".to_owned(),
-                    "_INBOX_provisioner.>".to_owned(),
-                    "_INBOX_engine.>".to_owned(),
-                ],
-                vec![key::JOIN.to_owned(), key::RENEW.to_owned()],
-            ),
-            Self::State => (vec![">".to_owned()], vec![]),
-            Self::Join => (vec![key::JOIN.to_owned(), key::RENEW.to_owned()], vec![]),
+        let mut grant = match self {
+            Self::Provisioner { node } => self.listed_client_grant(&esc(node)),
+            Self::Engine { node } => self.engine_grant(&esc(node)),
+            Self::ToolRunner { node } => Self::tool_runner_grant(&esc(node)),
+            Self::Vault => self.vault_grant(),
+            Self::Config => self.config_grant(),
+            Self::Provider { module, .. } => self.provider_grant(module),
+            Self::Controller => Self::controller_grant(),
+            Self::Service => self.service_grant(),
+            Self::State => Grant::publish_only(vec![">".to_owned()]),
+            Self::Join => Grant::publish_only(vec![key::JOIN.to_owned(), key::RENEW.to_owned()]),
             Self::System => {
-                (vec![CLAIMS_UPDATE.to_owned(), claims_lookup("*"), BROKER_IDS.to_owned()], vec![])
+                Grant::publish_only(vec![CLAIMS_UPDATE.to_owned(), claims_lookup("*"), BROKER_IDS.to_owned()])
             }
         };
-        subscribe.push(inbox);
-        Grant { publish, subscribe }
+
+        grant.subscribe.push(self.inboxes());
+        grant
     }
 
-    /// The permissions on a machine that has joined: it follows only its own part of [`key::MACHINES`]. The client of a machine with a
-    /// provider may also read all assignments.
+    /// The pattern for all inboxes of the account.
+    fn inboxes(&self) -> String {
+        format!("{}.>", self.inbox_prefix())
+    }
+
+    /// A client in a fixed list of users reads the buckets directly. `node` is escaped.
+    fn listed_client_grant(&self, node: &str) -> Grant {
+        let follower = self.follower();
+        let announcements = format!("{}.{}.>", key::SECRET_CHANGED, self.name());
+
+        let mut grant = self.client_grant(node);
+        grant.publish.extend([
+            create("*", &follower, &format!("$KV.*.{node}.>")),
+            // The list doesn't say which machines have a provider, so each client may read all assignments.
+            follow(key::ASSIGNMENTS, &follower, ">"),
+            flow_control(&follower),
+            create(key::CHANGED_STREAM, &follower, &announcements),
+        ]);
+        grant
+    }
+
+    /// `node` is escaped.
+    fn engine_grant(&self, node: &str) -> Grant {
+        let follower = self.follower();
+        let own_keys = format!("{node}.>");
+
+        Grant::publish_only(vec![follow(key::ASSIGNMENTS, &follower, &own_keys), delete("*", &follower)])
+    }
+
+    /// `node` is escaped.
+    fn tool_runner_grant(node: &str) -> Grant {
+        Grant { publish: vec![format!("prov.ask.{node}")], subscribe: vec![format!("prov.changed.{node}.>")] }
+    }
+
+    fn vault_grant(&self) -> Grant {
+        let follower = self.follower();
+        let reader = self.reader();
+
+        Grant {
+            publish: vec![
+                follow(key::ASSIGNMENTS, &follower, ">"),
+                flow_control(&follower),
+                delete("*", &follower),
+                create(key::CHANGED_STREAM, &reader, &format!("{}.>", key::SECRET_CHANGED)),
+                delete("*", &reader),
+                format!("{}.>", key::SECRET_CHANGED),
+                "_INBOX_provisioner.*.>".to_owned(),
+                "_INBOX_provider.*.*.>".to_owned(),
+                "_INBOX_mesh-service.>".to_owned(),
+            ],
+            subscribe: vec![
+                format!("{}.>", key::VAULT_GET),
+                format!("{}.>", key::VAULT_PUT),
+                key::VAULT_SERVICE.to_owned(),
+            ],
+        }
+    }
+
+    fn config_grant(&self) -> Grant {
+        let follower = self.follower();
+
+        Grant::publish_only(vec![
+            follow(key::NEEDS, &follower, ">"),
+            follow(key::ASSIGNMENTS, &follower, ">"),
+            flow_control(&follower),
+            delete("*", &follower),
+            key::kv_subject(key::CONFIG, ">"),
+        ])
+    }
+
+    fn provider_grant(&self, module: &str) -> Grant {
+        let follower = self.follower();
+
+        Grant::publish_only(vec![
+            follow(key::REGISTRY, &follower, ">"),
+            delete("*", &follower),
+            key::kv_subject(&key::bound_bucket(module), ">"),
+            format!("{}.{}", key::VAULT_PUT, self.name()),
+        ])
+    }
+
+    fn controller_grant() -> Grant {
+        Grant {
+            publish: vec![
+                "$JS.API.>".to_owned(),
+                "$JS.FC.>".to_owned(),
+                key::kv_subject(key::ASSIGNMENTS, ">"),
+                key::kv_subject(key::REGISTRY, ">"),
+                format!("$O.{}.>", key::TEMPLATES),
+            ],
+            subscribe: vec!["prov.applied.>".to_owned()],
+        }
+    }
+
+    fn service_grant(&self) -> Grant {
+        Grant {
+            publish: vec![
+                "$JS.API.>".to_owned(),
+                "$JS.FC.>".to_owned(),
+                key::kv_subject(key::ASSIGNMENTS, ">"),
+                key::kv_subject(key::CONFIG, ">"),
+                // The service writes these two back into a broker that has lost them.
+                key::kv_subject(key::REGISTRY, ">"),
+                format!("$O.{}.>", key::TEMPLATES),
+                format!("{}.*", key::HEALTH),
+                key::VAULT_SERVICE.to_owned(),
+                // Commands use this login to see whether the service runs.
+                key::RENEW.to_owned(),
+                self.inboxes(),
+                "_INBOX_mesh-join.>".to_owned(),
+                "_INBOX_provisioner.>".to_owned(),
+                "_INBOX_engine.>".to_owned(),
+            ],
+            subscribe: vec![key::JOIN.to_owned(), key::RENEW.to_owned(), format!("{}.>", relay::READ)],
+        }
+    }
+
+    /// The permissions on a machine that has joined: it follows only its own part of [`key::MACHINES`]. The
+    /// client of a machine with a provider may also read all assignments.
     pub(crate) fn joined_grant(&self, has_provider: bool) -> Grant {
         let follower = self.follower();
-        let (mut publish, mut subscribe) = match self {
+        let Grant { mut publish, mut subscribe } = match self {
             Self::Provisioner { node } => self.client_grant(&esc(node)),
-            _ => (vec![delete("*", &follower)], vec![]),
+            _ => Grant::publish_only(vec![delete("*", &follower)]),
         };
+
         publish.extend(self.machine_filter().map(|filter| create(key::MACHINES, &follower, &filter)));
         if has_provider {
             publish.extend([follow(key::ASSIGNMENTS, &follower, ">"), flow_control(&follower)]);
         }
-        publish.push(key::RENEW.to_owned());
-        subscribe.push(format!("{}.>", self.inbox_prefix()));
+        // With the *relay*, a machine needs no consumer: it asks `mesh-service` to read for it, and the
+        // broker sends it a notice of each new entry.
+        publish.extend([key::RENEW.to_owned(), relay::read_subject(self), relay::PROBE.to_owned()]);
+
+        subscribe.extend(self.machine_filter().map(|filter| relay::notice_subject(&filter)));
+        if matches!(self, Self::Provisioner { .. }) {
+            subscribe.push(relay::notice_subject(&key::kv_subject(key::REGISTRY, ">")));
+        }
+        subscribe.push(self.inboxes());
+
         Grant { publish, subscribe }
     }
 
-    /// The part of [`key::MACHINES`] for a client or an engine.
+    /// The part of [`key::MACHINES`] for a client or an engine. That stream has copies of the buckets'
+    /// entries, sorted by machine.
     pub(crate) fn machine_filter(&self) -> Option<String> {
         match self {
             Self::Provisioner { node } => Some(format!("{}.{}.>", key::MACHINES, esc(node))),
@@ -251,8 +318,10 @@ impl Account {
     }
 
     /// What every client may publish and subscribe to. `node` is escaped.
-    fn client_grant(&self, node: &str) -> (Vec<String>, Vec<String>) {
-        let (follower, reader) = (self.follower(), self.reader());
+    fn client_grant(&self, node: &str) -> Grant {
+        let follower = self.follower();
+        let reader = self.reader();
+
         let mut publish = vec![
             follow(key::REGISTRY, &follower, ">"),
             delete("*", &follower),
@@ -268,7 +337,9 @@ impl Account {
             let own = key::kv_subject(bucket, &format!("{node}.>"));
             publish.extend([create(&kv_stream(bucket), &reader, &own), own]);
         }
-        (publish, vec![format!("prov.ask.{node}"), format!("{}.{node}", key::HEALTH)])
+
+        let subscribe = vec![format!("prov.ask.{node}"), format!("{}.{node}", key::HEALTH)];
+        Grant { publish, subscribe }
     }
 }
 
@@ -277,8 +348,8 @@ pub fn kv_stream(bucket: &str) -> String {
     format!("KV_{bucket}")
 }
 
-/// The subject for creating a consumer with exactly this name and filter. The broker refuses requests whose body contains
-/// others.
+/// The subject for creating a consumer with exactly this name and filter. The broker refuses requests whose
+/// body contains others.
 pub fn create(stream: &str, consumer: &str, filter: &str) -> String {
     format!("$JS.API.CONSUMER.CREATE.{stream}.{consumer}.{filter}")
 }
@@ -293,13 +364,16 @@ fn flow_control(consumer: &str) -> String {
     format!("$JS.FC.{}.{consumer}.*", kv_stream(key::ASSIGNMENTS))
 }
 
+/// The subject for creating a consumer of these keys of a bucket.
 fn follow(bucket: &str, consumer: &str, keys: &str) -> String {
     create(&kv_stream(bucket), consumer, &key::kv_subject(bucket, keys))
 }
 
 /// Whether `subject` matches `pattern` by the broker's rules.
 pub fn matches(pattern: &str, subject: &str) -> bool {
-    let (mut pattern, mut subject) = (pattern.split('.'), subject.split('.'));
+    let mut pattern = pattern.split('.');
+    let mut subject = subject.split('.');
+
     loop {
         match (pattern.next(), subject.next()) {
             (None, None) | (Some(">"), Some(_)) => return true,

@@ -1,5 +1,8 @@
-//! NATS requests for config values, and the client's replies. They come from the tool runner: an external program that
-//! runs the code of modules on a machine.
+//! NATS requests for config values, and the client's replies. They come from the tool runner: an external
+//! program that runs the code of modules on a machine.
+//!
+//! The *client* is the mesh's program on that machine. It has the values because it fills the modules'
+//! templates with them.
 
 use quartermaster_kit::json::{self, Limits, to_secret_bytes};
 use quartermaster_kit::named_enum;
@@ -31,14 +34,18 @@ impl ConfigRequest {
     /// # Errors
     /// The error to send as answer: `bad-request`.
     pub fn read(body: &[u8]) -> Result<Self, ConfigRequestError> {
-        let ask = Fields::read(body, &Limits::EVENT).and_then(|mut fields| {
-            let mut member = |name| {
-                let text = fields.needed(name)?;
-                if text.is_empty() { Err(fields.fault(name, "is empty")) } else { Ok(text) }
-            };
-            Ok(Self { module: member("module")?, kind: member("kind")?, key: member("key")? })
-        });
-        ask.map_err(|fault| ConfigRequestError::new(ConfigErrorCode::BadRequest, &fault.to_string()))
+        Self::read_fields(body)
+            .map_err(|fault| ConfigRequestError::new(ConfigErrorCode::BadRequest, &fault.to_string()))
+    }
+
+    fn read_fields(body: &[u8]) -> Result<Self, FieldError> {
+        let mut fields = Fields::read(body, &Limits::EVENT)?;
+        let mut member = |name| {
+            let text = fields.needed(name)?;
+            if text.is_empty() { Err(fields.fault(name, "is empty")) } else { Ok(text) }
+        };
+
+        Ok(Self { module: member("module")?, kind: member("kind")?, key: member("key")? })
     }
 }
 
@@ -78,7 +85,10 @@ impl ConfigRequestError {
 
 /// Encodes an answer: `{"value":…}` with the JSON as it is stored, or `{"error":"…"}`.
 pub(crate) fn encode_answer(answer: Result<&Json, &ConfigRequestError>) -> Vec<u8> {
-    let answer = answer.map_or_else(|error| AnswerOut::Error(error.to_string()), AnswerOut::Value);
+    let answer = match answer {
+        Ok(value) => AnswerOut::Value(value),
+        Err(error) => AnswerOut::Error(error.to_string()),
+    };
     to_secret_bytes(&answer).to_vec()
 }
 

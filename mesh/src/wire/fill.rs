@@ -1,4 +1,14 @@
 //! The protocol of the engine's socket: one JSON object per line. Replies have the same order as requests.
+//!
+//! Two programs run on each machine. The *client* fills a module's templates with values, and sends the
+//! resulting files over this socket. The *engine* checks them against its own copy of the module's *plan*,
+//! the list of files in its assignment, writes them, and notifies the programs that use them.
+
+mod notice;
+mod remaining;
+
+pub(crate) use notice::{NoticeRequest, RevisionId, RevisionNotice};
+pub(crate) use remaining::{RemainingModules, RemainingReply, RemainingRequest};
 
 use std::fmt;
 
@@ -64,7 +74,7 @@ pub struct Write {
 pub struct FillFile {
     /// The engine's own copy of the plan must contain this path.
     pub path: String,
-    /// The whole file, or our part of a managed file.
+    /// The whole file, or the module's part of a *managed* file, whose other content stays.
     #[serde(serialize_with = "json::as_base64")]
     pub content: Zeroizing<Vec<u8>>,
     /// SHA-256 of the content in lower-case hex.
@@ -93,7 +103,9 @@ impl Request {
     pub fn read(line: &[u8]) -> Result<Self, (Option<u64>, FieldError)> {
         let mut fields = Fields::read(line, &LIMITS).map_err(|fault| (None, fault))?;
         let id = fields.needed_count("id").map_err(|fault| (None, fault))?;
-        read_op(fields).map(|op| Self { id, op }).map_err(|fault| (Some(id), fault))
+        let op = read_op(fields).map_err(|fault| (Some(id), fault))?;
+
+        Ok(Self { id, op })
     }
 }
 
@@ -105,8 +117,12 @@ fn read_op(mut fields: Fields<'_>) -> Result<Op, FieldError> {
             let module = fields.needed("module")?;
             let plan = fields.needed("plan")?.parse().map_err(|what| fields.fault("plan", what))?;
             let revision = fields.needed_count("revision")?;
-            let files = fields.list("files")?.into_iter().map(|(place, file)| read_file(file, place));
-            Ok(Op::Write(Write { module, plan, revision, files: files.collect::<Result<_, _>>()? }))
+
+            let mut files = Vec::new();
+            for (place, file) in fields.list("files")? {
+                files.push(read_file(file, place)?);
+            }
+            Ok(Op::Write(Write { module, plan, revision, files }))
         }
         _ => Err(fields.fault("op", "must be `hello`, `write` or `check`")),
     }
@@ -117,19 +133,29 @@ fn read_file(file: &RawValue, place: String) -> Result<FillFile, FieldError> {
     let path = fields.needed("path")?;
     let sha256 = fields.needed("sha256")?;
     let sensitive = fields.flag("sensitive")?;
+    let content = read_content(&mut fields)?;
+
+    Ok(FillFile { path, content, sha256, sensitive })
+}
+
+fn read_content(fields: &mut Fields<'_>) -> Result<Zeroizing<Vec<u8>>, FieldError> {
     let encoded = fields.take("content").map(RawValue::get);
-    // Base64 needs no escapes in JSON, so it is decoded directly from the line without another copy in memory.
+    // Base64 needs no escapes in JSON, so it is decoded directly from the line without another copy in
+    // memory.
     let encoded = encoded.and_then(|text| text.strip_prefix('"')?.strip_suffix('"'));
     let encoded = encoded.ok_or_else(|| fields.fault("content", "is not a string"))?;
+
+    // This check bounds the allocation. The exact size is only known after decoding.
     if encoded.len() > MAX_FILE.div_ceil(3) * 4 {
         return Err(fields.fault("content", "exceeds the maximum file size"));
     }
+
     let mut content = Zeroizing::new(Vec::with_capacity(encoded.len() / 4 * 3 + 3));
     STANDARD.decode_vec(encoded, &mut content).map_err(|_| fields.fault("content", "is not valid base64"))?;
     if content.len() > MAX_FILE {
         return Err(fields.fault("content", "exceeds the maximum file size"));
     }
-    Ok(FillFile { path, content, sha256, sensitive })
+    Ok(content)
 }
 
 /// A reply of the engine.
@@ -166,7 +192,8 @@ pub struct Hello {
 /// The result of writing files.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Written {
-    /// One result for each file, in the order of the request.
+    /// One result for each file, in the order of the request. Files that have left the plan follow, if they
+    /// are still there.
     pub files: Vec<FileReply>,
     /// The programs that were restarted, reloaded or run because of the changes.
     #[serde(default)]
@@ -206,7 +233,8 @@ impl<C> Failure<C> {
     }
 }
 
-/// Why a file was not written. The reason may contain paths and keys, but never content.
+/// Why a file was not written. The reason may contain paths and keys, and the output of a
+/// command, but never a secret.
 pub type FileFailure = Failure<FileCode>;
 
 named_enum! {
@@ -223,7 +251,7 @@ named_enum! {
         /// The request's assignment is older than the engine's.
         Stale = "stale",
         TooLarge = "too-large",
-        /// The engine itself failed, for example because it can't write its ledger.
+        /// The engine itself failed, for example because it can't save its record of the written files.
         Internal = "internal",
         /// A code that this version doesn't know.
         #[serde(other)]
@@ -251,7 +279,7 @@ named_enum! {
         NoSpace = "no-space",
         /// Another error of the file system.
         Io = "io",
-        /// A code that this version doesn't know.
+        /// The file's `validate` command has not accepted it, or a code that this version doesn't know.
         #[serde(other)]
         Other = "other",
     }
@@ -272,21 +300,26 @@ impl Reply {
     pub fn read(line: &[u8]) -> Result<Self, FieldError> {
         let mut fields = Fields::read(line, &LIMITS)?;
         let id = fields.needed_count("id")?;
+
         let body = match (fields.take("ok"), fields.take("err")) {
-            (Some(ok), None) => {
-                let mut members = Fields::of(ok, "ok".to_owned())?;
-                if members.take("protocol").is_some() {
-                    Body::Hello(member("ok", ok)?)
-                } else if members.take("units").is_some() {
-                    Body::Checked(member("ok", ok)?)
-                } else {
-                    Body::Written(member("ok", ok)?)
-                }
-            }
+            (Some(ok), None) => read_success(ok)?,
             (None, Some(err)) => Body::Failed(member("err", err)?),
             _ => return Err(FieldError::new("", "must have either `ok` or `err`")),
         };
         Ok(Self { id, body })
+    }
+}
+
+/// A reply doesn't name the operation, so its members must show which one it answers.
+fn read_success(ok: &RawValue) -> Result<Body, FieldError> {
+    let mut members = Fields::of(ok, "ok".to_owned())?;
+
+    if members.take("protocol").is_some() {
+        member("ok", ok).map(Body::Hello)
+    } else if members.take("units").is_some() {
+        member("ok", ok).map(Body::Checked)
+    } else {
+        member("ok", ok).map(Body::Written)
     }
 }
 

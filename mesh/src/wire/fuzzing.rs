@@ -1,4 +1,7 @@
 //! Fuzz targets for the mesh, like those of [`quartermaster_proto::fuzzing`].
+//!
+//! Each target gives arbitrary bytes to a group of parsers. What a parser accepts must survive a round trip,
+//! and its errors must be safe to print. A target reports a finding by panicking.
 #![expect(clippy::missing_panics_doc, reason = "a panic is how a fuzz body reports a finding")]
 
 use quartermaster_proto::fuzzing::{Body, assert_printable};
@@ -14,7 +17,9 @@ use crate::wire::plan::{Planned, read_assignment, read_module_file};
 use crate::wire::records::{Bound, CollectionItem, Need};
 use crate::wire::registry::RegistryEntry;
 use crate::wire::report::Report;
+use crate::wire::revision::{AssignmentScope, BatchRequest, Manifest, SecretContext};
 use crate::wire::rollout::ModuleHealth;
+use crate::wire::transition::Transition;
 use crate::wire::value::Json;
 use crate::wire::vault::{GetReply, GetRequest, PutReply, PutRequest, SecretChanged, SecretName};
 use crate::wire::{esc, signature, unesc};
@@ -31,17 +36,22 @@ pub const BODIES: [Body; 5] = [
 /// Names, keys and accounts stay the same when parsed and written again.
 pub fn mesh_keys(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
+
     let token = esc(text);
     assert_eq!(unesc(&token).as_deref(), Some(text).filter(|text| !text.is_empty()));
     if let Some(back) = unesc(text) {
         assert_eq!(esc(&back), text);
     }
+
     if let Some([node, module]) = key::parts::<2>(text) {
         assert_eq!(key::module_key(&node, &module).as_deref(), Ok(text));
     }
+
+    // A name with plain dots is accepted, but written with escapes, so it has no exact round trip.
     if let Some(ConfigKey { node, module, name, dotted: false }) = ConfigKey::read(text) {
         assert_eq!(key::config_key(&node, &module, &name).as_deref(), Ok(text));
     }
+
     match text.parse::<SecretName>() {
         Ok(name) => assert_eq!(name.to_string(), text),
         Err(fault) => assert_printable(&fault),
@@ -54,6 +64,10 @@ pub fn mesh_keys(bytes: &[u8]) {
         Ok(key) => assert_eq!(key.to_string(), text),
         Err(error) => assert_printable(&error),
     }
+
+    if let Some(transition) = Transition::read(text) {
+        assert_eq!(decode(&encode(&transition)), Ok(transition));
+    }
     if let Err(error) = signature::verify(Some(text), &[], "a", b"") {
         assert_printable(&error);
     }
@@ -65,6 +79,7 @@ pub fn mesh_plan(bytes: &[u8]) {
         Ok((assignment, unknown)) => {
             assert!(unknown.iter().all(|place| !place.contains(char::is_control)), "{unknown:?}");
             if let Planned::Unreadable(fault) = &assignment.planned {
+                // An invalid plan is left out when its assignment is encoded, so it can't come back.
                 assert_printable(fault);
                 return;
             }
@@ -73,6 +88,7 @@ pub fn mesh_plan(bytes: &[u8]) {
         }
         Err(fault) => assert_printable(&fault),
     }
+
     if let Err(fault) = read_module_file(bytes) {
         assert_printable(&fault);
     }
@@ -89,6 +105,7 @@ pub fn mesh_values(bytes: &[u8]) {
         }
         Err(error) => assert_printable(&error),
     }
+
     match Bound::read(bytes) {
         Ok(bound) => assert_eq!(Bound::read(&bound.encode()), Ok(bound)),
         Err(fault) => assert_printable(&fault),
@@ -101,12 +118,15 @@ pub fn mesh_values(bytes: &[u8]) {
         Ok(need) => assert_eq!(Need::read(&need.encode()), Ok(need)),
         Err(fault) => assert_printable(&fault),
     }
+
     for kind in ["config", "secret", "dir"] {
         match RegistryEntry::read(kind, bytes) {
             Ok(entry) => assert_eq!(RegistryEntry::read(kind, &entry.encode()), Ok(entry)),
             Err(fault) => assert_printable(&fault),
         }
     }
+
+    // Any result is fine, as long as it doesn't panic.
     let _ = super::misdirected::is_broker_answer(bytes);
 }
 
@@ -118,9 +138,24 @@ pub fn mesh_messages(bytes: &[u8]) {
             Err(fault) => assert_printable(&fault),
         }
     }
+
     same::<JoinRequest>(bytes);
     same::<RenewRequest>(bytes);
+    same::<super::relay::ReadRequest>(bytes);
     same::<ModuleHealth>(bytes);
+    same::<Manifest>(bytes);
+    same::<super::fill::NoticeRequest>(bytes);
+    same::<AssignmentScope>(bytes);
+    same::<SecretContext>(bytes);
+    same::<BatchRequest>(bytes);
+    same::<super::survey::SurveyRequest>(bytes);
+    same::<super::survey::SurveyReply>(bytes);
+
+    vault_messages(bytes);
+    client_messages(bytes);
+}
+
+fn vault_messages(bytes: &[u8]) {
     match GetRequest::read(bytes) {
         Ok(request) => assert_eq!(GetRequest::read(&request.encode()), Ok(request)),
         Err(fault) => assert_printable(&fault),
@@ -129,6 +164,7 @@ pub fn mesh_messages(bytes: &[u8]) {
         Ok(reply) => assert_eq!(GetReply::read(&reply.encode()), Ok(reply)),
         Err(fault) => assert_printable(&fault),
     }
+
     match PutRequest::read(bytes) {
         Ok(request) => assert_eq!(PutRequest::read(&request.encode()), Ok(request)),
         Err(fault) => assert_printable(&fault),
@@ -137,6 +173,7 @@ pub fn mesh_messages(bytes: &[u8]) {
         Ok(reply) => assert_eq!(PutReply::read(&reply.encode()), Ok(reply)),
         Err(fault) => assert_printable(&fault),
     }
+
     match SecretChanged::read(bytes) {
         // Times are written in milliseconds, so only the second round trip is exact.
         Ok(changed) => {
@@ -147,6 +184,9 @@ pub fn mesh_messages(bytes: &[u8]) {
         }
         Err(fault) => assert_printable(&fault),
     }
+}
+
+fn client_messages(bytes: &[u8]) {
     match ConfigRequest::read(bytes) {
         Ok(ask) => assert_eq!(ConfigRequest::read(&ask.encode()), Ok(ask)),
         Err(error) => assert_printable(&error),
@@ -155,6 +195,7 @@ pub fn mesh_messages(bytes: &[u8]) {
         Ok(changed) => assert_eq!(ConfigChanged::read(&changed.encode()), Ok(changed)),
         Err(fault) => assert_printable(&fault),
     }
+
     match Report::read(bytes) {
         Ok(report) => {
             let Ok(once) = Report::read(&report.encode()) else { unreachable!("what we write is read") };
@@ -174,6 +215,7 @@ pub fn mesh_fill(bytes: &[u8]) {
         }
         Err((_, fault)) => assert_printable(&fault),
     }
+
     match Reply::read(bytes) {
         Ok(reply) => drop(reply.encode()),
         Err(fault) => assert_printable(&fault),

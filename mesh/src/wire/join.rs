@@ -1,4 +1,8 @@
 //! Messages with which a machine joins a mesh and renews its logins, and patterns for the names of machines.
+//!
+//! A machine creates its own keys, and proves its name with a Choria token, a certificate or an invitation.
+//! In return it gets *logins* for the broker. The *controller* signs the operators' decisions, and its
+//! trusted public keys are called *pins*.
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -34,15 +38,19 @@ pub mod purpose {
     pub(crate) const VAULT_KEY: &str = "vault key";
 }
 
-/// The public keys of a machine. Signatures cover their JSON; Choria servers never sign a broker's nonce that looks like JSON.
+/// The public keys of a machine. Signatures cover their JSON. A Choria server never signs a login nonce that
+/// looks like JSON, so a broker can't trick it into vouching for other keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MachineKeys {
     /// The controller's key, so that a request is only valid for one mesh.
     pub mesh: PublicNkey,
     pub node: String,
+    /// For the login of the program that fills templates.
     pub client: PublicNkey,
+    /// For the login of the program that writes the files.
     pub engine: PublicNkey,
-    /// Signs requests to the vault. A broker can have anything signed with the other two, as the nonce of a login.
+    /// Signs requests to the vault. A broker can have anything signed with the other two, as the nonce of a
+    /// login.
     pub vault: PublicNkey,
 }
 
@@ -65,11 +73,13 @@ impl JoinRequest {
         matches!(&self.proof.document, IdentityDocument::Invitation { invitation, .. } if invitation.ephemeral)
     }
 
-    /// Whether the machine has the private keys. Otherwise, removing it could revoke the keys of somebody else.
+    /// Whether the machine has the private keys. Otherwise, removing it could revoke the keys of somebody
+    /// else.
     pub(crate) fn has_its_keys(&self) -> bool {
-        let mut signed =
-            [self.keys.client, self.keys.engine, self.keys.vault].into_iter().zip(&self.possession);
-        signed.all(|(key, signature)| self.keys.is_signed(Some(signature), &[key], purpose::JOIN))
+        let keys = [self.keys.client, self.keys.engine, self.keys.vault];
+        keys.into_iter()
+            .zip(&self.possession)
+            .all(|(key, signature)| self.keys.is_signed(Some(signature), &[key], purpose::JOIN))
     }
 }
 
@@ -107,7 +117,8 @@ pub struct Invitation {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RenewRequest {
     pub node: String,
-    /// A provider on this machine. The client then needs to read all assignments, to find its consumers.
+    /// A module on this machine that serves other modules. To find those, the client then needs to read the
+    /// assignments of all machines.
     pub provider: Option<String>,
 }
 
@@ -132,7 +143,9 @@ pub enum JoinReply {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MeshMember {
     pub request: JoinRequest,
+    /// Set if an operator has let these keys replace earlier ones.
     pub accepted: Option<String>,
+    /// Set if an operator has removed the machine.
     pub removed: Option<String>,
     /// When it joined, in Unix seconds. Its proof may have expired since.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -172,18 +185,33 @@ impl KeySuccession {
     pub(crate) fn pins_after(&self, pins: &[PublicNkey]) -> Option<Vec<PublicNkey>> {
         let is_announced = verify(Some(&self.signature), pins, purpose::SUCCEED, &self.body()).is_ok();
         let is_retired = verify(self.retired.as_deref(), &[self.pin], purpose::RETIRE, &self.body()).is_ok();
-        let others = pins.iter().copied().filter(|pin| *pin != self.pin && !is_retired);
-        (is_announced || is_retired && pins.contains(&self.pin)).then(|| others.chain([self.pin]).collect())
+
+        // A machine that already trusts the new key needs no signature of the old one to retire it.
+        let applies = is_announced || (is_retired && pins.contains(&self.pin));
+        if !applies {
+            return None;
+        }
+        if is_retired {
+            return Some(vec![self.pin]);
+        }
+
+        // Until the old key is retired, both count.
+        let others = pins.iter().copied().filter(|pin| *pin != self.pin);
+        Some(others.chain([self.pin]).collect())
     }
 }
 
 /// Maximum number of names in a range.
 const MAX_NAMES: u32 = 100_000;
+/// Maximum number of digits of a number in a range.
+const MAX_DIGITS: usize = 10;
+/// Maximum length of a machine's name, in bytes.
+const MAX_HOST_NAME: usize = 200;
 
 /// Whether a machine with this name can join a mesh. Such names need no quotes in configuration files.
 pub(crate) fn is_host_name(text: &str) -> bool {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_');
-    text.len() <= 200
+    text.len() <= MAX_HOST_NAME
         && text.starts_with(|first: char| first.is_ascii_alphanumeric())
         && text.bytes().all(is_plain)
 }
@@ -198,6 +226,29 @@ pub struct NamePattern {
     suffix: String,
 }
 
+/// A name that is split at its first number. The order of the fields sorts the names of a range side by side.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct NumberedName<'a> {
+    prefix: &'a str,
+    suffix: &'a str,
+    /// `None` if the name has no number that a range could contain.
+    number: Option<u32>,
+    width: usize,
+    whole: &'a str,
+}
+
+impl<'a> NumberedName<'a> {
+    fn split(whole: &'a str) -> Self {
+        let start = whole.find(|c: char| c.is_ascii_digit()).unwrap_or(whole.len());
+        let (prefix, rest) = whole.split_at(start);
+        let width = rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(rest.len());
+        let (digits, suffix) = rest.split_at(width);
+
+        let number = if width <= MAX_DIGITS { digits.parse().ok() } else { None };
+        Self { prefix, suffix, number, width, whole }
+    }
+}
+
 impl NamePattern {
     pub fn names(&self) -> impl Iterator<Item = String> {
         self.numbers.clone().map(|number| self.name(number))
@@ -206,49 +257,55 @@ impl NamePattern {
     pub fn contains(&self, name: &str) -> bool {
         let digits = name.strip_prefix(&self.prefix).and_then(|rest| rest.strip_suffix(&self.suffix));
         let number = digits.and_then(|digits| digits.parse().ok()).unwrap_or(0);
+
+        // Writing the name again also checks its leading zeros, and a pattern without a range.
         self.numbers.contains(&number) && self.name(number) == name
     }
 
     /// Describes these names with few patterns.
     pub(crate) fn covering<'a>(names: impl IntoIterator<Item = &'a String>) -> Vec<String> {
-        let split = |name: &'a String| {
-            let start = name.find(|one: char| one.is_ascii_digit()).unwrap_or(name.len());
-            let (prefix, rest) = name.split_at(start);
-            let (digits, suffix) =
-                rest.split_at(rest.find(|one: char| !one.is_ascii_digit()).unwrap_or(rest.len()));
-            (prefix, suffix, digits.parse::<u32>().ok().filter(|_| digits.len() <= 10), digits.len(), name)
-        };
-        let mut names: Vec<_> = names.into_iter().map(split).collect();
+        let mut names: Vec<_> = names.into_iter().map(|name| NumberedName::split(name)).collect();
         names.sort_unstable();
+
         let mut patterns: Vec<Self> = Vec::new();
-        for (prefix, suffix, number, width, name) in names {
-            match (patterns.last_mut(), number) {
-                (Some(last), Some(number))
-                    if last.numbers.end().checked_add(1) == Some(number)
-                        && number - last.numbers.start() < MAX_NAMES
-                        && last.name(number) == *name =>
-                {
-                    last.numbers = *last.numbers.start()..=number;
-                }
-                (_, Some(number)) => patterns.push(Self {
-                    prefix: prefix.to_owned(),
+        for name in names {
+            let Some(number) = name.number else {
+                patterns.push(Self::literal(name.whole));
+                continue;
+            };
+
+            if let Some(last) = patterns.last_mut()
+                && last.is_continued_by(number, name.whole)
+            {
+                last.numbers = *last.numbers.start()..=number;
+            } else {
+                patterns.push(Self {
+                    prefix: name.prefix.to_owned(),
                     numbers: number..=number,
-                    width,
-                    suffix: suffix.to_owned(),
-                }),
-                (_, None) => patterns.push(Self {
-                    prefix: name.clone(),
-                    numbers: 0..=0,
-                    width: 0,
-                    suffix: String::new(),
-                }),
+                    width: name.width,
+                    suffix: name.suffix.to_owned(),
+                });
             }
         }
-        let text = |pattern: &Self| {
-            let (first, last) = (*pattern.numbers.start(), *pattern.numbers.end());
-            if first == last { pattern.name(first) } else { pattern.to_string() }
-        };
-        patterns.iter().map(text).collect()
+
+        patterns.iter().map(Self::shortest_text).collect()
+    }
+
+    /// The pattern for one name, without a range.
+    fn literal(name: &str) -> Self {
+        Self { prefix: name.to_owned(), numbers: 0..=0, width: 0, suffix: String::new() }
+    }
+
+    /// Whether `name`, which has this number, comes next in the range and still fits into it.
+    fn is_continued_by(&self, number: u32, name: &str) -> bool {
+        let is_next = self.numbers.end().checked_add(1) == Some(number);
+        is_next && number - self.numbers.start() < MAX_NAMES && self.name(number) == name
+    }
+
+    /// A range with one number is written as a plain name.
+    fn shortest_text(&self) -> String {
+        let first = *self.numbers.start();
+        if first == *self.numbers.end() { self.name(first) } else { self.to_string() }
     }
 
     fn name(&self, number: u32) -> String {
@@ -258,17 +315,19 @@ impl NamePattern {
 
     fn parse(text: &str) -> Option<Self> {
         let Some((prefix, rest)) = text.split_once('[') else {
-            return Some(Self { prefix: text.to_owned(), numbers: 0..=0, width: 0, suffix: String::new() });
+            return Some(Self::literal(text));
         };
         let (range, suffix) = rest.split_once(']')?;
         let (first, last) = range.split_once('-')?;
-        let (width, first, last): (_, u32, u32) = (first.len(), first.parse().ok()?, last.parse().ok()?);
-        (width <= 10 && last.checked_sub(first)? < MAX_NAMES).then(|| Self {
-            prefix: prefix.to_owned(),
-            numbers: first..=last,
-            width,
-            suffix: suffix.to_owned(),
-        })
+
+        let width = first.len();
+        let first: u32 = first.parse().ok()?;
+        let last: u32 = last.parse().ok()?;
+        if width > MAX_DIGITS || last.checked_sub(first)? >= MAX_NAMES {
+            return None;
+        }
+
+        Some(Self { prefix: prefix.to_owned(), numbers: first..=last, width, suffix: suffix.to_owned() })
     }
 }
 
@@ -276,6 +335,7 @@ impl FromStr for NamePattern {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
+        // The last name is the longest, and the others only differ from it in digits.
         Self::parse(text)
             .filter(|pattern| is_host_name(&pattern.name(*pattern.numbers.end())))
             .ok_or("use a host name with at most one range of up to 100,000 numbers, such as web[001-250]")

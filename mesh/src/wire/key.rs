@@ -1,16 +1,20 @@
-//! Names of buckets, keys and subjects. Any name is escaped as exactly one token of them.
+//! The names of the mesh's NATS buckets, streams and subjects, and the keys of the entries in its buckets.
+//!
+//! Keys and subjects are tokens separated by dots. The name of a machine (*node*), module or value is escaped
+//! so that it is exactly one token: `web1.example` becomes `web1=2Eexample`.
 
 pub use quartermaster_proto::escape::{esc, unesc};
 
 use super::FieldError;
 
-/// Bucket with the assignments of all machines, `<node>.<module>`.
+/// Bucket that says which machine has which module, `<node>.<module>`.
 pub const ASSIGNMENTS: &str = "mesh-controller_assignments";
-/// Bucket with the owner of each kind, `<kind>`.
+/// Bucket that says where each kind of value, such as `config` or `secret`, is stored, `<kind>`.
 pub const REGISTRY: &str = "mesh-provisioner_registry";
-/// Bucket with needs, `<node>.<module>.<kind>.<name>`.
+/// Bucket with the values that templates refer to, `<node>.<module>.<kind>.<name>`.
 pub const NEEDS: &str = "mesh-provisioner_needs";
-/// Bucket with items of collections, `<node>.<collection>.<contributor>`.
+/// Bucket with the pieces of text that modules contribute to a shared *collection*,
+/// `<node>.<collection>.<contributor>`.
 pub const COLLECT: &str = "mesh-provisioner_collect";
 /// Bucket with the latest report of each module, `<node>.<module>`.
 pub const APPLIED: &str = "mesh-provisioner_applied";
@@ -37,11 +41,12 @@ pub const RENEW: &str = "mesh-service.renew";
 pub(crate) const HEALTH: &str = "prov.health";
 /// Prefix of the inboxes for its replies. The machine is appended, so that it can't reply for others.
 pub const HEALTH_INBOX: &str = "_INBOX_mesh-service.health";
-/// Stream into which the broker copies everything that machines follow, as `mesh-machines.<node>.<bucket>.<rest of the key>`.
+/// Stream into which the broker copies everything that machines follow, as
+/// `mesh-machines.<node>.<bucket>.<rest of the key>`.
 pub const MACHINES: &str = "mesh-machines";
 
 // These are in a NATS account of their own, in which machines have no login.
-/// Bucket with the declaration and the last rollouts of each module.
+/// Bucket with the operators' signed description of the mesh, and the last rollouts of each module.
 pub const DECLARED: &str = "mesh-controller_declared";
 /// Bucket with the keys of machines.
 pub const MEMBERS: &str = "mesh-service_members";
@@ -63,6 +68,7 @@ pub fn key(parts: &[&str]) -> Result<String, FieldError> {
     if parts.iter().any(|part| part.is_empty()) {
         return Err(FieldError::new("", "a part of the key is empty"));
     }
+
     let key = parts.iter().map(|part| esc(part)).collect::<Vec<_>>().join(".");
     if key.len() > MAX_KEY {
         let what = format!("the key has {} bytes, the maximum is {MAX_KEY}", key.len());
@@ -76,6 +82,7 @@ pub fn parts<const N: usize>(key: &str) -> Option<[String; N]> {
     if key.len() > MAX_KEY {
         return None;
     }
+
     let parts: Vec<String> = key.split('.').map(unesc).collect::<Option<_>>()?;
     parts.try_into().ok()
 }
@@ -98,11 +105,13 @@ pub(crate) fn collect_key(node: &str, collection: &str, contributor: &str) -> Re
     key(&[node, collection, contributor])
 }
 
+/// The bucket in which a provider says what it offers to each module that uses it.
 pub fn bound_bucket(provider: &str) -> String {
     format!("{provider}_bound")
 }
 
-/// The key for a module in the bucket of a provider.
+/// The key for a module in the bucket of a provider. `provision` is the service that it uses, such as a
+/// database, and `local` tells several uses of it apart.
 pub(crate) fn bound_key(
     node: &str,
     module: &str,
@@ -131,10 +140,13 @@ impl ConfigKey {
         if key.len() > MAX_KEY {
             return None;
         }
+
         let mut tokens = key.splitn(3, '.');
-        let (node, module, rest) = (tokens.next()?, tokens.next()?, tokens.next()?);
+        let node = unesc(tokens.next()?)?;
+        let module = unesc(tokens.next()?)?;
+        let rest = tokens.next()?;
+
         let names: Vec<String> = rest.split('.').map(unesc).collect::<Option<_>>()?;
-        let (node, module) = (unesc(node)?, unesc(module)?);
         Some(Self { node, module, dotted: names.len() > 1, name: names.join(".") })
     }
 }
@@ -164,17 +176,17 @@ pub fn kv_subject(bucket: &str, key: &str) -> String {
     format!("$KV.{bucket}.{key}")
 }
 
-/// Maximum length of the name of a node, module, secret, provision or local, in bytes.
+/// Maximum length of the name of a node, module, secret, provision or local (see `bound_key`), in bytes.
 pub const MAX_NAME: usize = 255;
 
-/// Whether `text` is a valid name of a node, module, secret, provision or local: 1 to 255 bytes without `/` and control
-/// characters.
+/// Whether `text` is a valid name of a node, module, secret, provision or local: 1 to 255 bytes without `/`
+/// and control characters.
 pub fn is_name(text: &str) -> bool {
     (1..=MAX_NAME).contains(&text.len()) && !text.contains('/') && !text.contains(char::is_control)
 }
 
-/// Whether `text` is valid in the name of a bucket: 1 to 200 of `A-Z a-z 0-9 _ -`. This also applies to the module names of
-/// providers, because their buckets are named after them.
+/// Whether `text` is valid in the name of a bucket: 1 to 200 of `A-Z a-z 0-9 _ -`. This also applies to the
+/// module names of providers, because their buckets are named after them.
 pub(crate) fn is_bucket_name(text: &str) -> bool {
     (1..=200).contains(&text.len())
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-'))

@@ -1,4 +1,7 @@
-//! Encodes and decodes messages: by their types, or member by member with errors that contain the place.
+//! Encodes and decodes the JSON messages of the mesh.
+//!
+//! `encode` and `decode` go by a message's serde type. `Fields` reads an object member by member instead, so
+//! that each error can name its *place*: the path to the value, such as `files[2].path`.
 
 use std::collections::BTreeMap;
 
@@ -10,13 +13,14 @@ use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
 
 pub fn encode(message: &impl Serialize) -> Vec<u8> {
+    // Taking the buffer out of its wiping wrapper saves a copy.
     std::mem::take(&mut to_secret_bytes(message))
 }
 
+/// Decodes a message after checking it against [`Limits::FRAME`].
 pub fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, FieldError> {
-    json::check(body, &Limits::FRAME)
-        .and_then(|()| serde_json::from_slice(body).map_err(|error| JsonError::invalid(&error)))
-        .map_err(|error| FieldError::json("", &error))
+    json::check(body, &Limits::FRAME).map_err(|error| FieldError::json("", &error))?;
+    serde_json::from_slice(body).map_err(|error| FieldError::json("", &JsonError::invalid(&error)))
 }
 
 /// Implements `Serialize` and `Deserialize` with `Display` and `FromStr`.
@@ -89,10 +93,10 @@ impl<'a> Fields<'a> {
 
     /// Reads an object inside a document that was already checked against limits.
     pub fn of(value: &'a RawValue, place: String) -> Result<Self, FieldError> {
-        match type_name(value.get()) {
-            "object" => {}
-            _ => return Err(FieldError::new(place, wrong_type(value.get(), "an object"))),
+        if type_name(value.get()) != "object" {
+            return Err(FieldError::new(place, wrong_type(value.get(), "an object")));
         }
+
         match serde_json::from_str::<Object<_>>(value.get()) {
             Ok(Object(members)) => Ok(Self { place, members }),
             Err(error) => Err(FieldError::json(&place, &JsonError::invalid(&error))),
@@ -105,6 +109,7 @@ impl<'a> Fields<'a> {
         if self.place.is_empty() { member } else { format!("{}.{member}", self.place) }
     }
 
+    /// An error about a member.
     pub fn fault(&self, member: &str, what: impl Into<String>) -> FieldError {
         FieldError::new(self.at(member), what)
     }
@@ -113,18 +118,22 @@ impl<'a> Fields<'a> {
         if is_good { Ok(()) } else { Err(self.fault(member, what)) }
     }
 
+    /// The JSON of a member, which counts as read from then on.
     pub fn take(&mut self, member: &str) -> Option<&'a RawValue> {
         self.members.remove(member).filter(|value| type_name(value.get()) != "null")
     }
 
+    /// An optional string.
     pub fn text(&mut self, member: &str) -> Result<Option<String>, FieldError> {
         let Some(value) = self.take(member) else { return Ok(None) };
         if type_name(value.get()) != "string" {
             return Err(self.fault(member, wrong_type(value.get(), "a string")));
         }
+
         serde_json::from_str(value.get()).map(Some).map_err(|_| self.fault(member, "is not a valid string"))
     }
 
+    /// A required string.
     pub fn needed(&mut self, member: &str) -> Result<String, FieldError> {
         self.text(member)?.ok_or_else(|| self.fault(member, "is missing"))
     }
@@ -135,9 +144,10 @@ impl<'a> Fields<'a> {
         member: &str,
         is_good: impl FnOnce(&str) -> Result<(), &'static str>,
     ) -> Result<Option<String>, FieldError> {
-        let text = self.text(member)?;
-        text.as_deref().map_or(Ok(()), is_good).map_err(|what| self.fault(member, what))?;
-        Ok(text)
+        let Some(text) = self.text(member)? else { return Ok(None) };
+
+        is_good(&text).map_err(|what| self.fault(member, what))?;
+        Ok(Some(text))
     }
 
     /// An optional string, converted by `parse`.
@@ -146,9 +156,12 @@ impl<'a> Fields<'a> {
         member: &str,
         parse: impl FnOnce(&str) -> Result<T, &'static str>,
     ) -> Result<Option<T>, FieldError> {
-        self.text(member)?.as_deref().map(parse).transpose().map_err(|what| self.fault(member, what))
+        let Some(text) = self.text(member)? else { return Ok(None) };
+
+        parse(&text).map(Some).map_err(|what| self.fault(member, what))
     }
 
+    /// Like [`Self::checked`], for a required string.
     pub(crate) fn needed_checked(
         &mut self,
         member: &str,
@@ -186,6 +199,7 @@ impl<'a> Fields<'a> {
         if type_name(value.get()) != "list" {
             return Err(FieldError::new(place, wrong_type(value.get(), "a list")));
         }
+
         let items = serde_json::from_str::<Vec<&RawValue>>(value.get());
         let items = items.map_err(|error| FieldError::json(&place, &JsonError::invalid(&error)))?;
         Ok(items.into_iter().enumerate().map(|(at, item)| (format!("{place}[{at}]"), item)).collect())

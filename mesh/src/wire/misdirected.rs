@@ -7,22 +7,27 @@ use serde_json::value::RawValue;
 
 /// Headers that only occur in replies of the broker itself.
 pub(crate) const BROKER_HEADERS: [&str; 2] = ["Nats-Stream", "Nats-Subject"];
+/// All members that the broker's acknowledgement of a publish can have.
+const ACKNOWLEDGEMENT_MEMBERS: [&str; 8] =
+    ["stream", "seq", "domain", "duplicate", "val", "batch", "count", "error"];
 
-/// Whether `body` is a reply of the broker itself. By naming a bucket's subject as reply subject, anyone can make the broker
-/// write its reply into the bucket. To store JSON that looks like a publish acknowledgement, add another member.
+/// Whether `body` is a reply of the broker itself. By naming a bucket's subject as reply subject, anyone can
+/// make the broker write its reply into the bucket. To store JSON that looks like a publish acknowledgement,
+/// add another member.
 pub(crate) fn is_broker_answer(body: &[u8]) -> bool {
     let Ok(members) = json::object::<BTreeMap<String, &RawValue>>(body, &Limits::FRAME) else {
         return false;
     };
-    let has_type = members.get("type").is_some_and(|value| {
+
+    let is_api_response = members.get("type").is_some_and(|value| {
         serde_json::from_str::<String>(value.get())
             .is_ok_and(|text| text.starts_with("io.nats.jetstream.api."))
     });
-    let known = ["stream", "seq", "domain", "duplicate", "val", "batch", "count", "error"];
     let is_acknowledgement = members.contains_key("stream")
         && members.contains_key("seq")
-        && members.keys().all(|member| known.contains(&member.as_str()));
-    has_type || is_acknowledgement
+        && members.keys().all(|member| ACKNOWLEDGEMENT_MEMBERS.contains(&member.as_str()));
+
+    is_api_response || is_acknowledgement
 }
 
 #[cfg(test)]

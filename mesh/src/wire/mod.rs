@@ -1,11 +1,12 @@
-//! The mesh: contents of its buckets, messages between its programs, and the protocol of the engine's socket. See docs/node.md.
+//! The mesh: contents of its buckets, messages between its programs, and the protocol of the engine's socket.
+//! See docs/node.md.
 //!
-//! Suggested reading order: [`key`]s; assignments with their [`plan`]; the [`registry`] of owners; [`value`]s;
-//! the [`vault`]; [`report`]s; [`ask`]; [`accounts`]; [`signature`]s; the engine's socket ([`fill`]); how machines [`join`]; and
-//! how changes reach them in a [`rollout`].
+//! Suggested reading order: [`key`]s; assignments with their [`plan`]; the [`registry`] of owners;
+//! [`value`]s; the [`vault`]; [`report`]s; [`ask`]; [`accounts`]; [`signature`]s; the engine's socket
+//! ([`fill`]); how machines [`join`]; and how changes reach them in a [`rollout`].
 //!
-//! Unknown members are ignored, except in plans, where they are reported for the log. Every error contains a place, and none
-//! repeats a value.
+//! Unknown members are ignored, except in plans, where they are reported for the log. Every error contains a
+//! place, and none repeats a value.
 
 pub mod accounts;
 pub mod ask;
@@ -19,10 +20,15 @@ pub mod nkey;
 pub mod plan;
 pub mod records;
 pub mod registry;
+pub(crate) mod relay;
 pub mod report;
+pub(crate) mod revision;
 pub mod rollout;
+pub(crate) mod scalar;
 pub mod signature;
 pub(crate) mod stamp;
+pub(crate) mod survey;
+pub(crate) mod transition;
 pub mod value;
 pub mod vault;
 

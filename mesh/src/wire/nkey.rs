@@ -1,8 +1,20 @@
-//! Public keys in the text format of NATS.
+//! Public keys in the text format of NATS, called *nkeys*.
+//!
+//! The text is the base32 of a byte for the type of key, the 32 bytes of an Ed25519 key, and a CRC-16.
 
 use std::{fmt, str::FromStr};
 
 use data_encoding::BASE32_NOPAD;
+
+// The types of public keys. The upper five bits become the first letter: A, C, N, O and U.
+const ACCOUNT: u8 = 0;
+const CLUSTER: u8 = 2 << 3;
+const SERVER: u8 = 13 << 3;
+const OPERATOR: u8 = 14 << 3;
+const USER: u8 = 20 << 3;
+
+/// No more than this many bytes of a text are decoded. A valid key is shorter.
+const MAX_TEXT: usize = 64;
 
 /// A public key in the format of NATS: 56 base32 characters. The first one shows the type of key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -14,7 +26,7 @@ pub struct PublicNkey {
 impl PublicNkey {
     /// A user key (`U…`). All our keys have this type.
     pub const fn user(key: [u8; 32]) -> Self {
-        Self { prefix: 20 << 3, key }
+        Self { prefix: USER, key }
     }
 
     /// The Ed25519 public key.
@@ -49,13 +61,13 @@ impl FromStr for PublicNkey {
     type Err = NkeyError;
 
     fn from_str(text: &str) -> Result<Self, NkeyError> {
-        let raw = BASE32_NOPAD
-            .decode(text.as_bytes().get(..64).unwrap_or(text.as_bytes()))
-            .map_err(|_| NkeyError)?;
+        let bounded = text.as_bytes().get(..MAX_TEXT).unwrap_or(text.as_bytes());
+        let raw = BASE32_NOPAD.decode(bounded).map_err(|_| NkeyError)?;
         let [prefix, key @ .., _, _] = <[u8; 35]>::try_from(raw).map_err(|_| NkeyError)?;
         let found = Self { prefix, key };
-        // Prefixes of operator, server, cluster, account and user keys. Seeds have another prefix.
-        let is_public = [14 << 3, 13 << 3, 2 << 3, 0, 20 << 3].contains(&prefix);
+
+        // A seed, which is secret, has another prefix.
+        let is_public = matches!(prefix, ACCOUNT | CLUSTER | SERVER | OPERATOR | USER);
         // Encoding the key again also verifies its checksum.
         if is_public && found.to_string() == text { Ok(found) } else { Err(NkeyError) }
     }
@@ -63,11 +75,16 @@ impl FromStr for PublicNkey {
 
 /// CRC-16/XMODEM, as used in NATS keys.
 fn crc16(bytes: &[u8]) -> u16 {
-    bytes.iter().fold(0_u16, |crc, byte| {
-        (0..8).fold(crc ^ (u16::from(*byte) << 8), |crc, _| {
-            if crc & 0x8000 == 0 { crc << 1 } else { (crc << 1) ^ 0x1021 }
-        })
-    })
+    const POLYNOMIAL: u16 = 0x1021;
+
+    let mut crc = 0_u16;
+    for byte in bytes {
+        crc ^= u16::from(*byte) << 8;
+        for _ in 0..8 {
+            crc = if crc & 0x8000 == 0 { crc << 1 } else { (crc << 1) ^ POLYNOMIAL };
+        }
+    }
+    crc
 }
 
 #[cfg(test)]

@@ -1,4 +1,9 @@
-//! What modules need from and offer to each other: needs, bindings, items of collections, and lists of consumers.
+//! What modules need from and offer to each other: needs, bindings, items of collections, and lists of
+//! consumers.
+//!
+//! A *provision* is something that one module, the provider, offers to others, its *consumers*, such as a
+//! database. A *binding* is the provider's answer to one consumer. A *collection* joins the *items* of text
+//! that several modules on a machine contribute.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,10 +22,10 @@ use super::{FieldError, key};
 pub struct Need {
     pub node: String,
     pub module: String,
-    /// The part of the placeholder before the colon. Can be an unknown kind.
+    /// The first part of the template's placeholder, `${KIND:NAME}`. Can be an unknown kind.
     pub kind: String,
     pub name: String,
-    /// The owner of values of this kind; `None` if there is none.
+    /// Who supplies values of this kind, such as the vault or a provider; `None` if nobody does.
     pub owner: Option<String>,
     /// The files and items (`item:<collection>`) that need the value, sorted.
     pub by: Vec<String>,
@@ -48,7 +53,8 @@ impl Need {
     }
 }
 
-/// What a provider offers to a module. Stored in `<provider>_bound` with the key `<node>.<module>.<provision>[.<local>]`.
+/// What a provider offers to a module. Stored in `<provider>_bound` with the key
+/// `<node>.<module>.<provision>[.<local>]`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(tag = "state")]
 pub enum Bound {
@@ -88,16 +94,19 @@ impl Served {
 impl Bound {
     pub fn read(value: &[u8]) -> Result<Self, FieldError> {
         let mut fields = Fields::read(value, &Limits::FRAME)?;
+
         match fields.needed("state")?.as_str() {
             "refused" => Ok(Self::Refused { reason: fields.text("reason")?.unwrap_or_default() }),
             "bound" => {
-                let values = fields
-                    .object("values")?
-                    .map(|inner| inner.rest().map(|(name, value)| (name, Json::from(value))).collect());
+                let values = match fields.object("values")? {
+                    Some(inner) => inner.rest().map(|(name, value)| (name, Json::from(value))).collect(),
+                    None => BTreeMap::new(),
+                };
+
                 Ok(Self::Served(Served {
                     known_as: fields.take("as").map(Json::from),
                     user: fields.take("user").map(Json::from),
-                    values: values.unwrap_or_default(),
+                    values,
                 }))
             }
             _ => Err(fields.fault("state", "must be `bound` or `refused`")),
@@ -138,6 +147,8 @@ impl CollectionItem {
     /// The item is not valid JSON, has the wrong fields, or belongs to another key.
     pub fn read(key: &str, value: &[u8]) -> Result<Self, FieldError> {
         let item: Self = json::object(value, &Limits::FRAME).map_err(|error| FieldError::json("", &error))?;
+
+        // The broker's permissions only cover the key, so the content must not claim another origin.
         if item.key()? == key {
             Ok(item)
         } else {

@@ -1,4 +1,11 @@
 //! The kinds of placeholders, and the registry: who owns the values of each kind, and where they are stored.
+//!
+//! A template refers to a value with a *placeholder*, `${KIND:NAME}`. The *registry* is a bucket with one
+//! entry for each kind, which tells machines where to find such values: in a bucket, in the vault, or among
+//! the *placement values* that a module's plan carries itself.
+//!
+//! A *module* is a set of templates, and its *plan* is what one machine gets of it. The placement kinds are
+//! all looked up in the same way, as `placement.KIND.NAME`; what their values mean is up to the module.
 
 use quartermaster_kit::json::{Limits, to_secret_bytes};
 use quartermaster_kit::named_enum;
@@ -26,11 +33,11 @@ named_enum! {
         Machine = "machine",
         /// A secret or credential named in the plan.
         Secret = "secret",
-        /// All modules that use a provision of this module, as a JSON list.
+        /// All modules that use a service (*provision*) of this module, as a JSON list.
         Consumers = "consumers",
-        /// A value that a provider offers to this module.
+        /// A value that a *provider*, a module whose service this one uses, offers to it.
         Bound = "bound",
-        /// All items of a collection on this machine.
+        /// A *collection*: the pieces of text that the modules on this machine contribute under one name.
         Collected = "collected",
         /// Old name for the collection `shell:…`.
         Shell = "shell",
@@ -93,7 +100,8 @@ pub struct VaultSource {
     pub changed: String,
     /// Stream that stores the change announcements.
     pub stream: String,
-    /// The vault's public key for encrypting deposits, in base64. `None` until the vault is initialised.
+    /// The public key with which providers encrypt credentials for the vault, in base64. `None` until the
+    /// vault is initialised.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub box_key: Option<String>,
 }
@@ -115,6 +123,7 @@ impl RegistryEntry {
             Kind::Dir | Kind::Access | Kind::Port | Kind::Seat | Kind::Machine => {
                 ("mesh-controller".to_owned(), ValueSource::Plan)
             }
+            // The list of consumers contains their credentials.
             Kind::Secret | Kind::Consumers => {
                 let source = VaultSource {
                     request: key::VAULT_GET.to_owned(),
@@ -125,6 +134,7 @@ impl RegistryEntry {
                 ("mesh-vault".to_owned(), ValueSource::Vault(source))
             }
         };
+
         Self { kind, owner, source }
     }
 
@@ -137,22 +147,27 @@ impl RegistryEntry {
     /// Decodes an entry.
     ///
     /// # Errors
-    /// The key is an unknown kind, the entry belongs to another kind, or its source isn't possible for this kind. Entries with
-    /// another key pattern are refused, because the patterns are fixed and such an entry would be misinterpreted.
+    /// The key is an unknown kind, the entry belongs to another kind, or its source isn't possible for this
+    /// kind. Entries with another key pattern are refused, because the patterns are fixed and such an entry
+    /// would be misinterpreted.
     pub fn read(key: &str, value: &[u8]) -> Result<Self, FieldError> {
         let kind = Kind::from_name(key).ok_or_else(|| FieldError::new("", "the key has an unknown kind"))?;
         let mut fields = Fields::read(value, &Limits::EVENT)?;
         if fields.needed("kind")? != kind.name() {
             return Err(fields.fault("kind", "does not match the key"));
         }
+
         let owner = fields.needed("owner")?;
         let mut inner = fields.object("source")?.ok_or_else(|| fields.fault("source", "is missing"))?;
+
+        // Only names can vary. The type of source is always that of the kind's default entry.
         let source = match Self::default_of(kind, None).source {
             ValueSource::Plan => match inner.needed("plan")?.as_str() {
                 "placement" => ValueSource::Plan,
                 _ => return Err(inner.fault("plan", "must be `placement`")),
             },
             ValueSource::Bucket(_) => {
+                // Any valid name can stand in for the provider's.
                 let bucket = inner.needed_checked("bucket", |text| {
                     ensure(is_bucket_name(&text.replace(PROVIDER, "p")), "is not a valid bucket name")
                 })?;
@@ -172,6 +187,7 @@ impl RegistryEntry {
                 box_key: inner.text("box-key")?,
             }),
         };
+
         Ok(Self { kind, owner, source })
     }
 

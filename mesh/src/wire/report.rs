@@ -1,4 +1,8 @@
-//! Reports about the state of a module. The same bytes are published and stored in a bucket.
+//! The report in which a machine's client says what has become of a module: its files are applied, it waits
+//! for something, it has failed, or it was removed. The same bytes are published and stored in a bucket.
+//!
+//! The *client* is the program that fills a module's templates. The module's *assignment* gives the machine
+//! its *plan*, the list of files to write.
 
 use quartermaster_kit::json::{self, Limits, to_secret_bytes};
 use quartermaster_kit::named_enum;
@@ -86,7 +90,7 @@ named_enum! {
         Restored = "restored",
         /// The file was already correct.
         Unchanged = "unchanged",
-        /// A seed file didn't exist and was created.
+        /// A seed file, of which the module only sets the first content, didn't exist and was created.
         Seeded = "seeded",
         /// A seed file exists. Its content isn't checked.
         Kept = "kept",
@@ -107,7 +111,8 @@ impl Action {
 pub struct FileReport {
     pub path: String,
     pub action: Action,
-    /// Hash of the filled content: `sha256:…`, or for sensitive files `hmac-sha256:…` with the machine's own key.
+    /// Hash of the filled content: `sha256:…`, or for sensitive files `hmac-sha256:…` with the machine's own
+    /// key, so that readers of the report can't test guesses of a secret.
     pub digest: String,
     /// What the operator should know, such as that a secret made the mode tighter.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -149,7 +154,7 @@ pub enum ProgramResult {
 /// Something that is missing.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct MissingValue {
-    /// A kind of placeholder, or `templates`, `registry` or `engine`.
+    /// A kind of placeholder, or `templates`, `registry`, `revision`, `item` or `engine`.
     pub kind: String,
     /// The name of the value; may be empty.
     pub name: String,

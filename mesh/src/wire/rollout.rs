@@ -1,4 +1,15 @@
 //! Rollouts: their policy in a plan, and what `quartermaster-mesh serve` asks machines and the vault.
+//!
+//! A *rollout* brings a change of a module to a few machines at a time, and rolls it back if too many of them
+//! fail. `serve` runs it: it sends a [`HealthRequest`] to the client on each changed machine, and a
+//! [`ServiceRequest`] to the vault to hand out a new, *staged* secret machine by machine.
+//!
+//! `serve` starts a rollout for each staged secret that it finds, unless the secret is *held*. The command
+//! `apply` has the vault hold its secrets, so that it can start their rollout together with its other
+//! changes. A hold ends by itself after a short time, in case that command was killed.
+//!
+//! `serve` also tells the vault about the *members*, the machines that have joined the mesh. Each has a
+//! *proof* of its name: a token, certificate or invitation whose key has signed the machine's own keys.
 
 use std::{collections::BTreeMap, fmt, str::FromStr, time::Duration};
 
@@ -12,6 +23,7 @@ use super::{FieldError, nkey::PublicNkey, plan::Digest};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RolloutPolicy {
     pub max_parallel: MaxParallel,
+    /// How long a machine must stay healthy after its files were written.
     pub min_healthy_time: PolicyDuration,
     /// The change is rolled back when this many machines have failed.
     pub max_failures: u64,
@@ -31,14 +43,21 @@ impl RolloutPolicy {
             check: fields.texts("check")?.into_iter().map(|(_, word)| word).collect(),
         };
         fields.ensure(policy.max_failures > 0, "max_failures", "must be at least 1")?;
-        // Ignoring a misspelled member would silently turn off a safeguard.
+
+        // Ignoring a misspelled field would silently turn off a safeguard.
         let mut unknown = Vec::new();
         fields.note_unknown(&mut unknown);
-        let known = "is not one of max_parallel, min_healthy_time, max_failures, offline_timeout and check";
-        unknown.pop().map_or(Ok(policy), |place| Err(FieldError::new(place, known)))
+        if let Some(place) = unknown.pop() {
+            let what =
+                "is not one of max_parallel, min_healthy_time, max_failures, offline_timeout and check";
+            return Err(FieldError::new(place, what));
+        }
+
+        Ok(policy)
     }
 }
 
+/// Parses a field that is a JSON string or number, or `default` if it is missing.
 fn parsed<T: FromStr<Err = &'static str>>(
     fields: &mut Fields<'_>,
     member: &str,
@@ -69,11 +88,16 @@ impl FromStr for MaxParallel {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        match (text.parse(), text.strip_suffix('%').map(str::parse)) {
-            (Ok(count @ 1..), _) => Ok(Self::Count(count)),
-            (_, Some(Ok(percent @ 1..=100))) => Ok(Self::Percent(percent)),
-            _ => Err("must be a positive number, or a percentage from 1% to 100%"),
+        if let Ok(count @ 1..) = text.parse::<usize>() {
+            return Ok(Self::Count(count));
         }
+        if let Some(digits) = text.strip_suffix('%')
+            && let Ok(percent @ 1..=100) = digits.parse::<usize>()
+        {
+            return Ok(Self::Percent(percent));
+        }
+
+        Err("must be a positive number, or a percentage from 1% to 100%")
     }
 }
 
@@ -99,10 +123,15 @@ impl FromStr for PolicyDuration {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let millis = |(unit, millis)| Some(u64::from(text.strip_suffix(unit)?.parse::<u32>().ok()?) * millis);
-        let millis =
-            UNITS.into_iter().find_map(millis).ok_or("must be a time such as 500ms, 30s, 5m or 1h")?;
-        Ok(Self(Duration::from_millis(millis)))
+        for (unit, millis) in UNITS {
+            if let Some(digits) = text.strip_suffix(unit)
+                && let Ok(count) = digits.parse::<u32>()
+            {
+                return Ok(Self(Duration::from_millis(u64::from(count) * millis)));
+            }
+        }
+
+        Err("must be a time such as 500ms, 30s, 5m or 1h")
     }
 }
 
@@ -117,12 +146,14 @@ impl fmt::Display for PolicyDuration {
 
 as_string!(PolicyDuration);
 
-/// Asks a client how a module is doing with these inputs.
+/// Asks a client how a module is doing with these *inputs*: its assignment, which lists its files, and its
+/// config values and secrets.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HealthRequest {
     pub module: String,
     pub expected: Vec<ExpectedInput>,
-    /// Several inputs are about to change. The client leaves the files alone until it has all that the next request expects.
+    /// Several inputs are about to change. The client leaves the files alone until it has all that the next
+    /// request expects.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub hold: bool,
     /// Asks for a [`MachineAnswer`] instead. Earlier releases reply with a [`ModuleHealth`].
@@ -135,6 +166,7 @@ pub struct HealthRequest {
 pub struct MachineAnswer {
     /// Identifies the run of the client.
     pub run: String,
+    /// The keys that the machine trusts to sign for the operators.
     pub pins: Vec<PublicNkey>,
     pub modules: BTreeMap<String, ModuleAnswer>,
 }
@@ -152,7 +184,7 @@ pub struct ModuleAnswer {
     pub health: ModuleHealth,
 }
 
-/// A short digest.
+/// A short digest: the first 64 bits of a SHA-256 hash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct TextId(pub u64);
 
@@ -164,7 +196,9 @@ impl TextId {
 
 impl From<&Digest> for TextId {
     fn from(digest: &Digest) -> Self {
-        Self(digest.hex().get(..16).and_then(|start| u64::from_str_radix(start, 16).ok()).unwrap_or_default())
+        let hex = digest.hex();
+        let first_digits = hex.get(..16).unwrap_or_default();
+        Self(u64::from_str_radix(first_digits, 16).unwrap_or_default())
     }
 }
 
@@ -190,15 +224,11 @@ pub enum ModuleHealth {
     Applied(ProgramHealth),
 }
 
-impl ModuleHealth {
-    /// The reason while client and engine have accepted different entries for the module.
-    pub(crate) const ENGINE_DIFFERS: &str = "its engine has another version of the plan";
-}
-
 /// The state of a module's programs.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProgramHealth {
-    /// The units that the plan restarts or reloads. Those that are active have an ID, which changes with each start.
+    /// The units that the plan restarts or reloads. Those that are active have an ID, which changes with each
+    /// start.
     pub units: BTreeMap<String, Option<String>>,
     /// Why the check command failed.
     pub check_error: Option<String>,
@@ -211,7 +241,7 @@ pub struct StagedSecret {
     pub version: u64,
 }
 
-/// A text with the controller's signature.
+/// A text with a signature, usually by the *controller's* key, with which operators sign.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SignedText {
     pub text: String,
@@ -221,7 +251,8 @@ pub struct SignedText {
 /// The state of the vault that answers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VaultStatus {
-    /// The key for operators' requests, in base64. It changes with each start, and is signed with a key from the vault's login.
+    /// The key for operators' requests, in base64. It changes with each start, and is signed with a key from
+    /// the vault's login.
     pub key: SignedText,
     /// What is wrong with it.
     pub problem: Option<String>,
@@ -233,13 +264,15 @@ pub struct VaultStatus {
 pub enum ServiceRequest {
     /// Register or remove the key of a machine. The vault verifies the proof itself.
     Member(Box<MeshMember>),
-    /// All members have been sent.
+    /// All members have been sent, and the vault notes the time. A machine that it doesn't know must have
+    /// joined later, so it no longer accepts a proof that had expired by then.
     MembersSent,
-    /// Delete the key and the credentials of an ephemeral machine.
+    /// Delete the key and the credentials of a machine that joined as a short-lived one and has stayed away.
     Forget(String),
-    /// Keep this list of revoked keys.
+    /// Keep a copy of this list of revoked keys, in case the broker loses it.
     Keep(SignedText),
-    /// Return the kept members after this name, and with the first of them the lists of revoked keys.
+    /// Return a page of the vault's copy of the members, those after this name, so that `serve` can restore
+    /// lost ones. The first page also has the newest list of revoked keys.
     ListKept(String),
     ListStaged,
     Staged(StagedSecret, StagingAction),
@@ -250,10 +283,11 @@ pub enum ServiceRequest {
     Sealed(SignedText),
 }
 
+/// What the vault is to do with a [`StagedSecret`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum StagingAction {
-    /// Its rollout needn't wait for the operator's command any more.
+    /// End its hold. An operator's command sends this just before it starts the secret's rollout.
     Release,
     /// It is being rolled back, so setting the same value again is a new change.
     Abandon,
@@ -263,18 +297,21 @@ pub enum StagingAction {
     Revert(String),
     /// Replace the old value for all machines.
     Commit,
+    /// Delete the new value, after a rollback has ended.
     Discard,
 }
 
+/// The vault's reply to a [`ServiceRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ServiceReply {
     Done,
     /// The version that the machine gets now.
     Version(u64),
-    /// With the names of those whose rollout the operator's command is about to start.
+    /// The staged secrets, and the names of those that are held.
     Staged(Vec<StagedSecret>, Vec<String>),
     Versions(Vec<u64>),
+    /// A page of members, and lists of revoked keys.
     Kept(Vec<MeshMember>, Vec<SignedText>),
     Status(VaultStatus),
     /// The reply to an operator, as JSON.

@@ -1,8 +1,8 @@
-//! Signatures of bucket entries written by the controller, and of requests to the vault.
+//! Signatures of the bucket entries that operators write, and of requests to the vault.
 //!
-//! A signature covers a serial number, the subject and the body. The serial number is a time in milliseconds and increases with
-//! every message on a subject. A reader that remembers the last serial number can therefore refuse replayed messages. Deletions
-//! are signed like other entries, with an empty body.
+//! A signature covers a serial number, the subject and the body. The serial number is a time in milliseconds
+//! and increases with every message on a subject. A reader that remembers the last serial number can
+//! therefore refuse replayed messages. Deletions are signed like other entries, with an empty body.
 
 mod migrate;
 
@@ -48,6 +48,17 @@ pub(crate) fn signed_text(serial: u64, subject: &str, body: &[u8]) -> String {
     format!("{CONTEXT}\n{serial}\n{subject}\n{}", hex::encode(Sha256::digest(body)))
 }
 
+/// What is signed in place of the subject when a module is removed with `--restore`, which brings back the
+/// files that it has replaced. Releases that would delete the files instead therefore refuse it.
+pub(crate) fn restoring(subject: &str) -> String {
+    format!("restore {subject}")
+}
+
+/// The serial number in a header, without checking the signature.
+pub(crate) fn claimed_serial(header: &str) -> Option<u64> {
+    header.split('.').nth(2)?.parse().ok()
+}
+
 /// Formats a signature for the header.
 pub fn header(key: &PublicNkey, serial: u64, signature: &[u8; 64]) -> String {
     format!("v{VERSION}.{key}.{serial}.{}", STANDARD.encode(signature))
@@ -64,7 +75,8 @@ pub fn public_of(seed: &[u8; 32]) -> PublicNkey {
     PublicNkey::user(SigningKey::from_bytes(seed).verifying_key().to_bytes())
 }
 
-/// The serial number of the next message: the current time in Unix milliseconds, or `last` + 1 if that is higher.
+/// The serial number of the next message: the current time in Unix milliseconds, or `last` + 1 if that is
+/// higher.
 pub fn next_serial(last: u64, now: WallClock) -> u64 {
     let millis = u64::try_from(now.nanos().div_euclid(1_000_000)).unwrap_or_default();
     millis.max(last.saturating_add(1))
@@ -82,21 +94,38 @@ pub fn verify(
 ) -> Result<u64, SignatureError> {
     let header = header.ok_or(SignatureError::Missing)?;
     let mut parts = header.split('.');
-    let version = parts.next().and_then(|first| first.strip_prefix('v'));
-    if let Some(newer) = version.and_then(|digits| digits.parse().ok()).filter(|found| *found > VERSION) {
-        return Err(SignatureError::Newer(newer));
-    }
-    if version != Some(&VERSION.to_string()) {
-        return Err(SignatureError::Malformed);
-    }
-    match [(); 4].map(|()| parts.next()) {
-        [Some(key), Some(serial), Some(signature), None] => {
+    check_version(parts.next().unwrap_or_default())?;
+
+    // Take one more part than a header may have, to notice one that has too many.
+    let rest: Vec<&str> = parts.take(4).collect();
+    match *rest.as_slice() {
+        [key, serial, signature] => {
             let serial = serial.parse().map_err(|_| SignatureError::Malformed)?;
-            verify_text(key, signature, trusted, &signed_text(serial, subject, body)).map(|()| serial)
+            let check =
+                |subject: &str| verify_text(key, signature, trusted, &signed_text(serial, subject, body));
+
+            // The header doesn't say which of the two forms was signed.
+            check(subject).or_else(|_| check(&restoring(subject)))?;
+            Ok(serial)
         }
-        [Some(key), Some(signature), None, None] => {
-            Err(migrate::refusal(key, signature, trusted, subject, body))
-        }
+        // The first release had no serial numbers.
+        [key, signature] => Err(migrate::refusal(key, signature, trusted, subject, body)),
+        _ => Err(SignatureError::Malformed),
+    }
+}
+
+/// Checks the first part of a header, such as `v1`.
+fn check_version(part: &str) -> Result<(), SignatureError> {
+    let digits = part.strip_prefix('v').ok_or(SignatureError::Malformed)?;
+
+    // Comparing the texts refuses other spellings, such as `v01`.
+    let expected = VERSION.to_string();
+    if digits == expected {
+        return Ok(());
+    }
+
+    match digits.parse::<u32>() {
+        Ok(version) if version > VERSION => Err(SignatureError::Newer(version)),
         _ => Err(SignatureError::Malformed),
     }
 }
@@ -106,9 +135,11 @@ fn verify_text(key: &str, signature: &str, trusted: &[PublicNkey], text: &str) -
     let key: PublicNkey = key.parse().map_err(|_| SignatureError::Malformed)?;
     let signature = STANDARD.decode(signature).ok().and_then(|bytes| Signature::from_slice(&bytes).ok());
     let signature = signature.ok_or(SignatureError::Malformed)?;
+
     if !trusted.contains(&key) {
         return Err(SignatureError::OtherKey);
     }
+
     VerifyingKey::from_bytes(key.bytes())
         .and_then(|key| key.verify_strict(text.as_bytes(), &signature))
         .map_err(|_| SignatureError::Mismatch)

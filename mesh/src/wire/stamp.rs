@@ -1,13 +1,18 @@
 //! Times in messages of the mesh: RFC 3339 in UTC.
+//!
+//! Fields use this module with `#[serde(with = "stamp")]`, or with `stamp::optional` for an `Option`.
 
 use quartermaster_kit::time::WallClock;
 use serde::{Deserialize as _, Deserializer, Serializer, de::Error as _};
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
+const NANOS_PER_MILLI: i128 = 1_000_000;
+
 /// Formats a time with milliseconds. Years that don't have four digits are written as 1970.
 pub fn text(moment: WallClock) -> String {
-    let whole = i128::from(moment.nanos()).div_euclid(1_000_000) * 1_000_000;
-    OffsetDateTime::from_unix_timestamp_nanos(whole)
+    let millis = i128::from(moment.nanos()).div_euclid(NANOS_PER_MILLI);
+
+    OffsetDateTime::from_unix_timestamp_nanos(millis * NANOS_PER_MILLI)
         .unwrap_or(OffsetDateTime::UNIX_EPOCH)
         .format(&Rfc3339)
         .unwrap_or_else(|_| "1970-01-01T00:00:00Z".to_owned())
@@ -44,9 +49,9 @@ pub(super) mod optional {
     }
 
     pub fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<Option<WallClock>, D::Error> {
-        let text = Option::<std::borrow::Cow<'_, str>>::deserialize(input)?;
-        text.map(|text| super::read(&text).ok_or_else(|| serde::de::Error::custom("not an RFC 3339 time")))
-            .transpose()
+        let Some(text) = Option::<std::borrow::Cow<'_, str>>::deserialize(input)? else { return Ok(None) };
+
+        super::read(&text).map(Some).ok_or_else(|| serde::de::Error::custom("not an RFC 3339 time"))
     }
 }
 

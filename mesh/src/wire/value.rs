@@ -1,4 +1,9 @@
 //! JSON values in buckets and plans, and their text form in files.
+//!
+//! JSON cannot spell YAML's `no`, `0640` or `1_000`, so they are stored as strings. *Marks* after the JSON
+//! say which strings Ansible would not take as plain text: these, and those with Jinja's syntax. The marks
+//! are white space, so that every reader of JSON, including earlier releases, ignores them and gets the
+//! strings.
 
 use std::{borrow::Cow, fmt};
 
@@ -6,9 +11,18 @@ use quartermaster_kit::json::{self, Limits, type_name};
 use serde::{Serialize, Serializer};
 use serde_json::value::RawValue;
 
+use super::scalar::has_jinja;
+
+/// Begins the marks. A character follows for each string and key, in order: a tab if it is marked, or a
+/// space.
+const MARKS_START: &str = "\t\r\t\n";
+
 /// A JSON value, exactly as stored. Don't use it for secrets, because it isn't wiped.
 #[derive(Clone)]
-pub struct Json(Box<RawValue>);
+pub struct Json {
+    raw: Box<RawValue>,
+    marks: Box<[bool]>,
+}
 
 /// Why a value can't be converted to text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -20,8 +34,8 @@ pub enum ValueError {
 }
 
 impl Json {
-    /// Reads a value from a bucket: JSON, or any other UTF-8 text, which becomes a string. JSON that exceeds [`Limits::FRAME`]
-    /// is also treated as text.
+    /// Reads a value from a bucket: JSON, or any other UTF-8 text, which becomes a string. JSON that exceeds
+    /// [`Limits::FRAME`] is also treated as text.
     ///
     /// # Errors
     /// [`ValueError::NotText`].
@@ -34,18 +48,30 @@ impl Json {
     pub fn read(text: &str) -> Option<Self> {
         json::check(text.as_bytes(), &Limits::FRAME).ok()?;
         let raw: Box<RawValue> = serde_json::from_str(text).ok()?;
-        let is_good = type_name(raw.get()) != "string" || serde_json::from_str::<String>(raw.get()).is_ok();
-        is_good.then_some(Self(raw))
+
+        // A raw value may have escapes that are no text, such as half of a surrogate pair.
+        if type_name(raw.get()) == "string" && serde_json::from_str::<String>(raw.get()).is_err() {
+            return None;
+        }
+
+        let trailing_space = text.get(text.trim_end().len()..)?;
+        let marks = trailing_space.strip_prefix(MARKS_START).unwrap_or_default();
+        Some(Self { raw, marks: marks.bytes().map(|mark| mark == b'\t').collect() })
     }
 
     pub fn string(text: &str) -> Self {
         let raw = serde_json::value::to_raw_value(text);
-        Self(raw.unwrap_or_else(|_| RawValue::NULL.to_owned()))
+        Self { raw: raw.unwrap_or_else(|_| RawValue::NULL.to_owned()), marks: Box::default() }
     }
 
     /// The JSON text, exactly as stored.
     pub fn get(&self) -> &str {
-        self.0.get()
+        self.raw.get()
+    }
+
+    /// Whether each string and key is marked, in order. Empty if none is.
+    pub(crate) fn marks(&self) -> &[bool] {
+        &self.marks
     }
 
     /// The text for files: strings without quotes and escapes, other values as JSON.
@@ -65,15 +91,67 @@ impl Json {
     }
 }
 
+/// The text to store for JSON with these marks.
+pub(crate) fn with_marks(mut json: String, marks: &[bool]) -> String {
+    if marks.contains(&true) {
+        json.push_str(MARKS_START);
+        json.extend(marks.iter().map(|is_marked| if *is_marked { '\t' } else { ' ' }));
+    }
+    json
+}
+
+/// Formats a stored value for people. One with marks becomes a line of YAML that would be stored the same
+/// way.
+pub(crate) fn shown(stored: &str) -> String {
+    let Some(json) = Json::read(stored).filter(|json| !json.marks.is_empty()) else {
+        return stored.to_owned();
+    };
+
+    let mut marks = json.marks.iter();
+    let mut yaml = String::new();
+    for token in tokens(json.get()) {
+        let mark = if token.starts_with('"') { marks.next() } else { None };
+        let is_marked = mark == Some(&true);
+
+        match (is_marked, has_jinja(token)) {
+            // A scalar such as `no` only has its type without quotes.
+            (true, false) => yaml.push_str(token.trim_matches('"')),
+            // Ansible's tag keeps a text from being run as a template.
+            (false, true) => yaml.extend(["!unsafe ", token]),
+            _ if matches!(token, "," | ":") => yaml.extend([token, " "]),
+            _ => yaml.push_str(token),
+        }
+    }
+    yaml
+}
+
+/// Splits valid JSON into punctuation and scalars, as they are written.
+pub(crate) fn tokens(mut json: &str) -> impl Iterator<Item = &str> {
+    std::iter::from_fn(move || {
+        json = json.trim_start();
+        let length = if json.starts_with(['[', ']', '{', '}', ',', ':']) {
+            1
+        } else {
+            let mut values = serde_json::Deserializer::from_str(json).into_iter::<&RawValue>();
+            let scalar = values.next()?.ok()?;
+            scalar.get().len()
+        };
+
+        let (token, rest) = json.split_at_checked(length)?;
+        json = rest;
+        Some(token)
+    })
+}
+
 impl From<&RawValue> for Json {
     fn from(raw: &RawValue) -> Self {
-        Self(raw.to_owned())
+        Self { raw: raw.to_owned(), marks: Box::default() }
     }
 }
 
 impl PartialEq for Json {
     fn eq(&self, other: &Self) -> bool {
-        self.get() == other.get()
+        self.get() == other.get() && self.marks == other.marks
     }
 }
 
@@ -87,7 +165,7 @@ impl fmt::Debug for Json {
 
 impl Serialize for Json {
     fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
-        self.0.serialize(out)
+        self.raw.serialize(out)
     }
 }
 

@@ -1,4 +1,9 @@
-//! Requests to the vault, its replies and its announcements.
+//! The messages of the vault, which keeps the mesh's secrets: requests, replies, and announcements of
+//! changes.
+//!
+//! Values only travel in *sealed boxes*, encrypted for the receiver's public key, so the broker can't read
+//! them. Besides the secrets of modules, the vault has the credentials for *provisions*: what one module, the
+//! provider, offers to another, the consumer.
 
 use std::{fmt, str::FromStr};
 
@@ -15,7 +20,8 @@ use super::{FieldError, key::is_name, message::Fields, stamp};
 pub const MAX_VALUE: usize = 512 * 1024;
 /// Difference in length between a sealed box and its content, in bytes.
 pub(crate) const BOX_OVERHEAD: usize = 48;
-/// Length of the header before the value in a sealed answer, in bytes: the request's nonce and the value's version.
+/// Length of the header before the value in a sealed answer, in bytes: the request's nonce and the value's
+/// version.
 const ANSWER_HEAD: usize = 16;
 /// Maximum length of a reason, in characters.
 const MAX_REASON: usize = 512;
@@ -27,7 +33,7 @@ pub enum SecretName {
     Own {
         module: String,
         name: String,
-        /// Set if the secret is only for this machine.
+        /// Set if the secret is only for this machine, or for this `@GROUP`.
         node: Option<String>,
     },
     /// `provision/…`: a credential, requested by its consumer.
@@ -52,7 +58,7 @@ pub struct Binding {
 
 impl fmt::Display for SecretName {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let last = match self {
+        let optional_part = match self {
             Self::Own { module, name, node } => {
                 write!(out, "own/{module}/{name}")?;
                 node
@@ -64,7 +70,11 @@ impl fmt::Display for SecretName {
                 local
             }
         };
-        last.iter().try_for_each(|last| write!(out, "/{last}"))
+
+        if let Some(part) = optional_part {
+            write!(out, "/{part}")?;
+        }
+        Ok(())
     }
 }
 
@@ -74,25 +84,35 @@ impl FromStr for SecretName {
     fn from_str(text: &str) -> Result<Self, FieldError> {
         let what = "is not a valid name in the vault: it must begin with own/, provision/ or pair/";
         let bad = || FieldError::new("name", what);
-        let mut parts = text.split('/').map(|part| is_name(part).then(|| part.to_owned()));
-        let mut next = || parts.next().flatten().ok_or_else(bad);
+        let mut parts = text.split('/');
+        let mut next = || match parts.next() {
+            Some(part) if is_name(part) => Ok(part.to_owned()),
+            _ => Err(bad()),
+        };
+
         let form = next()?;
         let found = match form.as_str() {
             "own" => Self::Own { module: next()?, name: next()?, node: next().ok() },
             "provision" | "pair" => {
-                let (provider, provision, node, module) = (next()?, next()?, next()?, next()?);
-                let binding = Binding { provider, provision, node, module, local: next().ok() };
+                let binding = Binding {
+                    provider: next()?,
+                    provision: next()?,
+                    node: next()?,
+                    module: next()?,
+                    local: next().ok(),
+                };
                 if form == "pair" { Self::Pair(binding) } else { Self::Provision(binding) }
             }
             _ => return Err(bad()),
         };
+
         // Refuses additional and invalid parts at the end, which the code above ignores.
         if found.to_string() == text { Ok(found) } else { Err(bad()) }
     }
 }
 
-/// A request for one value. Requests and deposits are signed (see [`super::signature`]) with a key that the operator registered
-/// in the vault.
+/// A request for one value. Like a `PutRequest`, it is signed (see [`super::signature`]) with a key that is
+/// registered in the vault.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct GetRequest {
     #[serde(serialize_with = "json::as_text")]
@@ -100,8 +120,8 @@ pub struct GetRequest {
     /// The X25519 public key with which the answer is sealed.
     #[serde(serialize_with = "json::as_base64")]
     pub key: [u8; 32],
-    /// The revision of the assignment that names the value. The vault doesn't answer before its own copy has reached this
-    /// revision.
+    /// The revision of the *assignment*, the bucket entry that entitles the machine to the value. The vault
+    /// waits briefly for its own copy to reach this revision, so that it doesn't refuse a new one.
     pub revision: u64,
     /// A random number that is unique among the requests with this key.
     pub nonce: u64,
@@ -117,21 +137,25 @@ impl GetRequest {
         let name = fields.needed("name")?.parse()?;
         let key = STANDARD.decode(fields.needed("key")?).ok().and_then(|key| key.try_into().ok());
         let key = key.ok_or_else(|| fields.fault("key", "is not 32 bytes in base64"))?;
-        let mut number = |member| Ok::<_, FieldError>(fields.count(member)?.unwrap_or_default());
-        Ok(Self { name, key, revision: number("revision")?, nonce: number("nonce")? })
+        let revision = fields.count("revision")?.unwrap_or_default();
+        let nonce = fields.count("nonce")?.unwrap_or_default();
+
+        Ok(Self { name, key, revision, nonce })
     }
 
-    /// The content that the vault seals as answer. The header ties it to this request and to the version, so that neither can
-    /// be changed on the way.
+    /// The content that the vault seals as answer. The header ties it to this request and to the version, so
+    /// that neither can be changed on the way.
     pub fn answer(&self, version: u64, value: &[u8]) -> Zeroizing<Vec<u8>> {
         Zeroizing::new([self.answer_head(version).as_slice(), value].concat())
     }
 
-    /// Returns the value from a decrypted answer. `None` if the answer belongs to another request or has another version.
+    /// Returns the value from a decrypted answer. `None` if the answer belongs to another request or has
+    /// another version.
     pub(crate) fn value_in<'a>(&self, version: u64, answer: &'a [u8]) -> Option<&'a [u8]> {
         answer.strip_prefix(&self.answer_head(version))
     }
 
+    /// The nonce and then the version, both big-endian.
     fn answer_head(&self, version: u64) -> [u8; ANSWER_HEAD] {
         ((u128::from(self.nonce) << 64) | u128::from(version)).to_be_bytes()
     }
@@ -157,9 +181,10 @@ pub enum GetReply {
         #[serde(rename = "refused")]
         reason: String,
     },
-    /// The vault can't verify that the request comes from this account: its key isn't registered, or its clock is wrong.
+    /// The vault can't verify that the request comes from this account: its key isn't registered, or its
+    /// clock is wrong.
     Unproven {
-        /// Also contains the solution.
+        /// Also says how to fix it.
         #[serde(rename = "unproven")]
         reason: String,
     },
@@ -173,29 +198,34 @@ impl GetReply {
     /// Decodes a reply.
     ///
     /// # Errors
-    /// The reply doesn't have exactly one of `box`, `absent`, `refused` and `unproven`, or the box has an invalid length.
+    /// The reply doesn't have exactly one of `box`, `absent`, `refused` and `unproven`, or the box has an
+    /// invalid length.
     pub fn read(body: &[u8]) -> Result<Self, FieldError> {
         let mut fields = Fields::read(body, &Limits::FRAME)?;
-        let mut reason = |member| reason(&mut fields, member);
-        let reasons = [reason("absent")?, reason("refused")?, reason("unproven")?];
-        match (fields.text("box")?, reasons) {
-            (Some(text), [None, None, None]) => {
+        let absent = reason(&mut fields, "absent")?;
+        let refused = reason(&mut fields, "refused")?;
+        let unproven = reason(&mut fields, "unproven")?;
+
+        match (fields.text("box")?, absent, refused, unproven) {
+            (Some(text), None, None, None) => {
                 let sealed = read_box(&fields, &text, ANSWER_HEAD + MAX_VALUE)?;
                 let version = fields.needed_count("version")?;
                 Ok(Self::Sealed { sealed, version })
             }
-            (None, [Some(reason), None, None]) => Ok(Self::Absent { reason }),
-            (None, [None, Some(reason), None]) => Ok(Self::Refused { reason }),
-            (None, [None, None, Some(reason)]) => Ok(Self::Unproven { reason }),
+            (None, Some(reason), None, None) => Ok(Self::Absent { reason }),
+            (None, None, Some(reason), None) => Ok(Self::Refused { reason }),
+            (None, None, None, Some(reason)) => Ok(Self::Unproven { reason }),
             _ => Err(FieldError::new("", "must have exactly one of box, absent, refused and unproven")),
         }
     }
 }
 
+/// Reads a reason, escaped and shortened so that it is safe to show.
 fn reason(fields: &mut Fields<'_>, member: &str) -> Result<Option<String>, FieldError> {
     Ok(fields.text(member)?.map(|reason| escape_bounded(&reason, MAX_REASON)))
 }
 
+/// Decodes a sealed box whose content has at most `max` bytes.
 fn read_box(fields: &Fields<'_>, text: &str, max: usize) -> Result<Vec<u8>, FieldError> {
     let sealed = STANDARD.decode(text).map_err(|_| fields.fault("box", "is not valid base64"))?;
     if (BOX_OVERHEAD..=BOX_OVERHEAD + max).contains(&sealed.len()) {
@@ -264,7 +294,8 @@ impl PutReply {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SecretChanged {
     pub name: String,
-    /// The highest change number of all entries in the vault that determine the answer. Never decreases.
+    /// The highest change number of all entries in the vault that determine the answer, such as the values
+    /// for the machine, for its groups and for all. Never decreases.
     pub version: u64,
     #[serde(with = "stamp")]
     pub at: WallClock,

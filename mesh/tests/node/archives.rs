@@ -28,7 +28,8 @@ async fn t12_without_a_digest_that_is_known_nothing_is_fetched() {
     assert!(site.web1().files().is_empty());
 }
 
-/// An archive with a wrong hash fails and writes nothing. When the right archive appears, it is used without a new plan.
+/// An archive with a wrong hash fails and writes nothing. When the right archive appears, it is used without
+/// a new plan.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t13_an_archive_with_another_hash_is_not_used_and_asked_for_again() {
     let site = Site::running(&["web1"], 60).await;

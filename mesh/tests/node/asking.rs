@@ -1,4 +1,5 @@
-//! Tests the client's NATS service, where a module's own code can ask for config values and hear about changes.
+//! Tests the client's NATS service, where a module's own code can ask for config values and hear about
+//! changes.
 
 use std::time::Duration;
 
@@ -41,8 +42,8 @@ impl ToolRunner {
     }
 }
 
-/// Returns the stored JSON of a declared key of a module assigned to this machine, with or without a plan. Otherwise returns the
-/// reason.
+/// Returns the stored JSON of a declared key of a module assigned to this machine, with or without a plan.
+/// Otherwise returns the reason.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t55_a_declared_value_of_an_assigned_module_is_answered_as_it_is_stored() {
     let mut site = Site::running(&["web1", "web2"], 1).await;
@@ -72,7 +73,8 @@ async fn t55_a_declared_value_of_an_assigned_module_is_answered_as_it_is_stored(
     assert_eq!(runner.word(question("stranger", "a")).await, "unassigned");
     assert_eq!(runner.word(question("other", "a")).await, "unassigned", "it is assigned on another machine");
 
-    // Right after a restart, the reply is the stored value or "not ready", but never that the value doesn't exist.
+    // Right after a restart, the reply is the stored value or "not ready", but never that the value doesn't
+    // exist.
     site.web1_mut().restart_client();
     let answer = runner.ask("forge", "config", "http.port").await;
     assert!(answer.contains("9007199254740993") || answer.contains("not-ready"), "{answer}");
@@ -106,7 +108,8 @@ async fn t56_secrets_other_kinds_and_nonsense_are_errors() {
     site.check_secrets();
 }
 
-/// The names of changed values are reported at the start and on each change, but never the value, and nothing about secrets.
+/// The names of changed values are reported at the start and on each change, but never the value, and nothing
+/// about secrets.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t57_what_moved_is_said_and_never_the_value() {
     let mut site = Site::running(&["web1"], 1).await;

@@ -36,7 +36,8 @@ async fn t29_an_item_is_recorded_follows_its_values_and_goes_with_its_plan() {
     eventually_equals(vec![], || items(&site)).await;
 }
 
-/// An item that uses a secret, consumers or a collection fails its module: no item is stored and no file written.
+/// An item that uses a secret, consumers or a collection fails its module: no item is stored and no file
+/// written.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t30_an_item_holds_no_secret_no_consumers_and_no_collection() {
     let mut site = Site::running(&["web1"], 1).await;
@@ -65,8 +66,8 @@ async fn t30_an_item_holds_no_secret_no_consumers_and_no_collection() {
     site.check_secrets();
 }
 
-/// Contributions are sorted by module name. Each begins with a comment in the collection's syntax and ends with a line feed. The
-/// old names refer to the same collections.
+/// Contributions are sorted by module name. Each begins with a comment in the collection's syntax and ends
+/// with a line feed. The old names refer to the same collections.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t31_a_collection_is_filled_in_the_order_of_its_contributors() {
     let site = Site::running(&["web1"], 1).await;
@@ -89,7 +90,8 @@ async fn t31_a_collection_is_filled_in_the_order_of_its_contributors() {
     }
 }
 
-/// A collection without a name fails. An empty one is filled as empty, and updated whenever an item is added or removed.
+/// A collection without a name fails. An empty one is filled as empty, and updated whenever an item is added
+/// or removed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t32_a_collector_follows_what_is_recorded() {
     let site = Site::running(&["web1"], 1).await;

@@ -1,4 +1,5 @@
-//! Tests the commands of `quartermaster-mesh` with a real broker, from an empty directory to a module on a machine.
+//! Tests the commands of `quartermaster-mesh` with a real broker, from an empty directory to a module on a
+//! machine.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::net::UnixListener;

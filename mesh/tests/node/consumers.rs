@@ -1,4 +1,5 @@
-//! Tests providers and consumers: the list of consumers that a provider gets, and the values that it gives them.
+//! Tests providers and consumers: the list of consumers that a provider gets, and the values that it gives
+//! them.
 
 use std::fs;
 use std::process::Command;
@@ -133,8 +134,9 @@ async fn t37_a_list_follows_who_binds_and_what_is_rotated() {
     site.check_secrets();
 }
 
-/// A list of consumers that other users can read, that isn't declared as a file of the module, or that belongs to something the
-/// module doesn't provide is rejected by the catalogue check, and also by the client.
+/// A list of consumers that other users can read, that isn't declared as a file of the module, or that
+/// belongs to something the module doesn't provide is rejected by the catalogue check, and also by the
+/// client.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t38_a_list_of_consumers_is_private_owned_and_of_a_provider() {
     let site = Site::running(&["web1"], 1).await;
@@ -192,7 +194,8 @@ fn mesh(site: &Site, verb: &[&str]) -> (Option<i32>, String) {
     (run.status.code(), String::from_utf8_lossy(&run.stderr).into_owned())
 }
 
-/// Requiring something that an assigned provider doesn't offer is rejected. A provider that isn't assigned yet is only reported.
+/// Requiring something that an assigned provider doesn't offer is rejected. A provider that isn't assigned
+/// yet is only reported.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t38_c44_a_provider_that_is_missing_is_said_and_a_wrong_one_refused() {
     let site = Site::start(Options::default()).await;
@@ -223,7 +226,8 @@ async fn t38_c44_a_provider_that_is_missing_is_said_and_a_wrong_one_refused() {
     assert!(site.bus.get(key::ASSIGNMENTS, "web1.web3").await.is_none());
 }
 
-/// A module waits for a provider's values while the bucket, the entry or the key is missing, and is then filled.
+/// A module waits for a provider's values while the bucket, the entry or the key is missing, and is then
+/// filled.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t39_what_a_provider_serves_is_waited_for_and_filled() {
     let site = Site::running(&["web1"], 1).await;

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use crate::support::{Ready, Team};
+use crate::support::{Fleet, Ready, Team};
 
 /// A mesh whose only machine is off, so that rollouts wait.
 async fn with_app() -> Team {
@@ -42,4 +42,24 @@ async fn pause_survives() {
 
     lose_all_but_serve(&mut team).await;
     assert_eq!(team.json("rollout status app").await["state"], "paused");
+}
+
+#[tokio::test]
+async fn earlier_progress_replaces_none() {
+    let team = Team::running("").await;
+    team.write_app("site", "${config:title}", json!({"min_healthy_time": "10m"}));
+    team.write_site("web1", "first");
+    team.ok("apply site").await;
+    let machines = team.machines("web1", "first").await;
+    team.ok("config set @web app title second").await;
+    Fleet::all_have(&machines, "second").await;
+
+    // What an operator has kept from before a restore of the brokers. The file is named by the module's
+    // digest.
+    let earlier =
+        json!({"rollout": "earlier", "chain": "earlier", "changes": 1_000, "online": 1, "machines": {}});
+    team.write("earlier", earlier.to_string());
+    team.sh("mkdir -p mesh/copy/progress; gzip <earlier >mesh/copy/progress/$(printf app | sha256sum | cut -c-16)");
+
+    assert_eq!(team.json("rollout status app").await["machines"], json!({"changing": ["web1"]}));
 }

@@ -18,7 +18,11 @@ async fn apply_makes_the_mesh_equal_to_the_folder() {
     assert_eq!(team.ok("apply site --wait").await, "no changes");
 
     team.write_site("web[1-3]", "second");
-    assert_eq!(team.ok("diff site").await, r#"~ @web app title: "first" → "second"  (3 machines, staged)"#);
+    let shown = team.ok("diff site").await;
+    assert_eq!(
+        shown.split_once("\n\n").unwrap().0,
+        r#"~ @web app title: "first" → "second"  (3 machines, staged)"#
+    );
     team.ok("apply site --wait").await;
     assert_eq!(machines.count("second"), 3);
 
@@ -72,6 +76,7 @@ async fn faults_in_the_folder_are_named_and_change_nothing() {
         "site/mesh.yaml",
         "assignments:\n  web1: [app]\nvalues:\n  web1: {app: {titel: x}}\nsecrets: [own/app/key]\n",
     );
+    team.write_app("site", "${config:title} ${secret:key}", Value::Null);
     let warnings = team.run("diff site").await.err;
     assert!(warnings.contains("titel") && warnings.contains("the vault has no own/app/key"), "{warnings}");
 }

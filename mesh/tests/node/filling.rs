@@ -12,8 +12,8 @@ use crate::support::Site;
 
 const APPLIED_ONE: &str = "applied a=written";
 
-/// The file has the expected bytes, mode and owner. The report on the subject and in the bucket are the same and have the right
-/// digests.
+/// The file has the expected bytes, mode and owner. The report on the subject and in the bucket are the same
+/// and have the right digests.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t1_a_module_with_everything_there_is_filled_and_its_report_is_published_and_kept() {
     let mut site = Site::running(&["web1"], 1).await;
@@ -126,7 +126,8 @@ async fn t4_c44_what_can_never_be_right_fails_its_module_and_no_other() {
     assert_eq!(site.web1().files().into_keys().collect::<Vec<_>>(), ["good"]);
 }
 
-/// An empty string is a value, `null` is not. Values are inserted byte for byte and never parsed as templates.
+/// An empty string is a value, `null` is not. Values are inserted byte for byte and never parsed as
+/// templates.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t5_t6_t8_values_go_in_as_they_are_stored() {
     let mut site = Site::running(&["web1"], 1).await;
@@ -266,8 +267,8 @@ async fn t10_names_with_dots_and_colons_are_tokens_in_every_key() {
     eventually_equals("config.http=2Ehost config.http=2Eport".to_owned(), needs).await;
 }
 
-/// Needs are recorded once per kind and name while values are missing. Needs that a new plan no longer has are removed, and known
-/// values are not requested again.
+/// Needs are recorded once per kind and name while values are missing. Needs that a new plan no longer has
+/// are removed, and known values are not requested again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t11_needs_are_recorded_at_once_and_dropped_with_their_placeholders() {
     let mut site = Site::running(&["web1"], 1).await;

@@ -9,7 +9,8 @@ use quartermaster_mesh::wire::signature::{HEADER, sign};
 
 use crate::support::{Site, eventually, never};
 
-/// Misdirected replies and assignments that are unsigned, signed for another key or outdated have no effect and are logged.
+/// Misdirected replies and assignments that are unsigned, signed for another key or outdated have no effect
+/// and are logged.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t58_a_stolen_account_changes_nothing_on_another_machine() {
     let mut site = Site::running(&["web1", "web2"], 1).await;
@@ -24,8 +25,8 @@ async fn t58_a_stolen_account_changes_nothing_on_another_machine() {
     site.says("web2", "forge", "applied a=written").await;
     let right = site.bus.get(key::ASSIGNMENTS, "web2.forge").await.unwrap();
 
-    // The serial was stored before the assignment was applied, so that a client killed now doesn't accept an older assignment
-    // later.
+    // The serial was stored before the assignment was applied, so that a client killed now doesn't accept an
+    // older assignment later.
     let seen = std::fs::read(site.web2().state().join("seen.json")).unwrap();
     let seen: serde_json::Value = serde_json::from_slice(&seen).unwrap();
     let next = site.next_serial();

@@ -1,4 +1,5 @@
-//! Tests who can read secrets: machines whose key is registered at the vault, but not whoever controls the broker.
+//! Tests who can read secrets: machines whose key is registered at the vault, but not whoever controls the
+//! broker.
 
 use std::time::Duration;
 
@@ -12,8 +13,9 @@ use zeroize::Zeroizing;
 
 use crate::support::{Site, eventually};
 
-/// Someone with full access to the broker sends requests in a machine's name: unsigned, signed with another key, a changed copy
-/// and an exact copy of a real request. None returns a secret, and the audit log has the key used.
+/// Someone with full access to the broker sends requests in a machine's name: unsigned, signed with another
+/// key, a changed copy and an exact copy of a real request. None returns a secret, and the audit log has the
+/// key used.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t58_whoever_runs_the_broker_reads_no_secret() {
     let mut site = Site::running(&["web1"], 1).await;
@@ -53,8 +55,8 @@ async fn t58_whoever_runs_the_broker_reads_no_secret() {
     site.check_secrets();
 }
 
-/// A machine with an unregistered key explains in its report, and with the key in its log, what to do. After registration it
-/// receives its secrets automatically.
+/// A machine with an unregistered key explains in its report, and with the key in its log, what to do. After
+/// registration it receives its secrets automatically.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_machine_whose_key_is_not_registered_says_what_to_do() {
     let mut site = Site::running(&["web1"], 10).await;

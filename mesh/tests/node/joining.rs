@@ -84,7 +84,8 @@ async fn an_invitation_is_only_valid_for_its_names_and_its_time() {
     assert_eq!(fleet.run("machine list --json").await, "[]");
 }
 
-/// The broker's clock can't be changed, so short logins stand for a jump of 30 days: all of them expire before they can be renewed.
+/// The broker's clock can't be changed, so short logins stand for a jump of 30 days: all of them expire
+/// before they can be renewed.
 #[tokio::test]
 async fn machines_renew_their_logins_even_after_they_expired_or_the_signing_keys_were_replaced() {
     let mut fleet = Fleet::with_app(2, Value::Null).await;
@@ -153,15 +154,7 @@ async fn only_a_machine_with_a_provider_follows_all_assignments() {
         names.sort();
         names
     };
-    let expected = [
-        "engine:web1 mesh-machines",
-        "engine:web2 mesh-machines",
-        "provisioner:web1 KV_mesh-controller_assignments",
-        "provisioner:web1 KV_mesh-provisioner_registry",
-        "provisioner:web1 mesh-machines",
-        "provisioner:web2 KV_mesh-provisioner_registry",
-        "provisioner:web2 mesh-machines",
-    ];
+    let expected = ["provisioner:web1 KV_mesh-controller_assignments"];
     Fleet::until(expected.map(String::from).to_vec(), consumers).await;
 }
 
@@ -190,6 +183,15 @@ async fn the_tutorial_works_as_written() {
         [
             "\nHello\n",
             "\nGood morning\n",
+            "checked 100 machines, 0 faults\n",
+            "==> /etc/motd (motd, owned) <==\nHello\n",
+            include_str!("../../../docs/tutorial-mesh.md")
+                .split_once("```diff\n")
+                .unwrap()
+                .1
+                .split_once("```")
+                .unwrap()
+                .0,
             "from @web",
             ": done; 1 healthy",
             "arrived on 1 machine\n",

@@ -1,5 +1,5 @@
-//! Tests secrets stored in HashiCorp Vault, with its real server: changes by others, sealing and expired logins. Tests
-//! with a simulated server are in `mesh/tests`.
+//! Tests secrets stored in HashiCorp Vault, with its real server: changes by others, sealing and expired
+//! logins. Tests with a simulated server are in `mesh/tests`.
 
 use std::fs;
 use std::time::Duration;
@@ -7,7 +7,8 @@ use std::time::Duration;
 use crate::support::{Options, Site, eventually, never};
 use quartermaster_testkit::kv_lab::{KvLab, MOUNT, private};
 
-/// A HashiCorp Vault server, the file with its secret ID, and a mesh whose vault logs in there with `AppRole`.
+/// A HashiCorp Vault server, the file with its secret ID, and a mesh whose vault logs in there with
+/// `AppRole`.
 async fn site() -> (KvLab, Site, tempfile::TempDir, String) {
     let lab = KvLab::start(&[]);
     let folder = tempfile::tempdir().unwrap();

@@ -1,6 +1,8 @@
-//! Kills programs at random times: everything must end up as if nothing had happened, and no file may ever be partially written.
+//! Kills programs at random times: everything must end up as if nothing had happened, and no file may ever be
+//! partially written.
 //!
-//! A normal run tries a sample of kills; `QM_NODE_KILLS=200` tries more. `QM_NODE_SEED` repeats a run with the printed seed.
+//! A normal run tries a sample of kills; `QM_NODE_KILLS=200` tries more. `QM_NODE_SEED` repeats a run with
+//! the printed seed.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -246,7 +248,8 @@ async fn t52_c37_c54_a_client_that_is_killed_at_any_point_leaves_nothing_half() 
     stage.site.check_secrets();
 }
 
-/// Kills the engine, the vault or the broker. No notification about a changed secret and no pending restart may be lost.
+/// Kills the engine, the vault or the broker. No notification about a changed secret and no pending restart
+/// may be lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t53_c54_an_engine_a_vault_and_a_broker_that_are_killed_lose_nothing() {
     let mut stage = Stage::start("t53").await;

@@ -66,3 +66,16 @@ async fn unused_folder_takes_either_kind() {
     team.ok("init").await;
     team.ok(&format!("init --broker {}", team.servers())).await;
 }
+
+#[tokio::test]
+async fn init_keeps_latin1_broker_file() {
+    let team = Team::running("").await;
+
+    let path = team.at("mesh/nats.conf");
+    let mut edited = fs::read(&path).unwrap();
+    edited.extend(b"# Z\xfcrich\n");
+    fs::write(&path, &edited).unwrap();
+
+    team.ok(&format!("init --broker {}", team.servers())).await;
+    assert_eq!(fs::read(&path).unwrap(), edited);
+}

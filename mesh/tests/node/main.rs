@@ -1,5 +1,6 @@
-//! End-to-end tests of `quartermaster-mesh`: a real broker with the mesh's accounts; vault, engines and clients as processes;
-//! machines as directories. README.md lists the requirement numbers used in the test names.
+//! End-to-end tests of `quartermaster-mesh`: a real broker with the mesh's accounts; vault, engines and
+//! clients as processes; machines as directories. README.md lists the requirement numbers used in the test
+//! names.
 #![cfg(test)]
 
 mod archives;
@@ -14,7 +15,9 @@ mod ephemeral;
 mod filling;
 mod forged;
 mod groups;
+mod growth;
 mod identity;
+mod jinja;
 mod joining;
 mod kept_elsewhere;
 mod keys;
@@ -24,10 +27,12 @@ mod lossy;
 mod merge_warning;
 mod missing;
 mod month;
+mod notices;
 mod numbers;
 mod outage;
 mod panics;
 mod places;
+mod preview;
 mod reading;
 mod released;
 mod restored;
@@ -37,10 +42,13 @@ mod rollouts;
 mod rotation;
 mod secrets;
 mod starting;
+mod states;
 mod status;
 mod stolen;
 mod support;
+mod taking_back;
 mod team;
 mod vaults;
+mod whole;
 mod works;
 mod writing;

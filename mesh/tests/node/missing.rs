@@ -1,5 +1,5 @@
-//! Tests that missing and mistyped values are reported by name, with where they were looked for and similar names, within a given
-//! time. Nothing is written meanwhile, and an empty value counts as set.
+//! Tests that missing and mistyped values are reported by name, with where they were looked for and similar
+//! names, within a given time. Nothing is written meanwhile, and an empty value counts as set.
 
 use std::fs;
 
@@ -24,8 +24,8 @@ fn missing(site: &Site, module: &str) -> Vec<Value> {
     status["modules"][module]["waiting"].as_array().cloned().unwrap_or_default()
 }
 
-/// Three of five values are missing: the log, the status and the waiting command name all three, and existing files stay. When
-/// all values are set, the same command succeeds immediately.
+/// Three of five values are missing: the log, the status and the waiting command name all three, and existing
+/// files stay. When all values are set, the same command succeeds immediately.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn c43_three_of_five_values_are_missing_and_all_three_are_told_in_time() {
     let mut site = Site::running(&["web1"], 1).await;
@@ -66,8 +66,8 @@ async fn c43_three_of_five_values_are_missing_and_all_three_are_told_in_time() {
     site.check_secrets();
 }
 
-/// A failed module ends the wait immediately, a missing client has its own exit code, and a module that doesn't exist is an
-/// error.
+/// A failed module ends the wait immediately, a missing client has its own exit code, and a module that
+/// doesn't exist is an error.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn c43_waiting_ends_with_what_can_never_be() {
     let mut site = Site::running(&["web1"], 1).await;
@@ -182,7 +182,9 @@ async fn c44_a_mistyped_name_is_told_with_what_is_like_it_and_an_empty_value_is_
     eventually_equals(4, || async { site.needs("web1", "forge").await.len() }).await;
     let set = site.mesh(&["config", "set", "web1", "forge", "titell", "x"]);
     let said = String::from_utf8_lossy(&set.stderr).into_owned();
-    assert_eq!(said, "warning: forge on web1 needs `titel`, but not `titell`\n");
+    let missing = ["config Title", "config titel", "port htpp"]
+        .map(|value| format!("warning: {value} is missing, so forge waits on web1\n"));
+    assert_eq!(said, format!("warning: forge on web1 needs `titel`, but not `titell`\n{}", missing.concat()));
     let shown = site.mesh(&["show", "web1", "Forge"]);
     let said = String::from_utf8_lossy(&shown.stderr).into_owned();
     assert_eq!(

@@ -1,4 +1,5 @@
-//! Tests the metrics of the mesh programs: all metrics in docs/reference/metrics.md exist, and events change the right ones.
+//! Tests the metrics of the mesh programs: all metrics in docs/reference/metrics.md exist, and events change
+//! the right ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -53,8 +54,8 @@ fn check_grew(before: &BTreeMap<String, f64>, after: &BTreeMap<String, f64>, ser
     }
 }
 
-/// The metrics when one of two modules is applied, the other one waits, and no program is left to notify. Gauges may be a second
-/// old.
+/// The metrics when one of two modules is applied, the other one waits, and no program is left to notify.
+/// Gauges may be a second old.
 async fn settled(site: &Site) -> [BTreeMap<String, f64>; 3] {
     let end = Instant::now() + Duration::from_mins(1);
     loop {
@@ -145,7 +146,8 @@ async fn c55_numbers_tell_what_happened_and_no_secret() {
     }
     assert!((after[0]["quartermaster_engine_modules"] - 2.0).abs() < 0.1, "{:?}", after[0]);
 
-    // Requests without a reply are counted too, and a secret that the plan doesn't declare counts as rejected.
+    // Requests without a reply are counted too, and a secret that the plan doesn't declare counts as
+    // rejected.
     site.kill_vault();
     site.assign(&site.web1().module("hub").file("c", "${secret:pw}").secret("pw")).await;
     site.says("web1", "hub", "waiting secret pw no-answer").await;

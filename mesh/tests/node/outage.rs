@@ -20,8 +20,8 @@ async fn consumers(site: &Site) -> usize {
     found
 }
 
-/// Changed files are restored while the broker is down. Changes of values meanwhile are applied after its return, and no
-/// consumers leak.
+/// Changed files are restored while the broker is down. Changes of values meanwhile are applied after its
+/// return, and no consumers leak.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t50_files_are_kept_while_the_broker_is_away_and_filled_anew_when_it_is_back() {
     let mut site = Site::running(&["web1"], 60).await;
@@ -63,8 +63,8 @@ async fn t50_files_are_kept_while_the_broker_is_away_and_filled_anew_when_it_is_
     site.check_secrets();
 }
 
-/// If a bucket is deleted and recreated empty, nothing is removed for ten minutes. Entries that come back in that time were never
-/// gone.
+/// If a bucket is deleted and recreated empty, nothing is removed for ten minutes. Entries that come back in
+/// that time were never gone.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t51_a_lost_mirror_is_no_removal() {
     let mut site = Site::running(&["web1"], 1).await;

@@ -1,7 +1,7 @@
 //! Tests that a panic in any part of the client reveals no secret, and that the client continues by itself.
 //!
-//! The client runs in a child process of this test program with a special clock: the selected part panics when it next reads the
-//! time, which every part does while it handles its data.
+//! The client runs in a child process of this test program with a special clock: the selected part panics
+//! when it next reads the time, which every part does while it handles its data.
 
 use std::backtrace::Backtrace;
 use std::process::Command;
@@ -94,7 +94,8 @@ async fn aim(site: &Site, signal: Signal) {
     eventually("the trap is set", || (count(site, "the trap is set") > set).then_some(())).await;
 }
 
-/// The panics are logged without secrets. The module continues with the values it has, and requests to the vault use a new key.
+/// The panics are logged without secrets. The module continues with the values it has, and requests to the
+/// vault use a new key.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t19_a_part_of_the_client_that_panics_shows_no_secret_and_goes_on() {
     let mut site = Site::start(Options::default()).await;

@@ -1,11 +1,13 @@
 //! Tests file modes, and directories and files that can't be written.
 //!
-//! Mounts are made in a separate mount namespace of the engine. Where that isn't allowed, the test prints a message and passes.
+//! Mounts are made in a separate mount namespace of the engine. Where that isn't allowed, the test prints a
+//! message and passes.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 
+use quartermaster_testkit::files::{set_mode, write_with_mode};
 use quartermaster_testkit::require;
 use serde_json::json;
 
@@ -23,15 +25,14 @@ async fn c48_modes_are_kept_or_as_declared_whatever_the_mask() {
         site.web1_mut().mask = Some(mask);
         let set = |name: &str, mode: u32| {
             let path = site.web1().path(name);
-            fs::write(&path, "before").unwrap();
-            fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();
+            write_with_mode(&path, "before", mode);
         };
         set("kept-0440", 0o440);
         set("kept-0600", 0o600);
         set("declared", 0o666);
         set("secret", 0o644);
         fs::create_dir(site.web1().path("setgid")).unwrap();
-        fs::set_permissions(site.web1().path("setgid"), fs::Permissions::from_mode(0o2755)).unwrap();
+        set_mode(site.web1().path("setgid"), 0o2755);
         site.store("own/forge/pw", b"c48-secret");
         site.start_machines().await;
         let module = site
@@ -62,8 +63,8 @@ async fn c48_modes_are_kept_or_as_declared_whatever_the_mask() {
     }
 }
 
-/// With a read-only directory, a file that is a mount point, and a full disk: the report names the path, old contents stay
-/// complete, and no module is partially applied.
+/// With a read-only directory, a file that is a mount point, and a full disk: the report names the path, old
+/// contents stay complete, and no module is partially applied.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn c37_c49_c54_c74_places_that_cannot_be_written_are_named_and_nothing_is_half() {
     require::success(

@@ -4,9 +4,13 @@ use crate::support::{Fleet, Ready, Team, file_of};
 
 /// Unpacks a sample, and moves it to the test's folder and port.
 pub fn sample(version: &str) -> Team {
+    unpack(&format!("{version}/team"))
+}
+
+fn unpack(name: &str) -> Team {
     let team = Team::empty(1);
     let (archive, dir) = (
-        format!("{}/../tests/upgrades/stored/{version}/team.tar.gz", env!("CARGO_MANIFEST_DIR")),
+        format!("{}/../tests/upgrades/stored/{name}.tar.gz", env!("CARGO_MANIFEST_DIR")),
         team.dir.path().display(),
     );
     team.sh(&format!(
@@ -50,6 +54,10 @@ async fn goes_on(version: &str) {
     assert_eq!(file_of(&team.at("machines/web4")), "first good");
     team.ok("export site").await;
     assert_eq!(team.ok("diff site --prune").await, "no changes");
+
+    // The stored assignments have no groups so far.
+    team.ok("vault set own/app/key/@web --now < ours").await;
+    Fleet::until(2, async || machines.count("second ours")).await;
 }
 
 #[tokio::test]
@@ -60,4 +68,39 @@ async fn a_mesh_of_format_2_keeps_its_members_values_and_rollout() {
 #[tokio::test]
 async fn so_does_one_of_format_3() {
     goes_on("next").await;
+}
+
+#[tokio::test]
+async fn format_4_keeps_batches_and_group_secrets() {
+    let mut team = unpack("next/revisions");
+    team.start_brokers();
+    team.start("serve", "serve");
+    team.start("vault", "vault");
+    team.logged("vault", "has taken over").await;
+
+    let machines = team.machines_in("machines", "web[1-2]", "").await;
+    Fleet::until("first ,first one".to_owned(), async || machines.files().join(",")).await;
+
+    team.ok("vault undo own/app/key/@prod --now").await;
+    team.ok("rollout resume app").await;
+    Fleet::until("second prod,second two".to_owned(), async || machines.files().join(",")).await;
+}
+
+#[tokio::test]
+async fn format_4_keeps_layers_of_progress() {
+    let mut team = unpack("next/progress");
+    team.start_brokers();
+    team.start("vault", "vault");
+    team.wait_for(Ready::Vault).await;
+    assert!(team.ok("vault list").await.contains("own/app/key"));
+
+    let on_broker = team.json("rollout status app").await;
+    assert_eq!(on_broker["unconfirmed"]["web1"], "it does not respond");
+    assert_eq!(on_broker["machines"]["never-seen"].as_array().unwrap().len(), 49);
+
+    team.kill("");
+    team.sh("rm -r mesh/broker");
+    team.start_brokers();
+    team.wait_for(Ready::Brokers).await;
+    assert_eq!(team.json("rollout status app").await, on_broker);
 }

@@ -1,5 +1,5 @@
-//! Tests replayed assignments, and a vault and a broker restored from a backup: old data is reported but not applied, and new
-//! changes arrive.
+//! Tests replayed assignments, and a vault and a broker restored from a backup: old data is reported but not
+//! applied, and new changes arrive.
 
 use std::fs;
 use std::time::Duration;
@@ -11,8 +11,8 @@ use quartermaster_mesh::wire::vault::GetReply;
 
 use crate::support::{Fleet, Ready, Site, Team, eventually, never};
 
-/// An unsigned removal has no effect. An old assignment that is replayed after a removal is rejected: no file comes back, and the
-/// vault doesn't return secrets that only the old plan names.
+/// An unsigned removal has no effect. An old assignment that is replayed after a removal is rejected: no file
+/// comes back, and the vault doesn't return secrets that only the old plan names.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t25_an_old_assignment_does_not_come_back_after_a_removal() {
     let mut site = Site::running(&["web1"], 1).await;
@@ -65,8 +65,8 @@ async fn t25_an_old_assignment_does_not_come_back_after_a_removal() {
     site.check_secrets();
 }
 
-/// A vault restored from a backup reports it. A client that starts afterwards keeps the newer secret in its file. New values
-/// arrive, also at clients that were running all the time.
+/// A vault restored from a backup reports it. A client that starts afterwards keeps the newer secret in its
+/// file. New values arrive, also at clients that were running all the time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t25_a_restored_vault_does_not_bring_old_secrets_back() {
     let mut site = Site::running(&["web1", "web2"], 1).await;
@@ -108,8 +108,8 @@ async fn t25_a_restored_vault_does_not_bring_old_secrets_back() {
     site.check_secrets();
 }
 
-/// With a broker restored from a backup, removed modules and old plans and values don't come back, no matter whether a program
-/// was running or is started afterwards. Each is reported, and new changes arrive.
+/// With a broker restored from a backup, removed modules and old plans and values don't come back, no matter
+/// whether a program was running or is started afterwards. Each is reported, and new changes arrive.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t25_a_restored_broker_does_not_bring_old_modules_and_values_back() {
     let mut site = Site::running(&["web1", "web2"], 1).await;

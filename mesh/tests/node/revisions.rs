@@ -188,7 +188,8 @@ async fn values_do_not_overtake_their_secret() {
     team.write("two", "two");
     team.ok("apply site --secret own/app/key=two").await;
 
-    // It is the turn of web1, but its secret isn't available. `apply` writes the entries that it finds missing.
+    // It is the turn of web1, but its secret isn't available. `apply` writes the entries that it finds
+    // missing.
     team.kill("vault");
     team.start("serve", "serve --state-dir serve");
     team.logged("serve", "could not change a machine, will retry machine=web1").await;

@@ -1,4 +1,5 @@
-//! Tests the permissions of the mesh's accounts on a real broker: each account tries everything that any account may do.
+//! Tests the permissions of the mesh's accounts on a real broker: each account tries everything that any
+//! account may do.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -66,7 +67,8 @@ fn example(pattern: &str) -> String {
         .join(".")
 }
 
-/// Publishes a message that is certainly rejected and waits for the rejection. By then, all earlier operations have been checked.
+/// Publishes a message that is certainly rejected and waits for the rejection. By then, all earlier
+/// operations have been checked.
 async fn judged(client: &Client, refused: &Refusals, last: &str) {
     client.publish(last.to_owned(), "".into()).await.unwrap();
     client.flush().await.unwrap();
@@ -175,8 +177,9 @@ async fn t54_a_consumer_sees_no_more_than_its_subject_says() {
     assert!(consumer(&client, &stream, (&name, &own), (&name, &own)).await.unwrap()["error"].is_null());
 }
 
-/// A machine's account may only have one consumer of assignments, with a fixed name, so it can't use up the consumers of others.
-/// More than 500 machines can read a bucket, even if it was created with the broker's default limit.
+/// A machine's account may only have one consumer of assignments, with a fixed name, so it can't use up the
+/// consumers of others. More than 500 machines can read a bucket, even if it was created with the broker's
+/// default limit.
 #[tokio::test]
 async fn t54_a_login_has_one_consumer_and_a_thousand_machines_can_read() {
     let dir = TempDir::new().unwrap();

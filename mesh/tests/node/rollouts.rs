@@ -1,4 +1,5 @@
-//! Tests rollouts. What has reached a machine, and when, is read from its file, not from the rollout's own records.
+//! Tests rollouts. What has reached a machine, and when, is read from its file, not from the rollout's own
+//! records.
 #![expect(clippy::disallowed_types, reason = "compares the times of files")]
 
 use std::time::{Duration, SystemTime};
@@ -16,7 +17,8 @@ fn policy(max_parallel: usize) -> Value {
     json!({"max_parallel": max_parallel, "min_healthy_time": "1s"})
 }
 
-/// Each machine keeps its place for a second after its file was written, so no more than `limit` files are written in any second.
+/// Each machine keeps its place for a second after its file was written, so no more than `limit` files are
+/// written in any second.
 fn assert_limit(machines: &EmulatedMachines, since: SystemTime, limit: usize) {
     let times = machines.written_after(since);
     assert_eq!(times.len(), machines.folders.len());

@@ -24,7 +24,8 @@ fn get_lines(site: &Site) -> Vec<String> {
     site.audit().into_iter().filter(|line| line.starts_with("get ")).collect()
 }
 
-/// A rotated secret reaches its file without a new plan. Its program is notified once, and no other secrets are requested.
+/// A rotated secret reaches its file without a new plan. Its program is notified once, and no other secrets
+/// are requested.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t23_a_rotation_reaches_its_file_and_nothing_else() {
     let options = Options { providers: vec![("web1", "hub")], ..Options::default() };
@@ -124,7 +125,8 @@ async fn t24_ten_rotations_in_a_second_are_one_restart_or_two() {
         }
         let is_in_a_second = began.elapsed() < Duration::from_secs(1);
         site.web1().holds("a", &last).await;
-        // Reported values have been written and their programs notified, so nothing more happens after the last one.
+        // Reported values have been written and their programs notified, so nothing more happens after the
+        // last one.
         let digest = digest_of(&site, "a");
         eventually_equals(true, || async {
             let report = site.report("web1", "forge").await.unwrap();

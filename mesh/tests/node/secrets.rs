@@ -1,4 +1,5 @@
-//! Tests how clients request secrets: encryption, waiting, rejections, and that secrets only appear in their files.
+//! Tests how clients request secrets: encryption, waiting, rejections, and that secrets only appear in their
+//! files.
 
 use std::fs;
 use std::time::Duration;
@@ -19,7 +20,8 @@ fn gets(site: &Site, outcome: &str) -> usize {
         .count()
 }
 
-/// A secret in five files is requested once in three minutes, even with a reconnect, and once more after a restart.
+/// A secret in five files is requested once in three minutes, even with a reconnect, and once more after a
+/// restart.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t17_a_secret_is_asked_for_once_in_a_life() {
     let mut site = Site::running(&["web1"], 60).await;
@@ -48,7 +50,8 @@ async fn t17_a_secret_is_asked_for_once_in_a_life() {
     site.check_secrets();
 }
 
-/// Secrets are always encrypted on the bus. Each client process has its own key, and replies to an earlier one are not accepted.
+/// Secrets are always encrypted on the bus. Each client process has its own key, and replies to an earlier
+/// one are not accepted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t18_only_boxes_cross_the_bus_and_none_is_good_for_another_life() {
     let mut site = Site::running(&["web1"], 1).await;
@@ -165,7 +168,8 @@ async fn t21_a_vault_that_goes_away_takes_nothing_with_it() {
     site.check_secrets();
 }
 
-/// A rejection fails the module with the vault's message. The client asks again after ten minutes, not earlier.
+/// A rejection fails the module with the vault's message. The client asks again after ten minutes, not
+/// earlier.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t22_a_refusal_is_asked_again_after_ten_minutes() {
     let rules = Some("deny provisioner.web1 own/forge/*\n");

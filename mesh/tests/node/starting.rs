@@ -3,6 +3,8 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 
+use quartermaster_testkit::files::{write_private, write_with_mode};
+
 use crate::support::{Options, Program, Site, eventually, still_there};
 
 /// Starts a client with changed arguments. Returns its exit code and output.
@@ -14,8 +16,8 @@ async fn try_client(site: &Site, change: impl FnOnce(&mut Vec<String>)) -> (Opti
     (code, client.log())
 }
 
-/// Only one client can run per machine. It refuses to run as root or without a credential, and reads its credential at every
-/// connect.
+/// Only one client can run per machine. It refuses to run as root or without a credential, and reads its
+/// credential at every connect.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t59_one_client_has_the_seat_and_reads_its_credential_at_every_connect() {
     let mut site = Site::running(&["web1"], 1).await;
@@ -57,8 +59,8 @@ async fn t59_one_client_has_the_seat_and_reads_its_credential_at_every_connect()
     site.web1_mut().client.as_mut().unwrap().assert_running();
 }
 
-/// A vault with a wrong key, a key that others can read, or an invalid store exits with code 78 before it connects. With the
-/// right key, all secrets are there.
+/// A vault with a wrong key, a key that others can read, or an invalid store exits with code 78 before it
+/// connects. With the right key, all secrets are there.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t60_a_vault_that_cannot_open_its_store_ends_with_78() {
     let mut site = Site::running(&["web1"], 1).await;
@@ -66,10 +68,8 @@ async fn t60_a_vault_that_cannot_open_its_store_ends_with_78() {
     let last = "mesh-vault.secret-changed.last.last";
     site.tap.until(0, last, |heard| (heard.subject == last).then_some(())).await;
     site.stop_vault().await;
-    fs::write(site.at("other.key"), [2; 32]).unwrap();
-    fs::set_permissions(site.at("other.key"), fs::Permissions::from_mode(0o600)).unwrap();
-    fs::write(site.at("loose.key"), [1; 32]).unwrap();
-    fs::set_permissions(site.at("loose.key"), fs::Permissions::from_mode(0o644)).unwrap();
+    write_private(site.at("other.key"), [2; 32]);
+    write_with_mode(site.at("loose.key"), [1; 32], 0o644);
     fs::write(site.at("no-store"), "this is no store").unwrap();
     let place = site.tap.here();
     for (flag, file) in [

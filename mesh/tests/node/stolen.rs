@@ -1,4 +1,5 @@
-//! Tests what somebody can do with the login of a machine that has joined, or with the keys of `quartermaster-mesh serve`.
+//! Tests what somebody can do with the login of a machine that has joined, or with the keys of
+//! `quartermaster-mesh serve`.
 
 use async_nats::HeaderMap;
 use quartermaster_mesh::bus::{Bus, Credentials};
@@ -34,6 +35,7 @@ async fn a_stolen_login_gets_no_second_consumer_and_no_row_of_another_machine() 
         create(&kv_stream(key::ASSIGNMENTS), name, &key::kv_subject(key::ASSIGNMENTS, ">")),
         "$JS.API.CONSUMER.DELETE.mesh-machines.provisioner:web2".to_owned(),
         "$JS.API.DIRECT.GET.mesh-machines".to_owned(),
+        "$JS.API.DIRECT.GET.mesh-machines.mesh-machines.web1.a".to_owned(),
         "mesh-vault.get.provisioner.web2".to_owned(),
         key::VAULT_SERVICE.to_owned(),
         format!("{}.web2.1", key::HEALTH_INBOX),

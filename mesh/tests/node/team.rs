@@ -1,9 +1,10 @@
 //! Several operators, repeated commands, clusters, and brokers that are too old.
 
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use quartermaster_testkit::broker::free_port;
+use quartermaster_testkit::process::KillOnDrop;
 use quartermaster_testkit::require;
 use quartermaster_testkit::wait::eventually_blocking;
 use serde_json::{Value, json};
@@ -53,17 +54,8 @@ fn init(dir: &Path, more: &[&str]) -> (bool, String) {
     (done.status.success(), String::from_utf8([done.stdout, done.stderr].concat()).unwrap())
 }
 
-struct OwnedBroker(Child);
-
-impl Drop for OwnedBroker {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 /// Starts a broker with the folder's configuration, and its own port, store and further lines.
-fn broker(program: &Path, dir: &Path, port: u16, more: &str) -> OwnedBroker {
+fn broker(program: &Path, dir: &Path, port: u16, more: &str) -> KillOnDrop {
     let text = std::fs::read_to_string(dir.join("site/nats.conf")).unwrap();
     let shared = text
         .lines()
@@ -73,7 +65,7 @@ fn broker(program: &Path, dir: &Path, port: u16, more: &str) -> OwnedBroker {
     );
     std::fs::write(dir.join(format!("{port}.conf")), own + &shared.collect::<Vec<_>>().join("\n")).unwrap();
     let mut command = Command::new(program);
-    OwnedBroker(
+    KillOnDrop(
         command.args(["-c", &format!("{port}.conf")]).current_dir(dir).stderr(Stdio::null()).spawn().unwrap(),
     )
 }
@@ -139,8 +131,8 @@ async fn commands_work_at_the_first_try_after_a_failover() {
         team.ok(&format!("config set @web app title number{number}")).await;
         team.fails("status --fail-on services", "mesh-3 does not keep up").await;
     }
-    // For four minutes, the cluster can place the machine's consumer on the crashed broker. The machine's last attempt in that
-    // time can take two more minutes, because its timeouts grow.
+    // For four minutes, the cluster can place the machine's consumer on the crashed broker. The machine's
+    // last attempt in that time can take two more minutes, because its timeouts grow.
     let limit = std::time::Duration::from_mins(7);
     quartermaster_testkit::wait::eventually_within(limit, "the last value", || machine.count("number4") == 1)
         .await;

@@ -5,12 +5,13 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::time::Duration;
 
 use quartermaster_mesh::wire::key;
+use quartermaster_testkit::files::set_mode;
 use serde_json::json;
 
 use crate::support::{Site, eventually, eventually_equals, never};
 
-/// An owned file that was edited, deleted or got another mode or owner is restored within a minute, and its program is notified
-/// once.
+/// An owned file that was edited, deleted or got another mode or owner is restored within a minute, and its
+/// program is notified once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t41_an_owned_file_is_put_back() {
     let site = Site::running(&["web1"], 60).await;
@@ -31,7 +32,7 @@ async fn t41_an_owned_file_is_put_back() {
     };
     let spoils: [(&str, &dyn Fn()); 4] = [
         ("edited", &|| fs::write(&path, "edited").unwrap()),
-        ("opened", &|| fs::set_permissions(&path, fs::Permissions::from_mode(0o666)).unwrap()),
+        ("opened", &|| set_mode(&path, 0o666)),
         ("given away", &|| {
             if rustix::process::geteuid().is_root() {
                 std::os::unix::fs::chown(&path, Some(1), Some(1)).unwrap();
@@ -68,8 +69,8 @@ async fn t42_a_seed_is_written_once() {
     assert_eq!(site.web1().read("a").unwrap(), "edited by hand");
 }
 
-/// Twenty minutes without changes do nothing: the files stay the same, no program is notified, and nothing is reported or stored.
-/// A value that is stored differently but gives the same file doesn't change it either.
+/// Twenty minutes without changes do nothing: the files stay the same, no program is notified, and nothing is
+/// reported or stored. A value that is stored differently but gives the same file doesn't change it either.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t44_c52_twenty_minutes_without_a_change_do_nothing() {
     let mut site = Site::running(&["web1"], 240).await;
@@ -161,7 +162,8 @@ async fn gone(site: &Site, place: usize, module: &str) {
     eventually("its file is gone", || site.web1().read(module).is_none().then_some(())).await;
 }
 
-/// When a plan drops files, owned files are removed, edited seed files stay, and a managed file only loses our part.
+/// When a plan drops files, owned files are removed, edited seed files stay, and a managed file only loses
+/// our part.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t49_a_file_that_the_plan_drops_goes_and_what_is_not_ours_stays() {
     let site = Site::running(&["web1"], 1).await;

@@ -1,4 +1,5 @@
-//! Runs code of a test in a process of its own: the test starts itself again, with an environment variable that selects the code.
+//! Runs code of a test in a process of its own: the test starts itself again, with an environment variable
+//! that selects the code.
 
 use std::{env, process::Command, thread};
 

@@ -1,4 +1,5 @@
-//! Runs an engine in its own process: the test that uses it, started again with special environment variables.
+//! Runs an engine in its own process: the test that uses it, started again with special environment
+//! variables.
 #![allow(dead_code, reason = "several test programs share this and each uses a part of it")]
 
 pub use quartermaster_testkit::wait::eventually_blocking;
@@ -63,8 +64,8 @@ pub struct Engine {
 }
 
 impl Engine {
-    /// Creates a directory for an engine without starting it. Call it first in a test: the engine's process runs the same test,
-    /// and stays in this function.
+    /// Creates a directory for an engine without starting it. Call it first in a test: the engine's process
+    /// runs the same test, and stays in this function.
     pub fn new() -> Self {
         run_if_asked();
         let dir = tempfile::tempdir().unwrap();

@@ -1,5 +1,5 @@
-//! A real broker with a user for each account of the mesh. Its configuration is the output of `accounts`, so the permissions are
-//! exactly the same.
+//! A real broker with a user for each account of the mesh. Its configuration is the output of `accounts`, so
+//! the permissions are exactly the same.
 #![allow(dead_code, reason = "several test programs share this and each uses a part of it")]
 
 pub mod child;

@@ -2,8 +2,6 @@
 #![allow(dead_code, reason = "several test programs share this and each uses a part of it")]
 
 use std::{
-    fs,
-    os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -24,6 +22,7 @@ use quartermaster_mesh::wire::plan::Digest;
 use quartermaster_mesh::wire::signature::{HEADER, next_serial, public_of, sign};
 use quartermaster_mesh::wire::vault::{GetReply, GetRequest, SecretChanged};
 use quartermaster_runtime::clock::now;
+use quartermaster_testkit::files::write_private;
 use tokio::{sync::oneshot, task::JoinHandle};
 use zeroize::Zeroizing;
 
@@ -58,7 +57,7 @@ impl VaultTask {
 }
 
 /// A broker and everything needed to send requests to a vault.
-pub struct Site {
+pub struct VaultSite {
     pub broker: MeshBroker,
     pub folder: tempfile::TempDir,
     pub controller: jetstream::Context,
@@ -70,7 +69,7 @@ pub struct Site {
     pub audit: Option<PathBuf>,
 }
 
-impl Site {
+impl VaultSite {
     pub async fn start() -> Self {
         let broker = MeshBroker::start(&[Account::Controller, Account::Vault, client_account()]);
         let bus = broker.connect(&Account::Controller).await;
@@ -87,8 +86,7 @@ impl Site {
             kv: None,
             audit: None,
         };
-        fs::write(site.at("key"), [1; 32]).unwrap();
-        fs::set_permissions(site.at("key"), fs::Permissions::from_mode(0o600)).unwrap();
+        write_private(site.at("key"), [1; 32]);
         site
     }
 
@@ -196,7 +194,8 @@ impl Site {
         (format!("{}.{}", key::VAULT_GET, client_account().name()), request.encode())
     }
 
-    /// Repeats the request until the vault replies. After its start it may not be subscribed yet, or still load assignments.
+    /// Repeats the request until the vault replies. After its start it may not be subscribed yet, or still
+    /// load assignments.
     pub async fn answer(&self, revision: u64) -> GetReply {
         loop {
             if let Some(reply) = self.get(revision).await {

@@ -36,7 +36,7 @@ fn removed_modules_leave_nothing() {
         assert_eq!(left, before.map(|(path, text)| (path, text.trim_end())), "{release}");
         assert!(!sample.at("web1/root/var").exists(), "{release}");
         drop(engine);
-        assert_eq!(sample.format_of("web1/engine/ledger"), Some(3));
+        assert_eq!(sample.format_of("web1/engine/ledger"), Some(4));
     }
 }
 
@@ -50,7 +50,7 @@ fn engine_keeps_declarations_and_pending_action() {
         assert_eq!(stored["modules"]["owed"]["owed"], 1);
         let engine = sample.start_engine(&sample.engine());
         eventually_blocking("the copy of the declarations is saved", || {
-            sample.json("web1/engine/mirror.json")["/format"] == 2
+            sample.json("web1/engine/mirror.json")["/format"] == 3
         });
         eventually_blocking("the status is the stored one", || {
             sample.engine_status()["modules"] == stored["modules"]
@@ -146,7 +146,7 @@ fn stored_secrets_give_same_files() {
         assert_eq!(sample.files("web1/root"), sample.files("seen/root-web1"), "{release}");
         assert!(sample.read("vault/audit.jsonl").strip_prefix(&audit).is_some_and(|new| !new.is_empty()));
         drop((client, vault));
-        assert_eq!(sample.format_of("vault/store"), Some(2));
+        assert_eq!(sample.format_of("vault/store"), Some(3));
         assert!(!sample.at("vault/store.before-upgrade").exists());
     }
 }
@@ -164,11 +164,15 @@ fn wrong_key_converts_nothing() {
 fn newer_stores_are_refused_unchanged() {
     let mut sample = Sample::unpack(SECOND);
     sample.start_broker();
+    let next_format = |file: &str| if file.ends_with("mirror.json") { 4 } else { 3 };
     let is_refused = |line: &str, file: &str, code| {
         let output = sample.run(line);
         let said = String::from_utf8_lossy(&output.stderr);
         assert!(
-            said.contains(&format!("{file} has format {}", if file.contains(".json") { 3 } else { 4 })),
+            said.contains(&format!(
+                "{file} has format {}",
+                if file.contains(".json") { next_format(file) } else { 5 }
+            )),
             "{line}: {said}"
         );
         assert_eq!(output.status.code(), Some(code), "{line}");
@@ -181,7 +185,7 @@ fn newer_stores_are_refused_unchanged() {
         ("site/site.json", "format", sample.operator("init"), 1),
         ("site/site.json", "format", sample.operator("machine add web2"), 1),
     ] {
-        let (stored, newer) = (sample.read(file), json!({member: 3}).to_string());
+        let (stored, newer) = (sample.read(file), json!({member: next_format(file)}).to_string());
         fs::write(sample.at(file), &newer).unwrap();
         is_refused(&line, file, code);
         assert_eq!(sample.read(file), newer);
@@ -189,10 +193,10 @@ fn newer_stores_are_refused_unchanged() {
     }
     for (database, line) in [("web1/engine/ledger", sample.engine()), ("vault/store", sample.vault())] {
         sample.edit(database, |transaction| {
-            transaction.open_table(META).unwrap().insert("format", 4).unwrap();
+            transaction.open_table(META).unwrap().insert("format", 5).unwrap();
         });
         is_refused(&line, database, 78);
-        assert_eq!(sample.format_of(database), Some(4));
+        assert_eq!(sample.format_of(database), Some(5));
     }
     assert_eq!(sample.files("web1/root"), sample.files("seen/root-web1"));
 }
@@ -237,4 +241,24 @@ fn vault_recovers_from_a_full_disk() {
     limit_files(getrlimit(Resource::Fsize).current);
     eventually_blocking("the vault recovers", || set().status.success());
     assert!(sample.output("vault list --socket vault.sock").contains("own/new/value"));
+}
+
+#[test]
+fn upgraded_machine_restores_what_it_replaces() {
+    let sample = Sample::upgraded(SECOND);
+    let _engine = sample.start_engine(&sample.engine());
+    let _client = sample.start(&sample.client());
+
+    let target = "web1/root/etc/packaged";
+    let file = json!({"path": format!("/tmp/qm-sample/mesh/{target}"), "template": "t", "owner-at-runtime": "owned"});
+    fs::create_dir(sample.at("added")).unwrap();
+    fs::write(sample.at("added/t"), "ours").unwrap();
+    fs::write(sample.at("added.json"), json!({"files": [file]}).to_string()).unwrap();
+    fs::write(sample.at(target), "theirs").unwrap();
+
+    sample.operate("assign web1 added --module added.json --templates added");
+    eventually_blocking("the file is replaced", || sample.read(target) == "ours");
+
+    sample.operate("unassign web1 added --restore");
+    eventually_blocking("the file is back", || sample.read(target) == "theirs");
 }

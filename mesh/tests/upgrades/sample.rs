@@ -1,15 +1,16 @@
 //! A stored mesh in a temporary folder, and its programs.
 //!
-//! Signed assignments name the folder in which the sample was made, so the engine runs with `--prefix`. Only the paths and the
-//! owners in its ledger are changed.
+//! Signed assignments name the folder in which the sample was made, so the engine runs with `--prefix`. Only
+//! the paths and the owners in its ledger are changed.
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Command, Output, Stdio};
 
 use quartermaster_mesh::bus::Bus;
 use quartermaster_mesh::operator::Site;
 use quartermaster_mesh::wire::accounts::Account;
+use quartermaster_testkit::process::KillOnDrop;
 use quartermaster_testkit::samples;
 use redb::{Database, ReadableTable as _, TableDefinition, TableHandle as _, WriteTransaction};
 use rustix::process::{getegid, geteuid};
@@ -33,16 +34,6 @@ const TAKEN: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("taken");
 pub const PROGRAM: &str = env!("CARGO_BIN_EXE_quartermaster-mesh");
 /// Where the samples were made.
 const ORIGIN: &str = "/tmp/qm-sample/mesh";
-
-/// A service. It is killed on drop.
-pub struct Running(pub Child);
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
 
 /// Changes the paths in an engine's ledger, and makes this user the owner of the files.
 pub fn move_ledger(transaction: &WriteTransaction, moved: impl Fn(&str) -> String) {
@@ -207,8 +198,8 @@ impl Sample {
         self.operate_json(&format!("report web1 {module}"))[0].clone()
     }
 
-    pub fn start(&self, line: &str) -> Running {
-        Running(self.command(line).stdout(Stdio::null()).spawn().unwrap())
+    pub fn start(&self, line: &str) -> KillOnDrop {
+        KillOnDrop(self.command(line).stdout(Stdio::null()).spawn().unwrap())
     }
 
     fn login(&self, account: &str) -> String {
@@ -244,7 +235,7 @@ impl Sample {
     }
 
     /// Starts an engine, and waits until it has replaced the stored status.
-    pub fn start_engine(&self, line: &str) -> Running {
+    pub fn start_engine(&self, line: &str) -> KillOnDrop {
         let _ = fs::remove_file(self.at("web1/engine/status.json"));
         let engine = self.start(line);
         eventually_blocking("the engine writes its status", || self.at("web1/engine/status.json").exists());

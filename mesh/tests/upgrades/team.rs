@@ -8,6 +8,7 @@ use std::process::{Command, Stdio};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use quartermaster_testkit::broker::free_port;
+use quartermaster_testkit::process::KillOnDrop;
 use quartermaster_testkit::wait::eventually_blocking;
 use quartermaster_testkit::{require, samples};
 use redb::Database;
@@ -15,12 +16,12 @@ use rustix::process::geteuid;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::sample::{PROGRAM, Running, THIRD, move_ledger};
+use super::sample::{PROGRAM, THIRD, move_ledger};
 
 const MEMBERS: [&str; 3] = ["web1", "web2", "web3"];
 
 struct Team {
-    programs: Vec<Running>,
+    programs: Vec<KillOnDrop>,
     server: String,
     root: PathBuf,
     _folder: TempDir,
@@ -51,7 +52,7 @@ impl Team {
 
         let mut broker = Command::new(require::nats_server());
         broker.arg("-c").arg(team.root.join("keys/nats.conf")).stderr(Stdio::null());
-        team.programs.push(Running(broker.spawn().unwrap()));
+        team.programs.push(KillOnDrop(broker.spawn().unwrap()));
         eventually_blocking("the broker listens", || TcpStream::connect(&team.server).is_ok());
         team
     }
@@ -88,14 +89,14 @@ impl Team {
     }
 
     fn start(&mut self, line: &str) {
-        self.programs.push(Running(self.command(line).spawn().unwrap()));
+        self.programs.push(KillOnDrop(self.command(line).spawn().unwrap()));
     }
 
-    /// In another folder it counts as another vault, so it stands by until the stored lease has expired. It may
-    /// answer before it has seen that lease.
+    /// In another folder it counts as another vault, so it stands by until the stored lease has expired. It
+    /// may answer before it has seen that lease.
     fn start_vault(&mut self) {
         let log = File::create(self.root.join("vault.log")).unwrap();
-        self.programs.push(Running(self.command("vault").stderr(log).spawn().unwrap()));
+        self.programs.push(KillOnDrop(self.command("vault").stderr(log).spawn().unwrap()));
 
         eventually_blocking("the vault takes over", || self.read("vault.log").contains("has taken over"));
         eventually_blocking("the vault responds", || {
@@ -115,7 +116,7 @@ impl Team {
             .command(&format!("engine {common} --state-dir {folder}/engine --creds {folder}/engine.creds"));
         engine.arg("--root").arg(&files).arg("--prefix").arg(&files);
         engine.arg("--client").arg(geteuid().as_raw().to_string());
-        self.programs.push(Running(engine.spawn().unwrap()));
+        self.programs.push(KillOnDrop(engine.spawn().unwrap()));
 
         self.start(&format!(
             "node {common} --allow-root --state-dir {folder}/client --creds {folder}/provisioner-broker"
@@ -154,9 +155,14 @@ fn declaration_members_and_secrets_are_kept() {
     team.start_vault();
     team.assert_as_seen("vault list", &["name", "version"]);
     team.assert_as_seen("vault keys", &["account", "key"]);
-    for folder in ["site", "seen/export"] {
-        assert_eq!(team.json(&format!("diff {folder} --prune"))["changes"], json!([]), "{folder}");
-    }
+    assert_eq!(team.json("diff seen/export --prune")["changes"], json!([]));
+
+    // The original folder asks for Jinja, which now means Ansible's results. They are the same for this
+    // template.
+    let shown = team.json("diff site --prune");
+    let [change] = &shown["changes"].as_array().unwrap()[..] else { panic!("{shown}") };
+    assert_eq!([&change["module"], &change["what"]], ["app", "new plan"]);
+    assert_eq!(shown["files"], json!([]));
 }
 
 #[test]

@@ -1,7 +1,11 @@
-//! Reads what an earlier release remembered. Neither wrote a version.
+//! Converts the files in which earlier releases remembered what they had seen on the broker. They have no
+//! version.
 //!
-//! In format 1, the client's file has only the highest revision of each bucket. The engine and the vault have a file without the
-//! extension `.json`, with the highest revision of the assignments.
+//! In format 1, the client's file has only the highest revision of each bucket. The engine and the vault have
+//! a file without the extension `.json`, with the highest revision of the assignments.
+//!
+//! These revisions must survive an upgrade, because a lower one reveals a bucket that was restored from a
+//! backup.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,10 +15,14 @@ use serde_json::{Value, json};
 use super::SeenMembers;
 use crate::wire::key;
 
+/// Largest file with one revision, in bytes: 20 digits and a line feed.
+const MAX_REVISION_FILE: u64 = 21;
+
 /// Converts the members of a file without a version.
 pub(super) fn upgrade(members: &mut SeenMembers) {
-    let buckets = members.get_mut("buckets").and_then(Value::as_object_mut);
-    for bucket in buckets.into_iter().flat_map(SeenMembers::values_mut) {
+    let Some(buckets) = members.get_mut("buckets").and_then(Value::as_object_mut) else { return };
+
+    for bucket in buckets.values_mut() {
         if let Some(highest) = bucket.as_u64() {
             *bucket = json!({"highest": highest});
         }
@@ -31,13 +39,16 @@ impl RevisionFile {
     /// Looks for the predecessor of `file`.
     pub(super) fn find(file: &Path) -> Option<Self> {
         let path = file.with_extension("");
-        // 20 digits and a line feed.
-        fs::metadata(&path).ok().filter(|found| found.is_file() && found.len() <= 21)?;
+        let metadata = fs::metadata(&path).ok()?;
+        if !metadata.is_file() || metadata.len() > MAX_REVISION_FILE {
+            return None;
+        }
+
         let highest = fs::read_to_string(&path).ok()?.trim().parse().ok()?;
         Some(Self { path, highest })
     }
 
-    /// The content of a file without a version that says the same.
+    /// The same revision as JSON, in the form that [`upgrade`] converts.
     pub(super) fn text(&self) -> Vec<u8> {
         json!({"buckets": {key::ASSIGNMENTS: self.highest}}).to_string().into_bytes()
     }

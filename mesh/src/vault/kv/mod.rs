@@ -1,5 +1,5 @@
-//! Stores values in the key-value store (version 2) of OpenBao or HashiCorp Vault. `wire` builds and parses messages, and
-//! [`KvClient`] sends them over HTTPS.
+//! Stores values in the key-value store (version 2) of OpenBao or HashiCorp Vault. `wire` builds and parses
+//! messages, and [`KvClient`] sends them over HTTPS.
 
 pub(super) mod wire;
 
@@ -10,16 +10,16 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quartermaster_vault_client::{HttpResponse, Method, VaultAccess, VaultClient};
+use quartermaster_vault_client::{HttpResponse, Method, TokenLife, VaultAccess, VaultClient};
 pub use quartermaster_vault_client::{SetupError as KvConfigError, VaultAuth as KvAuth};
 use url::Url;
 
-use crate::files::is_private;
+use crate::local::private::is_private;
 use crate::vault::service::{ExternalStore, StoreReply};
 use crate::vault::{ExternalError, ExternalMetadata, ExternalValue, ExternalVersion, SecretValue};
 
 /// Timeout of a request. Below the five seconds that the vault's clients wait.
-const LIMIT: Duration = Duration::from_secs(4);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// A client for the key-value store.
 pub struct KvClient {
@@ -37,20 +37,23 @@ impl KvClient {
             auth,
             namespace,
             ca,
-            timeout: LIMIT,
+            timeout: REQUEST_TIMEOUT,
             is_private,
+            // A token that may not look itself up is refused.
             needs_lookup: true,
         };
         Ok(Self { client: VaultClient::new(access)?, settings })
     }
 
-    fn url(&self, verb: &str, name: &str) -> Result<Url, ExternalError> {
+    /// The URL of a name below `endpoint`, which is `data` or `metadata`.
+    fn url(&self, endpoint: &str, name: &str) -> Result<Url, ExternalError> {
         // Dots would lead to another path, and the store trims whitespace.
         let is_plain = |part: &str| !matches!(part, "" | "." | "..") && part.trim() == part;
         if !name.split('/').all(is_plain) {
             return Err(ExternalError::Refused(format!("{name} is not a valid name in the key-value store")));
         }
-        Ok(self.client.url(&[verb, name]))
+
+        Ok(self.client.url(&[endpoint, name]))
     }
 
     async fn send(
@@ -60,6 +63,21 @@ impl KvClient {
         body: Option<Bytes>,
     ) -> Result<HttpResponse, ExternalError> {
         self.client.send(method, url, body).await.map_err(|error| ExternalError::Unavailable(error.0))
+    }
+
+    /// Renews the login once. Returns a warning if that fails, or if the token will expire anyway.
+    async fn renew_login(&self) -> Option<String> {
+        let has_fixed_token = matches!(self.settings.auth, KvAuth::Token { .. });
+
+        match self.client.keep_alive().await {
+            Err(error) => Some(format!("could not renew the login to the key-value store: {error}")),
+            // Other methods can log in again when their token ends.
+            Ok(TokenLife::EndsIn(_)) if has_fixed_token => Some(
+                "the token for the key-value store will expire in spite of renewals: use a periodic one"
+                    .to_owned(),
+            ),
+            Ok(_) => None,
+        }
     }
 }
 
@@ -82,11 +100,13 @@ impl ExternalStore for KvClient {
         Box::pin(async move {
             let mut url = self.url("metadata", folder)?;
             url.set_query(Some("list=true"));
+
             let (status, body) = self.send(Method::Get, &url, None).await?;
             wire::names(status, &body)
         })
     }
 
+    /// Writes with compare-and-set: it fails unless `last` is still the latest version.
     fn write<'a>(
         &'a self,
         name: &'a str,
@@ -103,6 +123,7 @@ impl ExternalStore for KvClient {
 
     fn delete<'a>(&'a self, name: &'a str) -> StoreReply<'a, ()> {
         Box::pin(async move {
+            // Deleting the metadata removes all versions. Below `data`, the latest would only be hidden.
             let (status, body) = self.send(Method::Delete, &self.url("metadata", name)?, None).await?;
             wire::done(status, &body)
         })
@@ -110,6 +131,23 @@ impl ExternalStore for KvClient {
 
     fn poll_interval(&self) -> Duration {
         self.settings.poll
+    }
+
+    fn keep_login(&self) -> StoreReply<'_, ()> {
+        Box::pin(async move {
+            let mut last_warning = None;
+            loop {
+                let warning = self.renew_login().await;
+                if warning != last_warning
+                    && let Some(warning) = &warning
+                {
+                    tracing::warn!("{warning}");
+                }
+
+                last_warning = warning;
+                tokio::time::sleep(self.client.keep_alive_interval().await).await;
+            }
+        })
     }
 }
 

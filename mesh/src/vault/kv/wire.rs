@@ -1,4 +1,7 @@
-//! Requests, responses and errors of a key-value store (version 2).
+//! The JSON bodies and status codes of the key-value store (version 2) of OpenBao and HashiCorp Vault.
+//!
+//! The client in the parent module does the I/O. Each secret is an entry with the string `value`, and with
+//! `encoding: base64` if it isn't UTF-8.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -28,7 +31,8 @@ pub struct ExternalMetadata {
     pub version: Option<ExternalVersion>,
 }
 
-/// A version of a value. The number alone is not unique, because it starts again at 1 after all versions of a value were deleted.
+/// A version of a value. The number alone is not unique, because it starts again at 1 after all versions of a
+/// value were deleted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExternalVersion {
     #[serde(rename = "version")]
@@ -75,10 +79,24 @@ impl ExternalVersion {
         if self == known {
             return VersionOrder::Same;
         }
-        let time = |version: &Self| OffsetDateTime::parse(&version.created, &Rfc3339).ok();
-        let is_older = self.number < known.number && time(self) <= time(known);
+
+        // A lower number with a later time is a value that was deleted and written again, not a backup.
+        let is_older = self.number < known.number && !self.was_created_after(known);
         if is_older { VersionOrder::Older } else { VersionOrder::Newer }
     }
+
+    /// A time that can't be parsed counts as the earliest.
+    fn was_created_after(&self, other: &Self) -> bool {
+        match (parse_time(&self.created), parse_time(&other.created)) {
+            (Some(own), Some(other)) => own > other,
+            (Some(_), None) => true,
+            (None, _) => false,
+        }
+    }
+}
+
+fn parse_time(text: &str) -> Option<OffsetDateTime> {
+    OffsetDateTime::parse(text, &Rfc3339).ok()
 }
 
 #[derive(Deserialize)]
@@ -101,6 +119,29 @@ struct ValueFields<'a> {
     encoding: Option<Cow<'a, str>>,
 }
 
+impl ValueFields<'_> {
+    fn decode(&self) -> Result<SecretValue, ExternalError> {
+        let refused = |why: &str| ExternalError::Refused(why.to_owned());
+
+        // If the string contains escapes, the library's buffer for them is not wiped.
+        let text = self.value.and_then(|raw| serde_json::from_str::<String>(raw.get()).ok());
+        let text = text.map(Zeroizing::new).ok_or_else(|| refused("the entry has no string `value`"))?;
+
+        match self.encoding.as_deref() {
+            None | Some("") => Ok(SecretValue::new(text.as_bytes().to_vec())),
+            Some("base64") => {
+                // Allocate the full size, so that the buffer doesn't grow and leave a copy in memory.
+                let mut bytes = Zeroizing::new(Vec::with_capacity(text.len() / 4 * 3 + 3));
+                STANDARD
+                    .decode_vec(text.as_bytes(), &mut bytes)
+                    .map_err(|_| refused("the entry is not valid base64"))?;
+                Ok(SecretValue::new(bytes))
+            }
+            Some(_) => Err(refused("the entry has an unknown encoding")),
+        }
+    }
+}
+
 #[derive(Deserialize)]
 struct Version {
     #[serde(default, rename = "version")]
@@ -110,6 +151,16 @@ struct Version {
     deletion_time: String,
     #[serde(default)]
     destroyed: bool,
+}
+
+impl Version {
+    /// `now` is in Unix seconds.
+    fn exists_at(&self, now: i64) -> bool {
+        // With `delete_version_after`, every version has the time at which it will be deleted.
+        let is_deleted_later =
+            parse_time(&self.deletion_time).is_some_and(|time| time.unix_timestamp() > now);
+        !self.destroyed && (self.deletion_time.is_empty() || is_deleted_later)
+    }
 }
 
 #[derive(Deserialize)]
@@ -155,6 +206,7 @@ fn fault(status: u16, body: &[u8]) -> ExternalError {
     let message = quartermaster_vault_client::error_text(body);
     match status {
         403 => ExternalError::Refused(format!("permission denied for the vault's token ({message})")),
+        // The status alone doesn't tell a conflict from other bad requests.
         400 if message.contains("check-and-set") => ExternalError::Conflict,
         503 => ExternalError::unavailable(format!("it is sealed or not ready ({message})")),
         429 => ExternalError::unavailable("too many requests"),
@@ -162,7 +214,8 @@ fn fault(status: u16, body: &[u8]) -> ExternalError {
     }
 }
 
-/// A 404 response with an empty list of errors means that the name doesn't exist. With errors, the mount doesn't exist.
+/// A 404 response with an empty list of errors means that the name doesn't exist. With errors, the mount
+/// doesn't exist.
 fn is_absent(body: &[u8]) -> bool {
     serde_json::from_slice::<Errors>(body)
         .is_ok_and(|reply| reply.errors.is_some_and(|errors| errors.is_empty()))
@@ -173,6 +226,7 @@ pub(super) fn read(status: u16, body: &[u8]) -> Result<ExternalValue, ExternalEr
     match status {
         200 => {}
         404 => {
+            // For a deleted version, the response still has the metadata.
             return match parsed::<Data<'_>>(body) {
                 Ok(gone) => Ok(ExternalValue::Absent { last: gone.metadata.number }),
                 Err(_) if is_absent(body) => Ok(ExternalValue::Absent { last: 0 }),
@@ -181,25 +235,13 @@ pub(super) fn read(status: u16, body: &[u8]) -> Result<ExternalValue, ExternalEr
         }
         _ => return Err(fault(status, body)),
     }
+
     let Data { data, metadata } = parsed(body)?;
-    let Some(members) = data else { return Ok(ExternalValue::Absent { last: metadata.number }) };
-    let refused = |why: &str| ExternalError::Refused(why.to_owned());
-    // If the string contains escapes, the library's buffer for them is not wiped.
-    let text = members.value.and_then(|raw| serde_json::from_str::<String>(raw.get()).ok());
-    let text = text.map(Zeroizing::new).ok_or_else(|| refused("the entry has no string `value`"))?;
-    let value = match members.encoding.as_deref() {
-        None | Some("") => Zeroizing::new(text.as_bytes().to_vec()),
-        Some("base64") => {
-            let mut bytes = Zeroizing::new(Vec::with_capacity(text.len() / 4 * 3 + 3));
-            STANDARD
-                .decode_vec(text.as_bytes(), &mut bytes)
-                .map_err(|_| refused("the entry is not valid base64"))?;
-            bytes
-        }
-        Some(_) => return Err(refused("the entry has an unknown encoding")),
-    };
+    let Some(fields) = data else { return Ok(ExternalValue::Absent { last: metadata.number }) };
+
+    let value = fields.decode()?;
     let version = ExternalVersion { number: metadata.number, created: metadata.created_time };
-    Ok(ExternalValue::Found { value: SecretValue::new(value), version })
+    Ok(ExternalValue::Found { value, version })
 }
 
 /// Parses the response to reading metadata.
@@ -209,15 +251,11 @@ pub(super) fn metadata(status: u16, body: &[u8]) -> Result<ExternalMetadata, Ext
         404 if is_absent(body) => return Ok(ExternalMetadata { last: 0, version: None }),
         _ => return Err(fault(status, body)),
     }
+
     let Metadata { current_version, versions } = parsed(body)?;
-    // With `delete_version_after`, every version has the time at which it will be deleted.
     let now = quartermaster_runtime::clock::now().seconds();
-    let is_future =
-        |time: &str| OffsetDateTime::parse(time, &Rfc3339).is_ok_and(|time| time.unix_timestamp() > now);
-    let exists = |version: &&Version| {
-        !version.destroyed && (version.deletion_time.is_empty() || is_future(&version.deletion_time))
-    };
-    let current = versions.get(&current_version.to_string()).filter(exists);
+
+    let current = versions.get(&current_version.to_string()).filter(|version| version.exists_at(now));
     let version = current
         .map(|version| ExternalVersion { number: current_version, created: version.created_time.clone() });
     Ok(ExternalMetadata { last: current_version, version })
@@ -237,6 +275,7 @@ pub(super) fn written(status: u16, body: &[u8]) -> Result<ExternalVersion, Exter
     if status != 200 {
         return Err(fault(status, body));
     }
+
     let version: Version = parsed(body)?;
     Ok(ExternalVersion { number: version.number, created: version.created_time })
 }
@@ -246,7 +285,8 @@ pub(super) fn done(status: u16, body: &[u8]) -> Result<(), ExternalError> {
     if matches!(status, 200 | 204) { Ok(()) } else { Err(fault(status, body)) }
 }
 
-/// Builds the request to write a value if `last` is still its latest version. Values that are not UTF-8 are encoded as base64.
+/// Builds the request to write a value if `last` is still its latest version. Values that are not UTF-8 are
+/// encoded as base64.
 pub(super) fn write(value: &SecretValue, last: u64) -> Zeroizing<Vec<u8>> {
     let encoded;
     let (text, encoding) = if let Ok(text) = std::str::from_utf8(value.expose()) {
@@ -255,9 +295,12 @@ pub(super) fn write(value: &SecretValue, last: u64) -> Zeroizing<Vec<u8>> {
         encoded = Zeroizing::new(STANDARD.encode(value.expose()));
         (encoded.as_str(), Some("base64"))
     };
+
     let body = WriteRequest { options: json!({"cas": last}), data: Content { value: text, encoding } };
+
     // Reserve space for escaping every character, so that the buffer doesn't grow and leave a copy in memory.
     let mut out = Zeroizing::new(Vec::with_capacity(text.len() * 6 + 128));
+    // Writing to memory can't fail.
     let _ = serde_json::to_writer(&mut *out, &body);
     out
 }

@@ -1,4 +1,9 @@
-//! The operator socket: requests and replies as JSON Lines. Only root and the vault's own user account have access.
+//! The vault's Unix socket for operators: its requests and replies, its client, and its server.
+//!
+//! Each message is one line of JSON. Only root and the vault's own user account have access.
+//!
+//! A *rollout* gives a new value to a few machines at a time. *Deposits* are the credentials that modules
+//! issue to each other and store in the vault.
 
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -6,21 +11,25 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quartermaster_kit::json::to_secret_bytes;
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncWriteExt as _;
 use zeroize::Zeroizing;
 
+use super::SecretPace;
 use super::operations::VaultService;
-use crate::lines::LineReader;
-use crate::peers;
+use crate::local::lines::LineReader;
+use crate::local::peers;
+use crate::logged::OrLog as _;
 use crate::vault::SecretValue;
+use crate::wire::revision::BatchId;
 
 /// Maximum number of connections. Further ones wait until one is closed.
 const MAX_CONNECTIONS: usize = 8;
 /// Maximum size of a request or reply, in bytes. Allows for a value in base64, or a long list.
 const MAX_LINE: usize = 16 * 1024 * 1024;
 /// Timeout for the vault's reply.
-const REPLY_LIMIT: Duration = Duration::from_secs(30);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(tag = "op", rename_all = "lowercase", deny_unknown_fields)]
@@ -33,7 +42,8 @@ pub enum AdminRequest {
         #[serde(default)]
         at_once: bool,
     },
-    /// Store several values as one change. Those that are the same as before are left alone, unless `at_once` is set.
+    /// Store several values as one change. Those that are the same as before are left alone, unless `at_once`
+    /// is set.
     #[serde(rename = "set-all")]
     SetAll {
         values: Vec<(String, SecretValue)>,
@@ -90,19 +100,78 @@ pub enum AdminReply {
 }
 
 impl AdminRequest {
-    /// Leaves room for a line end.
     pub(crate) fn encode(&self) -> Zeroizing<Vec<u8>> {
         // Reserve enough space for the values, so that the buffer doesn't grow and leave a copy in memory.
-        let room = |name: &str, value: &SecretValue| value.expose().len() / 3 * 4 + name.len() * 6 + 16;
-        let room = match self {
-            Self::Set { name, value, .. } => room(name, value),
-            Self::SetAll { values, .. } => values.iter().map(|(name, value)| room(name, value)).sum(),
+        // Base64 takes 4 bytes for 3, and an escape in a name takes up to 6.
+        let encoded_size =
+            |name: &str, value: &SecretValue| value.expose().len() / 3 * 4 + name.len() * 6 + 16;
+        let capacity = match self {
+            Self::Set { name, value, .. } => encoded_size(name, value),
+            Self::SetAll { values, .. } => values.iter().map(|(name, value)| encoded_size(name, value)).sum(),
             _ => 0,
         };
-        let mut line = Zeroizing::new(Vec::with_capacity(room + 1_024));
+
+        let mut line = Zeroizing::new(Vec::with_capacity(capacity + 1_024));
         // Writing to memory can't fail.
         let _ = serde_json::to_writer(&mut *line, self);
         line
+    }
+}
+
+/// The requests of operators that are not part of the public [`AdminRequest`].
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(tag = "op", rename_all = "lowercase", deny_unknown_fields)]
+pub(crate) enum RevisionRequest {
+    /// Keep values of one module aside. They take effect together with its other changes, when the operator's
+    /// signed description of the mesh names this `batch`.
+    Prepare { module: String, values: Vec<(String, SecretValue)>, batch: BatchId, pace: SecretPace },
+    /// Bring back the values that empty ones have replaced.
+    Undo { names: Vec<String>, at_once: bool },
+}
+
+/// Any request of an operator.
+#[derive(Debug)]
+pub(crate) enum OperatorRequest {
+    Admin(AdminRequest),
+    Revision(RevisionRequest),
+}
+
+impl From<AdminRequest> for OperatorRequest {
+    fn from(request: AdminRequest) -> Self {
+        Self::Admin(request)
+    }
+}
+
+impl From<RevisionRequest> for OperatorRequest {
+    fn from(request: RevisionRequest) -> Self {
+        Self::Revision(request)
+    }
+}
+
+impl OperatorRequest {
+    /// Decodes a request. The parser's error is dropped, because it may quote a secret.
+    pub(super) fn read(text: &[u8]) -> Option<Self> {
+        let admin = serde_json::from_slice(text).map(Self::Admin);
+        admin.or_else(|_| serde_json::from_slice(text).map(Self::Revision)).ok()
+    }
+
+    pub(super) fn encode(&self) -> Zeroizing<Vec<u8>> {
+        match self {
+            Self::Admin(request) => request.encode(),
+            Self::Revision(request) => to_secret_bytes(request),
+        }
+    }
+
+    /// The names of the values that the request contains.
+    pub(crate) fn new_names(&self) -> Vec<&str> {
+        match self {
+            Self::Admin(AdminRequest::Set { name, .. }) => vec![name],
+            Self::Admin(AdminRequest::SetAll { values, .. })
+            | Self::Revision(RevisionRequest::Prepare { values, .. }) => {
+                values.iter().map(|(name, _)| name.as_str()).collect()
+            }
+            _ => Vec::new(),
+        }
     }
 }
 
@@ -114,18 +183,27 @@ impl AdminClient {
     /// Connects to a vault's operator socket.
     pub fn connect(socket: &Path) -> io::Result<Self> {
         let stream = UnixStream::connect(socket)?;
-        stream.set_read_timeout(Some(REPLY_LIMIT))?;
-        stream.set_write_timeout(Some(REPLY_LIMIT))?;
+        stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
+        stream.set_write_timeout(Some(REPLY_TIMEOUT))?;
         Ok(Self(stream))
     }
 
     /// Sends a request and waits for the reply.
-    pub fn ask(mut self, request: &AdminRequest) -> io::Result<AdminReply> {
-        let mut line = request.encode();
-        line.push(b'\n');
-        self.0.write_all(&line)?;
+    pub fn ask(self, request: &AdminRequest) -> io::Result<AdminReply> {
+        self.exchange(&request.encode())
+    }
+
+    pub(crate) fn send(self, request: &OperatorRequest) -> io::Result<AdminReply> {
+        self.exchange(&request.encode())
+    }
+
+    fn exchange(mut self, line: &[u8]) -> io::Result<AdminReply> {
+        self.0.write_all(line)?;
+        self.0.write_all(b"\n")?;
+
         let mut reply = String::new();
-        if BufReader::new(self.0.take(MAX_LINE as u64)).read_line(&mut reply)? == 0 {
+        let length = BufReader::new(self.0.take(MAX_LINE as u64)).read_line(&mut reply)?;
+        if length == 0 {
             return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "it closed the connection"));
         }
         Ok(serde_json::from_str(&reply)?)
@@ -141,17 +219,21 @@ pub(super) async fn serve(socket: Arc<UnixListener>, service: Arc<VaultService>)
 async fn serve_connection(stream: tokio::net::UnixStream, service: &Arc<VaultService>) {
     let (read, mut write) = stream.into_split();
     let mut lines = LineReader::new(read, MAX_LINE);
-    while let Ok(Some(line)) = lines.next().await {
-        let request = serde_json::from_slice::<AdminRequest>(&line);
+
+    while let Some(Some(line)) = lines.next().await.or_log("read a request") {
+        let request = OperatorRequest::read(&line);
+        // The line may contain a secret, so it isn't kept while the request runs.
         drop(line);
+
         let reply = match request {
-            Ok(request) => service.administrate(request).await,
-            // Don't include the parser's error, because it may quote the request.
-            Err(_) => AdminReply::Error("the request is not valid".to_owned()),
+            Some(request) => service.administrate(request).await,
+            None => AdminReply::Error("the request is not valid".to_owned()),
         };
+
         let mut text = serde_json::to_vec(&reply).unwrap_or_default();
         text.push(b'\n');
-        if write.write_all(&text).await.is_err() {
+        let sent = write.write_all(&text).await.or_log("send a reply");
+        if sent.is_none() {
             return;
         }
     }

@@ -1,50 +1,68 @@
-//! Keeps the vault and the mesh in sync: follows the assignments, announces changes of values, and detects whether the store was
-//! restored from a backup.
+//! Keeps the vault and the mesh in sync: follows the assignments, announces changes of values, and detects
+//! whether the store was restored from a backup.
+//!
+//! The *assignments* say which machine has which module, and so who reads a secret. An *announcement* tells a
+//! reader of a change; it stays in the vault's store until the broker has confirmed it.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use async_nats::jetstream;
-use futures::TryFutureExt as _;
 use quartermaster_kit::time::WallClock;
 use quartermaster_runtime::text::causes;
 
 use super::operations::VaultService;
-use crate::assigned::{Assigned, AssignmentWatcher};
+use crate::bus::assigned::{Assigned, AssignmentWatcher};
 use crate::bus::{Bus, DeliverPolicy, StreamFilter, read_all};
+use crate::logged::OrLog as _;
 use crate::vault::{Announcement, LAST_CHANGE, SecretError};
 use crate::wire::key::{CHANGED_STREAM, SECRET_CHANGED, secret_changed_subject};
+use crate::wire::revision::AssignmentScope;
 use crate::wire::vault::SecretChanged;
 use crate::wire::{key, stamp};
 
 /// Number of changes read from the store at a time.
 const UNSENT_AT_ONCE: usize = 64;
 /// How long to wait for NATS to confirm an announcement.
-const CONFIRM_LIMIT: Duration = Duration::from_secs(5);
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of an announcement, in bytes.
 const MAX_ANNOUNCEMENT: usize = 64 * 1024;
-/// Changes are numbered by their time in milliseconds since 1970. Only a new store has a lower number than this, a time in 2001.
+/// Changes are numbered by their time in milliseconds since 1970. Only a new store has a lower number than
+/// this, a time in 2001.
 const FIRST_TIME: u64 = 1_000_000_000_000;
 /// Delay before a retry if NATS doesn't respond.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Applies changes of the assignments.
 pub(super) async fn follow_assignments(service: &Arc<VaultService>, mut watcher: AssignmentWatcher) {
-    let mut highest = 0;
-    // After a restart, forget the assignments and load all of them again. Otherwise, those removed in the meantime would remain.
+    // After a restart, forget the assignments and load all of them again. Otherwise, those removed in the
+    // meantime would remain.
     service.assigned.send_replace(None);
     service.vault().forget_assignments();
+
+    let mut highest = 0;
     loop {
+        // The machine and module of each assignment whose groups have changed. A group of machines can have
+        // its own value of a secret, so these may now get another.
+        let mut moved = Vec::new();
+
         for update in watcher.next().await {
             match update {
-                Assigned::Put { assignment, revision, .. } => {
+                Assigned::Put { assignment, revision, value, .. } => {
+                    let place = (assignment.node.clone(), assignment.module.clone());
+                    let groups = AssignmentScope::read(&value).and_then(|scope| scope.groups);
+                    {
+                        let assignments = &mut service.vault().assignments;
+                        assignments.put(*assignment);
+                        let has_moved = assignments.set_groups(place.clone(), groups);
+                        if has_moved {
+                            moved.push(place);
+                        }
+                    }
+
                     highest = revision;
-                    service.vault().assignments.put(*assignment);
-                    service.assigned.send_if_modified(|known| match known {
-                        Some(known) => std::mem::replace(known, highest) != highest,
-                        None => false,
-                    });
+                    note_revision(service, highest);
                 }
                 Assigned::Gone(key) => {
                     if let Some([node, module]) = key::parts(&key) {
@@ -52,30 +70,58 @@ pub(super) async fn follow_assignments(service: &Arc<VaultService>, mut watcher:
                     }
                 }
                 Assigned::Refused { .. } => {}
-                Assigned::Loaded | Assigned::Restored { .. } => {
+                Assigned::Loaded => finish_loading(service, highest).await,
+                Assigned::Restored { revision } => {
                     // If the bucket was restored from a backup, its revisions continue from the backup's.
-                    if let Assigned::Restored { revision } = update {
-                        highest = revision;
-                    }
-                    let now = service.now();
-                    match service.on_vault(move |vault| Ok(vault.know_assignments(now)?)).await {
-                        Ok(()) => service.changed.notify_one(),
-                        Err(error) => tracing::error!(
-                            error = causes(&error),
-                            "could not determine who uses a changed value"
-                        ),
-                    }
-                    service.assigned.send_replace(Some(highest));
+                    highest = revision;
+                    finish_loading(service, highest).await;
                 }
             }
+        }
+
+        if !moved.is_empty() {
+            announce_groups(service, moved).await;
         }
     }
 }
 
-/// Compares the store with the last announced change. If the store's last change is older, it was restored from a backup.
-async fn detect_restored_store(service: &VaultService, bus: &Bus) {
+/// Wakes the requests that wait for this revision of the assignments, unless these are still being loaded.
+fn note_revision(service: &VaultService, revision: u64) {
+    service.assigned.send_if_modified(|known| match known {
+        Some(known) if *known != revision => {
+            *known = revision;
+            true
+        }
+        _ => false,
+    });
+}
+
+/// Announces the changes that were made while the assignments were unknown, and lets requests proceed.
+async fn finish_loading(service: &Arc<VaultService>, revision: u64) {
+    let now = service.now();
+    match service.on_vault(move |vault| Ok(vault.know_assignments(now)?)).await {
+        Ok(()) => service.changed.notify_one(),
+        Err(error) => tracing::error!(error = causes(&error), "could not determine who uses a changed value"),
+    }
+
+    service.assigned.send_replace(Some(revision));
+}
+
+async fn announce_groups(service: &Arc<VaultService>, moved: Vec<(String, String)>) {
+    let now = service.now();
+
+    match service.on_vault(move |vault| Ok(vault.announce_groups(&moved, now)?)).await {
+        Ok(()) => service.changed.notify_one(),
+        Err(error) => tracing::error!(error = causes(&error), "could not announce the secrets of groups"),
+    }
+}
+
+/// Reads the last change that was announced. Every change is also announced under the name `LAST_CHANGE` for
+/// this purpose. Retries until the broker answers.
+async fn last_announced(bus: &Bus) -> Option<SecretChanged> {
     let filter = secret_changed_subject(SECRET_CHANGED, LAST_CHANGE, LAST_CHANGE);
     let target = StreamFilter { stream: CHANGED_STREAM.to_owned(), filter, is_bucket: false };
+
     let found = loop {
         match read_all(bus, &target, DeliverPolicy::Last, 1, MAX_ANNOUNCEMENT).await {
             Ok(found) => break found,
@@ -85,12 +131,27 @@ async fn detect_restored_store(service: &VaultService, bus: &Bus) {
             }
         }
     };
-    let announced = found.first().and_then(|entry| SecretChanged::read(entry.body.as_ref()?).ok());
+
+    let body = found.first()?.body.as_ref()?;
+    SecretChanged::read(body).or_log("read the last change")
+}
+
+/// Compares the store with the last announced change. If the store's last change is older, it was restored
+/// from a backup.
+async fn detect_restored_store(service: &VaultService, bus: &Bus) {
+    let announced = last_announced(bus).await;
+
+    // `last_change` is the store's last change at startup. `u64::MAX` makes only the first comparison count,
+    // because a restarted task would find this run's own announcements.
     let last = service.last_change.swap(u64::MAX, Ordering::Relaxed);
-    // The change counter of a new store is below `FIRST_TIME` until its first change.
-    let is_new = last < FIRST_TIME;
-    if let Some(announced) = announced.filter(|announced| !is_new && announced.version > last) {
-        let [from, to] = [last, announced.version].map(time_of);
+    let is_new_store = last < FIRST_TIME;
+
+    if let Some(announced) = announced
+        && !is_new_store
+        && announced.version > last
+    {
+        let from = time_of(last);
+        let to = time_of(announced.version);
         tracing::error!(
             from,
             to,
@@ -110,6 +171,7 @@ fn time_of(change: u64) -> String {
 pub(super) async fn announce_changes(service: &Arc<VaultService>, bus: &Bus) {
     detect_restored_store(service, bus).await;
     let jetstream = jetstream::new(bus.client().clone());
+
     loop {
         let unsent = read_unsent(service).await.unwrap_or_else(|error| {
             tracing::error!(error = causes(&error), "could not read the changes");
@@ -119,21 +181,41 @@ pub(super) async fn announce_changes(service: &Arc<VaultService>, bus: &Bus) {
             service.changed.notified().await;
             continue;
         }
+
+        // The lease is the entry on the broker that makes this vault the active one. Standby vaults compare
+        // their secrets with a digest in it before they take over, so it is renewed at once.
         service.lease_is_old.notify_one();
         for (change, Announcement { subject, payload }) in unsent {
-            let stored = async { jetstream.publish(subject.clone(), payload.into()).await?.await };
-            let stored = tokio::time::timeout(CONFIRM_LIMIT, stored.map_err(|error| error.to_string())).await;
-            if let Err(error) = stored.unwrap_or_else(|_| Err("no answer".to_owned())) {
+            if let Err(error) = publish_confirmed(&jetstream, subject.clone(), payload).await {
                 tracing::debug!(error, "could not publish a change, will retry");
                 tokio::time::sleep(RETRY_DELAY).await;
                 break;
             }
+
             let removed = service.on_vault(move |vault| Ok(vault.store.sent(&subject, change)?));
-            if removed.await.is_err() {
-                tracing::warn!("a change will be published again");
+            if let Err(error) = removed.await {
+                tracing::warn!(error = causes(&error), "a change will be published again");
                 tokio::time::sleep(RETRY_DELAY).await;
             }
         }
+    }
+}
+
+/// Publishes a message, and waits until the broker has stored it.
+async fn publish_confirmed(
+    jetstream: &jetstream::Context,
+    subject: String,
+    payload: Vec<u8>,
+) -> Result<(), String> {
+    let stored = async {
+        let confirmation = jetstream.publish(subject, payload.into()).await?;
+        confirmation.await
+    };
+
+    match tokio::time::timeout(CONFIRM_TIMEOUT, stored).await {
+        Ok(Ok(_)) => Ok(()),
+        Ok(Err(error)) => Err(error.to_string()),
+        Err(_) => Err("no answer".to_owned()),
     }
 }
 
@@ -142,9 +224,11 @@ async fn read_unsent(service: &Arc<VaultService>) -> Result<Vec<(u64, Announceme
     let metrics = service.metrics.clone();
     let unsent = service.on_vault(move |vault| {
         if let Some(metrics) = metrics {
-            let (unreadable, unsent) = (vault.store.count_unreadable(), vault.store.count_unsent()?);
-            metrics.set_counts(vault.list().len(), unreadable, unsent);
+            let unreadable = vault.store.count_unreadable();
+            let unsent = vault.store.count_unsent()?;
+            metrics.set_counts(vault.store.secrets().count, unreadable, unsent);
         }
+
         Ok(vault.store.unsent(SECRET_CHANGED, UNSENT_AT_ONCE)?)
     });
     unsent.await

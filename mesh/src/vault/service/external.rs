@@ -1,7 +1,10 @@
 //! Reads and writes values that are kept in an external store. The vault is not locked during requests to it.
 //!
-//! The vault still checks access, writes the audit log, and numbers and announces changes. For that, it records the last known
-//! version of each value in its own store.
+//! The vault still checks access, writes the audit log, and numbers and announces changes. For that, it
+//! records the last known version of each value in its own store.
+//!
+//! So a value has two numbers: its *version* in the external store, and that of its last *change* in the
+//! vault, which machines get as its version. `on_vault` runs a closure while the vault is locked.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,7 +31,8 @@ pub trait ExternalStore: Send + Sync {
     fn metadata<'a>(&'a self, name: &'a str) -> StoreReply<'a, ExternalMetadata>;
     /// Lists the names in a folder. Names that end with `/` are folders.
     fn list<'a>(&'a self, folder: &'a str) -> StoreReply<'a, Vec<String>>;
-    /// Writes a value if `last` is still its latest version. Otherwise, the error is [`ExternalError::Conflict`].
+    /// Writes a value if `last` is still its latest version. Otherwise, the error is
+    /// [`ExternalError::Conflict`].
     fn write<'a>(
         &'a self,
         name: &'a str,
@@ -39,12 +43,18 @@ pub trait ExternalStore: Send + Sync {
     fn delete<'a>(&'a self, name: &'a str) -> StoreReply<'a, ()>;
     /// Interval between checks for changes made by others.
     fn poll_interval(&self) -> Duration;
+    /// Keeps the login valid while no requests are made. It never ends.
+    fn keep_login(&self) -> StoreReply<'_, ()> {
+        Box::pin(std::future::pending())
+    }
 }
 
 /// The row that marks a store for external values. It is not a valid secret name, so it can't be requested.
 const EXTERNAL_ROW: &str = "kept-elsewhere";
 /// The content of that row.
 const KV: &[u8] = b"kv-v2";
+/// Number of attempts to read a value that isn't older than the last known one.
+const READ_TRIES: usize = 2;
 /// Number of attempts to write a value if others write it at the same time.
 const WRITE_TRIES: usize = 3;
 /// Maximum number of concurrent requests when checking for changes.
@@ -54,6 +64,7 @@ const MAX_NAMES: usize = 100_000;
 /// The top-level folders with secrets.
 const FOLDERS: [&str; 3] = ["own", "provision", "pair"];
 
+/// The external store together with the vault, for one operation at the time `now`.
 pub(super) struct ExternalValues<'a> {
     pub(super) service: &'a Arc<VaultService>,
     pub(super) store: &'a dyn ExternalStore,
@@ -67,37 +78,58 @@ enum ReadValue {
 }
 
 impl ExternalValues<'_> {
-    /// Reads the first of these values that exists, or generates one.
+    /// Reads the first of `access.names` that exists; they are the names under which the requested secret
+    /// may be stored. If none does, and it is a credential that the vault creates, it is generated.
     pub(super) async fn find(
         &self,
         requester: &Requester,
         access: &ReadAccess,
     ) -> Result<Option<FoundValue>, SecretError> {
-        let mut first_last = None;
+        // The first name is the one to generate, and writing it needs the number of its last version.
+        let mut first_absent = None;
         for name in &access.names {
             match self.read(name, access).await? {
                 ReadValue::Found(found) => return Ok(Some(found)),
-                ReadValue::Absent(last) => first_last = first_last.or(Some(last)),
+                ReadValue::Absent(last) => first_absent = first_absent.or(Some((name, last))),
             }
         }
-        let (true, Some(name), Some(last)) = (access.is_generated, access.names.first(), first_last) else {
-            return Ok(None);
-        };
+
+        match first_absent {
+            Some((name, last)) if access.is_generated => {
+                self.generate(requester, access, name, last).await.map(Some)
+            }
+            _ => Ok(None),
+        }
+    }
+
+    /// Writes a random value for a name that has had none since its version `last`.
+    async fn generate(
+        &self,
+        requester: &Requester,
+        access: &ReadAccess,
+        name: &str,
+        last: u64,
+    ) -> Result<FoundValue, SecretError> {
         let value = random_value(GENERATED_BYTES);
+
         match self.store.write(name, &value, last).await {
             Ok(written) => {
-                let (requester, name, now) = (requester.clone(), name.clone(), self.now);
+                let requester = requester.clone();
+                let name = name.to_owned();
+                let now = self.now;
+
                 let version = self.service.on_vault(move |vault| {
                     vault.note_version(&name, &written, true, now)?;
                     let version = vault.change_of(&name);
                     vault.record_generated(&requester, &name, version, now)?;
                     Ok(version)
                 });
-                Ok(Some(FoundValue { value, version: version.await? }))
+                Ok(FoundValue { value, version: version.await? })
             }
-            // The other side requested the value at the same time and generated it first. Use that value.
+            // Two modules share such a credential, and the other one's request has generated it first. Use
+            // that value.
             Err(ExternalError::Conflict) => match self.read(name, access).await? {
-                ReadValue::Found(found) => Ok(Some(found)),
+                ReadValue::Found(found) => Ok(found),
                 ReadValue::Absent(_) => Err(ExternalError::Conflict.into()),
             },
             Err(error) => Err(error.into()),
@@ -107,18 +139,24 @@ impl ExternalValues<'_> {
     /// Reads a value and records its version.
     async fn read(&self, name: &str, access: &ReadAccess) -> Result<ReadValue, SecretError> {
         let now = self.now;
-        // A value may have been read before a change that was recorded in the meantime, so an older one is read again.
-        for _ in 0..2 {
+
+        // A value may have been read before a change that was recorded in the meantime, so an older one is
+        // read again.
+        for _ in 0..READ_TRIES {
             let row = name.to_owned();
             let change = self.service.on_vault(move |vault| Ok(vault.change_of(&row))).await?;
+
             let row = name.to_owned();
             match self.store.read(name).await? {
                 ExternalValue::Found { value, version } => {
                     let names = access.names.clone();
                     let noted = self.service.on_vault(move |vault| {
                         let order = vault.note_version(&row, &version, false, now)?;
+                        // All names count, with their deletions. So the number also rises when one value is
+                        // deleted and an older one takes its place.
                         Ok((order, vault.store.version_among(&names)))
                     });
+
                     let (order, version) = noted.await?;
                     if order != VersionOrder::Older {
                         return Ok(ReadValue::Found(FoundValue { value, version }));
@@ -130,10 +168,14 @@ impl ExternalValues<'_> {
                 }
             }
         }
+
+        // It is still older, so this is no race: the external store has gone back to an earlier state.
         Err(ExternalError::Restored(name.to_owned()).into())
     }
 
-    /// Writes a value and returns the number of the change. A deposit is only written if its sender hasn't signed a newer one.
+    /// Writes a value and returns the number of the change. `deposit` is the sender if a module stores a
+    /// credential that it has issued. Requests can overtake each other, so that is only written if the sender
+    /// hasn't signed a newer one.
     pub(super) async fn write(
         &self,
         name: &str,
@@ -143,12 +185,15 @@ impl ExternalValues<'_> {
         for _ in 0..WRITE_TRIES {
             let last = self.store.metadata(name).await?.last;
             if let Some(requester) = deposit {
-                let (row, requester) = (name.to_owned(), requester.clone());
+                let row = name.to_owned();
+                let requester = requester.clone();
                 self.service.on_vault(move |vault| vault.check_latest(&row, &requester)).await?;
             }
+
             match self.store.write(name, value, last).await {
                 Ok(version) => {
-                    let (row, now) = (name.to_owned(), self.now);
+                    let row = name.to_owned();
+                    let now = self.now;
                     let noted = self.service.on_vault(move |vault| {
                         vault.note_version(&row, &version, true, now)?;
                         Ok(vault.change_of(&row))
@@ -159,6 +204,7 @@ impl ExternalValues<'_> {
                 Err(error) => return Err(error.into()),
             }
         }
+
         Err(ExternalError::Conflict.into())
     }
 
@@ -166,29 +212,38 @@ impl ExternalValues<'_> {
     pub(super) async fn delete(&self, name: &str) -> Result<bool, SecretError> {
         let metadata = self.store.metadata(name).await?;
         if metadata.last > 0 {
-            // Delete all versions. This includes values that were only marked as deleted and could be restored.
+            // Delete all versions. This includes values that were only marked as deleted and could be
+            // restored.
             self.store.delete(name).await?;
         }
-        if metadata.version.is_some() {
-            let (row, now) = (name.to_owned(), self.now);
+
+        let existed = metadata.version.is_some();
+        if existed {
+            let row = name.to_owned();
+            let now = self.now;
             self.service.on_vault(move |vault| Ok(vault.delete_value(&row, now)?)).await?;
         }
-        Ok(metadata.version.is_some())
+        Ok(existed)
     }
 
     /// Checks the store for changes made by others.
     pub(super) async fn refresh(&self) -> Result<(), SecretError> {
         let mut names = self.names().await?;
+
         // Also check the known names that are no longer listed. They may have been deleted.
         let known = self.service.on_vault(|vault| Ok(vault.list())).await?;
         names.extend(known.into_iter().map(|(name, _)| name));
+
         let checks = names.into_iter().map(|name| self.check(name));
         stream::iter(checks).buffer_unordered(NAMES_AT_ONCE).try_collect::<()>().await
     }
 
+    /// Records the current version of one value, or that it is gone.
     async fn check(&self, name: String) -> Result<(), SecretError> {
-        let (now, row) = (self.now, name.clone());
+        let now = self.now;
+        let row = name.clone();
         let change = self.service.on_vault(move |vault| Ok(vault.change_of(&row))).await?;
+
         let metadata = match self.store.metadata(&name).await {
             Ok(metadata) => metadata,
             // Requests for this value report the error. Continue with the others.
@@ -198,9 +253,12 @@ impl ExternalValues<'_> {
             }
             Err(error) => return Err(error.into()),
         };
+
         let noted = self.service.on_vault(move |vault| {
             match &metadata.version {
-                Some(version) => drop(vault.note_version(&name, version, false, now)?),
+                Some(version) => {
+                    vault.note_version(&name, version, false, now)?;
+                }
                 None => vault.note_absent(&name, change, now)?,
             }
             Ok(())
@@ -212,6 +270,7 @@ impl ExternalValues<'_> {
     async fn names(&self) -> Result<BTreeSet<String>, SecretError> {
         let mut names = BTreeSet::new();
         let mut folders: Vec<String> = FOLDERS.iter().map(|&folder| folder.to_owned()).collect();
+
         while let Some(folder) = folders.pop() {
             for name in self.store.list(&folder).await? {
                 let path = format!("{folder}/{}", name.trim_end_matches('/'));
@@ -221,6 +280,7 @@ impl ExternalValues<'_> {
                     names.insert(path);
                 }
             }
+
             if names.len() + folders.len() > MAX_NAMES {
                 tracing::warn!(
                     MAX_NAMES,
@@ -233,41 +293,48 @@ impl ExternalValues<'_> {
     }
 }
 
-/// Periodically checks the external store for changes made by others. Waits for the assignments first, which determine who is
-/// notified of a change.
+/// Periodically checks the external store for changes made by others. Waits for the assignments first, which
+/// determine who is notified of a change.
 pub(super) async fn poll_external(service: &Arc<VaultService>) {
     let Some(store) = service.external.as_deref() else { return };
     let mut was_unavailable = false;
+
     loop {
         // Can't fail, because the sender lives as long as `service`.
         let _ = service.assigned.subscribe().wait_for(Option::is_some).await;
         let checked = ExternalValues { service, store, now: service.now() }.refresh().await;
         service.changed.notify_one();
+
         match &checked {
             Ok(()) if was_unavailable => tracing::info!("the key-value store responds again"),
             Err(error) if !was_unavailable => {
                 tracing::warn!(%error, "could not check the key-value store for changes");
             }
-            Ok(()) | Err(_) => {}
+            Err(error) => tracing::debug!(%error, "could not check the key-value store for changes"),
+            Ok(()) => {}
         }
+
         was_unavailable = checked.is_err();
         service.is_unavailable.store(was_unavailable, Ordering::Relaxed);
         if let Some(metrics) = &service.metrics {
             metrics.reachable.set(i64::from(!was_unavailable));
         }
+
         tokio::time::sleep(store.poll_interval()).await;
     }
 }
 
-/// Checks that the store is always used with the same location for its values: its own file, or an external store. The first use
-/// with an external store is recorded.
+/// Checks that the store is always used with the same location for its values: its own file, or an external
+/// store. The first use with an external store is recorded.
 ///
 /// Switching would hide the values stored in the other location.
 ///
 /// # Errors
 /// [`StorageError::Elsewhere`] if it was used with the other location before.
 pub(super) fn check_location(store: &mut SecretStore, is_external: bool) -> Result<(), StorageError> {
-    match (store.has(EXTERNAL_ROW), is_external) {
+    let was_external = store.has(EXTERNAL_ROW);
+
+    match (was_external, is_external) {
         (true, true) | (false, false) => Ok(()),
         (true, false) => {
             Err(StorageError::Elsewhere("its values are in a key-value store: add --kv with its address"))
@@ -287,7 +354,8 @@ pub(super) fn check_location(store: &mut SecretStore, is_external: bool) -> Resu
 impl Vault {
     /// Records the version of a value found in the external store. A new version is announced as a change.
     ///
-    /// `is_ours` means that the vault wrote this version itself. It then counts as new even if it looks older.
+    /// `is_ours` means that the vault wrote this version itself. It then counts as new even if it looks
+    /// older, as it can after the external store was restored from a backup.
     fn note_version(
         &mut self,
         name: &str,
@@ -297,16 +365,22 @@ impl Vault {
     ) -> Result<VersionOrder, StorageError> {
         let known = self.store.get(name)?;
         let known = known.and_then(|known| serde_json::from_slice(known.expose()).ok());
+
         let order = version.compare(known.as_ref());
-        if order == VersionOrder::Newer || (order == VersionOrder::Older && is_ours) {
+        let is_change = match order {
+            VersionOrder::Newer => true,
+            VersionOrder::Older => is_ours,
+            VersionOrder::Same => false,
+        };
+        if is_change {
             let row = serde_json::to_vec(version).unwrap_or_default();
             self.store_value(name, &SecretValue::new(row), now)?;
         }
         Ok(order)
     }
 
-    /// Records that a value doesn't exist in the external store. `change` is the value's last change number before the check; the
-    /// result is ignored if the value changed since then.
+    /// Records that a value doesn't exist in the external store. `change` is the value's last change number
+    /// before the check; the result is ignored if the value changed since then.
     fn note_absent(&mut self, name: &str, change: u64, now: WallClock) -> Result<(), StorageError> {
         if self.change_of(name) == change {
             self.delete_value(name, now)?;

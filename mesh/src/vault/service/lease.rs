@@ -1,7 +1,9 @@
-//! Lets one vault of a mesh answer at a time. Two that number their changes separately would split the machines between them.
+//! Lets one vault of a mesh answer at a time. Two that number their changes separately would split the
+//! machines between them.
 //!
-//! The one that answers writes a message every second, with compare-and-swap. It goes on answering if it can't, until it sees
-//! another's. The message is in the stream of changes, which is the only one that the vault's login may write.
+//! The active vault writes a message, the *lease*, every second, with compare-and-swap. It goes on answering
+//! if it can't, until it sees another vault's lease. A *standby* takes over when the lease stops changing.
+//! The lease is in the stream of changes, which is the only one that the vault's login may write.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -14,15 +16,17 @@ use tokio::time::{Instant, timeout};
 
 use super::operations::VaultService;
 use crate::bus::entries::publish;
-use crate::bus::{Bus, DeliverPolicy, StreamFilter, read_all};
-use crate::error::MeshError;
+use crate::bus::{BrokerError, Bus, DeliverPolicy, StreamFilter, read_all};
+use crate::logged::OrLog as _;
 use crate::wire::key::{CHANGED_STREAM, SECRET_CHANGED, secret_changed_subject};
 use crate::wire::message::{decode, encode};
 use crate::wire::rollout::TextId;
 
+/// The interval at which the lease is renewed, or read by a standby.
 const HEARTBEAT: Duration = Duration::from_secs(1);
 /// A standby may take over when the message hasn't changed for this long.
 const LEASE: Duration = Duration::from_secs(5);
+/// Maximum size of a lease, in bytes.
 const MAX_MESSAGE: usize = 1_024;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,10 +41,12 @@ pub(super) enum VaultRole {
 pub(super) struct Lease {
     /// Identifies the machine and the path of the store, which only one process can open.
     store: TextId,
+    /// A random number that identifies the process.
     run: u64,
     /// Identifies the secrets in that store.
     secrets: TextId,
-    /// Those of a stopped vault whose place this one has taken with other secrets. Until these change, that one can take it back.
+    /// Identifies the secrets of a stopped vault that this one has replaced although its own differ. That
+    /// vault may take the lease back until this one's secrets change.
     displaced: Option<TextId>,
 }
 
@@ -48,11 +54,10 @@ impl Lease {
     pub fn new(store: &Path) -> Self {
         let machine = std::fs::read_to_string("/etc/machine-id").unwrap_or_default();
         let path = std::fs::canonicalize(store).unwrap_or_else(|_| store.to_owned());
-        let store = TextId::of(format!(
-            "{machine} {} {}",
-            rustix::system::uname().nodename().to_string_lossy(),
-            path.display()
-        ));
+        let system = rustix::system::uname();
+
+        let store =
+            TextId::of(format!("{machine} {} {}", system.nodename().to_string_lossy(), path.display()));
         Self { store, run: rand::random(), secrets: TextId(0), displaced: None }
     }
 }
@@ -66,47 +71,100 @@ struct Rival {
     lease: Option<Lease>,
     /// It was running at the same time as this one.
     was_alive: bool,
-    has_complained: bool,
+    /// The error about its different secrets has been logged.
+    has_logged_mismatch: bool,
+}
+
+impl Rival {
+    /// Records its current lease. A second revision shows that it is running.
+    fn observe(&mut self, lease: Lease, revision: u64) {
+        self.lease = Some(lease);
+        if self.last.is_some_and(|(known, _)| known == revision) {
+            return;
+        }
+
+        let has_renewed = self.last.is_some();
+        self.last = Some((revision, Instant::now()));
+
+        if has_renewed && !self.was_alive {
+            self.was_alive = true;
+            tracing::warn!("another vault answers for this mesh, so this one waits as a standby");
+        }
+    }
+
+    fn has_expired(&self) -> bool {
+        self.last.is_some_and(|(_, since)| since.elapsed() >= LEASE)
+    }
 }
 
 /// Keeps the role of the vault up to date. Never ends.
 pub(super) async fn keep_lease(service: Arc<VaultService>, bus: Bus, mut own: Lease) -> Result<(), String> {
     let subject = secret_changed_subject(SECRET_CHANGED, "lease", "lease");
-    let (mut held, mut rival) = (None, Rival::default());
+    // The revision of this vault's last message, while it holds the lease.
+    let mut held = None;
+    let mut rival = Rival::default();
+
     loop {
-        let listed = service.on_vault(|vault| Ok(TextId::of(format!("{:?}", vault.list())))).await;
-        if let Some(secrets) = listed.ok().filter(|secrets| *secrets != own.secrets) {
-            (own.secrets, own.displaced) = (secrets, None);
+        let secrets = service.on_vault(|vault| Ok(vault.store.secrets().id())).await.ok();
+        if let Some(secrets) = secrets
+            && secrets != own.secrets
+        {
+            own.secrets = secrets;
+            own.displaced = None;
         }
+
         let revision = match held {
             Some(revision) => Some(revision),
             None => claim(&service, &bus, &subject, &mut own, &mut rival).await,
         };
         if let Some(revision) = revision {
-            let mut headers = HeaderMap::new();
-            headers.insert("Nats-Expected-Last-Subject-Sequence", revision.to_string());
-            held = match publish(&bus, subject.clone(), headers, encode(&own).into(), "the vault's lease")
-                .await
-            {
-                Ok(revision) => Some(revision),
-                Err(MeshError::Changed(_)) => None,
-                Err(_) => held,
-            };
+            match write_lease(&bus, &subject, &own, revision).await {
+                Ok(revision) => held = Some(revision),
+                Err(BrokerError::Changed(_)) => held = None,
+                Err(error) => {
+                    tracing::debug!(error = causes(&error), "could not renew the lease, will retry");
+                }
+            }
         }
-        if held.is_some() && service.role.send_replace(VaultRole::Active) == VaultRole::Standby {
-            tracing::info!("this vault has taken over");
+
+        if held.is_some() {
             rival = Rival::default();
+            let previous_role = service.role.send_replace(VaultRole::Active);
+            if previous_role == VaultRole::Standby {
+                tracing::info!("this vault has taken over");
+            }
         }
+
+        let role = *service.role.borrow();
         if let Some(metrics) = &service.metrics {
-            metrics.standby.set((*service.role.borrow() == VaultRole::Standby).into());
+            metrics.standby.set(i64::from(role == VaultRole::Standby));
         }
-        let pause = if *service.role.borrow() == VaultRole::Starting { HEARTBEAT / 5 } else { HEARTBEAT };
-        // If this vault ended before it has told of a change, a standby with the old secrets would take over.
+
+        // A change of the secrets ends the pause. If this vault stopped before its lease showed the change, a
+        // standby with the old secrets would take over.
+        let pause = if role == VaultRole::Starting { HEARTBEAT / 5 } else { HEARTBEAT };
         let _ = timeout(pause, service.lease_is_old.notified()).await;
     }
 }
 
-/// Returns the revision of the last message if this vault may replace it.
+/// Writes the lease if the last message still has this revision. Returns the new revision.
+async fn write_lease(bus: &Bus, subject: &str, lease: &Lease, revision: u64) -> Result<u64, BrokerError> {
+    let mut headers = HeaderMap::new();
+    headers.insert("Nats-Expected-Last-Subject-Sequence", revision.to_string());
+
+    publish(bus, subject.to_owned(), headers, encode(lease).into(), "the vault's lease").await
+}
+
+/// Whether an ID in a lease is that of this vault's secrets. Up to version 0.2, it is a hash of their list.
+async fn has_secrets(service: &Arc<VaultService>, id: TextId) -> bool {
+    let compared = service.on_vault(move |vault| {
+        Ok(id == vault.store.secrets().id() || id == TextId::of(format!("{:?}", vault.list())))
+    });
+    compared.await.or_log("compare the secrets").unwrap_or_default()
+}
+
+/// Reads the lease, and returns its revision if this vault may replace it. Makes this vault a standby if the
+/// lease is another's.
 async fn claim(
     service: &Arc<VaultService>,
     bus: &Bus,
@@ -116,49 +174,88 @@ async fn claim(
 ) -> Option<u64> {
     let target =
         StreamFilter { stream: CHANGED_STREAM.to_owned(), filter: subject.to_owned(), is_bucket: false };
-    let Ok(found) = read_all(bus, &target, DeliverPolicy::Last, 1, MAX_MESSAGE).await else {
+    let Some(found) =
+        read_all(bus, &target, DeliverPolicy::Last, 1, MAX_MESSAGE).await.or_log("read the lease")
+    else {
+        // The time in which the lease can't be read doesn't count towards its expiry.
         rival.last = None;
         return None;
     };
-    let (revision, role) = (found.first().map_or(0, |entry| entry.revision), *service.role.borrow());
-    let other = found.first().and_then(|entry| decode::<Lease>(entry.body.as_ref()?).ok());
-    let is_own =
-        |other: &Lease| other.run == own.run || other.store == own.store && role == VaultRole::Starting;
-    // If the broker has lost the message, the vault that was answering has the usual time to write it again.
-    let other = other.or(rival.lease.filter(|_| role == VaultRole::Standby));
-    let Some(other) = other.filter(|other| !is_own(other) && other.displaced != Some(own.secrets)) else {
-        return Some(revision);
-    };
-    rival.lease = Some(other);
-    service.role.send_replace(VaultRole::Standby);
-    let is_new = rival.last.is_none_or(|(known, _)| known != revision);
-    if is_new
-        && rival.last.replace((revision, Instant::now())).is_some()
-        && !std::mem::replace(&mut rival.was_alive, true)
-    {
-        tracing::warn!("another vault answers for this mesh, so this one waits as a standby");
+
+    let revision = found.first().map_or(0, |entry| entry.revision);
+    let role = *service.role.borrow();
+    let mut other =
+        found.first().and_then(|entry| decode::<Lease>(entry.body.as_ref()?).or_log("read the lease"));
+    if other.is_none() && role == VaultRole::Standby {
+        // If the broker has lost the message, the active vault has the usual time to write it again.
+        other = rival.lease;
     }
-    if rival.last.is_none_or(|(_, since)| since.elapsed() < LEASE) {
+    let Some(other) = other else { return Some(revision) };
+
+    // Only one process can open the store, so the run that wrote this lease has ended.
+    let is_restart = other.store == own.store && role == VaultRole::Starting;
+    if other.run == own.run || is_restart {
+        return Some(revision);
+    }
+
+    // The other vault has only stood in for this one.
+    if let Some(displaced) = other.displaced
+        && has_secrets(service, displaced).await
+    {
+        return Some(revision);
+    }
+
+    rival.observe(other, revision);
+    let has_expired = rival.has_expired();
+
+    // A restored broker has the message of an earlier run. Only a clone of this machine would go on writing
+    // it.
+    let is_earlier_run = role == VaultRole::Active && other.store == own.store && !rival.was_alive;
+    if is_earlier_run {
+        return has_expired.then_some(revision);
+    }
+
+    service.role.send_replace(VaultRole::Standby);
+    if !has_expired {
         return None;
     }
-    let differs = service.external.is_none() && own.secrets != other.secrets;
-    if differs && rival.was_alive {
-        if !std::mem::replace(&mut rival.has_complained, true) {
+
+    let has_taken_over = try_take_over(service, own, &other, rival).await;
+    has_taken_over.then_some(revision)
+}
+
+/// Prepares to replace the vault whose lease `other` has expired. Returns false if this one must stay a
+/// standby.
+async fn try_take_over(
+    service: &Arc<VaultService>,
+    own: &mut Lease,
+    other: &Lease,
+    rival: &mut Rival,
+) -> bool {
+    // Vaults with an external store share their values. Otherwise, a standby with other secrets would change
+    // the files of all machines, so it waits for an operator. A vault that never saw the other one run is
+    // taken to be its intended replacement.
+    let secrets_differ = service.external.is_none() && !has_secrets(service, other.secrets).await;
+    if secrets_differ && rival.was_alive {
+        if !rival.has_logged_mismatch {
+            rival.has_logged_mismatch = true;
             tracing::error!(
                 "the other vault has stopped, but this one's store has other secrets: restore its store here, or restart this vault to use these"
             );
         }
-        return None;
+        return false;
     }
-    if differs {
+
+    if secrets_differ {
         tracing::warn!(
             "the last vault had other secrets; if it returns before these are changed, it answers again"
         );
         own.displaced = other.displaced.or(Some(other.secrets));
     }
-    let taken = service.take_over().await;
-    taken
-        .inspect_err(|error| tracing::warn!(error = causes(error), "could not take over, will retry"))
-        .ok()
-        .map(|()| revision)
+
+    if let Err(error) = service.take_over().await {
+        tracing::warn!(error = causes(&error), "could not take over, will retry");
+        return false;
+    }
+    true
 }

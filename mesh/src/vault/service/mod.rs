@@ -1,6 +1,16 @@
-//! Starts and stops the vault, which answers machines and providers over NATS and operators on a socket, and defines its metrics.
+//! Starts and stops the vault, which answers machines and providers over NATS and operators on a socket, and
+//! defines its metrics.
+//!
+//! [`run`] opens the files and supervises the tasks. A mesh has its *own broker* if its logins are JWTs, and
+//! not a fixed list of users. There, several vaults can run. The one that holds the *lease*, a message that
+//! it keeps renewing, answers. It also takes the requests of `quartermaster-mesh serve`, which lets machines
+//! join and rolls out changes.
+//!
+//! A *provider* is a module that offers a service, such as a database, to others. It can *deposit* their
+//! credentials in the vault. *Assignments* say which machine has which module, and so who may read a secret.
 
 mod admin;
+mod batches;
 mod changes;
 mod external;
 mod lease;
@@ -8,12 +18,16 @@ pub(super) mod operations;
 mod requests;
 mod rollouts;
 mod serve;
+mod undo;
 
 pub use admin::{AdminClient, AdminReply, AdminRequest};
+pub(crate) use admin::{OperatorRequest, RevisionRequest};
+pub(crate) use batches::SecretPace;
+pub use external::ExternalStore;
+pub(crate) use external::StoreReply;
 pub(crate) use serve::ask_sealed;
 
 use std::fs;
-use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -21,41 +35,40 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use prometheus::{Histogram, HistogramOpts, IntCounterVec, IntGauge, Opts, Registry};
+use quartermaster_runtime::clock::Clock;
+use quartermaster_runtime::durable;
 use quartermaster_runtime::file::{DATA_FILE, read_text};
 use quartermaster_runtime::supervise::Heartbeat;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 
 use self::changes::{announce_changes, follow_assignments};
-pub use self::external::ExternalStore;
-pub(crate) use self::external::StoreReply;
-use quartermaster_runtime::clock::Clock;
-
 use self::external::{check_location, poll_external};
 use self::lease::{Lease, VaultRole, keep_lease};
 use self::operations::VaultService;
 use self::requests::serve_requests;
 use self::serve::{ServeSide, answer_service};
-use crate::assigned::AssignmentWatcher;
+use crate::bus::assigned::AssignmentWatcher;
 use crate::bus::seen::Seen;
 use crate::bus::{Bus, BusError, BusSettings, Credentials};
+use crate::control::members::MemberRoll;
 use crate::format::NewerFormat;
 use crate::join::JoinTrust;
-use crate::members::MemberRoll;
-use crate::peers::bind;
+use crate::local::peers::bind;
+use crate::local::tasks::Tasks;
+use crate::logged::OrLog as _;
 use crate::signer::SigningNkey;
-use crate::tasks::Tasks;
 use crate::vault::{
     AuditLog, KeyError, Rules, RulesError, SecretStore, StorageError, StoreKey, Vault, box_key,
 };
 use crate::wire::nkey::PublicNkey;
 
 /// Stop timeout of each task.
-const STOP_LIMIT: Duration = Duration::from_secs(5);
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Mode of the operator socket.
 const SOCKET_MODE: u32 = 0o600;
-/// Extension of the file that records the seen assignments, so that older ones are rejected after a restart. It is next to the
-/// store.
+/// Extension of the file that records the seen assignments, so that older ones are rejected after a restart.
+/// It is next to the store.
 const SEEN: &str = "seen.json";
 
 /// The default socket for operators.
@@ -77,7 +90,8 @@ pub struct VaultConfig {
 /// Options of the vault. The comments are the help of `quartermaster-mesh vault`.
 #[derive(Debug, Clone, clap::Args)]
 pub struct VaultOptions {
-    /// Public key of the controller; entries that are not signed with it are rejected. May be given more than once
+    /// Public key of the controller; entries that are not signed with it are rejected. May be given more than
+    /// once
     #[arg(long = "pin", value_name = "NKEY")]
     pub pins: Vec<PublicNkey>,
     /// Audit file: one JSON line for every request
@@ -128,10 +142,18 @@ impl ServiceError {
 fn open_store(store: &Path, key_file: &Path) -> Result<SecretStore, ServiceError> {
     let key = StoreKey::from_file(key_file)?;
     if let Some(folder) = store.parent() {
-        let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(folder);
+        let created = durable::create_private_folder(folder);
         created.map_err(ServiceError::file(folder))?;
     }
+
     Ok(SecretStore::open(store, key)?)
+}
+
+fn read_rules(path: Option<&Path>) -> Result<Rules, ServiceError> {
+    let Some(path) = path else { return Ok(Rules::default()) };
+
+    let text = read_text(path, DATA_FILE).map_err(ServiceError::file(path))?;
+    Ok(Rules::parse(&text)?)
 }
 
 /// Encrypts an existing store with the key in `new_key_file`.
@@ -139,6 +161,7 @@ pub(crate) fn rekey(store: &Path, key_file: &Path, new_key_file: &Path) -> Resul
     if !store.try_exists().map_err(ServiceError::file(store))? {
         return Err(ServiceError::NoStore(store.to_owned()));
     }
+
     let new = StoreKey::from_file(new_key_file)?;
     Ok(open_store(store, key_file)?.rekey(new)?)
 }
@@ -172,44 +195,58 @@ pub async fn run(
     begun: impl FnOnce(RunningVault),
     stop: impl Future<Output = ()>,
 ) -> Result<(), ServiceError> {
+    // The tasks open these two files later: the seen assignments, and the list of machines that have joined.
+    // One that they couldn't read must stop the start.
     let seen = settings.store.with_extension(SEEN);
     Seen::check_format(&seen)?;
     let roll = settings.store.with_extension(MemberRoll::FILE);
     MemberRoll::open(&roll, &[]).map_err(ServiceError::file(&roll))?;
+
     let mut store = open_store(&settings.store, &settings.key_file)?;
     check_location(&mut store, settings.external.is_some())?;
     let VaultOptions { pins, audit, rules, socket: socket_path } = settings.options;
-    let rules = match &rules {
-        Some(path) => Rules::parse(&read_text(path, DATA_FILE).map_err(ServiceError::file(path))?)?,
-        None => Rules::default(),
-    };
+    let rules = read_rules(rules.as_deref())?;
     let audit = AuditLog::open(&audit).map_err(ServiceError::file(&audit))?;
     let vault = Vault::new(store, audit, rules)?;
+
     let socket = bind(&socket_path, SOCKET_MODE, None).map_err(ServiceError::file(&socket_path))?;
     let socket = Arc::new(socket);
+
     let (closing, closed) = oneshot::channel();
     let mut service = VaultService::new(vault, settings.external, settings.metrics, clock, closing);
+
     // A broker with a fixed list of users has no `quartermaster-mesh serve`.
     let credentials = settings.bus.credentials.as_deref().and_then(|path| Credentials::read(path).ok());
     service.has_rollouts = credentials.is_some_and(|credentials| credentials.jwt.is_some());
     let login = settings.bus.credentials.as_deref().and_then(|path| SigningNkey::read(path).ok());
-    let side = login.filter(|_| service.has_rollouts).map(|login| ServeSide {
-        trust: settings.trust,
-        pins: pins.clone(),
-        login,
-        roll,
-    });
+    // What the vault needs to answer `serve`, and to verify by itself which machines have joined.
+    let side = match login {
+        Some(login) if service.has_rollouts => {
+            Some(ServeSide { trust: settings.trust, pins: pins.clone(), login, roll })
+        }
+        _ => None,
+    };
+
     let service = Arc::new(service);
     let bus = Bus::connect(settings.bus).await?;
     let mut hangups = signal(SignalKind::hangup()).map_err(|error| ServiceError::Fatal(error.to_string()))?;
 
-    let mut tasks =
-        answering_tasks(&service, &bus, pins, seen, side.map(|side| (side, Lease::new(&settings.store))));
+    let own_broker = side.map(|side| (side, Lease::new(&settings.store)));
+    let mut tasks = answering_tasks(&service, &bus, pins, seen, own_broker);
     tasks.add("vault-admin", &service, move |service| admin::serve(Arc::clone(&socket), service));
+    if service.external.is_some() {
+        // A vault on standby or without a broker makes no requests, but needs its login later.
+        tasks.add("vault-login", &service, async |service| match &service.external {
+            Some(store) => store.keep_login().await.map_err(|error| error.to_string()),
+            None => Ok(()),
+        });
+    }
+
     let overseer = tasks.supervise("vault");
     tracing::info!(socket = %socket_path.display(), "the vault is listening");
     // A weak reference, so that it doesn't keep the store open.
     begun(RunningVault { heartbeat: overseer.heartbeat(), service: Arc::downgrade(&service) });
+
     tokio::pin!(stop);
     let ended = loop {
         tokio::select! {
@@ -222,24 +259,29 @@ pub async fn run(
             }
         }
     };
-    overseer.stop(STOP_LIMIT).await;
-    drop((overseer, service));
+
+    overseer.stop(STOP_TIMEOUT).await;
+    drop(overseer);
+    drop(service);
+
     // Remove the socket, because the vault no longer answers.
-    let _ = fs::remove_file(&socket_path);
+    fs::remove_file(&socket_path).or_log("remove the socket");
     // Wait until the store is closed, so that the next vault can open it.
-    let _ = tokio::time::timeout(STOP_LIMIT, closed).await;
+    tokio::time::timeout(STOP_TIMEOUT, closed).await.or_log("close the store");
     ended
 }
 
-/// The tasks that use the broker. `own` is given in a mesh with its own broker.
+/// The tasks that use the broker. `own_broker` is given in a mesh with its own broker.
 fn answering_tasks(
     service: &Arc<VaultService>,
     bus: &Bus,
     pins: Vec<PublicNkey>,
     seen: PathBuf,
-    own: Option<(ServeSide, Lease)>,
+    own_broker: Option<(ServeSide, Lease)>,
 ) -> Tasks {
-    let (mut tasks, shared) = (Tasks::default(), (Arc::clone(service), bus.clone()));
+    let mut tasks = Tasks::default();
+    let shared = (Arc::clone(service), bus.clone());
+
     tasks.add("vault", &(shared.clone(), pins, seen), async |((service, bus), pins, seen)| {
         let answer = async || {
             let assignments =
@@ -249,18 +291,22 @@ fn answering_tasks(
                 serve_requests(&service, &bus),
                 announce_changes(&service, &bus),
                 poll_external(&service),
+                batches::finish_changes(&service),
             );
             Ok(())
         };
         while_active(&service, answer).await
     });
-    if let Some((side, lease)) = own {
+
+    if let Some((side, lease)) = own_broker {
+        // A vault is active by default. This one must get the lease first.
         service.role.send_replace(VaultRole::Starting);
         tasks.add("vault-lease", &shared, move |(service, bus)| keep_lease(service, bus, lease));
         tasks.add("vault-rollouts", &(shared, side), async |((service, bus), side)| {
             while_active(&service, async || answer_service(&service, &bus, &side).await).await
         });
     }
+
     if let Some(gauge) = service.metrics.as_ref().map(|metrics| metrics.connected.clone()) {
         tasks.add("connection", bus, move |bus| bus.export_connection(gauge.clone()));
     }
@@ -308,6 +354,7 @@ impl VaultMetrics {
             registry.register(Box::new(gauge.clone()))?;
             Ok::<_, prometheus::Error>(gauge)
         };
+
         let help = "Requests by outcome: sealed is a value that was sent, none means no answer";
         let requests =
             IntCounterVec::new(Opts::new("quartermaster_vault_requests_total", help), &["outcome"])?;
@@ -315,16 +362,19 @@ impl VaultMetrics {
             requests.with_label_values(&[outcome]);
         }
         registry.register(Box::new(requests.clone()))?;
+
         let help = "Seconds from a request to its answer, including the wait for the assignments";
         let seconds =
             HistogramOpts::new("quartermaster_vault_request_seconds", help).buckets(BUCKETS.to_vec());
         let seconds = Histogram::with_opts(seconds)?;
         registry.register(Box::new(seconds.clone()))?;
+
         let reachable = gauge(
             "quartermaster_vault_values_reachable",
             "0 while the key-value store that keeps the values doesn't answer",
         )?;
         reachable.set(1);
+
         Ok(Self {
             requests,
             seconds,

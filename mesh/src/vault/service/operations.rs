@@ -1,4 +1,9 @@
-//! What the vault does for accounts and operators, whether the values are in its own store or in an external one.
+//! What the vault does for accounts and operators, whether the values are in its own store or in an external
+//! one.
+//!
+//! Machines read values (`get`), providers *deposit* credentials (`put`), and operators change values and
+//! keys (`administrate`). A *staged* value is one that a rollout hands out machine by machine. A *refusal* is
+//! sent to the account with its reason; after any other error it gets no reply and retries.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -12,12 +17,13 @@ use tokio::sync::{Notify, RwLock, oneshot, watch};
 
 use super::external::{ExternalStore, ExternalValues};
 use super::lease::VaultRole;
-use super::{AdminReply, AdminRequest, VaultMetrics};
+use super::{AdminReply, AdminRequest, OperatorRequest, RevisionRequest, VaultMetrics};
 use crate::vault::{
     ADMIN, AuditEntry, AuditOutcome, ExternalError, FoundValue, MAX_RANDOM_BYTES, Operation, ReadAccess,
     Requester, SecretError, SecretValue, Vault, may_get, random_value, secret_name,
 };
 use crate::wire::accounts::Account;
+use crate::wire::revision::{SecretAnswer, SecretContext, module_of};
 use crate::wire::vault::{GetReply, GetRequest, MAX_VALUE, PutReply, PutRequest};
 
 /// The vault's state. Restarted tasks share it, because the store can only be opened once.
@@ -29,27 +35,41 @@ pub(in crate::vault) struct VaultService {
     pub(super) metrics: Option<VaultMetrics>,
     /// Signals that there may be changes to announce.
     pub(super) changed: Notify,
-    /// Signals that the lease no longer describes the secrets.
+    /// Signals that the secrets have changed, so that the lease, which shows standby vaults their digest,
+    /// must be renewed.
     pub(super) lease_is_old: Notify,
-    /// The revision of the known assignments; `None` until all are loaded.
+    /// The revision of the known assignments, which say what machines may read; `None` until all are loaded.
     pub(super) assigned: watch::Sender<Option<u64>>,
     /// The external store did not respond to the last check.
     pub(super) is_unavailable: AtomicBool,
-    /// The store's last change when it was opened. Set to `u64::MAX` once compared with the announcements.
+    /// The store's last change when it was opened. If a later one was announced on the broker, the store is
+    /// from a backup. Set to `u64::MAX` once that has been checked.
     pub(super) last_change: AtomicU64,
     /// The store was restored from a backup before this run.
     pub(super) is_restored: AtomicBool,
     /// Whether the mesh has a `quartermaster-mesh serve`.
     pub(super) has_rollouts: bool,
-    /// Locked for writing while a staged value changes, so that a reply never has an old value with a new version.
+    /// Locked for writing while a staged value changes, so that a reply never has an old value with a new
+    /// version.
     pub(super) staging: RwLock<()>,
-    /// Since when the staged values with these names wait for the operator's command to start their rollout.
+    /// Since when the staged values with these names wait. The command that set them starts their rollout
+    /// itself, together with a change of its own.
     pub(super) held: Mutex<BTreeMap<String, Instant>>,
     /// The version of each staged value that is being rolled back.
     pub(super) abandoned: Mutex<BTreeMap<String, u64>>,
     pub(super) role: watch::Sender<VaultRole>,
     /// Dropped last. Signals that the store is closed.
     _closing: oneshot::Sender<()>,
+}
+
+/// What the vault determines about a request before it reads the value.
+struct CheckedSecretRequest {
+    /// The values that may answer it, or the reason for a refusal.
+    access: Result<ReadAccess, String>,
+    /// The lowest version that the answer can have.
+    version: u64,
+    /// Lets the machine check that the value belongs with the module's other secrets and config values.
+    context: Option<SecretContext>,
 }
 
 impl VaultService {
@@ -61,7 +81,9 @@ impl VaultService {
         closing: oneshot::Sender<()>,
     ) -> Self {
         vault.forget_assignments();
+        // Requests that were signed before this start are rejected.
         vault.begin(clock());
+
         Self {
             last_change: AtomicU64::new(vault.store.last_change()),
             vault: Mutex::new(vault),
@@ -84,16 +106,20 @@ impl VaultService {
 
     /// The current state as a short text.
     pub(super) fn status(&self) -> &'static str {
+        self.problem().unwrap_or("answers")
+    }
+
+    pub(super) fn problem(&self) -> Option<&'static str> {
         if *self.role.borrow() == VaultRole::Standby {
-            "standby: another vault answers"
+            Some("standby: another vault answers")
         } else if self.assigned.borrow().is_none() {
-            "waiting for the assignments"
+            Some("waiting for the assignments")
         } else if self.is_unavailable.load(Ordering::Relaxed) {
-            "the key-value store is not available"
+            Some("the key-value store is not available")
         } else if self.is_restored.load(Ordering::Relaxed) {
-            "running, but its store was restored from a backup: see the log"
+            Some("running, but its store was restored from a backup: see the log")
         } else {
-            "answers"
+            None
         }
     }
 
@@ -111,13 +137,15 @@ impl VaultService {
         self: &Arc<Self>,
         act: impl FnOnce(&mut Vault) -> Result<T, SecretError> + Send + 'static,
     ) -> Result<T, SecretError> {
-        let me = Arc::clone(self);
+        let service = Arc::clone(self);
         let done = tokio::task::spawn_blocking(move || {
-            let mut vault = me.vault();
+            let mut vault = service.vault();
+            // Opens the database again if an earlier write has failed.
             vault.store.recover();
             act(&mut vault)
         })
         .await;
+
         done.unwrap_or_else(|error| Err(SecretError::Lost(error.to_string())))
     }
 
@@ -125,7 +153,8 @@ impl VaultService {
         self.external.as_deref().map(|store| ExternalValues { service: self, store, now })
     }
 
-    /// Answers a request for a value.
+    /// Answers a request for a value. Returns `None` while only some of its module's new values are stored,
+    /// so that the machine gets no mixture of old and new ones.
     ///
     /// # Errors
     /// [`SecretError`]. No reply may be sent then.
@@ -134,27 +163,54 @@ impl VaultService {
         requester: Requester,
         request: GetRequest,
         now: WallClock,
-    ) -> Result<GetReply, SecretError> {
-        let (who, name) = (requester.account.clone(), request.name.clone());
-        let access = self.on_vault(move |vault| Ok(may_get(&vault.rules, &vault.assignments, &who, &name)));
+    ) -> Result<Option<SecretAnswer>, SecretError> {
         let _lock = self.staging.read().await;
-        let found = match access.await? {
-            Ok(access) => refusal(self.find(&requester, access, now).await)?,
+        let account = requester.account.clone();
+        let name = request.name.clone();
+
+        // This comes before the value is read, so that an old value never gets a newer version or context.
+        let checked = self.on_vault(move |vault| {
+            if vault.is_changing(module_of(&name.to_string())) {
+                return Ok(None);
+            }
+
+            let node = account.node().unwrap_or_default();
+            Ok(Some(CheckedSecretRequest {
+                access: may_get(&vault.rules, &vault.assignments, &account, &name),
+                version: vault.answer_version(&name.to_string(), node),
+                context: vault.context(&name, node)?,
+            }))
+        });
+        let Some(CheckedSecretRequest { access, version, context }) = checked.await? else { return Ok(None) };
+
+        let found = match access {
+            Ok(access) => {
+                let found = self.find(&requester, access.clone(), now).await;
+                refusal(found)?.map(|found| (access, found))
+            }
             Err(reason) => Err(reason),
         };
-        let reply = self.on_vault(move |vault| match found {
-            Ok(mut found) => {
-                if let (Some(found), Account::Provisioner { node }) = (&mut found, &requester.account) {
-                    vault.overlay(&request.name.to_string(), node, found)?;
+
+        let answer = self.on_vault(move |vault| match found {
+            Ok((access, mut found)) => {
+                // During a rollout, the machine may get a staged value instead.
+                if let Account::Provisioner { node } = &requester.account {
+                    vault.overlay(&access.names, node, &mut found)?;
                 }
-                vault.reply(&requester, &request, found.as_ref(), now)
+                if let Some(found) = &mut found {
+                    // Machines refuse a version lower than their last, so it must not fall after a rollback.
+                    found.version = found.version.max(version);
+                }
+
+                let reply = vault.reply(&requester, &request, found.as_ref(), now)?;
+                Ok(SecretAnswer { reply, context })
             }
             Err(reason) => {
                 let reason = vault.refuse(&requester, Operation::Get, &request.name, reason, now)?;
-                Ok(GetReply::Refused { reason })
+                Ok(SecretAnswer { reply: GetReply::Refused { reason }, context: None })
             }
         });
-        reply.await
+        answer.await.map(Some)
     }
 
     /// Stores a credential that a provider deposits.
@@ -167,15 +223,19 @@ impl VaultService {
         request: PutRequest,
         now: WallClock,
     ) -> Result<PutReply, SecretError> {
-        let (who, secret) = (requester.clone(), request.name.clone());
+        let secret = request.name.clone();
         let record =
             AuditEntry::of(&requester, now, Operation::Put, &secret.to_string(), AuditOutcome::Stored);
-        let stored = match self.on_vault(move |vault| Ok(vault.open_deposit(&who, &request))).await? {
+
+        let sender = requester.clone();
+        let deposit = self.on_vault(move |vault| Ok(vault.open_deposit(&sender, &request))).await?;
+        let stored = match deposit {
             Ok((name, value)) => {
                 refusal(self.store(&name, value, Some(requester.clone()), record, now).await)?
             }
             Err(reason) => Err(reason),
         };
+
         let reply = self.on_vault(move |vault| match stored {
             Ok(version) => Ok(PutReply::Stored { version }),
             Err(reason) => {
@@ -187,34 +247,59 @@ impl VaultService {
     }
 
     /// Carries out a request of an operator.
-    pub(super) async fn administrate(self: &Arc<Self>, request: AdminRequest) -> AdminReply {
-        let done = self.carry_out(request).await;
+    pub(super) async fn administrate(self: &Arc<Self>, request: OperatorRequest) -> AdminReply {
+        if let Some(refusal) = request.new_names().into_iter().find_map(|name| self.group_refusal(name)) {
+            return refusal;
+        }
+
+        let is_standby = *self.role.borrow() == VaultRole::Standby;
+        let done = match request {
+            _ if is_standby => Err(SecretError::Standby),
+            OperatorRequest::Admin(request) => self.carry_out(request).await,
+            // These values are kept aside, and take effect together with the module's other changes.
+            OperatorRequest::Revision(RevisionRequest::Prepare { module, values, batch, pace }) => {
+                self.prepare(module, values, batch, pace).await
+            }
+            OperatorRequest::Revision(RevisionRequest::Undo { names, at_once }) => {
+                self.undo(names, at_once).await
+            }
+        };
+
         self.changed.notify_one();
         done.unwrap_or_else(|error| {
             tracing::warn!(error = causes(&error), "could not carry out an operator's request");
-            AdminReply::Error(quartermaster_runtime::text::causes(&error))
+            AdminReply::Error(causes(&error))
         })
     }
 
     async fn carry_out(self: &Arc<Self>, request: AdminRequest) -> Result<AdminReply, SecretError> {
         let now = self.now();
-        if *self.role.borrow() == VaultRole::Standby {
-            return Err(SecretError::Standby);
+        if let AdminRequest::Set { name, .. }
+        | AdminRequest::Rotate { name, .. }
+        | AdminRequest::Delete { name } = &request
+        {
+            // An earlier change that is prepared or was interrupted must not overwrite this one later.
+            self.settle_earlier(name).await?;
         }
+
         match request {
             AdminRequest::SetAll { values, at_once, is_held } => self.set_all(values, at_once, is_held).await,
             AdminRequest::Set { name, value, at_once } => {
                 if !at_once && self.needs_rollout(&secret_name(&name)?).await? {
                     let _lock = self.staging.write().await;
-                    return self.stage(&name, value).await.map(|_| AdminReply::Staged(name));
+                    self.stage(&name, value).await?;
+                    return Ok(AdminReply::Staged(name));
                 }
+
                 self.change_now(&name, self.set(&name, value, now)).await.map(AdminReply::Version)
             }
             AdminRequest::Rotate { name, random, at_once } => {
-                if !at_once && self.needs_rollout(&secret_name(&name)?).await? {
+                if !at_once && self.needs_rollout(&secret_name(&name)?).await? && self.exists(&name).await? {
                     let _lock = self.staging.write().await;
-                    return self.stage(&name, generate(random)?).await.map(|_| AdminReply::Staged(name));
+                    self.stage(&name, generate(random)?).await?;
+                    return Ok(AdminReply::Staged(name));
                 }
+
                 self.change_now(&name, self.rotate(&name, random, now)).await.map(AdminReply::Version)
             }
             AdminRequest::Delete { name } => {
@@ -226,11 +311,13 @@ impl VaultService {
             AdminRequest::Register { account, key } => {
                 let key = key.parse().map_err(|_| SecretError::Key)?;
                 let reply = AdminReply::Registered(account.clone());
-                self.on_vault(move |vault| vault.register(&account, key, now)).await.map(|()| reply)
+                self.on_vault(move |vault| vault.register(&account, key, now)).await?;
+                Ok(reply)
             }
             AdminRequest::Unregister { account } => {
                 let reply = AdminReply::Unregistered(account.clone());
-                self.on_vault(move |vault| vault.unregister(&account, now)).await.map(|()| reply)
+                self.on_vault(move |vault| vault.unregister(&account, now)).await?;
+                Ok(reply)
             }
             AdminRequest::Keys => self.on_vault(|vault| Ok(AdminReply::Keys(vault.keys()))).await,
         }
@@ -240,6 +327,7 @@ impl VaultService {
         if let Some(external) = &self.external {
             return Ok(external.metadata(name).await?.version.is_some());
         }
+
         let name = name.to_owned();
         self.on_vault(move |vault| Ok(vault.store.get(&name)?.is_some())).await
     }
@@ -255,8 +343,9 @@ impl VaultService {
         if value.expose().len() > MAX_VALUE {
             return Err(SecretError::TooLong);
         }
+
         let record = AuditEntry::new(now, Operation::Set, ADMIN, &name, AuditOutcome::Stored);
-        self.store(&name, value, None, record, now).await
+        self.replace(&name, value, record, now).await
     }
 
     /// Replaces a value with a new random one and returns its version.
@@ -271,23 +360,52 @@ impl VaultService {
         if !self.exists(&name).await? {
             return Err(SecretError::Absent(name));
         }
+
         let record = AuditEntry::new(now, Operation::Set, ADMIN, &name, AuditOutcome::Made);
-        self.store(&name, value, None, record, now).await
+        self.replace(&name, value, record, now).await
+    }
+
+    /// Stores an operator's value. An empty one is often the output of a failed command, so the old one is
+    /// then kept aside for an undo.
+    async fn replace(
+        self: &Arc<Self>,
+        name: &str,
+        value: SecretValue,
+        record: AuditEntry,
+        now: WallClock,
+    ) -> Result<u64, SecretError> {
+        let is_blank = value.is_blank();
+        if is_blank {
+            self.keep_for_undo(name).await?;
+        }
+
+        let version = self.store(name, value, None, record, now).await?;
+        if !is_blank {
+            self.forget_undo(name).await?;
+        }
+        Ok(version)
     }
 
     pub async fn delete(self: &Arc<Self>, name: &str, now: WallClock) -> Result<(), SecretError> {
         let name = secret_name(name)?;
-        let external = self.external_values(now);
-        let is_external = external.is_some();
-        if let Some(external) = external
-            && !external.delete(&name).await?
-        {
-            return Err(SecretError::Absent(name));
-        }
-        let deleted = self.on_vault(move |vault| {
-            if !is_external && !vault.delete_value(&name, now)? {
+        self.forget_undo(&name).await?;
+
+        let is_external = self.external.is_some();
+        if let Some(external) = self.external_values(now) {
+            let existed = external.delete(&name).await?;
+            if !existed {
                 return Err(SecretError::Absent(name));
             }
+        }
+
+        let deleted = self.on_vault(move |vault| {
+            if !is_external {
+                let existed = vault.delete_value(&name, now)?;
+                if !existed {
+                    return Err(SecretError::Absent(name));
+                }
+            }
+
             vault.record(&AuditEntry::new(now, Operation::Delete, ADMIN, &name, AuditOutcome::Deleted))
         });
         deleted.await
@@ -314,8 +432,8 @@ impl VaultService {
         self.on_vault(move |vault| vault.find(&requester, &access, now)).await
     }
 
-    /// Stores a value with its audit entry, and returns the number of the change. A deposit is only stored if its sender hasn't
-    /// signed a newer one.
+    /// Stores a value with its audit entry, and returns the number of the change. A deposit is only stored if
+    /// its sender hasn't signed a newer one.
     async fn store(
         self: &Arc<Self>,
         name: &str,
@@ -326,14 +444,16 @@ impl VaultService {
     ) -> Result<u64, SecretError> {
         if let Some(external) = self.external_values(now) {
             let version = external.write(name, &value, deposit.as_ref()).await?;
-            let recorded = self.on_vault(move |vault| vault.record(&AuditEntry { version, ..record }));
-            return recorded.await.map(|()| version);
+            self.on_vault(move |vault| vault.record(&AuditEntry { version, ..record })).await?;
+            return Ok(version);
         }
+
         let name = name.to_owned();
         let stored = self.on_vault(move |vault| {
             if let Some(requester) = &deposit {
                 vault.check_latest(&name, requester)?;
             }
+
             let version = vault.store_value(&name, &value, now)?;
             vault.record(&AuditEntry { version, ..record })?;
             Ok(version)

@@ -1,4 +1,8 @@
-//! Requests of machines and providers, received from NATS.
+//! Receives the vault's requests from NATS: machines get values, and modules put (*deposit*) the credentials
+//! that they issue to other modules.
+//!
+//! The subject of a request ends with the sender's account. This file limits the concurrent requests, has
+//! their signatures verified, and sends the replies; `operations.rs` decides what they say.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -18,12 +22,14 @@ use crate::bus::Bus;
 use crate::vault::{AuditOutcome, Operation, Requester, RequesterError, SecretError, SignedRequest};
 use crate::wire::accounts::Account;
 use crate::wire::key::{VAULT_GET, VAULT_PUT};
+use crate::wire::message::encode;
 use crate::wire::signature::HEADER;
 use crate::wire::vault::{GetReply, GetRequest, PutReply, PutRequest};
 
 /// Maximum number of concurrent requests. Further ones wait in the NATS client.
 const MAX_REQUESTS: usize = 256;
-/// Maximum number of concurrent requests per account. Further ones are dropped, so that one account can't block the others.
+/// Maximum number of concurrent requests per account. Further ones are dropped, so that one account can't
+/// block the others.
 ///
 /// A client sends up to 16. After a restart, those of its previous run may still be pending.
 const MAX_OF_ACCOUNT: usize = 32;
@@ -51,24 +57,22 @@ async fn subscribe(bus: &Bus, base: &str) -> Option<Subscriber> {
 
 /// Answers requests until a subscription ends.
 async fn serve(service: &Arc<VaultService>, bus: &Bus, mut gets: Subscriber, mut puts: Subscriber) {
+    // Each open request resolves to its subject, which stands for its account.
     let mut open: FuturesUnordered<BoxFuture<'static, String>> = FuturesUnordered::new();
     let mut by_account: HashMap<String, usize> = HashMap::new();
+
     loop {
         let has_room = open.len() < MAX_REQUESTS;
         let (operation, message) = tokio::select! {
             message = gets.next(), if has_room => (Operation::Get, message),
             message = puts.next(), if has_room => (Operation::Put, message),
-            Some(done) = open.next(), if !open.is_empty() => {
-                if let Entry::Occupied(mut count) = by_account.entry(done) {
-                    *count.get_mut() -= 1;
-                    if *count.get() == 0 {
-                        count.remove();
-                    }
-                }
+            Some(subject) = open.next(), if !open.is_empty() => {
+                note_finished(&mut by_account, subject);
                 continue;
             }
         };
         let Some(message) = message else { return };
+
         let subject = message.subject.to_string();
         let count = by_account.entry(subject.clone()).or_default();
         if *count == MAX_OF_ACCOUNT {
@@ -76,9 +80,20 @@ async fn serve(service: &Arc<VaultService>, bus: &Bus, mut gets: Subscriber, mut
             service.count("dropped", Instant::now());
             continue;
         }
+
         *count += 1;
         let answered = answer(Arc::clone(service), bus.clone(), operation, message);
         open.push(Box::pin(answered.map(|()| subject)));
+    }
+}
+
+/// Counts one open request less. A subject without any is removed, so that the map stays small.
+fn note_finished(by_account: &mut HashMap<String, usize>, subject: String) {
+    if let Entry::Occupied(mut count) = by_account.entry(subject) {
+        *count.get_mut() -= 1;
+        if *count.get() == 0 {
+            count.remove();
+        }
     }
 }
 
@@ -86,9 +101,13 @@ async fn serve(service: &Arc<VaultService>, bus: &Bus, mut gets: Subscriber, mut
 type LabelledReply = (&'static str, Vec<u8>);
 
 async fn answer(service: Arc<VaultService>, bus: Bus, operation: Operation, message: Message) {
-    let (now, started) = (service.now(), Instant::now());
+    let now = service.now();
+    let started = Instant::now();
+
     let base = if operation == Operation::Get { VAULT_GET } else { VAULT_PUT };
     let who = message.subject.strip_prefix(base).and_then(|rest| rest.strip_prefix('.')).unwrap_or_default();
+
+    // Otherwise, a sender could make the vault publish on another subject, with the vault's permissions.
     let reply_to = message.reply.as_ref().filter(|reply| is_inbox(reply)).cloned();
     let (Ok(account), Some(reply_to)) = (Account::parse(who), reply_to) else {
         let reason = "it has no valid account, or its reply subject is not an inbox";
@@ -96,14 +115,23 @@ async fn answer(service: Arc<VaultService>, bus: Bus, operation: Operation, mess
         if let Err(error) = service.drop_request(operation, who.to_owned(), reason, now).await {
             tracing::error!(error = causes(&error), "could not audit a dropped request");
         }
-        return service.count("dropped", started);
+        service.count("dropped", started);
+        return;
     };
+
     let reply = service.process(account, operation, message, now).await.unwrap_or_else(|error| {
         tracing::error!(error = causes(&error), "a request was not answered");
         None
     });
+
+    // Even a read can generate a value: a credential that two modules share is made at the first request.
+    // Wake the task that announces new values to machines.
     service.changed.notify_one();
-    let Some((outcome, body)) = reply else { return service.count("none", started) };
+
+    let Some((outcome, body)) = reply else {
+        service.count("none", started);
+        return;
+    };
     service.count(outcome, started);
     if let Err(error) = bus.client().publish(reply_to, body.into()).await {
         tracing::warn!(%error, "could not send a response");
@@ -138,44 +166,74 @@ impl VaultService {
         message: Message,
         now: WallClock,
     ) -> Result<Option<LabelledReply>, SecretError> {
-        let (who, payload) = (account.name(), message.payload.clone());
+        let who = account.name();
+        let payload = message.payload.clone();
+
         let requester = match self.identify(account, operation, message, now).await? {
             Ok(requester) => requester,
+            // It is a duplicate, or was signed before the vault started, so it may be a replay. A refusal
+            // would be wrong here: the real client just retries with a new signature.
             Err(RequesterError::Repeated) => return Ok(None),
             Err(error) => {
+                // Its key isn't registered, for example, or its clock is wrong. `Unproven` tells the client
+                // that this is about its identity, and not about its right to the value.
                 let reason = error.to_string();
-                return Ok(Some(match operation {
-                    Operation::Get => ("refused", GetReply::Unproven { reason }.encode()),
-                    _ => ("refused", PutReply::Refused { reason }.encode()),
-                }));
+                let reply = match operation {
+                    Operation::Get => GetReply::Unproven { reason }.encode(),
+                    _ => PutReply::Refused { reason }.encode(),
+                };
+                return Ok(Some(("refused", reply)));
             }
         };
-        let invalid = "it is not a valid request";
+
         if operation == Operation::Get {
-            let Ok(request) = GetRequest::read(&payload) else {
-                return self.drop_request(operation, who, invalid, now).await.map(|()| None);
-            };
-            if !self.has_assignments(request.revision).await {
-                return Ok(None);
+            if let Ok(request) = GetRequest::read(&payload) {
+                return self.process_get(requester, request, now).await;
             }
-            let reply = self.get(requester, request, now).await?;
-            let outcome = match &reply {
-                GetReply::Sealed { .. } => "sealed",
-                GetReply::Absent { .. } => "absent",
-                GetReply::Refused { .. } | GetReply::Unproven { .. } => "refused",
-            };
-            Ok(Some((outcome, reply.encode())))
-        } else {
-            let Ok(request) = PutRequest::read(&payload) else {
-                return self.drop_request(operation, who, invalid, now).await.map(|()| None);
-            };
-            if !self.has_assignments(0).await {
-                return Ok(None);
-            }
-            let reply = self.put(requester, request, now).await?;
-            let is_stored = matches!(reply, PutReply::Stored { .. });
-            Ok(Some((if is_stored { "stored" } else { "refused" }, reply.encode())))
+        } else if let Ok(request) = PutRequest::read(&payload) {
+            return self.process_put(requester, request, now).await;
         }
+
+        self.drop_request(operation, who, "it is not a valid request", now).await?;
+        Ok(None)
+    }
+
+    async fn process_get(
+        self: &Arc<Self>,
+        requester: Requester,
+        request: GetRequest,
+        now: WallClock,
+    ) -> Result<Option<LabelledReply>, SecretError> {
+        if !self.has_assignments(request.revision).await {
+            return Ok(None);
+        }
+
+        let Some(answer) = self.get(requester, request, now).await? else { return Ok(None) };
+        let outcome = match &answer.reply {
+            GetReply::Sealed { .. } => "sealed",
+            GetReply::Absent { .. } => "absent",
+            GetReply::Refused { .. } | GetReply::Unproven { .. } => "refused",
+        };
+        Ok(Some((outcome, encode(&answer))))
+    }
+
+    async fn process_put(
+        self: &Arc<Self>,
+        requester: Requester,
+        request: PutRequest,
+        now: WallClock,
+    ) -> Result<Option<LabelledReply>, SecretError> {
+        // A deposit names no revision, so any will do.
+        if !self.has_assignments(0).await {
+            return Ok(None);
+        }
+
+        let reply = self.put(requester, request, now).await?;
+        let outcome = match &reply {
+            PutReply::Stored { .. } => "stored",
+            PutReply::Refused { .. } => "refused",
+        };
+        Ok(Some((outcome, reply.encode())))
     }
 
     /// Verifies the sender of a request. A failure is recorded.
@@ -190,6 +248,7 @@ impl VaultService {
             let header = message.headers.as_ref().and_then(|headers| headers.get(HEADER));
             let header = header.map(async_nats::HeaderValue::as_str);
             let request = SignedRequest { subject: &message.subject, header, body: &message.payload };
+
             let found = vault.identify(&account, request, now)?;
             if let Err(error) = &found {
                 let outcome = match error {
@@ -203,7 +262,9 @@ impl VaultService {
         identified.await
     }
 
-    /// Waits until the assignments are known up to `revision`. After the timeout, the current ones are used.
+    /// Waits until the assignments, which say what each machine may read, are known up to this `revision` of
+    /// their bucket. A machine may learn of a new one before the vault does, and must not be refused for
+    /// that. After the timeout, the current ones are used.
     ///
     /// Returns false if the assignments aren't loaded yet.
     pub(super) async fn has_assignments(&self, revision: u64) -> bool {

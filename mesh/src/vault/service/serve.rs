@@ -1,4 +1,9 @@
-//! Requests of `quartermaster-mesh serve` and of operators' commands, over the broker.
+//! The vault's answers to `quartermaster-mesh serve` and to operators' commands, over the broker.
+//!
+//! `serve` reports the *members*, the machines that have joined, and steers the rollouts of secrets. The
+//! vault keeps a copy of the members, the *roll*, which `serve` can read back. An operator's request is
+//! *sealed*: encrypted for this run of the vault, and signed with the controller's key. `ask_sealed` sends
+//! one.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -9,21 +14,23 @@ use async_nats::Message;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures::StreamExt as _;
+use quartermaster_kit::time::WallClock;
 use quartermaster_runtime::text::causes;
 
 use super::operations::VaultService;
-use super::{AdminReply, AdminRequest};
+use super::{AdminReply, OperatorRequest};
 use crate::bus::Bus;
 use crate::bus::login::Connections;
+use crate::control::members::MemberRoll;
 use crate::error::MeshError;
 use crate::join::JoinTrust;
 use crate::lock;
-use crate::members::MemberRoll;
+use crate::logged::OrLog as _;
 use crate::sealed::{BoxKey, seal};
 use crate::signer::SigningNkey;
-use crate::vault::SecretError;
+use crate::vault::{SecretError, Vault};
 use crate::wire::accounts::Account;
-use crate::wire::join::purpose;
+use crate::wire::join::{MeshMember, purpose};
 use crate::wire::key::VAULT_SERVICE;
 use crate::wire::message::{decode, encode};
 use crate::wire::nkey::PublicNkey;
@@ -35,12 +42,16 @@ const MAX_REQUESTS: usize = 16;
 const PAGE: usize = 200;
 /// An operator's request must arrive within this many seconds, by the two clocks.
 const MAX_SKEW: u64 = 300;
-/// Largest request of an operator, in bytes. It grows by a third on its way.
+/// Largest request of an operator, in bytes. Base64 adds a third to it before it is sent.
 const MAX_SEALED: usize = 2 * 1024 * 1024;
 
+/// What the vault needs to answer these requests.
 #[derive(Clone)]
 pub(super) struct ServeSide {
+    /// Whose proofs are accepted from machines that join. A *proof*, such as an invitation, shows that a
+    /// machine may do so.
     pub trust: JoinTrust,
+    /// The trusted public keys of the controller, which signs for the operators.
     pub pins: Vec<PublicNkey>,
     /// The key of the vault's login.
     pub login: SigningNkey,
@@ -52,7 +63,8 @@ struct Responder<'a> {
     service: &'a Arc<VaultService>,
     side: &'a ServeSide,
     roll: Mutex<MemberRoll>,
-    /// For operators' requests. It only exists in memory, so that recorded requests can't be read or repeated later.
+    /// For operators' requests. It only exists in memory, so that recorded requests can't be read or repeated
+    /// later.
     key: BoxKey,
     /// The times and digests of the recent requests of operators.
     recent: Mutex<BTreeSet<(i64, TextId)>>,
@@ -66,111 +78,96 @@ pub(super) async fn answer_service(
 ) -> Result<(), String> {
     let requests = bus.client().subscribe(VAULT_SERVICE).await.map_err(|error| error.to_string())?;
     let inbox = Account::Service.inbox_prefix();
+
     let unreadable = |error| format!("failed to read {}: {error}", side.roll.display());
     let roll = Mutex::new(MemberRoll::open(&side.roll, &side.pins).map_err(unreadable)?);
     let responder = Responder { service, side, roll, key: BoxKey::generate(), recent: Mutex::default() };
+
     let answer = async |message: Message| {
-        // A machine can have its own records delivered here, but not with such a reply subject.
+        // A machine can make the broker deliver entries that it has written to this subject, but not with an
+        // inbox of `serve` as their reply subject.
         let reply_to = message.reply.filter(|reply| reply.starts_with(&inbox));
-        let (Some(reply_to), Ok(request)) = (reply_to, decode(&message.payload)) else { return };
-        let is_change = !matches!(
-            request,
-            ServiceRequest::ListStaged | ServiceRequest::Status | ServiceRequest::Versions(_)
-        );
-        let reply = responder.answer(request).await;
-        if is_change {
-            service.changed.notify_one();
-        }
+        let Some(reply_to) = reply_to else { return };
+
+        let Some(reply) = responder.respond(&message.payload).await else { return };
         match reply {
-            Ok(reply) => drop(bus.client().publish(reply_to, encode(&reply).into()).await),
+            Ok(reply) => {
+                bus.client().publish(reply_to, reply.into()).await.or_log("send a reply");
+            }
             Err(error) => tracing::warn!(error = causes(&error), "a request was not answered"),
         }
     };
+
     requests.for_each_concurrent(MAX_REQUESTS, answer).await;
     Err("the subscription ended".to_owned())
 }
 
 impl Responder<'_> {
+    /// Decodes a request and returns the encoded reply, or `None` if the request is invalid.
+    async fn respond(&self, payload: &[u8]) -> Option<Result<Vec<u8>, SecretError>> {
+        let Ok(request) = decode::<ServiceRequest>(payload) else {
+            // Requests about batches of secrets use the same subject.
+            let request = decode(payload).or_log("read a request")?;
+            let batches = self.service.answer_batches(request).await;
+            return Some(batches.map(|batches| encode(&batches)));
+        };
+
+        let is_query = matches!(
+            request,
+            ServiceRequest::ListStaged | ServiceRequest::Status | ServiceRequest::Versions(_)
+        );
+        let reply = self.answer(request).await;
+        if !is_query {
+            self.service.changed.notify_one();
+        }
+        Some(reply.map(|reply| encode(&reply)))
+    }
+
     async fn answer(&self, request: ServiceRequest) -> Result<ServiceReply, SecretError> {
-        let (service, now) = (self.service, self.service.now());
+        let service = self.service;
+        let now = service.now();
+
         Ok(match request {
-            ServiceRequest::Member(member) => {
-                let (ServeSide { trust, pins, .. }, sent) = (self.side.clone(), member.clone());
-                let result =
-                    service.on_vault(move |vault| vault.update_member(&sent, &trust, &pins, now)).await?;
-                if result.is_ok() && !member.is_ephemeral() {
-                    let displaced = {
-                        let mut roll = lock(&self.roll);
-                        let known = roll.members.get(member.node()).filter(|known| {
-                            known.removed.is_none()
-                                && known.request.keys != member.request.keys
-                                && roll.outranks(&member, known)
-                        });
-                        let displaced = known
-                            .filter(|_| member.removed.is_some())
-                            .map(|known| Account::Provisioner { node: known.node().to_owned() }.name());
-                        roll.offer(&member);
-                        displaced
-                    };
-                    // The name was removed, and has joined again while that was not known.
-                    if let Some(account) = displaced {
-                        service
-                            .on_vault(move |vault| {
-                                vault.unregister(&account, now).or_else(|error| {
-                                    if matches!(error, SecretError::NoKey(_)) { Ok(()) } else { Err(error) }
-                                })
-                            })
-                            .await?;
-                    }
-                }
-                result.map_or_else(ServiceReply::Refused, |()| ServiceReply::Done)
+            ServiceRequest::Member(member) => self.update_member(&member, now).await?,
+            // A proof is checked for the time at which its machine claims to have joined. The vault now has
+            // all members, so it believes no earlier time from a new one.
+            ServiceRequest::MembersSent => {
+                service.on_vault(move |vault| Ok(vault.note_members_sent(now)?)).await?;
+                ServiceReply::Done
             }
-            ServiceRequest::MembersSent => service
-                .on_vault(move |vault| Ok(vault.note_members_sent(now)?))
-                .await
-                .map(|()| ServiceReply::Done)?,
+            // An ephemeral machine has stayed away, and loses its key and its credentials.
             ServiceRequest::Forget(node) => {
-                for name in service.on_vault(move |vault| vault.forget_machine(&node, now)).await? {
+                let credentials = service.on_vault(move |vault| vault.forget_machine(&node, now)).await?;
+                for name in credentials {
                     service.delete(&name, now).await?;
                 }
                 ServiceReply::Done
             }
+            // `access` is the signed list of revoked keys, which is kept in case the broker loses it.
             ServiceRequest::Keep(access) => {
                 lock(&self.roll).offer_access(&access);
                 ServiceReply::Done
             }
-            ServiceRequest::ListKept(after) => {
-                let roll = lock(&self.roll);
-                let members =
-                    roll.members.range::<String, _>((Bound::Excluded(&after), Bound::Unbounded)).take(PAGE);
-                let access =
-                    roll.access.iter().take(after.is_empty().into()).map(|(_, signed)| signed.clone());
-                ServiceReply::Kept(members.map(|(_, member)| member.clone()).collect(), access.collect())
-            }
+            ServiceRequest::ListKept(after) => self.list_kept(&after),
+            // A staged secret is a new value that a rollout hands out machine by machine.
             ServiceRequest::ListStaged => service.list_staged().await?,
             ServiceRequest::Staged(secret, action) => service.advance(secret, action).await?,
-            ServiceRequest::Status => {
-                let key = SignedText::new(
-                    &self.side.login.derive(purpose::VAULT_KEY),
-                    purpose::VAULT_KEY,
-                    &STANDARD.encode(self.key.public()),
-                );
-                let problem = Some(service.status()).filter(|status| *status != "answers").map(str::to_owned);
-                ServiceReply::Status(VaultStatus { key, problem })
-            }
+            ServiceRequest::Status => ServiceReply::Status(self.status()),
+            // Until the assignments are loaded, every secret would seem to be denied.
             ServiceRequest::Versions(_) if service.assigned.borrow().is_none() => {
                 ServiceReply::Refused(service.status().to_owned())
             }
             ServiceRequest::Versions(used) => {
-                let versions = move |vault: &mut crate::vault::Vault| {
+                let versions = move |vault: &mut Vault| {
                     Ok(used.iter().map(|(node, name)| vault.announced_version(node, name)).collect())
                 };
                 ServiceReply::Versions(service.on_vault(versions).await?)
             }
             ServiceRequest::Sealed(sealed) => match self.open(&sealed, now.seconds()) {
-                Ok(request) => ServiceReply::Answered(
-                    serde_json::to_string(&service.administrate(request).await).unwrap_or_default(),
-                ),
+                Ok(request) => {
+                    let reply = service.administrate(request).await;
+                    ServiceReply::Answered(serde_json::to_string(&reply).unwrap_or_default())
+                }
                 Err(reason) => {
                     tracing::warn!(reason, "refused an operator's request");
                     ServiceReply::Refused(reason)
@@ -179,7 +176,75 @@ impl Responder<'_> {
         })
     }
 
-    fn open(&self, signed: &SignedText, now: i64) -> Result<AdminRequest, String> {
+    /// Registers or removes the key of a member, and keeps the member in the roll unless it is *ephemeral*: a
+    /// short-lived machine, which is forgotten when it stays away.
+    async fn update_member(&self, member: &MeshMember, now: WallClock) -> Result<ServiceReply, SecretError> {
+        let trust = self.side.trust.clone();
+        let pins = self.side.pins.clone();
+        let copy = member.clone();
+        let verdict =
+            self.service.on_vault(move |vault| vault.update_member(&copy, &trust, &pins, now)).await?;
+        if let Err(reason) = verdict {
+            return Ok(ServiceReply::Refused(reason));
+        }
+        if member.is_ephemeral() {
+            return Ok(ServiceReply::Done);
+        }
+
+        let displaced = self.add_to_roll(member);
+        if let Some(account) = displaced {
+            match self.service.on_vault(move |vault| vault.unregister(&account, now)).await {
+                Ok(()) | Err(SecretError::NoKey(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(ServiceReply::Done)
+    }
+
+    /// Adds a member to the roll, unless that has a record of the same name which takes precedence
+    /// (*outranks* it). Returns an account whose key must be removed: an operator has removed its name, and
+    /// it has joined again with other keys while that was not known.
+    fn add_to_roll(&self, member: &MeshMember) -> Option<String> {
+        let mut roll = lock(&self.roll);
+
+        let mut displaced = None;
+        if let Some(known) = roll.members.get(member.node()) {
+            let has_rejoined = known.removed.is_none() && known.request.keys != member.request.keys;
+            if has_rejoined && roll.outranks(member, known) && member.removed.is_some() {
+                displaced = Some(Account::Provisioner { node: known.node().to_owned() }.name());
+            }
+        }
+
+        roll.offer(member);
+        displaced
+    }
+
+    /// One page of the roll: the members after this name. The first page also has the newest list of
+    /// revoked keys.
+    fn list_kept(&self, after: &str) -> ServiceReply {
+        let roll = lock(&self.roll);
+        let following = roll.members.range::<str, _>((Bound::Excluded(after), Bound::Unbounded));
+        let members = following.take(PAGE).map(|(_, member)| member.clone()).collect();
+
+        // A list can exceed a megabyte, so several may not fit in one reply.
+        let access = match roll.access.first() {
+            Some((_, signed)) if after.is_empty() => vec![signed.clone()],
+            _ => Vec::new(),
+        };
+        ServiceReply::Kept(members, access)
+    }
+
+    fn status(&self) -> VaultStatus {
+        // Operators have the vault's login too, so they can check that the key is the vault's. The signing
+        // key is derived, because a broker can have anything signed with the login itself, as a nonce.
+        let signer = self.side.login.derive(purpose::VAULT_KEY);
+        let key = SignedText::new(&signer, purpose::VAULT_KEY, &STANDARD.encode(self.key.public()));
+
+        VaultStatus { key, problem: self.service.problem().map(str::to_owned) }
+    }
+
+    /// Verifies and decrypts an operator's request. `now` is in Unix seconds.
+    fn open(&self, signed: &SignedText, now: i64) -> Result<OperatorRequest, String> {
         let (at, sealed): (i64, String) = signed.open(&self.side.pins, purpose::ADMINISTRATE)?;
         if at.abs_diff(now) > MAX_SKEW {
             return Err(format!(
@@ -187,18 +252,26 @@ impl Responder<'_> {
                 at.abs_diff(now)
             ));
         }
+
         let mut recent = lock(&self.recent);
         recent.retain(|(at, _)| at.abs_diff(now) <= MAX_SKEW);
-        if !recent.insert((at, TextId::of(&sealed))) {
+        let is_new = recent.insert((at, TextId::of(&sealed)));
+        if !is_new {
             return Err("the request was replayed".to_owned());
         }
-        let text = self
-            .key
-            .open(&STANDARD.decode(sealed).unwrap_or_default())
-            .map_err(|_| "the vault was just restarted: try again")?;
-        // Without the parser's error, because it may quote the request.
-        serde_json::from_slice(&text).map_err(|_| "the request is not valid".to_owned())
+
+        let encrypted = STANDARD.decode(sealed).unwrap_or_default();
+        let text = self.key.open(&encrypted).map_err(|_| "the vault was just restarted: try again")?;
+        OperatorRequest::read(&text).ok_or_else(|| "the request is not valid".to_owned())
     }
+}
+
+/// The key for operators' requests, if the status comes from the vault with this `login`.
+fn verified_key(status: &VaultStatus, login: &SigningNkey) -> Option<[u8; 32]> {
+    let signer = login.derive(purpose::VAULT_KEY).public();
+    let encoded = status.key.open::<String>(&[signer], purpose::VAULT_KEY).ok()?;
+
+    STANDARD.decode(encoded).ok()?.try_into().ok()
 }
 
 /// Sends an operator's request over the broker. Only the vault with this `login` can read it.
@@ -206,26 +279,25 @@ pub(crate) async fn ask_sealed(
     connections: &Connections,
     controller: &SigningNkey,
     login: &SigningNkey,
-    request: &AdminRequest,
+    request: &OperatorRequest,
 ) -> Result<AdminReply, MeshError> {
     let status = connections.vault_status().await.ok_or(MeshError::NoVault)?;
-    let key = status.key.open::<String>(&[login.derive(purpose::VAULT_KEY).public()], purpose::VAULT_KEY);
-    let key = key.ok().and_then(|key| STANDARD.decode(key).ok()?.try_into().ok());
-    let key = key.ok_or_else(|| {
+    let key = verified_key(&status, login).ok_or_else(|| {
         MeshError::refused("the vault that responds does not have this folder's accounts/mesh-vault")
     })?;
+
     let text = request.encode();
     if text.len() > MAX_SEALED {
         return Err(MeshError::refused(
             "the values are too large for one change: together they may have 1.5 MiB",
         ));
     }
-    let sealed = STANDARD.encode(seal(&key, &text).map_err(|error| MeshError::refused(error.to_string()))?);
-    let signed = SignedText::new(
-        controller,
-        purpose::ADMINISTRATE,
-        &(quartermaster_runtime::clock::now().seconds(), sealed),
-    );
+
+    let sealed = seal(&key, &text).map_err(|error| MeshError::refused(error.to_string()))?;
+    let sealed = STANDARD.encode(sealed);
+    let now = quartermaster_runtime::clock::now().seconds();
+    let signed = SignedText::new(controller, purpose::ADMINISTRATE, &(now, sealed));
+
     match connections.ask_vault(ServiceRequest::Sealed(signed)).await? {
         ServiceReply::Answered(reply) => Ok(decode(reply.as_bytes())?),
         ServiceReply::Refused(reason) => {

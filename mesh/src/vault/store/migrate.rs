@@ -1,22 +1,42 @@
-//! Converts a store of an earlier release. Both wrote version 1. Format 2 only added kinds of rows, so no row changes.
+//! Converts the vault's store from the format of an earlier release.
+//!
+//! Formats 2 and 3 only added kinds of rows, so no value changes. The *head row*, an encrypted checksum of
+//! all other rows, gets its present form with the next change.
 
 use std::path::Path;
 
 use redb::Database;
+use sha2::{Digest as _, Sha256};
 
-use super::{META, StorageError};
+use super::{META, Rows, StorageError};
 use crate::format::{self, MigrationCopy};
 
 /// Raises the version `found` of the database at `path`. Call it after the key and all rows were verified.
 pub(super) fn upgrade(database: &Database, path: &Path, found: u64) -> Result<(), StorageError> {
     let copy = MigrationCopy::of(path);
-    if found < format::CURRENT {
+    if found < format::VAULT {
+        // Keep a copy of the file until the conversion has succeeded.
         let failed = |source| StorageError::File { path: copy.path().display().to_string(), source };
         copy.write(path).map_err(failed)?;
+
         let transaction = database.begin_write()?;
-        transaction.open_table(META)?.insert(format::MEMBER, format::CURRENT)?;
+        transaction.open_table(META)?.insert(format::MEMBER, format::VAULT)?;
         transaction.commit()?;
     }
+
+    // Also without a conversion, because a crash may have left the copy, with its secrets, behind.
     copy.remove();
     Ok(())
+}
+
+/// The content of the head row up to format 2: the number of the last change, and one hash of all rows.
+pub(super) fn hashed_head(changes: u64, rows: &Rows) -> Vec<u8> {
+    let mut hash = Sha256::new();
+    for (name, row) in rows {
+        hash.update(row.encode(name));
+    }
+
+    let mut content = changes.to_be_bytes().to_vec();
+    content.extend_from_slice(&hash.finalize());
+    content
 }

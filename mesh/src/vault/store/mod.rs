@@ -1,32 +1,37 @@
 //! The vault's store: encrypted values with their versions, and the pending announcements of changes.
 //!
-//! Each change is one transaction, which also updates the head row. If it fails, nothing is changed.
+//! Every change has a number, which becomes the version of its row. The *head row* is an encrypted checksum
+//! of all rows, which reveals a row that was removed or replaced by an older one. Each change is one
+//! transaction, which also updates the head row. If it fails, nothing is changed.
+//!
+//! An *announcement* is a NATS message that tells a reader of a secret about its change. It is stored in the
+//! same transaction, so that a crash can't lose it.
 
 mod migrate;
 mod recovery;
 mod rekey;
+mod summary;
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::fs::OpenOptions;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
-use std::time::Instant;
 
 use base64::Engine as _;
 use base64::display::Base64Display;
 use base64::engine::general_purpose::STANDARD;
 use quartermaster_kit::time::WallClock;
+use quartermaster_runtime::durable;
 use redb::{
     Builder, Database, ReadableDatabase as _, ReadableTable as _, ReadableTableMetadata as _,
     TableDefinition, WriteTransaction,
 };
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use sha2::{Digest as _, Sha256};
 use zeroize::Zeroizing;
 
+use self::recovery::StoreWriteFault;
+use self::summary::{RowSum, SecretSummary};
 use crate::format::{self, NewerFormat};
 use crate::vault::key;
 use crate::vault::key::{SealError, StoreKey};
@@ -37,11 +42,16 @@ const CACHE_BYTES: usize = 8 << 20;
 /// The name that the head row is encrypted with. No value has an empty name.
 const HEAD_NAME: &str = "";
 
+/// The version of the store's format.
 const META: TableDefinition<'_, &str, u64> = TableDefinition::new("meta");
+/// The number of the last change, and the encrypted checksum.
 const HEAD: TableDefinition<'_, (), (u64, &[u8])> = TableDefinition::new("head");
+/// The version and the encrypted value, by name. A deleted value keeps its version.
 const VALUES: TableDefinition<'_, &str, (u64, Option<&[u8]>)> = TableDefinition::new("values");
+/// The change number and the payload of each pending announcement, by subject.
 const OUTBOX: TableDefinition<'_, &str, (u64, &[u8])> = TableDefinition::new("outbox");
-/// Copies of rows that this version can't read, by name and version. A row is copied here before it is overwritten.
+/// Copies of rows that this version can't read, by name and version. A row is copied here before it is
+/// overwritten.
 const UNREADABLE: TableDefinition<'_, (&str, u64), &[u8]> = TableDefinition::new("unreadable");
 
 /// The metadata of a row, which is available without decrypting it.
@@ -53,35 +63,44 @@ struct RowState {
     exists: bool,
 }
 
-type Rows = BTreeMap<String, RowState>;
+impl RowState {
+    /// The bytes for hashes. They include the name's length, so that different rows never have the same.
+    fn encode(self, name: &str) -> Vec<u8> {
+        #[cfg(test)]
+        tests::HASHED_ROWS.set(tests::HASHED_ROWS.get() + 1);
 
-/// The content of the head row: the last change number, and a hash of all names and states. Detects missing and outdated rows.
-fn head_content(changes: u64, rows: &Rows) -> Vec<u8> {
-    let mut hash = Sha256::new();
-    for (name, row) in rows {
-        // Include the length, so that different lists never produce the same bytes.
-        hash.update((name.len() as u64).to_be_bytes());
-        hash.update(name.as_bytes());
-        hash.update(row.version.to_be_bytes());
-        hash.update([u8::from(row.exists)]);
+        let length = (name.len() as u64).to_be_bytes();
+        [length.as_slice(), name.as_bytes(), &self.version.to_be_bytes(), &[u8::from(self.exists)]].concat()
     }
-    let mut content = changes.to_be_bytes().to_vec();
-    content.extend_from_slice(&hash.finalize());
-    content
 }
+
+type Rows = BTreeMap<String, RowState>;
 
 fn write_head(
     transaction: &WriteTransaction,
     key: &StoreKey,
     changes: u64,
-    rows: &Rows,
+    sum: RowSum,
 ) -> Result<(), StorageError> {
-    let sealed = key::seal(key, HEAD_NAME, changes, &head_content(changes, rows))
+    let sealed = key::seal(key, HEAD_NAME, changes, &sum.head(changes))
         .map_err(|error| StorageError::sealing("the head row", error))?;
     transaction.open_table(HEAD)?.insert((), (changes, sealed.as_slice()))?;
     Ok(())
 }
 
+fn write_announcements(
+    transaction: &WriteTransaction,
+    change: u64,
+    announcements: &[Announcement],
+) -> Result<(), StorageError> {
+    let mut outbox = transaction.open_table(OUTBOX)?;
+    for Announcement { subject, payload } in announcements {
+        outbox.insert(subject.as_str(), (change, payload.as_slice()))?;
+    }
+    Ok(())
+}
+
+/// Adds the name of the row to an error of encryption or decryption.
 fn in_row(name: &str) -> impl FnOnce(SealError) -> StorageError {
     move |error| StorageError::sealing(&format!("the row of {name}"), error)
 }
@@ -91,11 +110,14 @@ pub struct SecretStore {
     path: PathBuf,
     /// `None` while it can't be opened again.
     database: Option<Database>,
-    /// Why the last write failed, and when. The database refuses all further ones until it is opened again.
-    fault: Option<(String, Instant)>,
+    /// Set after a failed write. The database refuses all further ones until it is opened again.
+    fault: Option<StoreWriteFault>,
     key: StoreKey,
+    /// The number of the last change.
     changes: u64,
     rows: Rows,
+    sum: RowSum,
+    secrets: SecretSummary,
     /// Names of values that this version can't read.
     unreadable: BTreeSet<String>,
 }
@@ -103,11 +125,12 @@ pub struct SecretStore {
 impl SecretStore {
     /// Opens the store at `path`, or creates an empty one with mode 0600.
     ///
-    /// All rows are decrypted once, to detect rows that were moved, modified or replaced by older ones. Rows in the format of a
-    /// newer version are kept, but can't be read.
+    /// All rows are decrypted once, to detect rows that were moved, modified or replaced by older ones. Rows
+    /// in the format of a newer version are kept, but can't be read.
     pub fn open(path: &Path, key: StoreKey) -> Result<Self, StorageError> {
         let file = |source| StorageError::File { path: path.display().to_string(), source };
-        OpenOptions::new().create(true).append(true).mode(0o600).open(path).map_err(file)?;
+        durable::open_or_create(path, 0o600).map_err(file)?;
+
         let opened = std::panic::catch_unwind(|| {
             let mut builder = Builder::new();
             builder.set_cache_size(CACHE_BYTES).set_check_integrity_on_open(true);
@@ -119,17 +142,22 @@ impl SecretStore {
         })
     }
 
+    /// Creates the tables that are missing, verifies all rows, and converts an earlier format.
     fn with(database: Database, path: &Path, key: StoreKey) -> Result<Self, StorageError> {
         let transaction = database.begin_write()?;
         let found = transaction.open_table(META)?.get(format::MEMBER)?.map(|value| value.value());
-        format::check(path.display(), found)?;
+        format::check_up_to(format::VAULT, path.display(), found)?;
+
         if found.is_none() {
-            transaction.open_table(META)?.insert(format::MEMBER, format::CURRENT)?;
-            write_head(&transaction, &key, 0, &Rows::new())?;
+            transaction.open_table(META)?.insert(format::MEMBER, format::VAULT)?;
+            write_head(&transaction, &key, 0, RowSum::default())?;
         }
+
+        // Opening a table for writing creates it.
         transaction.open_table(VALUES)?;
         transaction.open_table(OUTBOX)?;
         transaction.commit()?;
+
         let mut store = Self {
             path: path.to_owned(),
             database: Some(database),
@@ -137,10 +165,13 @@ impl SecretStore {
             key,
             changes: 0,
             rows: Rows::new(),
+            sum: RowSum::default(),
+            secrets: SecretSummary::default(),
             unreadable: BTreeSet::new(),
         };
         store.load()?;
-        migrate::upgrade(store.database()?, path, found.unwrap_or(format::CURRENT))?;
+        migrate::upgrade(store.database()?, path, found.unwrap_or(format::VAULT))?;
+
         if let Some(first) = store.unreadable.first() {
             tracing::error!(
                 values = store.unreadable.len(),
@@ -161,20 +192,40 @@ impl SecretStore {
         let expected = key::open(&self.key, HEAD_NAME, changes, sealed)
             .map_err(|error| StorageError::sealing("the head row", error))?;
         self.changes = changes;
+
         for row in transaction.open_table(VALUES)?.iter()? {
             let (name, row) = row?;
-            let (name, (version, sealed)) = (name.value(), row.value());
+            let name = name.value();
+            let (version, sealed) = row.value();
+
             match sealed.map(|sealed| key::open(&self.key, name, version, sealed)) {
                 None | Some(Ok(_)) => {}
-                Some(Err(SealError::Format)) => drop(self.unreadable.insert(name.to_owned())),
+                Some(Err(SealError::Format)) => {
+                    self.unreadable.insert(name.to_owned());
+                }
                 Some(Err(error)) => return Err(in_row(name)(error)),
             }
-            self.rows.insert(name.to_owned(), RowState { version, exists: sealed.is_some() });
+            self.note_row(name, RowState { version, exists: sealed.is_some() });
         }
-        if head_content(changes, &self.rows) != expected.as_slice() {
+
+        self.sum = RowSum::of(&self.key, &self.rows);
+
+        // A store of an earlier release has the old form of the checksum until its next change.
+        let is_whole =
+            *expected == self.sum.head(changes) || *expected == migrate::hashed_head(changes, &self.rows);
+        if !is_whole {
             return Err(StorageError::tampered("a row is missing or was replaced by an older one"));
         }
         Ok(())
+    }
+
+    fn note_row(&mut self, name: &str, row: RowState) {
+        let old = self.rows.insert(name.to_owned(), row);
+        self.secrets.replace(name, old, row);
+    }
+
+    pub(crate) const fn secrets(&self) -> &SecretSummary {
+        &self.secrets
     }
 
     /// Reads a value.
@@ -183,11 +234,13 @@ impl SecretStore {
     /// [`StorageError::Tampered`] if the row was modified since the store was opened.
     pub fn get(&self, name: &str) -> Result<Option<SecretValue>, StorageError> {
         let Some(state) = self.rows.get(name).filter(|state| state.exists) else { return Ok(None) };
+
         let transaction = self.database()?.begin_read()?;
         let table = transaction.open_table(VALUES)?;
         let row = table.get(name)?;
         let sealed = row.as_ref().and_then(|row| row.value().1);
         let sealed = sealed.ok_or_else(|| StorageError::tampered(format!("the row of {name} is missing")))?;
+
         let value = key::open(&self.key, name, state.version, sealed).map_err(in_row(name))?;
         Ok(Some(SecretValue::new(value)))
     }
@@ -214,7 +267,8 @@ impl SecretStore {
 
     /// The number for the next change: the time in milliseconds, but always higher than the last number.
     ///
-    /// In a store restored from a backup, new changes therefore get higher numbers than those lost since the backup.
+    /// In a store restored from a backup, new changes therefore get higher numbers than those lost since the
+    /// backup.
     pub(crate) fn next_change(&self, now: WallClock) -> u64 {
         next_serial(self.changes, now)
     }
@@ -234,6 +288,14 @@ impl SecretStore {
         rows.filter(|(_, state)| state.exists).map(|(name, state)| (name, state.version))
     }
 
+    /// The names with this prefix, including those that were deleted.
+    pub(crate) fn rows_below<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a String> {
+        self.rows
+            .range(prefix.to_owned()..)
+            .map(|(name, _)| name)
+            .take_while(move |name| name.starts_with(prefix))
+    }
+
     /// Stores a value and its announcements in one transaction. Returns the value's version.
     pub fn put(
         &mut self,
@@ -243,6 +305,12 @@ impl SecretStore {
         announcements: &[Announcement],
     ) -> Result<u64, StorageError> {
         self.change(name, Some(value), now, announcements)
+    }
+
+    /// Stores an empty row, of which only the existence or the version matters.
+    pub(super) fn put_marker(&mut self, name: &str, now: WallClock) -> Result<(), StorageError> {
+        self.put(name, &SecretValue::new(Vec::new()), now, &[])?;
+        Ok(())
     }
 
     /// Deletes a value and stores the announcements. Returns false if there was no value.
@@ -255,9 +323,12 @@ impl SecretStore {
         if !self.has(name) {
             return Ok(false);
         }
-        self.change(name, None, now, announcements).map(|_| true)
+
+        self.change(name, None, now, announcements)?;
+        Ok(true)
     }
 
+    /// Writes a row, or deletes it if `value` is `None`. Returns the number of the change.
     fn change(
         &mut self,
         name: &str,
@@ -268,48 +339,74 @@ impl SecretStore {
         if name == HEAD_NAME {
             return Err(StorageError::tampered("a value without a name"));
         }
+
+        // If an earlier write has failed, this tries to open the database again.
         self.recover();
         let version = self.next_change(now);
         let sealed = value
             .map(|value| key::seal(&self.key, name, version, value.expose()))
             .transpose()
             .map_err(|error| StorageError::sealing(name, error))?;
-        let mut rows = self.rows.clone();
-        rows.insert(name.to_owned(), RowState { version, exists: sealed.is_some() });
+
+        let state = RowState { version, exists: sealed.is_some() };
+
+        // The checksum is an XOR over all rows, so toggling the old state takes it out.
+        let mut sum = self.sum;
+        if let Some(old) = self.rows.get(name) {
+            sum.toggle(&self.key, name, *old);
+        }
+        sum.toggle(&self.key, name, state);
+
         self.write(|store, transaction| {
-            if let Some(row) = transaction.open_table(VALUES)?.insert(name, (version, sealed.as_deref()))?
-                && let (before, Some(old)) = row.value()
-                && store.unreadable.contains(name)
-            {
-                transaction.open_table(UNREADABLE)?.insert((name, before), old)?;
-            }
-            {
-                let mut outbox = transaction.open_table(OUTBOX)?;
-                for announcement in announcements {
-                    outbox
-                        .insert(announcement.subject.as_str(), (version, announcement.payload.as_slice()))?;
-                }
-            }
-            write_head(transaction, &store.key, version, &rows)
+            store.write_value(transaction, name, version, sealed.as_deref())?;
+            write_announcements(transaction, version, announcements)?;
+            write_head(transaction, &store.key, version, sum)
         })?;
-        (self.changes, self.rows) = (version, rows);
+
+        // The state in memory only follows once the transaction is committed.
+        self.changes = version;
+        self.sum = sum;
+        self.note_row(name, state);
         self.unreadable.remove(name);
         Ok(version)
     }
 
-    /// Pending announcements for subjects with this prefix, with their change numbers; at most `most`.
-    pub fn unsent(&self, prefix: &str, most: usize) -> Result<Vec<(u64, Announcement)>, StorageError> {
+    /// Overwrites a row, and keeps a copy of the old one if this version can't read it.
+    fn write_value(
+        &self,
+        transaction: &WriteTransaction,
+        name: &str,
+        version: u64,
+        sealed: Option<&[u8]>,
+    ) -> Result<(), StorageError> {
+        let mut values = transaction.open_table(VALUES)?;
+        let replaced = values.insert(name, (version, sealed))?;
+
+        if let Some(row) = replaced
+            && let (old_version, Some(old_value)) = row.value()
+            && self.unreadable.contains(name)
+        {
+            transaction.open_table(UNREADABLE)?.insert((name, old_version), old_value)?;
+        }
+        Ok(())
+    }
+
+    /// Up to `limit` pending announcements for subjects with this prefix, with their change numbers.
+    pub fn unsent(&self, prefix: &str, limit: usize) -> Result<Vec<(u64, Announcement)>, StorageError> {
         let transaction = self.database()?.begin_read()?;
         let table = transaction.open_table(OUTBOX)?;
+
         let mut unsent = Vec::new();
-        for row in table.range(prefix..)?.take(most) {
+        for row in table.range(prefix..)?.take(limit) {
             let (subject, row) = row?;
             if !subject.value().starts_with(prefix) {
                 break;
             }
+
             let (change, payload) = row.value();
-            let (subject, payload) = (subject.value().to_owned(), payload.to_vec());
-            unsent.push((change, Announcement { subject, payload }));
+            let announcement =
+                Announcement { subject: subject.value().to_owned(), payload: payload.to_vec() };
+            unsent.push((change, announcement));
         }
         Ok(unsent)
     }
@@ -320,6 +417,7 @@ impl SecretStore {
     }
 
     /// Replaces the pending entry `subject` of a change with these announcements, in one transaction.
+    /// Such an entry stands for a change that was made before its readers were known.
     ///
     /// An announcement is skipped if a newer one is already pending for its subject.
     pub(crate) fn replace_unsent(
@@ -331,10 +429,12 @@ impl SecretStore {
         self.write(|_, transaction| {
             let mut outbox = transaction.open_table(OUTBOX)?;
             for Announcement { subject, payload } in announcements {
-                if outbox.get(subject.as_str())?.is_none_or(|row| row.value().0 <= change) {
+                let pending_change = outbox.get(subject.as_str())?.map(|row| row.value().0);
+                if pending_change.is_none_or(|pending| pending <= change) {
                     outbox.insert(subject.as_str(), (change, payload.as_slice()))?;
                 }
             }
+
             outbox.remove(subject)?;
             Ok(())
         })
@@ -344,7 +444,8 @@ impl SecretStore {
     pub fn sent(&mut self, subject: &str, change: u64) -> Result<(), StorageError> {
         self.write(|_, transaction| {
             let mut outbox = transaction.open_table(OUTBOX)?;
-            if outbox.get(subject)?.is_some_and(|row| row.value().0 <= change) {
+            let pending_change = outbox.get(subject)?.map(|row| row.value().0);
+            if pending_change.is_some_and(|pending| pending <= change) {
                 outbox.remove(subject)?;
             }
             Ok(())

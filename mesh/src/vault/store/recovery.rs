@@ -1,6 +1,9 @@
-//! Opens the store again after a failed write, such as on a full disk.
+//! Runs the write transactions of the vault's store, and recovers from one that fails, such as on a full
+//! disk.
+//!
+//! After a failed write, the database refuses all further ones until it is opened again.
 
-use std::io::Write as _;
+use std::io::{self, Write as _};
 use std::time::{Duration, Instant};
 
 use quartermaster_runtime::text::causes;
@@ -8,10 +11,22 @@ use redb::{Database, WriteTransaction};
 
 use super::{SecretStore, StorageError};
 
-/// The time between two attempts.
-const PAUSE: Duration = Duration::from_millis(200);
-/// The room that opening needs, in bytes.
-const ROOM: usize = 1 << 20;
+/// The time between two attempts to open the database again.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// The free space that opening needs, in bytes.
+const REQUIRED_SPACE: usize = 1 << 20;
+
+/// The last failure to write to the database or to open it again.
+pub(super) struct StoreWriteFault {
+    cause: String,
+    at: Instant,
+}
+
+impl StoreWriteFault {
+    fn new(cause: String) -> Self {
+        Self { cause, at: Instant::now() }
+    }
+}
 
 impl SecretStore {
     pub(super) fn database(&self) -> Result<&Database, StorageError> {
@@ -22,7 +37,7 @@ impl SecretStore {
 
     /// Why nothing can be stored at the moment.
     pub(crate) fn fault(&self) -> Option<&str> {
-        self.fault.as_ref().map(|(cause, _)| cause.as_str())
+        self.fault.as_ref().map(|fault| fault.cause.as_str())
     }
 
     /// Makes changes in one transaction.
@@ -33,37 +48,48 @@ impl SecretStore {
         if let Some(cause) = self.fault() {
             return Err(StorageError::Unwritable(cause.to_owned()));
         }
+
         let commit = || {
             let transaction = self.database()?.begin_write()?;
             change(self, &transaction)?;
             Ok(transaction.commit()?)
         };
         let result = commit();
+
         if let Err(StorageError::Store(error)) = &result {
-            self.fault = Some((causes(error), Instant::now()));
+            self.fault = Some(StoreWriteFault::new(causes(error)));
         }
         result
     }
 
-    /// Opens the database again if a write has failed and the disk has room. Until then the old handle stays, because values can
-    /// still be read through it.
+    /// Opens the database again if a write has failed and the disk has room. Until then the old handle stays,
+    /// because values can still be read through it.
     pub(crate) fn recover(&mut self) {
-        if self.fault.as_ref().is_none_or(|(_, since)| since.elapsed() < PAUSE) {
+        let is_due = self.fault.as_ref().is_some_and(|fault| fault.at.elapsed() >= RETRY_DELAY);
+        if !is_due {
             return;
         }
-        let probe = tempfile::tempfile_in(self.path.with_file_name("."));
-        let has_room =
-            probe.and_then(|mut file| file.write_all(&vec![1; ROOM]).and_then(|()| file.sync_all()));
-        let opened = has_room.map_err(|error| error.to_string()).and_then(|()| {
-            self.database = None;
-            Self::open(&self.path, self.key.clone()).map_err(|error| causes(&error))
-        });
-        match opened {
+
+        if let Err(error) = self.check_free_space() {
+            self.fault = Some(StoreWriteFault::new(error.to_string()));
+            return;
+        }
+
+        // The file can only be open once, so the old handle is closed first.
+        self.database = None;
+        match Self::open(&self.path, self.key.clone()) {
             Ok(store) => {
                 tracing::info!("the vault's store can be written again");
                 *self = store;
             }
-            Err(cause) => self.fault = Some((cause, Instant::now())),
+            Err(error) => self.fault = Some(StoreWriteFault::new(causes(&error))),
         }
+    }
+
+    /// Tries to write a temporary file next to the store.
+    fn check_free_space(&self) -> io::Result<()> {
+        let mut probe = tempfile::tempfile_in(self.path.with_file_name("."))?;
+        probe.write_all(&vec![1; REQUIRED_SPACE])?;
+        probe.sync_all()
     }
 }

@@ -1,17 +1,22 @@
-//! Encrypts the store with another key. It writes a new file, because the database keeps old rows in its free pages.
+//! Encrypts the vault's store with another key.
+//!
+//! It writes a new file and renames it over the old one, because the database keeps old rows in its free
+//! pages.
 
-use std::fs::{self, File};
+use std::fs;
 use std::os::unix::fs::{MetadataExt as _, fchown};
 
+use quartermaster_runtime::durable;
 use redb::{
     Builder, Key, ReadTransaction, ReadableDatabase as _, ReadableTable as _, TableDefinition, TableError,
     Value, WriteTransaction,
 };
 use tempfile::NamedTempFile;
 
-use super::{META, OUTBOX, SecretStore, StorageError, UNREADABLE, VALUES, in_row, write_head};
+use super::{META, OUTBOX, RowSum, SecretStore, StorageError, UNREADABLE, VALUES, in_row, write_head};
 use crate::vault::key::{self, StoreKey};
 
+/// Copies a table unchanged, if it exists.
 fn copy<K: Key, V: Value>(
     from: &ReadTransaction,
     to: &WriteTransaction,
@@ -21,6 +26,7 @@ fn copy<K: Key, V: Value>(
         Err(TableError::TableDoesNotExist(_)) => return Ok(()),
         rows => rows?,
     };
+
     let mut copies = to.open_table(table)?;
     for row in rows.iter()? {
         let (key, value) = row?;
@@ -30,29 +36,49 @@ fn copy<K: Key, V: Value>(
 }
 
 impl SecretStore {
-    /// Versions don't change. After an error, the store is as it was.
+    /// Encrypts all values with `key`. Versions don't change. After an error before the rename, the store is
+    /// as it was.
     pub(crate) fn rekey(&mut self, key: StoreKey) -> Result<(), StorageError> {
         let failed = |source| StorageError::File { path: self.path.display().to_string(), source };
         let path = fs::canonicalize(&self.path).map_err(failed)?;
-        let (old, folder) = (fs::metadata(&path).map_err(failed)?, path.with_file_name("."));
+        let old = fs::metadata(&path).map_err(failed)?;
+        let folder = path.with_file_name(".");
+
         let file = NamedTempFile::new_in(&folder).map_err(failed)?;
+
+        // The command may run as root, but the vault's user must still be able to open the store.
         fchown(&file, Some(old.uid()), Some(old.gid())).map_err(failed)?;
         let database = Builder::new().create(file.path())?;
-        let (from, to) = (self.database()?.begin_read()?, database.begin_write()?);
+
+        let from = self.database()?.begin_read()?;
+        let to = database.begin_write()?;
+
+        // The format's version and the pending announcements aren't encrypted. The saved rows of a newer
+        // release can't be decrypted here.
         copy(&from, &to, META)?;
         copy(&from, &to, OUTBOX)?;
         copy(&from, &to, UNREADABLE)?;
+
+        // A deleted value keeps its row and its version, without content.
         for (name, state) in &self.rows {
             let sealed = self.get(name)?.map(|value| key::seal(&key, name, state.version, value.expose()));
             let sealed = sealed.transpose().map_err(in_row(name))?;
             to.open_table(VALUES)?.insert(name.as_str(), (state.version, sealed.as_deref()))?;
         }
-        write_head(&to, &key, self.changes, &self.rows)?;
+
+        // The head row, a checksum that reveals missing or replaced rows, depends on the key too.
+        let sum = RowSum::of(&key, &self.rows);
+        write_head(&to, &key, self.changes, sum)?;
         to.commit()?;
         drop(from);
+
         file.persist(&path).map_err(|error| failed(error.error))?;
-        let synced = File::open(folder).and_then(|folder| folder.sync_all()).map_err(failed);
-        (self.database, self.key) = (Some(database), key);
+        let synced = durable::sync_parent(&path).map_err(failed);
+
+        // The new file is in place now, even if the folder could not be synced.
+        self.database = Some(database);
+        self.key = key;
+        self.sum = sum;
         synced
     }
 }

@@ -1,3 +1,4 @@
+use std::cell::Cell;
 use std::fs;
 use std::path::PathBuf;
 
@@ -9,6 +10,10 @@ use crate::vault::key::StoreKey;
 
 /// Early enough that changes are numbered from 1.
 const NOW: WallClock = WallClock::from_seconds(0);
+
+thread_local! {
+    pub(super) static HASHED_ROWS: Cell<usize> = const { Cell::new(0) };
+}
 
 struct Place {
     folder: tempfile::TempDir,
@@ -201,4 +206,59 @@ fn a_file_that_is_no_store_is_refused() {
     let place = Place::new();
     fs::write(place.file(), b"something else").unwrap();
     assert!(place.open_with(1).is_err());
+}
+
+#[test]
+fn write_hashes_no_other_rows() {
+    let place = Place::new();
+    let mut store = place.open();
+
+    for number in 0..30 {
+        HASHED_ROWS.set(0);
+        store.put(&format!("own/app/key/web{number}"), &value("1"), NOW, &[]).unwrap();
+        assert!((1..=2).contains(&HASHED_ROWS.get()), "{} with {number} rows", HASHED_ROWS.get());
+    }
+}
+
+/// A deletion has no encrypted value, so only the head row protects it.
+#[test]
+fn forged_deletions_are_found() {
+    for (name, forged) in [("kept", Some(1)), ("new", Some(1)), ("deleted", Some(2)), ("deleted", None)] {
+        let place = Place::new();
+        let mut store = place.open();
+        store.put("kept", &value("1"), NOW, &[]).unwrap();
+        store.put("deleted", &value("2"), NOW, &[]).unwrap();
+        store.delete("deleted", NOW, &[]).unwrap();
+
+        meddle(&store, |table| match forged {
+            Some(version) => drop(table.insert(name, (version, None)).unwrap()),
+            None => drop(table.remove(name).unwrap()),
+        });
+        store.put("later", &value("3"), NOW, &[]).unwrap();
+        drop(store);
+        assert!(matches!(place.open_with(1), Err(StorageError::Tampered(_))), "{name} {forged:?}");
+    }
+}
+
+#[test]
+fn summary_survives_rekey_and_restart() {
+    let place = Place::new();
+    let mut store = place.open();
+    let mut ids = BTreeSet::new();
+    for name in ["own/a/x", "own/a/x", "pair/db/db/web1/a", "pair/db/db/web1/b", "pair/db/db/web10/a"] {
+        store.put(name, &value("1"), NOW, &[]).unwrap();
+        assert!(ids.insert(store.secrets().id()));
+    }
+    store.delete("pair/db/db/web1/b", NOW, &[]).unwrap();
+    let id = store.secrets().id();
+
+    store.rekey(StoreKey::new([2; 32])).unwrap();
+    store.put("key/web1", &value("no secret"), NOW, &[]).unwrap();
+
+    let check = |store: SecretStore| {
+        assert_eq!((store.secrets().count, store.secrets().id()), (3, id));
+        assert_eq!(store.secrets().credentials_of("web1"), ["pair/db/db/web1/a"]);
+    };
+    check(store);
+    check(place.open_with(2).unwrap());
 }

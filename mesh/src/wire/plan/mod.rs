@@ -1,9 +1,16 @@
-//! Assignments and their plans, which name an archive of templates by [`Reference`] and [`Digest`].
+//! Assignments and their plans.
+//!
+//! An *assignment* gives a machine a module. Its *plan* says which files to write and which secrets they
+//! need, and names the archive with their templates by [`Reference`] and [`Digest`]. `shape` has the types,
+//! `read` decodes and validates them, and `write` encodes them.
 
+mod machine;
 mod read;
 mod shape;
+mod validators;
 mod write;
 
+pub(crate) use machine::ANSIBLE_NAMES;
 pub(crate) use read::ModuleFile;
 pub use read::{read_assignment, read_module_file};
 pub use shape::{
@@ -11,6 +18,7 @@ pub use shape::{
     OnChange, Placement, Plan, Planned, ProvisionPlan, SecretPlan, TemplateEngine, Templates, WriteMode,
 };
 pub(crate) use shape::{CollectionPlan, MarkerPlace};
+pub(crate) use validators::{CANDIDATE, Validators, read_validators};
 
 #[cfg(test)]
 mod tests;
@@ -19,6 +27,9 @@ use std::fmt;
 use std::str::FromStr;
 
 use sha2::{Digest as _, Sha256};
+
+/// Maximum length of a [`Reference`], in bytes.
+const MAX_REFERENCE: usize = 2_048;
 
 /// A SHA-256 hash, written as `sha256:` and 64 lower-case hex digits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -46,6 +57,7 @@ impl FromStr for Digest {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let digits = text.strip_prefix("sha256:").ok_or("does not begin with sha256:")?;
+
         let mut digest = [0; 32];
         let is_lower = digits.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'));
         match hex::decode_to_slice(digits, &mut digest) {
@@ -74,9 +86,10 @@ impl FromStr for Reference {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        if text.len() > 2_048 || text.contains(char::is_control) {
+        if text.len() > MAX_REFERENCE || text.contains(char::is_control) {
             return Err("is too long or contains control characters");
         }
+
         if let Some(rest) = text.strip_prefix("nats-object:") {
             return match rest.split_once('/') {
                 Some((bucket, name)) if super::is_bucket_name(bucket) && !name.is_empty() => {
@@ -85,22 +98,18 @@ impl FromStr for Reference {
                 _ => Err("must have the form nats-object:<bucket>/<name>"),
             };
         }
+
         if let Some(path) = text.strip_prefix("file:") {
             read::check_path(path)?;
             return Ok(Self::File(path.to_owned()));
         }
-        match text.strip_prefix("https://") {
-            Some(rest)
-                if rest
-                    .split(['/', '?', '#'])
-                    .next()
-                    .is_some_and(|host| !host.is_empty() && !host.contains('@')) =>
-            {
-                Ok(Self::Https(text.to_owned()))
-            }
-            Some(_) => Err("must be an https address with a host and without credentials"),
-            None => Err("must begin with nats-object:, file: or https:"),
+
+        let rest = text.strip_prefix("https://").ok_or("must begin with nats-object:, file: or https:")?;
+        let host = rest.split(['/', '?', '#']).next().unwrap_or_default();
+        if host.is_empty() || host.contains('@') {
+            return Err("must be an https address with a host and without credentials");
         }
+        Ok(Self::Https(text.to_owned()))
     }
 }
 

@@ -1,4 +1,8 @@
-//! Decodes and validates plans. Errors contain the place, and unknown members are reported.
+//! Decodes and validates *plans*, which say what files a module has and what it needs to fill them.
+//!
+//! A plan comes either from the module's file, which an operator writes, or from an *assignment*, the bucket
+//! entry that gives the module to one machine. Errors name their *place*, such as `files[2].path`. Unknown
+//! members are no error; their places are collected for the caller to report.
 
 use std::collections::BTreeSet;
 
@@ -9,6 +13,7 @@ use super::shape::{
     MarkerPlace, MergeMode, Mode, OnChange, Placement, Plan, Planned, ProvisionPlan, SecretPlan,
     TemplateEngine, Templates, WriteMode,
 };
+use super::validators::{self, MODE_SUFFIX, Validators};
 use super::{Digest, Reference};
 use crate::wire::key::{is_bucket_name, is_name};
 use crate::wire::message::{Fields, ensure};
@@ -22,8 +27,8 @@ type Unknown = Vec<String>;
 
 /// Decodes an entry of the assignments bucket.
 ///
-/// Returns the assignment and the places of unknown members, for the log. If only the plan is invalid, the assignment is still
-/// returned, with [`Planned::Unreadable`].
+/// Returns the assignment and the places of unknown members, for the log. If only the plan is invalid, the
+/// assignment is still returned, with [`Planned::Unreadable`].
 ///
 /// # Errors
 /// The entry is not valid JSON, or doesn't match the machine and module in its key.
@@ -31,12 +36,14 @@ pub fn read_assignment(key: &str, value: &[u8]) -> Result<(Assignment, Vec<Strin
     let [node, module] = key::parts(key)
         .ok_or_else(|| FieldError::new("", "the key does not consist of a machine and a module"))?;
     let mut fields = Fields::read(value, &Limits::FRAME)?;
+
     for (member, expected) in [("node", &node), ("module", &module)] {
         if fields.text(member)?.as_ref() != Some(expected) {
             return Err(fields.fault(member, "does not match the key"));
         }
         check_name(expected).map_err(|what| fields.fault(member, what))?;
     }
+
     let mut unknown = Unknown::new();
     let place = fields.at("provisioning");
     let planned = match fields.take("provisioning") {
@@ -46,6 +53,7 @@ pub fn read_assignment(key: &str, value: &[u8]) -> Result<(Assignment, Vec<Strin
             Err(fault) => Planned::Unreadable(fault),
         },
     };
+
     Ok((Assignment { node, module, planned }, unknown))
 }
 
@@ -59,6 +67,7 @@ pub struct ModuleFile {
     /// Placement values for all machines.
     pub placement: Placement,
     pub contents: Contents,
+    pub validators: Validators,
 }
 
 /// Decodes a module's file. Also returns the places of unknown members.
@@ -68,11 +77,15 @@ pub struct ModuleFile {
 pub fn read_module_file(text: &[u8]) -> Result<(ModuleFile, Vec<String>), FieldError> {
     let mut fields = Fields::read(text, &Limits::FRAME)?;
     let mut unknown = Unknown::new();
+
     let (reference, digest) = templates(&mut fields, &mut unknown)?;
     let placement = placement(&mut fields, &mut unknown)?;
-    let contents = contents(&mut fields, &mut unknown)?;
+    let contents = contents(Origin::ModuleFile, &mut fields, &mut unknown)?;
     fields.note_unknown(&mut unknown);
-    Ok((ModuleFile { reference, digest, placement, contents }, unknown))
+
+    // The files' `validate` commands are not part of `Contents`, so they take a second pass.
+    let validators = validators::of_plan(Fields::read(text, &Limits::FRAME)?)?;
+    Ok((ModuleFile { reference, digest, placement, contents, validators }, unknown))
 }
 
 fn plan(mut fields: Fields<'_>, unknown: &mut Unknown) -> Result<Plan, FieldError> {
@@ -82,7 +95,8 @@ fn plan(mut fields: Fields<'_>, unknown: &mut Unknown) -> Result<Plan, FieldErro
         (_, None) => return Err(fields.fault("templates.digest", "is missing")),
     };
     let placement = placement(&mut fields, unknown)?;
-    let contents = contents(&mut fields, unknown)?;
+    let contents = contents(Origin::Assignment, &mut fields, unknown)?;
+
     fields.note_unknown(unknown);
     Ok(Plan { templates, placement, contents })
 }
@@ -92,20 +106,24 @@ fn templates(
     unknown: &mut Unknown,
 ) -> Result<(Option<Reference>, Option<Digest>), FieldError> {
     let Some(mut inner) = fields.object("templates")? else { return Ok((None, None)) };
+
     let reference = inner.parsed("reference", str::parse)?;
     let digest = inner.parsed("digest", str::parse)?;
     inner.note_unknown(unknown);
     Ok((reference, digest))
 }
 
+/// Reads the values that the plan carries itself, such as ports and directories.
 fn placement(fields: &mut Fields<'_>, unknown: &mut Unknown) -> Result<Placement, FieldError> {
     let Some(mut inner) = fields.object("placement")? else { return Ok(Placement::new()) };
+
     let mut placement = Placement::new();
     for kind in Kind::PLACEMENT {
         if let Some(values) = inner.object(kind.name())? {
             placement.insert(kind, values.rest().map(|(name, value)| (name, Json::from(value))).collect());
         }
     }
+
     inner.note_unknown(unknown);
     Ok(placement)
 }
@@ -116,11 +134,14 @@ struct UsedNames {
     paths: BTreeSet<String>,
     secrets: BTreeSet<String>,
     provisions: BTreeSet<(String, Option<String>)>,
+    item_collections: BTreeSet<String>,
+    collections: BTreeSet<String>,
 }
 
 impl UsedNames {
     fn path(&mut self, fields: &Fields<'_>, path: &str) -> Result<(), FieldError> {
-        fields.ensure(self.paths.insert(path.to_owned()), "path", "is listed twice")
+        let is_new = self.paths.insert(path.to_owned());
+        fields.ensure(is_new, "path", "is listed twice")
     }
 
     fn secret(&mut self, fields: &Fields<'_>, name: &str) -> Result<(), FieldError> {
@@ -129,39 +150,51 @@ impl UsedNames {
     }
 }
 
-fn contents(fields: &mut Fields<'_>, unknown: &mut Unknown) -> Result<Contents, FieldError> {
+fn contents(origin: Origin, fields: &mut Fields<'_>, unknown: &mut Unknown) -> Result<Contents, FieldError> {
     let mut seen = UsedNames::default();
-    let files = each(fields, "files", unknown, |inner, unknown| file(inner, unknown, &mut seen))?;
+    let files = each(fields, "files", unknown, |inner, unknown| file(origin, inner, unknown, &mut seen))?;
     let secrets = each(fields, "secrets", unknown, |inner, unknown| secret(inner, unknown, &mut seen))?;
     let provisions =
         each(fields, "provisions", unknown, |inner, unknown| provision(inner, unknown, &mut seen))?;
+
     let mut provides = Vec::new();
     for (place, name) in fields.texts("provides")? {
         check_name(&name).map_err(|what| FieldError::new(place, what))?;
         provides.push(name);
     }
-    let mut once = BTreeSet::new();
-    let items = each(fields, "items", unknown, |inner, _| {
-        let item = ItemPlan {
-            collection: inner.needed_checked("collection", check_line)?,
-            template: inner.needed_checked("template", check_line)?,
-            format: text_format(inner)?,
-        };
-        inner.ensure(once.insert(item.collection.clone()), "collection", "is listed twice")?;
-        Ok(item)
-    })?;
-    once.clear();
-    let collections = each(fields, "collections", unknown, |inner, _| {
-        let found = CollectionPlan {
-            collection: inner.needed_checked("collection", check_line)?,
-            comment: inner.needed_checked("comment", check_comment)?,
-            comment_end: inner.checked("comment-end", check_comment)?.filter(|end| !end.is_empty()),
-        };
-        inner.ensure(once.insert(found.collection.clone()), "collection", "is listed twice")?;
-        Ok(found)
-    })?;
+
+    let items = each(fields, "items", unknown, |inner, _| item(inner, &mut seen))?;
+    let collections = each(fields, "collections", unknown, |inner, _| collection(inner, &mut seen))?;
     let rollout = fields.object("rollout")?.map(RolloutPolicy::read).transpose()?;
+
     Ok(Contents { files, secrets, provisions, provides, items, collections, rollout })
+}
+
+/// Reads a piece of text that the module contributes to a *collection*, which joins those of all modules on a
+/// machine.
+fn item(inner: &mut Fields<'_>, seen: &mut UsedNames) -> Result<ItemPlan, FieldError> {
+    let item = ItemPlan {
+        collection: inner.needed_checked("collection", check_line)?,
+        template: inner.needed_checked("template", check_line)?,
+        format: text_format(inner)?,
+    };
+
+    let is_new = seen.item_collections.insert(item.collection.clone());
+    inner.ensure(is_new, "collection", "is listed twice")?;
+    Ok(item)
+}
+
+/// Reads a collection that this module uses, with the syntax of the comments that name contributors.
+fn collection(inner: &mut Fields<'_>, seen: &mut UsedNames) -> Result<CollectionPlan, FieldError> {
+    let found = CollectionPlan {
+        collection: inner.needed_checked("collection", check_line)?,
+        comment: inner.needed_checked("comment", check_comment)?,
+        comment_end: inner.checked("comment-end", check_comment)?.filter(|end| !end.is_empty()),
+    };
+
+    let is_new = seen.collections.insert(found.collection.clone());
+    inner.ensure(is_new, "collection", "is listed twice")?;
+    Ok(found)
 }
 
 /// Reads a list of objects.
@@ -181,26 +214,25 @@ fn each<T>(
 }
 
 fn file(
+    origin: Origin,
     fields: &mut Fields<'_>,
     unknown: &mut Unknown,
     seen: &mut UsedNames,
 ) -> Result<FilePlan, FieldError> {
     let path = fields.needed_checked("path", check_path)?;
     seen.path(fields, &path)?;
-    let engine = fields.parsed("engine", |word| {
-        TemplateEngine::from_name(word).ok_or("must be `jinja` or `placeholders`")
-    })?;
-    let (template, engine) = match fields.checked("jinja", check_line)? {
-        Some(template) => (template, TemplateEngine::Jinja),
-        None => {
-            (fields.needed_checked("template", check_line)?, engine.unwrap_or(TemplateEngine::Placeholders))
-        }
-    };
+    let TemplateChoice { template, engine, filters } = file_template(fields, origin)?;
+    // The command is only checked here, because it is not part of a `FilePlan`.
+    validators::of_file(fields)?;
+
     let mode = fields.needed("owner-at-runtime")?;
     let managed = fields.object("managed")?;
     let format = text_format(fields)?;
     fields.ensure(format.is_none() || managed.is_none(), "format", "is already set in `managed`")?;
-    let write = match (mode.as_str(), managed) {
+
+    // The module writes the whole file (`owned`), only its first content (`seed`), or a part of it
+    // (`managed`). The suffix only serves to make releases without `validate` refuse the plan.
+    let write = match (mode.strip_suffix(MODE_SUFFIX).unwrap_or(&mode), managed) {
         ("owned", None) => WriteMode::Owned,
         ("seed", None) => WriteMode::Seed,
         ("managed", Some(inner)) => WriteMode::Managed(managed_part(inner, unknown)?),
@@ -210,6 +242,7 @@ fn file(
         }
         _ => return Err(fields.fault("owner-at-runtime", "must be owned, seed or managed")),
     };
+
     Ok(FilePlan {
         path,
         template,
@@ -217,9 +250,49 @@ fn file(
         write,
         attributes: attributes(fields)?,
         on_change: on_change(fields, unknown)?,
-        filters: fields.flag("filters")?,
+        filters,
         format,
     })
+}
+
+/// Where a plan comes from.
+#[derive(Clone, Copy, PartialEq)]
+enum Origin {
+    ModuleFile,
+    Assignment,
+}
+
+/// The fields of a [`FilePlan`] that say how it is filled.
+struct TemplateChoice {
+    template: String,
+    engine: TemplateEngine,
+    /// Whether placeholders can have filters. For Jinja, whether the results are those of Ansible.
+    filters: bool,
+}
+
+/// Jinja has two sets of rules: those of Ansible, and those of version 0.2.0. In a module's file,
+/// `engine: jinja` asks for Ansible's. An assignment keeps the meaning that it was signed with, so there only
+/// the member `jinja2` does.
+fn file_template(fields: &mut Fields<'_>, origin: Origin) -> Result<TemplateChoice, FieldError> {
+    let engine = fields.parsed("engine", |word| {
+        TemplateEngine::from_name(word).ok_or("must be `jinja` or `placeholders`")
+    })?;
+    let filters = fields.flag("filters")?;
+
+    // These members name the template in place of `template`, and so also select the engine.
+    for (member, follows_ansible) in [("jinja", false), ("jinja2", true)] {
+        if let Some(template) = fields.checked(member, check_line)? {
+            return Ok(TemplateChoice { template, engine: TemplateEngine::Jinja, filters: follows_ansible });
+        }
+    }
+
+    let template = fields.needed_checked("template", check_line)?;
+    let engine = engine.unwrap_or(TemplateEngine::Placeholders);
+    let filters = match engine {
+        TemplateEngine::Jinja => origin == Origin::ModuleFile,
+        TemplateEngine::Placeholders => filters,
+    };
+    Ok(TemplateChoice { template, engine, filters })
 }
 
 /// The format of a file or item that isn't managed.
@@ -242,22 +315,30 @@ fn managed_part(mut fields: Fields<'_>, unknown: &mut Unknown) -> Result<Managed
     let word = fields.needed("format")?;
     let format = format_named(&fields, &word, Format::name)?;
     let comment = fields.checked("comment", check_comment)?.filter(|comment| !comment.is_empty());
+
+    // A block is found again by the comment lines around it.
     fields.ensure(format != Format::Block || comment.is_some(), "comment", "is missing")?;
+
     let place = match fields.text("at")?.as_deref() {
         None | Some("end") => MarkerPlace::End,
         Some("start") => MarkerPlace::Start,
         Some(_) => return Err(fields.fault("at", "must be `start` or `end`")),
     };
+
     let comment_end = fields.checked("comment-end", check_comment)?.filter(|end| !end.is_empty());
+
     let merge =
         fields.parsed("merge", |word| MergeMode::from_name(word).ok_or("must be `path` or `replace`"))?;
-    fields.ensure(
-        format == Format::Yaml || merge != Some(MergeMode::Replace),
-        "merge",
-        "can be `replace` only for yaml",
-    )?;
+
+    // Only YAML has the choice between setting single values and replacing whole top-level keys.
+    let merge = match merge {
+        _ if format == Format::Yaml => merge,
+        Some(MergeMode::Replace) => return Err(fields.fault("merge", "can be `replace` only for yaml")),
+        Some(MergeMode::Path) | None => None,
+    };
+
     fields.note_unknown(unknown);
-    Ok(Managed { format, comment, comment_end, place, merge: merge.filter(|_| format == Format::Yaml) })
+    Ok(Managed { format, comment, comment_end, place, merge })
 }
 
 fn attributes(fields: &mut Fields<'_>) -> Result<Attributes, FieldError> {
@@ -270,7 +351,9 @@ fn attributes(fields: &mut Fields<'_>) -> Result<Attributes, FieldError> {
 
 /// The attributes of a file that contains only a secret.
 fn private_attributes(fields: &mut Fields<'_>) -> Result<Attributes, FieldError> {
+    validators::refuse(fields)?;
     let attributes = attributes(fields)?;
+
     let is_private = !attributes.mode.is_some_and(Mode::is_open_to_others);
     fields.ensure(is_private, "mode", "allows others to read a file with a secret")?;
     Ok(attributes)
@@ -278,24 +361,24 @@ fn private_attributes(fields: &mut Fields<'_>) -> Result<Attributes, FieldError>
 
 fn on_change(fields: &mut Fields<'_>, unknown: &mut Unknown) -> Result<Option<OnChange>, FieldError> {
     let Some(mut inner) = fields.object("on-change")? else { return Ok(None) };
+
     let restart = inner.checked("restart", check_unit)?;
     let reload = inner.checked("reload", check_unit)?;
     let command: Vec<String> = inner.texts("command")?.into_iter().map(|(_, word)| word).collect();
     let start = inner.flag("start")?;
+
     let found = match (restart, reload, command.first()) {
         (Some(unit), None, None) => OnChange::Restart { unit, start },
         (None, Some(unit), None) => OnChange::Reload { unit, start },
         (None, None, Some(program)) => {
             check_path(program).map_err(|what| inner.fault("command[0]", what))?;
-            inner.ensure(
-                !command.iter().any(|word| word.contains('\0')),
-                "command",
-                "contains a NUL byte",
-            )?;
+            let has_nul = command.iter().any(|word| word.contains('\0'));
+            inner.ensure(!has_nul, "command", "contains a NUL byte")?;
             OnChange::Command(command)
         }
         _ => return Err(fields.fault("on-change", "must have exactly one of restart, reload and command")),
     };
+
     inner.note_unknown(unknown);
     Ok(Some(found))
 }
@@ -307,14 +390,19 @@ fn secret(
 ) -> Result<SecretPlan, FieldError> {
     let name = fields.needed_checked("name", check_name)?;
     seen.secret(fields, &name)?;
+
     let path = fields.checked("path", check_path)?;
     if let Some(path) = &path {
         seen.path(fields, path)?;
     }
+
     let attributes = private_attributes(fields)?;
     Ok(SecretPlan { name, path, attributes, on_change: on_change(fields, unknown)? })
 }
 
+/// Reads the use of a service, such as a database, that another module provides. `local` tells several uses
+/// apart, and `at` limits it to the provider on one machine. `name` and `path` are the name and the file of
+/// its credential, which the vault (`pair`) or the provider (`issued`) creates.
 fn provision(
     fields: &mut Fields<'_>,
     unknown: &mut Unknown,
@@ -325,16 +413,20 @@ fn provision(
     let word = fields.needed("credential")?;
     let credential = Credential::from_name(&word);
     let credential = credential.ok_or_else(|| fields.fault("credential", "must be none, pair or issued"))?;
+
     let local = fields.checked("local", check_name)?;
     let is_new = seen.provisions.insert((provision.clone(), local.clone()));
     fields.ensure(is_new, "provision", "is listed twice with the same `local`")?;
+
     let name = fields.checked("name", check_name)?;
     let path = fields.checked("path", check_path)?;
     if credential == Credential::None && (name.is_some() || path.is_some()) {
         let member = if name.is_some() { "name" } else { "path" };
         return Err(fields.fault(member, "is not allowed with credential `none`"));
     }
+
     match (&name, &path) {
+        // Templates refer to a credential like to a secret, so the two share their names.
         (Some(name), _) => seen.secret(fields, name)?,
         (None, Some(_)) => return Err(fields.fault("name", "is missing; it is required with `path`")),
         (None, None) => {}
@@ -342,6 +434,7 @@ fn provision(
     if let Some(path) = &path {
         seen.path(fields, path)?;
     }
+
     Ok(ProvisionPlan {
         provision,
         provider,
@@ -363,6 +456,7 @@ type Checked = Result<(), &'static str>;
 /// An absolute path without `.`, `..`, empty parts and control characters.
 pub(super) fn check_path(text: &str) -> Checked {
     let parts = || text.split('/').skip(1);
+
     ensure(text.starts_with('/'), "is not an absolute path")?;
     ensure(text.len() <= MAX_PATH, "is longer than the maximum length of a path")?;
     ensure(!text.contains(char::is_control), "contains control characters")?;

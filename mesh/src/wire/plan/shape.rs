@@ -1,4 +1,9 @@
-//! The content of a plan. The types that can be deserialized are also stored in the engine's ledger.
+//! The types of a *plan*, which says what files a module has on a machine and what it needs to fill them.
+//!
+//! A *provision* is something that one module, the provider, offers to others, such as a database. A
+//! *collection* joins the *items* of text that several modules on a machine contribute. *Placement values*,
+//! such as ports and directories, are carried by the plan itself. The types that can be deserialized are also
+//! stored in the ledger of the engine, the program that writes the files.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -50,6 +55,15 @@ pub struct Plan {
 pub type Placement = BTreeMap<Kind, BTreeMap<String, Json>>;
 
 impl Plan {
+    /// Every path that the plan writes.
+    pub(crate) fn paths(&self) -> impl Iterator<Item = &str> {
+        let files = self.contents.files.iter().map(|file| file.path.as_str());
+        let secrets = self.contents.secrets.iter().filter_map(|secret| secret.path.as_deref());
+        let credentials = self.contents.provisions.iter().filter_map(|entry| entry.path.as_deref());
+        files.chain(secrets).chain(credentials)
+    }
+
+    /// A provider counts too, because it reads the credentials of the modules that use it.
     pub(crate) fn needs_vault(&self) -> bool {
         let contents = &self.contents;
         !contents.secrets.is_empty()
@@ -76,8 +90,10 @@ pub struct Contents {
     pub files: Vec<FilePlan>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub secrets: Vec<SecretPlan>,
+    /// What this module uses of other modules.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub provisions: Vec<ProvisionPlan>,
+    /// The provisions that it offers to them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub provides: Vec<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -101,13 +117,18 @@ pub struct FilePlan {
     /// What to do after a change; `None` if the program notices changes itself.
     pub on_change: Option<OnChange>,
     pub attributes: Attributes,
-    /// Whether placeholders can have filters.
+    /// Whether placeholders can have filters. For Jinja, whether filters and results are those of Ansible,
+    /// and not those of version 0.2.0.
     pub filters: bool,
     /// The format of a file that isn't managed, if declared.
     pub format: Option<Format>,
 }
 
 impl FilePlan {
+    pub(crate) fn follows_ansible(&self) -> bool {
+        self.engine == TemplateEngine::Jinja && self.filters
+    }
+
     /// The required format of the filled template.
     pub(crate) const fn filled_format(&self) -> Option<Format> {
         if let WriteMode::Managed(managed) = &self.write { Some(managed.format) } else { self.format }
@@ -149,12 +170,14 @@ pub struct Managed {
     pub comment_end: Option<String>,
     /// Where to insert a new block.
     pub place: MarkerPlace,
-    /// Only for YAML. An assignment without it replaces; `assign` always sets it.
+    /// Only for YAML. If an assignment doesn't have it, [`MergeMode::Replace`] applies; `assign` always sets
+    /// it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub merge: Option<MergeMode>,
 }
 
 impl Managed {
+    /// Whether each top-level key of the template replaces all that the file has below it.
     pub(crate) fn replaces(&self) -> bool {
         self.format == Format::Yaml && self.merge != Some(MergeMode::Path)
     }
@@ -252,12 +275,16 @@ impl Mode {
     /// The default for sensitive files.
     pub const PRIVATE: Self = Self(0o600);
 
-    /// Parses three or four octal digits. With four digits, the first must be `0`: setuid, setgid and sticky bits are not
-    /// allowed.
+    /// Parses three or four octal digits. With four digits, the first must be `0`: setuid, setgid and sticky
+    /// bits are not allowed.
     pub fn parse(text: &str) -> Option<Self> {
         let is_octal = text.bytes().all(|digit| matches!(digit, b'0'..=b'7'));
-        let bits = u16::from_str_radix(text, 8).ok().filter(|bits| *bits <= 0o777)?;
-        (is_octal && (text.len() == 3 || (text.len() == 4 && text.starts_with('0')))).then_some(Self(bits))
+        let has_valid_length = text.len() == 3 || (text.len() == 4 && text.starts_with('0'));
+        if !is_octal || !has_valid_length {
+            return None;
+        }
+
+        u16::from_str_radix(text, 8).ok().map(Self)
     }
 
     pub const fn bits(self) -> u16 {
@@ -295,6 +322,14 @@ pub enum OnChange {
 }
 
 impl OnChange {
+    /// The unit, if the action also starts it.
+    pub(crate) fn started_unit(&self) -> Option<&str> {
+        match self {
+            Self::Restart { unit, start: true } | Self::Reload { unit, start: true } => Some(unit),
+            _ => None,
+        }
+    }
+
     pub(crate) fn unit(&self) -> Option<&str> {
         if let Self::Restart { unit, .. } | Self::Reload { unit, .. } = self { Some(unit) } else { None }
     }
@@ -366,6 +401,7 @@ pub struct ItemPlan {
     pub format: Option<Format>,
 }
 
+/// How the items of a collection are joined.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub struct CollectionPlan {

@@ -101,7 +101,8 @@ fn members_nobody_knows_are_named_and_ignored() {
     assert_eq!(unknown, expected);
 }
 
-/// Replaces `from` with `to` in the example. Its plan must be refused with this error, but the module stays assigned.
+/// Replaces `from` with `to` in the example. Its plan must be refused with this error, but the module stays
+/// assigned.
 #[track_caller]
 fn check_fault(from: &str, to: &str, fault: &str) {
     assert!(SHOWN.contains(from), "{from}");

@@ -1,4 +1,7 @@
-//! Encodes assignments for the controller. The types in shape.rs determine most of the format.
+//! Encodes an *assignment*, the bucket entry that gives a machine a module and the plan of its files.
+//!
+//! The types in shape.rs determine most of the JSON. The `…Out` types here are for the parts whose JSON
+//! differs from their Rust form; read.rs is the counterpart.
 
 use std::collections::BTreeMap;
 
@@ -9,15 +12,23 @@ use super::shape::{
     Assignment, Attributes, Contents, FilePlan, Format, MarkerPlace, MergeMode, OnChange, Plan,
     TemplateEngine, Templates, WriteMode,
 };
+use super::validators::{MODE_SUFFIX, Validators};
 use crate::wire::value::Json;
 
 impl Assignment {
     /// Encodes the entry of the assignments bucket. An invalid plan is omitted.
     pub fn encode(&self) -> Vec<u8> {
+        self.encode_with(&Validators::new())
+    }
+
+    /// Like [`Self::encode`], with the `validate` commands of the files.
+    pub(crate) fn encode_with(&self, validators: &Validators) -> Vec<u8> {
         let provisioning = self.plan().map(|Plan { templates, placement, contents }| {
             let placement = placement.iter().map(|(kind, values)| (kind.name(), values)).collect();
-            PlanOut { templates, files: &contents.files, placement, contents }
+            let files = contents.files.iter().map(|file| file.out(validators.get(&file.path))).collect();
+            PlanOut { templates, files, placement, contents }
         });
+
         to_secret_bytes(&AssignmentOut { node: &self.node, module: &self.module, provisioning }).to_vec()
     }
 }
@@ -33,7 +44,8 @@ struct AssignmentOut<'a> {
 #[derive(Serialize)]
 struct PlanOut<'a> {
     templates: &'a Templates,
-    files: &'a [FilePlan],
+    files: Vec<FileOut<'a>>,
+    /// The values that the plan carries itself, such as ports, by kind and name.
     placement: BTreeMap<&'static str, &'a BTreeMap<String, Json>>,
     #[serde(flatten)]
     contents: &'a Contents,
@@ -45,16 +57,25 @@ struct FileOut<'a> {
     path: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
     template: Option<&'a str>,
-    /// In place of `template`, so that a client without Jinja refuses the plan and doesn't write the template as it is.
+    /// In place of `template`, so that a client without Jinja refuses the plan and doesn't write the template
+    /// as it is.
     #[serde(skip_serializing_if = "Option::is_none")]
     jinja: Option<&'a str>,
-    owner_at_runtime: &'static str,
+    /// In place of `jinja`, so that a client that would give other results than Ansible refuses the plan.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    jinja2: Option<&'a str>,
+    /// Whether the module writes the whole file (`owned`), only its first content (`seed`), or a part of it
+    /// (`managed`).
+    owner_at_runtime: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    validate: Option<&'a Vec<String>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     managed: Option<ManagedOut<'a>>,
     #[serde(skip_serializing_if = "Option::is_none", serialize_with = "on_change")]
     on_change: Option<OnChange>,
     #[serde(flatten)]
     attributes: &'a Attributes,
+    /// Whether the template's placeholders can have filters, such as `|json`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     filters: bool,
     #[serde(skip_serializing_if = "Option::is_none", serialize_with = "text_format")]
@@ -77,6 +98,12 @@ struct ManagedOut<'a> {
 
 impl Serialize for FilePlan {
     fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        self.out(None).serialize(out)
+    }
+}
+
+impl FilePlan {
+    fn out<'a>(&'a self, validate: Option<&'a Vec<String>>) -> FileOut<'a> {
         let managed = if let WriteMode::Managed(managed) = &self.write {
             Some(ManagedOut {
                 format: managed.format,
@@ -88,23 +115,33 @@ impl Serialize for FilePlan {
         } else {
             None
         };
-        let template = |engine| Some(self.template.as_str()).filter(|_| self.engine == engine);
-        let file = FileOut {
+
+        let name = Some(self.template.as_str());
+        let is_jinja = self.engine == TemplateEngine::Jinja;
+        let follows_ansible = self.follows_ansible();
+
+        // A release that can't validate files doesn't know the mode with this suffix, and refuses the plan.
+        let suffix = if validate.is_some() { MODE_SUFFIX } else { "" };
+
+        FileOut {
             path: &self.path,
-            template: template(TemplateEngine::Placeholders),
-            jinja: template(TemplateEngine::Jinja),
-            owner_at_runtime: self.write.as_str(),
+            template: if is_jinja { None } else { name },
+            jinja: if is_jinja && !follows_ansible { name } else { None },
+            jinja2: if follows_ansible { name } else { None },
+            owner_at_runtime: format!("{}{suffix}", self.write.as_str()),
+            validate,
             managed,
             on_change: self.on_change.clone(),
             attributes: &self.attributes,
-            filters: self.filters,
+            // For Jinja, `self.filters` means that the template follows Ansible, which `jinja2` already says.
+            filters: self.filters && !follows_ansible,
             format: self.format,
-        };
-        file.serialize(out)
+        }
     }
 }
 
-/// For `serialize_with`, like the function below. Plans and the engine's ledger have different forms of the same types.
+/// Writes an [`OnChange`] as plans have it. Its derived form differs, and is used in the records that
+/// machines keep on disk.
 #[expect(clippy::ref_option, reason = "the form that serde's `serialize_with` asks for")]
 pub(super) fn on_change<S: Serializer>(on_change: &Option<OnChange>, out: S) -> Result<S::Ok, S::Error> {
     let mut members = out.serialize_map(None)?;
@@ -114,12 +151,14 @@ pub(super) fn on_change<S: Serializer>(on_change: &Option<OnChange>, out: S) -> 
         Some(OnChange::Command(command)) => members.serialize_entry("command", command)?,
         None => {}
     }
+
     if let Some(OnChange::Restart { start: true, .. } | OnChange::Reload { start: true, .. }) = on_change {
         members.serialize_entry("start", &true)?;
     }
     members.end()
 }
 
+/// Writes the format of a file or item that isn't managed.
 #[expect(
     clippy::ref_option,
     clippy::trivially_copy_pass_by_ref,

@@ -1,5 +1,8 @@
-//! Signatures of the first release: `v1.<public nkey>.<base64>`. They cover the subject and the body, but no serial number, so
-//! they don't protect against replays.
+//! Signatures of the first release: `v1.<public nkey>.<base64>`. They cover the subject and the body, but no
+//! serial number, so they don't protect against replays.
+//!
+//! `verify` refuses them. It still checks them, so that the error can tell an entry that only needs to be
+//! signed again from a forged one.
 
 use serde::Deserialize;
 use sha2::{Digest as _, Sha256};
@@ -16,7 +19,11 @@ pub(super) fn refusal(
     body: &[u8],
 ) -> SignatureError {
     let text = format!("{CONTEXT}\n{subject}\n{}", hex::encode(Sha256::digest(body)));
-    verify_text(key, signature, trusted, &text).err().unwrap_or(SignatureError::Outdated)
+
+    match verify_text(key, signature, trusted, &text) {
+        Ok(()) => SignatureError::Outdated,
+        Err(error) => error,
+    }
 }
 
 /// The member `serial` of an assignment of the first release: the time of its signing, in Unix milliseconds.
@@ -25,5 +32,6 @@ pub(crate) fn serial_in_assignment(value: &[u8]) -> Option<u64> {
     struct OldAssignment {
         serial: u64,
     }
+
     serde_json::from_slice::<OldAssignment>(value).ok().map(|old| old.serial)
 }

@@ -3,27 +3,28 @@
 use std::time::{Duration, Instant};
 
 use rand::RngExt as _;
-use serde_json::json;
 use tokio::time::timeout;
 
 use super::deck::{Edit, Manner, Order};
 use super::model::{Change, Field};
 use super::tally::Check;
-use super::{MAX_PARALLEL, Month, OPERATORS, TIMEOUT};
+use super::{Month, OPERATORS, TIMEOUT};
 use crate::support::Ran;
 
 #[derive(Clone)]
 pub struct Command {
     line: String,
     manner: Manner,
-    words: Vec<(Field, String)>,
+    pub words: Vec<(Field, String)>,
     group: Option<String>,
+    /// The `diff` that shows its change.
+    pub preview: Option<String>,
 }
 
 impl Command {
     /// A command that leaves the module as it is.
     pub const fn plain(line: String) -> Self {
-        Self { line, manner: Manner::AtOnce, words: Vec::new(), group: None }
+        Self { line, manner: Manner::AtOnce, words: Vec::new(), group: None, preview: None }
     }
 }
 
@@ -37,15 +38,15 @@ pub struct Finished {
 }
 
 impl Finished {
-    fn code(&self) -> Option<i32> {
+    pub fn code(&self) -> Option<i32> {
         self.ran.as_ref()?.code
     }
 
-    fn says(&self, text: &str) -> bool {
+    pub fn says(&self, text: &str) -> bool {
         self.ran.as_ref().is_some_and(|ran| ran.out.contains(text) || ran.err.contains(text))
     }
 
-    fn summary(&self) -> String {
+    pub fn summary(&self) -> String {
         format!("{}: {:?}", self.command.line, self.ran)
     }
 }
@@ -62,40 +63,38 @@ impl Month {
             Manner::AtOnce => format!("--now --site {site}"),
         };
 
+        let folder = match order.edit {
+            Edit::Pruned { restores: true } => format!("{word} --prune --restore"),
+            Edit::Pruned { restores: false } => format!("{word} --prune"),
+            _ => word.clone(),
+        };
         let (line, field) = match order.edit {
             Edit::Title => (format!("config set @all app title {word} {options}"), Field::Title),
             Edit::Secret => (format!("vault set own/app/key {options} < {word}"), Field::Secret),
-            Edit::Folder => (format!("apply {word} {options}"), Field::Template),
+            Edit::Folder | Edit::Pruned { .. } => (format!("apply {folder} {options}"), Field::Template),
             Edit::FolderAndSecret => {
                 (format!("apply {word} --secret own/app/key={word}.key {options}"), Field::Template)
             }
         };
-        let mut command =
-            Command { line, manner: order.manner, words: vec![(field, word.clone())], group: None };
+        let mut command = Command {
+            line,
+            manner: order.manner,
+            words: vec![(field, word.clone())],
+            group: None,
+            preview: None,
+        };
 
         if order.edit == Edit::FolderAndSecret {
             self.team.write(&format!("{word}.key"), &good);
             command.words.push((Field::Secret, good.clone()));
         }
         if field == Field::Template {
-            self.write_folder(&word, &good);
+            self.write_folder(&word, &good, matches!(order.edit, Edit::Pruned { .. }));
+            command.preview = Some(format!("diff {folder}"));
             command.words.push((Field::Title, good));
             command.group = Some(format!("@{word}"));
         }
         command
-    }
-
-    /// The `word` is in the template, and is the name of the folder and of a new group.
-    fn write_folder(&self, word: &str, title: &str) {
-        let policy = json!({"max_parallel": MAX_PARALLEL, "min_healthy_time": "1s", "offline_timeout": "5s"});
-        self.team.write_app(word, &format!("{word} ${{config:title}} ${{secret:key}}"), policy);
-
-        let declaration = json!({
-            "groups": {word: ["web1"]},
-            "assignments": {"@all": ["app"]},
-            "values": {"@all": {"app": {"title": title}}},
-        });
-        self.team.write(&format!("{word}/mesh.yaml"), declaration.to_string());
     }
 
     pub(super) fn new_group(&mut self, site: &str) -> Command {
@@ -107,7 +106,7 @@ impl Month {
         }
     }
 
-    fn launch(&mut self, command: Command) -> impl Future<Output = Finished> + use<> {
+    pub(super) fn launch(&mut self, command: Command) -> impl Future<Output = Finished> + use<> {
         let limit = match command.manner {
             Manner::Killed => Duration::from_millis(self.random.random_range(50..600)),
             _ => TIMEOUT,
@@ -158,14 +157,14 @@ impl Month {
         });
     }
 
-    async fn run_once(&mut self, command: Command) -> Finished {
+    pub(super) async fn run_once(&mut self, command: Command) -> Finished {
         let finished = self.launch(command).await;
         self.record(&finished);
         finished
     }
 
-    /// Runs a command that later events depend on. It may only fail during an outage; then it is run once more after
-    /// the outage, and must succeed.
+    /// Runs a command that later events depend on. It may only fail during an outage; then it is run once
+    /// more after the outage, and must succeed.
     pub(super) async fn carry_out(&mut self, command: Command) {
         if self.run_once(command.clone()).await.code() != Some(0) {
             self.recover().await;
@@ -195,40 +194,6 @@ impl Month {
     pub(super) fn record_ended_commands(&mut self) {
         while let Some(finished) = self.commands.try_join_next() {
             self.record(&finished.unwrap());
-        }
-    }
-
-    /// Makes a change in a settled mesh, and follows it to its end.
-    pub(super) async fn change_alone(&mut self, order: Order) {
-        let site = self.operator();
-        let command = self.prepare(order, site);
-        let old = self.model.file.clone();
-        let mut words = Field::ALL.map(|field| field.of(&old));
-        for (field, word) in &command.words {
-            words[*field as usize] = word;
-        }
-        let new = words.join(" ");
-
-        let mut finished = self.run_once(command.clone()).await;
-        if order.manner == Manner::Staged {
-            self.look().await;
-            let watch = Command::plain(format!("rollout status app --watch --site {site}"));
-            finished = self.run_once(watch).await;
-        }
-
-        let files = self.machines.files();
-        let evidence = format!("{}, with {files:?}", finished.summary());
-        let (check, code, file) =
-            if order.is_bad { (Check::BadFails, 1, &old) } else { (Check::Arrived, 0, &new) };
-        self.tally.judge(check, finished.code() == Some(code) && files.iter().eq([file]), &evidence);
-
-        if order.is_bad && order.edit == Edit::Folder {
-            let again = self.launch(command).await;
-            let is_refused = again.code() == Some(1) && again.says("apply --retry");
-            self.tally.judge(Check::BadFails, is_refused, &again.summary());
-        }
-        if matches!(order.edit, Edit::Folder | Edit::FolderAndSecret) {
-            self.judge_whole_revisions(&old, &new);
         }
     }
 }

@@ -14,7 +14,24 @@ pub enum Edit {
     Folder,
     /// The same with a new secret.
     FolderAndSecret,
+    /// `apply --prune` with a new template and title.
+    Pruned {
+        restores: bool,
+    },
 }
+
+/// What happens to a whole module.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Reshape {
+    Add,
+    Rename,
+    /// It is removed with `--restore`.
+    Restore,
+    Delete,
+}
+
+/// One for each week. Each needs the one before it, so they are not shuffled.
+pub const RESHAPES: [Reshape; WEEKS] = [Reshape::Add, Reshape::Rename, Reshape::Restore, Reshape::Add];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Manner {

@@ -110,8 +110,9 @@ impl Month {
         }
     }
 
-    /// The brokers lose their data at the worst moment: a CI job has just made a change and is gone with its copy,
-    /// and the next command comes from an operator who doesn't know that change. Other commands and rollouts go on.
+    /// The brokers lose their data at the worst moment: a CI job has just made a change and is gone with its
+    /// copy, and the next command comes from an operator who doesn't know that change. Other commands and
+    /// rollouts go on.
     async fn lose_stores(&mut self, script: &str) {
         // Without a `serve`, the mesh doesn't promise to keep the change.
         self.recover().await;
@@ -131,7 +132,8 @@ impl Month {
         self.recover().await;
     }
 
-    /// The vault loses a secret that it has just acknowledged. The manual says to set it again, and to restart the vault.
+    /// The vault loses a secret that it has just acknowledged. The manual says to set it again, and to
+    /// restart the vault.
     async fn restore_vault(&mut self) {
         let order = Order::good(Edit::Secret, Manner::AtOnce);
         let site = self.operator();

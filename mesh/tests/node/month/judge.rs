@@ -15,8 +15,8 @@ use super::{MAX_PARALLEL, Month};
 use crate::support::ask_vault;
 
 impl Month {
-    /// Grows whenever a `serve` reports a rollback. Whether an outage makes a good rollout fail depends on timing, so
-    /// the model can't know.
+    /// Grows whenever a `serve` reports a rollback. Whether an outage makes a good rollout fail depends on
+    /// timing, so the model can't know.
     pub(super) fn reported_rollbacks(&self) -> usize {
         let read = |name| std::fs::read_to_string(self.team.at(name)).unwrap();
         let logs = ["serve1.log", "serve2.log"].map(read).concat();
@@ -24,7 +24,8 @@ impl Month {
             + logs.matches("a machine failed in a rollout").count()
     }
 
-    /// Waits without any command that changes something, and judges all that has happened since the last time.
+    /// Waits without any command that changes something, and judges all that has happened since the last
+    /// time.
     pub(super) async fn settle(&mut self) {
         self.recover().await;
         let began = Instant::now();
@@ -38,10 +39,15 @@ impl Month {
         let file = files.into_iter().next().unwrap();
         self.say(&format!("all have {file}"));
 
+        let has_paused = self.team.programs["vault"].log().contains("this vault has taken over");
+        assert!(!has_paused, "the only vault has waited as a standby");
+
         self.model.rollbacks = self.reported_rollbacks();
         let histories = self.files.take();
         let groups = self.judge_groups().await;
         self.judge_file(&file);
+        let unstaged = self.judge_disks(&file);
+        self.judge_moves();
         self.judge_claims();
         self.judge_spread(&histories);
         self.judge_direction(&histories);
@@ -49,6 +55,7 @@ impl Month {
         self.judge_members().await;
 
         self.model.file = file;
+        self.model.unstaged = unstaged;
         self.model.groups = groups;
         self.model.changes.clear();
         self.machines.events.clear();
@@ -74,7 +81,7 @@ impl Month {
         (!is_settled).then(|| format!("{:?}, {staged:?}, {status}", self.machines.files()))
     }
 
-    async fn list(&self, line: &str) -> Value {
+    pub(super) async fn list(&self, line: &str) -> Value {
         let ran = self.query(line).await;
         assert_eq!(ran.code, Some(0), "{line}: {ran:?}");
         serde_json::from_str(&ran.out).unwrap()
@@ -136,7 +143,8 @@ impl Month {
         }
     }
 
-    /// No machine has lost its file, or gone back to something older than what it had when the mesh last settled.
+    /// No machine has lost its file, or gone back to something older than what it had when the mesh last
+    /// settled.
     fn judge_direction(&self, histories: &Histories) {
         let is_allowed = |field: Field, file: &str| {
             let may_be_old = field == Field::Secret && self.secret_rollouts.may_be_revived;

@@ -8,6 +8,7 @@ use rand::seq::IteratorRandom as _;
 use super::Month;
 use super::commands::Command;
 use super::deck::MachineEvent;
+use super::disk::install_packages;
 use super::tally::Check;
 
 /// The length of a public key.
@@ -57,7 +58,14 @@ impl Machines {
 
 impl Month {
     async fn run_in(&self, place: &str, name: &str) -> EmulatedMachines {
-        self.files.watch(&self.team.at(place).join(name));
+        let folder = self.team.at(place).join(name);
+        if !folder.join("root").exists() {
+            install_packages(&folder, name);
+        }
+
+        for watcher in [&self.files, &self.moving, &self.motd] {
+            watcher.watch(&folder);
+        }
         self.team.machines_in(place, name, "").await
     }
 

@@ -1,15 +1,18 @@
-//! A seeded month of a team: three brokers, two `serve`, a vault, two operators, and machines with real clients and
-//! engines. docs/development/mesh.md describes what it checks.
+//! A seeded month of a team: three brokers, two `serve`, a vault, two operators, and machines with real
+//! clients and engines. docs/development/mesh.md describes what it checks.
 //!
 //! `QM_NODE_SEED` chooses the order of the events; their timing differs from run to run.
 
 mod commands;
 mod deck;
+mod disk;
 mod faults;
 mod files;
 mod judge;
+mod layout;
 mod machines;
 mod model;
+mod quiet;
 mod status;
 mod tally;
 
@@ -26,9 +29,10 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
 use self::commands::Finished;
-use self::deck::{Edit, Event, Manner, Order, Week};
+use self::deck::{Edit, Event, Manner, Order, RESHAPES, Reshape, Week};
 use self::faults::SecretRollouts;
 use self::files::FileWatcher;
+use self::layout::Layout;
 use self::machines::Machines;
 use self::model::Model;
 use self::status::Claim;
@@ -50,7 +54,10 @@ struct Month {
     number: u32,
     model: Model,
     tally: Tally,
+    layout: Layout,
     files: FileWatcher,
+    moving: FileWatcher,
+    motd: FileWatcher,
     /// What `show` has called `applied` since the mesh last settled.
     claims: Vec<Claim>,
     machines: Machines,
@@ -71,7 +78,10 @@ impl Month {
             number: 0,
             model: Model::default(),
             tally: Tally::default(),
-            files: FileWatcher::start(),
+            layout: Layout::default(),
+            files: FileWatcher::start(layout::APP),
+            moving: FileWatcher::start(layout::MOVING),
+            motd: FileWatcher::start(layout::MOTD),
             claims: Vec::new(),
             machines: Machines::default(),
             commands: JoinSet::new(),
@@ -118,9 +128,7 @@ impl Month {
 
     async fn week(&mut self, week: Week) {
         for order in week.quiet {
-            self.say(&format!("alone: {order:?}"));
             self.change_alone(order).await;
-            self.settle().await;
         }
 
         for event in week.busy {
@@ -160,13 +168,14 @@ async fn changes_and_faults_match_the_model() {
     Box::pin(month.set_up()).await;
 
     for _ in 0..sized(1, 2) {
-        for week in deck::deal(&mut month.random) {
+        for (week, reshape) in deck::deal(&mut month.random).into_iter().zip(RESHAPES) {
+            Box::pin(month.reshape(reshape)).await;
             Box::pin(month.week(week)).await;
         }
     }
 
     // The faults of the last week must leave a mesh that works, too.
     Box::pin(month.change_alone(Order::good(Edit::FolderAndSecret, Manner::Awaited))).await;
-    Box::pin(month.settle()).await;
+    Box::pin(month.reshape(Reshape::Delete)).await;
     month.tally.assert_complete();
 }

@@ -1,7 +1,7 @@
 //! What the machines may have, worked out from the commands that were run and their exit codes.
 //!
-//! The file of `app` has three words: one from its template, the title and the secret. No two changes use the same
-//! word, so a file says which changes it comes from.
+//! The file of `app` has three words: one from its template, the title and the secret. No two changes use the
+//! same word, so a file says which changes it comes from.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -37,7 +37,8 @@ pub struct Change {
     /// A group that it adds. No later change or rollback replaces a group, so they can't hide its loss.
     pub group: Option<String>,
     pub began: Instant,
-    /// When its command ended, if that has acknowledged it. Otherwise it may take effect at any time, or never.
+    /// When its command ended, if that has acknowledged it. Otherwise it may take effect at any time, or
+    /// never.
     pub acknowledged: Option<Instant>,
     /// Its rollout may have been under way when the command ended.
     pub is_staged: bool,
@@ -48,6 +49,10 @@ pub struct Change {
 }
 
 impl Change {
+    fn ended_before(&self, time: Option<Instant>) -> bool {
+        self.acknowledged.is_some() && self.acknowledged < time
+    }
+
     fn word(&self, field: Field) -> Option<&str> {
         self.words.iter().find(|(its, _)| *its == field).map(|(_, word)| word.as_str())
     }
@@ -58,6 +63,8 @@ pub struct Model {
     /// The file that all machines had when the mesh last settled, and the groups then.
     pub file: String,
     pub groups: BTreeSet<String>,
+    /// The word that the modules without a policy had then.
+    pub unstaged: String,
     /// The changes since then.
     pub changes: Vec<Change>,
     /// When the brokers last lost data.
@@ -78,16 +85,17 @@ impl Model {
         self.is_stored(change) && !may_be_rolled_back
     }
 
-    /// The words that none of the binding changes that `counts` has replaced. Of two commands that overlap, either
-    /// may win.
+    /// The words that none of the binding changes that `counts` has replaced. Of two commands that overlap,
+    /// either may win.
     fn remaining(&self, field: Field, counts: impl Fn(&Change) -> bool) -> BTreeSet<&str> {
         let changes = self.changes.iter().filter(|change| change.word(field).is_some());
         let binding = changes.clone().filter(|change| self.is_binding(change) && counts(change));
         let last_began = binding.map(|change| change.began).max();
 
-        let is_replaced = |change: &Change| change.acknowledged.is_some() && change.acknowledged < last_began;
-        let mut words: BTreeSet<_> =
-            changes.filter(|change| !is_replaced(change)).filter_map(|change| change.word(field)).collect();
+        let mut words: BTreeSet<_> = changes
+            .filter(|change| !change.ended_before(last_began))
+            .filter_map(|change| change.word(field))
+            .collect();
         if last_began.is_none() {
             words.insert(field.of(&self.file));
         }
@@ -112,6 +120,24 @@ impl Model {
     pub fn final_words(&self, field: Field) -> BTreeSet<&str> {
         let mut words = self.remaining(field, |_| true);
         words.retain(|word| !is_bad(word));
+        words
+    }
+
+    /// The words that the modules without a policy may end with. Every good folder changes them, and no
+    /// rollback.
+    pub fn unstaged_words(&self) -> BTreeSet<&str> {
+        let is_good_folder = |change: &&Change| {
+            change.group.is_some() && change.word(Field::Template).is_some_and(|word| !is_bad(word))
+        };
+        let folders = self.changes.iter().filter(is_good_folder);
+        let last_began =
+            folders.clone().filter(|change| self.is_stored(change)).map(|change| change.began).max();
+
+        let remaining = folders.filter(|change| !change.ended_before(last_began));
+        let mut words: BTreeSet<_> = remaining.filter_map(|change| change.word(Field::Template)).collect();
+        if last_began.is_none() {
+            words.insert(&self.unstaged);
+        }
         words
     }
 

@@ -121,7 +121,8 @@ impl Month {
         let after = self.files.histories();
         let Ok(shown) = serde_json::from_str::<Value>(&ran.out) else { return };
 
-        for module in items(&shown["modules"]).filter(|module| module["state"] == "applied") {
+        let is_claim = |module: &&Value| module["module"] == "app" && module["state"] == "applied";
+        for module in items(&shown["modules"]).filter(is_claim) {
             let name = module["node"].as_str().unwrap();
             // The clone may have answered instead.
             if self.machines.events.get(name) == Some(&MachineEvent::Clone) {

@@ -56,8 +56,8 @@ pub fn archive(entries: &[Entry]) -> Vec<u8> {
     out
 }
 
-/// A gzip file that unpacks to this many zeros, created without holding them in memory: one literal followed by copies of maximum
-/// length.
+/// A gzip file that unpacks to this many zeros, created without holding them in memory: one literal followed
+/// by copies of maximum length.
 pub fn gzip_of_zeros(length: usize) -> Vec<u8> {
     let mut out = vec![0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 255];
     let (mut bits, mut count) = (0_u64, 0);

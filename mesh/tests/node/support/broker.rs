@@ -1,5 +1,5 @@
-//! A real broker with a user for each account of the mesh, with exactly the permissions that `accounts` prints, and one user with
-//! full access for the test.
+//! A real broker with a user for each account of the mesh, with exactly the permissions that `accounts`
+//! prints, and one user with full access for the test.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,5 +1,6 @@
-//! Searches for secrets in everything that may leak them: all messages on the bus, all files of the site (including the broker's
-//! data, logs, audit, state and core files), the programs' metrics and statuses, and their arguments and environments.
+//! Searches for secrets in everything that may leak them: all messages on the bus, all files of the site
+//! (including the broker's data, logs, audit, state and core files), the programs' metrics and statuses, and
+//! their arguments and environments.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -28,7 +29,8 @@ impl Canary {
         }
     }
 
-    /// Fails if a secret is anywhere but below a machine's root. `outputs` are the programs' metrics and statuses.
+    /// Fails if a secret is anywhere but below a machine's root. `outputs` are the programs' metrics and
+    /// statuses.
     pub fn check(&self, site: &Path, tap: &Tap, programs: &[&Program], outputs: BTreeMap<String, Vec<u8>>) {
         assert!(self.is_any, "no secret was ever stored");
         let mut outputs = outputs;

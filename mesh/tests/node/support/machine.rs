@@ -5,6 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use quartermaster_mesh::wire::accounts::Account;
+use quartermaster_testkit::files::write_program;
 use serde_json::Value;
 
 use super::{ANY_PORT, Module, Program, eventually};
@@ -209,13 +210,11 @@ impl Machine {
 
     /// Creates a command that writes a line each time it runs. Returns its path.
     pub fn teller(&self, name: &str) -> String {
-        use std::os::unix::fs::PermissionsExt as _;
         let path = self.dir.join("commands").join(name);
         let told = self.dir.join("commands").join(format!("{name}.told"));
         let text =
             format!("#!/bin/sh\n[ ! -e {0}.fails ] || exit 3\necho told \"$@\" >> {0}\n", told.display());
-        fs::write(&path, text).unwrap();
-        fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
+        write_program(&path, text);
         path.to_str().unwrap().to_owned()
     }
 
@@ -231,8 +230,8 @@ impl Machine {
         if fails { fs::write(flag, "").unwrap() } else { fs::remove_file(flag).unwrap() }
     }
 
-    /// A short form of a report, with paths relative to the root: `applied a=written`, `waiting config a no-entry`, `failed …`,
-    /// `removed`.
+    /// A short form of a report, with paths relative to the root: `applied a=written`,
+    /// `waiting config a no-entry`, `failed …`, `removed`.
     pub fn short(&self, report: &Value) -> String {
         let root = format!("{}/", self.root.display());
         let text = |value: &Value| value.as_str().unwrap_or_default().replace(&root, "");

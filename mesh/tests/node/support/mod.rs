@@ -1,5 +1,5 @@
-//! Runs a complete mesh for one test: a real broker with the mesh's accounts, the programs as processes, and machines as
-//! directories.
+//! Runs a complete mesh for one test: a real broker with the mesh's accounts, the programs as processes, and
+//! machines as directories.
 #![allow(dead_code, reason = "each test uses a part of it")]
 
 /// A file into which a test's command copies the file it is notified about.

@@ -38,8 +38,8 @@ impl Program {
         Self::quartermaster_after("", verb, arguments, environment, dir)
     }
 
-    /// Like [`Self::quartermaster`], after the shell commands `before`. Core files of any size are allowed, as far as the test's
-    /// own limits permit.
+    /// Like [`Self::quartermaster`], after the shell commands `before`. Core files of any size are allowed,
+    /// as far as the test's own limits permit.
     pub fn quartermaster_after(
         before: &str,
         verb: &str,

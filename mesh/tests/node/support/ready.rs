@@ -1,5 +1,5 @@
-//! Waits until a team's programs are ready. It takes no command from its caller, so a test can't repeat a change
-//! until it succeeds: the test waits here, and then runs its command once.
+//! Waits until a team's programs are ready. It takes no command from its caller, so a test can't repeat a
+//! change until it succeeds: the test waits here, and then runs its command once.
 
 use quartermaster_mesh::operator::{OwnBroker, Site};
 use quartermaster_mesh::wire::rollout::{ServiceReply, ServiceRequest};

@@ -1,8 +1,8 @@
-//! A complete mesh: broker, vault and machines, and everything that the controller and the owners of values write.
+//! A complete mesh: broker, vault and machines, and everything that the controller and the owners of values
+//! write.
 
 use std::fs;
 use std::io::Write as _;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,6 +19,7 @@ use quartermaster_mesh::wire::nkey::PublicNkey;
 use quartermaster_mesh::wire::registry::RegistryEntry;
 use quartermaster_mesh::wire::vault::{GetReply, GetRequest, PutReply, PutRequest};
 use quartermaster_runtime::clock::now;
+use quartermaster_testkit::files::write_private;
 use serde_json::Value;
 use tempfile::TempDir;
 use zeroize::Zeroizing;
@@ -68,7 +69,8 @@ pub struct Site {
 }
 
 impl Site {
-    /// Starts a broker with all buckets, a registry and a vault. No modules are assigned and no machines are started.
+    /// Starts a broker with all buckets, a registry and a vault. No modules are assigned and no machines are
+    /// started.
     pub async fn start(options: Options) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let mut accounts = vec![Account::Vault, Account::Config, Account::Controller];
@@ -119,8 +121,7 @@ impl Site {
             serial: AtomicU64::new(1),
             dir,
         };
-        fs::write(site.at("vault.key"), [1; 32]).unwrap();
-        fs::set_permissions(site.at("vault.key"), fs::Permissions::from_mode(0o600)).unwrap();
+        write_private(site.at("vault.key"), [1; 32]);
         if let Some(rules) = options.rules {
             fs::write(site.at("rules"), rules).unwrap();
         }
@@ -384,7 +385,8 @@ impl Site {
         String::from_utf8(run.stdout).unwrap().trim().to_owned()
     }
 
-    /// Restarts the broker, and holds web1's client until the tap listens again. Returns the tap's position at that time.
+    /// Restarts the broker, and holds web1's client until the tap listens again. Returns the tap's position
+    /// at that time.
     pub async fn restart_broker_under_the_tap(&mut self) -> usize {
         self.web1().client.as_ref().unwrap().signal(rustix::process::Signal::STOP);
         self.broker.start_again();
@@ -419,7 +421,8 @@ impl Site {
         AdminClient::connect(&self.at("vault.sock")).unwrap().ask(request).unwrap()
     }
 
-    /// Requests a secret with a machine's login and key, without its client. Repeats the request until there is a reply.
+    /// Requests a secret with a machine's login and key, without its client. Repeats the request until there
+    /// is a reply.
     pub async fn get(&self, node: &str, name: &str) -> GetReply {
         let machine = self.machine(node);
         let (client, key) =

@@ -1,5 +1,5 @@
-//! A mesh as a team runs it: brokers with the files that `init` writes, services with folders of their own, and commands whose
-//! exit codes and warnings count.
+//! A mesh as a team runs it: brokers with the files that `init` writes, services with folders of their own,
+//! and commands whose exit codes and warnings count.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -12,20 +12,13 @@ use quartermaster_mesh::wire::join::NamePattern;
 use quartermaster_mesh::wire::key::HEALTH_INBOX;
 use quartermaster_mesh::wire::rollout::HealthRequest;
 use quartermaster_testkit::broker::free_port;
+pub use quartermaster_testkit::process::Ran;
 use quartermaster_testkit::require;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::io::AsyncWriteExt as _;
 
 use super::{Fleet, Program, Ready};
-
-/// The result of a command.
-#[derive(Debug)]
-pub struct Ran {
-    pub code: Option<i32>,
-    pub out: String,
-    pub err: String,
-}
 
 pub struct Team {
     pub programs: BTreeMap<String, Program>,
@@ -51,7 +44,8 @@ impl Team {
 
     pub fn empty(brokers: usize) -> Self {
         let _ = tracing_subscriber::fmt().with_max_level(tracing::Level::ERROR).with_test_writer().try_init();
-        // The ports for the routes are 2,000 higher, where `free_port` gives none. They are reserved in the same way.
+        // The ports for the routes are 2,000 higher, where `free_port` gives none. They are reserved in the
+        // same way.
         let is_free = |port: &u16| {
             brokers == 1
                 || [0, 2_000].iter().all(|more| {
@@ -195,9 +189,7 @@ impl Team {
             .unwrap();
         async move {
             let _ = child.stdin.take().unwrap().write_all(input.as_bytes()).await;
-            let output = child.wait_with_output().await.unwrap();
-            let [out, err] = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
-            Ran { code: output.status.code(), out, err }
+            Ran::from(child.wait_with_output().await.unwrap())
         }
     }
 

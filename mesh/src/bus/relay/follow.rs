@@ -1,0 +1,247 @@
+//! Follows a stream with notices and a cursor, or with a consumer while that isn't possible.
+//!
+//! The broker publishes a *notice* for each new entry. The machine then reads through `serve` from its
+//! *cursor*, the position that it has reached, and also polls now and then. A notice may be lost or forged,
+//! so it only wakes the machine: entries come from answers alone.
+//!
+//! `quartermaster-mesh serve` checks each read and passes it to the broker. A read can *overlap* with known
+//! entries: if one comes back unchanged, the stream was not restored or created anew. If it was, the receiver
+//! gets a new *snapshot*, the last entry of every subject.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use async_nats::{Message, Subscriber};
+use futures::{FutureExt as _, StreamExt as _};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use super::answer::{EntryPlace, RelayedAnswer};
+use super::cursor::StreamCursor;
+use super::{RelayError, is_ready, read};
+use crate::bus::backoff::RetryDelays;
+use crate::bus::consumer::{bucket_event, watch_with_consumer};
+use crate::bus::{Bus, StreamEvent, StreamFilter};
+use crate::logged::OrLog as _;
+use crate::wire::key;
+use crate::wire::relay::{ReadRequest, notice_subject};
+
+/// The longest time between two reads, and so the longest delay after a lost notice.
+const POLL_EVERY: Duration = Duration::from_secs(30);
+/// The same for the registry, once a poll has confirmed it. That bucket says where each kind of value is
+/// stored, and hardly ever changes.
+const POLL_REGISTRY_EVERY: Duration = Duration::from_mins(2);
+/// In a cluster, notices are lost until all brokers know the subscription, so the first poll comes early.
+const FIRST_CLUSTER_POLL: Duration = Duration::from_secs(3);
+/// Known entries that a read after a notice includes. The change may have replaced some of them.
+const OVERLAP: usize = 4;
+/// One of this many polls includes known entries too. For the others, the broker needs only its index.
+const POLLS_PER_OVERLAP: u32 = 10;
+/// Known entries that such a poll includes.
+const POLL_OVERLAP: usize = 1;
+/// The entries of a change come in a burst, for which one read is enough.
+const GATHER: Duration = Duration::from_millis(5);
+/// How often a read is repeated whose answer is older than expected.
+const STALE_RETRIES: u32 = 5;
+/// How often a machine with too many entries looks whether they have become fewer.
+const RETRY_LARGE: Duration = Duration::from_mins(10);
+
+/// Sends the same events as a consumer, until the receiver is dropped.
+pub(in crate::bus) async fn follow(
+    bus: &Bus,
+    target: &StreamFilter,
+    request: ReadRequest,
+    out: &mpsc::Sender<StreamEvent>,
+) {
+    let mut follower = Follower { bus, target, request, out, cursor: StreamCursor::default() };
+    let connections = async {
+        loop {
+            wait_until_ready(bus).await;
+
+            // Everything is read again after a reconnect, because the broker may have been restored.
+            tokio::select! {
+                () = bus.reconnected() => {}
+                () = follower.run() => {}
+            }
+            follower.send(StreamEvent::Lost).await;
+        }
+    };
+    tokio::select! {
+        () = connections => {}
+        () = out.closed() => {}
+    }
+}
+
+async fn wait_until_ready(bus: &Bus) {
+    let mut connects = bus.connects();
+    while !is_ready(bus) {
+        // With a connection, only the broker's version is missing, which takes a moment.
+        let pause = if bus.is_connected() { GATHER } else { Duration::from_secs(1) };
+        let _ = timeout(pause, connects.changed()).await;
+    }
+}
+
+struct Follower<'a> {
+    bus: &'a Bus,
+    target: &'a StreamFilter,
+    /// The request for everything.
+    request: ReadRequest,
+    out: &'a mpsc::Sender<StreamEvent>,
+    cursor: StreamCursor,
+}
+
+impl Follower<'_> {
+    /// Returns when it is time to begin again with a snapshot.
+    async fn run(&mut self) {
+        let Err(error) = self.follow_notices().await;
+        if error == RelayError::Interrupted {
+            return sleep(RetryDelays::RELAY.delay(0)).await;
+        }
+
+        tracing::debug!(component = "client", stream = self.target.stream, %error, "following with a consumer");
+        tokio::select! {
+            () = Box::pin(watch_with_consumer(self.bus.clone(), self.target.clone(), self.out.clone())) => {}
+            () = self.wait_for_relay(error) => {}
+        }
+    }
+
+    /// Returns when a read through `serve` succeeds again.
+    async fn wait_for_relay(&self, mut error: RelayError) {
+        loop {
+            let pause = if error == RelayError::TooLarge { RETRY_LARGE } else { POLL_EVERY };
+            sleep(spread(pause)).await;
+
+            match read(self.bus, &self.request).await {
+                Ok(_) => return,
+                Err(next) => error = next,
+            }
+        }
+    }
+
+    async fn follow_notices(&mut self) -> Result<Infallible, RelayError> {
+        let notices = self.bus.client().subscribe(notice_subject(&self.target.filter)).await;
+        let mut notices = notices.or_log("subscribe").ok_or(RelayError::Interrupted)?;
+        let everything = self.read_from(0, self.cursor.position()).await?;
+        self.send_snapshot(everything).await;
+
+        let is_cluster = self.bus.client().server_info().cluster.is_some();
+        let mut pause = if is_cluster { FIRST_CLUSTER_POLL } else { POLL_EVERY };
+        let mut polls: u32 = 0;
+        let mut unconfirmed = is_cluster.then(|| self.cursor.position());
+
+        loop {
+            if let Some(announced) = self.next_notice(&mut notices, spread(pause)).await? {
+                self.catch_up(OVERLAP, announced).await?;
+                pause = POLL_EVERY;
+            } else {
+                polls = (polls + 1) % POLLS_PER_OVERLAP;
+                let overlap = if polls == 0 { POLL_OVERLAP } else { 0 };
+                self.catch_up(overlap, 0).await?;
+
+                // Besides the stream with its own entries, a machine only follows the registry this way.
+                let is_settled_registry = self.target.stream != key::MACHINES && self.cursor.position() > 0;
+                pause = if is_settled_registry { POLL_REGISTRY_EVERY } else { POLL_EVERY };
+            }
+
+            // A snapshot from a replica that was behind looks like a restored bucket, until the next
+            // snapshot. So another is sent if the first read after it has moved the cursor.
+            let position = self.cursor.position();
+            let snapshot_position = unconfirmed.take();
+            if snapshot_position.is_some_and(|first| first != position) {
+                let everything = self.read_from(0, position).await?;
+                self.send_snapshot(everything).await;
+            }
+        }
+    }
+
+    /// Returns the highest sequence number of the next burst of unknown entries, or `None` after the `limit`.
+    async fn next_notice(
+        &self,
+        notices: &mut Subscriber,
+        limit: Duration,
+    ) -> Result<Option<u64>, RelayError> {
+        let unknown = |notice: Message| {
+            let place = EntryPlace::read(&notice.headers?)?;
+            (!self.cursor.has(&place)).then_some(place.sequence)
+        };
+
+        let deadline = Instant::now() + limit;
+        let mut highest = None;
+        while highest.is_none() {
+            let Ok(notice) = timeout_at(deadline, notices.next()).await else { return Ok(None) };
+            highest = unknown(notice.ok_or(RelayError::Interrupted)?);
+        }
+
+        sleep(GATHER).await;
+        while let Some(Some(notice)) = notices.next().now_or_never() {
+            highest = highest.max(unknown(notice));
+        }
+        Ok(highest)
+    }
+
+    /// Reads and sends the changes, which should reach the `announced` sequence number. If they don't
+    /// continue what is known, it sends a new snapshot.
+    async fn catch_up(&mut self, overlap: usize, announced: u64) -> Result<(), RelayError> {
+        let position = self.cursor.position();
+        let from = self.cursor.start(overlap);
+        let mut answer = self.read_from(from, position.max(announced)).await?;
+
+        // `up_to` is how far the stream of the answering broker reaches. If that is before our cursor, the
+        // stream has lost entries.
+        let mut is_continued = answer.up_to >= position && self.cursor.is_continued_by(from, &answer.entries);
+        if !is_continued && from > 0 {
+            // All overlapping entries may just have been replaced. Only reading everything can tell.
+            answer = self.read_from(0, answer.up_to).await?;
+            is_continued = self.cursor.is_continued_by(0, &answer.entries);
+        }
+        if !is_continued {
+            self.send_snapshot(answer).await;
+            return Ok(());
+        }
+
+        for entry in answer.entries {
+            let is_new = self.cursor.advance(&entry);
+            if is_new {
+                self.send(bucket_event(entry)).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Any replica may answer, also one that is behind. If no answer reaches the `expected` sequence number,
+    /// the stream is new or the notice was wrong, and the most advanced one is returned.
+    async fn read_from(&self, from: u64, expected: u64) -> Result<RelayedAnswer, RelayError> {
+        let request = ReadRequest { from, ..self.request.clone() };
+        let mut best = read(self.bus, &request).await?;
+        for failed in 0..STALE_RETRIES {
+            if best.up_to >= expected {
+                break;
+            }
+            sleep(RetryDelays::STALE.delay(failed)).await;
+            let answer = read(self.bus, &request).await?;
+            if answer.up_to >= best.up_to {
+                best = answer;
+            }
+        }
+        Ok(best)
+    }
+
+    async fn send_snapshot(&mut self, everything: RelayedAnswer) {
+        self.cursor = StreamCursor::default();
+        self.send(StreamEvent::Begun(everything.entries.len() as u64)).await;
+        for entry in everything.entries {
+            self.cursor.advance(&entry);
+            self.send(bucket_event(entry)).await;
+        }
+    }
+
+    async fn send(&self, event: StreamEvent) {
+        // `follow` ends when the receiver is gone.
+        let _ = self.out.send(event).await;
+    }
+}
+
+/// Shortens an interval at random, so that machines that started together don't ask together.
+fn spread(interval: Duration) -> Duration {
+    interval.mul_f64(rand::random_range(0.8..1.0))
+}

@@ -1,0 +1,277 @@
+//! `--wait`: waits until machines have a change, by the states that `status` shows.
+//!
+//! It repeats a *survey*, which asks the machines what they have. `apply --wait` is strict, and fails unless
+//! the whole change has arrived ([`Arrival`]). Commands that make a single change only fail if a machine
+//! does, and warn of machines that are offline or waiting ([`follow_active`]).
+//!
+//! A *finding* is the state of a module on a machine. It is *settled* if nothing on its way will change it,
+//! *expected* if the machine only waits for a rollout, and a *leftover* if the module should be gone.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use quartermaster_runtime::cli::out::{Out, say};
+use quartermaster_runtime::exit::Exit;
+
+use super::rollout::{Following, follow_rollouts, patiently};
+use super::site::{CommandResult, SiteArgs, counted, escaped, fail, warn};
+use super::status::gather;
+use crate::control::state::{ALL, DeclaredState};
+use crate::control::survey::{Condition, Finding, MachineView, MeshStatus, SILENCE, survey};
+use crate::operator::{Declared, Operator};
+use crate::wire::vault::SecretName;
+
+/// Number of machines that are named when a change hasn't arrived.
+const MAX_NAMED: usize = 10;
+/// How long commands without `--timeout` wait for machines that are applying a change.
+const APPLY_TIMEOUT: Duration = Duration::from_mins(2);
+/// How long they wait for machines that lack templates, a provider or another service.
+const SERVICE_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long they wait for machines that are connected but silent.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long they wait even for a settled finding: a survey can't see that a secret is on its way to a machine
+/// that has no version of it yet.
+const SECRET_TIME: Duration = Duration::from_secs(2);
+
+/// What `apply --wait` waits for.
+pub(super) struct Arrival<'a> {
+    /// The machines that get something new, by module.
+    pub changed: &'a BTreeMap<String, BTreeSet<String>>,
+    /// The modules that count on all machines. These are all of the folder if secrets were set, or if nothing
+    /// has changed, because an earlier `apply` may not have arrived. Otherwise there are none.
+    pub modules: BTreeSet<String>,
+    /// Every unfinished removal counts, even that of an earlier command.
+    pub is_pruned: bool,
+    pub allows_offline: bool,
+    pub timeout: Duration,
+}
+
+impl Arrival<'_> {
+    /// `is_declared` says whether the mesh's desired state still has the change, which another operator or a
+    /// rollback may undo meanwhile.
+    pub async fn wait(
+        &self,
+        operator: &Operator,
+        is_declared: impl Fn(DeclaredState) -> bool,
+    ) -> CommandResult {
+        let began = Instant::now();
+        loop {
+            // `patiently` repeats the survey while the broker may be failing over.
+            let status = patiently(true, async || gather(operator).await).await?;
+            if !is_declared(operator.store.latest().declared()) {
+                return Ok(fail(
+                    "the declaration was changed or rolled back in the meantime: see `quartermaster-mesh diff DIR`",
+                ));
+            }
+
+            let lacking = self.lacking(&status);
+            if lacking.is_empty() {
+                say(&match self.reached(&status) {
+                    0 => "the change is stored, but no machine that it concerns is online\n".to_owned(),
+                    reached => format!("the change has arrived on {}\n", counted(reached, "machine")),
+                });
+                return Ok(Exit::Success);
+            }
+
+            if began.elapsed() >= self.timeout {
+                return Ok(not_arrived(&lacking));
+            }
+            pause(status.views.len()).await;
+        }
+    }
+
+    fn concerns(&self, node: &str, module: &str) -> bool {
+        self.modules.contains(module) || self.changed.get(module).is_some_and(|nodes| nodes.contains(node))
+    }
+
+    /// The machines that don't have the change, with a line for each of their modules.
+    fn lacking<'a>(&self, status: &'a MeshStatus) -> Vec<(&'a String, String)> {
+        let is_served = |module: &str| {
+            status.views.values().any(|view| view.is_online && view.modules.contains_key(module))
+        };
+
+        let mut lacking = Vec::new();
+        for (node, view) in status.views.iter().chain(&status.away) {
+            if self.allows_offline && !view.is_online {
+                continue;
+            }
+
+            // Machines that were invited to come and go are `away` while offline. They are only missed if no
+            // other has the module.
+            let is_away = status.away.contains_key(node);
+            for (module, found) in view.modules.iter().filter(|(_, found)| found.state != Condition::Applied)
+            {
+                let counts = self.concerns(node, module) || (self.is_pruned && found.is_leftover);
+                if counts && !(is_away && is_served(module)) {
+                    lacking.push((node, line(node, module, found)));
+                }
+            }
+
+            if !is_away {
+                lacking.extend(
+                    unconfirmed_removals(self.changed, node, view).into_iter().map(|line| (node, line)),
+                );
+            }
+        }
+        lacking
+    }
+
+    /// The number of machines that are online and that the change concerns.
+    fn reached(&self, status: &MeshStatus) -> usize {
+        let reached = status.views.iter().filter(|(node, view)| {
+            let mut modules = view.modules.keys().chain(self.changed.keys());
+            let has_change = |module: &String| {
+                let is_changed = self.changed.get(module).is_some_and(|nodes| nodes.contains(*node));
+                is_changed || self.modules.contains(module) && view.modules.contains_key(module)
+            };
+            view.is_online && modules.any(has_change)
+        });
+        reached.count()
+    }
+}
+
+/// For the commands that make one change: follows the rollouts, and waits for the machines that got it at
+/// once.
+pub(super) async fn follow_active<'a>(
+    operator: &Operator,
+    done: &Declared,
+    modules: impl IntoIterator<Item = &'a String>,
+    json: bool,
+    out: &mut Out,
+) -> CommandResult {
+    let exit = follow_rollouts(operator, done, modules, Following::ToEnd, json, out).await?;
+    if exit != Exit::Success {
+        return Ok(exit);
+    }
+
+    let changed_modules = done.changed.keys().cloned().collect();
+    wait_until_settled(operator, &done.updated, &changed_modules, &done.changed).await
+}
+
+/// Waits for the machines that get these secrets of modules without a rollout.
+pub(super) async fn wait_for_secrets(site_args: &SiteArgs, names: &[impl AsRef<str>]) -> CommandResult {
+    let operator = site_args.reader().await?;
+    let declared = operator.store.load().await?.declared();
+
+    let mut nodes = BTreeSet::new();
+    let mut modules = BTreeSet::new();
+    for name in names {
+        if let Ok(SecretName::Own { module, node: target, .. }) = name.as_ref().parse() {
+            nodes.extend(declared.machines(target.as_deref().unwrap_or(ALL)));
+            modules.insert(module);
+        }
+    }
+    wait_until_settled(&operator, &nodes, &modules, &BTreeMap::new()).await
+}
+
+/// Fails if one of these modules fails or stays behind. Other states are only a warning, because the next
+/// command may set what a module waits for, and scripts for version 0.2.0 expect success while a machine is
+/// offline.
+async fn wait_until_settled(
+    operator: &Operator,
+    nodes: &BTreeSet<String>,
+    modules: &BTreeSet<String>,
+    changed: &BTreeMap<String, BTreeSet<String>>,
+) -> CommandResult {
+    if nodes.is_empty() {
+        return Ok(Exit::Success);
+    }
+
+    let began = Instant::now();
+    let is_fault =
+        |found: &Finding| found.is_leftover || matches!(found.state, Condition::Failed | Condition::Behind);
+    let timeout_for = |found: &Finding| match found.state {
+        Condition::Offline | Condition::Unknown => Duration::ZERO,
+        _ if found.is_settled => SECRET_TIME,
+        _ if is_fault(found) => APPLY_TIMEOUT,
+        _ => SERVICE_TIMEOUT,
+    };
+
+    loop {
+        let asked = Instant::now();
+        let views =
+            patiently(true, async || survey(&operator.connections, &operator.store, nodes).await).await?;
+
+        let mut faults = Vec::new();
+        let mut warnings = Vec::new();
+
+        // A survey gives up after `SILENCE` without a reply, and only a connected machine makes it wait that
+        // long. That machine counts as offline, but may just be busy with the change.
+        let may_be_busy = asked.elapsed() >= SILENCE && views.values().any(|view| !view.is_online);
+        let mut is_final = !may_be_busy || began.elapsed() >= BUSY_TIMEOUT;
+
+        for (node, view) in &views {
+            warnings.extend(unconfirmed_removals(changed, node, view).into_iter().map(|line| (node, line)));
+            for (module, found) in &view.modules {
+                if !modules.contains(module) || found.state == Condition::Applied || found.is_expected {
+                    continue;
+                }
+
+                if began.elapsed() < timeout_for(found) {
+                    is_final = false;
+                }
+                if is_fault(found) {
+                    faults.push((node, line(node, module, found)));
+                } else {
+                    warnings.push((node, line(node, module, found)));
+                }
+            }
+        }
+
+        if is_final {
+            warn_unconfirmed(&warnings);
+            return Ok(if faults.is_empty() { Exit::Success } else { not_arrived(&faults) });
+        }
+        pause(nodes.len()).await;
+    }
+}
+
+/// A line for each module that a change has taken from a machine that can't say whether it is gone.
+fn unconfirmed_removals(
+    changed: &BTreeMap<String, BTreeSet<String>>,
+    node: &str,
+    view: &MachineView,
+) -> Vec<String> {
+    // A complete view lists all modules that the machine has.
+    if view.is_complete {
+        return Vec::new();
+    }
+
+    let state = if view.is_online { Condition::Unknown } else { Condition::Offline };
+    let removed =
+        changed.iter().filter(|(module, nodes)| nodes.contains(node) && !view.modules.contains_key(*module));
+    removed
+        .map(|(module, _)| format!("{node} {module}: {}: it may still have the module", state.name()))
+        .collect()
+}
+
+fn line(node: &str, module: &str, found: &Finding) -> String {
+    format!("{node} {module}: {}: {}", found.state.name(), found.reason)
+}
+
+fn warn_unconfirmed(lacking: &[(&String, String)]) {
+    if lacking.is_empty() {
+        return;
+    }
+
+    let machines: BTreeSet<_> = lacking.iter().map(|(node, _)| node).collect();
+    warn(lacking.iter().take(MAX_NAMED).map(|(_, line)| line));
+    warn([format!(
+        "the change is stored, but not confirmed on {}: `quartermaster-mesh apply DIR --wait` fails until it is",
+        counted(machines.len(), "machine")
+    )]);
+}
+
+fn not_arrived(lacking: &[(&String, String)]) -> Exit {
+    for (_, line) in lacking.iter().take(MAX_NAMED) {
+        say(&format!("{}\n", escaped(line)));
+    }
+
+    let machines: BTreeSet<_> = lacking.iter().map(|(node, _)| node).collect();
+    fail(&format!("the change has not arrived on {}", counted(machines.len(), "machine")))
+}
+
+/// Waits before the next survey. Larger meshes are asked less often.
+async fn pause(machines: usize) {
+    tokio::time::sleep(Duration::from_millis(300 + machines as u64)).await;
+}

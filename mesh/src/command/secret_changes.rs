@@ -1,0 +1,143 @@
+//! Secrets that change together with the declaration: those of `apply`, and those for groups.
+//!
+//! Secrets are in the vault, and all other values are in the mesh's declaration. To change both as one, the
+//! vault first prepares the secrets as a *batch*, which only takes effect when the declaration names it. A
+//! *staged* secret reaches machines through a rollout.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quartermaster_runtime::suggest::{hint, near};
+
+use super::secrets::ask_remote;
+use super::site::warn;
+use crate::control::rollout::start_staged_secrets;
+use crate::control::state::{ALL, PLAN, activate_batches, read_plan};
+use crate::error::MeshError;
+use crate::operator::{Change, ModuleChange, Operator};
+use crate::vault::SecretValue;
+use crate::vault::service::{AdminReply, AdminRequest, OperatorRequest, RevisionRequest, SecretPace};
+use crate::wire::revision::{BatchId, group_of, module_of};
+use crate::wire::rollout::StagedSecret;
+
+/// The values that were new to the vault, or are still being rolled out.
+#[derive(Debug, Default)]
+pub(super) struct SentSecrets {
+    pub names: BTreeSet<String>,
+    pub staged: Vec<StagedSecret>,
+    /// The batches that the declaration must name, by module.
+    pub batches: BTreeMap<String, BatchId>,
+}
+
+impl SentSecrets {
+    /// Sends the secrets of an `apply`. Those of a module with other changes are only prepared, so that
+    /// the new declaration makes all of it take effect.
+    pub async fn send(
+        operator: &Operator,
+        values: Vec<(String, SecretValue)>,
+        planned: &BTreeMap<String, ModuleChange>,
+        at_once: bool,
+    ) -> Result<Self, MeshError> {
+        let mut sent = Self::default();
+        if values.is_empty() {
+            return Ok(sent);
+        }
+
+        // The vault must know which values are declared, and which are being rolled back.
+        update_vault(operator).await?;
+        start_staged_secrets(&operator.connections, &operator.store).await?;
+
+        // `is_new`: the module's part of the declaration changes. `is_started`: that begins a rollout.
+        let mut rest = values;
+        for (module, change) in planned.iter().filter(|(_, change)| change.is_new) {
+            let values: Vec<_> = rest.extract_if(.., |(name, _)| module_of(name) == module).collect();
+            if values.is_empty() {
+                continue;
+            }
+
+            // The secrets join the rollout that this change starts. Without one, the vault stages them if the
+            // module's present settings ask for rollouts.
+            let pace = match (at_once, change.is_started) {
+                (true, _) => SecretPace::AtOnce,
+                (false, true) => SecretPace::InRollout,
+                (false, false) => SecretPace::ByPolicy,
+            };
+            let batch = BatchId::random();
+            let request = RevisionRequest::Prepare { module: module.clone(), values, batch, pace };
+            let versions = sent.ask(operator, request.into()).await?;
+            // A new value has the batch's ID as its version. If none is new, there is no batch to name.
+            if versions.contains(&batch.0) {
+                sent.batches.insert(module.clone(), batch);
+            }
+        }
+
+        if !rest.is_empty() {
+            // With `is_held`, `serve` leaves it to this command to start their rollouts.
+            sent.ask(operator, AdminRequest::SetAll { values: rest, at_once, is_held: true }.into()).await?;
+        }
+        Ok(sent)
+    }
+
+    /// Sends a request, records the secrets that it has changed, and returns their versions.
+    async fn ask(&mut self, operator: &Operator, request: OperatorRequest) -> Result<Vec<u64>, MeshError> {
+        let (stored, staged) = match ask_remote(operator, &request).await? {
+            AdminReply::Changed { stored, staged } => (stored, staged),
+            AdminReply::Error(reason) => return Err(MeshError::refused(reason)),
+            _ => return Err(MeshError::NoVault),
+        };
+
+        let (names, versions): (Vec<_>, _) = stored.into_iter().chain(staged.clone()).unzip();
+        self.names.extend(names);
+        self.staged.extend(staged.into_iter().map(|(name, version)| StagedSecret { name, version }));
+        Ok(versions)
+    }
+}
+
+/// Activates the batches that interrupted commands have declared. Fails if the vault is too old to know
+/// batches and groups.
+async fn update_vault(operator: &Operator) -> Result<(), MeshError> {
+    match activate_batches(&operator.connections, &operator.store).await {
+        Err(MeshError::NoVault) if operator.connections.vault_status().await.is_some() => {
+            Err(MeshError::refused(
+                "the vault runs, but did not accept a revision's secrets: see its log, and upgrade it if it is older than this program",
+            ))
+        }
+        result => result.map(drop),
+    }
+}
+
+/// The modules for which one of these names is that of a group's secret.
+pub(super) fn modules_with_group_secrets<'a>(names: impl IntoIterator<Item = &'a str>) -> BTreeSet<String> {
+    let for_groups = names.into_iter().filter(|name| group_of(name).is_some_and(|group| group != ALL));
+    for_groups.map(|name| module_of(name).to_owned()).collect()
+}
+
+/// Declares that modules have secrets for groups. Moving a machine to another group can then change its
+/// files, so it waits for a rollout. Warns about secrets that no machine gets, because no member's *plan*,
+/// its description of the module, lists them.
+pub(super) async fn declare_group_secrets(operator: &Operator, names: &[&str]) -> Result<(), MeshError> {
+    update_vault(operator).await?;
+
+    let group_secrets = modules_with_group_secrets(names.iter().copied());
+    let edit = |after| Ok(Change { after, group_secrets: group_secrets.clone(), ..Change::default() });
+    let groups = operator.declare(edit, |_| Ok(())).await?.after.groups;
+    let snapshot = operator.store.latest();
+
+    for name in names {
+        let Some(target) = group_of(name) else { continue };
+        let Some(group) = groups.get(target) else {
+            let similar = hint(near(target, groups.keys().map(String::as_str)));
+            warn([format!("no machine gets {name}, because there is no group {target}{similar}")]);
+            continue;
+        };
+
+        // `is_in` only looks at the name. `side` selects the declared revision: the old one after a rollback.
+        let secret = StagedSecret { name: (*name).to_owned(), version: 0 };
+        let module = module_of(name);
+        let side = snapshot.rollouts(module).side();
+        let plan_of = |node: &String| read_plan(&snapshot.modules.get(module)?.entry(side, node, PLAN)?);
+        if !group.machines.iter().filter_map(plan_of).any(|plan| secret.is_in(&plan)) {
+            warn([format!("no machine gets {name}, because no member of {target} has a plan that names it")]);
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,131 @@
+//! Keeps copies of what machines need besides their own entries, and writes them back if the broker loses
+//! them.
+//!
+//! These are the archives of templates, and the *registry*, whose signed entries tell machines where to find
+//! each kind of value, such as config values or secrets. The *copy* is the folder on disk that also has the
+//! *state*: what operators have declared, including the *plans* that describe each module's files.
+
+use std::collections::BTreeMap;
+
+use crate::bus::Bus;
+use crate::bus::entries::{EntryWrite, read_entries};
+use crate::bus::fetch::Fetcher;
+use crate::control::archives::{has_archive, publish_archive};
+use crate::control::setup::prepare_bound;
+use crate::control::state::{Snapshot, StateCopy, StateStore};
+use crate::error::MeshError;
+use crate::logged::OrLog as _;
+use crate::wire::key::{REGISTRY, TEMPLATES};
+use crate::wire::message::{decode, encode};
+use crate::wire::plan::{Digest, Reference};
+
+/// The folder of the archives in the copy.
+const ARCHIVES: &str = "archives";
+
+/// An archive in the mesh's object store that a plan refers to.
+struct UsedArchive {
+    name: String,
+    sha256: String,
+}
+
+fn used_archives(snapshot: &Snapshot) -> Vec<UsedArchive> {
+    let mut archives = Vec::new();
+    for plan in snapshot.modules.values().flat_map(|module| module.plans().into_values()) {
+        if let Reference::NatsObject { bucket, name } = plan.templates.reference
+            && bucket == TEMPLATES
+        {
+            archives.push(UsedArchive { name, sha256: plan.templates.digest.hex() });
+        }
+    }
+    archives
+}
+
+/// Adds the archives of the latest state to the copy. One that can't be read is tried again the next time.
+pub(crate) async fn keep_archives(mesh: &Bus, store: &StateStore) {
+    let archives = used_archives(&store.latest());
+
+    for UsedArchive { name, sha256 } in &archives {
+        let file = format!("{ARCHIVES}/{sha256}");
+        if store.copy.has(&file) {
+            continue;
+        }
+
+        let reference = Reference::NatsObject { bucket: TEMPLATES.to_owned(), name: name.clone() };
+        let fetched = Fetcher::new(Some(mesh.clone())).fetch(&reference).await;
+        let Some(bytes) = fetched.or_log("copy an archive") else { continue };
+
+        // The file is only written if the closure agrees. `sweep` deletes archives that no plan uses any
+        // more.
+        store.copy.write(&file, &bytes, || Digest::of(&bytes).hex() == *sha256);
+        store.copy.sweep(ARCHIVES, |kept| archives.iter().any(|archive| archive.sha256 == kept));
+    }
+}
+
+/// Writes back the archives and the entries of the registry that the broker lacks, and creates the buckets of
+/// providers. Returns true if there is a new bucket.
+pub(crate) async fn restore_kept(mesh: &Bus, store: &StateStore) -> Result<bool, MeshError> {
+    let snapshot = store.latest();
+
+    restore_archives(mesh, store, &snapshot).await?;
+    sync_registry(mesh, store).await?;
+    create_provider_buckets(mesh, &snapshot).await
+}
+
+async fn restore_archives(mesh: &Bus, store: &StateStore, snapshot: &Snapshot) -> Result<(), MeshError> {
+    for UsedArchive { name, sha256 } in used_archives(snapshot) {
+        if !has_archive(mesh, &name).await?
+            && let Some(bytes) = store.copy.read_checked(ARCHIVES, &sha256)
+        {
+            publish_archive(mesh, &name, bytes).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Gives both the broker and the copy the validly signed entry with the highest serial number, for each key.
+async fn sync_registry(mesh: &Bus, store: &StateStore) -> Result<(), MeshError> {
+    let copied = store.copy.read(StateCopy::REGISTRY_FILE).unwrap_or_default();
+    let mut kept: BTreeMap<String, (u64, EntryWrite)> = decode(&copied).unwrap_or_default();
+    let rows = read_entries(mesh, REGISTRY, ">").await?;
+
+    // `pin` is the public key with which operators' signatures are checked. The write names the revision that
+    // was read, so that it can't replace a newer entry.
+    for (key, (serial, entry)) in &kept {
+        let row = rows.iter().find(|row| row.key == *key);
+        let broker_serial = row.and_then(|row| row.serial(&store.pin).ok());
+        let is_lost = broker_serial.is_none_or(|found| found < *serial);
+
+        if is_lost && entry.is_signed_by(store.pin) {
+            entry.write(mesh, Some(row.map_or(0, |row| row.revision))).await?;
+        }
+    }
+
+    for row in rows {
+        let Ok(serial) = row.serial(&store.pin) else { continue };
+        let is_newer = kept.get(&row.key).is_none_or(|(known, _)| serial > *known);
+
+        if is_newer {
+            let value = row.value.map(|value| String::from_utf8_lossy(&value).into_owned());
+            let entry =
+                EntryWrite { signature: row.signature, ..EntryWrite::new(REGISTRY, &row.key, value, None) };
+            kept.insert(row.key, (serial, entry));
+        }
+    }
+
+    let text = encode(&kept);
+    store.copy.write(StateCopy::REGISTRY_FILE, &text, || text != copied);
+    Ok(())
+}
+
+/// Each provider, a module that offers a service to other modules, has a bucket for the values that it gives
+/// them. Returns true if one of these buckets is new.
+async fn create_provider_buckets(mesh: &Bus, snapshot: &Snapshot) -> Result<bool, MeshError> {
+    let mut has_new_bucket = false;
+    for (name, module) in &snapshot.modules {
+        let is_provider = module.plans().values().any(|plan| !plan.contents.provides.is_empty());
+        if is_provider {
+            has_new_bucket |= prepare_bound(mesh, name).await?.is_new;
+        }
+    }
+    Ok(has_new_bucket)
+}

@@ -1,0 +1,110 @@
+//! The file in which a [`MemberRoll`](super::MemberRoll) keeps the mesh's members and revoked keys: a line
+//! with its format, and then one line of JSON for each record.
+//!
+//! Format 1 lacks the first line and has the same records, so writing the file again converts it. The release
+//! that wrote format 1 skips that line, and therefore reads format 2 as well.
+
+use std::io;
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+
+use super::Access;
+use crate::files::encoding::Encoding;
+use crate::format::{self, Version};
+use crate::wire::join::MeshMember;
+use crate::wire::message::encode;
+use crate::wire::rollout::SignedText;
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum Line {
+    Member(Box<MeshMember>),
+    /// A signed list of revoked keys. Skipping a damaged one could let a removed machine back in.
+    Access(SignedText),
+    /// The name of an ephemeral machine that is no longer a member.
+    Forgotten(String),
+}
+
+/// Who has written a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Writer {
+    /// `serve` and the vault append to their files, so a crash can cut off the last line.
+    Service,
+    /// `quartermaster-mesh export`, whose file operators keep in git. No damaged line is tolerated there.
+    Export,
+}
+
+impl Writer {
+    /// The error for a line, which is counted from 1.
+    pub fn unreadable(self, line: usize, why: impl std::fmt::Display) -> io::Error {
+        let remedy = match self {
+            Self::Service => "restore the file from a backup, or delete it if the broker has all members",
+            Self::Export => {
+                "restore the file from git; or, if the broker has all members, delete it and run \
+                 `quartermaster-mesh export DIR --members`"
+            }
+        };
+        let message = format!("line {line} is damaged ({why}), and may be a revocation: {remedy}");
+        io::Error::new(io::ErrorKind::InvalidData, message)
+    }
+}
+
+pub(super) fn first_line() -> Vec<u8> {
+    encode_line(&Version { format: format::MEMBERS })
+}
+
+pub(super) fn encode_line(line: &impl Serialize) -> Vec<u8> {
+    [encode(line), b"\n".to_vec()].concat()
+}
+
+/// Returns all records with the numbers of their lines, or fails.
+pub(super) fn parse(path: &Path, bytes: &[u8], writer: Writer) -> io::Result<Vec<(usize, Line)>> {
+    let (_, text) = Encoding::decode(bytes);
+    let mut records = Vec::new();
+
+    for (number, line) in (1..).zip(text.split_inclusive('\n')) {
+        if line.trim().is_empty() {
+            continue;
+        }
+
+        let error = match parse_record(line) {
+            Ok(record) => {
+                records.push((number, record));
+                continue;
+            }
+            Err(error) => error,
+        };
+
+        // A merge in git may have moved or repeated the first line.
+        if let Ok(version) = serde_json::from_str::<Version>(line) {
+            format::check_up_to(format::MEMBERS, "it", Some(version.format)).map_err(io::Error::other)?;
+            continue;
+        }
+
+        // The first line is never appended. A power cut can leave zeros, but only after the last revocation,
+        // because each of those is synced.
+        let is_incomplete = !line.ends_with('\n') || line.contains('\0');
+        let is_interrupted = writer == Writer::Service && number > 1 && is_incomplete;
+        if !is_interrupted {
+            let why = if error.is_data() { "it is not a known record" } else { "it is not valid JSON" };
+            return Err(writer.unreadable(number, why));
+        }
+
+        tracing::warn!(
+            component = "mesh",
+            file = %path.display(),
+            line = number,
+            "a line was not written completely; its record is read from the broker again"
+        );
+    }
+    Ok(records)
+}
+
+fn parse_record(line: &str) -> serde_json::Result<Line> {
+    let record = serde_json::from_str(line)?;
+    if let Line::Access(signed) = &record {
+        serde_json::from_str::<Access>(&signed.text)?;
+    }
+    Ok(record)
+}

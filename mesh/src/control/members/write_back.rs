@@ -1,0 +1,84 @@
+//! Gives the broker the members and revocations that it has lost, for example in a restore from a backup.
+//! They come from a [`MemberRoll`], the copy that a program keeps of them.
+//!
+//! A *member* is a machine that has joined under a name. The *controller's* key signs revocations, and only
+//! operators have it; `pin` is its public half.
+
+use super::roll::joined_before;
+use super::{ACCESS, Access, DISPLACED, MemberRoll, UNMERGED, member_key, save_member};
+use crate::bus::Bus;
+use crate::bus::entries::{get, save};
+use crate::error::MeshError;
+use crate::logged::OrLog as _;
+use crate::wire::join::MeshMember;
+use crate::wire::key::MEMBERS;
+use crate::wire::message::decode;
+use crate::wire::nkey::PublicNkey;
+use crate::wire::rollout::SignedText;
+
+/// Stores a member unless the broker has the same or a newer record. Returns true if it was stored.
+pub(crate) async fn restore_member(
+    state: &Bus,
+    pin: PublicNkey,
+    member: &MeshMember,
+) -> Result<bool, MeshError> {
+    let (stored, revision) = get(state, MEMBERS, &member_key(member.node())).await?;
+    let stored = stored.and_then(|stored| decode::<MeshMember>(&stored).or_log("read a member"));
+
+    let is_lost = stored.as_ref().is_none_or(|stored| MemberRoll::new(&[pin]).outranks(member, stored));
+    if !is_lost {
+        return Ok(false);
+    }
+
+    // Only the controller's key can revoke the intruder's logins. Its request to join, which has its public
+    // keys, is therefore kept until an operator's command does that.
+    if let Some(stored) = stored
+        && is_intruder(&stored, member)
+    {
+        let request = stored.request;
+        save(state, MEMBERS, &format!("{DISPLACED}.{}", request.keys.client), &request, None).await?;
+    }
+
+    save_member(state, member, revision).await?;
+    Ok(true)
+}
+
+/// Whether another machine has taken the name while the broker didn't know its `owner`. One that an operator
+/// has accepted is no intruder. An ephemeral one has short-lived logins, which need no revocation.
+fn is_intruder(stored: &MeshMember, owner: &MeshMember) -> bool {
+    stored.request.keys != owner.request.keys
+        && joined_before(owner, stored)
+        && stored.accepted.is_none()
+        && !stored.is_ephemeral()
+}
+
+/// Stores the lists of revoked keys that the broker's list doesn't cover. `kept` is called with the broker's
+/// list, and returns all lists that are still needed, the newest first, each decoded and as it was signed.
+pub(crate) async fn restore_access(
+    state: &Bus,
+    kept: impl FnOnce(Option<&SignedText>) -> Vec<(Access, SignedText)>,
+) -> Result<(), MeshError> {
+    let (stored, revision) = get(state, MEMBERS, ACCESS).await?;
+    let stored = stored.and_then(|stored| decode::<SignedText>(&stored).or_log("read the revoked keys"));
+    let mut kept = kept(stored.as_ref()).into_iter();
+
+    if let Some((_, newest)) = kept.next()
+        && stored.as_ref() != Some(&newest)
+    {
+        tracing::warn!(
+            component = "mesh",
+            "the broker has lost the newest list of revoked keys, which is written back"
+        );
+        save(state, MEMBERS, ACCESS, &newest, Some(revision)).await?;
+    }
+
+    // The others have revocations that the newest lacks. Merging them needs the controller's key.
+    for (access, signed) in kept {
+        tracing::error!(
+            component = "mesh",
+            "some revocations were lost in a restore: run `quartermaster-mesh init`"
+        );
+        save(state, MEMBERS, &format!("{UNMERGED}.{}", access.list.updated), &signed, None).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,20 @@
+//! The control plane of a mesh with its own broker: what is declared, who is a member, and how changes reach
+//! the machines.
+
+pub(crate) mod archives;
+pub(crate) mod kept;
+pub(crate) mod members;
+mod peers;
+pub(crate) mod rollout;
+pub(crate) mod serve_settings;
+pub mod service;
+pub(crate) mod setup;
+pub(crate) mod state;
+pub(crate) mod survey;
+
+/// The seeds of a simulation. `QM_SIM_SEEDS` sets another number of them. The last one printed has failed.
+#[cfg(test)]
+fn seeds(usual: u64) -> impl Iterator<Item = u64> {
+    let count = std::env::var("QM_SIM_SEEDS").map_or(usual, |count| count.parse().unwrap());
+    (0..count).inspect(|seed| eprintln!("seed {seed}"))
+}

@@ -1,0 +1,35 @@
+//! Requests to the mesh's two services: `serve`, which lets machines join and runs rollouts, and the vault,
+//! which has the secrets.
+
+use crate::bus::login::Connections;
+use crate::bus::request::request;
+use crate::error::MeshError;
+use crate::logged::OrLog as _;
+use crate::wire::join::{JoinReply, RenewRequest};
+use crate::wire::key;
+use crate::wire::rollout::{ServiceReply, ServiceRequest, VaultStatus};
+
+impl Connections {
+    /// Whether a `quartermaster-mesh serve` responds. It first writes back what the broker has lost.
+    pub(crate) async fn has_service(&self) -> bool {
+        // `serve` takes a renewal of logins without a machine's name as a request to compare the broker with
+        // its own copy of what operators have declared. Any reply will do.
+        let asked = RenewRequest { node: String::new(), provider: None };
+        request::<JoinReply>(&self.mesh, key::RENEW, &asked).await.or_log("ask `serve`").is_some()
+    }
+
+    /// Returns `None` if no vault responds with its status.
+    pub(crate) async fn vault_status(&self) -> Option<VaultStatus> {
+        if let Ok(ServiceReply::Status(status)) = self.ask_vault(ServiceRequest::Status).await {
+            Some(status)
+        } else {
+            None
+        }
+    }
+
+    /// Sends a request to the vault. Every failure becomes [`MeshError::NoVault`], and its cause is logged.
+    pub async fn ask_vault(&self, asked: ServiceRequest) -> Result<ServiceReply, MeshError> {
+        let reply = request(&self.mesh, key::VAULT_SERVICE, &asked).await;
+        reply.or_log("ask the vault").ok_or(MeshError::NoVault)
+    }
+}

@@ -1,0 +1,186 @@
+//! Gives one machine the entries and secrets of a revision, and asks it how it is doing.
+//!
+//! A rollout is between two revisions of a module, and a [`Side`] chooses one. Its new secrets are *staged*
+//! in the vault, which gives them only to the machines for which they were applied.
+//!
+//! A machine's *entries* on the broker are its *plan*, which describes the module's files, and its config
+//! values. The *target* is the new revision, and the *state* is the stored record of revisions and rollouts.
+
+use std::time::Duration;
+
+use async_nats::Request;
+
+use super::phase::RolloutPhase;
+use crate::bus::Bus;
+use crate::control::state::{
+    MachineDelivery, ModuleRevisions, ModuleRolloutState, PLAN, Progress, Scope, Side, activate_batches,
+    read_module, read_plan, write_differences,
+};
+use crate::error::MeshError;
+use crate::logged::OrLog as _;
+use crate::wire::message::{decode, encode};
+use crate::wire::plan::{Digest, Plan};
+use crate::wire::revision::is_for_other_machine;
+use crate::wire::rollout::{
+    ExpectedInput, HealthRequest, ModuleHealth, ServiceReply, ServiceRequest, StagedSecret, StagingAction,
+};
+use crate::wire::{esc, key};
+
+/// Timeout for a client's reply, which includes the check command.
+const REPLY_LIMIT: Duration = Duration::from_secs(15);
+/// Largest reply of a client, in bytes.
+const MAX_REPLY: usize = 16 * 1024;
+
+impl RolloutPhase {
+    /// Gives a machine the plan, the values and the secrets of a revision. Its client uses them together once
+    /// it has all. Returns their digests and versions, for the next `ask`.
+    pub(super) async fn switch(&self, node: &str, side: Side) -> Result<Vec<ExpectedInput>, MeshError> {
+        let mesh = &self.connections.mesh;
+        let node = node.to_owned();
+
+        // The client is asked to hold its files while its inputs are replaced.
+        self.ask(&node, &[], true).await?;
+
+        let revisions = self.store.latest().modules.get(&self.module).cloned().unwrap_or_default();
+        let scope = Scope::machines(&revisions, [&node]);
+        let found = read_module(mesh, &self.module, &scope).await?;
+
+        // The state is read after the entries, so that a suspended worker can't overwrite a rollback: an
+        // earlier one shows in the state, and a later one changes the entries, so that the write conflicts.
+        let snapshot = self.current().await?.ok_or_else(|| MeshError::Changed("the rollout".to_owned()))?;
+
+        let plan = revisions.target.plan_of(&node).and_then(|id| read_plan(revisions.text(id)));
+        let mut expected = self.expected_entries(&node, side);
+        expected.extend(self.switch_secrets(&node, plan.as_ref(), side).await?);
+
+        let delivery = |_: &str| MachineDelivery::Give(side);
+        write_differences(mesh, &snapshot, self.store.pin, &self.module, &scope, &found, delivery).await?;
+        Ok(expected)
+    }
+
+    /// Tells the vault which staged secrets a machine gets. Returns the versions that it should have then.
+    async fn switch_secrets(
+        &self,
+        node: &str,
+        plan: Option<&Plan>,
+        side: Side,
+    ) -> Result<Vec<ExpectedInput>, MeshError> {
+        // Discarded secrets are from a rollback that this rollout has cut short, so no machine may keep them.
+        let discarded = self.rollout.discarded.iter().map(|secret| (secret, false));
+        let staged = self.rollout.secrets.iter().map(|secret| (secret, side == Side::Target));
+
+        let mut expected = Vec::new();
+        for (secret, is_given) in discarded.chain(staged) {
+            if !may_get(node, plan, secret) {
+                continue;
+            }
+
+            let action = if is_given {
+                StagingAction::Apply(node.to_owned())
+            } else {
+                StagingAction::Revert(node.to_owned())
+            };
+            match self.connections.ask_vault(ServiceRequest::Staged(secret.clone(), action)).await? {
+                ServiceReply::Version(version) => {
+                    expected.push(ExpectedInput::Secret { name: secret.shared_name().to_owned(), version });
+                }
+                // It was replaced in the vault, and this rollout is about to be.
+                _ if is_given => return Err(MeshError::Changed(secret.name.clone())),
+                _ => {}
+            }
+        }
+        Ok(expected)
+    }
+
+    /// Machines that get the target without waiting for a turn, such as those that are new to the module,
+    /// need its secrets too. They are the ones that `progress` doesn't list.
+    pub(super) async fn give_secrets_to_others(
+        &self,
+        revisions: &ModuleRevisions,
+        progress: &Progress,
+    ) -> Result<(), MeshError> {
+        if self.rollout.secrets.is_empty() || self.rollout.state.phase() != ModuleRolloutState::Running {
+            return Ok(());
+        }
+
+        let plans = revisions.plans();
+        let before = revisions.revision(Side::Before);
+        // A batch is a set of secrets that were set together with a revision. Every machine waits for those
+        // of its revision, and the vault only stages them when the batch is activated.
+        let has_new_batch = before.batch != revisions.target.batch;
+        let changed = revisions
+            .target
+            .machines
+            .iter()
+            .filter(|(node, inputs)| has_new_batch || before.machines.get(*node) != Some(inputs));
+        let others: Vec<_> = changed.filter(|(node, _)| !progress.machines.contains_key(*node)).collect();
+
+        if has_new_batch && !others.is_empty() {
+            activate_batches(&self.connections, &self.store).await?;
+        }
+
+        for (node, inputs) in others {
+            let plan = inputs.get(PLAN).and_then(|id| plans.get(id));
+            for secret in self.rollout.secrets.iter().filter(|secret| may_get(node, plan, secret)) {
+                let request = ServiceRequest::Staged(secret.clone(), StagingAction::Apply(node.clone()));
+                self.connections.ask_vault(request).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The digests of the plan and the config values that a machine has in a revision.
+    pub(super) fn expected_entries(&self, node: &str, side: Side) -> Vec<ExpectedInput> {
+        let revisions = self.store.latest().modules.get(&self.module).cloned().unwrap_or_default();
+        let expected = |name: &str| ExpectedInput::Entry {
+            config: (name != PLAN).then(|| name.to_owned()),
+            sha256: revisions.entry(side, node, name).map(|value| Digest::of(value.as_bytes()).hex()),
+        };
+        revisions.settings_of(node).into_iter().map(expected).collect()
+    }
+
+    /// Asks a machine how the module is doing with the `expected` inputs. With `hold`, its client leaves the
+    /// files alone until it has all that the next request expects.
+    pub(super) async fn ask(
+        &self,
+        node: &str,
+        expected: &[ExpectedInput],
+        hold: bool,
+    ) -> Result<Option<ModuleHealth>, MeshError> {
+        let asked =
+            HealthRequest { module: self.module.clone(), expected: expected.to_vec(), hold, survey: false };
+        ask_health(&self.connections.mesh, node, &asked).await
+    }
+}
+
+fn may_get(node: &str, plan: Option<&Plan>, secret: &StagedSecret) -> bool {
+    !is_for_other_machine(&secret.name, node) && plan.is_some_and(|plan| secret.is_in(plan))
+}
+
+/// Returns `None` if the machine doesn't answer.
+pub(crate) async fn ask_health(
+    bus: &Bus,
+    node: &str,
+    asked: &HealthRequest,
+) -> Result<Option<ModuleHealth>, MeshError> {
+    let node = esc(node);
+    let inbox = format!("{}.{node}.{:x}", key::HEALTH_INBOX, rand::random::<u128>());
+    let request = Request::new().inbox(inbox).timeout(Some(REPLY_LIMIT)).payload(encode(asked).into());
+
+    // Silence only says something about the machine while our own connection holds.
+    let mut connects = bus.connects();
+    connects.mark_unchanged();
+    let lost = || Err(MeshError::NoAnswer(key::HEALTH.to_owned()));
+    let reply = tokio::select! {
+        reply = bus.client().send_request(format!("{}.{node}", key::HEALTH), request) => reply,
+        _ = connects.changed() => return lost(),
+    };
+
+    match reply.or_log("ask a machine") {
+        None if !bus.is_connected() => lost(),
+        Some(reply) if reply.payload.len() <= MAX_REPLY => {
+            Ok(decode(&reply.payload).or_log("read the reply of a machine"))
+        }
+        _ => Ok(None),
+    }
+}

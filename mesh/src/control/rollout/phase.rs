@@ -1,0 +1,294 @@
+//! Finds the active rollouts, and connects their workers to the broker and the vault.
+//!
+//! A rollout goes through *phases*: running, which includes its pauses, and then finishing or rolling back.
+//! Each phase gets a worker of its own, for which [`RolloutPhase`] does all reading and writing.
+//!
+//! The *state* is the broker's record of each module's revisions and rollouts, and the *progress* says how
+//! far each machine has come towards the new revision, the *target*. A *staged* secret is a new value that
+//! the vault gives only to the machines that the rollout names.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::sync::{Arc, Mutex};
+
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use quartermaster_runtime::clock::now;
+use quartermaster_runtime::text::causes;
+use tokio::time::sleep;
+
+use super::port::PhasePort;
+use super::schedule::{Ending, RollCall};
+use super::worker::run_phase;
+use super::{POLL, start_staged_secrets};
+use crate::bus::entries::{read_entries, serial_after};
+use crate::bus::login::Connections;
+use crate::control::members::MemberRoll;
+use crate::control::state::ModuleRolloutState::{Done, Finishing, RolledBack};
+use crate::control::state::{
+    ModuleRevisions, ModuleRollout, ModuleRollouts, ModuleVersion, Progress, ProgressUpdate, Scope, Side,
+    Snapshot, StateStore, StoredProgress, activate_batches, deliver, removed_machines,
+};
+use crate::control::survey::online;
+use crate::error::MeshError;
+use crate::lock;
+use crate::wire::esc;
+use crate::wire::key::{self, APPLIED};
+use crate::wire::rollout::{ExpectedInput, ModuleHealth, ServiceRequest, StagedSecret, StagingAction};
+
+/// How long rollouts wait after the state was written back into a broker that had lost it, in milliseconds.
+/// Another `serve` (the mesh's central service) may still have to write back their progress.
+const AFTER_RESTORE: u64 = 4_000;
+
+/// Runs all rollouts until it is dropped.
+pub(crate) async fn run_rollouts(
+    connections: &Connections,
+    store: &Arc<StateStore>,
+    roll: &Arc<Mutex<MemberRoll>>,
+) {
+    tokio::join!(run_phases(connections, store, roll), follow_staged_secrets(connections, store));
+}
+
+/// Keeps one worker running for each module that has an active rollout.
+async fn run_phases(connections: &Connections, store: &Arc<StateStore>, roll: &Arc<Mutex<MemberRoll>>) {
+    let mut workers = FuturesUnordered::new();
+    let mut busy_modules = BTreeSet::<String>::new();
+
+    loop {
+        let snapshot = store.latest();
+        for module in snapshot.modules.keys() {
+            let rollouts = snapshot.rollouts(module);
+            let Some(active) = rollouts.active() else { continue };
+            if busy_modules.contains(module) {
+                continue;
+            }
+
+            let phase = RolloutPhase {
+                connections: connections.clone(),
+                store: Arc::clone(store),
+                roll: Arc::clone(roll),
+                module: module.clone(),
+                rollout: active.clone(),
+            };
+            workers.push(Rc::new(phase).run());
+            busy_modules.insert(module.clone());
+        }
+
+        tokio::select! {
+            Some(module) = workers.next() => {
+                busy_modules.remove(&module);
+            }
+            () = sleep(POLL / 2) => {}
+        }
+    }
+}
+
+/// Starts rollouts for new secrets. This also reads the state from the broker, on which [`run_phases`]
+/// relies.
+async fn follow_staged_secrets(connections: &Connections, store: &StateStore) {
+    loop {
+        // A mesh needn't have a vault, so a failure is no reason for a warning.
+        if let Err(error) = start_staged_secrets(connections, store).await {
+            tracing::debug!(error = causes(&error), "could not start the rollouts of secrets");
+        }
+        sleep(2 * POLL).await;
+    }
+}
+
+/// A rollout while it is running, finishing or rolling back.
+pub(super) struct RolloutPhase {
+    pub(super) connections: Connections,
+    pub(super) store: Arc<StateStore>,
+    /// The machines that have joined the mesh.
+    roll: Arc<Mutex<MemberRoll>>,
+    pub(super) module: String,
+    /// As it was when the phase began.
+    pub(super) rollout: ModuleRollout,
+}
+
+impl RolloutPhase {
+    /// Returns the module when the phase is over.
+    async fn run(self: Rc<Self>) -> String {
+        let ModuleRollout { id, what, state, .. } = &self.rollout;
+        tracing::info!(module = self.module, id, what, "a rollout is {}", state.phase().name());
+
+        run_phase(&self).await;
+        self.module.clone()
+    }
+
+    fn is_current(&self, rollouts: &ModuleRollouts) -> bool {
+        let Some(active) = rollouts.active() else { return false };
+        active.id == self.rollout.id && active.state.phase() == self.rollout.state.phase()
+    }
+
+    /// Reads the state. Returns `None` if this phase is over.
+    pub(super) async fn current(&self) -> Result<Option<Arc<Snapshot>>, MeshError> {
+        let snapshot = self.store.load().await?;
+        Ok(self.is_current(&snapshot.rollouts(&self.module)).then_some(snapshot))
+    }
+
+    /// Makes the result hold for all machines, including those that had no turn.
+    async fn complete(&self) -> Result<(), MeshError> {
+        // Secrets that were set together with the revision, its batch, must be staged in the vault before
+        // they can be committed or discarded.
+        if self.store.latest().rolls_out_batch(&self.module) {
+            activate_batches(&self.connections, &self.store).await?;
+        }
+
+        let action =
+            if self.rollout.state == Finishing { StagingAction::Commit } else { StagingAction::Discard };
+        self.tell_vault(&self.rollout.secrets, action).await?;
+        // These are left from a rollback that this rollout has cut short.
+        self.tell_vault(&self.rollout.discarded, StagingAction::Discard).await?;
+
+        deliver(&self.connections, &self.store, &self.module, &Scope::default()).await?;
+        Ok(())
+    }
+
+    async fn tell_vault(&self, secrets: &[StagedSecret], action: StagingAction) -> Result<(), MeshError> {
+        for secret in secrets {
+            self.connections.ask_vault(ServiceRequest::Staged(secret.clone(), action.clone())).await?;
+        }
+        Ok(())
+    }
+
+    /// The machines that have a stored report of the module.
+    async fn reporters(&self) -> Result<BTreeSet<String>, MeshError> {
+        let rows = read_entries(&self.connections.mesh, APPLIED, &format!("*.{}", esc(&self.module))).await?;
+        Ok(rows.iter().filter_map(|row| key::parts(&row.key).map(|[node, _]| node)).collect())
+    }
+}
+
+impl PhasePort for RolloutPhase {
+    type Stored = StoredProgress;
+
+    fn module(&self) -> &str {
+        &self.module
+    }
+
+    async fn load_progress(&self) -> Result<Option<(Progress, StoredProgress)>, MeshError> {
+        let Some(snapshot) = self.current().await? else { return Ok(None) };
+
+        // Serial numbers are times in milliseconds, so the first one after 0 is the present time.
+        let since_restore = serial_after(0).abs_diff(snapshot.restored());
+        if since_restore < AFTER_RESTORE {
+            return Err(MeshError::Changed("the state".to_owned()));
+        }
+
+        self.store.progress(&self.module).await.map(Some)
+    }
+
+    async fn save_progress(
+        &self,
+        stored: &StoredProgress,
+        update: &ProgressUpdate,
+    ) -> Result<StoredProgress, MeshError> {
+        self.store.save_progress(&self.module, stored, update).await
+    }
+
+    /// Reads the rollout. If the module has changed since the `known` version, updates which machines need a
+    /// turn. The others, such as new ones, get the target at once, and so need its staged secrets now.
+    async fn refresh(
+        &self,
+        progress: &mut Progress,
+        known: &mut Option<ModuleVersion>,
+    ) -> Result<Option<ModuleRollout>, MeshError> {
+        let Some(snapshot) = self.current().await? else { return Ok(None) };
+        let Some(rollout) = snapshot.rollouts(&self.module).last else { return Ok(None) };
+        let Some(revisions) = snapshot.modules.get(&self.module) else { return Ok(None) };
+
+        let version = Some(snapshot.version_of(&self.module));
+        if *known != version {
+            progress.follow(&rollout, revisions);
+            self.give_secrets_to_others(revisions, progress).await?;
+            *known = version;
+        }
+        Ok(Some(rollout))
+    }
+
+    /// Finds out which of the module's machines are online. `known` comes from the previous call, so that the
+    /// stored reports are read only once.
+    async fn roll_call(&self, known: Option<BTreeSet<String>>) -> Result<RollCall, MeshError> {
+        let module = self.store.latest().modules.get(&self.module).cloned().unwrap_or_default();
+        let assigned = module.target.machines.keys().filter(|node| module.target.plan_of(node).is_some());
+        let asked: BTreeSet<_> = assigned.cloned().collect();
+
+        // A machine is known if it has ever reported, answered or joined. A rollout only waits for those, and
+        // not for ephemeral ones, which come and go.
+        let mut known = match known {
+            Some(known) => known,
+            None => self.reporters().await?,
+        };
+        let online = online(&self.connections.mesh, &asked).await?;
+        let removed = removed_machines(&self.connections.state).await?;
+
+        known.extend(online.iter().cloned());
+
+        let mut ephemeral = BTreeSet::new();
+        let roll = lock(&self.roll);
+        for member in asked.iter().filter_map(|node| roll.members.get(node)) {
+            known.insert(member.node().to_owned());
+            if member.is_ephemeral() {
+                ephemeral.insert(member.node().to_owned());
+            }
+        }
+
+        Ok(RollCall { asked, online, removed, ephemeral, known })
+    }
+
+    /// Gives a machine the old or the new revision, and returns the inputs that it should then have.
+    async fn give(&self, node: &str, side: Side) -> Result<Vec<ExpectedInput>, MeshError> {
+        self.switch(node, side).await
+    }
+
+    /// Whether these are still the machine's inputs of the target. A change with `--now` replaces them.
+    fn is_target(&self, node: &str, expected: &[ExpectedInput]) -> bool {
+        // The secrets follow the entries in `expected`, and are not compared.
+        expected.starts_with(&self.expected_entries(node, Side::Target))
+    }
+
+    async fn health(
+        &self,
+        node: &str,
+        expected: &[ExpectedInput],
+    ) -> Result<Option<ModuleHealth>, MeshError> {
+        // `false`: the machine is only asked, and not told to hold its module back for further inputs.
+        self.ask(node, expected, false).await
+    }
+
+    fn unix_time(&self) -> i64 {
+        now().seconds()
+    }
+
+    fn connection_number(&self) -> u64 {
+        self.connections.mesh.connection_number()
+    }
+
+    /// Moves the rollout to its next phase, unless somebody else has. `Complete` ends finishing or rolling
+    /// back. The others end the running phase: the machines have passed, too many have failed, none is
+    /// healthy, or those that had to go first stayed offline (`Untried`).
+    async fn end(&self, ending: &Ending) -> Result<(), MeshError> {
+        match ending {
+            Ending::Complete => self.complete().await?,
+            Ending::Failed { node, reason } => {
+                tracing::warn!(module = self.module, machine = node, reason, "a machine failed in a rollout");
+            }
+            Ending::Passed | Ending::NoneHealthy | Ending::Untried => {}
+        }
+
+        let change = |rollouts: &mut ModuleRollouts, module: &ModuleRevisions| {
+            if self.is_current(rollouts) {
+                ending.apply(rollouts, module);
+            }
+            Ok(())
+        };
+        self.store.update_rollouts(&self.module, change).await?;
+
+        if *ending == Ending::Complete {
+            let ModuleRollout { id, what, state, .. } = &self.rollout;
+            let state = if *state == Finishing { Done } else { RolledBack };
+            tracing::info!(module = self.module, id, what, "a rollout is {}", state.name());
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,124 @@
+//! The steps of one machine in a rollout. Each can be repeated, and returns the machine's next state.
+//!
+//! A machine is first *prepared*, which records how it is doing, and then *changed* to the new revision, the
+//! target. In a rollback it is *restored*.
+//!
+//! A *revision* is one version of a module's files and values. `port.give` writes one for a machine and
+//! returns the inputs that the machine should then have; `port.health` asks how it is doing with them.
+
+use std::time::Duration;
+
+use quartermaster_kit::text::escape_bounded;
+use tokio::time::{Instant, sleep};
+
+use super::POLL;
+use super::health::{HealthObserver, RestoreObserver, SILENCE_LIMIT, prepared};
+use super::port::PhasePort;
+use crate::control::state::{Carried, MachineProgress, MachineState, Side};
+use crate::error::MeshError;
+use crate::wire::report::MAX_REASON;
+use crate::wire::rollout::ModuleHealth;
+
+type StepResult = Result<MachineProgress, MeshError>;
+
+pub(super) async fn next_step(
+    port: &impl PhasePort,
+    node: &str,
+    machine: MachineProgress,
+    min_healthy: Duration,
+) -> StepResult {
+    if machine.is_restoring {
+        restore(port, node, machine).await
+    } else if machine.state == MachineState::Changing {
+        change(port, node, machine, min_healthy).await
+    } else {
+        prepare(port, node, machine).await
+    }
+}
+
+/// Finds out how a machine is doing before its change.
+async fn prepare(port: &impl PhasePort, node: &str, machine: MachineProgress) -> StepResult {
+    let began = Instant::now();
+    // A machine that is still applying an earlier change gets time to finish, unless that change is from a
+    // rollout which this one has replaced, and it never became healthy with it.
+    let may_settle = machine.carried != Some(Carried::Unsettled);
+
+    loop {
+        match port.health(node, &[]).await? {
+            Some(ModuleHealth::Pending(_)) if may_settle && began.elapsed() < SILENCE_LIMIT => {
+                pause(began, POLL).await;
+            }
+            health => return Ok(prepared(machine, health)),
+        }
+    }
+}
+
+/// Gives a machine the target and watches it for `min_healthy`.
+async fn change(
+    port: &impl PhasePort,
+    node: &str,
+    machine: MachineProgress,
+    min_healthy: Duration,
+) -> StepResult {
+    let expected = port.give(node, Side::Target).await?;
+
+    let began = Instant::now();
+    let connection = port.connection_number();
+    let mut observer = HealthObserver::default();
+    loop {
+        let health = port.health(node, &expected).await?;
+
+        // If we have reconnected to the broker, or an operator has changed the inputs with `--now`, the
+        // answer must not count against the machine. The error makes the step start again, with the full
+        // time.
+        if connection != port.connection_number() || !port.is_target(node, &expected) {
+            return Err(MeshError::Changed(format!("the rollout on {node}")));
+        }
+
+        match observer.update(&machine, health, began.elapsed(), min_healthy) {
+            Ok(None) => pause(began, 4 * POLL).await,
+            Ok(Some(state)) => return Ok(MachineProgress { state, ..machine }),
+            Err(reason) => {
+                let reason = Some(escape_bounded(&reason, MAX_REASON));
+                return Ok(MachineProgress { state: MachineState::Failed, reason, ..machine });
+            }
+        }
+    }
+}
+
+/// Gives a machine its old revision, and waits until it is seen to have it. If the observer gives up, the
+/// machine still counts as restored, and `unconfirmed` says why that is in doubt.
+async fn restore(port: &impl PhasePort, node: &str, machine: MachineProgress) -> StepResult {
+    let expected = port.give(node, Side::Undo).await?;
+
+    let began = Instant::now();
+    let mut observer = RestoreObserver::default();
+    let unconfirmed = loop {
+        let health = port.health(node, &expected).await?;
+        match observer.update(&machine, health, began.elapsed()) {
+            None => pause(began, POLL).await,
+            Some(result) => break result.err().map(|reason| escape_bounded(&reason, MAX_REASON)),
+        }
+    };
+
+    if let Some(reason) = &unconfirmed {
+        tracing::warn!(
+            module = port.module(),
+            machine = node,
+            reason,
+            "a machine has not confirmed its rollback"
+        );
+    }
+
+    Ok(MachineProgress {
+        state: MachineState::Restored,
+        reason: machine.reason,
+        unconfirmed,
+        ..MachineProgress::default()
+    })
+}
+
+/// The pauses between requests grow, because most machines are done in a moment.
+async fn pause(began: Instant, longest: Duration) {
+    sleep((began.elapsed() / 2).clamp(POLL / 5, longest)).await;
+}

@@ -1,0 +1,211 @@
+//! Carries out what the [`Schedule`] of a rollout decides.
+//!
+//! Each round reads the rollout, decides, stores the progress, and starts the machines' next steps. A step
+//! only begins after the stored progress says so. That is written by compare-and-swap, so two workers
+//! together can't change more machines at once than the rollout allows.
+//!
+//! A rollout gives a change of a module to a few machines at a time. A *step* prepares, changes or restores
+//! one of them, and the *progress* has the state of each. A *phase* is running, finishing or rolling back.
+//! The *port* does all I/O for one phase, and a *roll call* asks which machines are online.
+
+use std::collections::HashMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use futures::future::{Fuse, FusedFuture as _};
+use quartermaster_runtime::text::causes;
+use tokio::task::{AbortHandle, Id, JoinSet};
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::POLL;
+use super::port::PhasePort;
+use super::schedule::{Decision, Schedule};
+use super::step::next_step;
+use crate::control::state::{MachineProgress, MachineState, Movement};
+use crate::error::MeshError;
+
+/// How often the machines are asked whether they are online: this, plus a millisecond for each of them.
+const ROLL_CALL: Duration = Duration::from_secs(1);
+/// A step that lasts this long is watching whether its machine stays healthy, and so isn't stuck. One that
+/// can't reach broker or vault ends sooner.
+const WATCHING: Duration = Duration::from_secs(25);
+/// How often the progress records that such a step is under way, so that the rollout doesn't look stalled.
+const HEARTBEAT: Duration = Duration::from_secs(10);
+/// How long further results are collected after the first, for each machine of the rollout.
+const GATHER_MICROS_PER_MACHINE: u64 = 20;
+
+/// Works until the phase is over. After an error, it starts again from the stored progress.
+pub(super) async fn run_phase(port: &Rc<impl PhasePort>) {
+    let module = port.module();
+    let mut has_warned = false;
+
+    while let Err(error) = work(port).await {
+        if has_warned || matches!(error, MeshError::Changed(_)) {
+            tracing::debug!(module, error = causes(&error), "a rollout reads its progress again");
+        } else {
+            has_warned = true;
+            tracing::warn!(module, error = causes(&error), "a rollout cannot continue, will retry");
+        }
+        sleep(2 * POLL).await;
+    }
+}
+
+async fn work(port: &Rc<impl PhasePort>) -> Result<(), MeshError> {
+    // `saved` is the progress as it was last written, and `stored` its version for the compare-and-swap.
+    let Some((mut saved, mut stored)) = port.load_progress().await? else { return Ok(()) };
+    let mut schedule = Schedule::new(saved.clone(), port.roll_call(None).await?);
+
+    let began = Instant::now();
+    let mut moved_at = began;
+    // The module's version as `refresh` has last read it, and the one that the schedule has seen.
+    let mut version = None;
+    let mut followed = None;
+    let mut steps = Steps::default();
+    let mut roll_call = std::pin::pin!(Fuse::terminated());
+
+    while let Some(rollout) = port.refresh(&mut schedule.progress, &mut version).await? {
+        // A new version of the module may have added or removed any machine. The schedule only looks again at
+        // machines that are *touched*, and only those are stored.
+        if followed != version {
+            followed.clone_from(&version);
+            schedule.touch_all();
+        }
+
+        // Operators see a rollout as stalled when `moved` gets old.
+        let is_new_state = schedule.progress.moved.is_none_or(|moved| moved.state != rollout.state);
+        let is_watching = moved_at.elapsed() >= HEARTBEAT && steps.is_watching();
+        if is_new_state || is_watching || steps.has_finished_machine() {
+            schedule.progress.moved = Some(Movement { state: rollout.state, at: port.unix_time() });
+            moved_at = Instant::now();
+        }
+
+        for (node, result) in steps.ended.drain(..) {
+            schedule.step_ended(&rollout, &node, result);
+        }
+        let decision = schedule.decide(&rollout, began.elapsed());
+        steps.cancel_unwanted(&schedule);
+
+        let touched = std::mem::take(&mut schedule.touched);
+        if let Some(update) = schedule.progress.since(&saved, &touched) {
+            stored = port.save_progress(&stored, &update).await?;
+            saved.apply(&update);
+        }
+
+        let turns = match decision {
+            Decision::End(ending) => return port.end(&ending).await,
+            Decision::Start(turns) => turns,
+        };
+        for (node, machine) in turns {
+            steps.start(port, node, machine, rollout.policy.min_healthy_time.0);
+        }
+
+        if roll_call.is_terminated() {
+            let pause = ROLL_CALL + Duration::from_millis(schedule.call.asked.len() as u64);
+            let known = schedule.call.known.clone();
+            roll_call.set(sleep(pause).then(|()| port.roll_call(Some(known))).fuse());
+        }
+
+        // Results are collected for a moment, so that a large rollout isn't stored for each of its machines.
+        let gather = Duration::from_micros(GATHER_MICROS_PER_MACHINE * saved.machines.len() as u64);
+        let mut until = Instant::now() + POLL;
+        loop {
+            tokio::select! {
+                biased;
+                call = &mut roll_call => {
+                    schedule.call = call?;
+                    schedule.touch_all();
+                }
+                Some(()) = steps.collect_next() => until = until.min(Instant::now() + gather),
+                () = sleep_until(until) => break,
+            }
+        }
+    }
+    Ok(())
+}
+
+struct OpenStep {
+    node: String,
+    task: AbortHandle,
+    began: Instant,
+}
+
+/// The steps that are under way, at most one for each machine.
+#[derive(Default)]
+struct Steps {
+    tasks: JoinSet<Option<MachineProgress>>,
+    open: HashMap<Id, OpenStep>,
+    /// A step that has failed has no result.
+    ended: Vec<(String, Option<MachineProgress>)>,
+}
+
+impl Steps {
+    fn start(
+        &mut self,
+        port: &Rc<impl PhasePort>,
+        node: String,
+        machine: MachineProgress,
+        min_healthy: Duration,
+    ) {
+        let port = Rc::clone(port);
+        let name = node.clone();
+
+        let step = self.tasks.spawn_local(async move {
+            match next_step(&*port, &node, machine, min_healthy).await {
+                Ok(next) => return Some(next),
+                Err(error @ MeshError::Changed(_)) => {
+                    tracing::debug!(machine = node, %error, "a step of a rollout starts again");
+                }
+                Err(error) => {
+                    tracing::warn!(
+                        machine = node,
+                        error = causes(&error),
+                        "could not change a machine, will retry"
+                    );
+                }
+            }
+
+            sleep(2 * POLL).await;
+            None
+        });
+
+        self.open.insert(step.id(), OpenStep { node: name, task: step, began: Instant::now() });
+    }
+
+    fn is_watching(&self) -> bool {
+        self.open.values().any(|step| step.began.elapsed() >= WATCHING)
+    }
+
+    fn has_finished_machine(&self) -> bool {
+        let mut results = self.ended.iter().filter_map(|(_, result)| result.as_ref());
+        results.any(|machine| !matches!(machine.state, MachineState::Changing | MachineState::Offline))
+    }
+
+    fn cancel_unwanted(&mut self, schedule: &Schedule) {
+        self.open.retain(|_, step| {
+            let is_wanted = schedule.wants_step(&step.node);
+            if !is_wanted {
+                step.task.abort();
+            }
+            is_wanted
+        });
+    }
+
+    /// Waits for the end of a step. Returns `None` if there is none.
+    async fn collect_next(&mut self) -> Option<()> {
+        let (id, result) = match self.tasks.join_next_with_id().await? {
+            Ok(ended) => ended,
+            Err(error) => {
+                if error.is_panic() {
+                    tracing::warn!(%error, "could not change a machine, will retry");
+                }
+                (error.id(), None)
+            }
+        };
+
+        if let Some(step) = self.open.remove(&id) {
+            self.ended.push((step.node, result));
+        }
+        Some(())
+    }
+}

@@ -1,0 +1,75 @@
+//! The file that `init` writes for `quartermaster-mesh serve`, and the connections that `serve` makes with
+//! it.
+//!
+//! `serve` is the central service of a mesh. It gives machines their logins, and brings them what operators
+//! have *declared*. The file has a login (a JWT) for each of the broker's NATS accounts: that of the machines
+//! (`mesh`), that of the declared state, and the system's.
+
+use serde::{Deserialize, Serialize};
+
+use crate::bus::login::{Connections, recent_enough};
+use crate::bus::{BrokerError, Bus, Credentials};
+use crate::error::MeshError;
+use crate::join::JoinTrust;
+use crate::signer::SigningNkey;
+use crate::wire::accounts::Account;
+use crate::wire::nkey::PublicNkey;
+
+/// The longest and the default lifetime of a machine's logins.
+pub(crate) const MAX_LOGIN_SECONDS: i64 = 7 * 86_400;
+
+/// The content of the service's file, which `init` writes.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub struct ServeSettings {
+    pub servers: String,
+    /// The public half of the operator's signing key, with which `serve` verifies what is declared.
+    pub pin: PublicNkey,
+    /// The issuers and CAs whose Choria servers may join the mesh.
+    pub trust: JoinTrust,
+    /// How many brokers of a cluster keep a copy of each bucket.
+    pub replicas: usize,
+    /// The public key of the machines' NATS account.
+    pub account: String,
+    /// The keys that sign machines' logins are derived from this one.
+    pub signer: SigningNkey,
+    /// The private key of the three logins below.
+    pub key: SigningNkey,
+    pub mesh_login: String,
+    pub state_login: String,
+    /// For sending revocations to brokers that lack them. Earlier releases wrote none.
+    #[serde(default)]
+    pub system_login: Option<String>,
+}
+
+impl ServeSettings {
+    /// The name of the file in the operator's folder.
+    pub const FILE: &str = "service.json";
+
+    /// Starts to connect with the system's login, if there is one.
+    pub(crate) async fn connect_system(&self) -> Result<Option<Bus>, MeshError> {
+        let Some(login) = &self.system_login else { return Ok(None) };
+        Ok(Some(self.connect_account(Account::System, login, true).await?))
+    }
+
+    /// With `is_retried`, a broker that is unavailable is no error, and is connected to in the background.
+    /// A connected broker whose version is too old is refused.
+    pub async fn connect(&self, is_retried: bool) -> Result<Connections, MeshError> {
+        let mesh =
+            recent_enough(self.connect_account(Account::Service, &self.mesh_login, is_retried).await?)?;
+        let state =
+            recent_enough(self.connect_account(Account::State, &self.state_login, is_retried).await?)?;
+        Ok(Connections { mesh, state })
+    }
+
+    async fn connect_account(
+        &self,
+        account: Account,
+        login: &str,
+        is_retried: bool,
+    ) -> Result<Bus, BrokerError> {
+        let credentials = Credentials::new(&self.key, login.to_owned());
+        let connected = Bus::connect_as(&self.servers, account.clone(), credentials, is_retried).await;
+        connected.map_err(|source| BrokerError::connect(&self.servers, &account, source))
+    }
+}

@@ -1,0 +1,330 @@
+//! Decides when the entries of each module are compared with the state. It does no I/O, and time is an
+//! argument.
+//!
+//! A comparison reads the module's entries for all machines. So it needs a reason: a new version of the
+//! module, a write to its entries, or a sign that the broker has lost something.
+//!
+//! The *state* is what operators have declared. A module's *entries* are the assignments and config values
+//! that machines read from two buckets on the broker; a comparison rewrites those that differ. The *stores*
+//! are the other things that machines need there, such as streams and archives of templates.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use crate::control::state::ModuleVersion;
+
+/// How long the command that has changed a module has to begin writing its entries itself. It reads
+/// them first, so this grows by a millisecond for `READ_PER_MILLI` entries.
+const HEAD_START: Duration = Duration::from_secs(2);
+const READ_PER_MILLI: u64 = 20;
+/// How often the counters of the buckets are read.
+const COUNT_EVERY: Duration = Duration::from_secs(3);
+/// How often the streams, the archives and the registry are checked.
+const STORES_EVERY: Duration = Duration::from_mins(1);
+/// Writes cause one comparison of their module in this time, plus a millisecond for each entry.
+const WRITES_EVERY: Duration = Duration::from_mins(1);
+/// Everything is compared after this time, plus a millisecond for each entry. The counters don't show a loss
+/// if as many entries were added at the same moment.
+const ALL_EVERY: Duration = Duration::from_hours(1);
+
+/// While this stays the same, the broker has lost nothing that we know of.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct BrokerEpoch {
+    /// Changes with each new connection to the broker, which may have been restarted in between.
+    pub connection: u64,
+    /// When the state was last written back into a broker that had lost it.
+    pub restored: u64,
+}
+
+/// What the broker reports about a bucket's stream. It shows writes and losses without reading any entry.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct BucketCounters {
+    /// In Unix nanoseconds.
+    pub created: i128,
+    pub last_sequence: u64,
+    /// A deleted key leaves a marker, so this only falls by damage.
+    pub entries: u64,
+}
+
+impl BucketCounters {
+    /// Whether the bucket has only grown since the `earlier` reading.
+    const fn follows(&self, earlier: &Self) -> bool {
+        self.created == earlier.created
+            && self.last_sequence >= earlier.last_sequence
+            && self.entries >= earlier.entries
+    }
+}
+
+/// The counters of the bucket of assignments, and of the bucket of config values.
+pub(super) type Counters = [BucketCounters; 2];
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Delivery {
+    Compare,
+    /// Compare the module if one of its entries is newer than these counters.
+    IfWrittenSince(Counters),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum DeliveryResult {
+    /// Nobody had written to the module's entries, so they were not compared.
+    NotWritten,
+    /// The entries matched the state.
+    Right,
+    /// Some entries had to be written.
+    Repaired,
+}
+
+#[derive(Debug)]
+struct ModuleDelivery {
+    version: ModuleVersion,
+    /// When a comparison is scheduled. With `None`, only writes cause one.
+    due: Option<Instant>,
+    /// A command may still be writing. Two writers would make each other read everything again.
+    waits_for_writer: bool,
+    /// How many comparisons in a row have had to write something.
+    repairs: u32,
+    /// The entries were right when the buckets had these counters.
+    checked_counters: Counters,
+    checked_at: Instant,
+    /// Until then, writes cause no comparison.
+    rests_until: Instant,
+}
+
+impl ModuleDelivery {
+    /// What is to be done for this module now. `is_quiet` says that the counters have stopped changing.
+    fn next_delivery(&self, counters: &Counters, is_quiet: bool, now: Instant) -> Option<Delivery> {
+        // Waiting for the end of the writes saves a second comparison.
+        let has_waited = is_quiet || now > self.checked_at + WRITES_EVERY;
+        let may_be_written = self.checked_counters != *counters && has_waited && now >= self.rests_until;
+
+        match self.due {
+            Some(at) if at <= now && (has_waited || !self.waits_for_writer) => Some(Delivery::Compare),
+            None if may_be_written => Some(Delivery::IfWrittenSince(self.checked_counters)),
+            _ => None,
+        }
+    }
+}
+
+/// The schedule of comparisons, which `Service::keep_state` carries out.
+#[derive(Debug, Default)]
+pub(super) struct Deliveries {
+    /// When all modules were last made due.
+    last_full: Option<(BrokerEpoch, Instant)>,
+    stores_checked: Option<(BrokerEpoch, Instant)>,
+    counters: Counters,
+    counted: Option<Instant>,
+    /// Nothing was written between the last two readings of the counters.
+    is_quiet: bool,
+    modules: BTreeMap<String, ModuleDelivery>,
+}
+
+#[derive(Debug)]
+pub(super) struct DeliveryRound {
+    /// Archives, the registry or the buckets of providers may be missing.
+    pub checks_stores: bool,
+    /// Each stays due until it is [`Deliveries::done`].
+    pub modules: Vec<(String, Delivery)>,
+}
+
+impl Deliveries {
+    /// Whether it is time to check the streams, the archives and the registry.
+    pub fn needs_stores(&self, epoch: BrokerEpoch, now: Instant) -> bool {
+        self.stores_checked.is_none_or(|(known, at)| known != epoch || now > at + STORES_EVERY)
+    }
+
+    /// Call this after a failed round. A bucket may be missing, so stores and counters are read again. The
+    /// modules that are done stay so, because the broker may just be overloaded.
+    pub const fn note_failure(&mut self) {
+        self.stores_checked = None;
+        self.counted = None;
+    }
+
+    pub fn needs_counters(&self, now: Instant) -> bool {
+        let is_due = |module: &ModuleDelivery| module.due.is_some_and(|at| at <= now);
+        self.counted.is_none_or(|at| now >= at + COUNT_EVERY) || self.modules.values().any(is_due)
+    }
+
+    pub fn note_counters(&mut self, counters: Counters, now: Instant) {
+        let is_whole = counters.iter().zip(&self.counters).all(|(new, old)| new.follows(old));
+        if !is_whole {
+            // The broker has lost something, so the next round compares all modules.
+            self.last_full = None;
+        }
+
+        self.is_quiet = counters == self.counters;
+        self.counters = counters;
+        self.counted = Some(now);
+    }
+
+    fn entries(&self) -> u64 {
+        self.counters.iter().map(|bucket| bucket.entries).sum()
+    }
+
+    fn entries_per_module(&self) -> u64 {
+        self.entries() / self.modules.len().max(1) as u64
+    }
+
+    /// Decides what is due, given the present version of each module.
+    pub fn next_round(
+        &mut self,
+        epoch: BrokerEpoch,
+        versions: BTreeMap<String, ModuleVersion>,
+        now: Instant,
+    ) -> DeliveryRound {
+        let longest = ALL_EVERY + Duration::from_millis(self.entries());
+        let is_full = self.last_full.is_none_or(|(known, at)| known != epoch || now > at + longest);
+        if is_full {
+            self.last_full = Some((epoch, now));
+        }
+
+        let mut round = DeliveryRound { checks_stores: is_full, modules: Vec::new() };
+        if self.needs_stores(epoch, now) {
+            self.stores_checked = Some((epoch, now));
+            round.checks_stores = true;
+        }
+
+        let has_new_version = self.note_versions(versions, now);
+        round.checks_stores |= has_new_version;
+
+        for (name, module) in &mut self.modules {
+            if is_full {
+                module.due = Some(now);
+                module.waits_for_writer = false;
+            }
+            if let Some(delivery) = module.next_delivery(&self.counters, self.is_quiet, now) {
+                round.modules.push((name.clone(), delivery));
+            }
+        }
+        round
+    }
+
+    /// Schedules a comparison of each module that is new or has changed. Returns true if there is one.
+    fn note_versions(&mut self, versions: BTreeMap<String, ModuleVersion>, now: Instant) -> bool {
+        let head_start = HEAD_START + Duration::from_millis(self.entries_per_module() / READ_PER_MILLI);
+        self.modules.retain(|name, _| versions.contains_key(name));
+
+        let mut has_new_version = false;
+        for (name, version) in versions {
+            if self.modules.get(&name).is_some_and(|known| known.version == version) {
+                continue;
+            }
+
+            let module = ModuleDelivery {
+                version,
+                due: Some(now + head_start),
+                waits_for_writer: true,
+                repairs: 0,
+                checked_counters: self.counters,
+                checked_at: now,
+                rests_until: now,
+            };
+            self.modules.insert(name, module);
+            has_new_version = true;
+        }
+        has_new_version
+    }
+
+    pub fn done(&mut self, name: &str, result: DeliveryResult, now: Instant) {
+        let rest = WRITES_EVERY + Duration::from_millis(self.entries_per_module());
+        let Some(module) = self.modules.get_mut(name) else { return };
+
+        // Only a comparison that writes have caused, rather than a scheduled one, begins a rest.
+        if result != DeliveryResult::NotWritten && module.due.is_none() {
+            module.rests_until = now + rest;
+        }
+        module.checked_counters = self.counters;
+        module.checked_at = now;
+
+        // A repair is checked, because the counters don't show if its entries are lost before they were
+        // counted.
+        if result == DeliveryResult::Repaired {
+            let backoff = Duration::from_secs(2_u64.saturating_pow(module.repairs));
+            module.due = Some(now + backoff.min(rest));
+            module.repairs = module.repairs.saturating_add(1);
+        } else {
+            module.due = None;
+            module.repairs = 0;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    struct Mesh {
+        epoch: BrokerEpoch,
+        version: u64,
+        bucket: BucketCounters,
+        fails: bool,
+    }
+
+    /// The seconds up to `last` at which the only module is read.
+    fn reads(last: u64, event: impl Fn(u64, &mut Mesh)) -> Vec<u64> {
+        let bucket = BucketCounters { created: 1, last_sequence: 500, entries: 500 };
+        let mut mesh =
+            Mesh { epoch: BrokerEpoch { connection: 0, restored: 0 }, version: 0, bucket, fails: false };
+        let mut deliveries = Deliveries::default();
+        let start = Instant::now();
+
+        let is_read = |second: &u64| {
+            let now = start + Duration::from_secs(*second);
+            event(*second, &mut mesh);
+            if deliveries.needs_counters(now) {
+                deliveries.note_counters([bucket, mesh.bucket], now);
+            }
+
+            let versions = [("app".to_owned(), (Some(mesh.version.to_string()), None, 0))];
+            let is_due = !deliveries.next_round(mesh.epoch, versions.into(), now).modules.is_empty();
+            if mesh.fails {
+                deliveries.note_failure();
+            } else if is_due {
+                deliveries.done("app", DeliveryResult::Right, now);
+            }
+            is_due
+        };
+        (0..=last).filter(is_read).collect()
+    }
+
+    #[test]
+    fn idle_mesh_is_read_hourly() {
+        assert_eq!(reads(4_000, |_, _| {}), [0, 3_602]);
+    }
+
+    #[test]
+    fn changes_and_losses_are_read() {
+        let seconds = reads(200, |second, mesh| match second {
+            10 => mesh.version += 1,
+            20 => mesh.epoch.connection += 1,
+            30 => mesh.epoch.restored += 1,
+            42 => mesh.bucket.entries -= 1,
+            51 => mesh.bucket.last_sequence -= 1,
+            60 => mesh.bucket.created += 1,
+            72 => mesh.bucket.last_sequence += 1,
+            _ => {}
+        });
+        assert_eq!(seconds, [0, 13, 20, 30, 43, 52, 61, 76]);
+    }
+
+    #[test]
+    fn steady_writes_are_read_each_minute() {
+        assert_eq!(reads(130, |_, mesh| mesh.bucket.last_sequence += 1), [0, 61, 122]);
+        assert_eq!(reads(130, |second, mesh| mesh.bucket.last_sequence = second / 12), [0, 15, 76]);
+    }
+
+    #[test]
+    fn command_finishes_before_the_only_read() {
+        let seconds = reads(100, |second, mesh| match second {
+            10 => mesh.version += 1,
+            11..=30 => mesh.bucket.last_sequence += 1,
+            _ => {}
+        });
+        assert_eq!(seconds, [0, 31]);
+    }
+
+    #[test]
+    fn failure_repeats_only_open_work() {
+        assert_eq!(reads(100, |second, mesh| mesh.fails = second % 50 == 0), [0, 1]);
+    }
+}

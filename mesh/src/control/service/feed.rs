@@ -1,0 +1,89 @@
+//! Notices when the broker has stopped copying a bucket into the stream that machines read, and creates that
+//! stream again.
+//!
+//! That stream, the *feed*, has the entries of several buckets, with the machine's name at the front of each
+//! subject. In a cluster, it can stay behind for good after the brokers' stores were restored. It only holds
+//! copies, so deleting it loses nothing. Of several instances of `serve`, only the elected leader does this.
+
+use std::time::{Duration, Instant};
+
+use async_nats::jetstream::stream::LastRawMessageErrorKind;
+use tokio::time::sleep;
+
+use super::policy::FeedLag;
+use super::{FailureLog, Service, stream_info};
+use crate::bus::request::stream;
+use crate::bus::{BrokerError, Bus};
+use crate::control::setup::prepare_service;
+use crate::error::MeshError;
+use crate::wire::accounts::kv_stream;
+use crate::wire::key::{ASSIGNMENTS, CONFIG, MACHINES, kv_subject};
+
+const CHECK_EVERY: Duration = Duration::from_secs(3);
+
+impl Service {
+    pub(super) async fn keep_feed(&self) -> Result<(), String> {
+        let mut lag = FeedLag::default();
+        let mut failures = FailureLog::default();
+
+        loop {
+            sleep(CHECK_EVERY).await;
+
+            let is_leader = *self.is_leader.borrow();
+            if !is_leader {
+                lag = FeedLag::default();
+                continue;
+            }
+
+            let result = self.check_feed(&mut lag).await;
+            let has_succeeded = failures.note("check the stream for machines", result);
+            if !has_succeeded {
+                lag = FeedLag::default();
+            }
+        }
+    }
+
+    async fn check_feed(&self, lag: &mut FeedLag) -> Result<(), MeshError> {
+        let mesh = &self.connections.mesh;
+        if has_last_entry(mesh, ASSIGNMENTS).await? && has_last_entry(mesh, CONFIG).await? {
+            *lag = FeedLag::default();
+            return Ok(());
+        }
+
+        // A feed that still grows may just be catching up.
+        let info = stream_info(mesh, MACHINES).await?;
+        if !lag.is_stalled(info.state.last_sequence, Instant::now()) {
+            return Ok(());
+        }
+
+        *lag = FeedLag::default();
+        tracing::warn!(
+            "the broker no longer copies entries for the machines, so their stream is created again"
+        );
+
+        let deleted = mesh.jetstream().delete_stream(MACHINES).await;
+        deleted.map_err(|error| BrokerError::no_answer(MACHINES, &error))?;
+        prepare_service(&self.connections, self.settings.replicas).await?;
+        Ok(())
+    }
+}
+
+/// Whether the copy has the newest entry of a bucket.
+async fn has_last_entry(mesh: &Bus, bucket: &str) -> Result<bool, MeshError> {
+    let last = async |name: &str, subject: &str| {
+        let entries = stream(mesh, name).await?;
+        match entries.get_last_raw_message_by_subject(subject).await {
+            Ok(entry) => Ok(Some(entry)),
+            Err(error) if error.kind() == LastRawMessageErrorKind::NoMessageFound => Ok(None),
+            Err(error) => Err(BrokerError::no_answer(format!("reading {name}"), &error)),
+        }
+    };
+
+    // For any other wildcard, the broker would search the keys of all machines.
+    let Some(entry) = last(&kv_stream(bucket), ">").await? else { return Ok(true) };
+    let key = entry.subject.strip_prefix(&kv_subject(bucket, "")).and_then(|key| key.split_once('.'));
+    let Some((node, rest)) = key else { return Ok(true) };
+
+    let copied = last(MACHINES, &format!("{MACHINES}.{node}.{bucket}.{rest}")).await?;
+    Ok(copied.is_some_and(|copied| copied.payload == entry.payload))
+}

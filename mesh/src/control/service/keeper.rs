@@ -1,0 +1,212 @@
+//! Keeps the broker's buckets and the entries of all machines as the state says, whatever was interrupted or
+//! lost.
+//!
+//! The *state* is what operators have declared, with the rollouts. `serve` has a *copy* of it on disk, from
+//! which it repairs the broker. [`Deliveries`] decides when the entries of each module are compared.
+//!
+//! The *entries* are the assignments and config values that machines read. The *stores* are the streams, the
+//! archives of templates and whatever else they need on the broker.
+//!
+//! To *deliver* a module is to read its entries for all machines and rewrite those that differ. That is
+//! costly, so the *counters* of the buckets are watched, which show writes and losses without reading
+//! entries. A *run* of the vault, which holds the secrets, lasts until it restarts.
+
+use std::time::{Duration, Instant};
+
+use async_nats::Message;
+use async_nats::jetstream::stream::RawMessageErrorKind;
+use futures::StreamExt as _;
+use tokio::time::sleep;
+
+use super::deliveries::{BrokerEpoch, BucketCounters, Counters, Deliveries, Delivery, DeliveryResult};
+use super::{FailureLog, Service, TICK, stream_info};
+use crate::bus::entries::read_entries;
+use crate::bus::request::stream;
+use crate::bus::{BrokerError, Bus};
+use crate::control::kept::{keep_archives, restore_kept};
+use crate::control::setup::prepare_service;
+use crate::control::state::{Scope, activate_batches, deliver, vault_batches};
+use crate::error::MeshError;
+use crate::logged::OrLog as _;
+use crate::wire::accounts::kv_stream;
+use crate::wire::esc;
+use crate::wire::join::RenewRequest;
+use crate::wire::key::{ASSIGNMENTS, CONFIG, DECLARED, RENEW, kv_subject};
+use crate::wire::message::decode;
+
+/// Up to this many waiting requests cause only one update of the copy.
+const MAX_BATCH: usize = 1_024;
+/// How often the vault's batches are compared while neither the state nor the vault's run changes.
+const BATCHES_EVERY: Duration = Duration::from_secs(15);
+/// How long a round waits until the members are known.
+const MEMBERS_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl Service {
+    pub(super) async fn keep_state(&self) -> Result<(), String> {
+        let mut deliveries = Deliveries::default();
+        let mut failures = FailureLog::default();
+
+        loop {
+            let result = self.keep_once(&mut deliveries).await;
+            let has_succeeded = failures.note("bring the broker up to date", result);
+            if !has_succeeded {
+                deliveries.note_failure();
+                sleep(TICK).await;
+            }
+            sleep(TICK).await;
+        }
+    }
+
+    /// A *batch* has the secrets that were set together with a change of a module. This has the vault put
+    /// into effect those that the state names. It is a task of its own, because the rest must not wait for a
+    /// vault.
+    pub(super) async fn keep_batches(&self) -> Result<(), String> {
+        let mut failures = FailureLog::default();
+        // With which state, connection and run of the vault they last agreed, and when.
+        let mut agreed: Option<(_, Instant)> = None;
+
+        loop {
+            let snapshot = self.store.latest();
+            let current = (snapshot.changed(), self.connection_number(), *self.vault_runs.borrow());
+            let is_due = agreed.is_none_or(|(known, at)| known != current || at.elapsed() > BATCHES_EVERY);
+
+            // A mesh needn't have a vault, and `status` reports one that is down.
+            if is_due && let Some(vault) = vault_batches(&self.connections).await.or_log("list the batches") {
+                if snapshot.activations(&vault).is_empty() {
+                    agreed = Some((current, Instant::now()));
+                } else {
+                    let activated = activate_batches(&self.connections, &self.store).await;
+                    failures.note("bring the vault up to date", activated.map(drop));
+                }
+            }
+            sleep(2 * TICK).await;
+        }
+    }
+
+    /// Copies the broker's state and its templates, or writes the state back if the broker has an older one.
+    pub(super) async fn update_copy(&self) -> Result<(), MeshError> {
+        self.store.load().await?;
+        keep_archives(&self.connections.mesh, &self.store).await;
+        Ok(())
+    }
+
+    /// Only one `serve` answers a command that asks for [`Self::update_copy`]. The others listen in and do
+    /// the same, because any of them may be the first to repair the brokers.
+    pub(super) async fn follow_commands(&self) -> Result<(), String> {
+        let requests =
+            self.connections.mesh.client().subscribe(RENEW).await.map_err(|error| error.to_string())?;
+        let is_from_command = |request: &Message| {
+            // Commands ask with a request to renew logins that names no machine.
+            decode::<RenewRequest>(&request.payload).is_ok_and(|asked| asked.node.is_empty())
+        };
+
+        let mut batches = requests.ready_chunks(MAX_BATCH);
+        while let Some(batch) = batches.next().await {
+            if batch.iter().any(is_from_command) {
+                // `keep_state` reports a failure and tries again.
+                self.update_copy().await.or_log("copy the state");
+            }
+        }
+        Err("the subscription ended".to_owned())
+    }
+
+    /// One round: creates missing streams, loads the state, restores the other stores, and delivers modules.
+    /// Apart from loading, each part only runs when `deliveries` says that it is due.
+    async fn keep_once(&self, deliveries: &mut Deliveries) -> Result<(), MeshError> {
+        let connections = &self.connections;
+        let now = Instant::now();
+        // After a new connection or a restore, anything may be lost, so a new epoch makes everything due.
+        let mut epoch =
+            BrokerEpoch { connection: self.connection_number(), restored: self.store.latest().restored() };
+        if deliveries.needs_stores(epoch, now) {
+            prepare_service(connections, self.settings.replicas).await?;
+        }
+
+        // Loading writes the copy back if the broker has lost the state, which changes the epoch.
+        let snapshot = self.store.load().await?;
+        epoch.restored = snapshot.restored();
+
+        // Declared entries without a state are in the format of an earlier release.
+        let may_be_old = !snapshot.exists() && deliveries.needs_stores(epoch, now);
+        if may_be_old && !read_entries(&connections.state, DECLARED, "*.*").await?.is_empty() {
+            return Err(MeshError::NotConverted);
+        }
+
+        if deliveries.needs_counters(now) || deliveries.needs_stores(epoch, now) {
+            deliveries.note_counters(all_counters(&connections.mesh).await?, now);
+        }
+
+        let versions = snapshot.modules.keys().map(|name| (name.clone(), snapshot.version_of(name)));
+        let round = deliveries.next_round(epoch, versions.collect(), now);
+        if round.checks_stores {
+            let has_new_bucket = restore_kept(&connections.mesh, &self.store).await?;
+            if has_new_bucket {
+                // The stream that machines read must copy the new bucket too.
+                prepare_service(connections, self.settings.replicas).await?;
+            }
+            keep_archives(&connections.mesh, &self.store).await;
+        }
+
+        // Without the members, it isn't known which machines were removed.
+        let mut has_members = self.has_members.subscribe();
+        if tokio::time::timeout(MEMBERS_TIMEOUT, has_members.wait_for(|has| *has)).await.is_err() {
+            return Err(MeshError::NoAnswer("reading the members".to_owned()));
+        }
+
+        for (name, delivery) in &round.modules {
+            let result = self.deliver_module(name, delivery).await?;
+            deliveries.done(name, result, Instant::now());
+        }
+        Ok(())
+    }
+
+    async fn deliver_module(&self, name: &str, delivery: &Delivery) -> Result<DeliveryResult, MeshError> {
+        if let Delivery::IfWrittenSince(since) = delivery
+            && !is_written(&self.connections.mesh, name, since).await?
+        {
+            return Ok(DeliveryResult::NotWritten);
+        }
+
+        let written = deliver(&self.connections, &self.store, name, &Scope::default()).await?;
+        if written.is_empty() {
+            return Ok(DeliveryResult::Right);
+        }
+
+        tracing::info!(
+            module = name,
+            machines = written.len(),
+            "wrote entries that were missing or out of date"
+        );
+        Ok(DeliveryResult::Repaired)
+    }
+}
+
+async fn all_counters(mesh: &Bus) -> Result<Counters, BrokerError> {
+    Ok([counters(mesh, ASSIGNMENTS).await?, counters(mesh, CONFIG).await?])
+}
+
+async fn counters(mesh: &Bus, bucket: &str) -> Result<BucketCounters, BrokerError> {
+    let info = stream_info(mesh, &kv_stream(bucket)).await?;
+    Ok(BucketCounters {
+        created: info.created.unix_timestamp_nanos(),
+        last_sequence: info.state.last_sequence,
+        entries: info.state.messages,
+    })
+}
+
+/// Whether a module has an entry that is newer than these counters.
+async fn is_written(mesh: &Bus, module: &str, since: &Counters) -> Result<bool, BrokerError> {
+    let module = esc(module);
+    let filters = [(ASSIGNMENTS, format!("*.{module}")), (CONFIG, format!("*.{module}.*"))];
+
+    for ((bucket, keys), since) in filters.into_iter().zip(since) {
+        let entries = stream(mesh, &kv_stream(bucket)).await?;
+        let subject = kv_subject(bucket, &keys);
+        match entries.get_first_raw_message_by_subject(subject, since.last_sequence + 1).await {
+            Ok(_) => return Ok(true),
+            Err(error) if error.kind() == RawMessageErrorKind::NoMessageFound => {}
+            Err(error) => return Err(BrokerError::no_answer(format!("reading {bucket}"), &error)),
+        }
+    }
+    Ok(false)
+}

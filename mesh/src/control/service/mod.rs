@@ -1,0 +1,212 @@
+//! `quartermaster-mesh serve`: lets machines join, runs rollouts, watches the machines, and repairs a broker
+//! that has lost data.
+//!
+//! Its *state*, what operators have declared and the rollouts, is on the broker, so several can run at once;
+//! one of them is the `leader`. It has neither the operator's signing key nor any secret of the vault. This
+//! file starts its tasks; `policy` and `deliveries` decide when they act.
+//!
+//! The *members* are the machines that have joined. Their records are on the broker, with copies in each
+//! instance's *roll* and in the vault, the program that keeps the secrets.
+
+mod deliveries;
+mod feed;
+mod joining;
+mod keeper;
+mod leader;
+mod metrics;
+mod page;
+mod policy;
+mod relay;
+mod roll;
+mod room;
+mod watcher;
+
+pub use metrics::ServeMetrics;
+pub(crate) use page::page_routes;
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use async_nats::jetstream::stream::Info;
+use quartermaster_runtime::supervise::Heartbeat;
+use quartermaster_runtime::text::causes;
+use tokio::sync::watch;
+
+use crate::bus::login::Connections;
+use crate::bus::request::stream;
+use crate::bus::{BrokerError, Bus};
+use crate::control::members::MemberRoll;
+use crate::control::serve_settings::ServeSettings;
+use crate::control::state::{StateCopy, StateStore};
+use crate::control::survey::MeshStatus;
+use crate::error::MeshError;
+use crate::local::tasks::Tasks;
+use crate::lock;
+
+const STOP_LIMIT: Duration = Duration::from_secs(5);
+/// How often the tasks look for work.
+const TICK: Duration = Duration::from_millis(500);
+
+#[derive(Debug, Clone)]
+pub(crate) struct ServeOptions {
+    /// The lifetime of the logins that machines get.
+    pub login_seconds: i64,
+    /// The folder for the copies of the state and the members.
+    pub state: PathBuf,
+    /// How long an ephemeral machine, one that was invited to come and go, must be offline before another can
+    /// have its name.
+    pub reuse_after: Duration,
+    /// How long before it is forgotten.
+    pub forget_after: Duration,
+}
+
+/// The result of the last look at the mesh: its status, or why there is none.
+pub(crate) type LatestStatus = Arc<Mutex<Result<Arc<MeshStatus>, String>>>;
+
+/// What the tasks share.
+struct Service {
+    settings: ServeSettings,
+    options: ServeOptions,
+    connections: Connections,
+    /// With the login for the brokers' accounts.
+    system: Option<Bus>,
+    store: Arc<StateStore>,
+    /// This instance's own copy of the members and the revoked keys.
+    roll: Arc<Mutex<MemberRoll>>,
+    /// The members that the vault hasn't got yet.
+    unsent: Mutex<BTreeSet<String>>,
+    /// True while the broker has all members of the roll.
+    has_members: watch::Sender<bool>,
+    /// True once the vault was asked for the members that it keeps.
+    has_asked_vault: watch::Sender<bool>,
+    /// Counts the starts of a vault that were noticed. Each makes the task `batches` check the vault again.
+    vault_runs: watch::Sender<u64>,
+    vault_need: Mutex<VaultNeed>,
+    is_leader: watch::Sender<bool>,
+    away: Mutex<policy::Absences>,
+    status: LatestStatus,
+}
+
+/// Remembers whether any module needs the vault, because finding that out reads all plans.
+#[derive(Default)]
+struct VaultNeed {
+    /// The time of the last change of the state for which this was found.
+    changed: u64,
+    is_needed: bool,
+}
+
+/// A running service, for the code that monitors it.
+pub(crate) struct RunningService {
+    pub heartbeat: Heartbeat,
+    pub bus: Bus,
+    pub status: LatestStatus,
+    pub is_leader: watch::Receiver<bool>,
+}
+
+/// Runs the service on the current actix system until `stop` resolves. The broker may be unavailable.
+pub(crate) async fn run(
+    settings: ServeSettings,
+    options: ServeOptions,
+    on_start: impl FnOnce(RunningService),
+    stop: impl Future<Output = ()>,
+) -> Result<(), MeshError> {
+    let members = options.state.join(MemberRoll::FILE);
+    let roll = MemberRoll::open(&members, &[settings.pin]).map_err(MeshError::read(&members))?;
+    StateCopy::new(&options.state).check()?;
+
+    let connections = settings.connect(true).await?;
+    let system = settings.connect_system().await?;
+    let store = StateStore::new(connections.state.clone(), settings.pin, StateCopy::new(&options.state));
+
+    let service = Arc::new(Service {
+        store: Arc::new(store),
+        roll: Arc::new(Mutex::new(roll)),
+        settings,
+        options,
+        connections,
+        system,
+        unsent: Mutex::default(),
+        has_members: watch::Sender::new(false),
+        has_asked_vault: watch::Sender::new(false),
+        vault_runs: watch::Sender::new(0),
+        vault_need: Mutex::default(),
+        is_leader: watch::Sender::new(false),
+        away: Mutex::default(),
+        status: Arc::new(Mutex::new(Err("`serve` has only just started".to_owned()))),
+    });
+
+    let mut tasks = Tasks::default();
+    // Keeps the broker's buckets as the state says.
+    tasks.add("state", &service, async |service| service.keep_state().await);
+    // Has the vault put into effect the secrets that were set together with a change of a module.
+    tasks.add("batches", &service, async |service| service.keep_batches().await);
+    // Raises the size limits of the buckets that machines write.
+    tasks.add("room", &service, async |service| service.keep_room().await);
+    // Updates the copy of the state on disk when an operator's command asks for that.
+    tasks.add("copy", &service, async |service| service.follow_commands().await);
+    tasks.add("members", &service, async |service| Box::pin(service.keep_members()).await);
+    // Creates the stream that machines read again if the broker has stopped filling it.
+    tasks.add("feed", &service, async |service| service.keep_feed().await);
+    // Checks the machines' reads, and passes them on to the broker.
+    tasks.add("relay", &service, async |service| service.relay_reads().await);
+    tasks.add("joining", &service, async |service| service.let_machines_join().await);
+    tasks.add("rollouts", &service, async |service| service.lead().await);
+    tasks.add("survey", &service, async |service| service.watch_machines().await);
+    let overseer = tasks.supervise("service");
+
+    on_start(RunningService {
+        heartbeat: overseer.heartbeat(),
+        bus: service.connections.mesh.clone(),
+        status: Arc::clone(&service.status),
+        is_leader: service.is_leader.subscribe(),
+    });
+
+    let ended = tokio::select! {
+        () = stop => Ok(()),
+        ended = overseer.ended() => Err(MeshError::Fatal(ended.to_string())),
+    };
+    overseer.stop(STOP_LIMIT).await;
+    ended
+}
+
+impl Service {
+    /// Changes with each new connection to a broker.
+    fn connection_number(&self) -> u64 {
+        self.connections.mesh.connection_number() + self.connections.state.connection_number()
+    }
+
+    fn roll(&self) -> std::sync::MutexGuard<'_, MemberRoll> {
+        lock(&self.roll)
+    }
+}
+
+async fn stream_info(bus: &Bus, name: &str) -> Result<Info, BrokerError> {
+    let info = stream(bus, name).await?.get_info().await;
+    info.map_err(|error| BrokerError::no_answer(name, &error))
+}
+
+/// Warns of an error once. While it lasts, it is logged at the level `debug`.
+#[derive(Default)]
+struct FailureLog {
+    is_failing: bool,
+}
+
+impl FailureLog {
+    /// Returns true if the attempt has succeeded.
+    fn note(&mut self, what: &str, result: Result<(), MeshError>) -> bool {
+        let has_warned = self.is_failing;
+        self.is_failing = result.is_err();
+
+        match result {
+            Ok(()) => {}
+            Err(error) if has_warned => {
+                tracing::debug!(error = causes(&error), "could not {what}, will retry");
+            }
+            Err(error) => tracing::warn!(error = causes(&error), "could not {what}, will retry"),
+        }
+
+        !self.is_failing
+    }
+}

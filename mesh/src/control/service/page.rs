@@ -1,0 +1,183 @@
+//! The read-only web page of `quartermaster-mesh serve`. It shows the same as `quartermaster-mesh status`,
+//! from the last survey of the machines.
+//!
+//! A *finding* is a module that is not applied, with the machines that have the same reason for that.
+
+use std::future::ready;
+use std::sync::Arc;
+
+use actix_web::http::header::{AUTHORIZATION, CACHE_CONTROL, WWW_AUTHENTICATE};
+use actix_web::{HttpRequest, HttpResponse, web};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use maud::{Markup, html};
+use quartermaster_runtime::page::{ICON, STYLE, Text, clock, count, document, remedy};
+use zeroize::Zeroizing;
+
+use super::RunningService;
+use crate::control::state::RolloutView;
+use crate::control::survey::{Condition, MeshStatus};
+use crate::lock;
+use crate::wire::plan::Digest;
+
+/// Number of findings, and of machines in each, that are shown.
+const MAX_FINDINGS: usize = 100;
+const MAX_NAMED: usize = 5;
+
+/// Adds the routes. With the digest of a `token`, the page asks for that as the password, with any user name.
+pub(crate) fn page_routes(
+    routes: &mut web::ServiceConfig,
+    running: Arc<RunningService>,
+    token: Option<Digest>,
+) {
+    let page = move |request: HttpRequest| {
+        let is_allowed = token.is_none() || password_digest(&request) == token;
+        ready(if is_allowed { status_page(&running) } else { ask_for_password() })
+    };
+    routes.route("/", web::get().to(page));
+
+    let assets = [
+        ("/app.css", "text/css", STYLE),
+        ("/icon.svg", "image/svg+xml", ICON),
+        ("/app.js", "text/javascript", include_str!("page.js")),
+    ];
+    for (path, kind, text) in assets {
+        routes.route(path, web::get().to(move || ready(HttpResponse::Ok().content_type(kind).body(text))));
+    }
+}
+
+fn ask_for_password() -> HttpResponse {
+    HttpResponse::Unauthorized()
+        .insert_header((WWW_AUTHENTICATE, "Basic realm=\"Quartermaster mesh\""))
+        .body("Log in with the page's token as the password.\n")
+}
+
+fn status_page(running: &RunningService) -> HttpResponse {
+    let status = if running.bus.is_connected() {
+        lock(&running.status).clone()
+    } else {
+        Err("`serve` is not connected to a broker".to_owned())
+    };
+    let body = render(status.as_deref().map_err(String::as_str)).into_string();
+
+    HttpResponse::Ok()
+        .content_type("text/html; charset=utf-8")
+        .insert_header((CACHE_CONTROL, "no-store"))
+        .body(body)
+}
+
+/// Digests are compared, so that the time of the comparison says nothing about the token.
+fn password_digest(request: &HttpRequest) -> Option<Digest> {
+    let encoded = request.headers().get(AUTHORIZATION)?.to_str().ok()?.strip_prefix("Basic ")?;
+    let login = Zeroizing::new(STANDARD.decode(encoded).ok()?);
+    let password = login.splitn(2, |byte| *byte == b':').nth(1)?;
+    Some(Digest::of(password))
+}
+
+fn render(status: Result<&MeshStatus, &str>) -> Markup {
+    let (is_ok, verdict) = match status {
+        Ok(status) => (status.ok, status.verdict.clone()),
+        Err(why) => (false, format!("the state of the mesh is not known: {why}")),
+    };
+    let mark = if is_ok { "✓" } else { "✗" };
+
+    let body = html! {
+        header {
+            a.brand href="/" { img src="/icon.svg" alt="" width="22" height="22"; "Quartermaster" }
+            span.where { "mesh" }
+        }
+        main #main {
+            p.notice.bad #stale hidden role="alert" { "This page is out of date, because the service does not respond." }
+            h1.notice.(if is_ok { "good" } else { "bad" }) #verdict { (mark) " " (Text(&verdict)) }
+            @if let Ok(status) = status { (details(status)) }
+        }
+    };
+    document(&html! { (mark) " " (Text(&verdict)) " · Quartermaster mesh" }, "mesh", &body)
+}
+
+fn details(status: &MeshStatus) -> Markup {
+    html! {
+        @if !status.findings.is_empty() { (findings_section(status)) }
+        (machines_section(status))
+        (rollouts_section(status))
+        (services_section(status))
+        p.calm { "The machines were asked at " (clock(status.at)) "." }
+    }
+}
+
+fn findings_section(status: &MeshStatus) -> Markup {
+    html! {
+        section #findings {
+            h2 { "Modules that are not applied" }
+            table.failures {
+                thead { tr { th { "Machines" } th { "Module" } th { "Why" } } }
+                tbody {
+                    @for group in status.findings.iter().take(MAX_FINDINGS) {
+                        // States are ordered from the worst, so this means failed or offline.
+                        @let severity = if group.state <= Condition::Offline { "bad" } else { "warn" };
+                        @let named = group.machines.get(..MAX_NAMED).unwrap_or(&group.machines);
+                        tr {
+                            td.many { (count(group.machines.len())) }
+                            th scope="row" { (Text(&group.module)) }
+                            td.why {
+                                span.badge.small.(severity) { (group.state.name()) }
+                                " " (Text(&group.reason))
+                                p { "What to do: " (remedy(&group.remedy)) }
+                                p.said.host {
+                                    (Text(named.join(" ")))
+                                    @if group.machines.len() > MAX_NAMED { " …" }
+                                }
+                            }
+                        }
+                    }
+                }
+            }
+            @if status.findings.len() > MAX_FINDINGS {
+                p.calm { code { "quartermaster-mesh status --json" } " lists the others." }
+            }
+        }
+    }
+}
+
+fn machines_section(status: &MeshStatus) -> Markup {
+    let figure = |name: &str, number: usize| html! { div { dt { (name) } dd { (count(number)) } } };
+
+    html! {
+        section #machines {
+            h2 { "Machines" }
+            dl.facts {
+                @for state in MeshStatus::MACHINE_STATES {
+                    (figure(state, status.machines.get(state).copied().unwrap_or_default()))
+                }
+            }
+            h2 { "Modules on machines" }
+            dl.facts {
+                @for (state, number) in status.modules.iter().rev() { (figure(state.name(), *number)) }
+            }
+        }
+    }
+}
+
+fn rollouts_section(status: &MeshStatus) -> Markup {
+    html! {
+        section #rollouts {
+            h2 { "Rollouts" }
+            @for line in status.rollouts.iter().flat_map(RolloutView::lines) { p.why { (Text(line)) } }
+            @if status.rollouts.is_empty() { p.calm { "None is under way." } }
+        }
+    }
+}
+
+fn services_section(status: &MeshStatus) -> Markup {
+    html! {
+        section #services {
+            h2 { "Services" }
+            @for (name, problem) in &status.services {
+                p.why {
+                    span.dot.(if problem.is_some() { "bad" } else { "good" }) {}
+                    b { (name) } ": " (Text(problem.as_deref().unwrap_or(status.remark(name))))
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,252 @@
+//! Looks at all machines again and again. The leader also records when they were seen, helps those that have
+//! missed a change, and forgets ephemeral ones that stay away.
+//!
+//! Each look is a *survey*, which asks the machines what they have. The *leader* is the elected one among the
+//! instances of `serve`, and the *roll* is each instance's copy of the members. An *ephemeral* machine was
+//! invited as one that comes and goes; it is *away* while it is offline.
+//!
+//! A machine's *entries* are what it reads from the broker's buckets for a module: the *plan*, which
+//! describes the files, and one entry for each config value. It fetches secrets from the vault, which
+//! notifies it of new versions.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::{StreamExt as _, stream};
+use quartermaster_runtime::text::causes;
+use tokio::time::sleep;
+
+use super::policy::Repairs;
+use super::{FailureLog, Service};
+use crate::bus::entries::{EntryWrite, load};
+use crate::control::members::{delete_records, erase, member_key};
+use crate::control::rollout::ask_health;
+use crate::control::state::{Scope, Snapshot, deliver};
+use crate::control::survey::{MeshStatus, Repair, Standing, last_seen, online, save_last_seen};
+use crate::error::MeshError;
+use crate::lock;
+use crate::logged::OrLog as _;
+use crate::wire::join::MeshMember;
+use crate::wire::key::MEMBERS;
+use crate::wire::rollout::{ExpectedInput, HealthRequest, ServiceRequest};
+
+/// The pause between two surveys is this, plus `PER_MACHINE` for each machine.
+const PAUSE: Duration = Duration::from_secs(2);
+const PER_MACHINE: Duration = Duration::from_millis(5);
+/// Number of machines that are asked at once to fetch a secret.
+const AT_ONCE: usize = 16;
+/// How often the brokers are made to check their connections while a removed machine has one.
+const RECHECK_EVERY: Duration = Duration::from_secs(10);
+
+#[derive(Default)]
+struct SurveyMemory {
+    repairs: Repairs,
+    /// The ephemeral machines that were forgotten in the last round. Deleting a member leaves a *marker* in
+    /// the bucket, from which the other instances learn of it. They have seen it by now, so it can be erased.
+    forgotten: BTreeSet<String>,
+    /// When the brokers were last made to check their connections.
+    rechecked: Option<Instant>,
+}
+
+impl Service {
+    pub(super) async fn watch_machines(&self) -> Result<(), String> {
+        let mut memory = SurveyMemory::default();
+        let mut failures = FailureLog::default();
+        let _ = self.has_members.subscribe().wait_for(|has| *has).await;
+
+        loop {
+            let members = self.member_standings();
+            let survey = MeshStatus::gather(&self.connections, &self.store, &members, self.settings.replicas)
+                .await
+                .map(Arc::new);
+            *lock(&self.status) = survey.as_ref().map(Arc::clone).map_err(|error| causes(error));
+
+            let away = survey.iter().flat_map(|status| status.away.keys());
+            lock(&self.away).update(self.connection_number(), away, Instant::now());
+
+            // Declared names are asked too, even if no machine has joined with them.
+            let asked = survey.as_ref().map_or(members.len(), |status| status.machines.values().sum());
+
+            let is_leader = *self.is_leader.borrow();
+            let result = match survey {
+                Ok(status) if is_leader => self.look_after(&self.store.latest(), &status, &mut memory).await,
+                Ok(_) => Ok(()),
+                Err(error) => Err(error),
+            };
+            failures.note("look after the machines", result);
+
+            sleep(PAUSE + PER_MACHINE * u32::try_from(asked).unwrap_or_default()).await;
+        }
+    }
+
+    fn member_standings(&self) -> BTreeMap<String, Standing> {
+        let roll = self.roll();
+        roll.members.iter().map(|(node, member)| (node.clone(), Standing::of(member))).collect()
+    }
+
+    /// What the leader does after each survey.
+    async fn look_after(
+        &self,
+        snapshot: &Snapshot,
+        status: &MeshStatus,
+        memory: &mut SurveyMemory,
+    ) -> Result<(), MeshError> {
+        if status.has_intruder && memory.rechecked.is_none_or(|at| at.elapsed() > RECHECK_EVERY) {
+            memory.rechecked = Some(Instant::now());
+            tracing::warn!("a machine that was removed is connected, so the revoked keys are sent again");
+            self.recheck_connections().await?;
+        }
+
+        self.forget_away_machines(status, memory).await?;
+        self.record_last_seen(status, &memory.forgotten).await?;
+        self.repair(snapshot, status, memory).await
+    }
+
+    /// Erases the markers of the machines that were forgotten in the last round, and forgets those that are
+    /// due.
+    async fn forget_away_machines(
+        &self,
+        status: &MeshStatus,
+        memory: &mut SurveyMemory,
+    ) -> Result<(), MeshError> {
+        for node in std::mem::take(&mut memory.forgotten) {
+            let has_joined_again = self.roll().members.contains_key(&node);
+            if !has_joined_again {
+                erase(&self.connections.state, &member_key(&node)).await?;
+            }
+        }
+
+        for node in status.away.keys() {
+            let Some(member) = self.roll().members.get(node).cloned() else { continue };
+            let is_forgotten = self.forget_if_away(&member, self.options.forget_after).await?;
+            if is_forgotten {
+                memory.forgotten.insert(node.clone());
+            }
+        }
+        Ok(())
+    }
+
+    async fn record_last_seen(
+        &self,
+        status: &MeshStatus,
+        forgotten: &BTreeSet<String>,
+    ) -> Result<(), MeshError> {
+        let state = &self.connections.state;
+        let mut seen = last_seen(state).await?;
+
+        seen.retain(|node, _| {
+            let may_return = status.away.contains_key(node) && !forgotten.contains(node);
+            status.views.contains_key(node) || may_return
+        });
+        for (node, view) in &status.views {
+            if view.is_online {
+                seen.insert(node.clone(), status.at);
+            }
+        }
+
+        save_last_seen(state, &seen).await
+    }
+
+    /// Gives machines their entries and the vault's notifications again if they stay behind. A machine may
+    /// have missed one, or refuse it as outdated because it saw a newer one before the broker was restored.
+    async fn repair(
+        &self,
+        snapshot: &Snapshot,
+        status: &MeshStatus,
+        memory: &mut SurveyMemory,
+    ) -> Result<(), MeshError> {
+        // By module and machine: the name of the config value in which the machine differs, if any.
+        let mut entries = BTreeMap::<_, BTreeMap<_, _>>::new();
+        let mut requests = Vec::new();
+        for (node, module, repair) in memory.repairs.due(&status.views) {
+            match repair {
+                // The rollout's worker decides what its machines get.
+                _ if snapshot.rollouts(module).active().is_some() => {}
+                Repair::Entries(value) => {
+                    entries.entry(module).or_default().insert(node, value);
+                }
+                Repair::Secrets(versions) => {
+                    // A machine fetches a secret again when it is asked about a version that it lacks.
+                    let secret = |(name, version)| ExpectedInput::Secret { name, version };
+                    let expected = versions.iter().cloned().map(secret).collect();
+                    let request =
+                        HealthRequest { module: module.clone(), expected, ..HealthRequest::default() };
+                    requests.push((node, request));
+                }
+            }
+        }
+
+        for (name, values) in entries {
+            let Some(module) = snapshot.modules.get(name) else { continue };
+            // The entries may look right on the broker, so the write is forced.
+            let mut scope = Scope { is_forced: true, ..Scope::machines(module, values.keys().copied()) };
+            // The scope only has the declared values. The one that differs may no longer be among them, if
+            // the machine has missed its deletion, so it is added to have that repeated.
+            for (node, names) in scope.only.iter_mut().flatten() {
+                names.extend(values.get(node).copied().cloned().flatten());
+            }
+
+            deliver(&self.connections, &self.store, name, &scope).await?;
+        }
+
+        let announce = async |(node, request): (&String, HealthRequest)| {
+            ask_health(&self.connections.mesh, node, &request).await.or_log("announce a secret again");
+        };
+        stream::iter(requests).for_each_concurrent(AT_ONCE, announce).await;
+        Ok(())
+    }
+
+    /// Looks at the plans of all machines only once for each state.
+    fn needs_vault(&self) -> bool {
+        let snapshot = self.store.latest();
+        let mut need = lock(&self.vault_need);
+        if need.changed != snapshot.changed() {
+            need.is_needed = snapshot.needs_vault();
+            need.changed = snapshot.changed();
+        }
+        need.is_needed
+    }
+
+    /// Deletes an ephemeral machine with its records and credentials, if it has been offline for this long.
+    /// Returns true then.
+    pub(super) async fn forget_if_away(
+        &self,
+        member: &MeshMember,
+        limit: Duration,
+    ) -> Result<bool, MeshError> {
+        let node = &member.request.keys.node;
+        let state = &self.connections.state;
+
+        let is_away = lock(&self.away).has_lasted(node, limit, Instant::now());
+        if !member.is_ephemeral() || !is_away {
+            return Ok(false);
+        }
+
+        // It may have come back since the last survey.
+        let responding = online(&self.connections.mesh, [node]).await?;
+        if !responding.is_empty() {
+            return Ok(false);
+        }
+
+        // The roll may lag: the name may have joined again, or an operator may have decided about it.
+        let (stored, revision) = load::<MeshMember>(state, MEMBERS, &member_key(node)).await?;
+        if stored.as_ref() != Some(member) {
+            return Ok(false);
+        }
+
+        // Without a vault there are no credentials, but one that is only down must get its chance.
+        let forgotten = self.connections.ask_vault(ServiceRequest::Forget(node.clone())).await;
+        if forgotten.is_err() && self.needs_vault() {
+            return Err(MeshError::NoVault);
+        }
+
+        delete_records(&self.connections, node).await?;
+        EntryWrite::new(MEMBERS, &member_key(node), None, None).write(state, Some(revision)).await?;
+        self.roll().forget(node);
+        lock(&self.away).remove(node);
+
+        tracing::info!(machine = node, "an ephemeral machine has stayed away, and is forgotten");
+        Ok(true)
+    }
+}

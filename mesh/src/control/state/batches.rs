@@ -1,0 +1,120 @@
+//! Makes the vault's batches of secrets follow the *state*, the broker's record of what operators have
+//! declared and of the rollouts. Anybody may do this at any time.
+//!
+//! A *batch* holds secrets that are set together with a revision of a module's files and values. The vault
+//! first only *prepares* it, and is told here to *activate* it once the state names it. A machine writes no
+//! files until the vault's answers are valid for the batch of its revision.
+//!
+//! This finishes a command that was killed, and ends that wait after the vault or the brokers were restored:
+//! the vault takes the declared batch as its own even if it has lost that batch's values.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{ModuleRolloutState, Side, Snapshot, StateStore};
+use crate::bus::login::Connections;
+use crate::bus::request::request;
+use crate::error::MeshError;
+use crate::wire::key::VAULT_SERVICE;
+use crate::wire::revision::{ActiveBatches, BatchRequest, ModuleBatches};
+
+/// Attempts for each module while others change the vault or the state.
+const TRIES: usize = 10;
+
+/// By module.
+pub(crate) type VaultBatches = BTreeMap<String, ModuleBatches>;
+
+impl Snapshot {
+    /// The batches that the vault should answer for: `before` for machines that a rollout has not reached,
+    /// and `target` for the others. A rollout is *finishing* while it stores the change for offline machines.
+    fn active_batches(&self, module: &str) -> ActiveBatches {
+        let Some(revisions) = self.modules.get(module) else { return ActiveBatches::default() };
+        let rollouts = self.rollouts(module);
+        let batch = |side| revisions.revision(side).batch;
+
+        match rollouts.active() {
+            // Machines that the rollout hasn't reached still need the old batch. When it is finishing, the
+            // new values replace the old ones, which the vault must then no longer pass off as the old batch.
+            Some(rollout) if batch(Side::Before) != batch(Side::Target) => ActiveBatches {
+                before: batch(Side::Before),
+                target: batch(Side::Target),
+                is_finishing: rollout.state == ModuleRolloutState::Finishing,
+            },
+            _ => {
+                // This is the new revision's batch, or the old one's after a rollback.
+                let declared = batch(rollouts.side());
+                ActiveBatches { before: declared, target: declared, is_finishing: false }
+            }
+        }
+    }
+
+    /// Whether the active rollout of a module may have secrets that the vault has only prepared so far.
+    pub fn rolls_out_batch(&self, module: &str) -> bool {
+        let has_batches = self.modules.get(module).is_some_and(|revisions| !revisions.batches.is_empty());
+        has_batches && self.rollouts(module).active().is_some_and(|rollout| !rollout.secrets.is_empty())
+    }
+
+    /// The requests that bring the vault in line with this state.
+    pub fn activations(&self, vault: &VaultBatches) -> Vec<BatchRequest> {
+        // The brokers may have lost everything, and `serve` is about to write it back.
+        if !self.exists() {
+            return Vec::new();
+        }
+
+        let activation = |module: &String| {
+            // The vault ignores the request if it no longer has what we expect.
+            let expected = vault.get(module).cloned().unwrap_or_default();
+            let active = self.active_batches(module);
+            let declared = self.modules.get(module).map(|part| part.batches.clone()).unwrap_or_default();
+
+            // Each batch only holds the secrets of one change, so the vault must apply all that were
+            // declared, in order, and not only the active one.
+            let is_due =
+                expected.active != active || expected.prepared.iter().any(|id| declared.contains(id));
+            is_due.then(|| BatchRequest::ActivateBatches {
+                module: module.clone(),
+                expected,
+                active,
+                declared,
+            })
+        };
+        let modules: BTreeSet<_> = self.modules.keys().chain(vault.keys()).collect();
+        modules.into_iter().filter_map(activation).collect()
+    }
+}
+
+async fn ask(connections: &Connections, asked: &BatchRequest) -> Result<VaultBatches, MeshError> {
+    request(&connections.mesh, VAULT_SERVICE, asked).await.map_err(|_| MeshError::NoVault)
+}
+
+/// The vault of an earlier release doesn't answer this.
+pub(crate) async fn vault_batches(connections: &Connections) -> Result<VaultBatches, MeshError> {
+    ask(connections, &BatchRequest::ListBatches).await
+}
+
+/// Sends the vault requests until its batches agree with the state. Returns what it has afterwards.
+pub(crate) async fn activate_batches(
+    connections: &Connections,
+    store: &StateStore,
+) -> Result<VaultBatches, MeshError> {
+    let mut vault = vault_batches(connections).await?;
+
+    for _ in 0..TRIES {
+        // The state is read after the vault, so that an old one can't take back what a newer one has
+        // activated.
+        let requests = store.load().await?.activations(&vault);
+        if requests.is_empty() {
+            return Ok(vault);
+        }
+
+        // A module whose values can't be stored doesn't hold up the others.
+        let mut failure = Ok(());
+        for asked in requests {
+            match ask(connections, &asked).await {
+                Ok(batches) => vault = batches,
+                Err(error) => failure = Err(error),
+            }
+        }
+        failure?;
+    }
+    Err(MeshError::Changed("the secrets in the vault".to_owned()))
+}

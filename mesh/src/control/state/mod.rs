@@ -1,0 +1,73 @@
+//! The truth about a mesh with its own broker: what operators have declared, and the rollouts.
+//!
+//! It is one record on the broker, the [`Head`], which is changed by compare-and-swap. The head contains the
+//! signed [`Declaration`], which names its large parts by their digests: the groups, and the
+//! [`ModuleRevisions`] of each module. The [`StateStore`] reads and writes them, and keeps a copy from which
+//! it repairs a broker that has lost them. [`deliver()`] makes the entries of machines match, without the
+//! controller's key and as often as necessary.
+//!
+//! The *controller's* key is the operator's signing key. *Entries* are the assignments and values in buckets.
+
+mod batches;
+mod copy;
+mod declared;
+mod deliver;
+mod progress;
+mod revision;
+mod rollouts;
+mod store;
+mod transitions;
+mod view;
+mod writes;
+
+pub(crate) use batches::{activate_batches, vault_batches};
+pub(crate) use copy::StateCopy;
+pub(crate) use declared::{ALL, DeclaredState, Groups, MachineGroup, ModuleSetting};
+pub(crate) use deliver::{
+    MachineDelivery, Scope, Side, deliver, read_module, removed_key, removed_machines, write_differences,
+};
+pub(crate) use progress::{
+    Carried, MachineProgress, MachineState, Movement, Progress, ProgressUpdate, StoredProgress,
+};
+pub(crate) use revision::{ANY_NODE, Inputs, ModuleRevisions, PLAN, Revision, Values, read_plan, with_node};
+pub(crate) use rollouts::{ModuleRollout, ModuleRolloutState, ModuleRollouts};
+pub(crate) use store::{ModuleVersion, Snapshot, StateStore};
+pub(crate) use transitions::sign_transitions;
+pub(crate) use view::RolloutView;
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::wire::rollout::SignedText;
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+struct Head {
+    declaration: SignedText,
+    /// When the state was last changed, in milliseconds. It increases with every change, but not when a copy
+    /// is written back.
+    changed: u64,
+    /// When it was last written back into a broker that had lost it; the entries of all machines are then
+    /// written again.
+    restored: u64,
+    /// They are not signed, because `serve` changes them. They can only choose between revisions that are.
+    rollouts: BTreeMap<String, ModuleRollouts>,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+struct Declaration {
+    /// Counts the changes. Of two declarations, the one with the longer history is the newer.
+    number: u64,
+    /// Higher than the serial number of every assignment so far.
+    serial: u64,
+    groups: Option<PartName>,
+    modules: BTreeMap<String, PartName>,
+}
+
+/// Names a part of the declaration. Parts are never changed, and no two have the same digest.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct PartName {
+    sha256: String,
+    /// The number of entries in which it is stored.
+    chunks: usize,
+}

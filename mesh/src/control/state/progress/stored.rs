@@ -1,0 +1,239 @@
+//! Reads and writes the progress on the broker and in the copy. Layers are written before the record that
+//! names them, and deleted after it was replaced.
+//!
+//! The progress of a rollout is one small *record*, which is changed by compare-and-swap, and immutable
+//! *layers* with earlier changes. The *copy* is this program's folder, from which the broker is repaired
+//! after a loss.
+
+use std::io;
+
+use super::layers::{Layer, ProgressRecord};
+use super::{Progress, ProgressUpdate, StoredProgress};
+use crate::bus::BrokerError;
+use crate::bus::entries::{get, pack, put, unpack};
+use crate::bus::request::purge;
+use crate::control::state::copy::PROGRESS;
+use crate::control::state::store::CHUNK;
+use crate::control::state::{PartName, StateStore};
+use crate::error::MeshError;
+use crate::format::PROGRESS_KEYS;
+use crate::logged::OrLog as _;
+use crate::wire::accounts::kv_stream;
+use crate::wire::esc;
+use crate::wire::key::{ROLLOUTS, kv_subject};
+use crate::wire::rollout::TextId;
+
+fn record_file(module: &str) -> String {
+    format!("{PROGRESS}/{:016x}", TextId::of(module).0)
+}
+
+fn layer_folder(module: &str) -> String {
+    format!("layers/{:016x}", TextId::of(module).0)
+}
+
+fn record_key(module: &str) -> String {
+    format!("{PROGRESS_KEYS}{}", esc(module))
+}
+
+fn layer_key(name: &PartName, chunk: impl std::fmt::Display) -> String {
+    format!("{PROGRESS_KEYS}layer.{}.{chunk}", name.sha256)
+}
+
+/// The error for a record that names a layer which can't be read.
+fn incomplete(what: String, record: &str) -> BrokerError {
+    let remedy = format!(
+        "a part is missing: start a `serve` that has a whole copy, or delete {record}; machines in an active \
+         rollout may then get their old revision at once"
+    );
+    BrokerError::Damaged { what, source: io::Error::other(remedy) }
+}
+
+impl StateStore {
+    /// Reads the progress of a module, and writes it back if the broker has lost it. It may belong to an
+    /// earlier rollout; see [`Progress::follow`].
+    pub async fn progress(&self, module: &str) -> Result<(Progress, StoredProgress), MeshError> {
+        loop {
+            match self.read_progress(module).await {
+                Err(BrokerError::Changed(_)) => {}
+                Err(error) => return Err(error.into()),
+                Ok(stored) => return Ok((stored.progress(), stored)),
+            }
+        }
+    }
+
+    async fn read_progress(&self, module: &str) -> Result<StoredProgress, BrokerError> {
+        let what = format!("the progress of {module}");
+        let key = record_key(module);
+
+        // The copy is read before the broker, so that a change in between doesn't look like a loss.
+        let file = record_file(module);
+        let packed = self.copy.read(&file);
+        let copied = packed
+            .as_deref()
+            .and_then(|bytes| unpack::<ProgressRecord>(bytes, &what).or_log("read the copy of the progress"));
+
+        let (value, revision) = get(&self.bus, ROLLOUTS, &key).await?;
+        let record = value.as_deref().map(|value| unpack(value, &what)).transpose()?.unwrap_or_default();
+        let stored = self.with_layers(record, revision).await?;
+        let record = &stored.record;
+
+        let is_whole = stored.layers.len() == record.layers.len();
+        if !is_whole {
+            // A worker may have replaced the record, and deleted its layers, while they were being read.
+            let (_, current_revision) = get(&self.bus, ROLLOUTS, &key).await?;
+            if current_revision != revision {
+                return Err(BrokerError::Changed(what));
+            }
+        }
+
+        // The record with the higher count of `changes` is normally the newer. But the count goes back with a
+        // restored broker, so the copy of an earlier rollout can have a higher one. Such a copy never
+        // replaces a record of the module's last rollout.
+        let is_of_last =
+            self.latest().rollouts(module).last.is_some_and(|last| last.id == record.recent.rollout);
+        let is_copied = copied.as_ref() == Some(record);
+        let is_better = |copied: &ProgressRecord| {
+            let is_of_earlier_rollout = is_of_last && copied.recent.rollout != record.recent.rollout;
+            let is_newer = copied.changes > record.changes;
+            let has_lost_layers = is_copied && !is_whole;
+            !is_of_earlier_rollout && (is_newer || has_lost_layers)
+        };
+
+        if let Some(better) = copied.filter(is_better) {
+            let Some(kept) = self.with_copied_layers(module, better) else {
+                // Another program may have changed the copy meanwhile.
+                if self.copy.read(&file) != packed {
+                    return Err(BrokerError::Changed(what));
+                }
+                return Err(incomplete(what, &format!("{file} in this program's copy")));
+            };
+            if self.copy.is_read_only() {
+                return Ok(kept);
+            }
+
+            // The broker may have lost any layer, so none is reused.
+            let next = StoredProgress::anew(&kept.progress(), kept.record.changes);
+            return self.swap_progress(module, &stored, next).await;
+        }
+
+        if !is_whole {
+            return Err(incomplete(what, &format!("{key} in {ROLLOUTS}")));
+        }
+
+        if value.is_some() {
+            self.mend_copied_layers(module, &stored);
+            self.copy_progress(module, &stored, is_copied);
+        }
+        Ok(stored)
+    }
+
+    /// Reads the layers of a record from the broker. Those that are missing or damaged are left out.
+    async fn with_layers(
+        &self,
+        record: ProgressRecord,
+        revision: u64,
+    ) -> Result<StoredProgress, BrokerError> {
+        // The newest is read first, because a worker replaces it soonest.
+        let mut found = Vec::new();
+        for name in record.layers.iter().rev() {
+            let mut bytes = Vec::new();
+            for chunk in 0..name.chunks {
+                let (Some(more), _) = get(&self.bus, ROLLOUTS, &layer_key(name, chunk)).await? else { break };
+                bytes.extend(more);
+            }
+            found.push((name, bytes));
+        }
+
+        let layers = found.into_iter().rev().filter_map(|(name, bytes)| Layer::read(name, bytes)).collect();
+        Ok(StoredProgress { record, layers, revision })
+    }
+
+    fn with_copied_layers(&self, module: &str, record: ProgressRecord) -> Option<StoredProgress> {
+        let folder = layer_folder(module);
+        let read = |name: &PartName| Layer::read(name, self.copy.read_checked(&folder, &name.sha256)?);
+        let layers = record.layers.iter().map(read).collect::<Option<_>>()?;
+        Some(StoredProgress { record, layers, revision: 0 })
+    }
+
+    /// Replaces damaged layers in the copy with those from the broker.
+    fn mend_copied_layers(&self, module: &str, stored: &StoredProgress) {
+        for layer in &stored.layers {
+            let file = format!("{}/{}", layer_folder(module), layer.name.sha256);
+            if self.copy.read(&file).is_some_and(|bytes| bytes != layer.bytes) {
+                self.copy.write(&file, &layer.bytes, || true);
+            }
+        }
+    }
+
+    /// Writes the layers that the copy lacks, and the record unless the copy has it already.
+    fn copy_progress(&self, module: &str, stored: &StoredProgress, has_record: bool) {
+        if self.copy.is_read_only() {
+            return;
+        }
+
+        let folder = layer_folder(module);
+        for layer in &stored.layers {
+            let file = format!("{folder}/{}", layer.name.sha256);
+            if !self.copy.has(&file) {
+                self.copy.write(&file, &layer.bytes, || true);
+            }
+        }
+
+        if !has_record {
+            self.copy.write(&record_file(module), &pack(&stored.record), || true);
+            self.copy.sweep(&folder, |file| stored.record.layers.iter().any(|name| name.sha256 == file));
+        }
+    }
+
+    /// Stores an update, unless somebody else has changed the progress since `stored`.
+    pub async fn save_progress(
+        &self,
+        module: &str,
+        stored: &StoredProgress,
+        update: &ProgressUpdate,
+    ) -> Result<StoredProgress, MeshError> {
+        Ok(self.swap_progress(module, stored, stored.after(update)).await?)
+    }
+
+    pub async fn replace_progress(&self, module: &str, progress: &Progress) -> Result<(), MeshError> {
+        let (_, stored) = self.progress(module).await?;
+        self.swap_progress(module, &stored, StoredProgress::anew(progress, stored.record.changes)).await?;
+        Ok(())
+    }
+
+    /// Replaces `stored` with `next` by compare-and-swap.
+    async fn swap_progress(
+        &self,
+        module: &str,
+        stored: &StoredProgress,
+        mut next: StoredProgress,
+    ) -> Result<StoredProgress, BrokerError> {
+        for layer in next.layers_except(&stored.record.layers) {
+            for (number, chunk) in layer.bytes.chunks(CHUNK).enumerate() {
+                put(&self.bus, ROLLOUTS, &layer_key(&layer.name, number), chunk.to_vec(), None, None).await?;
+            }
+        }
+
+        let written =
+            put(&self.bus, ROLLOUTS, &record_key(module), pack(&next.record), None, Some(stored.revision))
+                .await;
+        // If another writer was first, our new layers are unused. After any other error, the record may have
+        // been stored, so they stay.
+        if matches!(written, Err(BrokerError::Changed(_))) {
+            self.delete_layers(&next.record, &stored.record).await;
+        }
+        next.revision = written?;
+
+        self.copy_progress(module, &next, false);
+        self.delete_layers(&stored.record, &next.record).await;
+        Ok(next)
+    }
+
+    /// Deletes the layers of `unused` that `used` doesn't have. A failure only wastes space.
+    async fn delete_layers(&self, unused: &ProgressRecord, used: &ProgressRecord) {
+        for name in unused.layers.iter().filter(|name| !used.layers.contains(name)) {
+            let chunks = kv_subject(ROLLOUTS, &layer_key(name, "*"));
+            purge(&self.bus, &kv_stream(ROLLOUTS), chunks).await.or_log("delete an unused layer");
+        }
+    }
+}

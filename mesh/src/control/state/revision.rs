@@ -1,0 +1,335 @@
+//! The revisions of a module: what is declared for it, and what that means for each machine.
+//!
+//! A module has a *target* revision and, with a rollout, the *base* that machines come from. Its *settings*
+//! are the assignment, which has the plan, and the config values. Each text is stored once, and named by a
+//! [`TextId`]. Assignments are signed ahead for every machine, so that `serve` can deliver them without the
+//! key.
+//!
+//! A *plan* describes the module's files. If it has a rollout *policy*, machines get a change in *turns*, a
+//! few at a time. `Side::Before` and `Side::Undo` both mean the base: before the turn, and in a rollback.
+//!
+//! A machine reads each setting from its own *entry* in a bucket. A new change can *replace* the target of a
+//! rollout that is under way. A *staged* secret is a new value that machines only get in their turn; its name
+//! is `own/MODULE/NAME`, followed by a machine or group if it isn't for all.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use super::transitions::SignedTransitions;
+use super::{Groups, Side};
+use crate::signer::SigningNkey;
+use crate::wire::key;
+use crate::wire::plan::{Plan, read_assignment};
+use crate::wire::revision::{AssignmentScope, BatchId, MAX_BATCHES, split_target};
+use crate::wire::rollout::{RolloutPolicy, StagedSecret, TextId};
+
+/// The name of the assignment among the settings of a module. The others are config values.
+pub(crate) const PLAN: &str = "";
+/// The machine in a declared assignment, so that equal plans have the same text.
+pub(crate) const ANY_NODE: &str = "_";
+/// How long the signature of a removal is kept, in milliseconds, the unit of serial numbers. With it, the
+/// removal can be written again if a restored backup brings the assignment back.
+const KEEP_REMOVALS: u64 = 90 * 86_400_000;
+
+/// The declared texts, by setting and then by the group or machine that they are for.
+pub(crate) type Values = BTreeMap<String, BTreeMap<String, TextId>>;
+/// The texts that a machine gets, by setting.
+pub(crate) type Inputs = BTreeMap<String, TextId>;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Revision {
+    pub values: Values,
+    /// These follow from the values and the groups, unless a change of a group was rolled back.
+    pub machines: BTreeMap<String, Inputs>,
+    /// Identifies the *batch*: the last secrets that were set together with other inputs.
+    #[serde(default)]
+    pub batch: BatchId,
+}
+
+impl Revision {
+    pub fn plan_of(&self, node: &str) -> Option<TextId> {
+        self.machines.get(node)?.get(PLAN).copied()
+    }
+
+    /// Identifies the values, whichever machines there are.
+    pub fn id(&self) -> TextId {
+        TextId::of(serde_json::to_vec(&self.values).unwrap_or_default())
+    }
+}
+
+/// The signatures of a machine's assignment, or of its removal. Machines refuse a serial number that is lower
+/// than the last one, so the old assignment is signed twice: for the time before the machine's turn, and for
+/// a rollback.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Signatures {
+    /// The serial number of `before`. The target has the next one, and `undo` the one after it.
+    pub serial: u64,
+    pub target: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub before: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub undo: Option<String>,
+    /// Signed headers that say why the assignment changes, and which files move between modules.
+    #[serde(default, skip_serializing_if = "SignedTransitions::is_empty")]
+    pub transitions: SignedTransitions,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ModuleRevisions {
+    /// Assignments and config values, as JSON.
+    texts: BTreeMap<TextId, String>,
+    pub target: Revision,
+    /// What machines have before their turn in the last rollout, and get back if it fails.
+    pub base: Option<Revision>,
+    pub(super) signatures: BTreeMap<String, Signatures>,
+    /// The settings of the targets that the last rollout has replaced. Machines may still have entries for
+    /// them, which must be deleted.
+    pub earlier: BTreeSet<String>,
+    /// The settings of each machine that were changed at once, without turns, during the last rollout. They
+    /// are also written for a machine that otherwise keeps a replaced target until its turn.
+    pub at_once: BTreeMap<String, BTreeSet<String>>,
+    /// The groups that `base` has values for, and that were removed with its rollout. A rollback brings them
+    /// back.
+    pub former_groups: Groups,
+    /// The latest batches that were declared, the oldest first. The vault may still have to apply them.
+    #[serde(default)]
+    pub batches: Vec<BatchId>,
+    /// A secret was set for a group, so a change of groups waits for a rollout.
+    #[serde(default)]
+    pub has_group_secrets: bool,
+}
+
+impl ModuleRevisions {
+    /// Stores a text unless it is known, and returns its ID.
+    pub fn intern(&mut self, text: &str) -> TextId {
+        let id = TextId::of(text);
+        self.texts.entry(id).or_insert_with(|| text.to_owned());
+        id
+    }
+
+    /// Gives the target a batch, and the other revision too unless a rollout begins with it.
+    pub fn add_batch(&mut self, batch: BatchId, is_rolled_out: bool) {
+        self.target.batch = batch;
+        if !is_rolled_out && let Some(base) = &mut self.base {
+            base.batch = batch;
+        }
+
+        self.batches.push(batch);
+        self.batches.drain(..self.batches.len().saturating_sub(MAX_BATCHES));
+    }
+
+    pub fn text(&self, id: TextId) -> &str {
+        self.texts.get(&id).map_or("", String::as_str)
+    }
+
+    pub fn revision(&self, side: Side) -> &Revision {
+        match &self.base {
+            Some(base) if side != Side::Target => base,
+            _ => &self.target,
+        }
+    }
+
+    fn revisions(&self) -> impl Iterator<Item = &Revision> {
+        std::iter::once(&self.target).chain(&self.base)
+    }
+
+    /// The machines that have an entry, or had an assignment.
+    pub fn machines(&self) -> BTreeSet<&String> {
+        self.revisions().flat_map(|revision| revision.machines.keys()).chain(self.signatures.keys()).collect()
+    }
+
+    /// The settings that a machine may have an entry for.
+    pub fn settings_of(&self, node: &str) -> BTreeSet<&str> {
+        let own = self.revisions().filter_map(|revision| revision.machines.get(node)).flat_map(Inputs::keys);
+        own.chain(&self.earlier).map(String::as_str).chain([PLAN]).collect()
+    }
+
+    /// The value of a machine's entry. An assignment gets the name of the machine.
+    pub fn entry(&self, side: Side, node: &str, setting: &str) -> Option<String> {
+        let text = self.text(*self.revision(side).machines.get(node)?.get(setting)?);
+        if setting != PLAN {
+            return Some(text.to_owned());
+        }
+        Some(with_node(text, node))
+    }
+
+    /// The signature of a machine's assignment or its removal, with its serial number.
+    pub fn signature(&self, side: Side, node: &str) -> Option<(&str, u64)> {
+        let Signatures { serial, target, before, undo, .. } = self.signatures.get(node)?;
+        Some(match (side, before, undo) {
+            (Side::Before, Some(before), _) => (before, *serial),
+            (Side::Undo, _, Some(undo)) => (undo, serial + 2),
+            _ => (target, serial + 1),
+        })
+    }
+
+    /// The plans of both revisions. An assignment without a plan is left out.
+    pub fn plans(&self) -> BTreeMap<TextId, Plan> {
+        let used = self.revisions().flat_map(|revision| {
+            let declared = revision.values.get(PLAN).into_iter().flat_map(BTreeMap::values);
+            declared.chain(revision.machines.values().filter_map(|inputs| inputs.get(PLAN)))
+        });
+        let used: BTreeSet<TextId> = used.copied().collect();
+        used.into_iter().filter_map(|id| Some((id, read_plan(self.text(id))?))).collect()
+    }
+
+    /// The machines that have the module in both revisions and a policy in one, with that of the newer plan.
+    pub fn policies<'a>(&self, plans: &'a BTreeMap<TextId, Plan>) -> BTreeMap<&String, &'a RolloutPolicy> {
+        let policy = |node: &String| {
+            let both = [self.target.plan_of(node)?, self.revision(Side::Before).plan_of(node)?];
+            both.iter().find_map(|id| plans.get(id)?.contents.rollout.as_ref())
+        };
+        self.target.machines.keys().filter_map(|node| Some((node, policy(node)?))).collect()
+    }
+
+    /// The machines that must wait for their turn to get the target and these secrets.
+    pub fn staged(&self, secrets: &[StagedSecret]) -> BTreeSet<String> {
+        let plans = self.plans();
+        let base = self.revision(Side::Before);
+        let groups_in = |id: &TextId| Some((*id, AssignmentScope::read(self.text(*id).as_bytes())?.groups?));
+        let groups: BTreeMap<_, _> = plans.keys().filter_map(groups_in).collect();
+
+        let gets_secret = |node: &str, id: TextId| {
+            let groups = groups.get(&id).map_or(&[][..], Vec::as_slice);
+            let mut own = secrets.iter().filter(|secret| secret.is_for(node, groups));
+            plans.get(&id).is_some_and(|plan| own.any(|secret| secret.is_in(plan)))
+        };
+        let is_changed = |node: &&String| {
+            base.machines.get(*node) != self.target.machines.get(*node)
+                || self.target.plan_of(node).is_some_and(|id| gets_secret(node, id))
+        };
+        self.policies(&plans).into_keys().filter(is_changed).cloned().collect()
+    }
+
+    /// Keeps only the revision that machines have ended up with.
+    pub fn settle(&mut self, is_rolled_back: bool) {
+        let Some(mut dropped) = self.base.take() else { return };
+        if is_rolled_back {
+            std::mem::swap(&mut self.target, &mut dropped);
+        }
+        self.earlier.extend(dropped.values.into_keys());
+
+        for signatures in self.signatures.values_mut() {
+            signatures.before = None;
+            signatures.transitions.before = None;
+            let transition = signatures.transitions.undo.take();
+            let undo = signatures.undo.take();
+
+            if is_rolled_back && let Some(undo) = undo {
+                // It was signed with `serial + 2`, and the target always counts as `serial + 1`.
+                signatures.target = undo;
+                signatures.serial += 1;
+                signatures.transitions.target = transition;
+            }
+        }
+    }
+
+    /// Signs the assignments that differ from those in `old`, and those of the `forced` machines. It uses
+    /// `serial` and the next two. Drops what is no longer used.
+    pub fn sign(
+        &mut self,
+        module: &str,
+        old: &Self,
+        signer: &SigningNkey,
+        serial: u64,
+        forced: &BTreeSet<String>,
+    ) {
+        let nodes: BTreeSet<String> =
+            self.machines().into_iter().chain(old.machines()).chain(forced).cloned().collect();
+
+        for node in nodes {
+            let plans = self.plan_ids(&node);
+            let is_assigned = plans.iter().any(Option::is_some);
+            let is_changed = plans != old.plan_ids(&node) || forced.contains(&node);
+
+            let known = self.signatures.get(&node);
+            let lacks_signature = is_assigned && known.is_none();
+            let is_expired_removal =
+                !is_assigned && known.is_some_and(|known| known.serial + KEEP_REMOVALS < serial);
+
+            if is_changed || lacks_signature {
+                self.sign_assignment(module, node, signer, serial);
+            } else if is_expired_removal {
+                self.signatures.remove(&node);
+            }
+        }
+
+        self.drop_unused_texts();
+    }
+
+    /// A machine's plan in the base and in the target.
+    fn plan_ids(&self, node: &str) -> [Option<TextId>; 2] {
+        [Side::Before, Side::Target].map(|side| self.revision(side).plan_of(node))
+    }
+
+    /// Signs a machine's assignment or its removal, and the old one too if that differs.
+    fn sign_assignment(&mut self, module: &str, node: String, signer: &SigningNkey, serial: u64) {
+        let Ok(key) = key::module_key(&node, module) else { return };
+        let sign = |side, serial| {
+            let body = self.entry(side, &node, PLAN).unwrap_or_default();
+            signer.sign(serial, &key::kv_subject(key::ASSIGNMENTS, &key), body.as_bytes())
+        };
+
+        let [before, target] = self.plan_ids(&node);
+        let has_two_plans = before != target;
+        let signatures = Signatures {
+            serial,
+            target: sign(Side::Target, serial + 1),
+            before: has_two_plans.then(|| sign(Side::Before, serial)),
+            undo: has_two_plans.then(|| sign(Side::Undo, serial + 2)),
+            transitions: SignedTransitions::default(),
+        };
+        self.signatures.insert(node, signatures);
+    }
+
+    fn drop_unused_texts(&mut self) {
+        let used =
+            self.revisions().flat_map(|revision| revision.values.values().chain(revision.machines.values()));
+        let used: BTreeSet<TextId> = used.flat_map(BTreeMap::values).copied().collect();
+        self.texts.retain(|id, _| used.contains(id));
+    }
+}
+
+/// The text of an assignment for another machine. The rest stays as it was signed, whichever version has
+/// written it.
+pub(crate) fn with_node(assignment: &str, node: &str) -> String {
+    let rest = assignment.split_once(r#","module":""#).map_or("", |(_, rest)| rest);
+    format!(r#"{{"node":{},"module":"{rest}"#, serde_json::Value::from(node))
+}
+
+/// The plan in the text of an assignment.
+pub(crate) fn read_plan(text: &str) -> Option<Plan> {
+    #[derive(Deserialize)]
+    struct Names {
+        node: String,
+        module: String,
+    }
+
+    let Names { node, module } = serde_json::from_str(text).ok()?;
+    let key = key::module_key(&node, &module).ok()?;
+    let (assignment, _) = read_assignment(&key, text.as_bytes()).ok()?;
+    assignment.plan().cloned()
+}
+
+impl StagedSecret {
+    /// The module, and the rest of the name.
+    pub(crate) fn parts(&self) -> (&str, &str) {
+        self.name.strip_prefix("own/").and_then(|rest| rest.split_once('/')).unwrap_or_default()
+    }
+
+    pub(crate) fn is_in(&self, plan: &Plan) -> bool {
+        let name = self.parts().1.split('/').next().unwrap_or_default();
+        plan.contents.secrets.iter().any(|secret| secret.name == name)
+    }
+
+    /// The name with which machines request it.
+    pub(crate) fn shared_name(&self) -> &str {
+        split_target(&self.name).0
+    }
+
+    fn is_for(&self, node: &str, groups: &[String]) -> bool {
+        let (_, target) = split_target(&self.name);
+        target.is_none_or(|target| target == node || groups.iter().any(|group| group == target))
+    }
+}

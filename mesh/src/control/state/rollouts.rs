@@ -1,0 +1,196 @@
+//! The records of a module's rollouts: the last one, which may still be active, and the results of earlier
+//! ones.
+//!
+//! A rollout brings a change to a few machines at a time. It goes from `Running` through `Finishing` to
+//! `Done`, or through `RollingBack` to `RolledBack`. How far each machine has come is stored apart, in
+//! `progress`.
+//!
+//! A *revision* is one version of what is declared for a module; the *target* is the one being rolled out.
+//! `apply` is the command that declares a whole folder of modules, and refuses what was rolled back before.
+
+use quartermaster_kit::named_enum;
+use serde::{Deserialize, Serialize};
+
+use super::{ModuleRevisions, Side};
+use crate::wire::rollout::{MaxParallel, RolloutPolicy, StagedSecret, TextId};
+
+/// Number of earlier rollouts of a module whose results are kept.
+const MAX_EARLIER: usize = 10;
+/// Number of revisions of a module that are remembered as rolled back.
+const MAX_REJECTED: usize = 50;
+
+named_enum! {
+    #[derive(Serialize, Deserialize)]
+    #[serde(rename_all = "kebab-case")]
+    pub(crate) enum ModuleRolloutState {
+        Running = "running",
+        /// No further machine is changed.
+        Paused = "paused",
+        /// The change is stored for the machines that are offline.
+        Finishing = "finishing",
+        Done = "done",
+        RollingBack = "rolling-back",
+        RolledBack = "rolled-back",
+        /// A later change has taken its place before its end.
+        Replaced = "replaced",
+    }
+}
+
+impl ModuleRolloutState {
+    pub const fn is_active(self) -> bool {
+        !matches!(self, Self::Done | Self::RolledBack | Self::Replaced)
+    }
+
+    /// Whether the old revision is the declared one again.
+    pub const fn is_undone(self) -> bool {
+        matches!(self, Self::RollingBack | Self::RolledBack)
+    }
+
+    /// The state, ignoring a pause.
+    #[must_use]
+    pub const fn phase(self) -> Self {
+        if matches!(self, Self::Paused) { Self::Running } else { self }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ModuleRollout {
+    pub id: String,
+    /// The first of the rollouts that have replaced each other up to this one. They all start from the same
+    /// revision.
+    pub chain: String,
+    /// What changes, for people.
+    pub what: String,
+    pub policy: RolloutPolicy,
+    pub state: ModuleRolloutState,
+    /// Why it is rolled back.
+    pub reason: Option<String>,
+    /// An operator has decided not to wait for machines that are offline.
+    pub skips_offline: bool,
+    /// The module was changed afterwards, so this can't be undone.
+    pub is_superseded: bool,
+    /// The new values that it hands out. The vault keeps them beside the old ones until its end.
+    pub secrets: Vec<StagedSecret>,
+    /// The secrets of a rollback that this rollout has cut short. Some machines may still have them, so this
+    /// rollout takes them back.
+    pub discarded: Vec<StagedSecret>,
+    /// Identifies the revision together with the secrets that `apply` was given.
+    pub fingerprint: Option<TextId>,
+}
+
+impl ModuleRollout {
+    /// How many machines may be changed and not yet healthy. `machines` counts those in the rollout, and
+    /// `online` those that have the module and are online. A percentage refers to the latter.
+    pub fn limit(&self, machines: usize, online: usize) -> usize {
+        let is_percent = matches!(self.policy.max_parallel, MaxParallel::Percent(_));
+        self.policy.max_parallel.of(if is_percent { online } else { machines })
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct EarlierRollout {
+    pub id: String,
+    pub what: String,
+    pub state: ModuleRolloutState,
+    pub reason: Option<String>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ModuleRollouts {
+    pub last: Option<ModuleRollout>,
+    pub earlier: Vec<EarlierRollout>,
+    /// The IDs of the revisions that were rolled back, and the fingerprints of their rollouts, newest first.
+    pub rejected: Vec<TextId>,
+    /// Set if a rollout of only secrets has followed that of a new revision: whether that one was rolled
+    /// back. The module then still has its old and its new revision, and only an operator's key can drop the
+    /// unused one from the signed declaration. So each reader drops it in memory.
+    pub settled: Option<bool>,
+}
+
+impl ModuleRollouts {
+    pub fn active(&self) -> Option<&ModuleRollout> {
+        self.last.as_ref().filter(|last| last.state.is_active())
+    }
+
+    /// The revision that counts as declared: the new one, `Target`, or after a rollback the old one, `Undo`.
+    pub fn side(&self) -> Side {
+        if self.last.as_ref().is_some_and(|last| last.state.is_undone()) { Side::Undo } else { Side::Target }
+    }
+
+    /// Starts a rollout. It replaces an active one, and keeps that one's secrets unless it is being rolled
+    /// back.
+    pub fn start(&mut self, what: String, policy: RolloutPolicy) -> &mut ModuleRollout {
+        use ModuleRolloutState::{Paused, Replaced, RolledBack, RollingBack, Running};
+
+        let id = format!("{:016x}", rand::random::<u64>());
+        let mut next = ModuleRollout {
+            chain: id.clone(),
+            id,
+            what,
+            policy,
+            state: Running,
+            reason: None,
+            skips_offline: false,
+            is_superseded: false,
+            secrets: Vec::new(),
+            discarded: Vec::new(),
+            fingerprint: None,
+        };
+
+        if let Some(mut last) = self.last.take() {
+            if last.state.is_active() {
+                next.chain = last.chain;
+                next.discarded = last.discarded;
+
+                if last.state == RollingBack {
+                    next.discarded.append(&mut last.secrets);
+                    last.state = RolledBack;
+                } else {
+                    next.state = if last.state == Paused { Paused } else { Running };
+                    next.secrets = last.secrets;
+                    last.state = Replaced;
+                    last.reason = Some(format!("replaced by {} ({})", next.id, next.what));
+                }
+            }
+
+            let ModuleRollout { id, what, state, reason, .. } = last;
+            self.earlier.insert(0, EarlierRollout { id, what, state, reason });
+            self.earlier.truncate(MAX_EARLIER);
+        }
+
+        self.last.insert(next)
+    }
+
+    /// Starts to roll back. `module` is given if its target is to blame, which `apply` then refuses.
+    pub fn roll_back(&mut self, reason: String, module: Option<&ModuleRevisions>) {
+        if let Some(last) = &mut self.last {
+            last.state = ModuleRolloutState::RollingBack;
+            last.reason = Some(reason);
+
+            // The fingerprint includes the secrets, so it also rejects a change of nothing but secrets.
+            if module.is_some()
+                && let Some(fingerprint) = last.fingerprint
+            {
+                self.rejected.insert(0, fingerprint);
+            }
+        }
+
+        // If both revisions have the same values, rejecting the target would reject the old one too.
+        if let Some(module) = module
+            && module.target.values != module.revision(Side::Undo).values
+        {
+            self.rejected.insert(0, module.target.id());
+        }
+        self.rejected.truncate(MAX_REJECTED);
+    }
+}
+
+impl ModuleRevisions {
+    /// The strictest policy of these machines.
+    pub fn policy_for<'a>(&self, nodes: impl IntoIterator<Item = &'a String>) -> Option<RolloutPolicy> {
+        let plans = self.plans();
+        let policies = self.policies(&plans);
+        let found = nodes.into_iter().filter_map(|node| policies.get(node).copied());
+        found.min_by_key(|policy| policy.max_parallel.of(policies.len())).cloned()
+    }
+}

@@ -1,0 +1,518 @@
+//! Reads and changes the state on the broker, and never goes back to an older one.
+//!
+//! The state is a small *head*, which is changed by compare-and-swap, and large, immutable *parts* that it
+//! names by their digests: one for the groups and one for each module. A [`Snapshot`] has them all. Every
+//! state that is read or written also goes into the *copy* on disk, from which it is written back if the
+//! broker loses it.
+//!
+//! The head has the rollouts and the *declaration*, which the operator signs: the list of the parts, and a
+//! *serial* number, a time in milliseconds, above which the next assignments are numbered.
+
+use std::collections::BTreeMap;
+use std::ops::Deref;
+use std::sync::{Arc, Mutex};
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::copy::HEAD_FILE;
+use super::{
+    Declaration, DeclaredState, Groups, Head, ModuleRevisions, ModuleRolloutState, ModuleRollouts,
+    ModuleSetting, PartName, StateCopy,
+};
+use crate::bus::Bus;
+use crate::bus::entries::{get, pack, put, serial_after, unpack};
+use crate::bus::request::purge;
+use crate::error::MeshError;
+use crate::lock;
+use crate::logged::OrLog as _;
+use crate::signer::SigningNkey;
+use crate::wire::accounts::kv_stream;
+use crate::wire::join::purpose;
+use crate::wire::key::{DECLARED, kv_subject};
+use crate::wire::message::{decode, encode};
+use crate::wire::nkey::PublicNkey;
+use crate::wire::plan::{Digest, Plan};
+use crate::wire::rollout::SignedText;
+
+/// The key of the head. Those of format 2 have at most three tokens.
+const HEAD: &str = "state.of.the.mesh";
+/// The folder with the parts in the copy.
+const PARTS: &str = "parts";
+/// Largest entry of a part, in bytes.
+pub(super) const CHUNK: usize = 512 * 1024;
+/// Attempts to read while others replace the parts.
+const READ_TRIES: usize = 10;
+
+/// The digest of a module's part, its last rollout, and [`Head::restored`].
+pub(crate) type ModuleVersion = (Option<String>, Option<(String, ModuleRolloutState)>, u64);
+
+/// A part of the declaration.
+#[derive(Debug, Default)]
+pub(crate) struct Part<T> {
+    name: Option<PartName>,
+    bytes: Vec<u8>,
+    /// Set if the value keeps only one of a module's two revisions, because their rollout is over: true for
+    /// the old one, false for the new one.
+    settled: Option<bool>,
+    value: T,
+}
+
+impl<T> Deref for Part<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.value
+    }
+}
+
+impl<T: Serialize> Part<T> {
+    fn new(value: T) -> Self {
+        // The random number makes each digest unique, so a replaced part can be deleted even if the same
+        // content is declared again.
+        let bytes = pack(&(rand::random::<u64>(), &value));
+        let name = PartName { sha256: Digest::of(&bytes).hex(), chunks: bytes.len().div_ceil(CHUNK) };
+        Self { name: Some(name), bytes, settled: None, value }
+    }
+}
+
+/// The state at one moment. It is empty if nothing was declared yet.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Snapshot {
+    head: Option<Head>,
+    declaration: Declaration,
+    /// The revision of the head in its bucket.
+    pub revision: u64,
+    pub groups: Arc<Part<Groups>>,
+    pub modules: BTreeMap<String, Arc<Part<ModuleRevisions>>>,
+}
+
+impl Snapshot {
+    pub const fn exists(&self) -> bool {
+        self.head.is_some()
+    }
+
+    /// When the state was last changed, in Unix milliseconds.
+    pub fn changed(&self) -> u64 {
+        self.head.as_ref().map_or(0, |head| head.changed)
+    }
+
+    /// When the state was last written back into a broker that had lost it, in Unix milliseconds. A new value
+    /// causes all machines' entries to be written again.
+    pub fn restored(&self) -> u64 {
+        self.head.as_ref().map_or(0, |head| head.restored)
+    }
+
+    /// Whether it was written back from a copy since its last declaration.
+    pub fn is_written_back(&self) -> bool {
+        self.restored() > self.declaration.serial
+    }
+
+    pub fn rollouts(&self, module: &str) -> ModuleRollouts {
+        self.head.as_ref().and_then(|head| head.rollouts.get(module)).cloned().unwrap_or_default()
+    }
+
+    /// The first of three serial numbers for the assignments of the next change: one each for the old
+    /// revision, the new one, and a rollback.
+    pub fn next_serial(&self) -> u64 {
+        serial_after(self.declaration.serial)
+    }
+
+    /// Changes whenever the entries of a module's machines may have to.
+    pub fn version_of(&self, module: &str) -> ModuleVersion {
+        let rollout = self.rollouts(module).last.map(|last| (last.id, last.state));
+        (self.declaration.modules.get(module).map(|name| name.sha256.clone()), rollout, self.restored())
+    }
+
+    /// What is declared. A change that was rolled back no longer is.
+    pub fn declared(&self) -> DeclaredState {
+        let mut declared = DeclaredState { groups: self.groups.value.clone(), values: BTreeMap::new() };
+
+        for (name, module) in &self.modules {
+            for (setting, values) in &module.revision(self.rollouts(name).side()).values {
+                // A rollback brings back the groups that were removed with its rollout.
+                for (target, group) in &module.former_groups {
+                    if values.contains_key(target) {
+                        declared.groups.entry(target.clone()).or_insert_with(|| group.clone());
+                    }
+                }
+
+                let values = values.iter().map(|(target, id)| (target.clone(), module.text(*id).to_owned()));
+                declared.values.insert(ModuleSetting::new(name, setting), values.collect());
+            }
+        }
+
+        declared
+    }
+
+    pub fn needs_vault(&self) -> bool {
+        self.modules.values().any(|module| module.plans().values().any(Plan::needs_vault))
+    }
+
+    fn recency(&self) -> StateRecency {
+        self.head.as_ref().map_or(StateRecency::Missing, |head| StateRecency::of(head, &self.declaration))
+    }
+
+    fn parts(&self) -> impl Iterator<Item = (&PartName, &[u8])> {
+        let modules = self.modules.values().map(|part| (&part.name, &part.bytes));
+        let parts = modules.chain([(&self.groups.name, &self.groups.bytes)]);
+        parts.filter_map(|(name, bytes)| Some((name.as_ref()?, bytes.as_slice())))
+    }
+
+    fn has_part(&self, sha256: &str) -> bool {
+        self.parts().any(|(name, _)| name.sha256 == sha256)
+    }
+}
+
+/// Orders states: the newer of two is the greater. The fields are compared in this order. `number` counts the
+/// declarations, so the longer history wins. `changed` also rises when only a rollout has moved on.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum StateRecency {
+    Missing,
+    Declared { number: u64, serial: u64, changed: u64 },
+}
+
+impl StateRecency {
+    const fn of(head: &Head, declaration: &Declaration) -> Self {
+        Self::Declared { number: declaration.number, serial: declaration.serial, changed: head.changed }
+    }
+}
+
+/// A head with its declaration, whose signature was checked.
+struct VerifiedHead {
+    head: Head,
+    declaration: Declaration,
+}
+
+impl VerifiedHead {
+    const fn recency(&self) -> StateRecency {
+        StateRecency::of(&self.head, &self.declaration)
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct StateStore {
+    pub(super) bus: Bus,
+    /// The controller's public key, with which the declaration must be signed.
+    pub pin: PublicNkey,
+    pub copy: StateCopy,
+    latest: Mutex<Arc<Snapshot>>,
+}
+
+impl StateStore {
+    /// `bus` has the login of the state's account.
+    pub fn new(bus: Bus, pin: PublicNkey, copy: StateCopy) -> Self {
+        Self { bus, pin, copy, latest: Mutex::default() }
+    }
+
+    /// The newest state that was read or written.
+    pub fn latest(&self) -> Arc<Snapshot> {
+        Arc::clone(&lock(&self.latest))
+    }
+
+    fn verified(&self, bytes: &[u8]) -> Result<VerifiedHead, MeshError> {
+        let head: Head = decode(bytes)?;
+
+        match head.declaration.open(&[self.pin], purpose::DECLARE) {
+            Ok(declaration) => Ok(VerifiedHead { head, declaration }),
+            Err(why) => Err(MeshError::refused(format!(
+                "the declaration on the broker is not valid: {why}; start `quartermaster-mesh serve`, which has a copy"
+            ))),
+        }
+    }
+
+    /// Reads the state. If the broker has an older one than this program or its copy, that is written back,
+    /// unless the copy is read-only.
+    pub async fn load(&self) -> Result<Arc<Snapshot>, MeshError> {
+        for _ in 1..READ_TRIES {
+            match self.load_once().await {
+                Err(MeshError::Changed(_)) => {}
+                loaded => return loaded,
+            }
+        }
+        self.load_once().await
+    }
+
+    async fn load_once(&self) -> Result<Arc<Snapshot>, MeshError> {
+        // Our own head is read before the broker's, so that a change in between doesn't look like a loss.
+        let latest = self.latest();
+        let known = self.known_head(&latest);
+
+        let (value, revision) = get(&self.bus, DECLARED, HEAD).await?;
+        let is_unchanged = latest.revision == revision
+            && latest.head.as_ref().map(encode) == value
+            && known.is_some() == value.is_some();
+        if is_unchanged {
+            return Ok(latest);
+        }
+
+        // An invalid head is only an error if there is none to replace it with.
+        let found = value.as_deref().map(|value| self.verified(value)).transpose();
+        let found_recency = match &found {
+            Ok(Some(found)) => found.recency(),
+            Ok(None) | Err(_) => StateRecency::Missing,
+        };
+
+        if let Some(known) = known
+            && known.recency() > found_recency
+        {
+            let kept = self.complete(known.head, known.declaration, revision, &latest).await?;
+            if self.copy.is_read_only() {
+                return Ok(self.show_copy(kept, &latest));
+            }
+            return self.write_back(kept).await;
+        }
+
+        let Some(VerifiedHead { head, declaration }) = found? else {
+            return Ok(Arc::new(Snapshot { revision, ..Snapshot::default() }));
+        };
+        let snapshot = self.complete(head, declaration, revision, &latest).await?;
+        Ok(self.remember(snapshot))
+    }
+
+    /// The head in memory, or else the one in the copy.
+    fn known_head(&self, latest: &Snapshot) -> Option<VerifiedHead> {
+        match &latest.head {
+            Some(head) => Some(VerifiedHead { head: head.clone(), declaration: latest.declaration.clone() }),
+            None => self.verified(&self.copy.read(HEAD_FILE)?).or_log("read the copy of the state"),
+        }
+    }
+
+    /// Uses a state that the broker has lost, without writing it back.
+    fn show_copy(&self, mut kept: Snapshot, latest: &Snapshot) -> Arc<Snapshot> {
+        let has_warned = latest.exists() && latest.revision == kept.revision;
+        if !has_warned {
+            tracing::warn!(
+                component = "mesh",
+                "the broker has lost the newest declaration, so a copy is shown: start `quartermaster-mesh serve`"
+            );
+        }
+
+        // This makes the state count as just restored, so that `export` waits for `serve`. The broker may
+        // have lost the list of joined machines too, and `serve` has a copy of that.
+        if let Some(head) = &mut kept.head {
+            head.restored = serial_after(head.restored);
+        }
+        self.remember(kept)
+    }
+
+    /// Gives the broker a state that it has lost, with all its parts.
+    async fn write_back(&self, kept: Snapshot) -> Result<Arc<Snapshot>, MeshError> {
+        tracing::warn!(
+            component = "mesh",
+            "the broker has lost the newest declaration, which is written back"
+        );
+
+        // Its recency stays the same, so that a program with a newer copy still replaces it.
+        let restored = serial_after(kept.restored());
+        let on_broker = Snapshot { revision: kept.revision, ..Snapshot::default() };
+        self.write(&on_broker, kept, |head| head.restored = restored).await
+    }
+
+    /// Adds the parts to a head.
+    async fn complete(
+        &self,
+        head: Head,
+        declaration: Declaration,
+        revision: u64,
+        known: &Snapshot,
+    ) -> Result<Snapshot, MeshError> {
+        let groups = match &declaration.groups {
+            Some(name) => self.part(name, Some(&known.groups), None, |_, _| {}).await?,
+            None => Arc::default(),
+        };
+
+        let mut modules = BTreeMap::new();
+        for (module, name) in &declaration.modules {
+            let settled = head.rollouts.get(module).and_then(|rollouts| rollouts.settled);
+            let part = self.part(name, known.modules.get(module), settled, ModuleRevisions::settle).await?;
+            modules.insert(module.clone(), part);
+        }
+
+        Ok(Snapshot { head: Some(head), declaration, revision, groups, modules })
+    }
+
+    /// Gets a part from memory, from the copy, or else from the broker. If `settled` is set, `settle` drops
+    /// the revision that machines no longer have.
+    async fn part<T: DeserializeOwned>(
+        &self,
+        name: &PartName,
+        known: Option<&Arc<Part<T>>>,
+        settled: Option<bool>,
+        settle: fn(&mut T, bool),
+    ) -> Result<Arc<Part<T>>, MeshError> {
+        let known = known.filter(|known| known.name.as_ref() == Some(name));
+        if let Some(known) = known.filter(|known| known.settled == settled) {
+            return Ok(Arc::clone(known));
+        }
+
+        let what = format!("the part {} of the declaration", name.sha256);
+        let copied = || self.copy.read_checked(PARTS, &name.sha256);
+        let mut bytes = known.map(|known| known.bytes.clone()).or_else(copied).unwrap_or_default();
+        if bytes.is_empty() {
+            for chunk in 0..name.chunks {
+                let (value, _) = get(&self.bus, DECLARED, &part_key(name, &chunk.to_string())).await?;
+                bytes.extend(value.unwrap_or_default());
+            }
+
+            // A writer deletes the parts that it has replaced, so the head must be read again.
+            if Digest::of(&bytes).hex() != name.sha256 {
+                return Err(MeshError::Changed(what));
+            }
+        }
+
+        let (_, mut value): (u64, T) = unpack(&bytes, &what)?;
+        if let Some(is_rolled_back) = settled {
+            settle(&mut value, is_rolled_back);
+        }
+        Ok(Arc::new(Part { name: Some(name.clone()), bytes, settled, value }))
+    }
+
+    /// Keeps a state in memory and in the copy, unless they have a newer one.
+    fn remember(&self, snapshot: Snapshot) -> Arc<Snapshot> {
+        let snapshot = Arc::new(snapshot);
+
+        let mut latest = lock(&self.latest);
+        if snapshot.recency() >= latest.recency() {
+            *latest = Arc::clone(&snapshot);
+        }
+        drop(latest);
+
+        self.save_to_copy(&snapshot);
+        snapshot
+    }
+
+    fn save_to_copy(&self, snapshot: &Snapshot) {
+        for (name, bytes) in snapshot.parts() {
+            let file = format!("{PARTS}/{}", name.sha256);
+            if !self.copy.has(&file) {
+                self.copy.write(&file, bytes, || true);
+            }
+        }
+
+        // The closure runs while the folder is locked, so no other program can store a newer head meanwhile.
+        self.copy.write(HEAD_FILE, &encode(&snapshot.head), || {
+            let copied = self.copy.read(HEAD_FILE).and_then(|bytes| self.verified(&bytes).ok());
+            let is_newer = snapshot.recency() > copied.map_or(StateRecency::Missing, |head| head.recency());
+            if is_newer {
+                self.copy.sweep(PARTS, |sha256| snapshot.has_part(sha256));
+            }
+            is_newer
+        });
+    }
+
+    /// Stores the new parts and then the head, unless that is no longer the one of `before`.
+    async fn write(
+        &self,
+        before: &Snapshot,
+        mut after: Snapshot,
+        change: impl FnOnce(&mut Head),
+    ) -> Result<Arc<Snapshot>, MeshError> {
+        let Some(mut head) = after.head.take() else { return Err(MeshError::NotConverted) };
+        change(&mut head);
+        // `change` may have settled a rollout, and the module's part in memory has to follow.
+        after = self.complete(head, after.declaration.clone(), 0, &after).await?;
+
+        for (name, bytes) in after.parts().filter(|(name, _)| !before.has_part(&name.sha256)) {
+            for (number, chunk) in bytes.chunks(CHUNK).enumerate() {
+                put(&self.bus, DECLARED, &part_key(name, &number.to_string()), chunk.to_vec(), None, None)
+                    .await?;
+            }
+        }
+
+        after.revision =
+            put(&self.bus, DECLARED, HEAD, encode(&after.head), None, Some(before.revision)).await?;
+
+        let after = self.remember(after);
+        self.delete_parts(before, &after).await;
+        Ok(after)
+    }
+
+    /// Deletes the parts of `unused` that `used` doesn't have. A failure only wastes space.
+    async fn delete_parts(&self, unused: &Snapshot, used: &Snapshot) {
+        for (name, _) in unused.parts().filter(|(name, _)| !used.has_part(&name.sha256)) {
+            purge(&self.bus, &kv_stream(DECLARED), kv_subject(DECLARED, &part_key(name, "*")))
+                .await
+                .or_log("delete an unused part");
+        }
+    }
+
+    /// Signs and stores a declaration that differs from `before` in these groups and modules. `serial` is the
+    /// highest one in use.
+    pub async fn declare(
+        &self,
+        before: &Snapshot,
+        signer: &SigningNkey,
+        serial: u64,
+        groups: &Groups,
+        modules: BTreeMap<String, (ModuleRevisions, ModuleRollouts)>,
+    ) -> Result<Arc<Snapshot>, MeshError> {
+        let mut after = before.clone();
+        if before.groups.value != *groups {
+            after.groups = Arc::new(Part::new(groups.clone()));
+        }
+
+        let mut rollouts = before.head.as_ref().map(|head| head.rollouts.clone()).unwrap_or_default();
+        for (name, (module, its_rollouts)) in modules {
+            after.modules.insert(name.clone(), Arc::new(Part::new(module)));
+            if its_rollouts.last.is_some() {
+                // The new part was made from the settled value, so readers have nothing left to drop.
+                rollouts.insert(name, ModuleRollouts { settled: None, ..its_rollouts });
+            }
+        }
+
+        let names =
+            after.modules.iter().filter_map(|(module, part)| Some((module.clone(), part.name.clone()?)));
+        after.declaration = Declaration {
+            number: before.declaration.number + 1,
+            serial,
+            groups: after.groups.name.clone(),
+            modules: names.collect(),
+        };
+
+        let declaration = SignedText::new(signer, purpose::DECLARE, &after.declaration);
+        let changed = serial_after(before.changed());
+        // A declaration that starts from nothing must not look like one that machines have seen. Read as a
+        // time, the random number is in 1970, so the state doesn't count as written back.
+        let restored = if before.exists() { before.restored() } else { rand::random::<u32>().into() };
+        after.head = Some(Head { declaration, changed, restored, rollouts });
+
+        let written = self.write(before, after.clone(), |_| {}).await;
+        if matches!(written, Err(MeshError::Changed(_))) {
+            self.delete_parts(&after, before).await;
+        }
+        written
+    }
+
+    /// Changes the rollouts of a module, and returns the state afterwards. `change` is repeated if others
+    /// change it meanwhile.
+    pub async fn update_rollouts(
+        &self,
+        module: &str,
+        change: impl Fn(&mut ModuleRollouts, &ModuleRevisions) -> Result<(), MeshError>,
+    ) -> Result<Arc<Snapshot>, MeshError> {
+        loop {
+            let before = self.load().await?;
+            let mut rollouts = before.rollouts(module);
+            let revisions = before.modules.get(module).cloned().unwrap_or_default();
+
+            change(&mut rollouts, &revisions)?;
+            if rollouts == before.rollouts(module) {
+                return Ok(before);
+            }
+
+            let insert = |head: &mut Head| {
+                head.changed = serial_after(head.changed);
+                head.rollouts.insert(module.to_owned(), rollouts);
+            };
+            match self.write(&before, Snapshot::clone(&before), insert).await {
+                Err(MeshError::Changed(_)) => {}
+                written => return written,
+            }
+        }
+    }
+}
+
+fn part_key(name: &PartName, chunk: &str) -> String {
+    format!("state.part.{}.{chunk}", name.sha256)
+}

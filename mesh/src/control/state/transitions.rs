@@ -1,0 +1,248 @@
+//! Works out and signs the [`Transition`] of each assignment that a change has signed.
+//!
+//! A transition tells a machine why its assignment changes, and which files move between modules: a module
+//! *gives* the paths that it drops to the module that has them next, which *takes* them. It is sent as a
+//! signed header of the assignment.
+//!
+//! Assignments arrive in any order, so without this a moving file could be deleted or refused in between.
+//! Each is signed for up to three *sides*: the new revision (`Target`), and the old one before the machine's
+//! turn in a rollout (`Before`) and in a rollback (`Undo`). A *plan* lists a module's files.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use super::{ModuleRevisions, ModuleRollouts, PLAN, Side, Snapshot};
+use crate::signer::SigningNkey;
+use crate::wire::key;
+use crate::wire::rollout::TextId;
+use crate::wire::signature::restoring;
+use crate::wire::transition::{ChangeCause, Handover, Transition};
+
+/// Digests of paths.
+type Paths = BTreeSet<TextId>;
+
+/// The headers that go with the signatures of a machine's assignment.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct SignedTransitions {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub before: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub target: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub undo: Option<String>,
+}
+
+impl SignedTransitions {
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+/// A transition that is worked out, but not signed yet.
+struct UnsignedTransition {
+    module: String,
+    node: String,
+    side: Side,
+    transition: Transition,
+}
+
+/// A module before and after a change, each with the side that its machines will have once its rollout ends.
+struct ModuleView<'a> {
+    name: &'a str,
+    old: Option<(&'a ModuleRevisions, Side)>,
+    new: &'a ModuleRevisions,
+    side: Side,
+    /// The paths of each plan, old and new.
+    plans: BTreeMap<TextId, Paths>,
+    /// All paths that it may have on any machine.
+    all_paths: Paths,
+}
+
+impl<'a> ModuleView<'a> {
+    fn new(name: &'a str, before: &'a Snapshot, new: &'a ModuleRevisions, side: Side) -> Self {
+        let old = before.modules.get(name).map(|old| (&***old, before.rollouts(name).side()));
+        let plans = old.into_iter().flat_map(|(old, _)| old.plans()).chain(new.plans());
+        let plans = plans.map(|(id, plan)| (id, plan.paths().map(TextId::of).collect())).collect();
+        let mut view = Self { name, old, new, side, plans, all_paths: Paths::new() };
+
+        let given = new.signatures.keys().flat_map(|node| view.given(node));
+        view.all_paths = view.plans.values().flatten().copied().chain(given).collect();
+        view
+    }
+
+    fn paths_in(&self, revisions: &ModuleRevisions, side: Side, node: &str) -> Option<&Paths> {
+        self.plans.get(&revisions.revision(side).plan_of(node)?)
+    }
+
+    fn paths(&self, side: Side, node: &str) -> Paths {
+        self.paths_in(self.new, side, node).cloned().unwrap_or_default()
+    }
+
+    fn old_transition(&self, node: &str) -> Transition {
+        let header = self.old.and_then(|(old, side)| old.transition(side, node));
+        header.and_then(Transition::read).unwrap_or_default()
+    }
+
+    /// The paths that an earlier change gave to other modules, which may not have arrived yet.
+    fn given(&self, node: &str) -> Paths {
+        self.old_transition(node).gives.into_iter().filter_map(|handover| handover.paths).flatten().collect()
+    }
+
+    /// The paths that a machine may have from this module.
+    fn held(&self, node: &str) -> Paths {
+        let mut paths = self.given(node);
+        for revisions in self.old.map(|(old, _)| old).into_iter().chain([self.new]) {
+            for side in [Side::Before, Side::Target] {
+                paths.extend(self.paths_in(revisions, side, node).into_iter().flatten());
+            }
+        }
+        paths
+    }
+
+    /// Why the assignment changes. The cause that the operator has `asked` for, such as putting the original
+    /// files back, only applies to a removal.
+    fn cause(&self, side: Side, node: &str, asked: Option<ChangeCause>) -> ChangeCause {
+        if side == Side::Undo {
+            return ChangeCause::Rollback;
+        }
+
+        let is_removal = side == Side::Target && self.paths_in(self.new, side, node).is_none();
+        let old_plan = self.old.and_then(|(old, side)| old.revision(side).plan_of(node));
+        match asked {
+            Some(cause) if is_removal => cause,
+            // It is only signed again, and the machine may not have it yet.
+            _ if old_plan == self.new.revision(side).plan_of(node) => self.old_transition(node).cause,
+            _ => ChangeCause::Ordinary,
+        }
+    }
+
+    /// Finds the paths that move between this module and the `others` on a machine.
+    fn transition(&self, side: Side, node: &str, cause: ChangeCause, others: &[&Self]) -> Transition {
+        let mut transition = Transition { cause, ..Transition::default() };
+        for other in others {
+            let Some((_, serial)) = other.new.signature(other.side, node) else { continue };
+            // A handover lasts until the machine has the other module's assignment with this serial number.
+            let handover = |paths: Paths, serial| {
+                (!paths.is_empty()).then(|| Handover {
+                    module: other.name.to_owned(),
+                    serial,
+                    paths: Some(paths),
+                })
+            };
+
+            let own_paths = self.paths(side, node);
+            let other_paths = other.paths(other.side, node);
+
+            let dropped = &self.held(node) - &own_paths;
+            transition.gives.extend(handover(&dropped & &other_paths, serial));
+
+            let released = &other.held(node) - &other_paths;
+            transition.takes.extend(handover(&released & &own_paths, serial));
+
+            // A rollback also takes back what the other module has already got. With `serial + 1`, that holds
+            // until the other module's next change.
+            if side == Side::Undo {
+                let regained = &own_paths - &self.paths(Side::Target, node);
+                transition.takes.extend(handover(&regained & &other_paths, serial + 1));
+            }
+        }
+        transition
+    }
+}
+
+/// Adds the transitions to the assignments in `changed` that were just signed with `serial`. `asked` gives
+/// the cause for a module and a machine whose assignment the operator has named.
+pub(crate) fn sign_transitions(
+    before: &Snapshot,
+    changed: &mut BTreeMap<String, (ModuleRevisions, ModuleRollouts)>,
+    signer: &SigningNkey,
+    serial: u64,
+    asked: impl Fn(&str, &str) -> Option<ChangeCause>,
+) {
+    if changed.values().all(|(module, _)| module.signed_with(serial).next().is_none()) {
+        return;
+    }
+
+    let mut views = Vec::new();
+    for (name, (module, rollouts)) in &*changed {
+        views.push(ModuleView::new(name, before, module, rollouts.side()));
+    }
+    // Unchanged modules get no new transition, but can be the other end of a handover.
+    for (name, module) in before.modules.iter().filter(|(name, _)| !changed.contains_key(*name)) {
+        views.push(ModuleView::new(name, before, module, before.rollouts(name).side()));
+    }
+
+    let mut found = Vec::new();
+    for view in &views {
+        let others = views.iter().filter(|other| other.name != view.name);
+        let others: Vec<_> = others.filter(|other| !other.all_paths.is_disjoint(&view.all_paths)).collect();
+
+        for (node, side) in view.new.signed_with(serial) {
+            let cause = view.cause(side, node, asked(view.name, node));
+            found.push(UnsignedTransition {
+                module: view.name.to_owned(),
+                node: node.clone(),
+                side,
+                transition: view.transition(side, node, cause, &others),
+            });
+        }
+    }
+
+    for UnsignedTransition { module: name, node, side, transition } in found {
+        let Some((module, _)) = changed.get_mut(&name) else { continue };
+        let Ok(key) = key::module_key(&node, &name) else { continue };
+        module.attach(side, &node, transition, &key::kv_subject(key::ASSIGNMENTS, &key), signer);
+    }
+}
+
+impl ModuleRevisions {
+    /// The header that goes with [`Self::signature`]. A side without a signature of its own uses the
+    /// target's.
+    pub fn transition(&self, side: Side, node: &str) -> Option<&str> {
+        let signatures = self.signatures.get(node)?;
+        match side {
+            Side::Before if signatures.before.is_some() => signatures.transitions.before.as_deref(),
+            Side::Undo if signatures.undo.is_some() => signatures.transitions.undo.as_deref(),
+            _ => signatures.transitions.target.as_deref(),
+        }
+    }
+
+    /// The machines and sides that have a signature from the change with this serial number.
+    fn signed_with(&self, serial: u64) -> impl Iterator<Item = (&String, Side)> {
+        let signed = self.signatures.iter().filter(move |(_, signatures)| signatures.serial == serial);
+        signed.flat_map(|(node, signatures)| {
+            let before = signatures.before.is_some().then_some(Side::Before);
+            let undo = signatures.undo.is_some().then_some(Side::Undo);
+            [before, Some(Side::Target), undo].into_iter().flatten().map(move |side| (node, side))
+        })
+    }
+
+    /// Signs a transition, and stores it beside the signature of its assignment.
+    fn attach(
+        &mut self,
+        side: Side,
+        node: &str,
+        transition: Transition,
+        subject: &str,
+        signer: &SigningNkey,
+    ) {
+        let Some((_, serial)) = self.signature(side, node) else { return };
+        let body = self.entry(side, node, PLAN).unwrap_or_default();
+        let Some(signatures) = self.signatures.get_mut(node) else { return };
+
+        // A removal with `--restore` is signed for another subject, so that earlier releases, which would
+        // delete the files instead of putting the originals back, refuse it.
+        if side == Side::Target && transition.cause == ChangeCause::Restore {
+            signatures.target = signer.sign(serial, &restoring(subject), body.as_bytes());
+        }
+
+        let header = transition.header(signer.expose(), serial, subject);
+        match side {
+            Side::Before => signatures.transitions.before = header,
+            Side::Target => signatures.transitions.target = header,
+            Side::Undo => signatures.transitions.undo = header,
+        }
+    }
+}

@@ -1,0 +1,211 @@
+//! Decides which entries of one machine and module must be written. It needs no broker.
+//!
+//! A machine has an entry for the module's plan, one for each config value, and a *manifest* that lists them,
+//! so that it can tell when a revision is complete. Each entry carries a *mark*, which changes when the
+//! broker has lost data. An entry with another mark is *stale*, and is written again.
+//!
+//! The *plan* is the signed description of the module's files. A *replaced target* is the revision of a
+//! rollout that a later one has cut short. It is no longer stored, except in the entries of the machines that
+//! got it, which keep it until their turn in the new rollout.
+
+use std::collections::BTreeSet;
+
+use super::deliver::Entries;
+use super::{Inputs, ModuleRevisions, ModuleSetting, PLAN, Scope, Side};
+use crate::bus::entries::{BucketEntry, EntryWrite};
+use crate::error::MeshError;
+use crate::wire::message::{decode, encode};
+use crate::wire::nkey::PublicNkey;
+use crate::wire::revision::{MANIFEST, Manifest};
+use crate::wire::rollout::TextId;
+
+pub(super) struct PendingWrite {
+    pub setting: String,
+    pub entry: EntryWrite,
+    /// The revision of the entry that it replaces.
+    pub last: u64,
+}
+
+impl PendingWrite {
+    pub const ROUNDS: usize = 3;
+
+    /// In which of the successive rounds this is written. An entry without a value is a deletion.
+    ///
+    /// A new manifest goes first, so that the machine waits for the rest. For clients that don't know
+    /// manifests, values come before a new plan and after the removal of one.
+    pub fn round(&self) -> usize {
+        match (self.setting.as_str(), self.entry.value.is_some()) {
+            (MANIFEST, true) | (PLAN, false) => 0,
+            (MANIFEST, false) | (PLAN, true) => 2,
+            _ => 1,
+        }
+    }
+}
+
+pub(super) struct MachineEntries<'a> {
+    pub node: &'a str,
+    pub module: &'a str,
+    pub revisions: &'a ModuleRevisions,
+    /// The module's entries on the broker.
+    pub found: &'a Entries,
+    /// The settings that the caller wants looked at. With `is_forced` they are written even if they look
+    /// right, because machines may have seen newer ones before the broker was restored.
+    pub scope: &'a Scope,
+    /// The revision that the machine gets: the new one (`Target`) or the old one. `None` while it keeps a
+    /// replaced target.
+    pub side: Option<Side>,
+    /// See [`EntryWrite::mark`].
+    pub mark: Option<u64>,
+    /// The operator's public key, which verifies the serial numbers of stored plans.
+    pub pin: PublicNkey,
+}
+
+impl MachineEntries<'_> {
+    /// The writes that give the machine a complete revision, also if an interrupted command has begun it.
+    pub fn writes(&self) -> Result<Vec<PendingWrite>, MeshError> {
+        // Names that are no longer declared are included, so that their entries are deleted.
+        let mut names = self.revisions.settings_of(self.node);
+        names.extend(self.named().into_iter().flatten().map(String::as_str));
+        names.extend(self.marked().map(|(name, _)| name));
+
+        let mut writes = Vec::new();
+        for name in names.into_iter().filter(|name| *name != MANIFEST) {
+            writes.extend(self.input(name)?);
+        }
+
+        let manifest = match self.side {
+            Some(side) => self.revisions.manifest(side, self.node),
+            None => self.carried_manifest(&writes),
+        };
+        let text = manifest.map(|manifest| String::from_utf8_lossy(&encode(&manifest)).into_owned());
+        let is_renewed = text.is_some() && (self.scope.is_forced || self.is_stale(MANIFEST));
+        if is_renewed || !self.has(MANIFEST, text.as_deref()) {
+            writes.push(self.pending(MANIFEST, text)?);
+        }
+        Ok(writes)
+    }
+
+    /// The settings of this machine that the scope names.
+    fn named(&self) -> Option<&BTreeSet<String>> {
+        self.scope.only.as_ref()?.get(self.node)
+    }
+
+    /// The stored plan and values. Those that others have written into the bucket have no mark, and stay.
+    fn marked(&self) -> impl Iterator<Item = (&str, &BucketEntry)> {
+        self.found
+            .range((self.node.to_owned(), String::new())..)
+            .take_while(|((node, _), _)| node == self.node)
+            .filter(|((_, name), row)| row.mark.is_some() && name != MANIFEST)
+            .map(|((_, name), row)| (name.as_str(), row))
+    }
+
+    fn row(&self, name: &str) -> Option<&BucketEntry> {
+        self.found.get(&(self.node.to_owned(), name.to_owned()))
+    }
+
+    fn has(&self, name: &str, value: Option<&str>) -> bool {
+        self.row(name).and_then(|row| row.value.as_deref()) == value.map(str::as_bytes)
+    }
+
+    /// Whether the entry was written before the broker lost data.
+    fn is_stale(&self, name: &str) -> bool {
+        self.row(name).is_some_and(|row| row.mark != self.mark)
+    }
+
+    fn pending(&self, name: &str, value: Option<String>) -> Result<PendingWrite, MeshError> {
+        let setting = ModuleSetting::new(self.module, name);
+        let entry = EntryWrite::new(setting.bucket(), &setting.key(self.node)?, value, None);
+
+        Ok(PendingWrite {
+            setting: name.to_owned(),
+            entry: EntryWrite { mark: self.mark, ..entry },
+            last: self.row(name).map_or(0, |row| row.revision),
+        })
+    }
+
+    /// The write of the plan or of a value, if one is needed.
+    fn input(&self, name: &str) -> Result<Option<PendingWrite>, MeshError> {
+        let side = match self.side {
+            Some(side) => side,
+            // A machine keeps a replaced target, except for what was changed at once or what the broker has
+            // lost.
+            None if self.is_stale(name) || self.revisions.was_changed_at_once(self.node, name) => {
+                Side::Before
+            }
+            None => return Ok(None),
+        };
+        let value = self.revisions.entry(side, self.node, name);
+
+        // A removal must be signed even if the broker has lost the assignment.
+        let is_missing = name == PLAN && self.row(name).is_none();
+        let is_forced = self.scope.is_forced && self.named().is_none_or(|names| names.contains(name));
+        let is_renewed = self.is_stale(name) && (value.is_some() || name == PLAN);
+        if self.has(name, value.as_deref()) && !is_missing && !is_forced && !is_renewed {
+            return Ok(None);
+        }
+
+        let mut write = self.pending(name, value)?;
+        if name == PLAN {
+            let Some((signature, serial)) = self.revisions.signature(side, self.node) else {
+                return Ok(None);
+            };
+
+            // Machines refuse a lower serial number, so a newer assignment must stay.
+            let stored_serial = self.row(name).and_then(|row| row.serial(&self.pin).ok());
+            if stored_serial.is_some_and(|stored| stored > serial) {
+                return Ok(None);
+            }
+
+            write.entry.signature = Some(signature.to_owned());
+            // This header says why the plan has changed, and which files move to or from other modules.
+            write.entry.transition = self.revisions.transition(side, self.node).map(str::to_owned);
+        }
+        Ok(Some(write))
+    }
+
+    /// The state no longer has a replaced target, so its stored manifest gets the same changes as its
+    /// entries.
+    fn carried_manifest(&self, writes: &[PendingWrite]) -> Option<Manifest> {
+        let stored: Manifest = decode(self.row(MANIFEST)?.value.as_deref()?).ok()?;
+        let mut inputs: Inputs = stored.values;
+        inputs.insert(PLAN.to_owned(), stored.plan);
+
+        for PendingWrite { setting, entry, .. } in writes {
+            match &entry.value {
+                Some(value) => inputs.insert(setting.clone(), TextId::of(value)),
+                None => inputs.remove(setting),
+            };
+        }
+
+        // The batch identifies the secrets that go with a revision. The machine keeps its own only while the
+        // rollout changes the batch, and its entries were not reset to the old revision.
+        let before = self.revisions.revision(Side::Before).batch;
+        let keeps_batch = before != self.revisions.target.batch && !self.is_stale(MANIFEST);
+        let batch = if keeps_batch { stored.batch } else { before };
+        Some(Manifest { plan: inputs.remove(PLAN)?, values: inputs, batch, is_rollback: stored.is_rollback })
+    }
+}
+
+impl ModuleRevisions {
+    /// Returns `None` if the machine doesn't have the module.
+    fn manifest(&self, side: Side, node: &str) -> Option<Manifest> {
+        let plan = TextId::of(self.entry(side, node, PLAN)?);
+        let revision = self.revision(side);
+
+        let mut values = revision.machines.get(node)?.clone();
+        // `is_rollback` lets the machine restore earlier files, so it is only set if the rollback changes
+        // something for it.
+        let differs = self.target.machines.get(node) != Some(&values) || self.target.batch != revision.batch;
+        values.remove(PLAN);
+        Some(Manifest { plan, values, batch: revision.batch, is_rollback: side == Side::Undo && differs })
+    }
+
+    /// Whether a machine's setting was changed without waiting for its turn, and is the same in both
+    /// revisions.
+    fn was_changed_at_once(&self, node: &str, setting: &str) -> bool {
+        let input = |side| self.revision(side).machines.get(node)?.get(setting);
+        let is_noted = self.at_once.get(node).is_some_and(|names| names.contains(setting));
+
+        is_noted && input(Side::Before) == input(Side::Target)
+    }
+}

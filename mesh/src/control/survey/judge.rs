@@ -1,0 +1,230 @@
+//! Gives each module of a machine its state. It does no I/O, and needs the replies of only that machine.
+//!
+//! The machine's reply to a survey has the digests of its plans and values, and the versions of its secrets.
+//! They are compared with what is [`Expected`]. Each [`Finding`] also says whether the state will pass by
+//! itself, and what `serve` can send again to repair it.
+//!
+//! A *plan* describes a module's files. A machine's *entries* are its plan and values on the broker.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quartermaster_kit::text::escape_bounded;
+use quartermaster_runtime::clock::rfc3339;
+
+use super::Condition::{Applied, Behind, Failed, Offline, Unknown, Waiting};
+use super::{Condition, Finding, MachineView, Repair};
+use crate::control::state::{ModuleRevisions, PLAN, Side, read_plan};
+use crate::wire::key::config_key;
+use crate::wire::report::MAX_REASON;
+use crate::wire::revision::MANIFEST;
+use crate::wire::rollout::{ModuleAnswer, ModuleHealth, TextId};
+use crate::wire::survey::{Cause, DENIED, SurveyReply};
+use crate::wire::vault::SecretName;
+
+/// The versions that the vault has, by machine and secret. A secret that it denies to the machine has
+/// `DENIED`, which is higher than any real version.
+pub(super) type Versions = BTreeMap<(String, String), u64>;
+
+/// What the machines should have.
+pub(super) struct Expected<'a> {
+    pub modules: Vec<ExpectedModule<'a>>,
+    /// `None` if the vault doesn't respond.
+    pub versions: Option<Versions>,
+}
+
+pub(super) struct ExpectedModule<'a> {
+    pub name: &'a str,
+    pub revisions: &'a ModuleRevisions,
+    /// Which revision is declared: the new one, or the old one after a rollback.
+    pub side: Side,
+    /// The ID of an active rollout, and the machines that it still has to change.
+    pub queue: Option<(String, BTreeSet<String>)>,
+    /// Config values that others have written directly into the bucket, by machine and name.
+    pub direct: BTreeMap<(String, String), TextId>,
+}
+
+/// A state that the machine is about to leave.
+fn passing(state: Condition, reason: &str) -> Finding {
+    Finding {
+        state,
+        reason: escape_bounded(reason, MAX_REASON),
+        is_expected: false,
+        is_settled: false,
+        is_leftover: false,
+        repair: None,
+    }
+}
+
+/// A state that nothing on its way to the machine will change.
+fn settled(state: Condition, reason: &str) -> Finding {
+    Finding { is_settled: true, ..passing(state, reason) }
+}
+
+/// A state that the machine leaves when it gets its entries.
+fn lacking(state: Condition, reason: &str) -> Finding {
+    Finding { repair: Some(Repair::Entries(None)), ..passing(state, reason) }
+}
+
+/// The state of a module that the machine has, but should no longer have.
+fn leftover(answer: &ModuleAnswer, cause: Option<Cause>) -> Finding {
+    let found = match (&answer.health, cause) {
+        (ModuleHealth::Failed(reason), Some(Cause::Removing)) => settled(Failed, reason),
+        (ModuleHealth::Pending(reason), Some(Cause::Removing)) => lacking(Waiting, reason),
+        _ => lacking(Behind, "it still has the module, which is no longer declared"),
+    };
+    Finding { is_leftover: true, ..found }
+}
+
+impl Expected<'_> {
+    /// `replies` has one item for each machine that answered to this name; `None` if its client is too old.
+    pub fn view(&self, node: &str, replies: &[Option<SurveyReply>], last_seen: Option<i64>) -> MachineView {
+        let mut modules = BTreeMap::new();
+        for module in &self.modules {
+            if module.revisions.revision(module.side).plan_of(node).is_none() {
+                continue;
+            }
+
+            let found = match (replies, last_seen) {
+                ([], None) => settled(Offline, "not seen yet"),
+                ([], Some(at)) => settled(Offline, &format!("last seen {}", rfc3339(at))),
+                ([Some(reply)], _) => self.judge(module, node, reply),
+                ([None], _) => settled(Unknown, "its client is too old to say"),
+                _ => settled(
+                    Failed,
+                    "several machines use this name: let the clones join with new keys and names",
+                ),
+            };
+            modules.insert(module.name.to_owned(), found);
+        }
+
+        if let [Some(reply)] = replies {
+            for (name, answer) in &reply.modules {
+                let entry = modules.entry(escape_bounded(name, MAX_REASON));
+                entry.or_insert_with(|| leftover(answer, reply.cause(name)));
+            }
+        }
+
+        MachineView {
+            is_online: !replies.is_empty(),
+            is_complete: matches!(replies, [Some(_)]),
+            last_seen,
+            modules,
+        }
+    }
+
+    fn judge(&self, module: &ExpectedModule<'_>, node: &str, reply: &SurveyReply) -> Finding {
+        let Some(answer) = reply.modules.get(module.name) else {
+            return lacking(Behind, "it has not received the module");
+        };
+
+        let cause = reply.cause(module.name);
+        let difference = module.difference(node, answer);
+        let secrets = self.judge_secrets(node, answer);
+
+        if let ModuleHealth::Failed(reason) = &answer.health {
+            // The plan has vanished from the broker, so writing it again cures this failure.
+            if cause == Some(Cause::LostAssignment) {
+                return lacking(Failed, reason);
+            }
+            // What it hasn't received yet may be what corrects the failure.
+            let Finding { is_settled, repair, .. } = difference.unwrap_or(secrets);
+            return Finding { is_settled, repair, ..passing(Failed, reason) };
+        }
+
+        // A denied secret must not be hidden by the harmless wait for a rollout.
+        if secrets.state == Failed && difference.as_ref().is_none_or(|found| found.is_expected) {
+            return secrets;
+        }
+        if let Some(difference) = difference {
+            return difference;
+        }
+
+        match (&answer.health, cause) {
+            (_, Some(Cause::Removing)) => leftover(answer, cause),
+            (ModuleHealth::Applied(_), _) => secrets,
+            // Without a plan, there is nothing to report.
+            (ModuleHealth::Pending(_), _) if read_plan(&module.assignment(node)).is_none() => secrets,
+            // `Incomplete` lacks a value that nobody has set, and `Missing` one that may still come.
+            (ModuleHealth::Incomplete(reason), _) => settled(Waiting, reason),
+            (ModuleHealth::Pending(reason), Some(Cause::Missing)) => passing(Waiting, reason),
+            // Only some entries have arrived; or the engine, which writes the files, has another plan than
+            // the client that replies. Sending the entries again helps in both cases.
+            (ModuleHealth::Pending(reason), Some(Cause::PartialRevision)) => lacking(Waiting, reason),
+            (ModuleHealth::Pending(reason), Some(Cause::EngineDiffers)) => lacking(Behind, reason),
+            _ => lacking(Behind, "it is still applying a change"),
+        }
+    }
+
+    /// The state of a module if only its secrets counted.
+    fn judge_secrets(&self, node: &str, answer: &ModuleAnswer) -> Finding {
+        let mut old = Vec::new();
+        for (name, used) in &answer.secrets {
+            let Some(versions) = &self.versions else {
+                return settled(Unknown, "the vault does not respond, so its secrets may be old");
+            };
+            if let Some(current) = versions.get(&(node.to_owned(), name.clone()))
+                && current > used
+            {
+                old.push((name.clone(), *current));
+            }
+        }
+
+        // A `Pair` is the credential of another module that uses this one's service. If it is denied, this
+        // module leaves that user out instead of failing.
+        let is_required = |name: &str| !matches!(name.parse(), Ok(SecretName::Pair(_)));
+        let denied = old.iter().find(|(name, version)| *version == DENIED && is_required(name));
+        let found = match (denied, old.first()) {
+            (Some((name, _)), _) => passing(Failed, &format!("the vault denies it the secret {name}")),
+            (None, Some((name, _))) => {
+                passing(Behind, &format!("it has an old version of the secret {name}"))
+            }
+            (None, None) => return settled(Applied, ""),
+        };
+        Finding { repair: Some(Repair::Secrets(old)), ..found }
+    }
+}
+
+impl ExpectedModule<'_> {
+    fn assignment(&self, node: &str) -> String {
+        self.revisions.entry(self.side, node, PLAN).unwrap_or_default()
+    }
+
+    /// The machine's values that no revision has. [`Self::direct`] is needed for them.
+    pub fn undeclared_values(&self, node: &str, reply: &SurveyReply) -> BTreeSet<String> {
+        let Some(answer) = reply.modules.get(self.name) else { return BTreeSet::new() };
+        let known = self.revisions.settings_of(node);
+        let names = answer.values.keys().filter(|name| is_value(name) && !known.contains(name.as_str()));
+        names.filter(|name| config_key(node, self.name, name).is_ok()).cloned().collect()
+    }
+
+    /// How the machine's entries differ from the declared ones.
+    fn difference(&self, node: &str, answer: &ModuleAnswer) -> Option<Finding> {
+        if let Some((id, queue)) = &self.queue
+            && queue.contains(node)
+        {
+            let reason = format!("it waits for its turn in the rollout {id}");
+            return Some(Finding { is_expected: true, ..passing(Behind, &reason) });
+        }
+
+        if answer.plan != TextId::of(self.assignment(node)) {
+            return Some(lacking(Behind, "it has another plan"));
+        }
+
+        let declared = self.revisions.revision(self.side).machines.get(node)?;
+        let wanted =
+            |name: &String| declared.get(name).or_else(|| self.direct.get(&(node.to_owned(), name.clone())));
+        let mut names = declared.keys().chain(answer.values.keys());
+        let name = names.find(|name| is_value(name) && answer.values.get(*name) != wanted(name))?;
+
+        // The repair names the value, so that it is covered even if it is no longer declared. The name may
+        // come from the machine's reply, so it has to be checked.
+        let value = config_key(node, self.name, name).is_ok().then(|| name.clone());
+        let reason = format!("it does not have the current value of config {name}");
+        Some(Finding { repair: Some(Repair::Entries(value)), ..passing(Behind, &reason) })
+    }
+}
+
+/// The manifest is stored among the config values, but only lists them.
+fn is_value(setting: &str) -> bool {
+    setting != PLAN && setting != MANIFEST
+}

@@ -1,0 +1,63 @@
+//! Keeps the replies to a survey of the machines short.
+//!
+//! The request has a digest of what is declared for each of the machine's modules. The machine only
+//! *confirms* those that it has applied, and describes the others. The confirmed ones are then filled in
+//! again here.
+
+use std::collections::BTreeMap;
+
+use crate::control::state::{ModuleRevisions, PLAN, Side, Snapshot};
+use crate::wire::rollout::{HealthRequest, ModuleAnswer, ModuleHealth, ProgramHealth, TextId};
+use crate::wire::survey::{SurveyReply, SurveyRequest, inputs_id};
+
+/// What was declared when a survey began, by module. The side selects the revision that counts: the new one,
+/// or the old one after a rollback.
+pub(super) struct Question<'a>(pub BTreeMap<&'a str, (&'a ModuleRevisions, Side)>);
+
+impl<'a> Question<'a> {
+    pub fn new(snapshot: &'a Snapshot) -> Self {
+        let mut modules = BTreeMap::new();
+        for (name, part) in &snapshot.modules {
+            let revisions: &ModuleRevisions = part;
+            modules.insert(name.as_str(), (revisions, snapshot.rollouts(name).side()));
+        }
+        Self(modules)
+    }
+
+    /// The digests of a machine's assignment and config values.
+    fn inputs(
+        &self,
+        module: &str,
+        node: &str,
+    ) -> Option<(TextId, impl Iterator<Item = (&'a String, &'a TextId)>)> {
+        let (revisions, side) = *self.0.get(module)?;
+        let plan = TextId::of(revisions.entry(side, node, PLAN)?);
+        let inputs = revisions.revision(side).machines.get(node)?;
+        Some((plan, inputs.iter().filter(|(name, _)| *name != PLAN)))
+    }
+
+    pub fn request(&self, node: &str) -> SurveyRequest {
+        let id =
+            |module: &&str| self.inputs(module, node).map(|(plan, values)| inputs_id(module, plan, values));
+        SurveyRequest {
+            request: HealthRequest { survey: true, ..HealthRequest::default() },
+            declared: self.0.keys().filter_map(id).collect(),
+        }
+    }
+
+    /// Undoes [`SurveyReply::shorten`].
+    pub fn complete(&self, node: &str, reply: &mut SurveyReply) {
+        for (module, secrets) in std::mem::take(&mut reply.confirmed) {
+            let health = ModuleHealth::Applied(ProgramHealth::default());
+            // If the machine confirms a module that it wasn't asked about, the digest stays 0 and matches no
+            // plan.
+            let mut answer = ModuleAnswer { plan: TextId(0), values: BTreeMap::new(), secrets, health };
+
+            if let Some((plan, values)) = self.inputs(&module, node) {
+                answer.plan = plan;
+                answer.values = values.map(|(name, id)| (name.clone(), *id)).collect();
+            }
+            reply.modules.entry(module).or_insert(answer);
+        }
+    }
+}

@@ -1,0 +1,117 @@
+//! Checks of whole plans, for the operator's commands with and without a broker.
+//!
+//! A *plan* is what a node gets of a module: the contents of the module's file, the address of its templates,
+//! and *placement* values such as ports and directories. In a *managed* file, the module sets only some keys
+//! or a block.
+
+use crate::files::archive::Templates;
+use crate::files::template::near_misses;
+use crate::wire::is_bucket_name;
+use crate::wire::plan::{
+    Contents, Digest, Format, MergeMode, ModuleFile, Placement, Plan, Reference, Templates as TemplatesPlan,
+    WriteMode,
+};
+
+/// Creates the plan for a node. The node's placement values take precedence over those of the module file.
+pub(crate) fn plan_for(
+    file: &ModuleFile,
+    placement: &Placement,
+    reference: Reference,
+    digest: Digest,
+) -> Plan {
+    let mut placed = file.placement.clone();
+    for (kind, values) in placement {
+        placed.entry(*kind).or_default().extend(values.clone());
+    }
+
+    // Machines take a plan without `merge` for one that replaces top-level keys, so new plans state it.
+    let mut contents = file.contents.clone();
+    for file in &mut contents.files {
+        if let WriteMode::Managed(managed) = &mut file.write
+            && managed.format == Format::Yaml
+        {
+            managed.merge.get_or_insert(MergeMode::Path);
+        }
+    }
+
+    let templates = TemplatesPlan { reference, digest };
+    Plan { templates, placement: placed, contents }
+}
+
+/// A warning for each managed YAML file of a module that doesn't state `merge`, whose default differs between
+/// releases. It needs the contents from before [`plan_for`].
+pub(crate) fn merge_warnings(contents: &Contents) -> Vec<String> {
+    let unstated = contents.files.iter().filter(|file| match &file.write {
+        WriteMode::Managed(managed) => managed.format == Format::Yaml && managed.merge.is_none(),
+        _ => false,
+    });
+    let warning = |path: &str| {
+        format!(
+            "{path}: `merge` is not stated, so the file keeps its other keys below those of the template. Add \
+             \"merge\":\"path\" beside `format` to confirm that, or \"merge\":\"replace\" to replace each top-level \
+             key as a whole, as version 0.1.0 did"
+        )
+    };
+    unstated.map(|file| warning(&file.path)).collect()
+}
+
+/// Returns what is probably a mistake in the templates of a plan.
+pub(crate) fn plan_warnings(plan: &Plan, templates: &Templates) -> Vec<String> {
+    let sources = super::read(&plan.contents, templates).unwrap_or_default();
+    let mut warnings = Vec::new();
+    // Items are templates too: texts that the module contributes to a collection, which other files insert.
+    for source in sources.files.iter().chain(&sources.items) {
+        let bytes = templates.get(&source.name).map_or(&[][..], |bytes| bytes);
+        let mut found = near_misses(bytes, &source.template, source.jinja.is_some());
+        found.extend(source.unfiltered_secrets());
+        if source.jinja.is_some() && !source.follows_ansible() {
+            let help = "as the member `jinja`, gives the results of version 0.2.0, where `no` counts as true. For \
+                        Ansible's results, name it as `template`, and add \"engine\":\"jinja\"";
+            found.push(help.to_owned());
+        }
+
+        warnings.extend(found.iter().map(|what| format!("template `{}`, {what}", source.name)));
+    }
+    warnings
+}
+
+/// Returns all permanent errors of a plan with its templates: those that, unlike a value that is not set yet,
+/// don't go away by waiting.
+pub(crate) fn plan_faults(node: &str, module: &str, plan: &Plan, templates: &Templates) -> Vec<String> {
+    let mut faults = Vec::new();
+    // A module that provides a service to others gets a bucket that is named after it.
+    if !plan.contents.provides.is_empty() && !is_bucket_name(module) {
+        faults.push(format!(
+            "provides: `{}` is not a valid provider name: use only letters, digits, `_` and `-`",
+            module.escape_debug()
+        ));
+    }
+
+    match super::read(&plan.contents, templates) {
+        Ok(sources) => {
+            faults.extend(super::faults(node, module, plan, sources).iter().map(ToString::to_string));
+        }
+        Err(error) => faults.push(error.to_string()),
+    }
+    faults
+}
+
+/// Checks the provisions of a folder of modules: the services that each requests from another, its provider.
+/// That one must exist and offer the service. Returns modules with their errors.
+pub(crate) fn provision_faults(modules: &[(String, ModuleFile)]) -> Vec<(String, String)> {
+    let mut faults = Vec::new();
+    for (name, file) in modules {
+        for (at, entry) in file.contents.provisions.iter().enumerate() {
+            let provider = modules.iter().find(|(other, _)| *other == entry.provider);
+            let what = match provider {
+                None => format!("provider: the catalogue has no module `{}`", entry.provider),
+                Some((_, provider)) if !provider.contents.provides.contains(&entry.provision) => {
+                    format!("provision: `{}` does not provide `{}`", entry.provider, entry.provision)
+                }
+                Some(_) => continue,
+            };
+            faults.push((name.clone(), format!("provisions[{at}].{what}")));
+        }
+    }
+    faults
+}

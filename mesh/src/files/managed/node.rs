@@ -1,0 +1,206 @@
+//! The values of a text in any format, with their meanings and their places.
+//!
+//! The reader of each format builds a tree of [`TextNode`]s. The merge compares their meanings, and uses
+//! their byte ranges to edit the text without touching its comments and layout.
+//!
+//! The *merge* puts a module's keys into a file that also has keys of others.
+
+use std::ops::Range;
+
+use quartermaster_kit::provider::Number;
+
+use super::text::{SpanEdit, Spans as _};
+use super::{ManagedError, MergeInput};
+
+pub(super) const MAX_DEPTH: usize = 64;
+pub(super) const MAX_VALUES: usize = 200_000;
+/// A number keeps its spelling if expanding its exponent lengthens it by this many bytes or more.
+const MAX_NUMBER_GROWTH: usize = 30;
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct TextNode {
+    /// The key, without quotes.
+    pub name: String,
+    /// The same for all spellings of the key.
+    pub id: String,
+    /// The key as it is written.
+    pub key: Range<usize>,
+    pub value: Range<usize>,
+    pub form: NodeForm,
+    pub body: NodeBody,
+    /// All parts of a value that is spread over the file. In INI files also the comment after a value.
+    pub pieces: Vec<Range<usize>>,
+}
+
+#[derive(Debug, Clone)]
+pub(super) enum NodeBody {
+    Map(Vec<TextNode>),
+    List(Vec<TextNode>),
+    Text(String),
+    /// A number, boolean, date or null, in its usual spelling.
+    Word(String),
+}
+
+impl Default for NodeBody {
+    fn default() -> Self {
+        Self::Map(Vec::new())
+    }
+}
+
+impl NodeBody {
+    pub fn null() -> Self {
+        Self::Word("null".to_owned())
+    }
+
+    /// A decimal number in its shortest spelling, or another word as it is.
+    pub fn word(text: &str) -> Self {
+        let number = text
+            .parse::<Number>()
+            .ok()
+            .filter(|number| number.as_str().len() < text.len() + MAX_NUMBER_GROWTH);
+        Self::Word(number.map_or_else(|| text.to_owned(), |number| number.normal().to_owned()))
+    }
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum NodeForm {
+    /// Its members have their own lines.
+    #[default]
+    Lines,
+    /// In brackets, or a scalar.
+    Inline,
+    /// A TOML table that exists only through dotted keys.
+    Dotted,
+    /// A TOML table that exists only through the headers below it, or an assignment that a shell may skip.
+    Implicit,
+    /// A YAML alias.
+    Alias,
+    /// A key of an INI file whose end is unclear.
+    Unclear,
+}
+
+impl TextNode {
+    pub fn inline(value: Range<usize>, body: NodeBody) -> Self {
+        Self { key: value.start..value.start, value, form: NodeForm::Inline, body, ..Self::default() }
+    }
+
+    pub fn named(self, name: &str, key: Range<usize>) -> Self {
+        Self { name: name.to_owned(), id: name.to_owned(), key, ..self }
+    }
+
+    pub fn children(&self) -> &[Self] {
+        if let NodeBody::Map(nodes) | NodeBody::List(nodes) = &self.body { nodes } else { &[] }
+    }
+
+    pub const fn is_map(&self) -> bool {
+        matches!(self.body, NodeBody::Map(_))
+    }
+
+    /// An empty map, or null.
+    pub fn is_vacant(&self) -> bool {
+        match &self.body {
+            NodeBody::Map(members) => members.is_empty(),
+            NodeBody::Word(word) => word == "null",
+            _ => false,
+        }
+    }
+
+    pub fn members(&self) -> &[Self] {
+        if self.is_map() { self.children() } else { &[] }
+    }
+
+    pub fn member(&self, id: &str) -> Option<&Self> {
+        self.members().iter().find(|member| member.id == id)
+    }
+
+    /// From its key to the end of its value.
+    pub const fn entry(&self) -> Range<usize> {
+        self.key.start..self.value.end
+    }
+
+    /// Compares the meaning. The order of a map's members has none.
+    pub fn means(&self, other: &Self) -> bool {
+        fn sorted(members: &[TextNode]) -> Vec<&TextNode> {
+            let mut members: Vec<&TextNode> = members.iter().collect();
+            members.sort_by_key(|member| &member.id);
+            members
+        }
+
+        match (&self.body, &other.body) {
+            (NodeBody::Text(a), NodeBody::Text(b)) | (NodeBody::Word(a), NodeBody::Word(b)) => a == b,
+            (NodeBody::List(a), NodeBody::List(b)) => {
+                a.len() == b.len() && a.iter().zip(b).all(|(a, b)| a.means(b))
+            }
+            (NodeBody::Map(a), NodeBody::Map(b)) => {
+                a.len() == b.len() && sorted(a).iter().zip(sorted(b)).all(|(a, b)| a.id == b.id && a.means(b))
+            }
+            _ => false,
+        }
+    }
+
+    /// True if this node or one below it passes the test.
+    pub fn any(&self, test: &impl Fn(&Self) -> bool) -> bool {
+        test(self) || self.children().iter().any(|child| child.any(test))
+    }
+
+    /// Removes a member of this map in brackets, with one comma.
+    pub fn remove_inline(&self, member: &Self) -> SpanEdit {
+        let members = self.children();
+        let at = members.partition_point(|other| other.key.start < member.key.start);
+        let previous = at.checked_sub(1).and_then(|at| members.get(at));
+
+        SpanEdit::remove(match (previous, members.get(at + 1)) {
+            (Some(previous), _) => previous.value.end..member.value.end,
+            (None, Some(next)) => member.key.start..next.key.start,
+            (None, None) => self.value.start + 1..self.value.end.saturating_sub(1),
+        })
+    }
+
+    /// Adds a member to this map in brackets, which has one already: on its own line if the last one has.
+    pub fn add_inline(&self, text: &str, member: &str) -> Vec<SpanEdit> {
+        let Some(last) = self.children().last() else { return Vec::new() };
+        let indentation = text.indentation(last.key.start);
+        let space = if text.column(last.key.start) == indentation.len() {
+            format!("\n{indentation}")
+        } else {
+            // On one line, follow the style of the last member: a blank after its `:` or `=` means one after
+            // the comma too.
+            let spaced = text.span(last.key.start.saturating_sub(1)..last.value.start).ends_with(' ');
+            if spaced { " " } else { "" }.to_owned()
+        };
+        vec![SpanEdit::replace(last.value.end..last.value.end, format!(",{space}{member}"))]
+    }
+}
+
+/// A text while it is read, with the number of its values so far.
+pub(super) struct TextReader<'a> {
+    pub text: &'a str,
+    /// Which input of the merge this is, for errors.
+    whose: MergeInput,
+    format: &'static str,
+    count: usize,
+}
+
+impl<'a> TextReader<'a> {
+    pub const fn new(whose: MergeInput, format: &'static str, text: &'a str) -> Self {
+        Self { text, whose, format, count: 0 }
+    }
+
+    pub fn refuse(&self, detail: &'static str, at: usize) -> ManagedError {
+        ManagedError::Unreadable {
+            text: self.whose,
+            format: self.format,
+            detail,
+            line: self.text.line_number(at),
+        }
+    }
+
+    /// Counts values at this depth and offset.
+    pub fn count(&mut self, values: usize, depth: usize, at: usize) -> Result<(), ManagedError> {
+        self.count += values;
+        if depth > MAX_DEPTH {
+            return Err(self.refuse("it is nested too deeply", at));
+        }
+        if self.count > MAX_VALUES { Err(self.refuse("it has too many keys", at)) } else { Ok(()) }
+    }
+}

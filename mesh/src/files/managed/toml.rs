@@ -1,0 +1,330 @@
+//! Reads and edits TOML, as the [`Syntax`] with which `edit` merges keys into a file.
+//!
+//! `toml_edit` only parses; the edits are made on spans of the text. A *block* is a header with the lines of
+//! its values. An array of tables counts as one value, and its blocks are the `pieces` of its node. An
+//! *implicit* table has no header, and exists only through those below it.
+//!
+//! `old` and `ours` are nodes of the file, and `new` is one of the filled template. The merge works in
+//! *rounds*, and reads the text again after each. `old_text` saves a key before it is first replaced, for
+//! `restore`.
+//!
+//! A node's *form* is `Inline` for a value after `=`, `Lines` for a table with a header and for the root, and
+//! `Dotted` for a table that exists through keys such as `a.b = 1`. `Placed` is a node with its text and its
+//! parents. `reader.count` enforces the limits on the number and the depth of nodes.
+
+use std::ops::Range;
+
+use toml_edit::{Document, Item, Key, Table, TableLike, Value};
+
+use super::edit::{Edited, Placed, Syntax};
+use super::node::{NodeBody, NodeForm, TextNode, TextReader};
+use super::text::{SpanEdit, Spans as _};
+use super::{ManagedError, MergeInput, OldText};
+
+pub(super) struct TomlSyntax;
+
+/// The two kinds of [`OldText`]: the text after `=`, or whole blocks.
+const VALUE: usize = 0;
+const TABLES: usize = 1;
+
+fn members(
+    reader: &mut TextReader<'_>,
+    table: &dyn TableLike,
+    depth: usize,
+) -> Result<NodeBody, ManagedError> {
+    let mut nodes = Vec::new();
+    for (name, item) in table.iter() {
+        let key = table.key(name).and_then(Key::span).unwrap_or_default();
+        let node = match item {
+            Item::None => continue,
+            Item::Value(value) => value_node(reader, value, depth + 1)?,
+            Item::Table(table) => table_node(reader, table, depth + 1)?,
+            Item::ArrayOfTables(tables) => {
+                let tables = tables.iter().map(|table| table_node(reader, table, depth + 2));
+                let mut list = TextNode {
+                    body: NodeBody::List(tables.collect::<Result<_, _>>()?),
+                    ..TextNode::default()
+                };
+                list.pieces = blocks(reader.text, &list);
+                list
+            }
+        };
+        nodes.push(node.named(name, key));
+    }
+    Ok(NodeBody::Map(nodes))
+}
+
+/// A table with a header has the span from there to its last value.
+fn table_node(reader: &mut TextReader<'_>, table: &Table, depth: usize) -> Result<TextNode, ManagedError> {
+    let start = table.span().unwrap_or_default().start;
+    reader.count(1, depth, start)?;
+
+    let form = match table {
+        _ if depth == 0 => NodeForm::Lines,
+        _ if table.is_dotted() => NodeForm::Dotted,
+        _ if table.is_implicit() => NodeForm::Implicit,
+        _ => NodeForm::Lines,
+    };
+
+    let mut node = TextNode { form, body: members(reader, table, depth)?, ..TextNode::default() };
+    node.value = start..own_values(&node).map(|value| value.value.end).max().unwrap_or(start);
+    Ok(node)
+}
+
+/// The members that are in the lines of this table.
+fn own_values(table: &TextNode) -> impl Iterator<Item = &TextNode> {
+    table.members().iter().filter(|member| matches!(member.form, NodeForm::Inline | NodeForm::Dotted))
+}
+
+/// The headers with their values in and below a node, in order. Those with only comments between them are
+/// joined.
+fn blocks(text: &str, node: &TextNode) -> Vec<Range<usize>> {
+    fn collect(text: &str, node: &TextNode, found: &mut Vec<Range<usize>>) {
+        if node.is_map() && node.form == NodeForm::Lines {
+            found.push(text.line_start(node.value.start)..text.line_end(node.value.end));
+        }
+        for child in node.children().iter().filter(|child| child.form != NodeForm::Inline) {
+            collect(text, child, found);
+        }
+    }
+
+    let mut found = Vec::new();
+    collect(text, node, &mut found);
+    found.sort_by_key(|block| block.start);
+
+    let is_empty_or_comment = |line: &str| line.trim_start().chars().next().is_none_or(|c| c == '#');
+    let mut joined: Vec<Range<usize>> = Vec::new();
+    for block in found {
+        if let Some(previous) = joined.last_mut()
+            && text.span(previous.end..block.start).lines().all(is_empty_or_comment)
+        {
+            previous.end = block.end;
+        } else {
+            joined.push(block);
+        }
+    }
+    joined
+}
+
+fn value_node(reader: &mut TextReader<'_>, value: &Value, depth: usize) -> Result<TextNode, ManagedError> {
+    let span = value.span().unwrap_or_default();
+    reader.count(1, depth, span.start)?;
+
+    let body = match value {
+        Value::InlineTable(table) => members(reader, table, depth)?,
+        Value::Array(items) => NodeBody::List(
+            items.iter().map(|item| value_node(reader, item, depth + 1)).collect::<Result<_, _>>()?,
+        ),
+        // Programs differ in whether a multi-line string keeps the CRLF of its file, so that must not count
+        // as a difference between values.
+        Value::String(text) if reader.text.span(span.clone()).contains("\r\n") => {
+            NodeBody::Text(text.value().replace("\r\n", "\n"))
+        }
+        Value::String(text) => NodeBody::Text(text.value().clone()),
+        Value::Integer(number) => NodeBody::Word(number.value().to_string()),
+        Value::Float(number) => NodeBody::Word(format!("{:?}", number.value())),
+        Value::Boolean(flag) => NodeBody::Word(flag.value().to_string()),
+        Value::Datetime(time) => NodeBody::Word(time.value().to_string()),
+    };
+
+    let mut node = TextNode::inline(span, body);
+    if value.as_inline_table().is_some_and(toml_edit::InlineTable::is_dotted) {
+        node.value.end = node.members().iter().map(|member| member.value.end).max().unwrap_or_default();
+        node.form = NodeForm::Dotted;
+    }
+    Ok(node)
+}
+
+/// True if a string has the escape `\e` or `\x` of TOML 1.1, for which many programs reject the whole file.
+pub(super) fn has_new_escapes(text: &str, root: &TextNode) -> bool {
+    root.any(&|node| {
+        let written = text.span(node.value.clone());
+        matches!(node.body, NodeBody::Text(_))
+            && written.starts_with('"')
+            && ["\\e", "\\x"].iter().any(|escape| written.replace("\\\\", "").contains(escape))
+    })
+}
+
+/// The names of these nodes as one dotted key, with quotes where they are needed.
+fn dotted<'n>(nodes: impl IntoIterator<Item = &'n TextNode>) -> String {
+    let keys: Vec<String> = nodes.into_iter().map(|node| Key::new(&node.name).to_string()).collect();
+    keys.join(".")
+}
+
+/// Any value, written as it may stand after `=`.
+fn inline(new: Placed<'_>) -> String {
+    let item = |node: &TextNode| inline(new.at(node));
+    let nodes = new.node.children().iter();
+    match new.node.body {
+        _ if new.node.form == NodeForm::Inline => new.value().to_owned(),
+        NodeBody::List(_) => format!("[{}]", nodes.map(item).collect::<Vec<_>>().join(", ")),
+        _ => format!(
+            "{{ {} }}",
+            nodes.map(|node| format!("{} = {}", dotted([node]), item(node))).collect::<Vec<_>>().join(", ")
+        ),
+    }
+}
+
+fn joined_pieces(new: Placed<'_>) -> String {
+    new.node.pieces.iter().map(|piece| new.text.span(piece.clone())).collect::<Vec<_>>().join("\n")
+}
+
+/// Appends a table, or an array of them, with all below it.
+fn append(end: usize, new: Placed<'_>, path: &str, edits: &mut Vec<SpanEdit>) {
+    if !new.node.is_map() {
+        edits.push(SpanEdit::paragraph(end, joined_pieces(new)));
+        return;
+    }
+
+    let (values, tables): (Vec<_>, Vec<_>) =
+        new.node.members().iter().partition(|node| node.form == NodeForm::Inline);
+    // A table that only contains other tables needs no header.
+    if !values.is_empty() || tables.is_empty() {
+        let lines = values.iter().map(|node| format!("\n{} = {}", dotted([*node]), new.at(node).value()));
+        edits.push(SpanEdit::paragraph(end, format!("[{path}]{}", lines.collect::<Vec<_>>().concat())));
+    }
+
+    for table in tables {
+        append(end, new.at(table), &format!("{path}.{}", dotted([table])), edits);
+    }
+}
+
+/// The offset before the first header and the comments directly above it, or else the end of the text.
+fn before_first_header(text: &str, tables: &[&TextNode]) -> usize {
+    let members = tables.iter().flat_map(|root| root.members());
+    let headers = members.flat_map(|table| blocks(text, table)).map(|block| block.start);
+
+    let mut at = headers.min().unwrap_or(text.len());
+    while at > 0 && at < text.len() && text.after(text.line_start(at - 1)).starts_with('#') {
+        at = text.line_start(at - 1);
+    }
+    at
+}
+
+/// Adds a line to the last of these tables, which must not be implicit. `tables` begins with the root.
+///
+/// The line follows the table's last value, or else its header. The root has no header, and its values must
+/// precede all headers. Dotted tables have none either, so their names become part of the key.
+fn add_line(text: &str, tables: &[&TextNode], name: &TextNode, value: &str) -> SpanEdit {
+    let header = tables.iter().rposition(|table| table.form != NodeForm::Dotted).unwrap_or_default();
+    let key = dotted(tables.iter().skip(header + 1).copied().chain([name]));
+
+    let last = tables.last().and_then(|table| own_values(table).max_by_key(|value| value.value.end));
+    let at = match (last, tables) {
+        (Some(last), _) => text.next_line(last.value.end),
+        (None, [_, .., table]) => text.next_line(table.value.start),
+        (None, _) => before_first_header(text, tables),
+    };
+
+    let indentation = last.map_or("", |last| text.indentation(last.key.start));
+    SpanEdit::lines(at, tables.len(), format!("{indentation}{key} = {value}"))
+}
+
+impl Syntax for TomlSyntax {
+    fn name(&self) -> &'static str {
+        "toml"
+    }
+
+    fn read(&self, whose: MergeInput, text: &str) -> Result<TextNode, ManagedError> {
+        let mut reader = TextReader::new(whose, self.name(), text);
+        let document = Document::parse(text)
+            .map_err(|error| reader.refuse("it is not valid TOML", error.span().unwrap_or_default().start))?;
+        table_node(&mut reader, document.as_table(), 0)
+    }
+
+    /// A table in braces counts as one value, and isn't merged key by key.
+    fn is_whole(&self, map: Placed<'_>) -> bool {
+        map.node.form == NodeForm::Inline
+    }
+
+    fn add(&self, map: Placed<'_>, new: Placed<'_>) -> Edited {
+        let tables = [map.parents, &[map.node]].concat();
+        let path = dotted(tables.iter().skip(1).copied());
+        // TOML doesn't allow a table in braces to be extended from outside, so the key goes into the braces.
+        if let Some(at) = tables.iter().rposition(|table| table.form == NodeForm::Inline) {
+            let key = dotted(tables.iter().skip(at + 1).copied().chain([new.node]));
+            let member = format!("{key} = {}", inline(new));
+            return Ok(tables.get(at).map(|table| table.add_inline(map.text, &member)).unwrap_or_default());
+        }
+
+        let mut edits = Vec::new();
+        if new.node.form != NodeForm::Inline {
+            let new_path = dotted(tables.iter().skip(1).copied().chain([new.node]));
+            append(map.text.len(), new, &new_path, &mut edits);
+        } else if map.node.form == NodeForm::Implicit {
+            // The table needs a header first. The next round adds the value.
+            edits.push(SpanEdit::paragraph(map.text.len(), format!("[{path}]")));
+        } else {
+            edits.push(add_line(map.text, &tables, new.node, new.value()));
+        }
+        Ok(edits)
+    }
+
+    fn replace(&self, old: Placed<'_>, new: Placed<'_>, _: Option<&OldText>) -> Edited {
+        if old.node.form == NodeForm::Inline {
+            return Ok(vec![SpanEdit::replace(old.node.value.clone(), inline(new))]);
+        }
+        if !old.node.pieces.is_empty() && !matches!(new.node.body, NodeBody::List(_)) {
+            return Err(ManagedError::OtherKind { line: old.line() });
+        }
+
+        // A new array of tables takes the place of the old one's first piece. In all other cases, the new
+        // text can't stand where the old one did.
+        let mut pieces = old.node.pieces.iter().cloned();
+        let first = match pieces.next() {
+            Some(first) if !new.node.pieces.is_empty() => first,
+            // The next round adds the value.
+            _ => return Ok(self.remove(old)),
+        };
+        let others = pieces.map(|piece| SpanEdit::remove(old.text.lines_of(piece)));
+        Ok(others.chain([SpanEdit::replace(first, joined_pieces(new))]).collect())
+    }
+
+    fn old_text(&self, old: Placed<'_>) -> OldText {
+        if old.node.form == NodeForm::Inline {
+            return vec![(VALUE, old.value().to_owned())];
+        }
+        blocks(old.text, old.node)
+            .into_iter()
+            .map(|block| (TABLES, old.text.span(block).to_owned()))
+            .collect()
+    }
+
+    /// Puts the saved text where ours is, if ours is of the same kind: a value, or an array of tables.
+    /// Otherwise ours is removed, and a value returns to its table, while blocks go to the end of the file.
+    fn restore(&self, ours: Placed<'_>, old: &OldText) -> Edited {
+        let mut pieces = ours.node.pieces.iter().cloned();
+        let texts = || old.iter().map(|(_, text)| text.as_str()).collect::<Vec<_>>().join(ours.text.ending());
+
+        let new = match (old.first(), pieces.next()) {
+            (Some((VALUE, text)), _) if ours.node.form == NodeForm::Inline => {
+                return Ok(vec![SpanEdit::restore(ours.node.value.clone(), text)]);
+            }
+            (Some((VALUE, text)), _) => add_line(ours.text, ours.parents, ours.node, text),
+            (_, Some(first)) => {
+                let others = pieces.map(|piece| SpanEdit::remove(ours.text.lines_of(piece)));
+                return Ok(others.chain([SpanEdit::restore(first, texts())]).collect());
+            }
+            (_, None) => SpanEdit::paragraph(ours.text.len(), texts()),
+        };
+        Ok(self.remove(ours).into_iter().chain([new]).collect())
+    }
+
+    fn remove(&self, ours: Placed<'_>) -> Vec<SpanEdit> {
+        let Placed { text, node, .. } = ours;
+        match (ours.inline_parent(), node.form) {
+            (Some(parent), _) => vec![parent.remove_inline(node)],
+            (None, NodeForm::Inline) => vec![SpanEdit::remove(text.lines_of(node.entry()))],
+            (None, NodeForm::Lines) if node.is_map() => {
+                vec![SpanEdit::remove(text.paragraph_of(node.value.clone()))]
+            }
+            (None, _) => {
+                node.pieces.iter().map(|piece| SpanEdit::remove(text.paragraph_of(piece.clone()))).collect()
+            }
+        }
+    }
+
+    fn is_unused(&self, map: Placed<'_>) -> bool {
+        map.node.is_map() && own_values(map.node).next().is_none()
+    }
+}

@@ -1,0 +1,16 @@
+//! Logs the errors that a program goes on after.
+
+use std::fmt::Display;
+
+pub(crate) trait OrLog<T> {
+    /// Like [`Result::ok`], for a failure that is expected or that a retry repairs. It is logged at the level
+    /// `debug`.
+    fn or_log(self, attempt: &str) -> Option<T>;
+}
+
+impl<T, E: Display> OrLog<T> for Result<T, E> {
+    fn or_log(self, attempt: &str) -> Option<T> {
+        self.inspect_err(|error| tracing::debug!(component = "mesh", attempt, %error, "an attempt failed"))
+            .ok()
+    }
+}

@@ -1,0 +1,101 @@
+//! Waits until a module has all inputs of one revision. Its files stay as they are meanwhile.
+//!
+//! A *revision* is a plan with the config values and secrets that were declared for it. They arrive
+//! separately and in any order, and the *manifest* says which belong together. Without this wait, a file
+//! could get a new user name with the old password.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use super::Module;
+use crate::bus::backoff::RetryDelays;
+use crate::files::check::Want;
+use crate::machine::client::OwnAssignment;
+use crate::machine::client::lookup::{RegistryView, ValueState};
+use crate::machine::client::revision::{MissingPart, Requested, is_input};
+use crate::machine::client::service::ModuleState;
+use crate::wire::report::MissingReason;
+use crate::wire::revision::{Manifest, REVISION};
+
+/// A shorter wait is part of any change, and not worth a report from every machine.
+const REPORT_AFTER: Duration = Duration::from_secs(5);
+
+impl Module {
+    /// Returns the wanted values as soon as they all belong to one revision.
+    pub(super) async fn whole_revision(
+        &mut self,
+        assigned: &OwnAssignment,
+        wants: &BTreeSet<Want>,
+    ) -> (RegistryView, BTreeMap<Want, ValueState>) {
+        let began = self.node.timers.now().mono;
+        let mut retry_at = began + RetryDelays::NO_ANSWER.delay(0);
+        let mut retries = 0_u32;
+        let mut requested = Requested::new();
+
+        loop {
+            // A rollback may have begun in the meantime. It holds the module back while it changes the
+            // inputs.
+            self.signals.released().await;
+            let manifest = self.manifest(assigned, wants);
+            let missing = match self.node.read(&self.name, assigned, wants) {
+                // The manifest changed during the read, so it isn't known which one the values match.
+                Ok(_) if self.manifest(assigned, wants) != manifest => continue,
+                Ok(inputs) => {
+                    // The engine, which writes the files, is told later which revision they belong to.
+                    self.notices.manifest = manifest;
+                    return inputs;
+                }
+                Err(missing) => missing,
+            };
+
+            let now = self.node.timers.now().mono;
+            if now >= retry_at {
+                retries = retries.saturating_add(1);
+                retry_at = now + RetryDelays::NO_ANSWER.delay(retries);
+                requested.clear();
+            }
+            self.request_again(&missing, &mut requested);
+
+            let mut wake_at = retry_at;
+            if now >= began + REPORT_AFTER {
+                let part = (REVISION.to_owned(), missing.name(), MissingReason::NotLoaded);
+                self.report_missing(ModuleState::Gathering, [part]);
+            } else {
+                wake_at = wake_at.min(began + REPORT_AFTER);
+            }
+
+            tokio::select! {
+                () = self.signals.input.notified() => {}
+                () = self.node.timers.sleep_until(Some(wake_at)) => {}
+            }
+        }
+    }
+
+    /// The manifest, if the module reads a config value or a secret of its own. Other values are not part of
+    /// a revision.
+    fn manifest(&self, assigned: &OwnAssignment, wants: &BTreeSet<Want>) -> Option<Manifest> {
+        if !wants.iter().any(is_input) {
+            return None;
+        }
+        self.node.state().manifest(&self.name, assigned).unwrap_or_default()
+    }
+
+    /// Asks the vault again for the secrets that don't fit, unless they are already in `requested`. `batch`
+    /// identifies the set of secrets that the manifest names, so a manifest with another one causes new
+    /// requests at once.
+    fn request_again(&self, missing: &MissingPart, requested: &mut Requested) {
+        let MissingPart::Secrets(names, batch) = missing else { return };
+
+        for name in names {
+            let request = (name.clone(), *batch);
+            if requested.contains(&request) {
+                continue;
+            }
+
+            let is_queued = self.node.request_secret_again(name);
+            if is_queued {
+                requested.insert(request);
+            }
+        }
+    }
+}

@@ -1,0 +1,248 @@
+//! Tells rollouts and operators what this machine has received, and how its modules are doing.
+//!
+//! There are two requests. A rollout asks about one module: it can *hold* the module, so that several inputs
+//! take effect together, and releases it by naming the inputs that it expects. A *survey* asks about all
+//! modules, and gets the digests or versions of their inputs, but no values.
+//!
+//! A module's *inputs* are its assignment with the plan of its files, its config values and its secrets. The
+//! *engine* is the program that writes those files.
+//!
+//! Each module has a task, whose *reader* lists the values that it *wants*. The module is *reconciled* when
+//! that task has processed all changes of them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_nats::Message;
+use tokio::time::Instant;
+
+use super::Settings;
+use super::requests::answer_all;
+use crate::bus::Bus;
+use crate::files::check::Want;
+use crate::logged::OrLog as _;
+use crate::machine::client::engine::check_programs;
+use crate::machine::client::secret_requests::SecretEvent;
+use crate::machine::client::{ModuleReader, Node, NodeState, OwnAssignment};
+use crate::wire::message::{decode, encode};
+use crate::wire::plan::Digest;
+use crate::wire::report::{MissingReason, MissingValue, Outcome};
+use crate::wire::revision::REVISION;
+use crate::wire::rollout::{ExpectedInput, HealthRequest, ModuleAnswer, ModuleHealth, ProgramHealth, TextId};
+use crate::wire::survey::{Cause, SurveyReply, SurveyRequest};
+use crate::wire::{esc, key};
+
+/// How long a module waits for the rest of a change, after the rollout's last request, before it uses what
+/// it has.
+const HOLD_TIMEOUT: Duration = Duration::from_secs(30);
+const NOT_PROCESSED: &str = "the client has not received or processed the change";
+
+pub(super) async fn serve_health(node: Arc<Node>, bus: Bus, settings: Settings) -> Result<(), String> {
+    let subject = format!("{}.{}", key::HEALTH, esc(&node.name));
+    let subscribe = || async { bus.client().subscribe(subject.clone()).await.or_log("subscribe") };
+    answer_all(subscribe, |message| answer(&node, &bus, &settings, message)).await;
+    Ok(())
+}
+
+async fn answer(node: &Node, bus: &Bus, settings: &Settings, message: Message) {
+    // The sender chooses the reply subject, and must not make this machine publish anywhere else.
+    let Some(reply) = message.reply.filter(|reply| reply.starts_with(key::HEALTH_INBOX)) else { return };
+    let Some(SurveyRequest { request, declared }) = decode(&message.payload).or_log("read a request") else {
+        return;
+    };
+
+    let body = if request.survey {
+        // The reply names the signing keys that this machine trusts. It leaves out the details of applied
+        // modules whose inputs are those that the sender has `declared`.
+        let mut found = SurveyReply { pins: bus.trusted(&settings.pins), ..survey(node) };
+        found.shorten(&declared);
+        encode(&found)
+    } else {
+        encode(&health_with_programs(node, settings, request).await)
+    };
+
+    // If this fails, the sender asks again.
+    bus.client().publish(reply, body.into()).await.or_log("send a reply");
+}
+
+/// Judges a module. If its files are applied, also asks the engine how its programs are doing.
+async fn health_with_programs(node: &Node, settings: &Settings, request: HealthRequest) -> ModuleHealth {
+    let health = health(node, &request);
+    if !matches!(health, ModuleHealth::Applied(_)) {
+        return health;
+    }
+
+    match check_programs(&settings.socket, &node.name, request.module).await {
+        Some(programs) => ModuleHealth::Applied(programs),
+        None => pending("the engine does not respond"),
+    }
+}
+
+fn pending(why: &str) -> ModuleHealth {
+    ModuleHealth::Pending(why.to_owned())
+}
+
+/// Holds the module back or lets it go, and judges it once it has all expected inputs.
+fn health(node: &Node, HealthRequest { module, expected, hold, .. }: &HealthRequest) -> ModuleHealth {
+    for input in expected {
+        // The vault's announcement of the new version may have been lost, so this request stands in for it.
+        if let ExpectedInput::Secret { name, version } = input
+            && let Ok(name) = name.parse()
+        {
+            node.vault_event(SecretEvent::Changed(name, *version));
+            node.wake.vault.notify_one();
+        }
+    }
+
+    let state = node.state();
+    let Some((assigned, reader)) = state.assigned.get(module).zip(state.readers.get(module)) else {
+        return pending(NOT_PROCESSED);
+    };
+
+    if *hold {
+        reader.signals.held_until.send_replace(Some(Instant::now() + HOLD_TIMEOUT));
+        return pending(NOT_PROCESSED);
+    }
+
+    let has_arrived = |input: &ExpectedInput| match input {
+        // An entry without the name of a config value is the assignment.
+        ExpectedInput::Entry { config: None, sha256 } => *sha256 == Some(assigned.digest.hex()),
+        ExpectedInput::Entry { config: Some(name), sha256 } => {
+            *sha256 == state.config(module, name).ok().map(|value| Digest::of(value).hex())
+        }
+        ExpectedInput::Secret { name, version } => {
+            let is_used = name.parse().is_ok_and(|name| reader.wants.contains(&Want::Vault(name)));
+            !is_used || node.seen.secret(name).is_some_and(|seen| seen >= *version)
+        }
+    };
+    if !expected.iter().all(has_arrived) {
+        extend_hold(reader);
+        return pending(NOT_PROCESSED);
+    }
+
+    // A request that expects nothing is only a question, and releases no hold.
+    if !expected.is_empty() {
+        reader.signals.held_until.send_replace(None);
+    }
+
+    let (health, _) = judge(node, &state, module, assigned);
+    health
+}
+
+/// Makes a module that is held wait as long as the rollout does. After a failover, entries can arrive minutes
+/// later than secrets.
+fn extend_hold(reader: &ModuleReader) {
+    let now = Instant::now();
+    let is_held = reader.signals.held_until.borrow().is_some_and(|until| until > now);
+    if is_held {
+        reader.signals.held_until.send_replace(Some(now + HOLD_TIMEOUT));
+    }
+}
+
+/// The state of a module with the inputs that the client has, and its cause if surveys have a name for that.
+fn judge(
+    node: &Node,
+    state: &NodeState,
+    module: &str,
+    assigned: &OwnAssignment,
+) -> (ModuleHealth, Option<Cause>) {
+    let report = node.statuses.report(module).filter(|report| report.revision == assigned.revision);
+    // A report only counts if the module has processed all changes. Changes of values mean nothing to a
+    // module that is still loading its templates.
+    let is_reconciled =
+        state.reconciled_wants(module).is_some() || state.is_loading(module, assigned.revision);
+
+    match report.as_ref().map(|report| &report.outcome) {
+        // Only some inputs of a change have arrived. The module reports this in the middle of its run, when
+        // it can't be reconciled yet.
+        Some(Outcome::Waiting { waiting }) if waiting.iter().any(|one| one.kind == REVISION) => {
+            (pending("it waits for the rest of a revision"), Some(Cause::PartialRevision))
+        }
+        Some(Outcome::Waiting { waiting }) if is_reconciled => judge_waiting(waiting),
+        Some(Outcome::Failed { reason, .. }) if is_reconciled => {
+            (ModuleHealth::Failed(reason.clone()), assigned.is_lost().then_some(Cause::LostAssignment))
+        }
+        // Items are texts for the files of other modules, which only get them through the broker.
+        Some(Outcome::Applied { .. }) if is_reconciled && node.records().has_stored_items(module) => {
+            (ModuleHealth::Applied(ProgramHealth::default()), None)
+        }
+        Some(Outcome::Applied { .. }) if is_reconciled => {
+            (pending("it waits for the broker to store its items"), Some(Cause::Missing))
+        }
+        _ => (pending(NOT_PROCESSED), None),
+    }
+}
+
+fn judge_waiting(waiting: &[MissingValue]) -> (ModuleHealth, Option<Cause>) {
+    if waiting.iter().any(|one| one.kind == "engine" && one.why == MissingReason::NotLoaded) {
+        return (pending("its engine has another version of the plan"), Some(Cause::EngineDiffers));
+    }
+
+    let names: Vec<_> = waiting.iter().map(|one| format!("{} {}", one.kind, one.name)).collect();
+    let why = format!("it waits for {}", names.join(", ").trim_end());
+
+    // A rollout waits for a `Pending` module, but not for an `Incomplete` one, whose value nobody has set. A
+    // `bound` value doesn't count as unset, because it comes from another module, which may still be
+    // preparing it.
+    let is_unset = waiting
+        .iter()
+        .any(|one| one.kind != "bound" && matches!(one.why, MissingReason::NoEntry | MissingReason::Absent));
+    let health = if is_unset { ModuleHealth::Incomplete(why) } else { ModuleHealth::Pending(why) };
+    (health, Some(Cause::Missing))
+}
+
+fn survey(node: &Node) -> SurveyReply {
+    let state = node.state();
+    let mut modules = BTreeMap::new();
+    let mut causes = BTreeMap::new();
+
+    for (module, assigned) in &state.assigned {
+        let (health, cause) = judge(node, &state, module, assigned);
+        modules.insert(module.clone(), describe(node, &state, module, health));
+        if let Some(cause) = cause {
+            causes.insert(module.clone(), cause);
+        }
+    }
+
+    // These modules have lost their plan, but their removal is unfinished.
+    for (module, report) in node.statuses.leftovers() {
+        let health = match report.as_ref().map(|report| &report.outcome) {
+            Some(Outcome::Failed { reason, .. }) => ModuleHealth::Failed(reason.clone()),
+            _ => pending("it waits for its engine to remove the files"),
+        };
+        modules.insert(module.clone(), describe(node, &state, &module, health));
+        causes.insert(module, Cause::Removing);
+    }
+
+    SurveyReply {
+        run: node.run.clone(),
+        pins: Vec::new(),
+        modules,
+        causes: Some(causes),
+        confirmed: BTreeMap::new(),
+    }
+}
+
+fn describe(node: &Node, state: &NodeState, module: &str, health: ModuleHealth) -> ModuleAnswer {
+    let value_digest = |name: String| {
+        let digest = TextId::of(state.config(module, &name).ok()?);
+        Some((name, digest))
+    };
+    let secret_version = |want: &Want| match want {
+        Want::Vault(name) if state.secrets.has(name) => {
+            let name = name.to_string();
+            let version = node.seen.secret(&name)?;
+            Some((name, version))
+        }
+        _ => None,
+    };
+
+    let wants = state.readers.get(module).into_iter().flat_map(|reader| &reader.wants);
+    ModuleAnswer {
+        plan: state.assigned.get(module).map_or(TextId(0), |assigned| TextId::from(&assigned.digest)),
+        values: state.config_names(module).into_iter().filter_map(value_digest).collect(),
+        secrets: wants.filter_map(secret_version).collect(),
+        health,
+    }
+}

@@ -1,0 +1,217 @@
+//! The status of each module. It never contains a value, and is kept in memory.
+//!
+//! The tasks of the modules record their progress in [`Statuses`]. The status socket, the metrics and the
+//! health requests read it. [`Status`] is the form that the socket sends as JSON.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+
+use quartermaster_kit::named_enum;
+use quartermaster_kit::time::WallClock;
+use serde::{Deserialize, Serialize};
+
+use crate::lock;
+use crate::machine::client::engine::EngineReply;
+use crate::wire::report::{Action, MissingValue, Outcome, Report};
+use crate::wire::stamp;
+
+named_enum! {
+    /// State of a module, as shown to users.
+    #[derive(Default, PartialOrd, Ord)]
+    pub enum ModuleState {
+        /// The module is assigned without a *plan*, the description of its files.
+        #[default]
+        Unplanned = "unplanned",
+        /// Waiting for the template archive.
+        Fetching = "fetching",
+        /// Waiting for values.
+        Gathering = "gathering",
+        /// A request to the engine, which writes the files, is running or about to be sent.
+        Writing = "writing",
+        /// All files match the plan.
+        Applied = "applied",
+        /// An error prevents the plan from being applied.
+        Failed = "failed",
+    }
+}
+
+/// The data for `quartermaster-mesh node status`. It contains no file contents, values or digests.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Status {
+    pub node: String,
+    /// Identifies this run of the client.
+    pub run: String,
+    pub connected: bool,
+    /// The broker's last refusal since the connection was established, or the reason why there is no
+    /// connection.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub refused: Option<String>,
+    /// The modules of this node by name.
+    pub modules: BTreeMap<String, ModuleStatus>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub struct ModuleStatus {
+    /// `unplanned`, `fetching`, `gathering`, `writing`, `applied` or `failed`.
+    pub state: String,
+    /// Revision of the assignment to which the last report belongs.
+    pub revision: u64,
+    #[serde(default)]
+    pub waiting: Vec<Missing>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+    /// Time of the next attempt, if waiting can help (RFC 3339).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub retry_at: Option<String>,
+    /// Number of files, as far as they have been written.
+    #[serde(default)]
+    pub files: usize,
+    /// When the client last changed a file of the module in this run (RFC 3339).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_write: Option<String>,
+    /// When the engine last confirmed that all files are as planned (RFC 3339).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_look: Option<String>,
+}
+
+/// A missing value as in the report, with hints on how to find it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Missing {
+    /// What is missing, why, and since when.
+    #[serde(flatten)]
+    pub waiting: MissingValue,
+    /// Where it was looked for: a key in a bucket, a name in the vault, or a place in the plan.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub looked: Option<String>,
+    /// A similar name that exists.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub near: Option<String>,
+}
+
+/// The state of a module.
+#[derive(Debug, Clone, Default)]
+struct ModuleProgress {
+    state: ModuleState,
+    report: Option<Arc<Report>>,
+    files: usize,
+    last_write: Option<WallClock>,
+    last_look: Option<WallClock>,
+}
+
+impl ModuleProgress {
+    fn shown(&self) -> ModuleStatus {
+        let mut status = ModuleStatus {
+            state: self.state.name().to_owned(),
+            revision: self.report.as_ref().map_or(0, |report| report.revision),
+            waiting: Vec::new(),
+            reason: None,
+            retry_at: None,
+            files: self.files,
+            last_write: self.last_write.map(stamp::text),
+            last_look: self.last_look.map(stamp::text),
+        };
+
+        match self.report.as_ref().map(|report| &report.outcome) {
+            Some(Outcome::Waiting { waiting }) => {
+                for value in waiting {
+                    status.waiting.push(Missing { waiting: value.clone(), looked: None, near: None });
+                }
+            }
+            Some(Outcome::Failed { reason, retry_at }) => {
+                status.reason = Some(reason.clone());
+                status.retry_at = retry_at.map(stamp::text);
+            }
+            _ => {}
+        }
+        status
+    }
+}
+
+/// The states of all modules.
+#[derive(Debug, Default)]
+pub(in crate::machine::client) struct Statuses {
+    modules: Mutex<BTreeMap<String, ModuleProgress>>,
+    leftovers: Mutex<Leftovers>,
+}
+
+/// The modules whose removal is unfinished. They have a report once it is slow or has failed.
+type Leftovers = BTreeMap<String, Option<Arc<Report>>>;
+
+impl Statuses {
+    fn change(&self, module: &str, change: impl FnOnce(&mut ModuleProgress)) {
+        change(lock(&self.modules).entry(module.to_owned()).or_default());
+    }
+
+    pub fn set_state(&self, module: &str, state: ModuleState) {
+        self.change(module, |progress| progress.state = state);
+    }
+
+    /// Sets the state together with its report, so that a status never contradicts itself.
+    pub(crate) fn set_report(&self, module: &str, state: ModuleState, report: &Arc<Report>) {
+        self.change(module, |progress| {
+            progress.state = state;
+            progress.report = Some(Arc::clone(report));
+        });
+    }
+
+    /// Records the engine's reply to a write request.
+    pub fn written(&self, module: &str, answer: &EngineReply, now: WallClock) {
+        let EngineReply::Written(written) = answer else { return };
+
+        self.change(module, |progress| {
+            // A request may contain only the files that have changed.
+            progress.files = progress.files.max(written.files.len());
+            if written.files.iter().all(|file| file.err.is_none()) {
+                progress.last_look = Some(now);
+            }
+            if written.files.iter().any(|file| file.action.is_some_and(Action::is_change)) {
+                progress.last_write = Some(now);
+            }
+        });
+    }
+
+    pub(super) fn report(&self, module: &str) -> Option<Arc<Report>> {
+        lock(&self.modules).get(module)?.report.clone()
+    }
+
+    pub fn remove(&self, module: &str) {
+        lock(&self.modules).remove(module);
+    }
+
+    pub fn leftovers(&self) -> Leftovers {
+        lock(&self.leftovers).clone()
+    }
+
+    pub fn set_leftover(&self, module: &str, report: Option<Arc<Report>>) {
+        lock(&self.leftovers).insert(module.to_owned(), report);
+    }
+
+    pub fn remove_leftover(&self, module: &str) {
+        lock(&self.leftovers).remove(module);
+    }
+
+    /// All modules, including those whose removal is unfinished.
+    fn all(&self) -> BTreeMap<String, ModuleProgress> {
+        let mut all = lock(&self.modules).clone();
+        for (module, report) in self.leftovers() {
+            let has_failed =
+                report.as_ref().is_some_and(|report| matches!(report.outcome, Outcome::Failed { .. }));
+            let state = if has_failed { ModuleState::Failed } else { ModuleState::Writing };
+            all.insert(module, ModuleProgress { state, report, ..ModuleProgress::default() });
+        }
+        all
+    }
+
+    pub fn counts(&self) -> BTreeMap<ModuleState, i64> {
+        let mut counts = BTreeMap::new();
+        for progress in self.all().values() {
+            *counts.entry(progress.state).or_default() += 1;
+        }
+        counts
+    }
+
+    pub fn shown(&self) -> BTreeMap<String, ModuleStatus> {
+        self.all().iter().map(|(module, progress)| (module.clone(), progress.shown())).collect()
+    }
+}

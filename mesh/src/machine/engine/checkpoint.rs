@@ -1,0 +1,246 @@
+//! Rolls a module back to a revision that could not be written, because it waited for a value or failed.
+//!
+//! A *revision* is a module's plan, which lists its files, with its values. The client, which fills the
+//! templates, can't produce the files of such a revision, so the engine must remember what the machine had at
+//! that time. The revision gets an empty [`Checkpoint`] in the *ledger*, the engine's database, and later
+//! revisions add each file to it before they change it. A *job* is the change of one file; to *stage* it is
+//! to prepare it without touching the target.
+//!
+//! The ledger has an *entry* for each file, with its module and how it is written. A job has that entry from
+//! before and after the change, as `previous` and `next`. *Declarations* are all modules' present plans.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::declaration::Declarations;
+use super::disk::{ExistingFile, FileAttributes, FilePath, FolderCache, OpenFolder};
+use super::job::{Job, JobResult, sync_files};
+use super::ledger::{Checkpoint, DisplacedFile, EarlierFile, FileState, LedgerError};
+use super::program::{reload_for, stop};
+use super::staging::new_folder_mode;
+use super::writer::{FileWriter, reply};
+use crate::wire::fill::{FileCode, FileFailure, FileReply, RevisionId};
+use crate::wire::plan::{OnChange, WriteMode};
+use crate::wire::report::Action;
+use crate::wire::rollout::TextId;
+
+/// A checkpoint outlives this many revisions. One isn't enough: operators can replace the new revision while
+/// it is rolled out, and a rollback still returns to the one before the rollout.
+const MAX_LATER: usize = 16;
+
+impl FileWriter {
+    /// Notes the revision that a module has now. Each checkpoint lists the revisions since its own in
+    /// `later`, and is *current* while there are none.
+    pub(super) fn enter(&mut self, module: &str, revision: RevisionId) -> Result<(), LedgerError> {
+        let mut all = self.ledger().checkpoints(module).to_vec();
+        for checkpoint in &mut all {
+            if checkpoint.revision == revision {
+                checkpoint.later.clear();
+            } else if checkpoint.later.last() != Some(&revision) {
+                checkpoint.later.push(revision);
+            }
+        }
+
+        all.retain(|checkpoint| checkpoint.later.len() <= MAX_LATER);
+        self.store.set_checkpoints(module, all)
+    }
+
+    /// Makes the present files those that a rollback to this revision brings back.
+    pub(super) fn begin_checkpoint(&mut self, module: &str, revision: RevisionId) -> Result<(), LedgerError> {
+        let mut all = self.ledger().checkpoints(module).to_vec();
+        all.retain(|checkpoint| checkpoint.revision != revision);
+        all.push(Checkpoint { revision, later: Vec::new(), files: BTreeMap::new() });
+        self.store.set_checkpoints(module, all)
+    }
+
+    /// The current revision was written with this plan, so neither needs a checkpoint.
+    pub(super) fn end_checkpoint(&mut self, module: &str, plan: TextId) -> Result<(), LedgerError> {
+        // A plan that was blocked before any value was read has a checkpoint without values.
+        let whole_plan = RevisionId { plan, values: None };
+        let mut all = self.ledger().checkpoints(module).to_vec();
+        all.retain(|checkpoint| !checkpoint.is_current() && checkpoint.revision != whole_plan);
+        self.store.set_checkpoints(module, all)
+    }
+
+    /// Forgets the checkpoints of modules that have left the machine.
+    pub(super) fn drop_checkpoints(&mut self, declarations: &Declarations) -> Result<(), LedgerError> {
+        for module in self.ledger().modules_with_checkpoints() {
+            if !declarations.has_plan(&module) {
+                self.store.set_checkpoints(&module, Vec::new())?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the files that these jobs are about to change to the checkpoints of earlier revisions.
+    pub(super) fn extend_checkpoints(&mut self, module: &str, jobs: &[JobResult]) -> Result<(), LedgerError> {
+        let mut all = self.ledger().checkpoints(module).to_vec();
+        for checkpoint in all.iter_mut().filter(|checkpoint| !checkpoint.is_current()) {
+            for job in jobs.iter().flatten().filter(|job| job.changes_file() || job.previous != job.next) {
+                let known = checkpoint.files.remove(job.path.as_str());
+                // A file that can't be saved doesn't stop this change. A rollback reports the failure.
+                let earlier = self.earlier_file(module, job, known).unwrap_or_else(EarlierFile::Lost);
+                checkpoint.files.insert(job.path.to_string(), earlier);
+            }
+        }
+        self.store.set_checkpoints(module, all)
+    }
+
+    /// What a checkpoint must have of a file before `job` changes it. `known` is what it already has.
+    fn earlier_file(
+        &self,
+        module: &str,
+        job: &Job,
+        known: Option<EarlierFile>,
+    ) -> Result<EarlierFile, FileFailure> {
+        if let Some(mut known) = known {
+            // The saved content stays. The hashes follow the engine's writes until somebody else edits the
+            // file.
+            if let EarlierFile::Saved { unedited, .. } = &mut known {
+                let sha256 = self.read_file(&job.path)?.as_ref().map(FileState::sha256).unwrap_or_default();
+                if unedited.contains(&sha256) {
+                    *unedited = hashes_around(job, sha256);
+                }
+            }
+            return Ok(known);
+        }
+
+        // `Foreign` means that the module had no file here, so a rollback removes what it writes.
+        let own = job.previous.as_ref().filter(|entry| entry.record.module == module);
+        let Some(entry) = own else { return Ok(EarlierFile::Foreign) };
+        let Some(found) = self.read_file(&job.path)? else { return Ok(EarlierFile::Foreign) };
+
+        let mut file = Box::new(self.store.displace(entry.clone(), &found)?);
+        // `displace` encrypts the file and packs it with its entry. It leaves out the state that the entry
+        // has saved itself, but a rollback must bring back the whole entry.
+        file.entry.history.displaced.clone_from(&entry.history.displaced);
+        Ok(EarlierFile::Saved { file, unedited: hashes_around(job, found.sha256()) })
+    }
+
+    fn read_file(&self, path: &FilePath) -> Result<Option<FileState>, FileFailure> {
+        let Some(folder) = OpenFolder::open(path)? else { return Ok(None) };
+        let existing = ExistingFile::open(&folder, path.name())?;
+        existing.map(|file| self.store.read_any(file, path.name())).transpose()
+    }
+
+    /// Brings back the files in the current revision's checkpoint. It can be repeated after a failure.
+    pub(super) fn restore_checkpoint(
+        &mut self,
+        declarations: &Declarations,
+        module: &str,
+    ) -> Result<Vec<FileReply>, LedgerError> {
+        let mut files = self.files_to_restore(module);
+        let stops: BTreeSet<_> =
+            files.iter().filter_map(|(path, earlier)| self.stop_for(declarations, path, earlier)).collect();
+
+        // Removals come first, because a new file may be in the way of an old one's folder, or vice versa.
+        files.sort_by_key(|(_, earlier)| *earlier != EarlierFile::Foreign);
+
+        let mut replies = Vec::new();
+        for (path, earlier) in files {
+            let mut staged = match earlier {
+                EarlierFile::Foreign => self.stage_removal(declarations, &path),
+                EarlierFile::Saved { file, unedited } => self.stage_earlier(&path, &file, &unedited),
+                EarlierFile::Lost(failure) => Err(failure),
+            };
+            if let Ok(job) = &mut staged
+                && job.changes_file()
+            {
+                job.notifications.extend(stops.iter().cloned());
+            }
+
+            let mut jobs = [staged];
+            let new_folders = jobs.iter().flatten().flat_map(Job::new_folders).collect();
+            sync_files(&mut jobs);
+            self.commit(module, &mut jobs, new_folders)?;
+            self.remove_folders()?;
+            replies.extend(jobs.map(|job| reply(path.as_str(), job)));
+        }
+        Ok(replies)
+    }
+
+    /// The files of the current checkpoint, without those that another module has taken since.
+    fn files_to_restore(&self, module: &str) -> Vec<(FilePath, EarlierFile)> {
+        let current = self.ledger().checkpoints(module).iter().filter(|checkpoint| checkpoint.is_current());
+        let files = current.flat_map(|checkpoint| &checkpoint.files);
+        files
+            .filter_map(|(path, earlier)| Some((FilePath::parse(path).ok()?, earlier.clone())))
+            .filter(|(path, _)| self.ledger().file(path).is_none_or(|record| record.module == module))
+            .collect()
+    }
+
+    /// The action that stops the file's systemd unit, if it has only run since the checkpoint and no other
+    /// module starts it. `was_stopped` means that it wasn't running before the file's action started it.
+    fn stop_for(
+        &self,
+        declarations: &Declarations,
+        path: &FilePath,
+        earlier: &EarlierFile,
+    ) -> Option<OnChange> {
+        let entry = self.ledger().entry(path)?;
+        let unit = entry.history.on_change.as_ref()?.started_unit()?;
+
+        let is_new = match earlier {
+            EarlierFile::Saved { file, .. } => file.entry.history.on_change != entry.history.on_change,
+            EarlierFile::Foreign | EarlierFile::Lost(_) => true,
+        };
+        let others = declarations.iter().filter(|other| other.module != entry.record.module);
+        let is_needed =
+            others.flat_map(|other| other.actions()).any(|action| action.started_unit() == Some(unit));
+        (is_new && entry.history.was_stopped && !is_needed).then(|| stop(unit))
+    }
+
+    /// Stages the saved state of a file. `unedited` has the hashes that it can have if nobody else changed
+    /// it.
+    fn stage_earlier(&self, path: &FilePath, saved: &DisplacedFile, unedited: &[String]) -> JobResult {
+        self.roots.admit(path)?;
+        let (entry, file) = self.store.recall(saved)?;
+        let found = self.read_file(path)?;
+
+        let mut job = Job::new(path.clone(), self.ledger().entry(path));
+        job.next = Some(entry.clone());
+        if found.as_ref() == Some(&file) {
+            return Ok(job);
+        }
+
+        // What others have written into a file that is also theirs must not be lost. Only an owned file is
+        // the engine's alone.
+        let present = job.previous.as_ref().map(|previous| &previous.record);
+        let is_owned = present.is_some_and(|record| record.write == WriteMode::Owned);
+        let is_edited = found.is_some_and(|found| !unedited.contains(&found.sha256()));
+        if is_edited && !is_owned {
+            // That is no failure for a seed, which only gets its first content from the engine, or if the
+            // engine's part is the same as at the checkpoint.
+            let stays_seed = entry.record.write == WriteMode::Seed
+                && present.is_none_or(|record| record.write == WriteMode::Seed);
+            if stays_seed || present == Some(&entry.record) {
+                return Ok(job);
+            }
+            let reason =
+                "another program has changed it since, so it stays: apply a revision that can be written";
+            return Err(FileFailure::new(FileCode::Io, reason));
+        }
+
+        // The programs of both the present and the restored plan must learn of the change.
+        let entries = job.previous.iter().chain([&entry]);
+        let actions = entries.filter_map(|entry| entry.history.on_change.clone());
+        job.notifications = actions.chain(reload_for(path.as_str())).collect();
+        job.action = Action::Written;
+        job.sha256 = file.sha256();
+
+        let mode = new_folder_mode(entry.record.is_private);
+        let folder = FolderCache::default().open_or_make(path, FileAttributes { mode, ..file.attributes })?;
+        job.unsynced = Some(self.store.stage_any(&folder, path, &file)?);
+        job.folder = Some(folder);
+        // The *intent* is the entry that the ledger has while either version may be on disk, so that a crash
+        // leaves no unknown file.
+        job.intent.get_or_insert(entry);
+        Ok(job)
+    }
+}
+
+/// The SHA-256 of a file before and after a job. The checkpoint is stored before the job runs, so the file
+/// may end up with either.
+fn hashes_around(job: &Job, before: String) -> [String; 2] {
+    let after = if job.changes_file() { job.sha256.clone() } else { before.clone() };
+    [before, after]
+}

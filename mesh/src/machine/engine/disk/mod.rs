@@ -1,0 +1,186 @@
+//! Writes files safely in folders that other users can change. Also validates paths, and looks up users and
+//! groups.
+//!
+//! Folders are opened without following symbolic links, and all operations are relative to the open folder.
+//! New content goes into a temporary file, which then atomically replaces the target.
+
+mod extended;
+mod file;
+mod folder;
+
+pub(crate) use file::{ExistingFile, FileAttributes, RemoveEffect, StagedFile, UnsyncedFile, remove_folder};
+pub use file::{remove_file, sweep, sync_all};
+pub(crate) use folder::{FolderCache, OpenFolder};
+
+use std::path::{Path, PathBuf};
+use std::{fmt, fs};
+
+use crate::logged::OrLog as _;
+use crate::wire::fill::{FileCode, FileFailure};
+
+/// `PATH_MAX` on Linux, in bytes, without the final NUL.
+const MAX_PATH: usize = 4_095;
+/// `NAME_MAX` on Linux, in bytes.
+const MAX_NAME: usize = 255;
+/// The positions of fields in `/etc/passwd`. `/etc/group` has its ID in the same place.
+const ID_FIELD: usize = 2;
+const PRIMARY_GROUP_FIELD: usize = 3;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum PathError {
+    #[error("the path is not absolute")]
+    Relative,
+    #[error("the path has an empty part, `.` or `..`")]
+    Part,
+    #[error("the path contains a control character")]
+    Control,
+    #[error("the path is too long")]
+    TooLong,
+}
+
+/// An absolute, normalized path of a file: no empty parts, no `.` and no `..`.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct FilePath(String);
+
+impl fmt::Display for FilePath {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl FilePath {
+    pub fn parse(path: &str) -> Result<Self, PathError> {
+        let rest = path.strip_prefix('/').ok_or(PathError::Relative)?;
+        if path.len() > MAX_PATH || rest.split('/').any(|part| part.len() > MAX_NAME) {
+            return Err(PathError::TooLong);
+        }
+        if path.chars().any(char::is_control) {
+            return Err(PathError::Control);
+        }
+        if rest.split('/').any(|part| matches!(part, "" | "." | "..")) {
+            return Err(PathError::Part);
+        }
+
+        Ok(Self(path.to_owned()))
+    }
+
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+
+    /// The path of the parent folder; empty for `/`.
+    pub fn folder(&self) -> &str {
+        self.0.rsplit_once('/').map_or("", |(folder, _)| folder)
+    }
+
+    /// The parts of the parent folder's path, starting at the root.
+    pub(crate) fn folder_parts(&self) -> Vec<&str> {
+        self.folder().split('/').filter(|part| !part.is_empty()).collect()
+    }
+
+    /// True if the path is in this folder or one of its subfolders.
+    pub(crate) fn is_below(&self, folder: &str) -> bool {
+        self.0.strip_prefix(folder).is_some_and(|rest| rest.starts_with('/'))
+    }
+
+    pub fn name(&self) -> &str {
+        self.0.rsplit_once('/').map_or(self.0.as_str(), |(_, name)| name)
+    }
+}
+
+/// The folders that the engine may write to, including their subfolders. Without any, it can't write files.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Roots(Vec<String>);
+
+impl Roots {
+    /// Adds a folder. `/` allows every path.
+    pub fn add(&mut self, root: &str) -> Result<(), PathError> {
+        let folder = if root == "/" {
+            // Folders are stored without their final slash.
+            String::new()
+        } else {
+            FilePath::parse(root.strip_suffix('/').unwrap_or(root))?.0
+        };
+
+        self.0.push(folder);
+        Ok(())
+    }
+
+    /// Checks that a path is below one of the folders.
+    ///
+    /// # Errors
+    /// [`FileCode::PathRefused`].
+    pub fn admit(&self, path: &FilePath) -> Result<(), FileFailure> {
+        if self.0.iter().any(|root| path.is_below(root)) {
+            return Ok(());
+        }
+
+        let reason = if self.0.is_empty() {
+            "the engine may not write any files: start it with --root".to_owned()
+        } else {
+            format!("{path} is outside of the folders that the engine may write (--root)")
+        };
+        Err(FileFailure::new(FileCode::PathRefused, reason))
+    }
+}
+
+/// The files to look names up in. They are read on every lookup, because they are small and accounts may be
+/// new.
+#[derive(Debug, Clone)]
+pub struct Accounts {
+    users: PathBuf,
+    groups: PathBuf,
+}
+
+impl Default for Accounts {
+    fn default() -> Self {
+        Self { users: "/etc/passwd".into(), groups: "/etc/group".into() }
+    }
+}
+
+impl Accounts {
+    /// The ID of a user. `name` may also be a numeric ID, which is returned as is.
+    ///
+    /// # Errors
+    /// [`FileCode::NoSuchUser`].
+    pub fn user(&self, name: &str) -> Result<u32, FileFailure> {
+        look_up_id(&self.users, "user", name)
+    }
+
+    /// The ID of a group. `name` may also be a numeric ID, which is returned as is.
+    ///
+    /// # Errors
+    /// [`FileCode::NoSuchUser`].
+    pub fn group(&self, name: &str) -> Result<u32, FileFailure> {
+        look_up_id(&self.groups, "group", name)
+    }
+
+    /// The primary group of a user, or `None` if `user` is not a known name.
+    pub(crate) fn group_of(&self, user: &str) -> Option<u32> {
+        let text = fs::read_to_string(&self.users).or_log("read the users")?;
+        let line = text.lines().find(|line| is_entry_of(line, user))?;
+        line.split(':').nth(PRIMARY_GROUP_FIELD)?.parse().ok()
+    }
+}
+
+fn is_entry_of(line: &str, name: &str) -> bool {
+    line.split(':').next() == Some(name)
+}
+
+fn look_up_id(file: &Path, what: &str, name: &str) -> Result<u32, FileFailure> {
+    if let Ok(number) = name.parse() {
+        return Ok(number);
+    }
+
+    let unknown = || {
+        FileFailure::new(FileCode::NoSuchUser, format!("the {what} {name:?} does not exist on this machine"))
+    };
+    let text = fs::read_to_string(file).map_err(|_| unknown())?;
+
+    let mut entries = text.lines().filter(|line| is_entry_of(line, name));
+    let found = entries.find_map(|line| line.split(':').nth(ID_FIELD));
+    found.and_then(|number| number.parse().ok()).ok_or_else(unknown)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,287 @@
+//! What the ledger, the engine's database, keeps in order to take the changes of a file back.
+//!
+//! A file is written in one of three modes: the engine controls all of an *owned* file, only some keys or a
+//! block of a *managed* file, and only the first content of a *seed*. A [`FileHistory`] has what was at the
+//! path before, and the state before a change of mode or module. Saved contents may be secret, and are
+//! encrypted.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::sync::Arc;
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use quartermaster_kit::json::to_secret_bytes;
+use quartermaster_runtime::text::causes;
+use redb::TableDefinition;
+use serde::{Deserialize, Serialize};
+use zeroize::Zeroizing;
+
+use super::taken::TakenKey;
+use super::{Checkpoint, EngineLedger, FileRecord, LedgerChange, LedgerStore};
+use crate::machine::engine::declaration::DeclaredAttributes;
+use crate::machine::engine::disk::{FileAttributes, FilePath};
+use crate::wire::fill::{FileCode, FileFailure};
+use crate::wire::plan::{Digest, OnChange, WriteMode};
+
+/// By path. A row without the record of a file says that its folder may have a *candidate*: a temporary file
+/// with new content for a `validate` command, which must be removed after a crash.
+pub(super) const HISTORIES: TableDefinition<'_, &str, &str> = TableDefinition::new("histories");
+
+/// All that the ledger has about a file.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct FileEntry {
+    /// Its last write: the module, the write mode and the hash.
+    pub record: FileRecord,
+    pub history: FileHistory,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct FileHistory {
+    pub original: Original,
+    /// The restart, reload or command that its module last declared for changes of the file.
+    pub on_change: Option<OnChange>,
+    /// The unit of that action was not running before the action started it.
+    pub was_stopped: bool,
+    /// The value that each attribute, such as owner or permissions, had before the module declared it.
+    pub undeclared: DeclaredAttributes,
+    /// For a managed file that was a seed: the SHA-256 in its record then. If it becomes a seed again, this
+    /// shows whether it is still unedited.
+    pub seed_sha256: Option<String>,
+    /// For a managed file that was owned: the SHA-256 of all of it, as long as only the engine has changed
+    /// it. Only then can the original return without losing the edits of others.
+    pub whole_sha256: Option<String>,
+    /// For an owned file: its last state in another write mode or another module.
+    pub displaced: Option<Box<DisplacedFile>>,
+    /// While a managed file changes its format or its markers: its state before that.
+    pub converted: Option<Box<DisplacedFile>>,
+}
+
+/// What was at a path before the engine first wrote it as an owned file.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Original {
+    /// It has never been an owned file.
+    #[default]
+    Intact,
+    Absent,
+    Saved(SavedFile),
+    /// There was a file, but its record is unreadable, or an earlier release replaced it.
+    Unknown,
+}
+
+/// The content and attributes of a file.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct FileState {
+    pub content: Zeroizing<Vec<u8>>,
+    pub attributes: FileAttributes,
+    /// For a file that is too large for memory: its SHA-256, which names its copy. `content` is then empty.
+    pub large: Option<String>,
+}
+
+impl FileState {
+    pub const fn new(content: Zeroizing<Vec<u8>>, attributes: FileAttributes) -> Self {
+        Self { content, attributes, large: None }
+    }
+
+    pub fn sha256(&self) -> String {
+        self.large.clone().unwrap_or_else(|| Digest::of(&self.content).hex())
+    }
+
+    /// The content of a managed file.
+    pub fn editable(&self) -> Result<&[u8], FileFailure> {
+        if self.large.is_some() {
+            return Err(FileFailure::new(FileCode::Io, "it is too large to be a managed file"));
+        }
+        Ok(&self.content)
+    }
+}
+
+/// A [`FileState`] with its content encrypted.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SavedFile {
+    content: SealedBytes,
+    attributes: FileAttributes,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    large: Option<String>,
+}
+
+/// An earlier state of a file, together with the entry that the ledger had for it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct DisplacedFile {
+    /// Without `record.taken`, the values that the keys of a managed file had before the engine set them.
+    /// They may be secret, so they are encrypted in `taken`.
+    pub entry: FileEntry,
+    taken: SealedBytes,
+    file: SavedFile,
+}
+
+impl FileHistory {
+    /// Adds the names of the large copies that it refers to.
+    pub(super) fn list_large<'a>(&'a self, names: &mut BTreeSet<&'a str>) {
+        if let Original::Saved(saved) = &self.original {
+            names.extend(saved.large.as_deref());
+        }
+        for displaced in self.displaced.iter().chain(&self.converted) {
+            displaced.list_large(names);
+        }
+    }
+}
+
+impl DisplacedFile {
+    pub(super) fn list_large<'a>(&'a self, names: &mut BTreeSet<&'a str>) {
+        names.extend(self.file.large.as_deref());
+        self.entry.history.list_large(names);
+    }
+}
+
+/// Encrypted with the ledger's key, in base64. It is shared, because entries are copied for each request.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "String", into = "String")]
+struct SealedBytes(Arc<String>);
+
+impl From<String> for SealedBytes {
+    fn from(text: String) -> Self {
+        Self(Arc::new(text))
+    }
+}
+
+impl From<SealedBytes> for String {
+    fn from(sealed: SealedBytes) -> Self {
+        Arc::unwrap_or_clone(sealed.0)
+    }
+}
+
+impl fmt::Debug for SealedBytes {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str("[encrypted]")
+    }
+}
+
+/// The changes of one transaction.
+#[derive(Default)]
+pub(crate) struct LedgerBatch {
+    pub changes: Vec<LedgerChange>,
+    /// `None` deletes a history.
+    pub histories: Vec<(FilePath, Option<FileHistory>)>,
+    /// A module with all its checkpoints: the saved files for rollbacks to versions of the module that could
+    /// not be written.
+    pub checkpoints: Option<(String, Vec<Checkpoint>)>,
+}
+
+impl LedgerBatch {
+    /// Sets or deletes the entry of a file. Parts that the ledger already has are left out of the batch.
+    pub fn set(&mut self, ledger: &EngineLedger, path: &FilePath, entry: Option<&FileEntry>) {
+        let record = entry.map(|entry| &entry.record);
+        if ledger.file(path) != record {
+            let record = record.cloned().map(Box::new);
+            self.changes.push(LedgerChange::File { path: path.clone(), record });
+        }
+
+        let history = entry.map(|entry| &entry.history);
+        if ledger.history(path) != history {
+            self.histories.push((path.clone(), history.cloned()));
+        }
+    }
+}
+
+impl EngineLedger {
+    pub(crate) fn history(&self, path: &FilePath) -> Option<&FileHistory> {
+        self.histories.get(path)
+    }
+
+    pub(crate) fn entry(&self, path: &FilePath) -> Option<FileEntry> {
+        let record = self.file(path)?.clone();
+        let mut history = self.history(path).cloned().unwrap_or_default();
+
+        // Earlier formats only say whether there was a file.
+        if record.write == WriteMode::Owned && history.original == Original::Intact {
+            history.original = if record.created { Original::Absent } else { Original::Unknown };
+        }
+        Some(FileEntry { record, history })
+    }
+
+    pub(crate) fn is_unreadable(&self, path: &FilePath) -> bool {
+        self.unreadable.iter().any(|row| row.file() == Some(path.as_str()))
+    }
+
+    /// Paths that had a candidate for validation, but were never written.
+    pub(crate) fn candidates(&self) -> impl Iterator<Item = &FilePath> {
+        self.histories.keys().filter(|path| self.file(path).is_none() && !self.is_unreadable(path))
+    }
+}
+
+impl LedgerStore {
+    /// Encrypts a file for a history. It is stored when that history is written.
+    pub(crate) fn save(&self, file: &FileState) -> Result<SavedFile, FileFailure> {
+        Ok(SavedFile {
+            content: self.seal(&file.content)?,
+            attributes: file.attributes,
+            large: file.large.clone(),
+        })
+    }
+
+    pub(crate) fn load(&self, saved: &SavedFile) -> Result<FileState, FileFailure> {
+        Ok(FileState {
+            content: self.unseal(&saved.content)?,
+            attributes: saved.attributes,
+            large: saved.large.clone(),
+        })
+    }
+
+    /// Packs a file and its entry, so that [`Self::recall`] can bring both back.
+    pub(crate) fn displace(
+        &self,
+        mut entry: FileEntry,
+        file: &FileState,
+    ) -> Result<DisplacedFile, FileFailure> {
+        // Only one earlier state is kept, so that entries don't nest without end.
+        entry.history.displaced = None;
+
+        let taken = to_secret_bytes(&std::mem::take(&mut entry.record.taken));
+        Ok(DisplacedFile { entry, taken: self.seal(&taken)?, file: self.save(file)? })
+    }
+
+    pub(crate) fn recall(&self, displaced: &DisplacedFile) -> Result<(FileEntry, FileState), FileFailure> {
+        let mut entry = displaced.entry.clone();
+        let taken = self.unseal(&displaced.taken)?;
+
+        // The parser's message is dropped, because it could quote a secret value.
+        entry.record.taken = serde_json::from_slice(&taken).map_err(|_| damaged())?;
+        Ok((entry, self.load(&displaced.file)?))
+    }
+
+    /// After a crash during a change of format, goes back to the old entry if the file is still the old one.
+    pub(crate) fn recover(
+        &self,
+        entry: &mut FileEntry,
+        found: Option<&FileState>,
+    ) -> Result<(), FileFailure> {
+        let Some(converted) = entry.history.converted.take() else { return Ok(()) };
+
+        let (old_entry, old_file) = self.recall(&converted)?;
+        if found == Some(&old_file) {
+            *entry = old_entry;
+        }
+        Ok(())
+    }
+
+    fn seal(&self, bytes: &[u8]) -> Result<SealedBytes, FileFailure> {
+        let sealed = TakenKey::beside(&self.path).seal_bytes(bytes).map_err(|error| {
+            FileFailure::new(FileCode::Io, format!("saving its old content: {}", causes(&error)))
+        })?;
+        Ok(STANDARD.encode(sealed).into())
+    }
+
+    fn unseal(&self, sealed: &SealedBytes) -> Result<Zeroizing<Vec<u8>>, FileFailure> {
+        let sealed = STANDARD.decode(sealed.0.as_bytes()).map_err(|_| damaged())?;
+        TakenKey::beside(&self.path).open_bytes(&sealed).map_err(|error| {
+            let reason = format!("its old content cannot be read: {error}; restore the engine's ledger.key");
+            FileFailure::new(FileCode::Io, reason)
+        })
+    }
+}
+
+fn damaged() -> FileFailure {
+    FileFailure::new(FileCode::Io, "its old content is damaged: restore the engine's ledger from a backup")
+}

@@ -1,0 +1,128 @@
+use redb::{Database, ReadableDatabase as _, TableDefinition};
+
+use super::*;
+use crate::files::managed::Keys;
+use crate::machine::engine::disk::{FileAttributes, FilePath};
+use crate::wire::plan::{Format, OnChange, WriteMode};
+
+fn path(text: &str) -> FilePath {
+    FilePath::parse(text).unwrap()
+}
+
+fn record(sha256: &str) -> FileRecord {
+    FileRecord {
+        taken: crate::files::managed::Taken::default(),
+        replaced: DeclaredAttributes::default(),
+        is_private: false,
+        module: "forge".to_owned(),
+        write: WriteMode::Managed(Format::Toml.into()),
+        keys: Keys::from([vec!["a".to_owned(), "b".to_owned()]]),
+        sha256: sha256.to_owned(),
+        attributes: FileAttributes { user: 0, group: 0, mode: 0o640 },
+        created: true,
+    }
+}
+
+fn pending(number: u64) -> PendingAction {
+    let action = OnChange::Restart { unit: "forge.service".to_owned(), start: false };
+    PendingAction { module: "forge".to_owned(), action, number }
+}
+
+fn file(text: &str, record: Option<FileRecord>) -> LedgerChange {
+    LedgerChange::File { path: path(text), record: record.map(Box::new) }
+}
+
+#[test]
+fn what_was_written_down_is_there_after_a_restart() {
+    let folder = tempfile::tempdir().unwrap();
+    let file_name = folder.path().join("ledger");
+    let mut store = LedgerStore::open(&file_name).unwrap();
+    store
+        .write(vec![
+            file("/etc/a", Some(record("1"))),
+            file("/etc/b", Some(record("2"))),
+            LedgerChange::Folder { path: path("/etc/x"), is_ours: true },
+            LedgerChange::Pending(pending(1)),
+        ])
+        .unwrap();
+    store.write(vec![file("/etc/b", None)]).unwrap();
+    let held = store.ledger().clone();
+    drop(store);
+    let store = LedgerStore::open(&file_name).unwrap();
+    assert_eq!(store.ledger(), &held);
+    assert_eq!(held.file(&path("/etc/a")), Some(&record("1")));
+    assert_eq!(held.file(&path("/etc/b")), None);
+    assert_eq!(held.pending_of("forge"), [pending(1)]);
+    let mode = std::os::unix::fs::PermissionsExt::mode(&std::fs::metadata(&file_name).unwrap().permissions());
+    assert_eq!(mode & 0o777, 0o600);
+}
+
+#[test]
+fn unreadable_rows_are_kept_and_listed() {
+    const FILES: TableDefinition<'_, &str, &str> = TableDefinition::new("files");
+    const OWED: TableDefinition<'_, (&str, &str), u64> = TableDefinition::new("owed");
+    const UNREADABLE: TableDefinition<'_, (&str, &str), &str> = TableDefinition::new("unreadable");
+    let folder = tempfile::tempdir().unwrap();
+    let file_name = folder.path().join("ledger");
+    LedgerStore::open(&file_name)
+        .unwrap()
+        .write(vec![file("/etc/a", Some(record("1"))), LedgerChange::Pending(pending(1))])
+        .unwrap();
+    let future = r#"{"module":"forge","kept":"mirrored"}"#;
+    let database = Database::open(&file_name).unwrap();
+    let transaction = database.begin_write().unwrap();
+    transaction.open_table(FILES).unwrap().insert("/etc/future", future).unwrap();
+    transaction.open_table(OWED).unwrap().insert(("forge", r#"{"Signal":"HUP"}"#), 7).unwrap();
+    transaction.commit().unwrap();
+    drop(database);
+
+    let mut store = LedgerStore::open(&file_name).unwrap();
+    let ledger = store.ledger();
+    assert_eq!(
+        (ledger.file(&path("/etc/a")), ledger.pending_of("forge")),
+        (Some(&record("1")), vec![pending(1)])
+    );
+    let said: Vec<_> = ledger.unreadable.iter().map(|row| format!("{} {}", row.table, row.key)).collect();
+    assert_eq!(said, ["files /etc/future", r#"owed forge {"Signal":"HUP"}"#]);
+    store.write(vec![file("/etc/future", Some(record("2")))]).unwrap();
+    drop(store);
+    let store = LedgerStore::open(&file_name).unwrap();
+    assert_eq!(
+        (store.ledger().file(&path("/etc/future")), store.ledger().unreadable.len()),
+        (Some(&record("2")), 1)
+    );
+    drop(store);
+    let database = Database::open(&file_name).unwrap();
+    let transaction = database.begin_read().unwrap();
+    let kept = transaction.open_table(UNREADABLE).unwrap().get(("files", "/etc/future")).unwrap().unwrap();
+    assert_eq!(kept.value(), future, "what took its place did not destroy it");
+}
+
+#[test]
+fn telling_of_an_older_change_does_not_clear_a_newer_one() {
+    let mut ledger = EngineLedger::default();
+    ledger.apply(LedgerChange::Pending(pending(1)));
+    ledger.apply(LedgerChange::Pending(pending(2)));
+    ledger.apply(LedgerChange::Done(pending(1)));
+    assert_eq!(ledger.pending_of("forge"), [pending(2)]);
+    assert_eq!(ledger.next_number(), 3);
+    ledger.apply(LedgerChange::Done(pending(2)));
+    assert!(ledger.modules_with_pending().is_empty());
+}
+
+#[test]
+fn a_folder_is_used_by_what_lies_in_it_and_not_by_a_neighbour() {
+    let mut ledger = EngineLedger::default();
+    ledger.apply(file("/etc/x/y/z", Some(record("1"))));
+    ledger.apply(file("/etc/xx/z", Some(record("1"))));
+    assert!(ledger.is_used(&path("/etc/x")) && ledger.is_used(&path("/etc/x/y")));
+    assert!(!ledger.is_used(&path("/etc/x/y/z")) && !ledger.is_used(&path("/et")));
+}
+
+#[test]
+fn a_file_that_is_no_ledger_is_refused() {
+    let folder = tempfile::tempdir().unwrap();
+    let file_name = folder.path().join("ledger");
+    std::fs::write(&file_name, b"something else").unwrap();
+    assert!(LedgerStore::open(&file_name).is_err());
+}

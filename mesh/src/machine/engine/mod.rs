@@ -1,0 +1,26 @@
+//! The engine: the only program that writes a machine's managed files.
+//!
+//! Suggested reading order: `FileWriter::write` writes the files of one request, as far as `declaration` and
+//! `ownership` allow. `staging` and `removal` decide what each file becomes; `disk`, [`ledger`] and
+//! `crate::files::managed` are their tools. [`service`] receives the requests and notifies programs
+//! ([`program`]).
+
+mod checkpoint;
+mod declaration;
+mod job;
+mod masking;
+mod ownership;
+mod removal;
+mod staging;
+mod validation;
+mod writer;
+
+pub(crate) mod disk;
+pub mod ledger;
+pub mod program;
+pub mod service;
+mod shared;
+mod units;
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,324 @@
+//! Removes files that no module declares any more, or gives them back as they were.
+//!
+//! What remains depends on how the file was written. An *owned* file is deleted, or gets back the original
+//! that it replaced. A *managed* file loses only the engine's keys or block. A *seed*, which is only initial
+//! content, stays if its program has changed it. The ledger, the engine's database, has what is needed to
+//! decide this.
+//!
+//! A *declaration* is the engine's copy of a module's *plan*, which lists its files. Their contents come in
+//! *requests* from the client, the program that fills the templates.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use super::declaration::{Declaration, Declarations};
+use super::disk::{ExistingFile, FilePath, OpenFolder, RemoveEffect, remove_folder};
+use super::job::{Job, JobResult, sync_files};
+use super::ledger::{DisplacedFile, FileEntry, FileRecord, FileState, LedgerChange, LedgerError, Original};
+use super::program::{daemon_reload, reload_for, stop};
+use super::shared::damaged;
+use super::writer::{FileWriter, ModuleRequest, reply};
+use crate::files::managed;
+use crate::wire::fill::{FileFailure, FileReply};
+use crate::wire::plan::{OnChange, WriteMode};
+use crate::wire::report::Action;
+use crate::wire::transition::ChangeCause;
+
+pub(super) const UNKNOWN_ORIGINAL: &str = "left in place, because the file that it replaced was not saved";
+/// Number of removals that are staged together. Each may need two file descriptors.
+const AT_ONCE: usize = 128;
+
+/// Result for a file that is no longer declared.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RemovedFile {
+    pub path: String,
+    pub module: String,
+    pub result: Result<RemovalOutcome, FileFailure>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RemovalOutcome {
+    Removed,
+    /// It is as it was before the module took it over.
+    Restored,
+    /// It replaced a file that the ledger doesn't have, so it was kept.
+    OriginalUnknown,
+    /// The engine's part was removed from the file.
+    Withdrawn,
+    /// The same, but the file has a copy of a value that may be secret, so it keeps its owner and mode.
+    StillPrivate,
+    /// The seed file was changed by its program, so it was kept.
+    Left,
+    /// The file no longer existed.
+    Absent,
+}
+
+/// What is left at a path when a module leaves it.
+pub(super) enum Remains {
+    Nothing,
+    Untouched(RemovalOutcome),
+    File(FileState, RemovalOutcome),
+}
+
+impl FileWriter {
+    /// The files that a module has written and must now give up.
+    pub(super) fn leaving(&self, declarations: &Declarations, module: &str) -> Vec<FilePath> {
+        let own = self.ledger().files().filter(|(_, record)| record.module == module).map(|(path, _)| path);
+        own.filter(|path| self.is_leaving(declarations, module, path)).cloned().collect()
+    }
+
+    /// A file that another module declares, or is about to, stays for that one. The exception is a rollback
+    /// of its move, which must bring back that module's version.
+    fn is_leaving(&self, declarations: &Declarations, module: &str, path: &FilePath) -> bool {
+        declarations.has_dropped(module, path)
+            && (!declarations.keeps(module, path) || self.predecessor(declarations, path).is_some())
+    }
+
+    /// The file as another module had it, if its move to the present one is being rolled back.
+    fn predecessor(&self, declarations: &Declarations, path: &FilePath) -> Option<&DisplacedFile> {
+        let module = &self.ledger().file(path)?.module;
+        let displaced = self.ledger().history(path)?.displaced.as_deref()?;
+        let former = &displaced.entry.record.module;
+
+        let is_moved_back = former != module && declarations.cause(module) == ChangeCause::Rollback;
+        (is_moved_back && declarations.keeps(former, path)).then_some(displaced)
+    }
+
+    /// The files to remove without waiting for a request, by module.
+    pub(super) fn abandoned(&self, declarations: &Declarations) -> BTreeMap<String, Vec<FilePath>> {
+        let mut modules = BTreeMap::<_, Vec<_>>::new();
+        for (path, record) in self.ledger().files() {
+            if self.is_leaving(declarations, &record.module, path) {
+                modules.entry(record.module.clone()).or_default().push(path.clone());
+            }
+        }
+
+        // If a request is expected, it removes the old files after it has written the new ones.
+        let waits_for_request =
+            |module: &str| declarations.get(module).is_some_and(|found| self.expects_request(found));
+        modules.retain(|module, _| !waits_for_request(module));
+        modules
+    }
+
+    /// A client answers each plan from NATS with a request. A plan in a folder needs none if it adds no file.
+    fn expects_request(&self, declaration: &Declaration) -> bool {
+        let adds_file =
+            declaration.files.iter().flatten().any(|file| self.ledger().file(&file.path).is_none());
+        // The revision is 0 for a plan from a folder.
+        declaration.has_plan && (declaration.revision != 0 || adds_file)
+    }
+
+    /// Forgets the pending restarts, reloads and commands of modules that were unassigned without
+    /// `--restore`. systemd must still learn that unit files have changed.
+    pub(super) fn drop_notifications(&mut self, declarations: &Declarations) -> Result<(), LedgerError> {
+        let ledger = self.ledger();
+        let gone = ledger.modules_with_pending().into_iter().filter(|module| !declarations.restores(module));
+        let pending = gone.flat_map(|module| ledger.pending_of(module));
+        let dropped = pending.filter(|pending| pending.action != daemon_reload()).collect();
+        self.complete(dropped)
+    }
+
+    /// Removes old files where the plan turns a file into a folder, or a folder into a file.
+    pub(super) fn clear_way(&mut self, request: &ModuleRequest) -> Result<(), LedgerError> {
+        let Declaration { module, files, .. } = &*request.declaration;
+        let mut paths = self.leaving(&request.declarations, module);
+        paths.retain(|old| {
+            let mut declared = files.iter().flatten();
+            declared.any(|new| new.path.is_below(old.as_str()) || old.is_below(new.path.as_str()))
+        });
+
+        self.remove(&request.declarations, module, &paths)?;
+        Ok(())
+    }
+
+    /// Removes these files of a module, then the engine's empty folders. One failure doesn't hold back the
+    /// other files. Returns the results that need attention.
+    ///
+    /// # Errors
+    /// [`LedgerError`]. The removal is then repeated the next time, which is harmless.
+    pub(super) fn remove(
+        &mut self,
+        declarations: &Declarations,
+        module: &str,
+        paths: &[FilePath],
+    ) -> Result<Vec<FileReply>, LedgerError> {
+        let mut replies = Vec::new();
+        for paths in paths.chunks(AT_ONCE) {
+            let mut jobs: Vec<_> = paths.iter().map(|path| self.stage_removal(declarations, path)).collect();
+            sync_files(&mut jobs);
+            self.commit(module, &mut jobs, BTreeSet::new())?;
+
+            for (path, mut job) in paths.iter().zip(jobs) {
+                let result = job.as_ref().map(|job| job.removal).map_err(Clone::clone);
+                self.removed.push(RemovedFile { path: path.to_string(), module: module.to_owned(), result });
+
+                if let Err(failure) = &mut job {
+                    self.failed_removals.insert(path.clone(), failure.clone());
+                    failure.reason = format!("it is no longer declared, but could not be removed: {failure}");
+                }
+                replies.push(reply(path.as_str(), job));
+            }
+        }
+
+        if !paths.is_empty() {
+            self.remove_folders()?;
+        }
+        replies.retain(|reply| reply.err.is_some() || reply.note.is_some());
+        Ok(replies)
+    }
+
+    /// Prepares the job that takes a module's file away. The file itself isn't changed yet.
+    pub(super) fn stage_removal(&self, declarations: &Declarations, path: &FilePath) -> JobResult {
+        self.roots.admit(path)?;
+
+        let mut job = Job::new(path.clone(), self.ledger().entry(path));
+        // `job.next` is the ledger's entry after the job, so taking it makes the ledger forget the file.
+        let Some(mut entry) = job.next.take() else { return Ok(job) };
+        let Some(folder) = OpenFolder::open(path)?.map(Arc::new) else { return Ok(job) };
+
+        let existing = ExistingFile::open(&folder, path.name())?;
+        let links = existing.as_ref().map(|existing| existing.links);
+        let is_managed = matches!(entry.record.write, WriteMode::Managed(_));
+        let found = match existing {
+            Some(file) if is_managed || !file.is_too_large() => {
+                let attributes = file.attributes;
+                Some(FileState::new(file.read(path.name())?, attributes))
+            }
+            _ => None,
+        };
+        // After a crash during a change of the file's format, the entry may describe a write that never
+        // happened. This corrects it.
+        self.store.recover(&mut entry, found.as_ref())?;
+
+        // Originals return and programs are told, unless the whole module leaves without a rollback or
+        // `--restore`.
+        let restores = declarations.restores(&entry.record.module);
+        let remains = if let Some(displaced) = self.predecessor(declarations, path) {
+            let (former, file) = self.store.recall(displaced)?;
+            job.next = Some(former);
+            Remains::File(file, RemovalOutcome::Restored)
+        } else {
+            self.remains(&entry, found.as_ref(), links, restores)?
+        };
+
+        match remains {
+            Remains::Nothing => {
+                job.action = Action::Removed;
+                job.removal = RemovalOutcome::Removed;
+            }
+            Remains::File(file, outcome) if found.as_ref() != Some(&file) => {
+                job.action = Action::Written;
+                job.removal = outcome;
+                job.sha256 = file.sha256();
+                job.unsynced = Some(self.store.stage_any(&folder, path, &file)?);
+                job.folder = Some(folder);
+            }
+            Remains::Untouched(outcome) | Remains::File(_, outcome) => {
+                job.removal = outcome;
+                if outcome == RemovalOutcome::OriginalUnknown {
+                    job.note = Some(UNKNOWN_ORIGINAL.to_owned());
+                }
+                return Ok(job);
+            }
+        }
+
+        job.notifications.extend(reload_for(path.as_str()));
+        if restores {
+            job.notifications.extend(undo_action(declarations, &entry));
+        }
+        Ok(job)
+    }
+
+    /// Decides what is left of a file. `links`, the number of its hard links, is set if the file exists, and
+    /// `found` if it is also small enough to be read.
+    fn remains(
+        &self,
+        entry: &FileEntry,
+        found: Option<&FileState>,
+        links: Option<u64>,
+        restores: bool,
+    ) -> Result<Remains, FileFailure> {
+        let FileEntry { record, history } = entry;
+        let has_hash = |sha256: &String| found.is_some_and(|found| found.sha256() == *sha256);
+        let is_all_ours = match record.write {
+            WriteMode::Owned => true,
+            WriteMode::Seed => has_hash(&record.sha256),
+            // Only a managed file that was owned before has this hash of its whole content.
+            WriteMode::Managed(_) => history.whole_sha256.as_ref().is_some_and(has_hash),
+        };
+
+        // The original must not replace what others have written. `Intact` means that none is brought back.
+        let original = if restores && is_all_ours { &history.original } else { &Original::Intact };
+        if let Original::Saved(saved) = original {
+            return Ok(Remains::File(self.store.load(saved)?, RemovalOutcome::Restored));
+        }
+
+        let Some(links) = links else { return Ok(Remains::Untouched(RemovalOutcome::Absent)) };
+        Ok(match (original, found) {
+            (Original::Unknown, _) => Remains::Untouched(RemovalOutcome::OriginalUnknown),
+            (Original::Intact, Some(found)) => without_our_part(record, found, links)?,
+            _ if is_all_ours => Remains::Nothing,
+            _ => Remains::Untouched(RemovalOutcome::Left),
+        })
+    }
+
+    /// Removes the empty folders that the engine has created and no longer uses.
+    pub(super) fn remove_folders(&mut self) -> Result<(), LedgerError> {
+        let mut changes = Vec::new();
+        let unused = self.ledger().folders().filter(|folder| !self.ledger().is_used(folder));
+        for folder in unused {
+            match remove_folder(folder) {
+                Ok(RemoveEffect::Removed | RemoveEffect::Absent) => {
+                    changes.push(LedgerChange::Folder { path: folder.clone(), is_ours: false });
+                }
+                Ok(RemoveEffect::NotEmpty) => {}
+                Err(error) => {
+                    tracing::warn!(%folder, %error, "could not remove a folder that the engine created");
+                }
+            }
+        }
+        self.store.write(changes)
+    }
+}
+
+/// What is left of a file without what the engine has written.
+pub(super) fn without_our_part(
+    record: &FileRecord,
+    found: &FileState,
+    links: u64,
+) -> Result<Remains, FileFailure> {
+    let WriteMode::Managed(managed) = &record.write else {
+        let is_ours = record.write == WriteMode::Owned || found.sha256() == record.sha256;
+        return Ok(if is_ours { Remains::Nothing } else { Remains::Untouched(RemovalOutcome::Left) });
+    };
+
+    let content = managed::withdraw(managed, &record.module, found.editable()?, &record.claims())
+        .map_err(|error| damaged(&error))?;
+    if record.created && managed::is_blank(managed.format, &content) {
+        return Ok(Remains::Nothing);
+    }
+
+    // If somebody has copied a secret into the rest of the file, the old attributes could expose it.
+    let current = found.attributes;
+    let restored = record.replaced.restore(current);
+    if restored != current && record.is_private && record.claims().has_trace(managed.format, &content, b"") {
+        return Ok(Remains::File(FileState::new(content, current), RemovalOutcome::StillPrivate));
+    }
+
+    // A user with access to the folder could have moved or linked another's file here. Restoring the old
+    // owner and mode could then let them read it.
+    let is_same_file = current.user == record.attributes.user && links == 1;
+    let attributes = if is_same_file { restored } else { current };
+    Ok(Remains::File(FileState::new(content, attributes), RemovalOutcome::Withdrawn))
+}
+
+/// How to tell a file's program that a change is taken back. A unit that only ran because of it is stopped.
+pub(super) fn undo_action(declarations: &Declarations, entry: &FileEntry) -> Option<OnChange> {
+    let action = entry.history.on_change.as_ref()?;
+    let is_undone = declarations.cause(&entry.record.module) != ChangeCause::Ordinary;
+
+    Some(match action.started_unit() {
+        Some(unit) if is_undone && entry.history.was_stopped && !declarations.starts(unit) => stop(unit),
+        _ => action.clone(),
+    })
+}

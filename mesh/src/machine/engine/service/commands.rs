@@ -1,0 +1,172 @@
+//! Runs the commands of modules, and describes their failures without secrets.
+//!
+//! A `validate` command sees the new contents before they are written, as *candidates*: temporary files
+//! beside their targets. Any command may quote a file in its standard error, which goes into reports. So that
+//! output is compared with all files that have secrets, and masked.
+
+use std::io::{self, Seek as _, Write as _};
+use std::process::Stdio;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::Engine;
+use crate::machine::engine::disk::{ExistingFile, FilePath, OpenFolder};
+use crate::machine::engine::ledger::EngineLedger;
+use crate::machine::engine::masking::{PrivateText, masked};
+use crate::machine::engine::program::CommandFailure;
+use crate::machine::engine::validation::Candidate;
+use crate::machine::engine::writer::ModuleRequest;
+use crate::wire::fill::{FileCode, FileFailure};
+
+/// Timeout of a `validate` command.
+const VALIDATE_TIMEOUT: Duration = Duration::from_secs(30);
+
+impl Engine {
+    /// Runs the `validate` commands of the files that would change, and adds their verdicts to the request.
+    pub(super) async fn validate(
+        self: &Arc<Self>,
+        mut request: ModuleRequest,
+    ) -> Result<ModuleRequest, String> {
+        let staged = self.on_disk(move |engine, writer| {
+            // If the module's list of files has changed meanwhile, the request will be rejected anyway.
+            let is_current = engine.refresh(&mut request);
+            let candidates = if is_current { writer.candidates(&mut request)? } else { Vec::new() };
+            Ok((request, candidates))
+        });
+        let (mut request, candidates) = staged.await?;
+
+        // One failure holds back all files, so the other commands needn't run.
+        let mut held_back = None;
+        for candidate in candidates.iter().filter(|candidate| !candidate.command.is_empty()) {
+            let verdict = match held_back.clone() {
+                Some(failure) => Err(failure),
+                None => self.judge(&request, candidate, &candidates).await,
+            };
+            if verdict.is_err() {
+                let reason =
+                    format!("not written, because {} of the same module is not valid", candidate.target);
+                held_back.get_or_insert(FileFailure::new(FileCode::Io, reason));
+            }
+            // The write only accepts content with this hash.
+            request.verdicts.insert(candidate.target.clone(), verdict.map(|()| candidate.sha256.clone()));
+        }
+        Ok(request)
+    }
+
+    /// Runs the `validate` command of one candidate.
+    async fn judge(
+        self: &Arc<Self>,
+        request: &ModuleRequest,
+        candidate: &Candidate,
+        all: &[Candidate],
+    ) -> Result<(), FileFailure> {
+        let input = self.list_changes(all).map_err(|error| {
+            FileFailure::new(FileCode::Io, format!("listing the changes for its validation: {error}"))
+        })?;
+        let Err(mut failure) = self.runner.command(&candidate.command, input, VALIDATE_TIMEOUT).await else {
+            return Ok(());
+        };
+
+        // Candidates have random names, with which the same failure would look new in each report.
+        for Candidate { path, target, .. } in all.iter().filter(|candidate| !candidate.path.is_empty()) {
+            failure.replace(path, target.as_str());
+        }
+
+        let secrets = request.files.iter().filter(|file| file.sensitive);
+        let secrets = secrets.map(|file| PrivateText { content: file.content.clone(), is_own: true });
+        let reason = self.describe(&request.declaration.module, failure, secrets.collect()).await;
+        let program = candidate.command.first().map_or("", String::as_str);
+        // By this code, the client tells the rejected file from those that are only held back.
+        Err(FileFailure::new(FileCode::Other, format!("validation with {program} failed: {reason}")))
+    }
+
+    /// The standard input of a `validate` command: a line for each changing file of the module, with its path
+    /// and that of its candidate. The latter is empty if the file is going to be deleted.
+    fn list_changes(&self, candidates: &[Candidate]) -> io::Result<Stdio> {
+        let mut list = tempfile::tempfile_in(&self.state)?;
+        for Candidate { target, path, .. } in candidates {
+            writeln!(list, "{target}\t{path}")?;
+        }
+
+        list.rewind()?;
+        Ok(list.into())
+    }
+
+    /// Runs an `on-change` or `check` command. `replaced` is what the module's files had before the change.
+    pub(super) async fn run_command(
+        self: &Arc<Self>,
+        module: &str,
+        words: &[String],
+        limit: Duration,
+        replaced: &[PrivateText],
+    ) -> Result<(), String> {
+        // The files are read first, because they may change while the command runs.
+        let name = module.to_owned();
+        let mut private =
+            self.on_disk(move |_, writer| Ok(own_private_texts(writer.ledger(), &name))).await?;
+        private.extend_from_slice(replaced);
+
+        match self.runner.command(words, Stdio::null(), limit).await {
+            Ok(()) => Ok(()),
+            Err(failure) => Err(self.describe(module, failure, private).await),
+        }
+    }
+
+    /// Returns the reason of a failure with its masked output. `private` are texts with secrets besides those
+    /// that are on disk now.
+    async fn describe(
+        self: &Arc<Self>,
+        module: &str,
+        failure: CommandFailure,
+        mut private: Vec<PrivateText>,
+    ) -> String {
+        let CommandFailure { reason, stderr } = failure;
+        if stderr.trim_ascii().is_empty() {
+            return reason;
+        }
+
+        let declaration = self.declaration(module);
+        let files = declaration.iter().flat_map(|declaration| declaration.files.iter().flatten());
+        let paths: Vec<String> = files.map(|file| file.path.to_string()).collect();
+
+        let module = module.to_owned();
+        let shown = self.on_disk(move |_, writer| {
+            let added = add_private_texts(writer.ledger(), &module, &mut private);
+            Ok(added.map(|()| masked(&stderr, &private, &paths)).map_err(|failure| failure.reason))
+        });
+
+        match shown.await.and_then(|shown| shown) {
+            Ok(output) => format!("{reason}: {output}"),
+            Err(error) => format!("{reason}; its output could not be checked for secrets: {error}"),
+        }
+    }
+}
+
+/// Adds the files of all modules that have secrets, for a command of `module`. The ledger is the engine's
+/// database of written files.
+fn add_private_texts(
+    ledger: &EngineLedger,
+    module: &str,
+    texts: &mut Vec<PrivateText>,
+) -> Result<(), FileFailure> {
+    for (path, record) in ledger.files().filter(|(_, record)| record.is_private) {
+        if let Some(text) = read_private(path, record.module == module)? {
+            texts.push(text);
+        }
+    }
+    Ok(())
+}
+
+/// The files of a module that have secrets. [`Engine::describe`] reports those that can't be read.
+pub(super) fn own_private_texts(ledger: &EngineLedger, module: &str) -> Vec<PrivateText> {
+    let files = ledger.files().filter(|(_, record)| record.is_private && record.module == module);
+    files.filter_map(|(path, _)| read_private(path, true).ok()?).collect()
+}
+
+/// `is_own` means that the file belongs to the command's module. Short words are only masked for such files,
+/// because those of other modules would mostly match by chance.
+fn read_private(path: &FilePath, is_own: bool) -> Result<Option<PrivateText>, FileFailure> {
+    let Some(folder) = OpenFolder::open(path)? else { return Ok(None) };
+    let Some(file) = ExistingFile::open(&folder, path.name())? else { return Ok(None) };
+    Ok(Some(PrivateText { content: file.read(path.name())?, is_own }))
+}

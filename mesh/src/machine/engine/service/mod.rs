@@ -1,0 +1,339 @@
+//! The engine as a service: writes the files of requests, notifies programs, removes files that are no longer
+//! declared, and writes its status.
+//!
+//! The client sends the contents of files. A request is only carried out if it matches the module's
+//! *declaration*, the engine's own copy of its plan. All work on files and on the *ledger*, the engine's
+//! database, goes through `Engine::on_disk`, one operation at a time. Start reading at `Engine::write_files`.
+//!
+//! A module's *plan* lists its files. To *notify* a program is to run the action that the plan has for a
+//! changed file: a restart, a reload or a command. The action is *pending* in the ledger until it has run.
+
+mod commands;
+mod mirror;
+mod notices;
+mod notify;
+mod removals;
+mod requests;
+mod run;
+mod sources;
+mod status;
+
+#[cfg(test)]
+pub(crate) use self::status::ModuleFiles;
+pub(crate) use run::run_unsupervised;
+pub use run::{DeclarationSource, EngineConfig, EngineOptions, STATE, run};
+pub(crate) use run::{EngineError, RunningEngine};
+pub use status::{EngineMetrics, EngineStatus};
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use quartermaster_runtime::text::causes;
+use tokio::sync::{Notify, Semaphore, oneshot, watch};
+use tokio::time::Instant;
+
+use self::commands::own_private_texts;
+use self::notify::{FailedAction, report};
+use crate::lock;
+use crate::machine::engine::declaration::{Declaration, Declarations};
+use crate::machine::engine::ledger::LedgerError;
+use crate::machine::engine::masking::PrivateText;
+use crate::machine::engine::program::{CHECK_TIMEOUT, SystemRunner, in_order};
+use crate::machine::engine::writer::{FileWriter, ModuleRequest};
+use crate::wire::fill::{Body, Failure, FileReply, RequestCode, Write, Written};
+use crate::wire::plan::OnChange;
+use crate::wire::report::{Action, ProgramReport};
+
+/// Maximum number of concurrent write requests, including those whose client has disconnected.
+const MAX_WRITES: usize = 128;
+/// How long a request waits for a newer declaration before it is rejected.
+const BEHIND_WAIT: Duration = Duration::from_secs(5);
+/// Retry interval for programs that couldn't be notified.
+const RETRY_INTERVAL: Duration = Duration::from_mins(1);
+/// Minimum interval between writes of the status file.
+const STATUS_INTERVAL: Duration = Duration::from_secs(1);
+/// Delay after the status file couldn't be written.
+const STATUS_RETRY: Duration = Duration::from_secs(10);
+/// How much of the stack is wiped after an operation on files.
+const WIPED_STACK_BYTES: usize = 64 * 1024;
+
+/// The current declarations; `None` until they are first loaded.
+type DeclarationsReceiver = watch::Receiver<Option<Arc<Declarations>>>;
+
+/// The result of changing a module's files.
+#[derive(Default)]
+struct ChangedFiles {
+    files: Vec<FileReply>,
+    /// What its files with secrets had before. A program may still quote that when it is notified.
+    replaced: Vec<PrivateText>,
+}
+
+/// Shared by all tasks and connections, because the ledger can only be opened once.
+struct Engine {
+    node: String,
+    /// The folder in front of all paths; usually empty. The client knows nothing of it.
+    prefix: String,
+    /// Modules whose programs an earlier run of the engine didn't notify successfully.
+    pending_at_start: Vec<String>,
+    writer: Mutex<FileWriter>,
+    status: Mutex<EngineStatus>,
+    /// The folder of the status file.
+    state: PathBuf,
+    status_changed: Notify,
+    declarations: DeclarationsReceiver,
+    runner: SystemRunner,
+    metrics: Option<EngineMetrics>,
+    writes: Semaphore,
+    /// A lock per module, so that its programs are notified of one change at a time.
+    module_locks: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>,
+    /// Another lock per module, so that no request overtakes one that is being validated.
+    write_locks: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>,
+    /// By module and action.
+    failed_actions: Mutex<BTreeMap<(String, OnChange), FailedAction>>,
+    /// Why the ledger couldn't record the last removals.
+    removal_error: Mutex<Option<String>>,
+    /// Dropped last. Signals that the ledger is closed.
+    _closing: oneshot::Sender<()>,
+}
+
+impl Engine {
+    /// Runs a blocking operation on files in a separate thread. The error is a text for the log.
+    async fn on_disk<T: Send + 'static>(
+        self: &Arc<Self>,
+        act: impl FnOnce(&Self, &mut FileWriter) -> Result<T, LedgerError> + Send + 'static,
+    ) -> Result<T, String> {
+        let engine = Arc::clone(self);
+        let act = move || {
+            let result = act(&engine, &mut lock(&engine.writer));
+            // Hashing a file leaves its last bytes on the stack.
+            zeroize::zeroize_stack::<WIPED_STACK_BYTES>();
+            result
+        };
+
+        match tokio::task::spawn_blocking(act).await {
+            Ok(result) => result.map_err(|error| causes(&error)),
+            Err(error) if error.is_panic() => Err("it failed unexpectedly".to_owned()),
+            Err(error) => Err(error.to_string()),
+        }
+    }
+
+    /// Processes a request. If the engine is busy or not up to date, the code tells the client to try again.
+    async fn write(self: Arc<Self>, mut request: Write) -> Body {
+        let Ok(_permit) = self.writes.try_acquire() else {
+            return Body::Failed(Failure::new(RequestCode::Behind, "has too many open requests"));
+        };
+
+        for file in &mut request.files {
+            file.path.insert_str(0, &self.prefix);
+        }
+        let result = self.write_files(request).await;
+        self.reply_without_prefix(result)
+    }
+
+    fn reply_without_prefix(&self, result: Result<Written, Failure<RequestCode>>) -> Body {
+        match result {
+            Ok(mut written) => {
+                for file in &mut written.files {
+                    file.path = file.path.replacen(&self.prefix, "", 1);
+                }
+                Body::Written(written)
+            }
+            Err(failure) => Body::Failed(failure),
+        }
+    }
+
+    /// Reports the state of a module's programs. The units and the command come from the engine's own copy of
+    /// the plan.
+    async fn check(self: &Arc<Self>, module: &str) -> Body {
+        let Some(declaration) = self.declaration(module) else {
+            return Body::Failed(Failure::new(
+                RequestCode::UnknownModule,
+                "the module is not declared on this machine",
+            ));
+        };
+
+        let actions: Vec<_> = declaration.actions().cloned().collect();
+        let mut health = self.runner.check(&actions, &[]).await;
+        if !declaration.check.is_empty() {
+            health.check_error = self.run_command(module, &declaration.check, CHECK_TIMEOUT, &[]).await.err();
+        }
+        Body::Checked(health)
+    }
+
+    fn declaration(&self, module: &str) -> Option<Arc<Declaration>> {
+        self.declarations.borrow().as_ref()?.get(module).cloned()
+    }
+
+    /// Gives a request the latest declarations. Returns false if its own has changed since it was found; its
+    /// files may then already have been removed.
+    fn refresh(&self, request: &mut ModuleRequest) -> bool {
+        let Some(latest) = self.declarations.borrow().clone() else { return false };
+        request.declarations = latest;
+        request.declarations.get(&request.declaration.module) == Some(&request.declaration)
+    }
+
+    /// Validates and writes the files. Returns `None` if the declaration has changed meanwhile.
+    async fn change_files(
+        self: &Arc<Self>,
+        mut request: ModuleRequest,
+    ) -> Result<Option<ChangedFiles>, String> {
+        let module = request.declaration.module.clone();
+        let write_lock = Arc::clone(lock(&self.write_locks).entry(module.clone()).or_default());
+        let _guard = write_lock.lock().await;
+
+        if request.declaration.files.iter().flatten().any(|file| !file.validate.is_empty()) {
+            request = self.validate(request).await?;
+        }
+        // A rollback must stop the units that only run because of this change.
+        request.stopped_units = self.stopped_units(Arc::clone(&request.declaration)).await?;
+
+        let written = self.on_disk(move |engine, writer| {
+            let is_current = engine.refresh(&mut request);
+            if !is_current {
+                return Ok(None);
+            }
+
+            let replaced = own_private_texts(writer.ledger(), &module);
+            let files = writer.write(&request)?;
+            engine.note_removals(writer);
+            Ok(Some(ChangedFiles { files, replaced }))
+        });
+        written.await
+    }
+
+    /// Writes the files of a request, and then notifies their programs.
+    async fn write_files(self: &Arc<Self>, request: Write) -> Result<Written, Failure<RequestCode>> {
+        let (declarations, declaration) = self.find_declaration(&request).await?;
+        let Write { module, files, .. } = request;
+        let actions: Vec<_> = declaration.actions().cloned().collect();
+
+        let started = Instant::now();
+        let written = self.change_files(ModuleRequest::new(declarations, declaration, files)).await;
+        let written = written.map_err(|error| {
+            tracing::error!(module, error, "could not write the files of a module");
+            Failure::new(RequestCode::Internal, error)
+        })?;
+        let ChangedFiles { files, replaced } =
+            written.ok_or_else(|| Failure::new(RequestCode::Behind, "the declaration has just changed"))?;
+
+        if let Some(metrics) = &self.metrics {
+            metrics.wrote(&files, started.elapsed().as_secs_f64());
+        }
+        for file in &files {
+            log(&module, file);
+        }
+
+        let mut programs = self.run_pending(&module, &replaced).await;
+        if programs.is_empty() {
+            programs = self.late_failures(&actions).await;
+        }
+
+        if !programs.is_empty() || files.iter().any(|file| file.action.is_some_and(Action::is_change)) {
+            self.status_changed.notify_one();
+        }
+        Ok(Written { files, programs })
+    }
+
+    /// Reports the units that ran at first after their last change, but have failed since.
+    async fn late_failures(&self, actions: &[OnChange]) -> Vec<ProgramReport> {
+        let mut reports = Vec::new();
+        for action in in_order(actions) {
+            let Some(unit) = action.unit() else { continue };
+            if let Some(failure) = self.runner.units.late_failure(unit).await {
+                reports.push(report(action, Err(failure)));
+            }
+        }
+        reports
+    }
+
+    /// Waits, with a timeout, until the engine has the declaration that the request refers to.
+    async fn find_declaration(
+        &self,
+        request: &Write,
+    ) -> Result<(Arc<Declarations>, Arc<Declaration>), Failure<RequestCode>> {
+        let mut receiver = self.declarations.clone();
+        let deadline = Instant::now() + BEHIND_WAIT;
+
+        loop {
+            let current = receiver.borrow_and_update().clone();
+            let failure = match &current {
+                None => Failure::new(RequestCode::Behind, "has not loaded the declarations yet"),
+                Some(declarations) => match declarations.find(request) {
+                    Ok(found) => return Ok((Arc::clone(declarations), Arc::clone(found))),
+                    // The engine's declaration is newer than the request, so waiting can't help.
+                    Err(failure) if failure.code == RequestCode::Stale => return Err(failure),
+                    Err(failure) => failure,
+                },
+            };
+
+            let changed = tokio::time::timeout_at(deadline, receiver.changed()).await;
+            if !matches!(changed, Ok(Ok(()))) {
+                return Err(failure);
+            }
+        }
+    }
+
+    /// Does everything that no request asks for. Never ends.
+    async fn run_background(self: Arc<Self>) -> Result<(), String> {
+        futures::join!(self.follow_declarations(), self.retry_pending(), self.write_status());
+        Ok(())
+    }
+
+    /// Writes the status file after changes. The rate is limited, because the file lists all files of the
+    /// machine.
+    async fn write_status(self: &Arc<Self>) {
+        loop {
+            self.status_changed.notified().await;
+
+            let status = self.on_disk(|engine, writer| {
+                let mut status = lock(&engine.status).clone();
+                status.refresh(writer.ledger(), engine.declarations.borrow().as_deref());
+                Ok(Some(status))
+            });
+            if let Some(status) = or_logged(status.await) {
+                self.publish_status(status).await;
+            }
+
+            tokio::time::sleep(STATUS_INTERVAL).await;
+        }
+    }
+
+    /// Updates the metrics and the status file. After a failure, it waits and asks for another attempt.
+    async fn publish_status(&self, status: EngineStatus) {
+        if let Some(metrics) = &self.metrics {
+            metrics.set_status(&status);
+        }
+
+        let state = self.state.clone();
+        let written = tokio::task::spawn_blocking(move || status.write(&state)).await;
+        if let Ok(Err(error)) = written {
+            tracing::warn!(%error, "could not write the engine's status");
+            tokio::time::sleep(STATUS_RETRY).await;
+            self.status_changed.notify_one();
+        }
+    }
+}
+
+/// Logs an error and returns the default. It is for reads of the ledger that are repeated later anyway.
+fn or_logged<T: Default>(result: Result<T, String>) -> T {
+    result
+        .inspect_err(|error| tracing::error!(error, "could not read the engine's state"))
+        .unwrap_or_default()
+}
+
+fn modules_with_pending(writer: &FileWriter) -> Vec<String> {
+    writer.ledger().modules_with_pending().into_iter().map(str::to_owned).collect()
+}
+
+fn log(module: &str, file: &FileReply) {
+    let path = &file.path;
+    match (&file.err, file.action) {
+        (Some(error), _) => {
+            tracing::warn!(module, path, code = error.code.name(), %error, "could not write a file");
+        }
+        (None, Some(action)) if action.is_change() => tracing::info!(module, path, ?action, "file"),
+        (None, action) => tracing::trace!(module, path, ?action, "file"),
+    }
+}

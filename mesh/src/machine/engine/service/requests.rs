@@ -1,0 +1,166 @@
+//! The socket of the engine, which writes a machine's files: accepts connections of the client, which fills
+//! their templates, and processes its requests.
+//!
+//! Each request and each reply is one line. A connection has two halves: one reads lines and turns each into
+//! a future, and the other runs these futures and writes their replies in order.
+
+use std::os::unix::net::UnixListener;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::future::{BoxFuture, FutureExt as _};
+use futures::stream::FuturesOrdered;
+use tokio::io::AsyncWriteExt as _;
+use tokio::net::UnixStream;
+use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
+use tokio::sync::{Semaphore, mpsc};
+use zeroize::Zeroizing;
+
+use super::Engine;
+use crate::local::lines::{LineError, LineReader};
+use crate::local::peers;
+use crate::logged::OrLog as _;
+use crate::wire::fill::{
+    Body, Failure, Hello, LIMITS, NoticeRequest, Op, PROTOCOL, RemainingReply, RemainingRequest, Reply,
+    Request, RequestCode,
+};
+
+/// Maximum number of connections. Further ones wait until one is closed.
+const MAX_CONNECTIONS: usize = 8;
+/// Maximum number of concurrent requests per connection.
+const MAX_AHEAD: usize = 16;
+/// Maximum total size of a connection's pending requests, in KiB.
+const MAX_KIB: usize = 192 * 1024;
+/// Timeout of a request. Long, because it may restart several units, each with its own timeout.
+const WRITE_DEADLINE: Duration = Duration::from_mins(10);
+
+/// Processes a request and returns the line of its reply.
+type ReplyFuture = BoxFuture<'static, Vec<u8>>;
+
+/// Accepts connections from the user ID `client`. Never ends without an error.
+pub(super) async fn serve(socket: Arc<UnixListener>, client: u32, engine: Arc<Engine>) -> Result<(), String> {
+    let handle = |stream| serve_connection(stream, Arc::clone(&engine));
+    peers::serve(&socket, MAX_CONNECTIONS, |uid| uid == client, handle).await
+}
+
+/// Serves one connection. Requests run concurrently, and replies are sent in the order of the requests.
+async fn serve_connection(stream: UnixStream, engine: Arc<Engine>) {
+    let (read, write) = stream.into_split();
+    let (sender, receiver) = mpsc::channel(1);
+
+    // If reading ends, the remaining replies are still sent. If writing fails, reading stops too.
+    let reading = async move {
+        read_requests(read, sender, engine).await;
+        std::future::pending::<()>().await;
+    };
+    tokio::select! {
+        () = write_replies(write, receiver) => {}
+        () = reading => {}
+    }
+}
+
+async fn read_requests(read: OwnedReadHalf, sender: mpsc::Sender<ReplyFuture>, engine: Arc<Engine>) {
+    let mut lines = LineReader::new(read, LIMITS.max_bytes);
+    let free_kib = Arc::new(Semaphore::new(MAX_KIB));
+
+    loop {
+        let line = match lines.next().await {
+            Ok(Some(line)) => line,
+            Ok(None) => return,
+            Err(LineError::Io(error)) => {
+                tracing::debug!(%error, "lost a connection");
+                return;
+            }
+            Err(error @ LineError::TooLong { .. }) => {
+                let body = Body::Failed(Failure::new(RequestCode::TooLarge, error.to_string()));
+                let reply = std::future::ready(Reply { id: 0, body }.encode());
+                // The start of the next request can't be found, so the connection ends after this reply.
+                let _ = sender.send(reply.boxed()).await;
+                return;
+            }
+        };
+
+        // A request counts against the connection's memory until it is answered.
+        let kib = u32::try_from(line.len() / 1024 + 1).unwrap_or(u32::MAX);
+        let Ok(permit) = Arc::clone(&free_kib).acquire_many_owned(kib).await else { return };
+
+        let engine = Arc::clone(&engine);
+        let reply = async move {
+            let reply = reply_to(line, engine).await;
+            drop(permit);
+            reply
+        };
+        if sender.send(reply.boxed()).await.is_err() {
+            return;
+        }
+    }
+}
+
+async fn write_replies(mut write: OwnedWriteHalf, mut receiver: mpsc::Receiver<ReplyFuture>) {
+    let mut replies = FuturesOrdered::<ReplyFuture>::new();
+    let mut is_open = true;
+
+    while is_open || !replies.is_empty() {
+        tokio::select! {
+            next = receiver.recv(), if is_open && replies.len() < MAX_AHEAD => match next {
+                Some(reply) => replies.push_back(reply),
+                None => is_open = false,
+            },
+            Some(reply) = replies.next(), if !replies.is_empty() => {
+                let sent = write.write_all(&reply).await.or_log("send a reply");
+                if sent.is_none() {
+                    return;
+                }
+            }
+        }
+    }
+}
+
+/// Returns the line that answers this one.
+async fn reply_to(line: Zeroizing<Vec<u8>>, engine: Arc<Engine>) -> Vec<u8> {
+    match Request::read(&line) {
+        Ok(Request { id, op }) => {
+            // The line may contain secrets, so it is wiped before the request runs.
+            drop(line);
+            Reply { id, body: answer(op, engine).await }.encode()
+        }
+        Err((id, fault)) => {
+            // Two kinds of requests aren't variants of `Op`, and have parsers of their own. One asks which
+            // modules aren't removed yet; the other names a module's current version, for rollbacks.
+            if let Some(RemainingRequest { id }) = RemainingRequest::read(&line) {
+                return RemainingReply::new(id, engine.remaining().await).encode();
+            }
+            if let Some(NoticeRequest::Revision { id, notice }) = NoticeRequest::read(&line) {
+                return Reply { id, body: detached(engine.notice(notice)).await }.encode();
+            }
+
+            let failure = Failure::new(RequestCode::BadRequest, fault.to_string());
+            Reply { id: id.unwrap_or_default(), body: Body::Failed(failure) }.encode()
+        }
+    }
+}
+
+async fn answer(op: Op, engine: Arc<Engine>) -> Body {
+    let failed = |code, reason: String| Body::Failed(Failure::new(code, reason));
+    match op {
+        Op::Hello { protocol: PROTOCOL } => {
+            Body::Hello(Hello { protocol: PROTOCOL, node: engine.node.clone() })
+        }
+        Op::Hello { .. } => failed(RequestCode::BadRequest, format!("uses protocol {PROTOCOL}")),
+        Op::Check { module } => engine.check(&module).await,
+        Op::Write(request) => detached(engine.write(request)).await,
+    }
+}
+
+/// Runs a request in its own task, so that a client that disconnects doesn't interrupt the restart of a
+/// program.
+async fn detached(request: impl Future<Output = Body> + Send + 'static) -> Body {
+    let reason = match tokio::time::timeout(WRITE_DEADLINE, tokio::spawn(request)).await {
+        Ok(Ok(body)) => return body,
+        Ok(Err(_)) => "the request failed unexpectedly",
+        Err(_) => "the request is not finished yet",
+    };
+    // With this code, the client tries again and doesn't report the module as failed.
+    Body::Failed(Failure::new(RequestCode::Behind, reason))
+}

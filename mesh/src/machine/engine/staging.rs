@@ -1,0 +1,462 @@
+//! Decides what a requested file should become, and writes that beside its target.
+//!
+//! There are three write modes: the engine controls all of an *owned* file, only some keys or a block of a
+//! *managed* file, and only the first content of a *seed*. The result is a [`Job`], with the new content and
+//! the file's next entry in the ledger, the engine's database. Most cases here are changes of mode or module,
+//! which must keep enough in that entry to be rolled back.
+//!
+//! An entry has a *record* of the last write and a *history*. There, `original` is what the path had before
+//! it was first owned (`Intact` if it never was), `displaced` is an owned file's last state in another mode
+//! or module, and `undeclared` has the attributes from before the module declared them.
+//! *Attributes* are a file's user, group and permissions.
+
+use super::declaration::{DeclaredAttributes, DeclaredFile};
+use super::disk::{ExistingFile, FileAttributes, FilePath, FolderCache};
+use super::job::{Job, JobResult};
+use super::ledger::{FileEntry, FileHistory, FileRecord, FileState, LedgerStore, Original};
+use super::ownership::PathAccess;
+use super::program::reload_for;
+use super::removal::{Remains, undo_action, without_our_part};
+use super::shared::{SharedFile, has_leftover_secret, tightened};
+use super::writer::{FileWriter, ModuleRequest, digest};
+use crate::wire::fill::{FileCode, FileFailure, FillFile};
+use crate::wire::plan::{Managed, OnChange, WriteMode};
+use crate::wire::report::Action;
+use crate::wire::transition::ChangeCause;
+
+/// A requested file, and the state that its new content starts from.
+struct Draft<'a> {
+    store: &'a LedgerStore,
+    module: &'a str,
+    file: &'a DeclaredFile,
+    requested: &'a FillFile,
+    declared: DeclaredAttributes,
+    is_rollback: bool,
+    /// The file's entry in the ledger.
+    previous: Option<FileEntry>,
+    /// The file's attributes, if it exists.
+    existing: Option<FileAttributes>,
+    /// The file with its content, if that was needed.
+    found: Option<FileState>,
+    /// Number of hard links.
+    links: u64,
+    /// The state is not that on disk, but the one from before the file became owned.
+    is_rewound: bool,
+}
+
+/// What a file should become.
+struct Wanted {
+    entry: FileEntry,
+    /// `None` leaves a seed file as it is.
+    file: Option<FileState>,
+    note: Option<String>,
+}
+
+/// The mode of a folder that is created for a file. Programs must be able to reach the file, but other users
+/// can't list the folder of a secret.
+pub(super) const fn new_folder_mode(is_private: bool) -> u32 {
+    if is_private { 0o711 } else { 0o755 }
+}
+
+/// Records a file's new `on-change` action, and whether its unit was stopped, so that a rollback can stop it
+/// again.
+fn record_on_change(history: &mut FileHistory, file: &DeclaredFile, request: &ModuleRequest) {
+    if history.on_change == file.on_change {
+        return;
+    }
+
+    let unit = file.on_change.as_ref().and_then(OnChange::started_unit);
+    history.was_stopped = unit.is_some_and(|unit| request.stopped_units.contains(unit));
+    history.on_change.clone_from(&file.on_change);
+}
+
+impl FileWriter {
+    /// Compares a file with the requested content and stages the new content if they differ.
+    pub(super) fn stage(
+        &self,
+        folders: &mut FolderCache,
+        request: &ModuleRequest,
+        requested: &FillFile,
+    ) -> JobResult {
+        if digest(&requested.content) != requested.sha256 {
+            return Err(FileFailure::new(FileCode::HashMismatch, "the content does not match its hash"));
+        }
+        let path = FilePath::parse(&requested.path)
+            .map_err(|error| FileFailure::new(FileCode::PathRefused, error.to_string()))?;
+
+        let mut job = Job::new(path.clone(), self.ledger().entry(&path));
+        let holder = self.ledger().file(&path).map(|record| record.module.as_str());
+        let file = match request.declarations.access(&request.declaration, &path, holder)? {
+            PathAccess::Write(file) => file,
+            PathAccess::MovedTo(module) => {
+                job.note = Some(format!("it has moved to the module {module}"));
+                return Ok(job);
+            }
+        };
+        self.roots.admit(&path)?;
+
+        let module = &request.declaration.module;
+        let mut draft = Draft {
+            store: &self.store,
+            module,
+            file,
+            requested,
+            declared: DeclaredAttributes::new(&self.accounts, file, requested.sensitive || file.is_secret)?,
+            is_rollback: request.declarations.cause(module) == ChangeCause::Rollback,
+            previous: job.previous.clone(),
+            existing: None,
+            found: None,
+            links: 1,
+            is_rewound: false,
+        };
+
+        draft.read(folders)?;
+        let on_disk = draft.found.clone();
+        if let Some(previous) = &mut draft.previous {
+            // A crash during a change of format may have left the entry ahead of the file.
+            self.store.recover(previous, on_disk.as_ref())?;
+        }
+        draft.rewind()?;
+
+        let Wanted { mut entry, file: wanted, note } = draft.wanted()?;
+        record_on_change(&mut entry.history, file, request);
+        job.note = note;
+        // The ledger has `intent` while either content may be on disk, and `next` afterwards.
+        job.intent = Some(entry.clone());
+        job.next = Some(entry.clone());
+
+        let Some(wanted) = wanted else { return Ok(job) };
+        let is_as_requested = wanted.large.is_none() && wanted.content == requested.content;
+        job.sha256 = if is_as_requested { requested.sha256.clone() } else { wanted.sha256() };
+        if on_disk.as_ref() == Some(&wanted) {
+            job.action = Action::Unchanged;
+            return Ok(job);
+        }
+
+        job.action = draft.action(wanted.attributes);
+        job.note = job.note.or_else(|| draft.tightened_note(wanted.attributes));
+        job.intent = if draft.needs_old_entry() { job.previous.clone() } else { Some(draft.intent(entry)?) };
+
+        job.notifications.extend(file.on_change.clone());
+        job.notifications.extend(reload_for(path.as_str()));
+        if let Some(previous) = &job.previous
+            && draft.is_rollback
+        {
+            // The program that was told of the change must also learn that it is taken back.
+            job.notifications.extend(undo_action(&request.declarations, previous));
+        }
+
+        let mode = new_folder_mode(draft.is_private());
+        let folder = folders.open_or_make(&path, FileAttributes { mode, ..wanted.attributes })?;
+        job.unsynced = Some(self.store.stage_any(&folder, &path, &wanted)?);
+        job.folder = Some(folder);
+        Ok(job)
+    }
+}
+
+impl Draft<'_> {
+    const fn is_private(&self) -> bool {
+        self.requested.sensitive || self.file.is_secret
+    }
+
+    fn record(&self) -> Option<&FileRecord> {
+        self.previous.as_ref().map(|previous| &previous.record)
+    }
+
+    /// The record, unless the file was written in a different way.
+    fn same_mode_record(&self) -> Option<&FileRecord> {
+        self.record().filter(|record| record.is_written_as(&self.file.write))
+    }
+
+    /// Whether this module has written the file in the same way before.
+    fn is_ours(&self) -> bool {
+        self.same_mode_record().is_some_and(|record| record.module == self.module)
+    }
+
+    fn was_managed(&self) -> bool {
+        self.record().is_some_and(|record| matches!(record.write, WriteMode::Managed(_)))
+    }
+
+    /// Reads as much of the file on disk as its write mode needs.
+    fn read(&mut self, folders: &mut FolderCache) -> Result<(), FileFailure> {
+        let name = self.file.path.name();
+        let Some(folder) = folders.open(&self.file.path)? else { return Ok(()) };
+        let Some(existing) = ExistingFile::open(&folder, name)? else { return Ok(()) };
+
+        let attributes = existing.attributes;
+        self.existing = Some(attributes);
+        self.links = existing.links;
+
+        let needs_content = match self.file.write {
+            WriteMode::Managed(_) => true,
+            WriteMode::Owned => !existing.is_too_large(),
+            // An existing seed is left alone, unless a managed part may have to be taken out of it.
+            WriteMode::Seed => self.was_managed() && !existing.is_too_large(),
+        };
+        if needs_content {
+            self.found = Some(FileState::new(existing.read(name)?, attributes));
+        } else if self.file.write == WriteMode::Owned && !self.is_ours() {
+            // A large file that is taken over is copied, so that it can be given back.
+            self.found = Some(self.store.read_any(existing, name)?);
+        }
+        Ok(())
+    }
+
+    /// An owned file that becomes a seed or a managed file again starts from the content that it had then.
+    fn rewind(&mut self) -> Result<(), FileFailure> {
+        let displaced = self.previous.as_ref().and_then(|previous| previous.history.displaced.as_deref());
+        let Some(displaced) = displaced else { return Ok(()) };
+        let FileEntry { record, history } = &displaced.entry;
+        if self.file.write == WriteMode::Owned || record.write == WriteMode::Owned {
+            return Ok(());
+        }
+
+        // If the file had been owned even before the displaced state (`original` is set), going back to that
+        // mode may be a new attempt to share the owned content. Then only a rollback brings the old content
+        // back.
+        let returns_to_old_mode =
+            record.write.as_str() == self.file.write.as_str() && history.original == Original::Intact;
+        if returns_to_old_mode || self.is_rollback {
+            let (entry, file) = self.store.recall(displaced)?;
+            self.previous = Some(entry);
+            self.existing = Some(file.attributes);
+            self.found = Some(file);
+            self.links = 1;
+            self.is_rewound = true;
+        }
+        Ok(())
+    }
+
+    /// The attributes that count as the file's own. A rollback takes back those that the failed plan
+    /// declared.
+    fn own_attributes(&self) -> Option<FileAttributes> {
+        let existing = self.existing?;
+        let Some(previous) = &self.previous else { return Some(existing) };
+        if !self.is_rollback {
+            return Some(existing);
+        }
+
+        let mut earlier = previous.history.undeclared;
+        if self.found.as_ref().is_some_and(|found| has_leftover_secret(&previous.record, &found.content)) {
+            // The earlier mode could expose the secret.
+            earlier.mode = None;
+        }
+        Some(earlier.restore(existing))
+    }
+
+    /// Works out the file's new content, attributes and entry.
+    fn wanted(&self) -> Result<Wanted, FileFailure> {
+        let own = self.own_attributes();
+        let engine = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
+        let attributes =
+            self.declared.resolve(own, self.same_mode_record().map(|record| record.attributes), engine);
+        let record = FileRecord {
+            module: self.module.to_owned(),
+            write: self.file.write.clone(),
+            sha256: self.requested.sha256.clone(),
+            attributes,
+            created: self.same_mode_record().map_or(self.existing.is_none(), |record| record.created),
+            is_private: self.is_private(),
+            ..FileRecord::default()
+        };
+
+        let mut history = self.previous.as_ref().map(|previous| previous.history.clone()).unwrap_or_default();
+        // Remember what each attribute that is declared now had been before its first declaration, for a
+        // rollback.
+        let before_declaration = history.undeclared.restore(own.unwrap_or(attributes));
+        history.undeclared = self.declared.select(before_declaration);
+        if self.file.write != WriteMode::Owned {
+            history.displaced = None;
+        }
+
+        let mut entry = FileEntry { record, history };
+        match &self.file.write {
+            WriteMode::Managed(managed) => return self.managed(managed, entry, own),
+            WriteMode::Seed if self.existing.is_some() => return self.existing_seed(entry),
+            WriteMode::Seed => {}
+            WriteMode::Owned => self.take_over(&mut entry.history)?,
+        }
+
+        let file = FileState::new(self.requested.content.clone(), attributes);
+        Ok(Wanted { entry, file: Some(file), note: None })
+    }
+
+    /// Saves what an owned file replaces.
+    fn take_over(&self, history: &mut FileHistory) -> Result<(), FileFailure> {
+        if history.original == Original::Intact {
+            history.original = self.original()?;
+        }
+
+        if !self.is_ours() {
+            history.displaced = match (&self.previous, &self.found) {
+                (Some(entry), Some(found)) => Some(Box::new(self.store.displace(entry.clone(), found)?)),
+                _ => None,
+            };
+        }
+        Ok(())
+    }
+
+    /// What the path would have without the engine.
+    fn original(&self) -> Result<Original, FileFailure> {
+        let Some(found) = &self.found else {
+            return Ok(if self.existing.is_some() { Original::Unknown } else { Original::Absent });
+        };
+        // With an unreadable record, the content may be the engine's own.
+        if self.store.ledger().is_unreadable(&self.file.path) {
+            return Ok(Original::Unknown);
+        }
+
+        // `without_our_part` gives what would remain if the file's earlier module were removed.
+        Ok(match self.record().map(|record| without_our_part(record, found, self.links)) {
+            Some(Ok(Remains::Nothing)) => Original::Absent,
+            Some(Ok(Remains::File(rest, _))) => Original::Saved(self.store.save(&rest)?),
+            // A managed file that is damaged is saved as it is.
+            Some(Ok(Remains::Untouched(_)) | Err(_)) | None => Original::Saved(self.store.save(found)?),
+        })
+    }
+
+    /// A seed file that exists belongs to its program. It only changes to take back another write mode.
+    fn existing_seed(&self, mut entry: FileEntry) -> Result<Wanted, FileFailure> {
+        let mut file = if self.is_rewound { self.found.clone() } else { None };
+        let Some(previous) = self.record() else {
+            // No content has this hash, so the file is never taken for the engine's.
+            entry.record.sha256.clear();
+            return Ok(Wanted { entry, file, note: None });
+        };
+
+        let seed_sha256 = entry.history.seed_sha256.take();
+        if !self.was_managed() {
+            // The record keeps its old hash, because the requested content is not written.
+            entry.record =
+                FileRecord { module: entry.record.module, write: WriteMode::Seed, ..previous.clone() };
+        } else if seed_sha256.is_none() && previous.module == self.module {
+            // The managed part stays until the path is removed.
+            entry.record = previous.clone();
+        } else {
+            // The file was a seed before, or comes from another module, so the managed part is taken out.
+            entry.record.sha256 = seed_sha256.unwrap_or_default();
+            if let Some(found) = &self.found
+                && let Remains::File(rest, _) = without_our_part(previous, found, self.links)?
+            {
+                file = Some(rest);
+            }
+        }
+        Ok(Wanted { entry, file, note: None })
+    }
+
+    /// Merges the requested part into a managed file.
+    fn managed(
+        &self,
+        managed: &Managed,
+        mut entry: FileEntry,
+        own: Option<FileAttributes>,
+    ) -> Result<Wanted, FileFailure> {
+        self.check_origin(entry.record.attributes)?;
+        let target = self.found.as_ref().map(FileState::editable).transpose()?;
+        let shared = SharedFile { file: self.file, managed, previous: self.record(), found: target.zip(own) };
+        let content = shared.merge(&self.requested.content, &mut entry.record)?;
+
+        let history = &mut entry.history;
+        if let Some(previous) = self.record()
+            && !self.was_managed()
+        {
+            // The file becomes managed. These hashes later show whether it is still the unedited seed, and
+            // whether its original can return without losing the edits of others.
+            history.seed_sha256 = (previous.write == WriteMode::Seed).then(|| previous.sha256.clone());
+            history.whole_sha256 = (history.original != Original::Intact).then(|| previous.sha256.clone());
+        }
+
+        // The hash of the whole file follows the engine's writes, and is dropped once somebody else has
+        // edited it.
+        let is_all_ours = history.whole_sha256.is_some() && history.whole_sha256 == target.map(digest);
+        history.whole_sha256 = is_all_ours.then(|| digest(&content));
+
+        let note = shared.note(&entry.record);
+        let file = FileState::new(content, entry.record.attributes);
+        Ok(Wanted { entry, file: Some(file), note })
+    }
+
+    /// Refuses a managed file whose content may belong to another user, because a user with write access to
+    /// the folder could have moved or linked it here to get its content.
+    fn check_origin(&self, wanted: FileAttributes) -> Result<(), FileFailure> {
+        let Some(FileAttributes { user, .. }) = self.existing else { return Ok(()) };
+        let name = self.file.path.name();
+        let refuse = |reason: String| Err(FileFailure::new(FileCode::PathRefused, reason));
+
+        if self.links > 1 {
+            return refuse(format!(
+                "{name} has several hard links, so its content may belong to somebody else"
+            ));
+        }
+
+        // Another owner is fine if the engine itself set it at its last write. A record without a hash is
+        // that of a seed that the engine found and never wrote.
+        let written = self.record().filter(|record| !record.sha256.is_empty());
+        if user != wanted.user && written.is_none_or(|record| record.attributes.user != user) {
+            return refuse(format!(
+                "{name} belongs to the user {user}, but the plan requires the user {}: change one of the two",
+                wanted.user
+            ));
+        }
+        Ok(())
+    }
+
+    /// How the write is reported. It is `Restored` if the request is the same as before, and only the file
+    /// differs.
+    fn action(&self, wanted: FileAttributes) -> Action {
+        let declared = DeclaredAttributes { mode: self.declared.mode.map(|_| wanted.mode), ..self.declared };
+        let is_same = self.same_mode_record().is_some_and(|old| {
+            let is_taken_back = self.is_rewound || (self.is_rollback && old.attributes != wanted);
+            let has_same_content = old.module == self.module && old.sha256 == self.requested.sha256;
+            has_same_content && declared.is_met_by(old.attributes) && !is_taken_back
+        });
+
+        match self.file.write {
+            WriteMode::Seed if self.existing.is_none() => Action::Seeded,
+            _ if is_same => Action::Restored,
+            _ => Action::Written,
+        }
+    }
+
+    /// The note for the report, if a secret changes the mode of a file that declares none.
+    fn tightened_note(&self, wanted: FileAttributes) -> Option<String> {
+        let existing = self.existing?;
+        let is_tightened =
+            self.is_private() && self.file.attributes.mode.is_none() && existing.mode != wanted.mode;
+        is_tightened.then(|| tightened(existing.mode, wanted.mode))
+    }
+
+    /// Whether the ledger must keep the old entry until the file is replaced. After a crash, only that entry
+    /// leads to the same result from both the old and the new content.
+    fn needs_old_entry(&self) -> bool {
+        let leaves_managed = self.was_managed() && self.file.write == WriteMode::Seed;
+        self.is_rewound || leaves_managed
+    }
+
+    /// The entry until the file is replaced. A crash can leave either content, so it also has the keys that
+    /// are about to go, and the attributes that are about to return.
+    fn intent(&self, mut entry: FileEntry) -> Result<FileEntry, FileFailure> {
+        if let Some(previous) = self.same_mode_record() {
+            let mut claims = entry.record.claims();
+            claims.include(&previous.claims());
+            entry.record.set_claims(claims);
+            entry.record.replaced = entry.record.replaced.or(previous.replaced);
+        }
+        if let Some(previous) = &self.previous {
+            entry.history.undeclared = entry.history.undeclared.or(previous.history.undeclared);
+        }
+
+        // One entry can't describe two formats, or the marker lines around the blocks of two modules. So the
+        // old state is saved with it.
+        let stays_managed = self.was_managed() && matches!(self.file.write, WriteMode::Managed(_));
+        let keeps_syntax =
+            self.same_mode_record().is_some_and(|old| !old.is_block() || old.module == self.module);
+        if let Some((previous, found)) = self.previous.as_ref().zip(self.found.as_ref())
+            && stays_managed
+            && !keeps_syntax
+        {
+            entry.history.converted = Some(Box::new(self.store.displace(previous.clone(), found)?));
+        }
+        Ok(entry)
+    }
+}

@@ -1,0 +1,257 @@
+//! Writes a declaration as a folder that reads back as exactly the same.
+//!
+//! This is the command `export`, the reverse of `apply`. Groups, assignments and short values go into
+//! `mesh.yaml`, and other values into `files`. Each distinct *plan*, the description of a module's files,
+//! gets a folder in `modules` with its templates.
+//!
+//! The *declaration* is what the broker stores of the operators' wishes. It has each setting by *target*, a
+//! machine or `@group`. A setting without a `config` name is the module's assignment, whose text has the
+//! plan.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use quartermaster_runtime::config::yaml::{YamlValue, parse};
+use serde_json::value::RawValue;
+
+use super::{ARCHIVE, FILE, MODULES, TEMPLATES};
+use crate::bus::Bus;
+use crate::bus::fetch::Fetcher;
+use crate::control::state::{DeclaredState, ModuleSetting, read_plan};
+use crate::error::MeshError;
+use crate::files::archive;
+use crate::files::offline::{MODULE, is_editor_file};
+use crate::files::yaml_value::read_value;
+use crate::operator::bundle;
+use crate::wire::esc;
+use crate::wire::join::NamePattern;
+use crate::wire::message::decode;
+use crate::wire::plan::{Plan, Reference};
+use crate::wire::value::{Json, shown};
+
+/// Longer values get a file of their own.
+const MAX_INLINE: usize = 200;
+
+/// Lines of YAML by target and module.
+type Section = BTreeMap<String, BTreeMap<String, Vec<String>>>;
+
+/// The contents of the folder's files, by their paths in it.
+#[derive(Default)]
+struct Export {
+    files: BTreeMap<PathBuf, Vec<u8>>,
+    /// The folders in `modules`, by module and plan.
+    folders: BTreeMap<(String, String), String>,
+}
+
+/// Returns the files of the folder. The archives of the templates come from the broker.
+pub(crate) async fn export(
+    bus: &Bus,
+    declared: &DeclaredState,
+    secrets: &BTreeSet<String>,
+) -> Result<BTreeMap<PathBuf, Vec<u8>>, MeshError> {
+    let mut export = Export::default();
+    let mut assignments = Section::new();
+    let mut inline_values = Section::new();
+    let mut value_files = Section::new();
+
+    for (setting @ ModuleSetting { module, config }, values) in &declared.values {
+        for (target, text) in values {
+            let (section, lines) = match config {
+                None => (&mut assignments, export.assignment(bus, declared, module, text).await?),
+                Some(name) if is_inline(text) => {
+                    (&mut inline_values, vec![format!("{}: {}", key(name), shown(text))])
+                }
+                Some(name) => {
+                    let entry = export.value_file(setting, target, text);
+                    (&mut value_files, vec![format!("{}: {entry}", key(name))])
+                }
+            };
+            section.entry(target.clone()).or_default().entry(module.clone()).or_default().extend(lines);
+        }
+    }
+
+    let mut lines = vec!["# See `quartermaster-mesh diff DIR` and `apply`.".to_owned()];
+    lines.extend(group_lines(declared));
+    lines.extend(section_lines("assignments", &assignments));
+    lines.extend(section_lines("values", &inline_values));
+    lines.extend(section_lines("value_files", &value_files));
+    if !secrets.is_empty() {
+        lines.push("secrets:".to_owned());
+        lines.extend(secrets.iter().map(|name| format!("  - {}", key(name))));
+    }
+
+    export.files.insert(FILE.into(), (lines.join("\n") + "\n").into_bytes());
+    Ok(export.files)
+}
+
+fn group_lines(declared: &DeclaredState) -> Vec<String> {
+    let mut lines = vec!["groups:".to_owned()];
+    for (name, group) in declared.ordered_groups() {
+        lines.push(format!("  {}:", key(name.trim_start_matches('@'))));
+        if group.priority != 0 {
+            lines.push(format!("    priority: {}", group.priority));
+        }
+
+        lines.push("    machines:".to_owned());
+        for pattern in NamePattern::covering(&group.machines) {
+            lines.push(format!("      - {}", key(&pattern)));
+        }
+    }
+    lines
+}
+
+fn section_lines(name: &str, section: &Section) -> Vec<String> {
+    if section.is_empty() {
+        return Vec::new();
+    }
+
+    let mut lines = vec![format!("{name}:")];
+    for (target, modules) in section {
+        lines.push(format!("  {}:", key(target)));
+        for (module, inner) in modules {
+            lines.push(format!("    {}:", key(module)));
+            lines.extend(inner.iter().map(|line| format!("      {line}")));
+        }
+    }
+    lines
+}
+
+/// Whether a value goes into `mesh.yaml` itself. It must read back from there as the same stored text.
+fn is_inline(stored: &str) -> bool {
+    // Marks record the YAML types of scalars such as `no`. A file of its own would lose them.
+    let has_marks = Json::read(stored).is_some_and(|json| !json.marks().is_empty());
+    (has_marks || stored.len() <= MAX_INLINE) && read_value(&shown(stored)).as_deref() == Some(stored)
+}
+
+/// A text in YAML, with quotes if it needs them.
+fn key(text: &str) -> String {
+    let quoted = Json::string(text).get().to_owned();
+    let is_plain = text.starts_with(|first: char| first.is_ascii_alphabetic())
+        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-/".contains(&byte))
+        && parse(text)
+            .ok()
+            .and_then(|document| document.root)
+            .is_some_and(|root| matches!(root.value, YamlValue::Text(_)));
+    if is_plain { text.to_owned() } else { quoted }
+}
+
+impl Export {
+    /// Adds a file for a value, and returns the entry for `value_files`. A string is written as plain text if
+    /// it reads back the same, and anything else as JSON.
+    fn value_file(&mut self, setting: &ModuleSetting, target: &str, json: &str) -> String {
+        // `esc` writes special characters as `=XX`. A slash must not make a folder, and `@` may stay
+        // readable.
+        let part = |name: &str| esc(name).replace('/', "=2F").replace("=40", "@");
+        let path = format!("files/{}/{}/{}", part(target), part(&setting.module), part(setting.name()));
+
+        // A byte order mark would be lost when the file is read.
+        let text = decode::<String>(json.as_bytes())
+            .ok()
+            .filter(|text| Json::string(text).get() == json && !text.contains(['\u{feff}', '\0']));
+        let entry =
+            if text.is_some() { key(&path) } else { format!("{{json: {}}}", Json::string(&path).get()) };
+
+        self.files.insert(path.into(), text.unwrap_or_else(|| format!("{json}\n")).into_bytes());
+        entry
+    }
+
+    /// Writes the folder of a plan if it is new, and returns the options of its assignment.
+    async fn assignment(
+        &mut self,
+        bus: &Bus,
+        declared: &DeclaredState,
+        module: &str,
+        text: &str,
+    ) -> Result<Vec<String>, MeshError> {
+        let Some(plan) = read_plan(text) else { return Ok(vec!["plan: false".to_owned()]) };
+        let whole: BTreeMap<String, Box<RawValue>> = decode(text.as_bytes())?;
+        let mut members: BTreeMap<String, Box<RawValue>> =
+            decode(whole.get("provisioning").map_or("", |plan| plan.get()).as_bytes())?;
+
+        let mut options = Vec::new();
+        // Placement values, such as ports and directories, go into `mesh.yaml`, so that assignments which
+        // differ only in them share a folder.
+        let placement = members.get("placement").map(|placement| placement.get().to_owned());
+        if let Some(placement) = placement
+            && is_inline(&placement)
+        {
+            members.remove("placement");
+            if placement != "{}" {
+                options.push(format!("placement: {placement}"));
+            }
+        }
+
+        let identity = (module.to_owned(), serde_json::to_string(&members).unwrap_or_default());
+        if !self.folders.contains_key(&identity) {
+            let name = self.free_folder_name(declared, module);
+            self.module(bus, &Path::new(MODULES).join(&name), &plan, members).await?;
+            self.folders.insert(identity.clone(), name);
+        }
+
+        if let Some(name) = self.folders.get(&identity)
+            && name != module
+        {
+            options.push(format!("from: {}", key(name)));
+        }
+        Ok(options)
+    }
+
+    /// Returns the module's name, or else the first of `NAME-2`, `NAME-3`, … that nothing else needs.
+    fn free_folder_name(&self, declared: &DeclaredState, module: &str) -> String {
+        let is_free = |name: &String| {
+            let is_other_module =
+                name != module && declared.values.keys().any(|setting| setting.module == *name);
+            let is_taken = self.folders.values().any(|taken| taken == name);
+            !is_other_module && !is_taken && name != "." && name != ".."
+        };
+
+        let numbered = (2..=u32::MAX).map(|number| format!("{module}-{number}"));
+        std::iter::once(module.to_owned()).chain(numbered).find(is_free).unwrap_or_default()
+    }
+
+    /// Adds the files of a module's folder. `members` are those of the plan's JSON.
+    async fn module(
+        &mut self,
+        bus: &Bus,
+        dir: &Path,
+        plan: &Plan,
+        mut members: BTreeMap<String, Box<RawValue>>,
+    ) -> Result<(), MeshError> {
+        // Templates from elsewhere than the broker are not copied: the plan keeps their address.
+        if let reference @ Reference::NatsObject { .. } = &plan.templates.reference {
+            let fetched = Fetcher::new(Some(bus.clone())).fetch(reference).await;
+            let bytes = fetched
+                .map_err(|source| MeshError::Templates { reference: reference.to_string(), source })?;
+
+            // The archive is only unpacked if `apply` would pack the same bytes, so that it keeps its digest.
+            if let Ok(templates) = archive::read(&bytes)
+                && !templates.keys().any(|name| is_editor_file(name))
+                && bundle(&templates).is_ok_and(|packed| packed == bytes)
+            {
+                members.remove("templates");
+                self.files.extend(
+                    templates
+                        .iter()
+                        .map(|(name, content)| (dir.join(TEMPLATES).join(name), content.to_vec())),
+                );
+            } else {
+                self.files.insert(dir.join(ARCHIVE), bytes);
+            }
+        }
+
+        let lines: Vec<_> = members.iter().map(|(name, value)| json_member(name, value)).collect();
+        let text = format!("{{\n{}\n}}\n", lines.join(",\n"));
+        self.files.insert(dir.join(MODULE), text.into_bytes());
+        Ok(())
+    }
+}
+
+/// Formats a member of a module's file. Placement values keep their text, because templates get them as they
+/// are written; the rest is indented.
+fn json_member(name: &str, value: &RawValue) -> String {
+    let text = match serde_json::from_str::<serde_json::Value>(value.get()) {
+        Ok(parsed) if name != "placement" => format!("{parsed:#}").replace('\n', "\n  "),
+        _ => value.get().to_owned(),
+    };
+    format!("  \"{name}\": {text}")
+}

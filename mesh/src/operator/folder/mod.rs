@@ -1,0 +1,54 @@
+//! A mesh as a folder, for git: `mesh.yaml` with groups, assignments, values and the names of secrets, and a
+//! folder for each module.
+
+mod diff;
+mod export;
+mod modules;
+mod read;
+mod review;
+
+pub(crate) use diff::{Difference, differences};
+pub(crate) use export::export;
+pub(crate) use modules::Desired;
+pub(crate) use review::{MeshFacts, VaultNames};
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use crate::control::state::DeclaredState;
+use crate::wire::plan::Placement;
+
+const FILE: &str = "mesh.yaml";
+const MODULES: &str = "modules";
+/// In a module's folder. The archive is for templates that must keep their digest.
+const TEMPLATES: &str = "templates";
+const ARCHIVE: &str = "templates.tar";
+
+/// What `mesh.yaml` says.
+#[derive(Debug, Default)]
+pub(crate) struct SiteFolder {
+    dir: PathBuf,
+    /// Without the assignments.
+    declared: DeclaredState,
+    assignments: Vec<FolderAssignment>,
+    warnings: BTreeSet<String>,
+    /// Their names, each with its line.
+    pub secrets: BTreeMap<String, usize>,
+}
+
+impl SiteFolder {
+    pub fn is_at(dir: &Path) -> bool {
+        dir.join(FILE).exists()
+    }
+}
+
+#[derive(Debug)]
+struct FolderAssignment {
+    /// A machine, or a group with its `@`.
+    target: String,
+    module: String,
+    /// The folder in `modules`; `None` for a module that has no files to fill.
+    from: Option<String>,
+    /// Values that are part of the assignment, such as ports and directories.
+    placement: Placement,
+}

@@ -1,0 +1,272 @@
+//! Turns the modules of a folder into checked assignments.
+//!
+//! `mesh.yaml` only says which machines get a module. Its description and templates are in `modules/NAME`.
+//! This file packs the templates into an archive, and builds the *plan* that tells machines which files to
+//! fill from it.
+//!
+//! A *reference* is the address of an archive, and a *target* is a machine or a group. A *fault* refuses the
+//! folder; a warning doesn't.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quartermaster_runtime::suggest::{hint, near};
+
+use super::{ARCHIVE, FolderAssignment, MODULES, SiteFolder, TEMPLATES};
+use crate::bus::Bus;
+use crate::bus::fetch::Fetcher;
+use crate::control::state::{ANY_NODE, DeclaredState, ModuleSetting, PLAN, read_plan};
+use crate::error::MeshError;
+use crate::files::archive::{self, Templates};
+use crate::files::check::plans::{merge_warnings, plan_faults, plan_for, plan_warnings, provision_faults};
+use crate::files::offline::{MODULE, read_document, read_file, read_templates_for};
+use crate::operator::preview::Archives;
+use crate::operator::{bundle, encode_assignment, object_name, unused_values};
+use crate::wire::key;
+use crate::wire::plan::{Digest, ModuleFile, Plan, Reference, Validators, read_module_file};
+
+/// What a folder declares.
+#[derive(Debug, Default)]
+pub(crate) struct Desired {
+    pub declared: DeclaredState,
+    /// The archives that its plans need in the object store, by name.
+    pub archives: BTreeMap<String, Vec<u8>>,
+    pub warnings: BTreeSet<String>,
+    templates: BTreeMap<Digest, Templates>,
+}
+
+impl Desired {
+    /// The declaration after `apply`. Without `prune`, what the folder doesn't mention stays.
+    pub fn applied_to(&self, mut current: DeclaredState, prune: bool) -> DeclaredState {
+        if prune {
+            return self.declared.clone();
+        }
+
+        current.groups.extend(self.declared.groups.clone());
+        for (setting, values) in &self.declared.values {
+            current.values.entry(setting.clone()).or_default().extend(values.clone());
+        }
+        current
+    }
+
+    pub const fn archives<'a>(&'a self, bus: Option<&'a Bus>) -> Archives<'a> {
+        Archives { bus, known: &self.templates }
+    }
+
+    pub fn modules(&self) -> BTreeSet<String> {
+        self.declared.values.keys().map(|setting| setting.module.clone()).collect()
+    }
+
+    fn assign(
+        &mut self,
+        module: &str,
+        target: &str,
+        plan: Option<Plan>,
+        validators: &Validators,
+    ) -> Result<(), MeshError> {
+        let bytes = encode_assignment(ANY_NODE, module, plan, validators)?;
+        self.declared.set(&ModuleSetting::new(module, PLAN), target, Some(&String::from_utf8_lossy(&bytes)));
+        Ok(())
+    }
+}
+
+/// A module's folder.
+struct Source {
+    file: ModuleFile,
+    digest: Digest,
+    /// `None` if the templates are only at the file's reference.
+    archive: Option<Vec<u8>>,
+    /// Where the templates must be.
+    reference: Option<Reference>,
+}
+
+impl Source {
+    /// Where machines fetch the templates. `in_use` is where they get the same archive from now.
+    fn reference_for(&self, module: &str, in_use: Option<&Reference>) -> Reference {
+        if let Some(reference) = &self.reference {
+            return reference.clone();
+        }
+
+        match in_use {
+            Some(reference @ Reference::NatsObject { .. }) => reference.clone(),
+            _ => Reference::NatsObject {
+                bucket: key::TEMPLATES.to_owned(),
+                name: object_name(module, &self.digest),
+            },
+        }
+    }
+}
+
+impl SiteFolder {
+    /// Reads and checks the modules. Templates that `current` has keep their reference, because another one
+    /// would count as a change of the plan.
+    pub async fn desired(&self, bus: Option<&Bus>, current: &DeclaredState) -> Result<Desired, MeshError> {
+        let mut desired = Desired {
+            declared: self.declared.clone(),
+            warnings: self.warnings.clone(),
+            ..Desired::default()
+        };
+        let mut faults = BTreeSet::new();
+
+        let assigned: BTreeSet<_> = self.assignments.iter().filter_map(|one| one.from.as_ref()).collect();
+        let mut sources = BTreeMap::new();
+        for from in assigned {
+            match self.source(bus, from, &mut desired).await {
+                Ok(source) => {
+                    sources.insert(from, source);
+                }
+                Err(MeshError::Refused(found)) => {
+                    faults.extend(found.iter().map(|fault| format!("{MODULES}/{from}: {fault}")));
+                }
+                Err(error) => {
+                    faults
+                        .insert(format!("{MODULES}/{from}: {}", quartermaster_runtime::text::causes(&error)));
+                }
+            }
+        }
+
+        let references = references_in_use(current);
+        let mut checked = BTreeSet::new();
+        let mut catalogue = BTreeMap::new();
+        for FolderAssignment { target, module, from, placement } in &self.assignments {
+            // `from` names the module's folder. A module without files has none, and gets no plan. An
+            // unreadable folder is already among the faults.
+            let Some((from, source)) = from.as_ref().and_then(|from| sources.get_key_value(from)) else {
+                desired.assign(module, target, None, &Validators::default())?;
+                continue;
+            };
+
+            let reference = source.reference_for(module, references.get(&(module, source.digest)));
+            let plan = plan_for(&source.file, placement, reference, source.digest);
+            if let Reference::NatsObject { name, .. } = &plan.templates.reference
+                && let Some(archive) = &source.archive
+            {
+                desired.archives.entry(name.clone()).or_insert_with(|| archive.clone());
+            }
+
+            let placed = |what| format!("{MODULES}/{from}: {what}");
+            // The result is the same for all targets, which may be thousands.
+            let is_first_target = checked.insert((module, from));
+            if is_first_target && let Some(templates) = desired.templates.get(&source.digest) {
+                let found = plan_faults(target, module, &plan, templates).into_iter().map(placed);
+                // Machines may fail with these templates already, which must not block other changes. A later
+                // check, the preview, fills each machine's files and refuses only new failures.
+                if is_live(current, module, &plan) {
+                    desired.warnings.extend(found);
+                } else {
+                    faults.extend(found);
+                }
+                desired.warnings.extend(plan_warnings(&plan, templates).into_iter().map(placed));
+            }
+            desired.warnings.extend(merge_warnings(&source.file.contents).into_iter().map(placed));
+
+            catalogue.insert(module.clone(), source.file.clone());
+            desired.assign(module, target, Some(plan), &source.file.validators)?;
+        }
+
+        if !faults.is_empty() {
+            return Err(MeshError::Refused(faults.into_iter().collect()));
+        }
+
+        // A module may need a service that no module of the folder provides. That is only a warning, because
+        // the folder needn't have all modules of the mesh.
+        let provisions = provision_faults(&catalogue.into_iter().collect::<Vec<_>>());
+        desired.warnings.extend(provisions.into_iter().map(|(module, what)| format!("{module}: {what}")));
+
+        let unassigned = self.folders().into_iter().filter(|name| !sources.contains_key(name));
+        desired
+            .warnings
+            .extend(unassigned.map(|name| format!("{MODULES}/{name} is not assigned to any machine")));
+
+        let after = desired.applied_to(current.clone(), false);
+        let unused = unused_values(bus, &after, desired.declared.values.keys(), &desired.templates).await;
+        desired.warnings.extend(unused);
+        Ok(desired)
+    }
+
+    /// The names of the modules' folders.
+    fn folders(&self) -> Vec<String> {
+        let entries = std::fs::read_dir(self.dir.join(MODULES)).into_iter().flatten().flatten();
+        entries
+            .filter(|entry| entry.path().join(MODULE).exists())
+            .filter_map(|entry| entry.file_name().into_string().ok())
+            .collect()
+    }
+
+    /// Reads a module's folder, and adds its templates and warnings to `desired`.
+    async fn source(
+        &self,
+        bus: Option<&Bus>,
+        name: &str,
+        desired: &mut Desired,
+    ) -> Result<Source, MeshError> {
+        let dir = self.dir.join(MODULES).join(name);
+        if !dir.join(MODULE).try_exists().map_err(MeshError::read(&dir))? {
+            return Err(MeshError::refused(format!(
+                "there is no {MODULE}{}",
+                hint(near(name, self.folders().iter().map(String::as_str)))
+            )));
+        }
+
+        let (file, unknown) = read_module_file(&read_document(&dir.join(MODULE))?)?;
+        desired.warnings.extend(
+            unknown.iter().map(|place| format!("{MODULES}/{name}: {place}: unknown member, ignored")),
+        );
+
+        let (bytes, reference, is_local) = match &file.reference {
+            _ if dir.join(TEMPLATES).is_dir() => {
+                let templates = read_templates_for(&dir.join(TEMPLATES), Some(&file.contents))?;
+                (bundle(&templates)?, None, true)
+            }
+            reference if dir.join(ARCHIVE).exists() => {
+                (read_file(&dir.join(ARCHIVE))?, reference.clone(), true)
+            }
+            // Without a broker, these templates can't be fetched. The preview says that they weren't checked.
+            Some(reference @ Reference::NatsObject { .. }) if bus.is_none() => {
+                let digest = file.digest.unwrap_or_else(|| Digest::of(b""));
+                return Ok(Source { reference: Some(reference.clone()), file, digest, archive: None });
+            }
+            Some(reference) => {
+                let fetched = Fetcher::new(bus.cloned()).fetch(reference).await;
+                let bytes = fetched
+                    .map_err(|source| MeshError::Templates { reference: reference.to_string(), source })?;
+                (bytes, Some(reference.clone()), false)
+            }
+            // A missing folder counts as an empty one, because git keeps no empty folders.
+            None => (bundle(&Templates::new())?, None, true),
+        };
+
+        let digest = Digest::of(&bytes);
+        if reference.is_some()
+            && let Some(declared) = file.digest
+            && declared != digest
+        {
+            return Err(MeshError::refused(format!(
+                "templates.digest: is {declared}, but the templates have the digest {digest}"
+            )));
+        }
+
+        let templates = archive::read(&bytes).map_err(|error| MeshError::refused(error.to_string()))?;
+        desired.templates.insert(digest, templates);
+        Ok(Source { file, digest, archive: is_local.then_some(bytes), reference })
+    }
+}
+
+/// Where the declared plans have their templates, by module and digest.
+fn references_in_use(current: &DeclaredState) -> BTreeMap<(&String, Digest), Reference> {
+    let mut references = BTreeMap::new();
+    for (setting, plans) in current.values.iter().filter(|(setting, _)| setting.config.is_none()) {
+        let distinct: BTreeSet<_> = plans.values().collect();
+        for plan in distinct.into_iter().filter_map(|text| read_plan(text)) {
+            references.insert((&setting.module, plan.templates.digest), plan.templates.reference);
+        }
+    }
+    references
+}
+
+/// Whether the module is already assigned with the same templates, and offers the same services to others.
+fn is_live(current: &DeclaredState, module: &str, plan: &Plan) -> bool {
+    let texts = current.values.get(&ModuleSetting::new(module, PLAN)).into_iter().flat_map(BTreeMap::values);
+    texts.filter_map(|text| read_plan(text)).any(|live| {
+        live.templates.digest == plan.templates.digest && live.contents.provides == plan.contents.provides
+    })
+}

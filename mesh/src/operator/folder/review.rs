@@ -1,0 +1,123 @@
+//! Checks a folder with `mesh.yaml` as a whole, and names the place of each finding.
+//!
+//! The [`Preview`] finds what would go wrong in the machines' files. This adds secrets that are unused or
+//! missing, and names of machines that look misspelled. A *fault* refuses the change; a warning doesn't.
+//!
+//! The folder declares which machines get which modules. Each *assignment* gives a module to a *target*: a
+//! machine, a group or all. Secrets are only named there; their values are in the vault.
+
+use std::collections::BTreeSet;
+
+use super::{FILE, MODULES, SiteFolder};
+use crate::control::state::{ALL, DeclaredState};
+use crate::files::offline::{MODULE, read_document};
+use crate::operator::preview::{Preview, PreviewFindings, SecretReaders, doubtful_machines};
+use crate::wire::value::Json;
+
+/// What a folder is checked against. It is empty without a broker.
+#[derive(Debug, Default)]
+pub(crate) struct MeshFacts {
+    pub declared: DeclaredState,
+    pub joined: BTreeSet<String>,
+    pub vault: VaultNames,
+    /// The secrets that the command sets.
+    pub given: BTreeSet<String>,
+}
+
+/// The names of the secrets in the vault, as far as they are known.
+#[derive(Debug, Default)]
+pub(crate) enum VaultNames {
+    #[default]
+    NotAsked,
+    NoReply,
+    Known(BTreeSet<String>),
+}
+
+impl SiteFolder {
+    /// `after` is the declaration with this folder applied.
+    pub fn review(&self, preview: &Preview<'_>, after: &DeclaredState, facts: &MeshFacts) -> PreviewFindings {
+        let mut found = preview.findings(&|node, module, path| self.locate(after, node, module, path));
+        self.review_secrets(after, facts, &mut found);
+
+        let mut named = self.declared.machines(ALL);
+        named.extend(self.assignments.iter().map(|one| one.target.clone()));
+        found.warnings.extend(doubtful_machines(after, &facts.joined, |node| named.contains(node)));
+        found
+    }
+
+    /// The folder of a machine's module, or the line that declares one of its paths.
+    fn locate(&self, after: &DeclaredState, node: &str, module: &str, path: Option<&str>) -> String {
+        let assignment = after.targets(node).into_iter().find_map(|target| {
+            self.assignments.iter().find(|one| one.module == module && one.target == target)
+        });
+        let Some(from) = assignment.and_then(|one| one.from.as_ref()) else {
+            return format!("{module} (not in the folder, but stays without --prune)");
+        };
+        let Some(path) = path else { return format!("{MODULES}/{from}") };
+
+        let file = format!("{MODULES}/{from}/{MODULE}");
+        let quoted = Json::string(path);
+        let text = read_document(&self.dir.join(&file)).unwrap_or_default();
+        match String::from_utf8_lossy(&text).lines().position(|line| line.contains(quoted.get())) {
+            Some(index) => format!("{file}:{}", index + 1),
+            None => file,
+        }
+    }
+
+    fn review_secrets(&self, after: &DeclaredState, facts: &MeshFacts, found: &mut PreviewFindings) {
+        let readers = SecretReaders::new(after);
+        let names: BTreeSet<&String> = self.secrets.keys().chain(&facts.given).collect();
+        // The secrets that machines use and this command doesn't set, so the vault should have them.
+        let mut expected = Vec::new();
+
+        for name in names {
+            let is_given = facts.given.contains(name);
+            // A secret has a fault if no machine could get it.
+            let Some(fault) = readers.fault(name) else {
+                if !is_given {
+                    expected.push(name);
+                }
+                continue;
+            };
+            let text = match self.secrets.get(name) {
+                Some(line) => format!("{}:{line}: {fault}", self.dir.join(FILE).display()),
+                None => format!("--secret: {fault}"),
+            };
+
+            // A secret outlives its module, and must not keep that from being removed. So an unused one only
+            // causes a warning if the vault has it, or may have it.
+            let may_be_stored = match &facts.vault {
+                VaultNames::NotAsked => false,
+                VaultNames::NoReply => !is_given,
+                VaultNames::Known(stored) => stored.contains(name),
+            };
+            if may_be_stored { found.warnings.push(text) } else { found.faults.push(text) }
+        }
+
+        let stored = match &facts.vault {
+            VaultNames::Known(stored) => stored | &facts.given,
+            VaultNames::NoReply if !expected.is_empty() || !readers.is_empty() => {
+                found.warnings.push("the vault does not respond, so the secrets were not checked".to_owned());
+                return;
+            }
+            VaultNames::NoReply | VaultNames::NotAsked => return,
+        };
+
+        // `lacking` has the secrets that machines would wait for. The first loop reports the other missing
+        // ones, such as a group's value whose machines get the shared one instead.
+        let lacking = readers.lacking(&stored);
+        for name in expected.into_iter().filter(|name| !stored.contains(*name) && !lacking.contains_key(name))
+        {
+            found
+                .warnings
+                .push(format!("the vault has no {name}: run `quartermaster-mesh vault set {name}`"));
+        }
+        for (name, machines) in lacking {
+            found.warnings.push(format!(
+                "the vault has no {name} for {machines}: run `quartermaster-mesh vault set {name}`"
+            ));
+        }
+        // Machines that change groups may get another group's value of a secret.
+        found.warnings.extend(readers.moves(&SecretReaders::new(&facts.declared), &stored));
+    }
+}

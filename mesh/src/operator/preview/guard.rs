@@ -1,0 +1,86 @@
+//! Refuses a change that is certain to fail on a machine.
+//!
+//! Before a change is stored, a [`Preview`] fills the machines' files with it. Certain failures are its
+//! *faults*; everything else, such as a value that is still missing, is a warning.
+//!
+//! The *declaration* is the stored description of which machines get which modules and values, and `apply`
+//! changes many parts of it in one step. A *setting* is a module's assignment (`PLAN`) or one config value.
+
+use std::collections::BTreeMap;
+
+use super::problems::PreviewFindings;
+use super::view::MeshView;
+use super::{Archives, Preview, from_nothing};
+use crate::bus::Bus;
+use crate::bus::entries::read_entries;
+use crate::control::state::{DeclaredState, ModuleSetting, PLAN, Snapshot};
+use crate::error::MeshError;
+use crate::operator::{ModuleChange, check_names};
+use crate::wire::esc;
+use crate::wire::key::{self, ASSIGNMENTS, CONFIG, ConfigKey};
+
+/// Checks a change of the declaration, and returns its warnings.
+pub(crate) async fn guard(
+    bus: &Bus,
+    snapshot: &Snapshot,
+    modules: &BTreeMap<String, ModuleChange>,
+) -> Result<Vec<String>, MeshError> {
+    check(bus, MeshView::of(snapshot), modules).await.accept()
+}
+
+/// Returns the warnings for a setting in a mesh with a fixed list of users, where commands write each
+/// assignment or value directly into its bucket. Faults are only warnings there: without `apply`, a change
+/// has several steps, and the next one may repair what this one breaks.
+pub(crate) async fn guard_direct(
+    bus: &Bus,
+    node: &str,
+    setting: &ModuleSetting,
+    value: Option<&str>,
+) -> Result<Vec<String>, MeshError> {
+    check_names(node, &setting.module)?;
+    let mut declared = match read_settings(bus, node).await {
+        Ok(declared) => declared,
+        Err(error @ MeshError::Newer(_)) => return Ok(vec![format!("the change was not checked: {error}")]),
+        Err(error) => return Err(error),
+    };
+
+    // Such a mesh stores no declaration, so both sides are worked out as if applied to an empty mesh.
+    let before = from_nothing(declared.clone());
+    declared.set(setting, node, value);
+    let mut after = from_nothing(declared);
+    after.retain(|module, _| *module == setting.module);
+
+    let findings = check(bus, MeshView::default().with(&before), &after).await;
+    let faults = findings.faults.iter().map(|fault| format!("this will fail: {fault}"));
+    Ok(faults.chain(findings.warnings).collect())
+}
+
+/// Reads a machine's assignments and values from the buckets, as if they were a declaration.
+async fn read_settings(bus: &Bus, node: &str) -> Result<DeclaredState, MeshError> {
+    let keys = format!("{}.>", esc(node));
+    let mut declared = DeclaredState::default();
+
+    for row in read_entries(bus, ASSIGNMENTS, &keys).await? {
+        if let (Some([_, module]), Some(text)) = (key::parts(&row.key), row.value) {
+            declared.set(&ModuleSetting::new(&module, PLAN), node, Some(&String::from_utf8_lossy(&text)));
+        }
+    }
+
+    for row in read_entries(bus, CONFIG, &keys).await? {
+        if let (Some(ConfigKey { module, name, .. }), Some(text)) = (ConfigKey::read(&row.key), row.value) {
+            declared.set(&ModuleSetting::new(&module, &name), node, Some(&String::from_utf8_lossy(&text)));
+        }
+    }
+    Ok(declared)
+}
+
+async fn check<'a>(
+    bus: &Bus,
+    before: MeshView<'a>,
+    modules: &'a BTreeMap<String, ModuleChange>,
+) -> PreviewFindings {
+    let archives = Archives { bus: Some(bus), known: &BTreeMap::new() };
+    let preview = Preview::between(before, modules, archives).await;
+    // The closure says where a problem is declared. There is no file and line here, so it names the module.
+    preview.findings(&|_, module, _| module.to_owned())
+}

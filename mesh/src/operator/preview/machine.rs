@@ -1,0 +1,202 @@
+//! The files of one machine, and what keeps it from writing them.
+//!
+//! The preview of a change works this out on the operator's side, before and after the change. Besides files,
+//! a module can fill *items*: texts for a *collection* that a template on the same machine inserts. Its
+//! *consumers* are the modules that use what it provides.
+//!
+//! A *plan* describes a module's files, and `Placed` is a module on this machine with its values. Values that
+//! the operator doesn't know, such as secrets, are filled with made-up *stand-ins*.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+use super::pitfalls;
+use super::plans::{CachedSource, LoadedModule, Plans};
+use super::problems::Problem;
+use super::stand_ins::{KnownItems, KnownValues, PreviewText};
+use super::view::{MeshView, Placed};
+use crate::control::state::Inputs;
+use crate::files::fill::Consumers;
+use crate::wire::plan::{Attributes, OnChange, Plan, WriteMode};
+use crate::wire::revision::AssignmentScope;
+
+#[derive(Debug, Clone)]
+pub(crate) struct PreviewFile<'a> {
+    pub module: &'a str,
+    pub write: &'a WriteMode,
+    pub attributes: &'a Attributes,
+    pub on_change: Option<&'a OnChange>,
+    pub inputs: &'a Inputs,
+    /// `None` if its templates weren't loaded.
+    pub text: Option<Rc<PreviewText>>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct MachinePreview<'a> {
+    /// By path.
+    pub files: BTreeMap<&'a str, PreviewFile<'a>>,
+    /// The modules that have a plan.
+    pub(super) modules: BTreeSet<&'a str>,
+    /// Each with its module.
+    pub(super) problems: BTreeSet<(&'a str, Problem)>,
+}
+
+/// A module of the machine whose templates are loaded.
+struct FillableModule<'a> {
+    placed: Placed<'a>,
+    /// With the machine's name and groups, if a template reads them.
+    plan: Cow<'a, Plan>,
+    sources: &'a [CachedSource],
+}
+
+impl<'a> MachinePreview<'a> {
+    pub(super) fn new(node: &'a str, view: &MeshView<'a>, plans: &'a Plans, consumers: &Consumers) -> Self {
+        let mut machine = Self::default();
+        let mut modules: Vec<FillableModule<'a>> = Vec::new();
+        let mut collections = BTreeMap::<String, KnownItems>::new();
+
+        for placed in view.on(node) {
+            let Some(plan) = plans.get(placed) else { continue };
+            machine.modules.insert(placed.module);
+            machine.declare(placed, plan);
+            match plans.loaded(placed) {
+                Some(LoadedModule::Ready(sources)) if sources.iter().any(CachedSource::reads_machine) => {
+                    let scope = AssignmentScope::read(placed.texts.text(placed.plan).as_bytes());
+                    let groups = scope.and_then(|scope| scope.groups).unwrap_or_default();
+                    modules.push(FillableModule { placed, plan: plan.for_machine(node, &groups), sources });
+                }
+                Some(LoadedModule::Ready(sources)) => {
+                    modules.push(FillableModule { placed, plan: Cow::Borrowed(plan), sources });
+                }
+                Some(LoadedModule::Invalid(error)) => {
+                    machine
+                        .problems
+                        .insert((placed.module, Problem::Fails { place: None, error: error.clone() }));
+                }
+                Some(LoadedModule::Unavailable(why)) => {
+                    // Its items are unknown, so the collections that they belong to are incomplete here.
+                    machine.problems.insert((placed.module, Problem::NoTemplates(why.clone())));
+                    for item in &plan.contents.items {
+                        collections.entry(item.collection.clone()).or_default().is_partial = true;
+                    }
+                }
+                // The change doesn't concern this module, so only its paths matter.
+                None => {}
+            }
+        }
+        machine.check_folders();
+
+        // Items come first, because files contain them. They contain neither collections nor consumers.
+        for &FillableModule { placed, ref plan, sources } in &modules {
+            let known =
+                KnownValues { placed, plan, collections: &BTreeMap::new(), consumers: BTreeMap::new() };
+            for source in sources.iter().filter(|source| source.is_item()) {
+                let text = machine.fill(placed.module, source, &known);
+                collections.entry(source.place.clone()).or_default().add(placed.module, &text);
+            }
+        }
+
+        for FillableModule { placed, plan, sources } in modules {
+            let offers = plan.contents.provides.iter().map(|name| (placed.module.to_owned(), name.clone()));
+            let consumers = offers.map(|offer| (offer.1.clone(), consumers.of(node, &offer))).collect();
+            let known = KnownValues { placed, plan: &plan, collections: &collections, consumers };
+            for source in sources.iter().filter(|source| !source.is_item()) {
+                let text = machine.fill(placed.module, source, &known);
+                // In a conflict, the path is shown with another module, whose text must stay.
+                if let Some(file) = machine.files.get_mut(source.place.as_str())
+                    && file.module == placed.module
+                {
+                    file.text = Some(text);
+                }
+            }
+        }
+        machine
+    }
+
+    /// Whether the machine writes none of the module's files, because of a missing value or an error.
+    pub fn is_held(&self, module: &str) -> bool {
+        self.problems_of(module)
+            .any(|problem| matches!(problem, Problem::Missing { .. } | Problem::Fails { .. }))
+    }
+
+    pub(super) fn problems_of(&self, module: &str) -> impl Iterator<Item = &Problem> {
+        self.problems.iter().filter(move |(name, _)| *name == module).map(|(_, problem)| problem)
+    }
+
+    /// Adds the files of a plan. A path that two modules declare is shown with the first.
+    fn declare(&mut self, Placed { module, inputs, .. }: Placed<'a>, plan: &'a Plan) {
+        let contents = &plan.contents;
+        // A secret, or the credential for another module's service, can be a whole file without a template.
+        let secrets = contents.secrets.iter().map(|one| (&one.path, &one.attributes, &one.on_change));
+        let credentials = contents.provisions.iter().map(|one| (&one.path, &one.attributes, &one.on_change));
+        let whole = secrets.chain(credentials).filter_map(|(path, attributes, on_change)| {
+            Some((path.as_ref()?, &WriteMode::Owned, attributes, on_change))
+        });
+        let files = contents.files.iter().map(|one| (&one.path, &one.write, &one.attributes, &one.on_change));
+
+        for (path, write, attributes, on_change) in whole.chain(files) {
+            let file =
+                PreviewFile { module, write, attributes, on_change: on_change.as_ref(), inputs, text: None };
+            let owner = self.files.entry(path).or_insert(file).module;
+            if owner != module {
+                let conflict =
+                    Problem::Conflict { path: path.clone(), other: owner.to_owned(), taken: path.clone() };
+                self.problems.insert((module, conflict));
+            }
+        }
+    }
+
+    /// Finds the files whose folder is declared as a file.
+    fn check_folders(&mut self) {
+        for (path, file) in &self.files {
+            let mut rest = *path;
+            while let Some((folder, _)) = rest.rsplit_once('/') {
+                if let Some(taken) = self.files.get(folder) {
+                    let other = taken.module.to_owned();
+                    let conflict =
+                        Problem::Conflict { path: (*path).to_owned(), other, taken: folder.to_owned() };
+                    self.problems.insert((file.module, conflict));
+                }
+                rest = folder;
+            }
+        }
+    }
+
+    /// Fills a file or an item, and records its problems.
+    fn fill(&mut self, module: &'a str, source: &CachedSource, known: &KnownValues<'_>) -> Rc<PreviewText> {
+        let text = source.fill(known);
+        let mut note = |problem| self.problems.insert((module, problem));
+
+        for warning in pitfalls::of_template(&source.source, known.placed, known.plan) {
+            note(Problem::Pitfall(warning));
+        }
+        for (kind, name) in text.missing.iter().cloned() {
+            note(Problem::Missing { kind, name });
+        }
+        if let Some(error) = text.fault.clone() {
+            note(Problem::Fails { place: Some(source.place.clone()), error });
+        }
+        // A doubt is an error that the real values may not cause. The stand-in for a missing list or map is
+        // bound to cause one, and the missing value is reported already.
+        if text.missing.is_empty()
+            && let Some(error) = text.doubt.clone()
+        {
+            note(Problem::MayFail { place: source.place.clone(), error });
+        }
+        text
+    }
+}
+
+impl KnownItems {
+    fn add(&mut self, contributor: &str, item: &PreviewText) {
+        match &item.content {
+            Some(content) if item.missing.is_empty() => {
+                self.texts.insert(contributor.to_owned(), String::from_utf8_lossy(content).into_owned());
+                self.stand_ins.extend(item.stand_ins.iter().cloned());
+            }
+            // The machine keeps the last item that it could fill.
+            _ => self.is_partial = true,
+        }
+    }
+}

@@ -1,0 +1,179 @@
+//! Fills the files of machines before a change is applied, with the code that the machines use.
+//!
+//! A [`Preview`] has two views of the mesh, before and after. It works out a [`MachinePreview`] in both for
+//! each machine that the change concerns, and compares their problems and their files. A template is filled
+//! once for each combination of the values that it reads, however many machines have it.
+//!
+//! A *plan* describes a module's files, and `Placed` is a module on one machine. A change *names* it if it
+//! alters its plan or values there, or if the operator has set them again.
+
+mod changes;
+mod computed;
+mod guard;
+mod machine;
+mod names;
+mod pitfalls;
+mod plans;
+mod problems;
+mod secrets;
+mod stand_ins;
+mod unified;
+mod view;
+
+pub(crate) use changes::{FileAction, FileChange, Ownership};
+pub(crate) use guard::{guard, guard_direct};
+pub(crate) use machine::MachinePreview;
+pub(crate) use names::doubtful_machines;
+pub(crate) use plans::Archives;
+pub(crate) use problems::{PreviewFindings, machine_names};
+pub(crate) use secrets::SecretReaders;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use self::changes::ChangeList;
+use self::plans::Plans;
+use self::problems::{Locate, Problem, ProblemList};
+use self::view::{MeshView, Placed};
+use super::{Change, ModuleChange};
+use crate::control::state::{DeclaredState, Snapshot};
+use crate::files::fill::Consumers;
+use crate::wire::plan::{Contents, FilePlan};
+
+pub(crate) struct Preview<'a> {
+    modules: &'a BTreeMap<String, ModuleChange>,
+    machines: BTreeSet<&'a str>,
+    plans: Plans,
+    before: (MeshView<'a>, Consumers),
+    after: (MeshView<'a>, Consumers),
+}
+
+/// What a declaration means for a mesh that has nothing else.
+pub(crate) fn from_nothing(declared: DeclaredState) -> BTreeMap<String, ModuleChange> {
+    Change { after: declared, at_once: true, ..Change::default() }.plan(&Snapshot::default())
+}
+
+impl<'a> Preview<'a> {
+    /// `modules` are the consequences of a change of the snapshot.
+    pub async fn new(
+        snapshot: &'a Snapshot,
+        modules: &'a BTreeMap<String, ModuleChange>,
+        archives: Archives<'_>,
+    ) -> Self {
+        Self::between(MeshView::of(snapshot), modules, archives).await
+    }
+
+    async fn between(
+        before: MeshView<'a>,
+        modules: &'a BTreeMap<String, ModuleChange>,
+        archives: Archives<'_>,
+    ) -> Self {
+        let after = before.clone().with(modules);
+        let both = || before.all().chain(after.all());
+        let mut plans = Plans::read(both());
+        let has =
+            |placed, test: fn(&Contents) -> bool| plans.get(placed).is_some_and(|plan| test(&plan.contents));
+
+        // Templates are only loaded for modules whose files can change. Besides the named ones, these are the
+        // *providers* of services, if a named module is a *consumer*, which lists the services that it uses
+        // as `provisions`: a provider's files can list its consumers.
+        let named = || both().filter(|placed| is_named(modules, placed.node, placed.module));
+        let has_consumer = named().any(|placed| has(placed, |plan| !plan.provisions.is_empty()));
+        let providers =
+            both().filter(|placed| has_consumer && has(*placed, |plan| !plan.provides.is_empty()));
+        let concerned: Vec<Placed<'a>> = named().chain(providers).collect();
+        let machines: BTreeSet<_> = concerned.iter().map(|placed| placed.node).collect();
+        // Modules on one machine also affect each other: one contributes texts, its `items`, to a
+        // *collection* that another's template inserts.
+        let linked = both().filter(|placed| {
+            has(*placed, |plan| !plan.items.is_empty() || !plan.collections.is_empty())
+                && machines.contains(placed.node)
+        });
+
+        let wanted = concerned.into_iter().chain(linked).map(|placed| (placed.plan, placed.module)).collect();
+        plans.load(wanted, archives).await;
+
+        let [before, after] = [before, after].map(|view| {
+            let consumers = plans.consumers(&view);
+            (view, consumers)
+        });
+        Self { modules, machines, plans, before, after }
+    }
+
+    /// Leaves out all other machines.
+    pub fn narrow(&mut self, node: &str) {
+        self.machines.retain(|other| *other == node);
+    }
+
+    fn machine_before<'p>(&'p self, node: &'p str) -> MachinePreview<'p> {
+        let (view, consumers) = &self.before;
+        MachinePreview::new(node, view, &self.plans, consumers)
+    }
+
+    /// A machine after the change.
+    pub fn machine<'p>(&'p self, node: &'p str) -> MachinePreview<'p> {
+        let (view, consumers) = &self.after;
+        MachinePreview::new(node, view, &self.plans, consumers)
+    }
+
+    /// The problems that machines have after the change, compared with those that they had before.
+    pub fn findings(&self, locate: Locate<'_>) -> PreviewFindings {
+        let mut problems = ProblemList::default();
+        for node in &self.machines {
+            let mut after = self.machine(node);
+            after.problems.extend(self.untyped_values(node));
+            if !after.problems.is_empty() {
+                problems.add(node, &self.machine_before(node), after, |module| {
+                    is_named(self.modules, node, module)
+                });
+            }
+        }
+        problems.describe(locate)
+    }
+
+    /// Version 0.2.0 stored YAML's `no` as the text `"no"`, which counts as true where Ansible has false.
+    /// This warns of such stored values once: when their module gets its first templates with Ansible's
+    /// rules.
+    fn untyped_values(&self, node: &'a str) -> Vec<(&'a str, Problem)> {
+        let (before, _) = &self.before;
+        let (after, _) = &self.after;
+        let follows_ansible = |placed: Placed<'_>| {
+            self.plans
+                .get(placed)
+                .is_some_and(|plan| plan.contents.files.iter().any(FilePlan::follows_ansible))
+        };
+
+        let mut problems = Vec::new();
+        for placed in after.on(node).filter(|placed| follows_ansible(*placed)) {
+            let Some(old) = before.revision(placed.module) else { continue };
+
+            // For a machine that is new to the module, another machine's old plan shows whether the module
+            // followed Ansible's rules before.
+            let has_module = |other: &&String| old.plan_of(other).is_some();
+            let earlier = old.plan_of(node).or_else(|| old.plan_of(old.machines.keys().find(has_module)?));
+            if earlier.is_some_and(|plan| follows_ansible(Placed { plan, ..placed })) {
+                continue;
+            }
+
+            let is_kept = |name: &str| {
+                let mut stored = old.values.get(name).into_iter().flat_map(BTreeMap::values);
+                stored.any(|id| placed.inputs.get(name) == Some(id))
+            };
+            let warnings = pitfalls::of_kept_values(placed, is_kept);
+            problems.extend(warnings.into_iter().map(|warning| (placed.module, Problem::Pitfall(warning))));
+        }
+        problems
+    }
+
+    /// With `restores`, a module that leaves a machine gives its files back.
+    pub fn changes(&self, restores: bool) -> Vec<FileChange<'_>> {
+        let mut changes = ChangeList::default();
+        for node in &self.machines {
+            changes.add(node, &self.machine_before(node), &self.machine(node), restores);
+        }
+        changes.grouped()
+    }
+}
+
+fn is_named(modules: &BTreeMap<String, ModuleChange>, node: &str, module: &str) -> bool {
+    modules.get(module).is_some_and(|change| change.named.contains_key(node))
+}

@@ -1,0 +1,101 @@
+//! Finds names of machines that are probably misspelled. Machines needn't exist yet, so none is refused.
+//!
+//! The names that an operator has declared are compared with each other, and with those of the *members*, the
+//! machines that have joined the mesh.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quartermaster_runtime::suggest::{hint, misspells};
+
+use crate::control::state::{ALL, DeclaredState, ModuleSetting, PLAN};
+
+/// Each warning takes a search through all names.
+const MAX_WARNINGS: usize = 20;
+/// Number of names that a name is compared with to decide on a warning.
+const MAX_COMPARED: usize = 200;
+
+/// Names by the number in them. `web2` is no misspelling of `web1`, but `wbe1` and `web01` are.
+struct NumberedNames<'a>(BTreeMap<String, Vec<&'a str>>);
+
+impl<'a> NumberedNames<'a> {
+    fn new(names: impl Iterator<Item = &'a String>) -> Self {
+        let mut found = BTreeMap::<_, Vec<_>>::new();
+        for name in names {
+            found.entry(number_in(name)).or_default().push(name.as_str());
+        }
+        Self(found)
+    }
+
+    fn meant_by(&self, name: &str) -> Option<&'a str> {
+        misspells(name, self.0.get(&number_in(name))?.iter().copied().take(MAX_COMPARED))
+    }
+}
+
+fn number_in(name: &str) -> String {
+    name.chars().filter(char::is_ascii_digit).skip_while(|digit| *digit == '0').collect()
+}
+
+/// Returns warnings about the machines that `is_named` selects. `joined` is empty if the members aren't
+/// known.
+pub(crate) fn doubtful_machines(
+    declared: &DeclaredState,
+    joined: &BTreeSet<String>,
+    is_named: impl Fn(&str) -> bool,
+) -> Vec<String> {
+    let all = declared.machines(ALL);
+    let grouped: BTreeSet<&String> = declared.groups.values().flat_map(|group| &group.machines).collect();
+    let like_grouped = NumberedNames::new(grouped.iter().copied());
+    let like_joined = NumberedNames::new(joined.iter());
+    let like_undeclared = NumberedNames::new(joined.difference(&all));
+
+    // A small group probably lists each name. A large one has ranges, with machines that are yet to come, so
+    // its names are only compared with members that the declaration lacks.
+    let small_groups = declared.groups.values().filter(|group| group.machines.len() <= MAX_WARNINGS);
+    let listed: BTreeSet<&String> = small_groups.flat_map(|group| &group.machines).collect();
+
+    let doubt = |node: &String| {
+        let others = || hint(misspells(node, all.union(joined).map(String::as_str)));
+        if let Some(module) = unassigned_module(declared, node) {
+            let similar =
+                if joined.contains(node) || grouped.contains(node) { String::new() } else { others() };
+            return Some(format!("{node} has values for {module}, but not that module{similar}"));
+        }
+        if joined.contains(node) {
+            return None;
+        }
+
+        if grouped.contains(node) {
+            let candidates = if listed.contains(node) { &like_joined } else { &like_undeclared };
+            let meant = candidates.meant_by(node)?;
+            return Some(format!("no machine {node} has joined{}", hint(Some(meant))));
+        }
+        // A name outside of all groups was typed singly, so it gets a warning even without a similar one.
+        if !joined.is_empty() {
+            return Some(format!("no machine {node} has joined{}", hint(like_joined.meant_by(node))));
+        }
+
+        let meant = like_grouped.meant_by(node)?;
+        Some(format!("{node} is in no group{}", hint(Some(meant))))
+    };
+
+    let mut doubts = all.iter().filter(|node| is_named(node)).filter_map(doubt);
+    let mut warnings: Vec<_> = doubts.by_ref().take(MAX_WARNINGS).collect();
+    if doubts.next().is_some() {
+        warnings.push(format!("only the first {MAX_WARNINGS} doubtful names of machines are shown"));
+    }
+    warnings
+}
+
+/// A module that this machine has its own values for, but that only other machines have.
+fn unassigned_module<'a>(declared: &'a DeclaredState, node: &str) -> Option<&'a str> {
+    let applies = |plans: &BTreeMap<String, String>| {
+        let mut groups = declared.groups.iter().filter(|(name, _)| plans.contains_key(*name));
+        plans.contains_key(node)
+            || plans.contains_key(ALL)
+            || groups.any(|(_, group)| group.machines.contains(node))
+    };
+    let own = declared.values.iter().filter(|(_, values)| values.contains_key(node));
+    own.map(|(setting, _)| setting.module.as_str()).find(|module| {
+        declared.values.get(&ModuleSetting::new(module, PLAN)).is_some_and(|plans| !applies(plans))
+    })
+}

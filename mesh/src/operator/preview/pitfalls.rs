@@ -1,0 +1,94 @@
+//! Finds the values that a Jinja template reads differently than Ansible would, without an error.
+//!
+//! The preview of a change warns of them, because the file is written but is probably wrong. Examples are
+//! `port` in place of `config.port`, and a `no` that is stored as text and so counts as true.
+//!
+//! `Placed` is a module on a machine, with its config values as `inputs`. Its *plan* names its secrets, and
+//! has its *placement* values, such as ports.
+
+use std::collections::BTreeSet;
+
+use super::view::Placed;
+use crate::control::state::PLAN;
+use crate::files::check::ContentSource;
+use crate::wire::Kind;
+use crate::wire::plan::Plan;
+use crate::wire::scalar::Scalar;
+use crate::wire::value::{Json, tokens};
+
+/// The warnings for one file of a machine.
+pub(super) fn of_template(source: &ContentSource, placed: Placed<'_>, plan: &Plan) -> BTreeSet<String> {
+    let mut warnings = BTreeSet::new();
+    let ContentSource::Template(parsed, _) = source else { return warnings };
+    let Some(jinja) = parsed.jinja() else { return warnings };
+
+    for variable in jinja.undefined_variables() {
+        let name = &variable.name;
+        if let Some(kind) = kind_of(name, placed, plan) {
+            warnings.insert(format!(
+                "{}, line {}: `{name}` is always undefined, although a value has this name: write `{}.{name}`",
+                variable.template,
+                variable.line,
+                kind.name()
+            ));
+        }
+    }
+    // With Ansible's rules, an unquoted `no` in YAML is false. Templates of version 0.2.0 see it as text.
+    if jinja.follows_ansible() {
+        return warnings;
+    }
+
+    for found in parsed.template.placeholders().filter(|found| found.kind == Kind::Config.name()) {
+        let mut texts = strings(placed, &found.name).into_iter().map(|(text, _)| text);
+        if let Some(text) = texts.find(|text| Scalar::of(text) == Scalar::Bool(false)) {
+            warnings.insert(format!(
+                "{} follows the rules of version 0.2.0, so `{text}` in config {} counts as true: \
+                 write false, or apply mesh.yaml with \"engine\":\"jinja\" for this file",
+                parsed.name, found.name
+            ));
+        }
+    }
+    warnings
+}
+
+/// The warnings for a module that gets its first templates with Ansible's rules. Values that `is_kept` may be
+/// from version 0.2.0, which stored `no` and `"no"` in the same way.
+pub(super) fn of_kept_values(placed: Placed<'_>, is_kept: impl Fn(&str) -> bool) -> Vec<String> {
+    let looks_typed =
+        |text: &str| matches!(Scalar::of(text), Scalar::Bool(_) | Scalar::Integer(_) | Scalar::Float(_));
+
+    let mut warnings = Vec::new();
+    for name in placed.inputs.keys().filter(|name| *name != PLAN && is_kept(name)) {
+        let untyped =
+            strings(placed, name).into_iter().find(|(text, is_typed)| !is_typed && looks_typed(text));
+        if let Some((text, _)) = untyped {
+            warnings.push(format!(
+                "`{text}` in config {name} is stored as text, which counts as true and is not a number: \
+                 unless that is meant, apply a mesh.yaml that has it without quotes"
+            ));
+        }
+    }
+    warnings
+}
+
+/// The kind of the module's value with this name, if it has one.
+fn kind_of(name: &str, placed: Placed<'_>, plan: &Plan) -> Option<Kind> {
+    if placed.inputs.contains_key(name) {
+        return Some(Kind::Config);
+    }
+    if plan.contents.secrets.iter().any(|secret| secret.name == name) {
+        return Some(Kind::Secret);
+    }
+    plan.placement.iter().find(|(_, values)| values.contains_key(name)).map(|(kind, _)| *kind)
+}
+
+/// The strings at any depth of a config value, each with whether it has the type that YAML gives it.
+fn strings(placed: Placed<'_>, name: &str) -> Vec<(String, bool)> {
+    let stored = placed.inputs.get(name).map(|id| placed.texts.text(*id));
+    let Some(Ok(value)) = stored.map(|text| Json::from_bucket(text.as_bytes())) else { return Vec::new() };
+
+    let texts = tokens(value.get()).filter(|token| token.starts_with('"'));
+    // A stored value is JSON, with a mark for each string that stands for an unquoted scalar such as `no`.
+    let marks = value.marks().iter().copied().chain(std::iter::repeat(false));
+    texts.map(|token| token.trim_matches('"').to_owned()).zip(marks).collect()
+}

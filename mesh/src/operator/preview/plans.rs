@@ -1,0 +1,185 @@
+//! Reads each plan of a mesh once, and the templates of those that a change concerns.
+//!
+//! A *plan* describes a module's files and its *items*, the texts that it contributes to other templates.
+//! Many machines share a plan, so the preview of a change parses it once and caches the filled texts.
+//!
+//! Items are gathered in named *collections*. `Placed` is a module on one machine, and a plan's *placement*
+//! has the values that differ between assignments, such as ports.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use super::computed::Computations;
+use super::stand_ins::{Destination, KnownValues, PreviewText};
+use super::view::{MeshView, Placed};
+use crate::bus::Bus;
+use crate::bus::fetch::Fetcher;
+use crate::control::state::{ANY_NODE, read_plan};
+use crate::files::archive::{self, Templates};
+use crate::files::check::{self, CheckError, ContentSource, Meaning};
+use crate::files::fill::Consumers;
+use crate::wire::plan::{Assignment, Digest, Plan, Planned, TemplateEngine, Templates as TemplatesPlan};
+use crate::wire::rollout::TextId;
+use crate::wire::{Kind, key};
+
+/// An archive that is out of reach must not hold up a repair for long.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Where templates come from.
+#[derive(Clone, Copy)]
+pub(crate) struct Archives<'a> {
+    pub bus: Option<&'a Bus>,
+    /// Those that needn't be fetched.
+    pub known: &'a BTreeMap<Digest, Templates>,
+}
+
+/// A file or an item, with the results that it has had.
+pub(super) struct CachedSource {
+    /// The path of a file, or the collection of an item.
+    pub place: String,
+    destination: Destination,
+    pub source: ContentSource,
+    /// Which values the template computes with, rather than only prints.
+    computed: Computations,
+    /// By the IDs of the values that the template reads.
+    results: RefCell<BTreeMap<Vec<Option<TextId>>, Rc<PreviewText>>>,
+}
+
+/// A plan with its templates.
+pub(super) enum LoadedModule {
+    Ready(Vec<CachedSource>),
+    /// Every machine fails with this error.
+    Invalid(String),
+    /// The operator can't get the templates, for this reason. Machines may have them.
+    Unavailable(String),
+}
+
+#[derive(Default)]
+pub(super) struct Plans {
+    /// `None` for an assignment without a plan.
+    plans: BTreeMap<TextId, Option<Plan>>,
+    loaded: BTreeMap<TextId, Rc<LoadedModule>>,
+}
+
+impl CachedSource {
+    pub const fn is_item(&self) -> bool {
+        matches!(self.destination, Destination::Item(_))
+    }
+
+    pub fn reads_machine(&self) -> bool {
+        let ContentSource::Template(_, meanings) = &self.source else { return false };
+        meanings.iter().any(|meaning| matches!(meaning, Meaning::Placement(Kind::Machine, _)))
+    }
+
+    pub fn fill(&self, known: &KnownValues<'_>) -> Rc<PreviewText> {
+        let fill = || Rc::new(known.fill(&self.source, &self.destination, &self.computed));
+        Rc::clone(self.results.borrow_mut().entry(known.key(&self.source)).or_insert_with(fill))
+    }
+}
+
+impl Plans {
+    pub fn read<'a>(all: impl Iterator<Item = Placed<'a>>) -> Self {
+        let mut found = Self::default();
+        for Placed { plan, texts, .. } in all {
+            found.plans.entry(plan).or_insert_with(|| read_plan(texts.text(plan)));
+        }
+        found
+    }
+
+    pub fn get(&self, placed: Placed<'_>) -> Option<&Plan> {
+        self.plans.get(&placed.plan)?.as_ref()
+    }
+
+    pub fn loaded(&self, placed: Placed<'_>) -> Option<&LoadedModule> {
+        self.loaded.get(&placed.plan).map(Rc::as_ref)
+    }
+
+    /// Loads the templates of these plans, each with the name of its module.
+    pub async fn load(&mut self, wanted: BTreeMap<TextId, &str>, archives: Archives<'_>) {
+        // Plans that differ only in their placement share their templates and results.
+        let mut distinct: Vec<(&str, &Plan, Rc<LoadedModule>)> = Vec::new();
+
+        for (id, module) in wanted {
+            let Some(Some(plan)) = self.plans.get(&id) else { continue };
+            let same = distinct.iter().find(|(name, other, _)| {
+                *name == module && other.templates == plan.templates && other.contents == plan.contents
+            });
+            if let Some((_, _, loaded)) = same {
+                self.loaded.insert(id, Rc::clone(loaded));
+                continue;
+            }
+
+            let loaded = match archives.get(&plan.templates).await {
+                Ok(templates) => match sources(module, plan, &templates) {
+                    Ok(sources) => LoadedModule::Ready(sources),
+                    Err(error) => LoadedModule::Invalid(error.to_string()),
+                },
+                Err(why) => LoadedModule::Unavailable(format!("{}: {why}", plan.templates.reference)),
+            };
+            let loaded = Rc::new(loaded);
+            distinct.push((module, plan, Rc::clone(&loaded)));
+            self.loaded.insert(id, loaded);
+        }
+    }
+
+    /// Collects the assignments that use another module's service, which they list under `provisions`. The
+    /// templates of that module can list these *consumers*.
+    pub fn consumers(&self, view: &MeshView<'_>) -> Consumers {
+        let mut consumers = Consumers::default();
+        for placed @ Placed { node, module, .. } in view.all() {
+            if let Some(plan) = self.get(placed).filter(|plan| !plan.contents.provisions.is_empty())
+                && let Ok(key) = key::module_key(node, module)
+            {
+                let planned = Planned::Plan(Box::new(plan.clone()));
+                consumers
+                    .put(&key, &Assignment { node: node.to_owned(), module: module.to_owned(), planned });
+            }
+        }
+        consumers
+    }
+}
+
+impl Archives<'_> {
+    /// The error is the reason for a warning.
+    async fn get(self, plan: &TemplatesPlan) -> Result<Templates, String> {
+        if let Some(templates) = self.known.get(&plan.digest) {
+            return Ok(templates.clone());
+        }
+
+        let fetcher = Fetcher::new(self.bus.cloned());
+        let reply = tokio::time::timeout(FETCH_TIMEOUT, Box::pin(fetcher.fetch(&plan.reference))).await;
+        let bytes = reply.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
+        if Digest::of(&bytes) != plan.digest {
+            return Err("the archive does not have the plan's digest".to_owned());
+        }
+        archive::read(&bytes).map_err(|error| error.to_string())
+    }
+}
+
+fn sources(module: &str, plan: &Plan, templates: &Templates) -> Result<Vec<CachedSource>, CheckError> {
+    // The machine only matters for the vault's names of credentials, which are never requested here.
+    let prepared = check::prepare(ANY_NODE, module, plan, check::read(&plan.contents, templates)?)?;
+
+    let files = prepared.files.into_iter().map(|file| {
+        // A file that is only a secret has no entry.
+        let entry = plan.contents.files.iter().find(|entry| entry.path == file.path);
+        let jinja = entry.filter(|entry| entry.engine == TemplateEngine::Jinja);
+        CachedSource {
+            place: file.path,
+            destination: Destination::File(entry.map(|entry| entry.write.clone()).unwrap_or_default()),
+            source: file.filled,
+            computed: jinja.map(|entry| Computations::of(&entry.template, templates)).unwrap_or_default(),
+            results: RefCell::default(),
+        }
+    });
+    let items = prepared.items.into_iter().map(|item| CachedSource {
+        place: item.collection.clone(),
+        destination: Destination::Item(item.collection),
+        source: item.filled,
+        computed: Computations::default(),
+        results: RefCell::default(),
+    });
+    Ok(files.chain(items).collect())
+}

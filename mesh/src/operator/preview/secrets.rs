@@ -1,0 +1,139 @@
+//! Which machines can get a secret, and which lack one.
+//!
+//! The review of a folder finds unused and missing secrets with this, from their names alone. A module's own
+//! secret has the *general* name `own/MODULE/NAME`, and can also be stored for a group or a single machine.
+//!
+//! A *target* is such a machine or group. A module's *plan* lists its secrets and its *provisions*, the
+//! services that it uses from other modules. Each use, a `Binding`, may have a credential in the vault.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quartermaster_runtime::suggest::{hint, near};
+
+use super::machine_names;
+use crate::control::state::{ALL, DeclaredState, read_plan};
+use crate::files::check::binding;
+use crate::operator::change::Targets;
+use crate::wire::plan::{Credential, Plan};
+use crate::wire::revision::secret_names;
+use crate::wire::vault::{Binding, SecretName};
+
+pub(crate) struct SecretReaders<'a> {
+    declared: &'a DeclaredState,
+    targets: Targets,
+    /// Machines by `own/MODULE/NAME`. A module that is assigned to an empty group has none.
+    own: BTreeMap<String, BTreeSet<String>>,
+    /// The credentials that modules need for their providers.
+    credentials: BTreeSet<Binding>,
+}
+
+impl<'a> SecretReaders<'a> {
+    pub fn new(declared: &'a DeclaredState) -> Self {
+        let targets = Targets::of(declared);
+        let mut own = BTreeMap::<_, BTreeSet<_>>::new();
+        let mut credentials = BTreeSet::new();
+
+        for (setting, plans) in declared.values.iter().filter(|(setting, _)| setting.config.is_none()) {
+            for (target, text) in plans {
+                let Some(plan) = read_plan(text).filter(Plan::needs_vault) else { continue };
+                let mut machines = declared.machines(target);
+                // A machine gets the plan of its most specific target that has one.
+                machines.retain(|node| {
+                    targets.get(node).iter().find(|candidate| plans.contains_key(*candidate)) == Some(target)
+                });
+
+                for secret in &plan.contents.secrets {
+                    let name = format!("own/{}/{}", setting.module, secret.name);
+                    own.entry(name).or_default().extend(machines.iter().cloned());
+                }
+                for entry in
+                    plan.contents.provisions.iter().filter(|entry| entry.credential != Credential::None)
+                {
+                    credentials.extend(machines.iter().map(|node| binding(entry, node, &setting.module)));
+                }
+            }
+        }
+        Self { declared, targets, own, credentials }
+    }
+
+    /// Says why no machine can get a secret, if that is so.
+    pub fn fault(&self, secret: &str) -> Option<String> {
+        let unused = || format!("no assigned module uses the secret {secret}");
+        let (general, target) = match secret.parse().ok()? {
+            SecretName::Own { module, name, node } => (format!("own/{module}/{name}"), node),
+            SecretName::Provision(binding) | SecretName::Pair(binding) => {
+                return (!self.credentials.contains(&binding)).then(unused);
+            }
+        };
+        let Some(readers) = self.own.get(&general) else {
+            return Some(unused() + &hint(near(&general, self.own.keys().map(String::as_str))));
+        };
+
+        let target = target?;
+        let groups = &self.declared.groups;
+        let why = match groups.get(&target) {
+            _ if target == ALL => format!("for all machines, write {general}"),
+            _ if readers.contains(&target) => return None,
+            // An empty group may get its machines later.
+            Some(group) if group.machines.is_empty() || !group.machines.is_disjoint(readers) => return None,
+            Some(_) => format!("no machine of {target} uses {general}"),
+            None if target.starts_with('@') => {
+                format!(
+                    "there is no group {target}{}",
+                    hint(near(&target, groups.keys().map(String::as_str)))
+                )
+            }
+            None => {
+                let known = readers.iter().chain(groups.keys()).map(String::as_str);
+                format!("{target} does not use {general}{}", hint(near(&target, known)))
+            }
+        };
+        Some(format!("no machine can get the secret {secret}: {why}"))
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.own.is_empty()
+    }
+
+    /// The name under which a machine finds a secret among the `stored` ones.
+    fn source(&self, general: &str, node: &str, stored: &BTreeSet<String>) -> Option<String> {
+        let groups = self.targets.get(node).iter().filter(|target| *target != node && *target != ALL);
+        let groups: Vec<_> = groups.cloned().collect();
+        secret_names(general, node, &groups).into_iter().find(|name| stored.contains(name))
+    }
+
+    /// The secrets that machines would wait for, each with the names of those machines.
+    pub fn lacking(&self, stored: &BTreeSet<String>) -> BTreeMap<&String, String> {
+        let mut found = BTreeMap::new();
+        for (name, readers) in self.own.iter().filter(|(name, _)| !stored.contains(*name)) {
+            let waiting: Vec<_> =
+                readers.iter().filter(|node| self.source(name, node, stored).is_none()).cloned().collect();
+            if !waiting.is_empty() {
+                found.insert(name, machine_names(&waiting));
+            }
+        }
+        found
+    }
+
+    /// A line for each secret that machines get from another group than `before`. The diff of their files
+    /// can't show that, because it has the same label in place of both values.
+    pub fn moves(&self, before: &SecretReaders<'_>, stored: &BTreeSet<String>) -> Vec<String> {
+        let mut moved = BTreeMap::<_, Vec<String>>::new();
+        for (name, readers) in &self.own {
+            let kept = before.own.get(name).into_iter().flat_map(|earlier| earlier.intersection(readers));
+            for node in kept.filter(|node| before.targets.get(node) != self.targets.get(node)) {
+                if let Some(old) = before.source(name, node, stored)
+                    && let Some(new) = self.source(name, node, stored)
+                    && old != new
+                {
+                    moved.entry((old, new)).or_default().push(node.clone());
+                }
+            }
+        }
+
+        let lines = moved.iter().map(|((old, new), machines)| {
+            format!("the secret {new} replaces {old} on {}, which changes its files", machine_names(machines))
+        });
+        lines.collect()
+    }
+}

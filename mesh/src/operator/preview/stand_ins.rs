@@ -1,0 +1,345 @@
+//! Fills one file or item, with stand-ins for the values that an operator doesn't know, and decides whether a
+//! failure is certain or may be due to them.
+//!
+//! The preview of a change has no secrets, no values of providers, and none that are yet to be set. It
+//! inserts a made-up token for each, and replaces that with a label such as `<secret:key>` in the result.
+//!
+//! An *item* is a text that a module contributes to a *collection*, which another template inserts. A
+//! *provider* is a module that offers a service, a *provision*, to its *consumers*, and gives them *bound*
+//! values, such as an address. *Placement* values, such as ports, are in the module's plan.
+//!
+//! A placeholder's `Meaning` says where its value comes from, and a `Want` names a value outside the plan.
+//! `Computations` knows which values a Jinja template computes with, instead of only printing them.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+
+use super::computed::Computations;
+use super::view::Placed;
+use crate::files::check::{CheckError, ContentSource, Meaning, Want};
+use crate::files::encoding::{Encoding, lossless};
+use crate::files::fill::{ConsumerRef, RegistryView, Skipped, StoredValue, ValueState, Values};
+use crate::files::managed::{self, FileClaims};
+use crate::files::template::{Placeholder, Value};
+use crate::wire::Kind;
+use crate::wire::fill::MAX_FILE;
+use crate::wire::plan::{Plan, WriteMode};
+use crate::wire::records::Served;
+use crate::wire::rollout::TextId;
+use crate::wire::value::Json;
+
+/// A label such as `<secret:key>` isn't valid in every format. So a template is filled with words, or else
+/// with numbers, which begin like this and are replaced afterwards.
+const WORD: &str = "standin";
+const NUMBER: &str = "7";
+
+/// The result for a file or an item.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct PreviewText {
+    /// `None` if it can't be filled here.
+    pub content: Option<Vec<u8>>,
+    /// Why machines can't fill it either.
+    pub fault: Option<String>,
+    /// An error that machines may not have, with the real values.
+    pub doubt: Option<String>,
+    pub stand_ins: BTreeSet<String>,
+    /// The values that operators have yet to set, by kind and name.
+    pub missing: BTreeSet<(String, String)>,
+    /// Machines get this content, with the real values in place of the stand-ins.
+    pub is_exact: bool,
+}
+
+pub(super) enum Destination {
+    File(WriteMode),
+    /// With the name of its collection.
+    Item(String),
+}
+
+/// The items of a collection on a machine.
+#[derive(Debug, Default)]
+pub(super) struct KnownItems {
+    pub texts: BTreeMap<String, String>,
+    pub stand_ins: BTreeSet<String>,
+    /// Some items could not be filled here.
+    pub is_partial: bool,
+}
+
+/// What an operator knows of the values of a module on a machine.
+pub(super) struct KnownValues<'a> {
+    pub placed: Placed<'a>,
+    pub plan: &'a Plan,
+    pub collections: &'a BTreeMap<String, KnownItems>,
+    /// By provision.
+    pub consumers: BTreeMap<String, Vec<ConsumerRef>>,
+}
+
+/// The values for one attempt.
+struct Attempt<'a> {
+    prefix: &'static str,
+    plan: Cow<'a, Plan>,
+    found: BTreeMap<Want, ValueState>,
+    /// What is inserted for each `kind:name`.
+    tokens: BTreeMap<String, String>,
+    /// The values that are stand-ins or contain some, as `kind:name`.
+    unknown: BTreeSet<String>,
+    /// A collection differs from the real one, which may change the meaning of the text around it.
+    has_unknown_items: bool,
+    text: PreviewText,
+}
+
+impl KnownValues<'_> {
+    /// Identifies all that a template reads. Machines with the same key get the same text.
+    pub fn key(&self, source: &ContentSource) -> Vec<Option<TextId>> {
+        let ContentSource::Template(_, meanings) = source else { return Vec::new() };
+        let id = |meaning: &Meaning| match meaning {
+            Meaning::Placement(kind, name) => {
+                Some(TextId::of(self.plan.placement.get(kind)?.get(name)?.get()))
+            }
+            Meaning::Want(Want::Config(name)) => self.placed.inputs.get(name).copied(),
+            Meaning::Want(Want::Collection(name)) => {
+                Some(TextId::of(format!("{:?}", self.collections.get(name)?)))
+            }
+            Meaning::Want(Want::Consumers(name)) => {
+                Some(TextId::of(format!("{:?}", self.consumers.get(name)?)))
+            }
+            // These always get stand-ins, which are the same on all machines.
+            Meaning::Want(Want::Vault(_) | Want::Bound { .. }) | Meaning::Bound(..) => None,
+        };
+        meanings.iter().map(id).collect()
+    }
+
+    pub fn fill(
+        &self,
+        source: &ContentSource,
+        destination: &Destination,
+        computed: &Computations,
+    ) -> PreviewText {
+        let first = self.attempt(source, WORD).run(source, destination, computed);
+        if first.content.is_some() || first.stand_ins.is_empty() {
+            return first;
+        }
+
+        // The template may have failed only because it needs a number.
+        let second = self.attempt(source, NUMBER).run(source, destination, computed);
+        let proves_fault = first.fault.is_none() && second.fault.is_some();
+        if second.content.is_some() || proves_fault { second } else { first }
+    }
+
+    fn attempt(&self, source: &ContentSource, prefix: &'static str) -> Attempt<'_> {
+        let mut attempt = Attempt {
+            prefix,
+            plan: Cow::Borrowed(self.plan),
+            found: BTreeMap::new(),
+            tokens: BTreeMap::new(),
+            unknown: BTreeSet::new(),
+            has_unknown_items: false,
+            text: PreviewText { is_exact: true, ..PreviewText::default() },
+        };
+
+        match source {
+            ContentSource::Value(want) => attempt.add_secret(want.clone(), &want.name()),
+            ContentSource::Template(parsed, meanings) => {
+                for (placeholder, meaning) in parsed.template.placeholders().zip(meanings) {
+                    attempt.add(self, placeholder, meaning);
+                }
+
+                // Some values are only required in the branch that is taken. Each stand-in may reveal
+                // another.
+                while let Some(found) = attempt.missing_in_branch(source)
+                    && let Some((_, meaning)) =
+                        parsed.template.placeholders().zip(meanings).find(|(other, _)| *other == found)
+                    && !attempt.text.missing.contains(&(found.kind.clone(), found.name.clone()))
+                    && matches!(meaning, Meaning::Placement(..) | Meaning::Want(Want::Config(_)))
+                {
+                    attempt.add(self, &Placeholder { is_optional: false, ..found.clone() }, meaning);
+                }
+            }
+        }
+        attempt
+    }
+}
+
+impl Attempt<'_> {
+    fn missing_in_branch<'s>(&self, source: &'s ContentSource) -> Option<&'s Placeholder> {
+        let values =
+            Values { plan: &self.plan, registry: RegistryView::default(), found: self.found.clone() };
+        values.missing_in_branch(source)
+    }
+
+    /// Provides the value for a placeholder, or its stand-in.
+    fn add(&mut self, known: &KnownValues<'_>, placeholder: &Placeholder, meaning: &Meaning) {
+        let name = format!("{}:{}", placeholder.kind, placeholder.name);
+        let want = match meaning {
+            Meaning::Placement(kind, key) => {
+                let is_set = self.plan.placement.get(kind).is_some_and(|values| values.contains_key(key));
+                if !is_set && let Some(value) = self.miss(placeholder) {
+                    self.plan.to_mut().placement.entry(*kind).or_default().insert(key.clone(), value);
+                }
+                return;
+            }
+            Meaning::Bound(want, key) => return self.add_bound(want, key, name),
+            Meaning::Want(want) if self.found.contains_key(want) => return,
+            Meaning::Want(want) => want,
+        };
+
+        let value = match want {
+            Want::Vault(_) => return self.add_secret(want.clone(), &placeholder.name),
+            Want::Bound { .. } => return,
+            Want::Config(key) => {
+                let text = known.placed.inputs.get(key).map(|id| known.placed.texts.text(*id));
+                let value = text.and_then(|text| Json::from_bucket(text.as_bytes()).ok());
+                let Some(value) = value.or_else(|| self.miss(placeholder)) else { return };
+                StoredValue::Json(value)
+            }
+            Want::Collection(collection) => {
+                let empty = KnownItems::default();
+                let items = known.collections.get(collection).unwrap_or(&empty);
+                if items.is_partial || !items.stand_ins.is_empty() {
+                    self.has_unknown_items = true;
+                    self.unknown.insert(name);
+                }
+                self.text.is_exact &= !items.is_partial;
+                self.text.stand_ins.extend(items.stand_ins.iter().cloned());
+                StoredValue::Items(items.texts.clone())
+            }
+            Want::Consumers(provision) => {
+                let consumers = known.consumers.get(provision).cloned().unwrap_or_default();
+                // A provider's template also gets the credential of each consumer.
+                for credential in consumers.iter().filter_map(ConsumerRef::pair) {
+                    self.add_secret(Want::Vault(credential), provision);
+                }
+                self.unknown.insert(name);
+                StoredValue::Consumers(consumers)
+            }
+        };
+        self.found.insert(want.clone(), ValueState::Here(value));
+    }
+
+    /// Returns the stand-in for a value that nobody has set, unless the template has a default.
+    fn miss(&mut self, Placeholder { kind, name, is_optional, .. }: &Placeholder) -> Option<Json> {
+        if *is_optional {
+            return None;
+        }
+        self.text.missing.insert((kind.clone(), name.clone()));
+        Some(Json::string(&self.token(format!("{kind}:{name}"))))
+    }
+
+    fn add_secret(&mut self, want: Want, name: &str) {
+        let value = Value::bytes(self.token(format!("secret:{name}")).into_bytes().into());
+        self.found.insert(want, ValueState::Here(StoredValue::Secret(value)));
+    }
+
+    /// Adds a stand-in for one of the values that a provider serves.
+    fn add_bound(&mut self, want: &Want, key: &str, name: String) {
+        let mut served = match self.found.remove(want) {
+            Some(ValueState::Here(StoredValue::Bound(served))) => served,
+            _ => Served { known_as: None, user: None, values: BTreeMap::new() },
+        };
+
+        let value = Json::string(&self.token(name));
+        match key {
+            "as" => served.known_as = Some(value),
+            "user" => served.user = Some(value),
+            _ => {
+                served.values.insert(key.to_owned(), value);
+            }
+        }
+        self.found.insert(want.clone(), ValueState::Here(StoredValue::Bound(served)));
+    }
+
+    /// Makes the token for a value. It depends only on the name, so that it is the same before and after a
+    /// change. Filling also inserts numbers of its own to check the file's syntax, and octal digits can't be
+    /// mistaken for those.
+    fn token(&mut self, name: String) -> String {
+        // The upper 39 bits of the ID make 13 octal digits.
+        let token = format!("{}{:013o}", self.prefix, TextId::of(&name).0 >> 25);
+        self.text.stand_ins.insert(format!("<{name}>"));
+        self.unknown.insert(name.clone());
+        self.tokens.insert(name, token.clone());
+        token
+    }
+
+    fn run(
+        mut self,
+        source: &ContentSource,
+        destination: &Destination,
+        computed: &Computations,
+    ) -> PreviewText {
+        let found = std::mem::take(&mut self.found);
+        let values = Values { plan: &self.plan, registry: RegistryView::default(), found };
+        let filled = match destination {
+            Destination::Item(collection) => values.fill_item(collection, source).map(String::into_bytes),
+            Destination::File(write) => values.fill(source, &mut Skipped::new()).and_then(|content| {
+                if self.unknown.is_empty() {
+                    check_merge(source, write, &content)?;
+                }
+                Ok(content.to_vec())
+            }),
+        };
+
+        self.text.is_exact &= !computed.depends_on(&self.unknown, None);
+        match filled {
+            Ok(content) if content.len() > MAX_FILE => {
+                self.text.fault = Some(format!("the content has more than {MAX_FILE} bytes: split the file"));
+            }
+            Ok(content) => self.text.content = Some(self.labelled(content)),
+            Err(error) if self.is_certain(&error, computed) => {
+                self.text.fault = Some(located(source, &error));
+            }
+            Err(error) => self.text.doubt = Some(located(source, &error)),
+        }
+        self.text
+    }
+
+    /// Whether machines get this error with the real values too. It may be due to a stand-in if it names one,
+    /// or if the template computes with one instead of only printing it.
+    fn is_certain(&self, error: &CheckError, computed: &Computations) -> bool {
+        let may_blame_stand_in = match error {
+            CheckError::Placeholder { kind, name, .. } | CheckError::Value { kind, name, .. } => {
+                // An error that names no placeholder is about a Jinja expression, which may use any stand-in.
+                let is_expression = Kind::from_name(kind).is_none();
+                self.unknown.contains(&format!("{kind}:{name}")) || is_expression && !self.unknown.is_empty()
+            }
+            _ => false,
+        };
+        let line = if let CheckError::Jinja { error, .. } = error { Some(error.line) } else { None };
+        !computed.depends_on(&self.unknown, line) && !self.has_unknown_items && !may_blame_stand_in
+    }
+
+    /// Replaces the tokens with their labels.
+    fn labelled(&self, content: Vec<u8>) -> Vec<u8> {
+        if self.tokens.is_empty() {
+            return content;
+        }
+
+        let mut text = lossless(&content);
+        for (name, token) in &self.tokens {
+            text = text.replace(token, &format!("<{name}>"));
+            text = text.replace(&STANDARD.encode(token), &format!("<{name}|base64>"));
+        }
+        Encoding::Bytes.encode(&text)
+    }
+}
+
+/// Fails if the engine couldn't merge the part of a managed file even into an empty one.
+fn check_merge(source: &ContentSource, write: &WriteMode, content: &[u8]) -> Result<(), CheckError> {
+    let (ContentSource::Template(parsed, _), WriteMode::Managed(managed)) = (source, write) else {
+        return Ok(());
+    };
+    let merged = managed::merge(managed, "", None, content, &FileClaims::default());
+    merged.map(drop).map_err(|error| CheckError::Format { template: parsed.name.clone(), error })
+}
+
+/// The message with template and line, which the error of a value lacks.
+fn located(source: &ContentSource, error: &CheckError) -> String {
+    if let (ContentSource::Template(parsed, _), CheckError::Value { kind, name, .. }) = (source, error)
+        && let Some(found) =
+            parsed.template.placeholders().find(|found| found.kind == *kind && found.name == *name)
+    {
+        return format!("template `{}`, line {}: {error}", parsed.name, found.line);
+    }
+    error.to_string()
+}

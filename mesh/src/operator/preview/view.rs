@@ -1,0 +1,66 @@
+//! What each machine is meant to have, before or after a change.
+//!
+//! A module has two revisions during a rollout. The preview only looks at the declared one, which machines
+//! will have when the rollout has ended.
+
+use std::collections::BTreeMap;
+
+use crate::control::state::{Inputs, ModuleRevisions, PLAN, Revision, Snapshot};
+use crate::operator::ModuleChange;
+use crate::wire::rollout::TextId;
+
+/// The declared revision of each module.
+#[derive(Clone, Default)]
+pub(super) struct MeshView<'a>(BTreeMap<&'a str, (&'a ModuleRevisions, &'a Revision)>);
+
+/// A module on a machine.
+#[derive(Clone, Copy)]
+pub(super) struct Placed<'a> {
+    pub node: &'a str,
+    pub module: &'a str,
+    /// The ID of the description of the module's files. A machine with values but no plan lacks the module.
+    pub plan: TextId,
+    /// The IDs of the machine's plan and values, by name.
+    pub inputs: &'a Inputs,
+    /// Has the text for each ID.
+    pub texts: &'a ModuleRevisions,
+}
+
+impl<'a> MeshView<'a> {
+    pub fn of(snapshot: &'a Snapshot) -> Self {
+        let mut view = Self::default();
+        for (name, part) in &snapshot.modules {
+            let revisions: &ModuleRevisions = part;
+            view.0.insert(name, (revisions, revisions.revision(snapshot.rollouts(name).side())));
+        }
+        view
+    }
+
+    /// Returns the view after these changes.
+    pub fn with(mut self, modules: &'a BTreeMap<String, ModuleChange>) -> Self {
+        for (name, ModuleChange { revisions, rollouts, .. }) in modules {
+            self.0.insert(name, (revisions, revisions.revision(rollouts.side())));
+        }
+        self
+    }
+
+    pub fn revision(&self, module: &str) -> Option<&'a Revision> {
+        self.0.get(module).map(|(_, revision)| *revision)
+    }
+
+    /// The modules of a machine, by name.
+    pub fn on(&self, node: &'a str) -> impl Iterator<Item = Placed<'a>> {
+        self.0.iter().filter_map(move |(module, (texts, revision))| {
+            let inputs = revision.machines.get(node)?;
+            Some(Placed { node, module, plan: *inputs.get(PLAN)?, inputs, texts })
+        })
+    }
+
+    pub fn all(&self) -> impl Iterator<Item = Placed<'a>> {
+        self.0.iter().flat_map(|(module, (texts, revision))| {
+            revision.machines.iter().filter_map(|(node, inputs)| {
+                Some(Placed { node, module, plan: *inputs.get(PLAN)?, inputs, texts })
+            })
+        })
+    }
+}

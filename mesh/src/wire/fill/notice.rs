@@ -1,0 +1,54 @@
+//! The request `revision` on the engine's socket. With it a machine's client, which fills templates, tells
+//! the engine, which writes the files, which revision a module has and whether it can be written.
+//!
+//! A *revision* is one version of a module's inputs: its *plan* (the list of its files), its config values,
+//! and its *batch* (the secrets that were set with them). Its *manifest* lists these. A revision that can't
+//! be written leaves the files of an earlier one in place. The client can't fill those again after a
+//! rollback, so the engine keeps them. The reply is that of a `write`.
+
+use serde::{Deserialize, Serialize};
+
+use super::remaining::line;
+use crate::wire::message::decode;
+use crate::wire::rollout::TextId;
+
+/// The inputs of a module on a machine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RevisionId {
+    pub plan: TextId,
+    /// The digest of the manifest's values and batch; `None` if the result doesn't depend on them.
+    pub values: Option<TextId>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RevisionNotice {
+    pub module: String,
+    /// The SHA-256 of the bucket entry with the plan.
+    pub plan: String,
+    /// The sequence number of that entry. It shows whether the client or the engine is behind.
+    pub revision: u64,
+    /// As in [`RevisionId`].
+    pub values: Option<TextId>,
+    /// The manifest is that of a rollback.
+    pub is_rollback: bool,
+    /// The module waits or has failed. Otherwise its files follow.
+    pub is_blocked: bool,
+}
+
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "op", rename_all = "lowercase")]
+pub(crate) enum NoticeRequest {
+    Revision { id: u64, notice: RevisionNotice },
+}
+
+impl NoticeRequest {
+    /// Encodes the request as a line, including the line feed.
+    pub fn encode(&self) -> Vec<u8> {
+        line(self)
+    }
+
+    /// Returns `None` for any other line.
+    pub fn read(line: &[u8]) -> Option<Self> {
+        decode(line).ok()
+    }
+}

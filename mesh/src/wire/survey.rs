@@ -1,0 +1,117 @@
+//! The messages of a *survey*, which asks the client on each machine what it has at this moment, to compare
+//! that with what the operators have declared.
+//!
+//! The texts in a reply are for people; programs decide by the [`Cause`].
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use super::nkey::PublicNkey;
+use super::rollout::{HealthRequest, ModuleAnswer, ModuleHealth, TextId};
+
+/// What the vault gives as the current version of a secret that it denies to a machine. No real version is
+/// this high, so the version that the machine reports is always lower.
+pub(crate) const DENIED: u64 = u64::MAX;
+
+/// A [`HealthRequest`], with which rollouts ask a machine about its modules, with one more member. Clients up
+/// to version 0.2 ignore that member, and still answer.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SurveyRequest {
+    #[serde(flatten)]
+    pub request: HealthRequest,
+    /// The [`inputs_id`] of each module that the machine should have.
+    #[serde(default)]
+    pub declared: BTreeSet<TextId>,
+}
+
+/// Identifies a module with the digests of its *assignment*, the entry with the `plan` of its files, and of
+/// its config values, which must be sorted by name.
+pub(crate) fn inputs_id<'a>(
+    module: &str,
+    plan: TextId,
+    values: impl Iterator<Item = (&'a String, &'a TextId)>,
+) -> TextId {
+    let mut bytes = Vec::new();
+    let mut add = |name: &str, id: TextId| {
+        bytes.extend_from_slice(&(name.len() as u64).to_be_bytes());
+        bytes.extend_from_slice(name.as_bytes());
+        bytes.extend_from_slice(&id.0.to_be_bytes());
+    };
+
+    add(module, plan);
+    for (name, id) in values {
+        add(name, *id);
+    }
+    TextId::of(bytes)
+}
+
+/// A [`super::rollout::MachineAnswer`] with more members.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SurveyReply {
+    /// Identifies the client's process.
+    pub run: String,
+    /// The keys that the machine trusts to sign for the operators.
+    pub pins: Vec<PublicNkey>,
+    pub modules: BTreeMap<String, ModuleAnswer>,
+    /// By module. `None` from clients up to version 0.2.
+    pub causes: Option<BTreeMap<String, Cause>>,
+    /// The modules that are applied as the request has declared them, with the versions of their secrets.
+    /// They are not in `modules`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub confirmed: BTreeMap<String, BTreeMap<String, u64>>,
+}
+
+/// Why a module is not applied, where its [`ModuleHealth`] doesn't say enough.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Cause {
+    /// It lacks a value or a service.
+    Missing,
+    /// Only a part of a change has arrived, and it waits for the rest.
+    PartialRevision,
+    /// The client, which fills the templates, and the engine, which writes the files, have accepted different
+    /// assignments.
+    EngineDiffers,
+    /// The bucket no longer has an assignment that the client accepts.
+    LostAssignment,
+    /// It has no plan any more, but the engine has not removed all its files.
+    Removing,
+    /// A cause of a later release.
+    #[serde(other)]
+    Other,
+}
+
+impl SurveyReply {
+    /// Leaves out what the sender of the request already knows.
+    pub fn shorten(&mut self, declared: &BTreeSet<TextId>) {
+        for (module, answer) in std::mem::take(&mut self.modules) {
+            let is_applied = matches!(answer.health, ModuleHealth::Applied(_));
+            if is_applied && declared.contains(&inputs_id(&module, answer.plan, answer.values.iter())) {
+                self.confirmed.insert(module, answer.secrets);
+            } else {
+                self.modules.insert(module, answer);
+            }
+        }
+    }
+
+    pub fn cause(&self, module: &str) -> Option<Cause> {
+        match &self.causes {
+            Some(causes) => causes.get(module).copied(),
+            None => released_cause(&self.modules.get(module)?.health),
+        }
+    }
+}
+
+/// Translates the reply of a client that sends no causes. Those clients are released, so their texts are
+/// fixed.
+fn released_cause(health: &ModuleHealth) -> Option<Cause> {
+    match health {
+        ModuleHealth::Pending(text) if text.starts_with("it waits") => Some(Cause::Missing),
+        ModuleHealth::Pending(text) if text.starts_with("its engine has") => Some(Cause::EngineDiffers),
+        ModuleHealth::Failed(text) if text.contains("its assignment disappeared") => {
+            Some(Cause::LostAssignment)
+        }
+        _ => None,
+    }
+}

@@ -1,0 +1,151 @@
+//! What the engine, which writes a machine's files, must know about a change of a module besides its new
+//! assignment: why it happens, and which paths move between modules.
+//!
+//! It is a header with a signature of its own, because a removal has no body, and because a rollback repeats
+//! the old assignment byte for byte.
+//!
+//! An *assignment* is the signed bucket entry that lists a module's files for one machine. The *serial
+//! number* in its signature rises with each change. The entries of two modules can arrive in either order,
+//! and a file that moves between them must never be missing.
+
+use std::collections::BTreeSet;
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use serde::{Deserialize, Serialize};
+
+use super::message::{decode, encode};
+use super::nkey::PublicNkey;
+use super::rollout::TextId;
+use super::signature::{SignatureError, sign, verify};
+
+/// The header: a signature, a space, and the JSON of a [`Transition`] in base64.
+pub(crate) const HEADER: &str = "Mesh-Transition";
+/// Maximum number of paths in a header. The broker stores headers of up to 64 KiB.
+const MAX_PATHS: usize = 1_000;
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum ChangeCause {
+    #[default]
+    Ordinary,
+    /// A rollback or an undo.
+    Rollback,
+    /// A removal with `--restore`, which brings back the files that the module has replaced.
+    Restore,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Transition {
+    pub cause: ChangeCause,
+    /// Paths that must stay until another module has arrived.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub gives: Vec<Handover>,
+    /// Paths that may be written although another module still declares them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub takes: Vec<Handover>,
+}
+
+/// Paths that move to or from another module.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Handover {
+    pub module: String,
+    /// The handover is over when the machine has an entry of that module with at least this serial number.
+    pub serial: u64,
+    /// The digests of the paths. `None` if there are too many to list; then it applies to all.
+    pub paths: Option<BTreeSet<TextId>>,
+}
+
+impl Handover {
+    pub fn covers(&self, path: &str) -> bool {
+        self.paths.as_ref().is_none_or(|paths| paths.contains(&TextId::of(path)))
+    }
+}
+
+/// The last accepted entry of a module, which may be its removal.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Arrival {
+    pub serial: u64,
+    pub transition: Transition,
+}
+
+impl Transition {
+    /// The header for the entry with this serial number and subject; `None` if there is nothing to say.
+    pub fn header(mut self, seed: &[u8; 32], serial: u64, subject: &str) -> Option<String> {
+        if self == Self::default() {
+            return None;
+        }
+
+        // A handover whose paths no longer fit goes without them, and then applies to all paths.
+        let mut remaining = MAX_PATHS;
+        for handover in self.gives.iter_mut().chain(&mut self.takes) {
+            let count = handover.paths.as_ref().map_or(0, BTreeSet::len);
+            if count > remaining {
+                handover.paths = None;
+            } else {
+                remaining -= count;
+            }
+        }
+
+        let text = STANDARD.encode(encode(&self));
+        let signature = sign(seed, serial, &purpose(subject), text.as_bytes());
+        Some(format!("{signature} {text}"))
+    }
+
+    /// Reads a header without checking its signature.
+    pub fn read(header: &str) -> Option<Self> {
+        let (_, text) = header.split_once(' ')?;
+        decode(&STANDARD.decode(text).ok()?).ok()
+    }
+
+    /// Checks that a header belongs to the entry with this serial number and subject, and is signed with one
+    /// of the trusted keys in `pins`.
+    pub fn verify(
+        header: &str,
+        pins: &[PublicNkey],
+        serial: u64,
+        subject: &str,
+    ) -> Result<(), SignatureError> {
+        let (signature, text) = header.split_once(' ').ok_or(SignatureError::Malformed)?;
+        let signed_serial = verify(Some(signature), pins, &purpose(subject), text.as_bytes())?;
+
+        if signed_serial == serial { Ok(()) } else { Err(SignatureError::Mismatch) }
+    }
+}
+
+/// What is signed in place of the subject. No subject has a space, so this signature can't pass for that of
+/// an entry.
+fn purpose(subject: &str) -> String {
+    format!("transition {subject}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::signature::public_of;
+
+    const SEED: [u8; 32] = [7; 32];
+
+    #[test]
+    fn header_belongs_to_one_entry() {
+        let transition = Transition { cause: ChangeCause::Rollback, ..Transition::default() };
+        let header = transition.clone().header(&SEED, 7, "a.b").unwrap();
+        let check = |seed, serial, subject| Transition::verify(&header, &[public_of(seed)], serial, subject);
+
+        assert_eq!(Transition::read(&header), Some(transition));
+        assert_eq!(check(&SEED, 7, "a.b"), Ok(()));
+        assert_eq!(check(&SEED, 8, "a.b"), Err(SignatureError::Mismatch));
+        assert_eq!(check(&SEED, 7, "a.c"), Err(SignatureError::Mismatch));
+        assert_eq!(check(&[8; 32], 7, "a.b"), Err(SignatureError::OtherKey));
+    }
+
+    #[test]
+    fn many_paths_fit_a_header() {
+        let paths = Some((0..900).map(|number| TextId::of(format!("/{number}"))).collect());
+        let gives = vec![Handover { module: "b".to_owned(), serial: 1, paths }; 5];
+        let header = Transition { gives, ..Transition::default() }.header(&SEED, 7, "a.b").unwrap();
+
+        assert!(header.len() < 32 * 1024);
+        assert!(Transition::read(&header).unwrap().gives.iter().all(|handover| handover.covers("/899")));
+    }
+}
