@@ -26,6 +26,7 @@ scripts:
 contents:
   - {src: target/package/bin/*, dst: /usr/bin/}
   - {src: target/package/packaging/docker/healthcheck, dst: /usr/lib/quartermaster/healthcheck, file_info: {mode: 0755}}
+  - {src: target/package/packaging/with-changes, dst: /usr/lib/quartermaster/with-changes, file_info: {mode: 0755}}
   - {src: target/package/man/*, dst: /usr/share/man/man1/}
   - {src: target/package/bash/*, dst: /usr/share/bash-completion/completions/}
   - {src: target/package/fish/*, dst: /usr/share/fish/vendor_completions.d/}

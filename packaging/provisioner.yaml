@@ -1,5 +1,5 @@
 # The configuration of the provisioner. `quartermaster check --print-default` prints all keys with their defaults and meaning. You can
-# replace this file with that of a Choria Provisioner.
+# replace this file with that of a Choria Provisioner, or with one that `quartermaster init --service` writes.
 #
 # It contains secrets: owner root, group quartermaster, mode 0640.
 

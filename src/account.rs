@@ -19,10 +19,12 @@ fn group_name() -> String {
         .map_or_else(|| gid.to_string(), |group| group.name().to_string_lossy().into_owned())
 }
 
-/// How to give the current user read access to `file`. `None` unless the permissions of the file or of a folder above it deny
-/// access.
+/// How to give the current user read access to `file`. `None` unless the permissions of the file or of a
+/// folder above it deny access.
 pub(crate) fn how_to_read(file: &Path) -> Option<String> {
     let denied = |path: &Path, wanted| access(path, wanted) == Err(rustix::io::Errno::ACCESS);
+
+    // Start at the root, because everything below a closed folder is denied too.
     let mut folders: Vec<&Path> = file.ancestors().skip(1).collect();
     folders.reverse();
     if let Some(folder) = folders.into_iter().find(|folder| denied(folder, Access::EXEC_OK)) {
@@ -32,6 +34,7 @@ pub(crate) fn how_to_read(file: &Path) -> Option<String> {
             folder.display()
         ));
     }
+
     denied(file, Access::READ_OK).then(|| {
         let file = file.display();
         format!("let the user `{}` read it: chgrp {} {file} && chmod 0640 {file}", user_name(), group_name())

@@ -1,5 +1,7 @@
-//! What the configuration depends on besides its files: environment variables, working directory, host names (from DNS and facter),
-//! CPUs and user. Tests replace these to simulate a machine.
+//! What the configuration depends on besides its files: environment variables, working directory, host names
+//! (from DNS and facter), CPUs and user. Tests replace these to simulate a machine.
+//!
+//! `facter` is Puppet's program that prints facts about a machine, and a *link* is a connection to a broker.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, ToSocketAddrs as _};
@@ -20,10 +22,12 @@ pub(crate) fn link_parts(credentials: Arc<dyn BrokerCredentials>, observer: Link
     }
 }
 
+/// A DNS resolver that can find out this machine's domain.
 pub(crate) fn resolver() -> SystemResolver {
     SystemResolver::with_domain(|| MachineNames.domain())
 }
 
+/// The context of this process on the real machine.
 pub fn system_context() -> SystemContext<'static> {
     SystemContext {
         env: &ProcessEnvironment,
@@ -34,18 +38,20 @@ pub fn system_context() -> SystemContext<'static> {
     }
 }
 
-/// The folder of this program in one of the user's base directories, such as `XDG_CACHE_HOME`. `default` is relative to the home
-/// directory. `None` without a home directory.
+/// The folder of this program in one of the user's base directories, such as `XDG_CACHE_HOME`. `default` is
+/// relative to the home directory. `None` without a home directory.
 pub(crate) fn user_folder(variable: &str, default: &str) -> Option<PathBuf> {
-    let set = |name: &str| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
-    let base = set(variable).or_else(|| set("HOME").map(|home| home.join(default)))?;
+    let path_in = |name: &str| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
+    let base = path_in(variable).or_else(|| path_in("HOME").map(|home| home.join(default)))?;
     Some(base.join("quartermaster"))
 }
 
+/// Looks up the real names of this machine.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct MachineNames;
 
 const FACTER_DEADLINE: Duration = Duration::from_secs(5);
+const FACTER_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl HostNames for MachineNames {
     fn hostname(&self) -> String {
@@ -73,10 +79,13 @@ fn reverse_name(hostname: &str) -> Option<String> {
     hosts_name(&hosts, address).or_else(|| ptr_name(address))
 }
 
+/// The first name of `address` in the text of a hosts file.
 fn hosts_name(hosts: &str, address: IpAddr) -> Option<String> {
     hosts.lines().find_map(|line| {
         let mut words = line.split('#').next()?.split_whitespace();
-        (words.next()?.parse::<IpAddr>().ok()? == address).then(|| words.next().map(str::to_owned)).flatten()
+        let listed: IpAddr = words.next()?.parse().ok()?;
+        let name = words.next()?;
+        (listed == address).then(|| name.to_owned())
     })
 }
 
@@ -94,6 +103,7 @@ fn facter(fact: &str) -> Option<String> {
         .stderr(Stdio::null())
         .spawn()
         .ok()?;
+
     let deadline = Instant::now() + FACTER_DEADLINE;
     while child.try_wait().ok()?.is_none() {
         if Instant::now() > deadline {
@@ -101,11 +111,13 @@ fn facter(fact: &str) -> Option<String> {
             let _ = child.wait();
             return None;
         }
-        std::thread::sleep(Duration::from_millis(10));
+        std::thread::sleep(FACTER_POLL_INTERVAL);
     }
+
     let output = child.wait_with_output().ok()?;
     let text = String::from_utf8(output.stdout).ok()?.trim().to_owned();
-    (output.status.success() && !text.is_empty() && !text.contains(char::is_whitespace)).then_some(text)
+    let is_one_word = !text.is_empty() && !text.contains(char::is_whitespace);
+    (output.status.success() && is_one_word).then_some(text)
 }
 
 /// A source of environment variables.

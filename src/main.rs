@@ -2,10 +2,6 @@
 
 use std::process::ExitCode;
 
-/// The allocator of the C library takes a sixth of the processor time for a server.
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
-
 fn main() -> ExitCode {
     if let Some(exit) = quartermaster::cli::moved::run_moved() {
         return exit.into();

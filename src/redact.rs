@@ -1,12 +1,21 @@
-//! Removes secrets from JSON that people get to see.
+//! Removes secrets from JSON that people get to see, such as the report of `helper test`.
+//!
+//! The JSON has no schema, so a secret is recognised by the name of its member, or as a private key in PEM.
 
 use serde_json::Value;
 
-/// Keys whose values are always secret: token and password in the claims, and our token and the private key in requests.
+/// Keys whose values are always secret: the provisioning token (`cht`) and the broker's password (`chpwd`) in
+/// the claims of a server's JWT, and our token and the private key in requests to servers.
 const SECRET_KEYS: [&str; 4] = ["cht", "chpwd", "token", "key"];
 
 /// If the last part of a key contains one of these words, its value is a secret, unless it is a path.
 const SECRET_WORDS: [&str; 4] = ["passw", "secret", "token", "credential"];
+
+/// Endings of keys that may name a file or folder. The value alone can't tell: a password may begin with `/`.
+const PATH_ENDINGS: [&str; 5] = ["file", "path", "dir", "directory", "credentials"];
+
+/// Stands for the private key in the requests that a report shows.
+pub(crate) const KEY_PLACEHOLDER: &str = "(the private key, encrypted for this server)";
 
 pub const REDACTED: &str = "(secret, use --show-secrets)";
 
@@ -22,20 +31,29 @@ pub(crate) fn redact(value: &mut Value) {
                 }
             }
         }
-        Value::Array(items) => items.iter_mut().for_each(redact),
+        Value::Array(items) => {
+            for item in items {
+                redact(item);
+            }
+        }
         Value::String(text) if holds_private_key(text) => *value = REDACTED.into(),
         Value::String(text) => {
-            if let Some(without) = nested(text) {
-                *text = without;
+            if let Some(redacted) = redact_nested(text) {
+                *text = redacted;
             }
         }
         Value::Null | Value::Bool(_) | Value::Number(_) => {}
     }
 }
 
-/// Redacts JSON inside a string, such as the inventory and the configuration. `None` if there is nothing to redact.
-fn nested(text: &str) -> Option<String> {
-    let before: Value = text.starts_with('{').then(|| serde_json::from_str(text).ok()).flatten()?;
+/// Redacts JSON inside a string, such as the inventory and the configuration. `None` if there is nothing to
+/// redact.
+fn redact_nested(text: &str) -> Option<String> {
+    if !text.starts_with('{') {
+        return None;
+    }
+
+    let before: Value = serde_json::from_str(text).ok()?;
     let mut after = before.clone();
     redact(&mut after);
     (after != before).then(|| after.to_string())
@@ -43,14 +61,17 @@ fn nested(text: &str) -> Option<String> {
 
 fn is_secret(key: &str, value: &Value) -> bool {
     let Value::String(text) = value else { return false };
-    if text.is_empty() || text.starts_with('(') {
+
+    if text.is_empty() || text == KEY_PLACEHOLDER {
         return false;
     }
     if SECRET_KEYS.contains(&key) {
         return true;
     }
+
     let last = key.rsplit('.').next().unwrap_or(key).to_ascii_lowercase();
-    let is_path = text.starts_with('/') || last.ends_with("_file");
+    let may_be_path = PATH_ENDINGS.iter().any(|ending| last.ends_with(ending));
+    let is_path = last.ends_with("_file") || (may_be_path && text.starts_with('/'));
     !is_path && (last == "pass" || SECRET_WORDS.iter().any(|word| last.contains(word)))
 }
 

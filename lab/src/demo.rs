@@ -1,4 +1,8 @@
-//! `quartermaster-lab demo`: one run of `bench` in a network of `quartermaster init`, explained as it goes.
+//! `quartermaster-lab demo`: starts a broker, the provisioner and a *fleet* of emulated servers, and shows
+//! how they are provisioned. It is one run of `bench`, explained as it goes.
+//!
+//! In the summary, a *cycle* is one attempt for one server, and a server is *confirmed* if the provisioner
+//! has seen it running after its restart.
 
 use std::io::Write as _;
 use std::path::PathBuf;
@@ -64,6 +68,7 @@ pub fn run(args: &DemoArgs) -> Exit {
 async fn demo(args: &DemoArgs) -> Result<Exit, StageError> {
     let own = args.provisioner.clone().map_or_else(|| program("quartermaster"), Ok);
     let programs = BenchPrograms {
+        has_init: false,
         provisioner: own.map_err(StageError::Program)?,
         lab: program("quartermaster-lab").map_err(StageError::Program)?,
         nats_server: args.nats_server.find().await?,
@@ -87,6 +92,8 @@ async fn demo(args: &DemoArgs) -> Result<Exit, StageError> {
     let mut run =
         BenchRun { programs: &programs, setting: &setting, other: None, dir: &dir, view: &mut view };
     let outcome = until_interrupted(Box::pin(async {
+        // By default the files come from `quartermaster init`, whose rules decide what servers get. `stage`
+        // writes a test network instead, in which a helper program decides.
         let uses_rules = args.network.is_none() && args.helper.is_none();
         let setup =
             if uses_rules { run.initialise(&mut children).await? } else { run.stage(&mut children).await? };

@@ -1,4 +1,14 @@
-//! Creates the handles and child specs of all actors of an instance.
+//! Creates the handles and child specs of all actors of an instance, and connects them.
+//!
+//! Nothing runs yet. A *child spec* tells the supervisor how to start and restart an actor. A *handle*
+//! reaches the actor through its *slot*, which has its current address, so handles can be passed around
+//! before the start. A *link* is a connection to the broker.
+//!
+//! The actor `fleet` queues the servers that wait in provisioning mode, and runs *cycles*: attempts to
+//! provision one. The `fleet_links` use a second login, also named `fleet`, which reaches running servers.
+//! The `rollout` limits how many servers are changed at once, and renews their credentials. The `journal`
+//! saves progress for a restart, and the `vault` holds this instance's keys.
+//! The `recorder` collects metrics, and `control` says whether the instance is paused, leading or stopping.
 
 use std::sync::Arc;
 
@@ -14,7 +24,7 @@ use quartermaster_actors::model::{LinkEvent, PausedBy};
 use quartermaster_actors::rehearsal::BindingLookup;
 use quartermaster_actors::rollout::{FleetLogin, Rollout, RolloutSettings};
 use quartermaster_actors::rules::Rules;
-use quartermaster_actors::vault::{VaultEnvironment, VaultHandle, VaultKeeper};
+use quartermaster_actors::vault::{PkiWatch, VaultEnvironment, VaultHandle, VaultKeeper};
 use quartermaster_proto::choria::event::EventKind;
 use quartermaster_proto::choria::subject;
 use quartermaster_providers::provider::ProviderHandle;
@@ -57,13 +67,15 @@ pub(super) struct AppParts {
     /// Cleans up processes that helpers and providers leave behind.
     pub orphans: Orphans,
     pub rules: Option<Arc<Rules>>,
+    /// Remembers the helper's replies with which a server will probably not come into service.
     pub replies: Arc<ReplyCheck>,
     pub slots: ActorSlots,
     /// Empty once the actors are started.
     pub children: Vec<Box<dyn SupervisedChild>>,
 }
 
-/// The slot of each actor, which stays valid when the actor is restarted. For tests that observe a running instance.
+/// The slot of each actor, which stays valid when the actor is restarted. For tests that observe a running
+/// instance.
 #[derive(Debug, Clone)]
 pub struct ActorSlots {
     pub metrics: Slot<MetricsKeeper>,
@@ -74,20 +86,35 @@ pub struct ActorSlots {
     pub discovery: Slot<Discoverer>,
 }
 
+fn read_rules(config: &Config) -> Result<Option<Rules>, AppError> {
+    let (rules, faults) = settings::rules(config);
+    if let Some(fault) = faults.errors().next() {
+        return Err(AppError::Rules(fault.to_string()));
+    }
+    Ok(rules)
+}
+
 /// Creates the handles and child specs of all actors without starting them.
 #[expect(clippy::too_many_lines, reason = "it shows how all parts are connected")]
-pub(super) fn build(config: &Config, options: &RunOptions) -> Result<AppParts, AppError> {
+pub(super) fn build(
+    config: &Config,
+    options: &RunOptions,
+    rules: Option<Rules>,
+) -> Result<AppParts, AppError> {
     let elected = config.cluster.mode == ClusterMode::Election;
     let recorder = recorder(config, elected)?;
-    let (journal, found) = open_journal(config)?;
+    let (journal, restored) = open_journal(config)?;
+
+    // With an election, the instance starts on standby, and only works until its leadership expires.
     let leading_until = elected.then(LeadingUntil::new);
     let state = watch::Sender::new(RunState {
-        paused: restored_pause(found.paused.clone()),
+        paused: restored_pause(restored.paused.clone()),
         leading: !elected,
         leading_until: leading_until.clone(),
         ..RunState::working()
     });
     let control = ControlHandle::new(Arc::new(state), recorder.clone(), journal.clone());
+
     let metrics = MetricsHandle::new();
     let metrics_keeper = MetricsKeeper::owned(&metrics, &recorder);
     let (vault, vault_keeper) = VaultKeeper::owned(settings::vault(config), VaultEnvironment::system());
@@ -95,50 +122,60 @@ pub(super) fn build(config: &Config, options: &RunOptions) -> Result<AppParts, A
     let link = build_link(config, options.network, &vault, &recorder, &discovery_slot);
 
     let mut factory = ProviderFactory::new(&recorder, options.trace_wire.as_deref())?;
-    let (rules, faults) = settings::rules(config);
-    if let Some(fault) = faults.errors().next() {
-        return Err(AppError::Rules(fault.to_string()));
-    }
-    let rules = rules.map(Arc::new);
+    let rules = match rules {
+        Some(rules) => Some(Arc::new(rules)),
+        None => read_rules(config)?.map(Arc::new),
+    };
     let helper = build_helper(config, rules.clone(), &control, &mut factory)?;
     let helper_runner = helper.child(RestartPolicy::standard().at_once());
-    let step_providers = step_providers(config, &found, &mut factory)?;
+    let step_providers = step_providers(config, &restored, &mut factory)?;
     let ProviderFactory { orphans, handles: providers, children: provider_runners, .. } = factory;
 
     let (publish, published) = watch::channel(FleetSnapshot::default());
     let fleet_slot: Slot<FleetKeeper> = Slot::new("fleet", MAX_ASKS);
     let fleet = FleetHandle::new(fleet_slot.clone(), published);
+
     let mut service = ControlService::build(config, &link);
-    let mut fleet_login = Vec::new();
-    let links =
-        rollout::fleet_links(config, subscriptions(server_events(), &discovery_slot), &mut fleet_login);
-    service.serve_operators(config, links.first());
-    LinkHandle::leave_together(&links.iter().chain([&link]).collect::<Vec<_>>());
-    let claims_link = &match config.cluster.connection {
+    let mut fleet_link_children = Vec::new();
+    let fleet_events = subscriptions(server_events(), &discovery_slot);
+    let fleet_links = rollout::fleet_links(config, fleet_events, &mut fleet_link_children);
+    service.serve_operators(config, fleet_links.first());
+    // A link that doesn't use JetStream would not notice that its broker has lost its peers.
+    LinkHandle::leave_together(&fleet_links.iter().chain([&link]).collect::<Vec<_>>());
+
+    // Instances that share the work claim each server in a bucket, so that only one provisions it.
+    let claims_link = match config.cluster.connection {
         ClaimsConnection::Provisioning => &link,
         ClaimsConnection::Control => &service.link,
-        ClaimsConnection::Fleet => links.first().unwrap_or(&link),
-    }
-    .clone();
+        ClaimsConnection::Fleet => fleet_links.first().unwrap_or(&link),
+    };
     let elect = |until| cluster::election(config, &link, &control, until, recorder.clone());
     let cluster = ClusterActors {
         election: leading_until.map(elect),
         claims: cluster::claims(config, claims_link, &control, &fleet, recorder.clone()),
     };
 
+    // It watches the PKI of HashiCorp Vault, if that signs the servers' certificates.
+    let pki = PkiWatch::default();
     let instance = rollout::Instance {
         identity: config.identity.clone(),
         vault: vault.clone(),
-        digest: rollout::RevisionDigest::new(config).with(rules.clone()),
+        digest: rollout::RevisionDigest::new(config).with_rules(rules.clone()),
         logins: rollout::logins(config),
+        pki: pki.clone(),
         cluster: cluster.clone(),
         connections: [link.clone(), claims_link.clone()],
     };
-    let shared =
-        config.staging.shared.then(|| rollout::shared_store(config, links.first().unwrap_or(claims_link)));
+
+    // What is known about provisioned servers, and which machine may have which name (`admissions`), can be
+    // kept in a bucket for all instances.
+    let store_link = fleet_links.first().unwrap_or(claims_link);
+    let shared = config.staging.shared.then(|| rollout::shared_store(config, store_link));
     let admissions = rollout::admissions(config, shared.as_ref(), &journal, &recorder);
+
     let cycle = Arc::new(settings::cycle(config, site(config)?, link.reserved_names()));
     let bindings = admissions.clone().map(|all| -> BindingLookup { Box::new(move |name| all.binding(name)) });
+    // It predicts from stored facts what a running server would get if it were provisioned again.
     let rehearser = rehearser(
         config,
         Arc::clone(&cycle),
@@ -147,12 +184,14 @@ pub(super) fn build(config: &Config, options: &RunOptions) -> Result<AppParts, A
         vault.clone(),
         config.state_dir.as_deref(),
     );
+
     let rollout_settings = RolloutSettings {
         staging: config.staging,
         renewal: config.renewal,
         identity: config.identity.clone(),
         duplicates: config.duplicates,
         issues_credentials: config.cycle.features.ed25519 || config.cycle.features.pki,
+        // Without that bucket, each instance of a cluster only knows the servers that it has provisioned.
         is_partial: config.cluster.mode != ClusterMode::Off && !config.staging.shared,
         token_validity: config.cycle.features.ed25519.then_some(config.vault.server_jwt_validity),
         instance: Arc::new(instance),
@@ -160,7 +199,7 @@ pub(super) fn build(config: &Config, options: &RunOptions) -> Result<AppParts, A
         shared,
         servers: config.fleet.is_some().then(|| {
             Arc::new(FleetLogin {
-                links: links.clone(),
+                links: fleet_links.clone(),
                 provisioning: link.clone(),
                 vault: vault.clone(),
                 token: config.cycle.token.clone(),
@@ -188,19 +227,23 @@ pub(super) fn build(config: &Config, options: &RunOptions) -> Result<AppParts, A
         wall_ms: unix_ms,
     };
     let replies = Arc::clone(&cycles.settings.replies);
+
     let fleet_settings = FleetSettings {
         cycles,
         threads: HOST_THREADS,
         host_ping_every: options.heartbeats.hosts_every,
-        roster: SharedRoster::restored(settings::roster(config), found, &rollout, unix_ms()),
+        roster: SharedRoster::restored(settings::roster(config), restored, &rollout, unix_ms()),
         publish: Arc::new(publish),
     };
     let fleet_keeper =
         ChildSpec::new(fleet_slot.clone(), RestartPolicy::standard().at_once(), move |notice| {
             FleetKeeper::new(fleet_settings.clone(), notice)
         });
+
+    // Discovered servers go to the fleet or, if instances share the work, through the claims.
     let seen = cluster.seen_port(&fleet);
     let discoverer = discoverer(config, discovery_slot.clone(), &link, seen, &control, &recorder);
+
     let slots = ActorSlots {
         metrics: metrics.slot().clone(),
         vault: vault.slot().clone(),
@@ -209,6 +252,8 @@ pub(super) fn build(config: &Config, options: &RunOptions) -> Result<AppParts, A
         fleet: fleet_slot,
         discovery: discovery_slot,
     };
+
+    // They are started in this order, and stopped in the reverse one.
     let mut children: Vec<Box<dyn SupervisedChild>> = vec![
         Box::new(journal.owned(&recorder, unix_ms)),
         Box::new(metrics_keeper),
@@ -219,10 +264,16 @@ pub(super) fn build(config: &Config, options: &RunOptions) -> Result<AppParts, A
         Box::new(helper_runner),
         Box::new(rollout.child()),
     ];
-    children.extend(fleet_login);
+    let uses_vault_pki =
+        config.vault.certificates.as_ref().is_some_and(|certificates| certificates.vault.is_some());
+    if uses_vault_pki {
+        children.push(Box::new(pki.child(vault)));
+    }
+    children.extend(fleet_link_children);
     children.extend(provider_runners);
     children.extend(cluster.children());
     children.append(&mut service.children);
+
     Ok(AppParts {
         recorder,
         control,
@@ -230,7 +281,7 @@ pub(super) fn build(config: &Config, options: &RunOptions) -> Result<AppParts, A
         journal,
         rollout,
         link,
-        fleet_links: links,
+        fleet_links,
         metrics,
         cluster,
         service,
@@ -247,8 +298,8 @@ fn recorder(config: &Config, elected: bool) -> Result<Recorder, MetricsError> {
     if elected { Recorder::in_election(&config.site, &config.identity) } else { Recorder::new(&config.site) }
 }
 
-/// Opens the journal in `state_dir`, before anything else starts, so that no cycle is started twice. Without `state_dir`, logs a
-/// warning and keeps everything in memory.
+/// Opens the journal in `state_dir`, before anything else starts, so that no cycle is started twice. Without
+/// `state_dir`, logs a warning and keeps everything in memory.
 fn open_journal(config: &Config) -> Result<(JournalHandle, RestoredState), StateDirError> {
     let Some(path) = &config.state_dir else {
         tracing::warn!(
@@ -257,16 +308,17 @@ fn open_journal(config: &Config) -> Result<(JournalHandle, RestoredState), State
         );
         return Ok((JournalHandle::in_memory(), RestoredState::default()));
     };
-    let (journal, found) = JournalHandle::open(path, HistoryLimits::STANDARD, unix_ms())?;
-    let interrupted = found.hosts.iter().filter(|host| host.interrupted.is_some()).count();
+
+    let (journal, restored) = JournalHandle::open(path, HistoryLimits::STANDARD, unix_ms())?;
+    let interrupted = restored.hosts.iter().filter(|host| host.interrupted.is_some()).count();
     tracing::info!(
         path = %path.display(),
-        servers = found.hosts.len(),
+        servers = restored.hosts.len(),
         in_flight = interrupted,
         durable = journal.is_durable(),
         "loaded the journal"
     );
-    Ok((journal, found))
+    Ok((journal, restored))
 }
 
 /// Restores an operator's pause from before the restart.
@@ -292,20 +344,25 @@ fn discoverer(
         run_state: control.subscribe(),
         recorder: recorder.clone(),
     };
+
+    // `below` makes it start after the fleet, and end with it.
     ChildSpec::new(slot, RestartPolicy::standard().at_once(), move |notice| {
         Discoverer::new(settings.clone(), notice)
     })
     .below("fleet")
 }
 
-/// Creates the site's helper, which is a process for each request, a provider or rules.
+/// Creates the site's helper, which decides what each server gets: rules, a long-running program (a
+/// *provider*), or else a process for each request.
 fn build_helper(
     config: &Config,
     rules: Option<Arc<Rules>>,
     control: &ControlHandle,
     factory: &mut ProviderFactory,
 ) -> Result<HelperHandle, MetricsError> {
-    let (recorder, orphans) = (factory.recorder.clone(), factory.orphans.clone());
+    let recorder = factory.recorder.clone();
+    let orphans = factory.orphans.clone();
+
     let mut parts = HelperParts::new(settings::helper(config), control.subscribe(), recorder, orphans);
     if let Some(rules) = rules {
         parts = parts.ruled(rules);
@@ -325,16 +382,21 @@ pub(super) fn build_link(
 ) -> LinkHandle {
     let mut settings = settings::link(config);
     timeouts.apply_to(&mut settings);
+
     let mut events = vec![subject::event(EventKind::Startup, &config.lifecycle_component)];
     events.extend(server_events());
+    // `lifecycle_component`, under which waiting servers announce themselves, may be `server` too.
     events.dedup();
     settings.events = subscriptions(events, discovery);
-    let (credentials, recorder) = (Arc::new(vault.clone()), recorder.clone());
+
+    let credentials = Arc::new(vault.clone());
+    let recorder = recorder.clone();
     let observer = Arc::new(move |event: LinkEvent| recorder.link_event(&event));
     LinkHandle::new(settings, link_parts(credentials, observer))
 }
 
-/// The subjects of events of running servers. If a startup event was missed, the next alive event reveals the server.
+/// The subjects of events of running servers. If a startup event was missed, the next alive event reveals the
+/// server.
 fn server_events() -> Vec<String> {
     vec![subject::event(EventKind::Startup, SERVER), subject::event(EventKind::Alive, SERVER)]
 }

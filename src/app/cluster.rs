@@ -1,4 +1,7 @@
-//! Leader election and shared work between several instances.
+//! Creates the actors with which several instances work as a cluster.
+//!
+//! With `cluster.mode: election`, one leader provisions all servers. With `shared`, all instances work, and
+//! each *claims* a server in a key-value bucket before it provisions it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,13 +19,15 @@ use quartermaster_runtime::supervise::{RestartPolicy, SupervisedChild};
 use crate::config::{ClusterMode, Config};
 use crate::operate::{ClusterView, claims_view, election_view};
 
-/// Each second, an instance may take over up to 1/`TAKEOVER_DIVISOR` of `in_flight` hosts that another instance should have started
-/// with, but hasn't.
+/// Each second, an instance may take over up to 1/`TAKEOVER_DIVISOR` of `in_flight` hosts that another
+/// instance should have started with, but hasn't.
 const TAKEOVER_DIVISOR: usize = 4;
 /// Timeout for the broker's reply to a claim request.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Takes part in the election and changes the run state when this instance becomes the leader or stops being it.
+/// Takes part in the election and changes the run state when this instance becomes the leader or stops being
+/// it. `until` is the shared deadline of its leadership, which each renewal extends. The election is the one
+/// that the Choria Provisioner (the `peer`) uses.
 pub fn election(
     config: &Config,
     link: &LinkHandle,
@@ -34,7 +39,8 @@ pub fn election(
     ElectionHandle::new(settings)
 }
 
-/// With `cluster.mode: shared`, claims hosts in a key-value bucket and passes the claimed ones to the fleet.
+/// With `cluster.mode: shared`, claims hosts in a key-value bucket and passes the claimed ones to `fleet`,
+/// the actor that queues and provisions them.
 pub fn claims(
     config: &Config,
     link: &LinkHandle,
@@ -45,20 +51,23 @@ pub fn claims(
     if config.cluster.mode != ClusterMode::Shared {
         return None;
     }
-    let at_once = config.roster.in_flight;
+
+    let in_flight = config.roster.in_flight;
     Some(ClaimHandle::new(ClaimSettings {
         identity: config.identity.clone(),
         bucket: BucketSpec {
             name: config.cluster.bucket.clone(),
             description: "Servers being provisioned, each claimed by one Quartermaster".to_owned(),
             ttl: config.cluster.ttl,
+            // 0 leaves the number to be chosen by whether the brokers are a cluster.
             replicas: Some(config.cluster.replicas).filter(|count| *count > 0),
         },
         link: link.clone(),
         run_state: control.subscribe(),
         fleet: fleet.clone(),
-        in_flight: at_once,
-        help: at_once.div_ceil(TAKEOVER_DIVISOR),
+        in_flight,
+        help: in_flight.div_ceil(TAKEOVER_DIVISOR),
+        // How many hosts of other instances are remembered.
         most: config.roster.queue,
         interval: config.roster.interval,
         limit: CLAIM_TIMEOUT,
@@ -86,13 +95,14 @@ impl ClusterActors {
         children
     }
 
-    /// Used by cycles to claim their hosts; `None` unless work is shared.
+    /// With this, each provisioning attempt claims its host; `None` unless work is shared.
     pub(crate) fn claim_port(&self) -> Option<Arc<dyn ClaimPort>> {
         let claims = self.claims.clone()?;
         Some(Arc::new(claims))
     }
 
-    /// Where discovered hosts are reported: to the fleet or, if work is shared, to the claims, which pass on those to provision.
+    /// Where discovered hosts are reported: to the fleet or, if work is shared, to the claims, which pass on
+    /// those to provision.
     pub(crate) fn seen_port(&self, fleet: &FleetHandle) -> Arc<dyn SeenPort> {
         match self.claims.clone() {
             Some(claims) => Arc::new(claims),
@@ -100,11 +110,11 @@ impl ClusterActors {
         }
     }
 
-    /// Whether this instance does the work that only one of those that share the servers may do.
+    /// Whether this instance is the first of those that share the work, or shares it with nobody. The first
+    /// one does what must only be done once, such as renewing the credentials of running servers.
     pub fn is_first(&self, identity: &str) -> bool {
-        self.claims
-            .as_ref()
-            .is_none_or(|claims| claims.snapshot().members.first().is_some_and(|first| first == identity))
+        let Some(claims) = &self.claims else { return true };
+        claims.snapshot().members.first().is_some_and(|first| first == identity)
     }
 
     /// The cluster as this instance sees it.
@@ -119,16 +129,17 @@ impl ClusterActors {
     }
 
     /// Releases claims and leadership, so that other instances needn't wait until they expire.
-    pub async fn leave(&self, limit: Duration) {
+    pub async fn leave(&self, timeout: Duration) {
         if let Some(claims) = &self.claims
-            && !claims.leave(limit).await
+            && !claims.leave(timeout).await
         {
             tracing::warn!(
                 "could not tell the other instances that this one is stopping; its claims will expire"
             );
         }
+
         let Some(election) = &self.election else { return };
-        if !election.hand_over(limit).await {
+        if !election.hand_over(timeout).await {
             tracing::warn!("could not hand over leadership; the other instances wait until the key expires");
         }
     }

@@ -1,11 +1,15 @@
-//! Broker connections of commands: the test login of `check --connect`, and the client that talks to running instances.
+//! Broker connections of commands: the test login of `check --connect`, and the client that talks to running
+//! instances.
+//!
+//! An instance has up to three connections, or *links*: for servers in provisioning mode, for running servers
+//! (`fleet`), and for operators' commands (`control`). The actor `vault` holds the keys of a login.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use quartermaster_actors::link::{ConnectHints, Hint, Inbox, LinkHandle, LinkSettings, LinkState};
 use quartermaster_actors::metrics::Recorder;
-use quartermaster_actors::vault::{VaultEnvironment, VaultError, VaultHandle, VaultKeeper};
+use quartermaster_actors::vault::{PkiReview, VaultEnvironment, VaultError, VaultHandle, VaultKeeper};
 use quartermaster_kit::time::rounded;
 use quartermaster_runtime::supervise::{
     Overseer, OverseerHandle, OverseerSettings, RestartPolicy, Slot, SupervisedChild,
@@ -19,10 +23,13 @@ use crate::operate::Finding;
 
 /// How long to wait for a broker that can't be reached.
 const CONNECT_WITHIN: Duration = Duration::from_secs(15);
-/// How long the first round may take. Each silent name server and each dead address adds its timeout.
+/// How long it may take to try every broker once. Each silent name server and each dead address adds its
+/// timeout.
 const FIRST_ROUND_WITHIN: Duration = Duration::from_mins(3);
 /// How long to wait for refusals. A broker doesn't confirm the subscriptions that it accepts.
 const REFUSED_WITHIN: Duration = Duration::from_millis(300);
+/// Time between two checks of the connection state.
+const POLL_EVERY: Duration = Duration::from_millis(20);
 
 /// What is wrong with connections that are up, each with the name of its login.
 type LoginFindings = Vec<(&'static str, Finding)>;
@@ -39,6 +46,7 @@ pub struct ConnectReport {
     pub control_open_to_all: bool,
 }
 
+/// Why a test login failed, and what to do about it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConnectError {
     /// The configuration key that most likely needs a change.
@@ -55,6 +63,7 @@ pub(crate) fn connect_check(config: &Config) -> Result<(ConnectReport, LoginFind
             what: quartermaster_runtime::text::chain(&error),
             help: String::new(),
         })?;
+
         let vault = VaultKeeper::start_alone(settings::vault(config), VaultEnvironment::system());
         let discovery = Slot::new("discovery", 1);
         let link = build_link(config, NetworkTimeouts::default(), &vault, &recorder, &discovery);
@@ -62,6 +71,7 @@ pub(crate) fn connect_check(config: &Config) -> Result<(ConnectReport, LoginFind
             vec![Box::new(link.child(RestartPolicy::standard()))];
         let control = config.control.enabled.then(|| service::link(config, &link, &mut children));
         let fleet = rollout::fleet_links(config, Vec::new(), &mut children);
+
         let overseer = Overseer::launch(OverseerSettings::default(), children, Arc::new(|_| ()));
         let report = log_in(config, &link, control.as_ref(), fleet.first()).await;
 
@@ -76,6 +86,14 @@ pub(crate) fn connect_check(config: &Config) -> Result<(ConnectReport, LoginFind
     })
 }
 
+/// Asks the external Vault server that signs certificates about its token, role and CA. It needs no broker.
+pub(crate) fn pki_check(config: &Config) -> Result<PkiReview, VaultError> {
+    actix_rt::System::new().block_on(async {
+        VaultKeeper::start_alone(settings::vault(config), VaultEnvironment::system()).review_pki().await
+    })
+}
+
+/// Checks the signers of certificates and tokens that the configuration uses.
 async fn try_signing(config: &Config, vault: &VaultHandle) -> Result<(), ConnectError> {
     let failed = |key, page: &str, error: VaultError| ConnectError {
         key,
@@ -83,10 +101,6 @@ async fn try_signing(config: &Config, vault: &VaultHandle) -> Result<(), Connect
         help: format!("see docs/{page}"),
     };
 
-    vault
-        .probe_certificates()
-        .await
-        .map_err(|error| failed("certificates.vault", "certificates.md#vault", error))?;
     if settings::vault(config).certificates.is_some_and(|certificates| certificates.ca.is_some()) {
         vault
             .check_certificate_signer()
@@ -99,6 +113,8 @@ async fn try_signing(config: &Config, vault: &VaultHandle) -> Result<(), Connect
     Ok(())
 }
 
+/// Waits for each connection in turn, and checks the store in which instances share what they know about
+/// servers. The report is about the provisioning connection.
 async fn log_in(
     config: &Config,
     link: &LinkHandle,
@@ -106,19 +122,13 @@ async fn log_in(
     fleet: Option<&LinkHandle>,
 ) -> Result<ConnectReport, ConnectError> {
     let mut report = connected(link, settings::provisioning_hints(config)).await?;
+
     if let Some((link, fleet)) = fleet.zip(config.fleet.as_ref()) {
         connected(link, settings::fleet_hints(config, fleet))
             .await
             .map_err(|error| ConnectError { what: format!("login `fleet`: {}", error.what), ..error })?;
     }
-    let store = fleet.or(Some(link).filter(|_| config.cluster.connection == ClaimsConnection::Provisioning));
-    if let Some(link) = store.filter(|_| config.staging.shared) {
-        rollout::shared_store(config, link).check().await.map_err(|what| ConnectError {
-            key: "staging.shared",
-            what: format!("no server could be configured: {what}"),
-            help: "see docs/renewal.md#several-instances".to_owned(),
-        })?;
-    }
+
     if let Some(control) = control {
         let hints = if config.control.has_login() {
             settings::control_hints(&config.control)
@@ -128,12 +138,29 @@ async fn log_in(
         connected(control, hints)
             .await
             .map_err(|error| ConnectError { what: format!("control connection: {}", error.what), ..error })?;
-        let drain = format!("{}.drain.{}", config.control.subject_prefix, config.identity);
-        report.control_open_to_all = control.is_open_to_all(drain).await;
+
+        // This publishes without a login to a random subject below that of `drain`, so it stops no instance.
+        let drain_subject = format!("{}.drain.{}", config.control.subject_prefix, config.identity);
+        report.control_open_to_all = control.is_open_to_all(drain_subject).await;
+    }
+
+    // An instance reaches the store through `fleet`, or else through `cluster.connection`.
+    let store_link = match (fleet, control) {
+        (Some(fleet), _) => fleet,
+        (None, Some(control)) if config.cluster.connection == ClaimsConnection::Control => control,
+        (None, _) => link,
+    };
+    if config.staging.shared {
+        rollout::shared_store(config, store_link).check().await.map_err(|what| ConnectError {
+            key: "staging.shared",
+            what: format!("no server could be configured: {what}"),
+            help: "see docs/renewal.md#several-instances".to_owned(),
+        })?;
     }
     Ok(report)
 }
 
+/// Waits until the link is connected, or until further attempts are pointless.
 async fn connected(link: &LinkHandle, hints: ConnectHints) -> Result<ConnectReport, ConnectError> {
     let started = tokio::time::Instant::now();
     let no_hint = Hint { key: hints.address.key, help: "" };
@@ -163,9 +190,7 @@ async fn connected(link: &LinkHandle, hints: ConnectHints) -> Result<ConnectRepo
     }
 }
 
-/// Time between two checks of the connection state.
-const POLL_EVERY: Duration = Duration::from_millis(20);
-
+/// How a command reaches the control service of running instances.
 #[derive(Debug, Clone)]
 pub enum Route {
     /// With this login and these brokers.
@@ -174,6 +199,7 @@ pub enum Route {
     Instance(Arc<Config>),
 }
 
+/// A command's connection to the broker, with the supervisor that runs it.
 #[derive(Debug)]
 pub struct ControlClient {
     link: LinkHandle,
@@ -185,8 +211,8 @@ impl ControlClient {
     ///
     /// # Errors
     /// One sentence for users: what was tried and why it failed.
-    pub async fn open(route: &Route, limit: Duration) -> Result<Self, String> {
-        let (mut link, vault) = match route {
+    pub async fn open(route: &Route, timeout: Duration) -> Result<Self, String> {
+        let (mut link_settings, vault_settings) = match route {
             Route::Server(control) => (
                 settings::plain_link(control, "quartermaster"),
                 settings::plain_vault(control, "quartermaster"),
@@ -199,14 +225,16 @@ impl ControlClient {
                 (LinkSettings { inbox: Inbox::Plain, ..settings::link(config) }, settings::vault(config))
             }
         };
-        link.connect_timeout = link.connect_timeout.min(limit);
-        let vault = VaultKeeper::start_alone(vault, VaultEnvironment::system());
+        link_settings.connect_timeout = link_settings.connect_timeout.min(timeout);
+
+        let vault = VaultKeeper::start_alone(vault_settings, VaultEnvironment::system());
         let parts = link_parts(Arc::new(vault), Arc::new(|_| ()));
-        let link = LinkHandle::new(link, parts);
+        let link = LinkHandle::new(link_settings, parts);
         let child = link.child(RestartPolicy::standard());
         let overseer = Overseer::launch(OverseerSettings::default(), vec![Box::new(child)], Arc::new(|_| ()));
+
         let client = Self { link, overseer };
-        match client.connected(limit).await {
+        match client.connected(timeout).await {
             Ok(()) => Ok(client),
             Err(why) => {
                 client.close().await;
@@ -215,14 +243,14 @@ impl ControlClient {
         }
     }
 
-    async fn connected(&self, limit: Duration) -> Result<(), String> {
-        let end = tokio::time::Instant::now() + limit;
+    async fn connected(&self, timeout: Duration) -> Result<(), String> {
+        let deadline = tokio::time::Instant::now() + timeout;
         loop {
             match self.link.snapshot().state {
                 LinkState::Connected { .. } => return Ok(()),
                 LinkState::Connecting { rounds, last_error, .. } if rounds > 0 => return Err(last_error),
-                LinkState::Connecting { .. } if tokio::time::Instant::now() >= end => {
-                    return Err(format!("no broker answered within {}", rounded(limit)));
+                LinkState::Connecting { .. } if tokio::time::Instant::now() >= deadline => {
+                    return Err(format!("no broker answered within {}", rounded(timeout)));
                 }
                 LinkState::Connecting { .. } => tokio::time::sleep(POLL_EVERY).await,
             }

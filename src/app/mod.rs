@@ -1,4 +1,9 @@
-//! Creates, connects, starts and stops all actors of an instance.
+//! The daemon: creates, connects, starts and stops all actors of an instance.
+//!
+//! `build` connects the actors, and [`App`] runs them under a supervisor, the *overseer*. A watchdog thread
+//! ends the process if the overseer hangs. `shutdown` decides when the instance stops, for example after a
+//! *drain*: an operator's request to finish the current work and exit. *Providers* are child programs that
+//! act on other systems, such as DNS.
 
 mod build;
 mod cluster;
@@ -23,19 +28,19 @@ use actix_rt::Arbiter;
 use futures::future::join_all;
 use quartermaster_actors::fleet::{FleetHandle, HOST_PING_EVERY};
 use quartermaster_actors::link::{AgentDeadlines, LinkHandle, LinkSettings, Servers};
+use quartermaster_actors::rules::Rules;
 use quartermaster_proto::choria::event::{Event, EventFormat, EventKind};
 use quartermaster_proto::choria::{Generation, event, subject};
+use quartermaster_runtime::exit::Exit;
+use quartermaster_runtime::notify;
+use quartermaster_runtime::notify::StatusReporter;
 use quartermaster_runtime::supervise::{Overseer, OverseerHandle, OverseerSettings, Watchdog};
+use quartermaster_runtime::telemetry::LogTarget;
 
 pub use self::build::ActorSlots;
 use self::build::AppParts;
 pub use self::connect::ConnectError;
-pub(crate) use self::connect::{ConnectReport, ControlClient, Route, connect_check};
-use quartermaster_runtime::exit::Exit;
-use quartermaster_runtime::notify;
-use quartermaster_runtime::notify::StatusReporter;
-use quartermaster_runtime::telemetry::LogTarget;
-
+pub(crate) use self::connect::{ConnectReport, ControlClient, Route, connect_check, pki_check};
 use self::shutdown::{Shutdown, ShutdownMode, fatal};
 use crate::config::Config;
 use crate::operate::Operator;
@@ -86,8 +91,14 @@ pub enum AppError {
 
 /// Runs the provisioner until a signal, a drain or a fatal error ends it. Logging must be set up already.
 pub fn run(config: &Config, options: &RunOptions) -> Exit {
+    run_with_rules(config, options, None)
+}
+
+/// Like [`run`]. If the caller has already read the rules that decide what servers get, their inventory of
+/// servers is not read a second time.
+pub(crate) fn run_with_rules(config: &Config, options: &RunOptions, rules: Option<Rules>) -> Exit {
     actix_rt::System::new().block_on(async {
-        match App::start(config, options) {
+        match App::start_with_rules(config, options, rules) {
             Ok(app) => app.serve().await,
             Err(error) => {
                 let why = quartermaster_runtime::text::chain(&error);
@@ -102,6 +113,7 @@ pub fn run(config: &Config, options: &RunOptions) -> Exit {
     })
 }
 
+/// A running instance.
 pub struct App {
     parts: AppParts,
     overseer: OverseerHandle,
@@ -117,12 +129,22 @@ pub struct App {
 impl App {
     /// Binds the web listener, then starts all actors under their supervisor.
     pub fn start(config: &Config, options: &RunOptions) -> Result<Self, AppError> {
+        Self::start_with_rules(config, options, None)
+    }
+
+    fn start_with_rules(
+        config: &Config,
+        options: &RunOptions,
+        rules: Option<Rules>,
+    ) -> Result<Self, AppError> {
         let signals = Signals::listen().map_err(AppError::Signals)?;
+
         // Bind first, so that a wrong address fails the start before anything else has happened.
         let bound =
             config.listen.map(|listen| BoundWeb::bind(listen, config.listen_tls.is_some())).transpose()?;
+
         let heartbeats = options.heartbeats;
-        let mut parts = build::build(config, options)?;
+        let mut parts = build::build(config, options, rules)?;
         let recorder = parts.recorder.clone();
         let overseer = Overseer::launch(
             heartbeats.overseer,
@@ -131,23 +153,16 @@ impl App {
                 recorder.actor_ended(ending.child.name, ending.cause, &ending.decision);
             }),
         );
-        let log = config.logfile.clone();
-        let watchdog = Watchdog::start(
-            overseer.heartbeat(),
-            heartbeats.overseer_every,
-            heartbeats.overseer_patience,
-            move |why| {
-                fatal(&log, &format!("{why}; ending the process"));
-                std::process::exit(i32::from(Exit::Failure.code()));
-            },
-        )
-        .map_err(AppError::Watchdog)?;
+        let watchdog = start_watchdog(&overseer, &heartbeats, config.logfile.clone())?;
+
         let operator = service::operator(config, &parts, &overseer);
+        // Operators' requests over NATS need the finished instance, so they are only answered from here on.
         parts.service.responder.open(Arc::clone(&operator));
         let web = match bound {
             Some(bound) => Some(web::serve(bound, config, parts.metrics.clone(), &operator)?),
             None => None,
         };
+
         let pid_file = options.pid_file.as_deref().map(PidFile::write).transpose()?;
         announce(&config.identity, &parts.link);
         tracing::info!(
@@ -158,10 +173,12 @@ impl App {
             version = env!("CARGO_PKG_VERSION"),
             "Quartermaster is up"
         );
+
         notify::ready();
         let status = operator.clone();
         let reporter = StatusReporter::start(overseer.heartbeat(), move || status.status().to_line())
             .map_err(AppError::Watchdog)?;
+
         Ok(Self {
             parts,
             overseer,
@@ -185,19 +202,23 @@ impl App {
                 parts.cluster.leave(STOP_AT_ONCE_WITHIN).await;
                 let stopped = overseer.stop(STOP_AT_ONCE_WITHIN);
                 drop(tokio::time::timeout(STOP_WITHIN, stopped).await);
-                // A runner kills its processes only after it has reported its end.
+                // The actor that runs a child program kills its processes only after it has reported its end,
+                // and we may exit before that.
                 parts.orphans.kill_all();
                 return Exit::Success;
             }
         };
+
         parts.cluster.leave(STOP_WITHIN).await;
         // Providers may have to clean up before they exit. Their own timeouts limit how long this takes.
         join_all(parts.providers.iter().map(|provider| provider.close(Duration::ZERO))).await;
+
         // Let pending replies reach whoever requested the stop.
         for service in parts.service.handle.iter().chain(&parts.service.for_operators) {
             service.settled(STOP_WITHIN).await;
         }
         operator.audit.settled(STOP_WITHIN).await;
+
         if let Some(web) = web {
             web.stop();
         }
@@ -206,13 +227,15 @@ impl App {
         {
             tracing::warn!(?abandoned, "some internal parts did not stop in time");
         }
-        // Processes started by providers may have become our children only now. This call blocks, but nothing else is left to do.
+
+        // This process adopts the *orphans* that its child programs leave behind, and kills them. Those of
+        // providers may have become our children only now. This call blocks, but nothing else is left to do.
         parts.orphans.sweep();
         tracing::info!("stopped");
         exit
     }
 
-    /// Stops every actor now, without waiting for cycles in flight.
+    /// Stops every actor now, without waiting for the servers that are being provisioned.
     pub async fn stop(self) {
         self.overseer.stop(STOP_WITHIN).await;
     }
@@ -231,6 +254,24 @@ impl App {
     pub const fn slots(&self) -> &ActorSlots {
         &self.parts.slots
     }
+}
+
+/// Starts the thread that ends the process if the supervisor makes no progress.
+fn start_watchdog(
+    overseer: &OverseerHandle,
+    heartbeats: &HeartbeatSettings,
+    log: LogTarget,
+) -> Result<Watchdog, AppError> {
+    Watchdog::start(
+        overseer.heartbeat(),
+        heartbeats.overseer_every,
+        heartbeats.overseer_patience,
+        move |why| {
+            fatal(&log, &format!("{why}; ending the process"));
+            std::process::exit(i32::from(Exit::Failure.code()));
+        },
+    )
+    .map_err(AppError::Watchdog)
 }
 
 /// The PID file; removed on drop.
@@ -254,11 +295,14 @@ impl Drop for PidFile {
 
 /// Publishes our startup event once connected, in the format of the Choria Provisioner.
 fn announce(identity: &str, link: &LinkHandle) {
-    let (link, identity) = (link.clone(), identity.to_owned());
+    let link = link.clone();
+    let identity = identity.to_owned();
+
     actix_rt::spawn(async move {
         if !link.ready(ANNOUNCE_WITHIN).await {
             return;
         }
+
         let event = Event {
             kind: EventKind::Startup,
             id: uuid::Uuid::new_v4().to_string(),
@@ -286,10 +330,12 @@ pub struct RunOptions {
     pub network: NetworkTimeouts,
 }
 
-/// Heartbeat intervals of the actors. The defaults suit a busy machine; tests use shorter ones to detect a hang sooner.
+/// Heartbeat intervals of the actors. The defaults suit a busy machine; tests use shorter ones to detect a
+/// hang sooner.
 #[derive(Debug, Clone, Copy)]
 pub struct HeartbeatSettings {
     pub overseer: OverseerSettings,
+    /// Time between checks of the actors that each provision one server.
     pub hosts_every: Duration,
     /// Time between the watchdog's checks of the supervisor.
     pub overseer_every: Duration,

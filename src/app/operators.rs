@@ -1,7 +1,9 @@
 //! Commands of admins and readers, who log in to the broker as ordinary Choria clients.
 //!
-//! A Choria broker can't revoke a login, and with certificates it lets every client and server use every subject. So
-//! the instance decides: each operator shares a key with it, which encrypts and authenticates requests and replies.
+//! A Choria broker can't revoke a login, and with certificates it lets every client and server use every
+//! subject. So the instance decides: each operator shares a key with it, which encrypts and authenticates
+//! requests and replies. `Seal::close` encrypts, and `Seal::open` only decrypts with the same key and the
+//! same *context* text. Readers may only send queries; admins may also send commands, which change something.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
@@ -33,6 +35,7 @@ pub(crate) enum OperatorRole {
     Reader,
 }
 
+/// The content of a request, which is sent encrypted.
 #[derive(Serialize, Deserialize)]
 struct SealedRequest {
     id: String,
@@ -41,7 +44,7 @@ struct SealedRequest {
     fields: RequestFields,
 }
 
-fn now() -> i64 {
+fn now_ms() -> i64 {
     clock::now().nanos() / 1_000_000
 }
 
@@ -50,10 +53,12 @@ fn request_context(verb: &str, instance: Option<&str>) -> String {
     format!("request {verb} {}", instance.unwrap_or("*"))
 }
 
+/// Binds a reply to its request, and says whether it is an error.
 fn reply_context(id: &str, is_error: bool) -> String {
     format!("{} {id}", if is_error { "error" } else { "reply" })
 }
 
+/// The key that one operator shares with the instances.
 #[derive(Deserialize)]
 #[serde(try_from = "&str")]
 pub(crate) struct OperatorKey(Seal);
@@ -74,7 +79,7 @@ impl OperatorKey {
         Self::try_from(text.as_str()).map_err(|why| format!("{} cannot be used: {why}", file.display()))
     }
 
-    /// `id` must be new for each request.
+    /// Encrypts a request for one instance or, with `None`, for all. `id` must be new for each request.
     pub(crate) fn seal_request(
         &self,
         id: &str,
@@ -82,17 +87,21 @@ impl OperatorKey {
         instance: Option<&str>,
         fields: RequestFields,
     ) -> Option<Vec<u8>> {
-        let request =
-            serde_json::to_string(&SealedRequest { id: id.to_owned(), time: now(), fields }).ok()?;
-        self.0.close(&request_context(verb, instance), &request)
+        let request = SealedRequest { id: id.to_owned(), time: now_ms(), fields };
+        let json = serde_json::to_string(&request).ok()?;
+        self.0.close(&request_context(verb, instance), &json)
     }
 
-    /// Returns the body of a reply, and whether it is an error. `None` unless an instance sent it for this request.
+    /// Returns the body of a reply, and whether it is an error. `None` unless an instance sent it for this
+    /// request.
     pub(crate) fn open_reply(&self, id: &str, sealed: &[u8]) -> Option<(Vec<u8>, bool)> {
-        [false, true].into_iter().find_map(|is_error| {
+        let open_as = |is_error| {
             let body = self.0.open(&reply_context(id, is_error), sealed)?;
             Some((body.as_bytes().to_vec(), is_error))
-        })
+        };
+
+        // Only the context tells an error from an answer, so both are tried.
+        open_as(false).or_else(|| open_as(true))
     }
 }
 
@@ -102,7 +111,7 @@ pub(crate) struct KnownOperator {
     key: OperatorKey,
 }
 
-/// Reads the file of the key `operators`.
+/// Reads the file that the configuration key `operators` names.
 pub(crate) fn read_operators(file: &Path) -> Result<BTreeMap<String, KnownOperator>, String> {
     let text =
         read_text(file, SMALL_FILE).map_err(|error| format!("cannot read {}: {error}", file.display()))?;
@@ -120,11 +129,20 @@ pub(super) struct OperatorGate {
     started: i64,
     /// The IDs and times of recent requests.
     seen: Mutex<HashMap<String, i64>>,
+    /// Why the file could not be used for the last request.
+    file_error: Mutex<Option<String>>,
 }
 
 impl OperatorGate {
     pub(super) fn handler(file: PathBuf, instance: String, responder: ControlResponder) -> RequestHandler {
-        let gate = Arc::new(Self { file, instance, responder, started: now(), seen: Mutex::default() });
+        let gate = Arc::new(Self {
+            file,
+            instance,
+            responder,
+            started: now_ms(),
+            seen: Mutex::default(),
+            file_error: Mutex::default(),
+        });
         Arc::new(move |request| {
             let gate = Arc::clone(&gate);
             Box::pin(async move {
@@ -136,25 +154,44 @@ impl OperatorGate {
         })
     }
 
+    /// Reads the file for each request, so that a removed operator is refused at once.
+    async fn operators(&self) -> Option<BTreeMap<String, KnownOperator>> {
+        let file = self.file.clone();
+        let operators = tokio::task::spawn_blocking(move || read_operators(&file)).await.ok()?;
+
+        // Any client can send requests, so an error is only logged when it is new.
+        let mut logged = self.file_error.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Err(error) = &operators
+            && logged.as_ref() != Some(error)
+        {
+            tracing::warn!(component = "control", "Refusing all admins and readers: {error}");
+        }
+        *logged = operators.as_ref().err().cloned();
+
+        operators.ok()
+    }
+
     /// `None` if the sender has not shown that it is an operator.
     async fn respond(&self, request: EndpointRequest) -> Option<EndpointReply> {
-        // The file is read each time, so that a removed operator is refused at once.
-        let file = self.file.clone();
-        let operators = tokio::task::spawn_blocking(move || read_operators(&file)).await.ok()?.ok()?;
+        let operators = self.operators().await?;
 
-        let context = request_context(request.endpoint, (!request.is_for_all).then_some(&self.instance));
+        // A request doesn't name its sender. It is from the operator whose key opens it.
+        let addressee = if request.is_for_all { None } else { Some(self.instance.as_str()) };
+        let context = request_context(request.endpoint, addressee);
         let (name, operator, text) = operators.into_iter().find_map(|(name, operator)| {
             let text = operator.key.0.open(&context, &request.payload)?;
             Some((name, operator, text))
         })?;
+
         let SealedRequest { id, time, mut fields } = serde_json::from_str(&text).ok()?;
-        if !self.is_first(&id, time) {
+        let is_new = self.remember_request(&id, time);
+        if !is_new {
             return None;
         }
 
         // The previous process may have carried out a command from before the start.
         let is_command = find_verb(request.endpoint)?.kind == EndpointKind::Command;
-        let is_stale = now().abs_diff(time) > MAX_AGE || (is_command && time < self.started);
+        let is_stale = now_ms().abs_diff(time) > MAX_AGE || (is_command && time < self.started);
 
         let reply = if is_stale {
             self.refusal(
@@ -165,10 +202,12 @@ impl OperatorGate {
             tracing::warn!(component = "control", "Refused the command `{verb}` of the reader {name}");
             self.refusal(&format!("{name} may only read: ask an admin to run `{verb}`"))
         } else {
+            // The audit log gets the authenticated name, whatever the request says.
             if is_command {
                 fields.insert("who".to_owned(), name.into());
             }
             let payload = Value::from(fields).to_string().into();
+            // `most` is the largest reply that the broker accepts, so room is left for the encryption.
             let most = request.most.saturating_sub(OVERHEAD);
             self.responder.respond(EndpointRequest { payload, most, ..request }).await
         };
@@ -181,9 +220,12 @@ impl OperatorGate {
         Some(EndpointReply::Answer(sealed.into()))
     }
 
-    fn is_first(&self, id: &str, time: i64) -> bool {
-        let now = now();
+    /// Records the ID of a request. Returns false if it was seen before, which means that the request is a
+    /// replay.
+    fn remember_request(&self, id: &str, time: i64) -> bool {
+        let now = now_ms();
         let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
+        // An older request is refused for its time, so its ID is no longer needed.
         seen.retain(|_, time| now.abs_diff(*time) <= 2 * MAX_AGE);
         seen.insert(id.to_owned(), time).is_none()
     }

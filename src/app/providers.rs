@@ -1,4 +1,7 @@
 //! Creates providers from their configuration.
+//!
+//! A *provider* is a program that changes another system for a server, such as DNS, or that decides what
+//! servers get. Its *runner* is the actor that starts it and exchanges JSON messages, or *frames*, with it.
 
 use std::path::Path;
 
@@ -15,12 +18,13 @@ use crate::app::trace::{TraceError, TraceFile};
 /// Creates the providers of an instance.
 pub(super) struct ProviderFactory {
     pub recorder: Recorder,
+    /// Cleans up the processes that child programs leave behind.
     pub orphans: Orphans,
     /// With `--trace-wire`, records the frames exchanged with providers.
     pub trace: Option<TraceFile>,
     /// All providers, which must be closed before this process exits.
     pub handles: Vec<ProviderHandle>,
-    /// The child specs of their runners.
+    /// What the supervisor needs to start and restart their runners.
     pub children: Vec<Box<dyn SupervisedChild>>,
 }
 
@@ -32,11 +36,12 @@ impl ProviderFactory {
             tracing::warn!("cannot clean up processes that helpers leave behind: {error}");
             Orphans::unadopted()
         });
+
         Ok(Self { recorder: recorder.clone(), orphans, trace, handles: Vec::new(), children: Vec::new() })
     }
 
-    /// Creates a provider whose runner has this name in the supervision tree. `mask` hides secrets in recorded frames, whether or
-    /// not the provider's schema declares them.
+    /// Creates a provider whose runner has this name in the supervision tree. `mask` hides secrets in
+    /// recorded frames, whether or not the provider's schema declares them.
     pub fn create(
         &mut self,
         name: &'static str,
@@ -44,13 +49,16 @@ impl ProviderFactory {
         mask: fn(&mut Value),
     ) -> Result<ProviderHandle, MetricsError> {
         let sink = self.recorder.provider_sink(&settings.name)?;
+        // This ID appears in the log, and the provider's processes get it as `X_PROVIDER_RUN`.
         settings.run = uuid::Uuid::new_v4().to_string();
+
         let trace = self.trace.as_ref();
         let trace = trace.map(|trace| trace.sink(&settings.name, move |frame| masked(frame, mask)));
         let mut parts = ProviderParts::new(settings, sink, self.orphans.clone());
         if let Some(trace) = trace {
             parts = parts.traced(trace);
         }
+
         let handle = ProviderHandle::new(name, parts);
         self.children.push(Box::new(handle.child(RestartPolicy::standard())));
         self.handles.push(handle.clone());
@@ -69,12 +77,14 @@ fn masked(frame: &str, mask: fn(&mut Value)) -> String {
     }
 }
 
-/// Starts a provider's runner on its own thread, for a single command. It isn't restarted; if it fails, the outcome of its calls is
-/// unknown. It stops with the arbiter.
+/// Starts a provider's runner on its own thread, for a single command. It isn't restarted; if it fails, the
+/// outcome of its calls is unknown. It stops with the arbiter.
 pub(crate) fn start_provider(parts: ProviderParts) -> (ProviderHandle, Arbiter) {
     let arbiter = Arbiter::new();
     let handle = ProviderHandle::new("provider", parts);
-    let own = handle.clone();
-    handle.slot().set(ProviderRunner::start_in_arbiter(&arbiter.handle(), move |_| own.runner()));
+
+    let runner_handle = handle.clone();
+    let runner = ProviderRunner::start_in_arbiter(&arbiter.handle(), move |_| runner_handle.runner());
+    handle.slot().set(runner);
     (handle, arbiter)
 }

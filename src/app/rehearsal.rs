@@ -1,4 +1,7 @@
-//! Creates the part that rehearses calls: for an instance, or for a command that tries other rules.
+//! Creates the [`Rehearser`], for an instance or for a command that tries other rules.
+//!
+//! A *rehearsal* works out what a running server would get if it were provisioned again, without contacting
+//! it. It uses the server's *snapshot*: its stored, encrypted facts.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -13,11 +16,14 @@ use quartermaster_actors::vault::{VaultEnvironment, VaultHandle, VaultKeeper};
 use super::settings;
 use crate::config::Config;
 
-/// `state_dir` is that of the instance. A command doesn't know it if systemd provides it.
+/// The keys that encrypt snapshots. `state_dir` is that of the instance; it is passed separately because a
+/// command doesn't find it in the configuration if systemd provides it.
 pub fn snapshot_keys(config: &Config, state_dir: Option<&Path>) -> SnapshotKeys {
     SnapshotKeys::new(config.facts_secrets.clone(), state_dir, config.staging.shared)
 }
 
+/// `cycle` has the settings of a real provisioning attempt. `bindings` looks up which machine owns a name, on
+/// sites that check this (`admission`).
 pub(super) fn rehearser(
     config: &Config,
     cycle: Arc<CycleSettings>,
@@ -33,18 +39,21 @@ pub(super) fn rehearser(
         network: settings::network(config),
         vault,
         keys: snapshot_keys(config, state_dir),
+        // Only the login `fleet` can send a running server back to provisioning mode.
         calls_back: config.fleet.is_some(),
     };
     Rehearser::new(site, config.broker.servers.clone(), crate::machine::resolver())
 }
 
-/// Requires a running actix system.
+/// The rehearser of a command, for rules that need not be in use yet. Requires a running actix system.
 pub fn candidate_rehearser(
     config: &Config,
     rules: Arc<Rules>,
     bindings: BindingLookup,
     state_dir: Option<&Path>,
 ) -> Rehearser {
+    // No server may get a certificate for a broker's name. An instance learns these names when it connects;
+    // a command has to take them from the configuration.
     let reserved_names = settings::link(config).reserved_names;
     if let Servers::List(brokers) = &config.broker.servers {
         for broker in brokers {

@@ -1,8 +1,12 @@
 //! The control service: its endpoints, and the handler of their requests.
+//!
+//! Commands such as `quartermaster status` reach an instance through this NATS service. Each endpoint stands
+//! for a *verb*, an operation that `crate::operate` defines and carries out.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
+use bytes::Bytes;
 use quartermaster_actors::service::{Endpoint, EndpointKind, EndpointReply, EndpointRequest, RequestHandler};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -67,10 +71,12 @@ pub fn endpoints(prefix: &str, instance: &str) -> Vec<Endpoint> {
         let metadata = metadata.map(|(key, value)| (key.to_owned(), value));
         Endpoint { name: verb.name, kind: verb.kind, metadata: BTreeMap::from(metadata) }
     };
+
     VERBS.iter().filter(|verb| verb.is_endpoint).map(endpoint).collect()
 }
 
-/// Handles requests for one instance. Until it has an [`Operator`], it replies that the instance is busy.
+/// Handles requests for one instance. It is created before the [`Operator`], through which verbs reach the
+/// running actors; until it has that, it replies that the instance is busy.
 #[derive(Clone)]
 pub struct ControlResponder {
     instance: Arc<str>,
@@ -82,6 +88,7 @@ impl ControlResponder {
         Self { instance: instance.into(), operator: Arc::new(OnceLock::new()) }
     }
 
+    /// Starts to answer requests.
     pub fn open(&self, operator: Arc<Operator>) {
         // Fails if it is already set, which can only be to the same instance's operator.
         let _ = self.operator.set(operator);
@@ -97,15 +104,7 @@ impl ControlResponder {
     }
 
     pub(super) async fn respond(&self, request: EndpointRequest) -> EndpointReply {
-        let body = match (self.operator.get(), find_verb(request.endpoint), read_fields(&request.payload)) {
-            (Some(operator), Some(verb), Ok(fields)) => {
-                verb.run(operator, fields, if request.is_for_all { Via::Broadcast } else { Via::Message })
-                    .await
-            }
-            (Some(_), _, Err(error)) => Err(error),
-            _ => Err(OperateError::Busy),
-        };
-        match body {
+        match self.run_verb(&request).await {
             Ok(body) if body.len() > request.most => self.failed(ErrorBody {
                 code: "too_large".to_owned(),
                 status: 413,
@@ -121,13 +120,23 @@ impl ControlResponder {
         }
     }
 
+    async fn run_verb(&self, request: &EndpointRequest) -> Result<Bytes, OperateError> {
+        let operator = self.operator.get().ok_or(OperateError::Busy)?;
+        let fields = read_fields(&request.payload)?;
+        let verb = find_verb(request.endpoint).ok_or(OperateError::Busy)?;
+
+        let via = if request.is_for_all { Via::Broadcast } else { Via::Message };
+        verb.run(operator, fields, via).await
+    }
+
     /// The reply if too many requests are in progress.
     pub fn busy(&self) -> EndpointReply {
         self.failed((&OperateError::Busy).into())
     }
 
     pub(super) fn failed(&self, error: ErrorBody) -> EndpointReply {
-        let (status, text) = (error.status, format!("{}: {}", error.code, error.message));
+        let status = error.status;
+        let text = format!("{}: {}", error.code, error.message);
         let body = ErrorReply { instance: self.instance.to_string(), error };
         EndpointReply::Fault { status, text, body: serde_json::to_vec(&body).unwrap_or_default().into() }
     }

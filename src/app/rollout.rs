@@ -1,4 +1,9 @@
-//! Creates staged provisioning, renewal and the login `fleet`.
+//! Creates what the *rollout* needs from the rest of the instance. The rollout tries each change on a few
+//! servers first (*staging*), and provisions running servers again before their credentials expire.
+//!
+//! That is the login `fleet`, which reaches running servers, the store that the instances of a cluster share,
+//! and the digest of everything that decides what servers get, such as the rules or the site's *helper*
+//! program. A new digest means a new *revision*, for which staging starts again with a few servers.
 
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt as _;
@@ -15,7 +20,7 @@ use quartermaster_actors::metrics::Recorder;
 use quartermaster_actors::model::OwnCredential;
 use quartermaster_actors::rollout::{InstancePort, SharedStore};
 use quartermaster_actors::rules::Rules;
-use quartermaster_actors::vault::{LoginFile, VaultEnvironment, VaultHandle, VaultKeeper};
+use quartermaster_actors::vault::{LoginFile, PkiWatch, VaultEnvironment, VaultHandle, VaultKeeper};
 use quartermaster_runtime::supervise::{RestartPolicy, SupervisedChild};
 use quartermaster_runtime::text::chain;
 
@@ -28,35 +33,60 @@ use crate::machine::link_parts;
 const INTERPRETERS: [&str; 9] = ["env", "sh", "bash", "dash", "python", "ruby", "perl", "node", "php"];
 /// Of larger files, size and modification time stand for the content.
 const MAX_HASHED: u64 = 4 << 20;
+/// Length of a revision's digest, in hexadecimal digits.
+const DIGEST_LENGTH: usize = 8;
+/// Configuration keys that differ between the instances of a cluster and have no effect on servers.
+const KEYS_OUTSIDE_REVISION: [&str; 11] = [
+    "identity",
+    "files",
+    "choria_config",
+    "choria_cfg",
+    "state_dir",
+    "facts_key_file",
+    "listen",
+    "monitor_port",
+    "logfile",
+    "web",
+    "admission",
+];
 
-/// The connections to running servers, one for each collective. Their child specs are added to `children`.
+/// The connections to running servers, one for each collective (a Choria group of servers with subjects of
+/// its own). Their actors are added to `children`, for the supervisor.
 pub(super) fn fleet_links(
     config: &Config,
     mut events: Vec<EventSubscription>,
     children: &mut Vec<Box<dyn SupervisedChild>>,
 ) -> Vec<LinkHandle> {
     let Some(fleet) = &config.fleet else { return Vec::new() };
+
     let (vault, keeper) =
         VaultKeeper::owned(settings::fleet_vault(config, fleet), VaultEnvironment::system());
     children.push(Box::new(keeper));
     let parts = link_parts(Arc::new(vault), service::log_changes("fleet"));
-    let link = |collective: &String| {
+
+    let mut links = Vec::new();
+    for collective in &fleet.collectives {
         let mut settings = settings::fleet_link(config, fleet, collective);
+        // Only the first link subscribes, so that each event arrives once.
         settings.events = std::mem::take(&mut events);
+
         let link = LinkHandle::new(settings, parts.clone());
         children.push(Box::new(link.child(RestartPolicy::standard())));
-        link
-    };
-    fleet.collectives.iter().map(link).collect()
+        links.push(link);
+    }
+    links
 }
 
+/// Answers the rollout's questions about this instance.
 pub(super) struct Instance {
     pub identity: String,
     pub vault: VaultHandle,
     pub digest: RevisionDigest,
     pub logins: Vec<LoginFile>,
+    pub pki: PkiWatch,
     pub cluster: ClusterActors,
-    /// Those that a cycle needs.
+    /// The connections without which no server can be provisioned: the one to waiting servers, and the one on
+    /// which instances claim servers for themselves.
     pub connections: [LinkHandle; 2],
 }
 
@@ -66,7 +96,11 @@ impl InstancePort for Instance {
     }
 
     fn logins(&self) -> Vec<OwnCredential> {
-        self.logins.iter().filter_map(LoginFile::read).collect()
+        self.logins.iter().filter_map(LoginFile::read).chain(self.pki.credentials()).collect()
+    }
+
+    fn pki_problem(&self) -> Option<String> {
+        self.pki.problem()
     }
 
     fn digest(&self) -> String {
@@ -74,6 +108,7 @@ impl InstancePort for Instance {
     }
 
     fn renews(&self) -> bool {
+        // Only one of the instances that share the work renews.
         self.cluster.is_first(&self.identity)
     }
 
@@ -95,16 +130,20 @@ pub(super) fn logins(config: &Config) -> Vec<LoginFile> {
     files
 }
 
+/// The bucket has what is known about each server. The governor is a semaphore in the broker, with one slot
+/// for each server that is being changed and has not yet been seen running again.
 pub(super) fn shared_store(config: &Config, link: &LinkHandle) -> SharedStore {
     let replicas = Some(config.cluster.replicas).filter(|count| *count > 0);
     let collective = config.fleet.as_ref().and_then(|fleet| fleet.collectives.first());
+
     SharedStore {
         link: link.clone(),
         governor: GovernorSpec {
             name: "quartermaster".to_owned(),
             collective: collective.map_or(config.default_collective(), String::as_str).to_owned(),
             slots: config.staging.max_unconfirmed,
-            // A server may need `confirm_within` to return, and again to restart.
+            // A running server may need `confirm_within` to return to provisioning mode, and again to
+            // restart.
             max_age: 3 * config.staging.confirm_within,
             replicas,
         },
@@ -117,114 +156,130 @@ pub(super) fn shared_store(config: &Config, link: &LinkHandle) -> SharedStore {
     }
 }
 
-/// `None` without a section `admission`.
+/// The store that says which machine may have which name; `None` without a section `admission`.
 pub(super) fn admissions(
     config: &Config,
     shared: Option<&SharedStore>,
     journal: &JournalHandle,
     recorder: &Recorder,
 ) -> Option<Arc<Admissions>> {
-    let (settings, clock) = (config.admission.clone()?, Arc::new(quartermaster_runtime::clock::now));
+    let settings = config.admission.clone()?;
+    let clock = Arc::new(quartermaster_runtime::clock::now);
     let bucket = shared
         .map(|shared| AdmissionBucket::new(shared.link.clone(), shared.bucket.clone(), &settings.secret));
     Some(Arc::new(Admissions::new(settings, bucket, journal.clone(), recorder.clone(), clock)))
 }
 
-/// Inode, size and time of the last change of a file.
+/// Inode, size, and the seconds and nanoseconds of the last change of a file; `None` without metadata. Its
+/// debug form can be part of the digest, so another type would change revisions.
 type FileStamp = Option<(u64, u64, i64, i64)>;
-/// The stamps of all files, and the digest of the rules.
-type RevisionStamp = (Vec<FileStamp>, Vec<u8>);
 
-/// The digest of the configuration and the files that decide what servers get, which are read again when they change.
+/// Shows without reading the files whether the digest has to be computed again.
+#[derive(PartialEq)]
+struct RevisionStamp {
+    files: Vec<FileStamp>,
+    rules_digest: Vec<u8>,
+}
+
+/// The digest of the configuration and the files that decide what servers get, which are read again when they
+/// change.
 pub(super) struct RevisionDigest {
+    /// The hash of the configuration, which doesn't change while the process runs.
     base: Context,
     /// The helper, and `jwt_verify_cert` and the CA if they are files.
     files: Vec<PathBuf>,
     rules: Option<Arc<Rules>>,
-    last: Mutex<Option<(RevisionStamp, String)>>,
+    cached: Mutex<Option<(RevisionStamp, String)>>,
 }
 
 impl RevisionDigest {
     pub fn new(config: &Config) -> Self {
         let mut settings = config.redacted();
         if let Some(settings) = settings.as_object_mut() {
-            // These differ between the instances of a cluster and have no effect on servers.
-            for key in [
-                "identity",
-                "files",
-                "choria_config",
-                "choria_cfg",
-                "state_dir",
-                "facts_key_file",
-                "listen",
-                "monitor_port",
-                "logfile",
-                "web",
-                "admission",
-            ] {
+            for key in KEYS_OUTSIDE_REVISION {
                 settings.remove(key);
             }
         }
         let mut base = Context::new(&SHA256);
         base.update(format!("{settings}{:?}", config.helper.arguments).as_bytes());
-        let key = config.vault.jwt_verify_cert.iter().map(PathBuf::from).filter(|path| path.is_file());
-        let helper = config.rules.is_none().then(|| helper_file(&config.helper));
-        let ca = config
-            .vault
-            .certificates
-            .as_ref()
-            .and_then(|certificates| Some(certificates.ca.as_ref()?.certificate.clone()));
-        Self {
-            base,
-            files: helper.into_iter().chain(key).chain(ca).collect(),
-            rules: None,
-            last: Mutex::new(None),
+
+        let mut files = Vec::new();
+        if config.rules.is_none() {
+            files.push(helper_file(&config.helper));
         }
+        files.extend(config.vault.jwt_verify_cert.iter().map(PathBuf::from).filter(|path| path.is_file()));
+        if let Some(certificates) = &config.vault.certificates
+            && let Some(ca) = &certificates.ca
+        {
+            files.push(ca.certificate.clone());
+        }
+
+        Self { base, files, rules: None, cached: Mutex::new(None) }
     }
 
-    pub fn with(self, rules: Option<Arc<Rules>>) -> Self {
+    pub fn with_rules(self, rules: Option<Arc<Rules>>) -> Self {
         Self { rules, ..self }
     }
 
     fn current(&self) -> String {
-        let Self { base, files, rules, last } = self;
-        let metas: Vec<_> = files.iter().map(|file| std::fs::metadata(file).ok()).collect();
-        let stamp = |meta: &Option<Metadata>| {
-            meta.as_ref().map(|meta| (meta.ino(), meta.len(), meta.ctime(), meta.ctime_nsec()))
+        let metadata: Vec<_> = self.files.iter().map(|file| std::fs::metadata(file).ok()).collect();
+        let stamp = RevisionStamp {
+            files: metadata.iter().map(|meta| file_stamp(meta.as_ref())).collect(),
+            rules_digest: self.rules.as_ref().map(|rules| rules.digest()).unwrap_or_default(),
         };
-        let stamps: RevisionStamp = (
-            metas.iter().map(stamp).collect(),
-            rules.as_ref().map(|rules| rules.digest()).unwrap_or_default(),
-        );
-        let mut last = last.lock().unwrap_or_else(PoisonError::into_inner);
-        last.take_if(|(seen, _)| *seen != stamps);
-        let (_, digest) = last.get_or_insert_with(|| {
-            let mut digest = base.clone();
-            digest.update(&stamps.1);
-            for (file, meta) in files.iter().zip(&metas) {
-                digest.update(&match meta {
-                    Some(meta) if meta.len() > MAX_HASHED => {
-                        format!("{} {}", meta.len(), meta.mtime()).into_bytes()
-                    }
-                    // A helper that only another user may read is recognized by its metadata.
-                    _ => std::fs::read(file).unwrap_or_else(|_| format!("{:?}", stamp(meta)).into_bytes()),
-                });
-            }
-            (stamps, hex::encode(digest.finish()).chars().take(8).collect::<String>())
-        });
-        digest.clone()
+
+        let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((cached_stamp, digest)) = cached.as_ref()
+            && *cached_stamp == stamp
+        {
+            return digest.clone();
+        }
+
+        let mut hash = self.base.clone();
+        hash.update(&stamp.rules_digest);
+        for (file, meta) in self.files.iter().zip(&metadata) {
+            hash.update(&bytes_to_hash(file, meta.as_ref()));
+        }
+
+        let digest: String = hex::encode(hash.finish()).chars().take(DIGEST_LENGTH).collect();
+        *cached = Some((stamp, digest.clone()));
+        digest
     }
 }
 
+fn file_stamp(meta: Option<&Metadata>) -> FileStamp {
+    let meta = meta?;
+    Some((meta.ino(), meta.len(), meta.ctime(), meta.ctime_nsec()))
+}
+
+/// What stands for a file in the digest: its content, unless it is too large or unreadable.
+fn bytes_to_hash(file: &Path, meta: Option<&Metadata>) -> Vec<u8> {
+    if let Some(meta) = meta
+        && meta.len() > MAX_HASHED
+    {
+        return format!("{} {}", meta.len(), meta.mtime()).into_bytes();
+    }
+
+    // A helper that only another user may read is recognized by its metadata.
+    std::fs::read(file).unwrap_or_else(|_| format!("{:?}", file_stamp(meta)).into_bytes())
+}
+
+/// Whether a word of a command names an interpreter, with any folder and version, such as
+/// `/usr/bin/python3.12`.
+fn is_interpreter(word: &str) -> bool {
+    let name = word.rsplit('/').next().unwrap_or(word);
+    INTERPRETERS.contains(&name.trim_end_matches(|c: char| c.is_ascii_digit() || c == '.'))
+}
+
+/// The file with the helper's code: its script, or else the program itself.
 fn helper_file(helper: &HelperCommand) -> PathBuf {
-    let is_interpreter = |word: &str| {
-        let name = word.rsplit('/').next().unwrap_or(word);
-        INTERPRETERS.contains(&name.trim_end_matches(|c: char| c.is_ascii_digit() || c == '.'))
-    };
     let script = helper.arguments.iter().find(|word| !is_interpreter(word) && Path::new(word).is_file());
-    if let Some(script) = script.filter(|_| is_interpreter(&helper.program)) {
+    if is_interpreter(&helper.program)
+        && let Some(script) = script
+    {
         return script.into();
     }
+
     let path = std::env::var_os("PATH").unwrap_or_default();
     quartermaster_runtime::child::find_program(Path::new(&helper.program), &path)
         .unwrap_or_else(|| helper.program.clone().into())

@@ -1,5 +1,8 @@
-//! Creates the [`Operator`] and the control service. The service uses the daemon's connection, or its own if `control` has a login
-//! for another account or broker.
+//! Creates the [`Operator`], which carries out operators' requests, and the control service, which receives
+//! them over NATS.
+//!
+//! The service uses the daemon's connection, or its own if `control` has a login for another account or
+//! broker.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,6 +27,9 @@ use crate::config::{ClusterMode, Config};
 use crate::machine::link_parts;
 use crate::operate::{Audit, AuditPublisher, BrokerLogins, ClusterView, Operator, Peers};
 
+const JOURNAL_NOT_DURABLE: &str =
+    "the journal cannot be written, so changes would be lost at a restart: check the disk of `state_dir`";
+
 /// The control service of one instance.
 pub(super) struct ControlService {
     pub link: LinkHandle,
@@ -43,30 +49,39 @@ impl ControlService {
         if !config.control.enabled {
             return Self { link: daemon.clone(), responder, handle: None, for_operators: None, children };
         }
+
         let link = link(config, daemon, &mut children);
-        let handle = ServiceHandle::new(service(config, &link, &responder));
+        let handle = ServiceHandle::new(service_settings(config, &link, &responder));
         children.push(Box::new(handle.child(RestartPolicy::standard())));
         Self { link, responder, handle: Some(handle), for_operators: None, children }
     }
 
-    /// Also answers admins and readers, who are in the account of the login `fleet`.
+    /// Also answers the people in the file `operators`. They log in as ordinary Choria clients, so only the
+    /// connection to running servers, `fleet`, is in their broker account.
     pub fn serve_operators(&mut self, config: &Config, fleet: Option<&LinkHandle>) {
-        let (Some(file), Some(link), true) = (&config.operators, fleet, config.control.enabled) else {
+        if !config.control.enabled {
             return;
-        };
+        }
+        let Some(file) = &config.operators else { return };
+        let Some(link) = fleet else { return };
+
+        // A relative path starts at the folder of the configuration file.
         let file = config.yaml_file.with_file_name("").join(file);
 
+        // An unlisted service doesn't answer NATS service discovery, and doesn't rely on the broker's
+        // permissions: `OperatorGate` checks each caller against the file.
         let handle = ServiceHandle::unlisted(ServiceSettings {
             prefix: REQUESTS.to_owned(),
             handler: OperatorGate::handler(file, config.identity.clone(), self.responder.clone()),
-            ..service(config, link, &self.responder)
+            ..service_settings(config, link, &self.responder)
         });
         self.children.push(Box::new(handle.child(RestartPolicy::standard())));
         self.for_operators = Some(handle);
     }
 }
 
-/// The connection for control: the daemon's, or one with its own login, whose child specs are added to `children`.
+/// The connection for control: the daemon's, or one with its own login, whose child specs are added to
+/// `children`.
 pub(super) fn link(
     config: &Config,
     daemon: &LinkHandle,
@@ -75,17 +90,21 @@ pub(super) fn link(
     if !config.control.has_login() {
         return daemon.clone();
     }
+
     let (vault, keeper) = VaultKeeper::owned(settings::control_vault(config), VaultEnvironment::system());
     let parts = link_parts(Arc::new(vault), log_changes("control"));
     let link = LinkHandle::new(settings::control_link(config), parts);
+
     children.push(Box::new(keeper));
     children.push(Box::new(link.child(RestartPolicy::standard())));
     link
 }
 
-fn service(config: &Config, link: &LinkHandle, responder: &ControlResponder) -> ServiceSettings {
-    let (prefix, instance) = (config.control.subject_prefix.clone(), config.identity.clone());
+fn service_settings(config: &Config, link: &LinkHandle, responder: &ControlResponder) -> ServiceSettings {
+    let prefix = config.control.subject_prefix.clone();
+    let instance = config.identity.clone();
     let metadata = [("site", config.site.clone()), ("instance", instance.clone())];
+
     ServiceSettings {
         name: responder::SERVICE,
         version: env!("CARGO_PKG_VERSION"),
@@ -126,16 +145,15 @@ pub(super) fn logins(
     if config.control.enabled && config.control.has_login() {
         links.extend(control.map(|link| ("control", link.clone())));
     }
+
     BrokerLogins { links, announcements: subject::event(EventKind::Startup, &config.lifecycle_component) }
 }
 
 /// Creates the operator's interface. Changes are recorded in `state_dir` and published on the audit subject.
 pub(super) fn operator(config: &Config, parts: &AppParts, overseer: &OverseerHandle) -> Arc<Operator> {
-    let (link, cluster) = (parts.link.clone(), parts.cluster.clone());
-    let (discovery, service) = (parts.slots.discovery.clone(), parts.service.handle.clone());
-    let journal = config.state_dir.is_some().then(|| parts.journal.clone());
-    let (rules, replies) = (parts.rules.clone(), Arc::clone(&parts.replies));
-    let logins = logins(config, &link, &parts.fleet_links, Some(&parts.service.link));
+    let link = parts.link.clone();
+    let discovery = parts.slots.discovery.clone();
+
     Arc::new(Operator {
         instance: config.identity.clone(),
         site: config.site.clone(),
@@ -147,29 +165,11 @@ pub(super) fn operator(config: &Config, parts: &AppParts, overseer: &OverseerHan
         rollout: Arc::clone(&parts.rollout),
         start_discovery: Arc::new(move || discovery.try_send(StartDiscovery("requested by an operator"))),
         link: Arc::new(move || link.snapshot()),
-        cluster: Arc::new(move || {
-            let findings = logins.findings(quartermaster_runtime::clock::now().seconds());
-            ClusterView {
-                findings: findings.into_iter().map(|(_, finding)| finding).collect(),
-                ..cluster.view()
-            }
-        }),
-        peers: (config.cluster.mode != ClusterMode::Off && config.control.enabled).then(|| {
-            let (link, prefix) = (parts.service.link.clone(), config.control.subject_prefix.clone());
-            Arc::new(Peers::new(link, prefix, config.identity.clone(), config.site.clone()))
-        }),
+        cluster: cluster_source(config, parts),
+        peers: peers(config, &parts.service.link),
         overseer: overseer.clone(),
-        warnings: Arc::new(move || {
-            let unsaved = journal.as_ref().is_some_and(|journal| !journal.is_durable());
-            let unsaved = unsaved.then_some("the journal cannot be written, so changes would be lost at a restart: check the disk of `state_dir`");
-            let broken = rules.as_ref().and_then(|rules| rules.warning());
-            let unfit = replies.warning(quartermaster_runtime::clock::now().seconds());
-            unsaved.map(str::to_owned).into_iter().chain(broken).chain(unfit).collect()
-        }),
-        advice: Arc::new(move || {
-            let is_open = service.as_ref().is_some_and(|service| service.snapshot().open_to_all);
-            is_open.then(|| OPEN_TO_ALL.to_owned()).into_iter().collect()
-        }),
+        warnings: warning_source(config, parts),
+        advice: advice_source(parts.service.handle.clone()),
         audit: Audit::new(config.state_dir.as_deref(), audit_publisher(config, &parts.service.link)),
         started: Instant::now(),
         change_lock: tokio::sync::Mutex::default(),
@@ -177,14 +177,66 @@ pub(super) fn operator(config: &Config, parts: &AppParts, overseer: &OverseerHan
     })
 }
 
+/// Returns the current value of a part of the status each time that it is called.
+type StatusSource<T> = Arc<dyn Fn() -> T + Send + Sync>;
+
+fn cluster_source(config: &Config, parts: &AppParts) -> StatusSource<ClusterView> {
+    let cluster = parts.cluster.clone();
+    let logins = logins(config, &parts.link, &parts.fleet_links, Some(&parts.service.link));
+
+    Arc::new(move || {
+        let findings = logins.findings(quartermaster_runtime::clock::now().seconds());
+        ClusterView { findings: findings.into_iter().map(|(_, finding)| finding).collect(), ..cluster.view() }
+    })
+}
+
+fn warning_source(config: &Config, parts: &AppParts) -> StatusSource<Vec<String>> {
+    let has_state_dir = config.state_dir.is_some();
+    let journal = parts.journal.clone();
+    let rules = parts.rules.clone();
+    let replies = Arc::clone(&parts.replies);
+
+    Arc::new(move || {
+        let mut warnings = Vec::new();
+        if has_state_dir && !journal.is_durable() {
+            warnings.push(JOURNAL_NOT_DURABLE.to_owned());
+        }
+        warnings.extend(rules.as_ref().and_then(|rules| rules.warning()));
+        warnings.extend(replies.warning(quartermaster_runtime::clock::now().seconds()));
+        warnings
+    })
+}
+
+/// Advice is about what should be improved although nothing fails: here, that clients without a login can
+/// send commands.
+fn advice_source(service: Option<ServiceHandle>) -> StatusSource<Vec<String>> {
+    Arc::new(move || {
+        let is_open = service.as_ref().is_some_and(|service| service.snapshot().open_to_all);
+        if is_open { vec![OPEN_TO_ALL.to_owned()] } else { Vec::new() }
+    })
+}
+
+/// The client for the other instances of a cluster, which needs the control service.
+fn peers(config: &Config, link: &LinkHandle) -> Option<Arc<Peers>> {
+    if config.cluster.mode == ClusterMode::Off || !config.control.enabled {
+        return None;
+    }
+
+    let prefix = config.control.subject_prefix.clone();
+    Some(Arc::new(Peers::new(link.clone(), prefix, config.identity.clone(), config.site.clone())))
+}
+
 /// Publishes audit records on `<prefix>.audit`; `None` if control is disabled.
 fn audit_publisher(config: &Config, link: &LinkHandle) -> Option<AuditPublisher> {
     if !config.control.enabled {
         return None;
     }
-    let (link, subject) = (link.clone(), format!("{}.audit", config.control.subject_prefix));
+
+    let link = link.clone();
+    let subject = format!("{}.audit", config.control.subject_prefix);
     Some(Arc::new(move |record| {
-        let (link, subject) = (link.clone(), subject.clone());
+        let link = link.clone();
+        let subject = subject.clone();
         Box::pin(async move { link.publish(subject, record).await.map_err(|error| error.to_string()) })
     }))
 }

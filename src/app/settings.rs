@@ -1,4 +1,12 @@
-//! Creates the settings of each actor from the configuration, with hints about what to change when no broker can be reached.
+//! Creates the settings of each actor from the configuration.
+//!
+//! An instance has up to three logins: for servers in provisioning mode, for running servers (`fleet`) and
+//! for operators (`control`). Each has a *link*, which is its connection, a *vault*, which reads its keys,
+//! and *hints*, which say what to change when it can't connect. A *cycle* is one attempt to provision a
+//! server, in which the site's *rules* or its *helper* program decide what the server gets.
+//!
+//! A `position` is an actor's name in the supervision tree. With `Security::File`, logins are certificates,
+//! and with `Security::Choria` they are tokens. `Generation` is the version of Choria's protocol.
 
 use std::num::NonZeroUsize;
 use std::sync::Arc;
@@ -18,7 +26,6 @@ use quartermaster_proto::choria::Generation;
 use quartermaster_proto::choria::csr::CsrPolicy;
 use quartermaster_proto::helper::OwnBrokers;
 use quartermaster_providers::provider::{HELPER_PROVIDER, HELPER_WINDOW, ProviderSettings, StartMode};
-
 use quartermaster_runtime::config::Faults;
 
 use crate::config::{Brokers, ClusterMode, Config, ControlConfig, FleetConfig};
@@ -28,6 +35,7 @@ const IDLE_STOP: Duration = Duration::from_mins(5);
 /// Concurrent requests on the control connection. It publishes audit records and little else.
 const CONTROL_CALLS: usize = 256;
 
+/// The settings of the *roster*, which lists and queues the servers to provision.
 pub fn roster(config: &Config) -> RosterSettings {
     RosterSettings { confirm_within: config.staging.confirm_within, ..config.roster }
 }
@@ -75,12 +83,14 @@ fn own_brokers(config: &Config, network: &KnownNetwork) -> OwnBrokers {
     brokers
 }
 
-/// Whether running servers are under the CA or the issuer of choria.cfg.
+/// Whether running servers are under the CA, or the issuer of tokens, that this instance's choria.cfg names.
+/// They are, unless `fleet` has both brokers of its own and a token from another issuer.
 fn has_own_trust(fleet: &FleetConfig, network: &KnownNetwork) -> bool {
     fleet.server.is_none() || fleet.token_file.as_ref().is_none_or(|token| network.shares_issuer_with(token))
 }
 
-/// Whether the configuration shows that servers join the network of choria.cfg. A helper may send them anywhere.
+/// Whether the configuration shows that servers join the network of choria.cfg. A helper may send them
+/// anywhere.
 pub(crate) fn servers_join_own_network(config: &Config) -> bool {
     match &config.fleet {
         Some(fleet) => has_own_trust(fleet, &network(config)),
@@ -94,25 +104,32 @@ pub(crate) fn rules(config: &Config) -> (Option<Rules>, Faults) {
     Rules::open(path, rules_site(config))
 }
 
+/// What the rules know about the site.
 pub(crate) fn rules_site(config: &Config) -> RulesSite {
-    let listed = |addresses: &[ServerAddress]| {
-        // Choria servers only know this scheme, and always use TLS.
-        let url = |address: &ServerAddress| address.to_string().replacen("tls://", "nats://", 1);
-        let urls = addresses.iter().map(url).collect::<Vec<_>>().join(",");
-        vec![("plugin.choria.middleware_hosts", urls), ("plugin.choria.use_srv", "false".to_owned())]
-    };
-    let brokers =
-        match (config.fleet.as_ref().and_then(|fleet| fleet.server.as_ref()), &config.broker.servers) {
-            (Some(Brokers(addresses)), _) | (None, Servers::List(addresses)) => listed(addresses),
-            (None, Servers::Srv { domain, .. }) if !domain.is_empty() => {
-                vec![("plugin.choria.srv_domain", domain.clone())]
-            }
-            (None, Servers::Srv { .. }) => Vec::new(),
-        };
+    let brokers = broker_options(config);
     RulesSite { network: network(config), brokers, is_insecure: config.choria_insecure }
 }
 
-/// The largest possible number of cycles at the same time.
+/// The Choria options with which a provisioned server finds its brokers.
+fn broker_options(config: &Config) -> Vec<(&'static str, String)> {
+    let fleet_brokers = config.fleet.as_ref().and_then(|fleet| fleet.server.as_ref());
+
+    match (fleet_brokers, &config.broker.servers) {
+        (Some(Brokers(addresses)), _) | (None, Servers::List(addresses)) => {
+            // Choria servers only know this scheme, and always use TLS.
+            let url = |address: &ServerAddress| address.to_string().replacen("tls://", "nats://", 1);
+            let urls = addresses.iter().map(url).collect::<Vec<_>>().join(",");
+            vec![("plugin.choria.middleware_hosts", urls), ("plugin.choria.use_srv", "false".to_owned())]
+        }
+        (None, Servers::Srv { domain, .. }) if !domain.is_empty() => {
+            vec![("plugin.choria.srv_domain", domain.clone())]
+        }
+        (None, Servers::Srv { .. }) => Vec::new(),
+    }
+}
+
+/// The largest possible number of cycles at the same time. Urgent servers may use `in_flight` a second time,
+/// and cycles whose server has not answered yet have a limit of their own, `silent`.
 pub(crate) const fn max_cycles(config: &Config) -> usize {
     config.roster.in_flight.saturating_mul(2).saturating_add(config.roster.silent)
 }
@@ -121,13 +138,16 @@ fn workers(config: &Config) -> NonZeroUsize {
     NonZeroUsize::new(config.workers).unwrap_or(NonZeroUsize::MIN)
 }
 
-/// The helper and its limits. The queue has room for every possible cycle, so the runner never refuses a request.
+/// The helper and its limits. The queue has room for every possible cycle, so the runner never refuses a
+/// request.
 pub fn helper(config: &Config) -> HelperSettings {
+    let program = match &config.rules {
+        Some(file) => file.display().to_string(),
+        None => config.helper.program.clone(),
+    };
+
     HelperSettings {
-        program: config
-            .rules
-            .as_ref()
-            .map_or_else(|| config.helper.program.clone(), |file| file.display().to_string()),
+        program,
         arguments: config.helper.arguments.clone(),
         slots: workers(config),
         queue: max_cycles(config),
@@ -136,13 +156,13 @@ pub fn helper(config: &Config) -> HelperSettings {
     }
 }
 
-/// The helper as a provider, with as many processes as are needed for `workers` concurrent calls. They start with the first call,
-/// because a paused or standby instance needs no helper, and stop when idle.
+/// The helper as a long-running program, with as many processes as are needed for `workers` concurrent calls.
+/// They start with the first call, because a paused or standby instance needs no helper, and stop when idle.
 pub(crate) fn helper_provider(config: &Config) -> ProviderSettings {
     let workers = workers(config);
-    let mut settings = if let Some(described) = config.providers.get(HELPER_PROVIDER) {
-        let mut settings = described.with_environment();
-        settings.max_in_flight = Some(described.max_in_flight.unwrap_or(workers).min(workers));
+    let mut settings = if let Some(configured) = config.providers.get(HELPER_PROVIDER) {
+        let mut settings = configured.with_environment();
+        settings.max_in_flight = Some(configured.max_in_flight.unwrap_or(workers).min(workers));
         settings
     } else {
         let mut settings = ProviderSettings::new(HELPER_PROVIDER, config.helper.program.clone());
@@ -152,9 +172,11 @@ pub(crate) fn helper_provider(config: &Config) -> ProviderSettings {
         settings.restart.window = HELPER_WINDOW;
         settings
     };
+
     settings.user.clone_from(&config.helper_runs.user);
-    // An explicitly configured number of processes takes precedence.
-    settings.at_once = Some(workers).filter(|_| settings.instances.get() == 1);
+    // `at_once` starts as many processes as that many calls need. It would override `instances`, so it is
+    // not set if the site has chosen a number of processes.
+    settings.at_once = if settings.instances.get() == 1 { Some(workers) } else { None };
     settings.queue = max_cycles(config);
     settings.start = StartMode::Lazy;
     settings.idle_stop = settings.idle_stop.or(Some(IDLE_STOP));
@@ -168,17 +190,25 @@ pub fn link(config: &Config) -> LinkSettings {
         LinkSettings::new(broker.servers.clone(), config.identity.as_str(), config.generation());
     settings.require_tls = !matches!(config.security, Security::Insecure);
     settings.hints = provisioning_hints(config);
+    // Instances may share a login, and would then get each other's replies.
+    if config.cluster.mode != ClusterMode::Off && config.cluster.own_replies {
+        settings.inbox = Inbox::OwnCalls;
+    }
+
     settings.ttl = broker.ttl;
     settings.connect_timeout = broker.connect_timeout;
     settings.discovery_timeout = broker.discovery_timeout;
     settings.max_pending = max_cycles(config).saturating_mul(2);
+
+    // No server may get a certificate for these names, with which it could pose as a provisioner.
     settings.reserved_names = ReservedNames::except(&config.allow_reserved_names);
     if !identity_only_names_member(config) {
         settings.reserved_names.add(&config.identity);
     }
     settings.reserved_names.add(&config.certname);
 
-    // A server with the certificate of another instance could call all servers back.
+    // With the certificate of another instance, a server could send all others back to provisioning mode.
+    // A caller ID looks like `choria=NAME`.
     let callers = config.fleet.iter().flat_map(|fleet| &fleet.callers);
     for (_, name) in callers.filter_map(|caller| caller.split_once('=')) {
         settings.reserved_names.add(name);
@@ -186,8 +216,8 @@ pub fn link(config: &Config) -> LinkSettings {
     settings
 }
 
-/// Whether the identity only tells the members of a cluster apart, and is not in their login. It is then usually
-/// the host name, which the Choria server on the same machine needs for its certificate.
+/// Whether the identity only tells the members of a cluster apart, and is not in their login. It is then
+/// usually the host name, which the Choria server on the same machine needs for its certificate.
 fn identity_only_names_member(config: &Config) -> bool {
     let Security::File { certificate, .. } = &config.security else { return false };
     config.cluster.mode != ClusterMode::Off
@@ -204,9 +234,12 @@ pub fn fleet_link(config: &Config, fleet: &FleetConfig, collective: &str) -> Lin
         settings.servers = Servers::List(brokers.0.clone());
     }
     settings.hints = fleet_hints(config, fleet);
-    // A whole fleet answers a discovery here, with pauses between the replies.
+
+    // A discovery ends after a pause of `discovery_window`. A whole fleet answers here, with pauses between
+    // the replies, so it gets all of its time.
     settings.discovery_window = settings.discovery_timeout;
-    // Servers accept a copy of a request for as long as it is valid.
+    // Servers accept a replayed request for as long as it is valid, so this time is short. Protocol 1 allows
+    // no less than 30 seconds.
     settings.action_ttl = Some(if settings.generation == Generation::V1 { 30 } else { 10 });
     settings
 }
@@ -215,9 +248,12 @@ pub fn fleet_link(config: &Config, fleet: &FleetConfig, collective: &str) -> Lin
 pub fn fleet_vault(config: &Config, fleet: &FleetConfig) -> VaultSettings {
     let mut settings = vault(config);
     settings.position = "fleet_vault";
+
     if settings.broker_user.as_deref() == Some(PROVISIONER_USER) {
-        (settings.broker_user, settings.broker_password) = (None, None);
+        settings.broker_user = None;
+        settings.broker_password = None;
     }
+
     if let Security::Choria { token_file, seed_file, .. } = &mut settings.security {
         *token_file = fleet.token_file.clone().unwrap_or_default();
         *seed_file = fleet.seed_file.clone().unwrap_or_default();
@@ -233,6 +269,7 @@ pub fn control_link(config: &Config) -> LinkSettings {
         settings.servers = config.broker.servers.clone();
         settings.require_tls |= !matches!(config.security, Security::Insecure);
     }
+
     settings.hints = control_hints(control);
     settings.connect_timeout = config.broker.connect_timeout;
     settings
@@ -242,6 +279,7 @@ pub fn control_link(config: &Config) -> LinkSettings {
 pub(crate) fn plain_link(control: &ControlConfig, name: &str) -> LinkSettings {
     let servers = control.server.as_ref().map(|brokers| brokers.0.clone()).unwrap_or_default();
     let wants_tls = servers.iter().any(ServerAddress::wants_tls) || control.has_tls();
+
     let mut settings = LinkSettings::new(Servers::List(servers), name, Generation::V1);
     settings.position = "control_link";
     settings.inbox = Inbox::Plain;
@@ -251,19 +289,22 @@ pub(crate) fn plain_link(control: &ControlConfig, name: &str) -> LinkSettings {
     settings
 }
 
-/// The login of the separate control connection. If it uses the provisioning brokers and has no TLS files, it uses the daemon's.
+/// The login of the separate control connection. If it uses the provisioning brokers and has no TLS files, it
+/// uses the daemon's.
 pub fn control_vault(config: &Config) -> VaultSettings {
     let control = &config.control;
     let mut settings = plain_vault(control, &config.identity);
     if control.server.is_none() && !control.has_tls() {
         let daemon = vault(config);
         settings.own_tls = Some(daemon.client_tls());
-        (settings.tls, settings.legacy_names) = (daemon.tls, daemon.legacy_names);
+        settings.tls = daemon.tls;
+        settings.legacy_names = daemon.legacy_names;
     }
     settings
 }
 
-/// A plain NATS login. Without TLS files, the broker's certificate is verified with the CA certificates of the system.
+/// A plain NATS login. Without TLS files, the broker's certificate is verified with the CA certificates of
+/// the system.
 pub(crate) fn plain_vault(control: &ControlConfig, name: &str) -> VaultSettings {
     let mut settings = VaultSettings::new(name);
     settings.position = "control_vault";
@@ -271,6 +312,7 @@ pub(crate) fn plain_vault(control: &ControlConfig, name: &str) -> VaultSettings 
     settings.broker_password.clone_from(&control.password);
     settings.nats_credentials.clone_from(&control.credentials);
     settings.threads = NonZeroUsize::MIN;
+
     if control.has_tls() {
         settings.own_tls = Some(control.tls());
         settings.tls = TlsMode::Verify;
@@ -287,23 +329,26 @@ pub fn vault(config: &Config) -> VaultSettings {
         Security::Choria { tls, .. } if tls.ca.is_none() => TlsMode::Insecure,
         Security::File { .. } | Security::Choria { .. } => TlsMode::Verify,
     };
+
     settings.security = config.security.clone();
     settings.broker_user.clone_from(&config.broker.user);
     settings.broker_password.clone_from(&config.broker.password);
     settings.provisioning_token = config.cycle.token.clone();
     settings.previous_token = config.cycle.previous_token.clone();
+
     settings.threads = signing_threads(&config.security);
     // All cycles may need signatures at the same time, and none may be refused.
     settings.queue = NonZeroUsize::new(max_cycles(config).saturating_mul(2)).unwrap_or(settings.queue);
     settings
 }
 
-/// Threads for signing: half the CPU cores, because bursts of signatures must leave room for other work. With RSA, signatures
-/// are most of the work, so a machine with two cores uses both.
+/// Threads for signing: half the CPU cores, because bursts of signatures must leave room for other work. With
+/// RSA, signatures are most of the work, so a machine with two cores uses both.
 fn signing_threads(security: &Security) -> NonZeroUsize {
     let cores = std::thread::available_parallelism().map_or(1, NonZeroUsize::get);
-    let least = if matches!(security, Security::File { .. }) { cores.min(2) } else { 1 };
-    NonZeroUsize::new(cores.div_ceil(2).max(least)).unwrap_or(NonZeroUsize::MIN)
+    let uses_rsa = matches!(security, Security::File { .. });
+    let min_threads = if uses_rsa { cores.min(2) } else { 1 };
+    NonZeroUsize::new(cores.div_ceil(2).max(min_threads)).unwrap_or(NonZeroUsize::MIN)
 }
 
 const fn hint(key: &'static str, help: &'static str) -> Hint {
@@ -363,6 +408,7 @@ pub(super) fn fleet_hints(config: &Config, fleet: &FleetConfig) -> ConnectHints 
     if fleet.server.is_some() {
         hints.address = hint("fleet.server", "check `fleet.server`, the network and the firewall");
     }
+
     hints.login = match fleet.token_file {
         Some(_) => {
             hint("fleet.token_file", "`fleet.token_file` must be a valid client token of the broker's issuer")

@@ -1,4 +1,11 @@
 //! How a running instance ends: after a signal, after an operator's drain, or because of a fatal error.
+//!
+//! A *cycle* is one attempt to provision a server. A drain waits for all running cycles, a signal gives them
+//! a few seconds, and a second signal stops at once. The caller stops the actors afterwards.
+//!
+//! They also wait for servers that were *called back*: this instance has taken them out of service to
+//! provision them again. A cycle can end at a *safe point*, but not between the requests `configure` and
+//! `restart`, which would leave a server with a configuration that it doesn't run.
 
 use std::time::Duration;
 
@@ -15,21 +22,24 @@ use crate::operate::Operator;
 
 /// After a signal, running cycles have this long to finish; then they end at their next safe point.
 const FINISH_WITHIN: Duration = Duration::from_secs(10);
-/// Time to write changed records to the bucket.
+/// Time to write the servers' changed records, which have their state, to the bucket that instances share.
 const SHARE_WITHIN: Duration = Duration::from_secs(2);
 /// Time between two log lines about an operator's drain.
 const DRAIN_LOG_EVERY: Duration = Duration::from_secs(30);
+/// Time between two checks whether the servers that were called back have returned.
+const POLL_EVERY: Duration = Duration::from_millis(100);
 
-/// Logs why the process ends. If the log doesn't go to standard error, the message is also printed there, for whoever started the
-/// service.
+/// Logs why the process ends. If the log doesn't go to standard error, the message is also printed there, for
+/// whoever started the service.
 pub(super) fn fatal(log: &LogTarget, why: &str) {
     tracing::error!("{why}");
-    let is_seen = match log {
+
+    let logs_to_stderr = match log {
         LogTarget::Stderr => true,
         LogTarget::Stdout => same_file(std::io::stdout(), std::io::stderr()),
         LogTarget::File(_) | LogTarget::Discard => false,
     };
-    if !is_seen {
+    if !logs_to_stderr {
         say(&format!("error: {why}\n"));
     }
 }
@@ -57,14 +67,17 @@ impl Shutdown<'_> {
             () = self.operator.drain.cancelled() => self.drain(signals).await,
             failed = self.failed() => failed,
         };
+
         notify::stopping();
         if matches!(mode, ShutdownMode::Orderly(_)) {
-            // Each record was written before its `configure`, so other instances can do without the latest changes.
+            // Each record was written before its `configure`, so other instances can do without the latest
+            // changes.
             drop(tokio::time::timeout(SHARE_WITHIN, self.parts.rollout.write_records()).await);
         }
         mode
     }
 
+    /// Completes when the supervisor has ended.
     async fn failed(&self) -> ShutdownMode {
         let ended = self.overseer.ended().await;
         fatal(self.log, &format!("the process cannot continue: {ended}"));
@@ -75,32 +88,35 @@ impl Shutdown<'_> {
     async fn drain(&self, signals: &mut Signals) -> ShutdownMode {
         tracing::info!(component = "control", "Draining: no new servers, finishing those in progress");
         tokio::select! {
-            () = self.idle() => ShutdownMode::Orderly(Exit::Success),
+            () = self.wait_and_log_progress() => ShutdownMode::Orderly(Exit::Success),
             signal = signals.next() => self.stop(signal, signals).await,
             failed = self.failed() => failed,
         }
     }
 
-    async fn idle(&self) {
-        while tokio::time::timeout(DRAIN_LOG_EVERY, self.done()).await.is_err() {
+    async fn wait_and_log_progress(&self) {
+        while tokio::time::timeout(DRAIN_LOG_EVERY, self.wait_until_idle()).await.is_err() {
             let in_flight = self.parts.fleet.snapshot().counts.provisioning + self.parts.rollout.called();
             tracing::info!(component = "control", in_flight, "Draining: {in_flight} servers in progress");
         }
     }
 
     /// Waits until no cycle is running, and all servers that were called back have returned.
-    async fn done(&self) {
+    async fn wait_until_idle(&self) {
         let mut snapshots = self.parts.fleet.subscribe();
         while snapshots.wait_for(is_idle).await.is_ok() && self.parts.rollout.called() > 0 {
-            tokio::time::sleep(Duration::from_millis(100)).await;
+            tokio::time::sleep(POLL_EVERY).await;
         }
     }
 
+    /// Handles the first signal.
     async fn stop(&self, signal: &'static str, signals: &mut Signals) -> ShutdownMode {
-        // Not sent when a drain starts, because the service manager's stop timeout runs from this notification.
+        // Not sent when a drain starts, because the service manager's stop timeout runs from this
+        // notification.
         notify::stopping();
         self.parts.control.drain();
         tracing::info!(signal, "stopping: no new servers, finishing those in progress");
+
         tokio::select! {
             () = self.finish() => ShutdownMode::Orderly(Exit::Success),
             signal = signals.next() => {
@@ -116,23 +132,26 @@ impl Shutdown<'_> {
     async fn finish(&self) {
         let AppParts { control, fleet, .. } = self.parts;
         let mut snapshots = fleet.subscribe();
-        if tokio::time::timeout(FINISH_WITHIN, self.done()).await.is_ok() {
+        if tokio::time::timeout(FINISH_WITHIN, self.wait_until_idle()).await.is_ok() {
             return;
         }
+
         tracing::info!(
             in_flight = fleet.snapshot().counts.provisioning,
             "ending cycles at their next safe point"
         );
         // Before the cycles are told to end, so that no queued host takes the place of a cycle that gives up.
         control.end();
+
         loop {
-            // Repeated, because the fleet keeper may have been restarted since.
+            // Repeated, because the actor that runs the cycles may have been restarted since.
             if let Err(refused) = fleet.end_cycles() {
                 tracing::debug!("{refused}");
             }
             if tokio::time::timeout(FINISH_WITHIN, snapshots.wait_for(is_idle)).await.is_ok() {
                 return;
             }
+
             tracing::info!(
                 in_flight = fleet.snapshot().counts.provisioning,
                 "waiting for servers between configure and restart; a second signal stops immediately"
@@ -141,6 +160,6 @@ impl Shutdown<'_> {
     }
 }
 
-const fn is_idle(now: &FleetSnapshot) -> bool {
-    now.counts.provisioning == 0
+const fn is_idle(fleet: &FleetSnapshot) -> bool {
+    fleet.counts.provisioning == 0
 }

@@ -1,4 +1,8 @@
-//! The provider steps of a site.
+//! Reads the steps of a site and creates their providers.
+//!
+//! A *step* is a change to another system, such as a DNS record, before or after a server is configured. It
+//! is made by a *provider*, a child program with which we exchange JSON messages, or *frames*. The server's
+//! *ledger* records its steps, so that they can be undone even after a restart.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,26 +23,31 @@ const VALUE_FIELDS: [&str; 5] = ["attrs", "outputs", "config", "message", "detai
 /// Creates all providers that steps use or that still have something to undo.
 pub(super) fn step_providers(
     config: &Config,
-    found: &RestoredState,
+    restored: &RestoredState,
     factory: &mut ProviderFactory,
 ) -> Result<Providers, MetricsError> {
     let mut used: BTreeSet<&str> = config.steps.all().map(|step| step.provider.as_str()).collect();
-    let ledgers = found.hosts.iter().filter_map(|host| host.steps.as_ref());
-    let ledgers = ledgers.chain(found.only_steps.iter().map(|(_, ledger)| ledger));
+    let ledgers = restored.hosts.iter().filter_map(|host| host.steps.as_ref());
+    // These are the saved ledgers of servers about which nothing else is known.
+    let ledgers = ledgers.chain(restored.only_steps.iter().map(|(_, ledger)| ledger));
     used.extend(ledgers.flat_map(Ledger::entries).map(|entry: &StepEntry| entry.provider.as_str()));
+
     let mut handles = Vec::new();
     for provider in config.providers.values().filter(|provider| used.contains(provider.name.as_str())) {
         let mut settings = provider.with_environment();
-        // Room for every possible cycle, so the runner never refuses a request.
+        // Room for all servers that can be provisioned at once, so that no request is refused.
         settings.queue = max_cycles(config);
-        // Leaked once per configured provider, because slots need a static name.
+
+        // Leaked once per configured provider, because supervised actors need a static name.
         let name: &'static str = format!("provider_{}", provider.name).leak();
         handles.push(factory.create(name, settings, |frame| mask_values(frame, false))?);
     }
     Ok(Providers::new(handles))
 }
 
-/// Masks all values in a frame, because they come from helper replies and step outputs.
+/// Masks all values in a frame for the trace file. They come from a server's new configuration and from
+/// earlier steps, so any of them may be secret.
+/// `is_value` says whether `part` lies inside one of the [`VALUE_FIELDS`].
 fn mask_values(part: &mut Value, is_value: bool) {
     match part {
         Value::Object(members) => {
@@ -46,7 +55,11 @@ fn mask_values(part: &mut Value, is_value: bool) {
                 mask_values(part, is_value || VALUE_FIELDS.contains(&name.as_str()));
             }
         }
-        Value::Array(items) => items.iter_mut().for_each(|item| mask_values(item, is_value)),
+        Value::Array(items) => {
+            for item in items {
+                mask_values(item, is_value);
+            }
+        }
         Value::String(_) | Value::Number(_) if is_value => *part = "***".into(),
         _ => {}
     }
@@ -57,7 +70,7 @@ fn mask_values(part: &mut Value, is_value: bool) {
 /// # Errors
 /// A template or condition is invalid; `check` reports the same.
 pub fn site(config: &Config) -> Result<SiteSteps, StepError> {
-    let all =
+    let parse =
         |steps: &[StepConfig]| steps.iter().map(StepConfig::spec).collect::<Result<Arc<[StepSpec]>, _>>();
-    Ok(SiteSteps { before: all(&config.steps.before)?, after: all(&config.steps.after)? })
+    Ok(SiteSteps { before: parse(&config.steps.before)?, after: parse(&config.steps.after)? })
 }

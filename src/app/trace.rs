@@ -1,12 +1,15 @@
-//! Writes the messages between this program and its providers to a file.
+//! Writes the messages (*frames*) between this program and its providers to the file of `--trace-wire`, as
+//! one JSON object in each line. A *provider* is a child program that acts on another system, such as DNS;
+//! this program is its *host*.
 
-use quartermaster_providers::provider::{TraceLine, TraceSink};
-use serde::{Deserialize, Serialize};
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
+
+use quartermaster_providers::provider::{TraceLine, TraceSink};
+use serde::{Deserialize, Serialize};
 
 /// The trace file can't be opened.
 #[derive(Debug, thiserror::Error)]
@@ -16,7 +19,8 @@ pub struct TraceError {
     source: io::Error,
 }
 
-/// A trace file. Clones write to the same file. Values that the providers' schemas declare as secret are masked.
+/// A trace file. Clones write to the same file. Values that the providers' schemas declare as secret are
+/// masked.
 #[derive(Debug, Clone)]
 pub struct TraceFile {
     /// `None` after a write has failed.
@@ -57,9 +61,12 @@ impl TraceFile {
         Ok(Self { file: Arc::new(Mutex::new(Some(file))) })
     }
 
-    /// Returns the sink for the frames of one provider. `cover` can mask parts of a frame before it is written.
+    /// Returns the sink for the frames of one provider. `cover` can mask parts of a frame before it is
+    /// written.
     pub fn sink(&self, provider: &str, cover: impl Fn(&str) -> String + Send + Sync + 'static) -> TraceSink {
-        let (file, provider) = (Arc::clone(&self.file), provider.to_owned());
+        let trace = self.clone();
+        let provider = provider.to_owned();
+
         Arc::new(move |line: TraceLine| {
             let from = if line.ours { FrameSender::Host } else { FrameSender::Provider };
             let traced = TracedFrame {
@@ -69,16 +76,21 @@ impl TraceFile {
                 from,
                 frame: cover(&line.frame),
             };
-            let Ok(mut text) = serde_json::to_string(&traced) else { return };
-            text.push('\n');
-            // A panic of another writer doesn't invalidate the file.
-            let mut file = file.lock().unwrap_or_else(PoisonError::into_inner);
-            if let Some(open) = file.as_mut()
-                && let Err(error) = open.write_all(text.as_bytes())
-            {
-                tracing::warn!(component = "provider", "stopped writing the trace of providers: {error}");
-                *file = None;
-            }
+            trace.append(&traced);
         })
+    }
+
+    /// Writes one line. After the first failure, nothing more is written.
+    fn append(&self, frame: &TracedFrame) {
+        let Ok(mut line) = serde_json::to_string(frame) else { return };
+        line.push('\n');
+
+        // A panic of another writer doesn't invalidate the file.
+        let mut file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(open) = file.as_mut() else { return };
+        if let Err(error) = open.write_all(line.as_bytes()) {
+            tracing::warn!(component = "provider", "stopped writing the trace of providers: {error}");
+            *file = None;
+        }
     }
 }

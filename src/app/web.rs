@@ -1,4 +1,6 @@
-//! Connects the web listener with the [`Operator`], its token files and its certificate, which is reloaded when its files change.
+//! Connects the web listener with the [`Operator`], which executes requests such as `status` or `pause`. It
+//! also reads the listener's *tokens*, the passwords for reading and for changes, and its certificate, which
+//! is reloaded when its files change.
 
 use std::fmt;
 use std::io::Read as _;
@@ -26,6 +28,12 @@ use crate::web::{
     AccessSettings, BoundWeb, MAX_TOKEN, MIN_TOKEN, RunVerb, TokenFileError, TokenSource, WebError, WebState,
 };
 
+/// The permissions that a token file must not have: writing for the group, and everything for others.
+const FORBIDDEN_MODE: u32 = 0o027;
+/// How much of a token file is read, in bytes. It is more than a token may have, so that a longer one is
+/// noticed.
+const MAX_TOKEN_FILE: usize = MAX_TOKEN + 64;
+
 /// Starts to serve on the bound listener.
 pub(super) fn serve(
     bound: BoundWeb,
@@ -42,14 +50,17 @@ pub(super) fn serve(
         names: config.web.names.clone(),
         tls: tls.is_some(),
     };
+
+    // A verb is an operation such as `status`. In a cluster, those about servers also ask the other
+    // instances.
     let running = operator.clone();
     let run: RunVerb = Arc::new(move |verb, fields| run_for_cluster(&running, verb, fields));
     let state = WebState { metrics, operator: operator.clone(), run, access };
     bound.serve(state, tls)
 }
 
-/// Reads a token file. It must contain one line of the allowed length and must not be writable by the group or accessible for
-/// others.
+/// Reads a token file. It must contain one line of the allowed length and must not be writable by the group
+/// or accessible for others.
 pub(crate) fn read_token(path: &Path) -> Result<SecretString, TokenFileError> {
     let file = std::fs::File::open(path).map_err(TokenFileError::Unreadable)?;
     let metadata = file.metadata().map_err(TokenFileError::Unreadable)?;
@@ -57,13 +68,15 @@ pub(crate) fn read_token(path: &Path) -> Result<SecretString, TokenFileError> {
         return Err(TokenFileError::NoFile);
     }
     let mode = metadata.permissions().mode() & 0o7777;
-    if mode & 0o027 != 0 {
+    if mode & FORBIDDEN_MODE != 0 {
         return Err(TokenFileError::Open { mode });
     }
-    let mut text = Zeroizing::new(Vec::with_capacity(MAX_TOKEN + 64));
-    let most = u64::try_from(MAX_TOKEN + 64).unwrap_or(u64::MAX);
-    file.take(most).read_to_end(&mut text).map_err(TokenFileError::Unreadable)?;
-    let text = decode(&text).map_err(|_| TokenFileError::NoText)?;
+
+    let mut bytes = Zeroizing::new(Vec::with_capacity(MAX_TOKEN_FILE));
+    let limit = u64::try_from(MAX_TOKEN_FILE).unwrap_or(u64::MAX);
+    file.take(limit).read_to_end(&mut bytes).map_err(TokenFileError::Unreadable)?;
+    let text = decode(&bytes).map_err(|_| TokenFileError::NoText)?;
+
     let token = text.trim_end();
     if !(MIN_TOKEN..=MAX_TOKEN).contains(&token.len()) {
         return Err(TokenFileError::Length { length: token.len() });
@@ -102,8 +115,16 @@ fn read_pem<T>(path: &Path, parse: fn(&str) -> Result<T, PemError>) -> Result<T,
     parse(&text).map_err(|source| ListenTlsError::Content(path.to_owned(), source))
 }
 
-/// Modification time and inode of the two files, to detect changes.
-type FileStamps = [Option<[i64; 3]>; 2];
+/// The metadata that shows whether a file was changed or replaced.
+#[derive(PartialEq)]
+struct PemFileStamp {
+    mtime: i64,
+    mtime_nsec: i64,
+    inode: u64,
+}
+
+/// The stamps of the certificate and of the key; `None` if a file's metadata can't be read.
+type FileStamps = [Option<PemFileStamp>; 2];
 
 struct LoadedCertificate {
     key: Arc<CertifiedKey>,
@@ -111,7 +132,8 @@ struct LoadedCertificate {
     checked: Instant,
 }
 
-/// Resolves to the current certificate. If a new pair can't be used, the error is logged and the old one stays in use.
+/// Resolves to the current certificate. If a new pair can't be used, the error is logged and the old one
+/// stays in use.
 pub(super) struct ReloadingCertificate {
     files: ListenTls,
     current: Mutex<LoadedCertificate>,
@@ -133,6 +155,7 @@ impl ReloadingCertificate {
             checked: Instant::now(),
         };
         let certificate = Self { files, current: Mutex::new(current) };
+
         let config = ServerConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
             .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])
             .map_err(ListenTlsError::Unusable)?
@@ -141,42 +164,54 @@ impl ReloadingCertificate {
         Ok(config)
     }
 
-    fn now(&self, now: Instant) -> Arc<CertifiedKey> {
+    /// The certificate to present at this time.
+    fn key_at(&self, now: Instant) -> Arc<CertifiedKey> {
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         if now.saturating_duration_since(current.checked) >= CHECK_EVERY {
             current.checked = now;
-            let stamp = stamp(&self.files);
-            if stamp != current.stamp {
-                current.stamp = stamp;
-                match read_certificate(&self.files) {
-                    Ok(key) => {
-                        current.key = Arc::new(key);
-                        tracing::info!(component = "web", "Loaded the new certificate of the web listener");
-                    }
-                    Err(error) => {
-                        let error = quartermaster_runtime::text::chain(&error);
-                        tracing::error!(
-                            component = "web",
-                            "The new certificate cannot be used, keeping the old one: {error}"
-                        );
-                    }
-                }
-            }
+            self.reload_if_changed(&mut current);
         }
         Arc::clone(&current.key)
+    }
+
+    fn reload_if_changed(&self, current: &mut LoadedCertificate) {
+        let stamp = stamp(&self.files);
+        if stamp == current.stamp {
+            return;
+        }
+
+        // The stamp of unusable files is kept too, so that their error is logged only once.
+        current.stamp = stamp;
+        match read_certificate(&self.files) {
+            Ok(key) => {
+                current.key = Arc::new(key);
+                tracing::info!(component = "web", "Loaded the new certificate of the web listener");
+            }
+            Err(error) => {
+                let error = quartermaster_runtime::text::chain(&error);
+                tracing::error!(
+                    component = "web",
+                    "The new certificate cannot be used, keeping the old one: {error}"
+                );
+            }
+        }
     }
 }
 
 impl ResolvesServerCert for ReloadingCertificate {
     fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        Some(self.now(Instant::now()))
+        Some(self.key_at(Instant::now()))
     }
 }
 
 fn stamp(files: &ListenTls) -> FileStamps {
     [&files.certificate, &files.key].map(|path| {
         let metadata = std::fs::metadata(path).ok()?;
-        Some([metadata.mtime(), metadata.mtime_nsec(), i64::from_ne_bytes(metadata.ino().to_ne_bytes())])
+        Some(PemFileStamp {
+            mtime: metadata.mtime(),
+            mtime_nsec: metadata.mtime_nsec(),
+            inode: metadata.ino(),
+        })
     })
 }
 
@@ -241,12 +276,12 @@ mod tests {
             Mutex::new(LoadedCertificate { key: Arc::clone(&key), stamp: [None, None], checked: born });
         let certificate = ReloadingCertificate { files: files.clone(), current };
         write(&files, "two.example.net");
-        assert_eq!(certificate.now(born).cert, key.cert, "not checked again yet");
-        let second = certificate.now(born + CHECK_EVERY);
+        assert_eq!(certificate.key_at(born).cert, key.cert, "not checked again yet");
+        let second = certificate.key_at(born + CHECK_EVERY);
         assert_ne!(second.cert, key.cert);
         std::fs::write(&files.key, "nothing").unwrap();
         certificate.current.lock().unwrap().stamp = [None, None];
-        assert_eq!(certificate.now(born + CHECK_EVERY * 2).cert, second.cert);
+        assert_eq!(certificate.key_at(born + CHECK_EVERY * 2).cert, second.cert);
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! The commands of `quartermaster` and, under the name `choria-provisioner`, the command line of the Choria Provisioner.
+//! The commands of `quartermaster` and, under the name `choria-provisioner`, the command line of the Choria
+//! Provisioner, the program that this one can replace.
 
 #[cfg(test)]
 mod tests;
@@ -117,10 +118,17 @@ Started under the name choria-provisioner, it takes the command line of the Chor
 
     fn run(&self, log: &LogArgs) -> Exit {
         let mut out = Out::stdout();
-        // `check` prints its results itself.
-        if !matches!(self, Self::Run(_) | Self::Check(_)) || (log.debug && matches!(self, Self::Check(_))) {
+
+        // `run` sets up its log from the configuration, and `check` prints its results itself.
+        let logs_to_stderr = match self {
+            Self::Run(_) => false,
+            Self::Check(_) => log.debug,
+            _ => true,
+        };
+        if logs_to_stderr {
             log_to_stderr(log);
         }
+
         match self {
             Self::Init(args) => init::run(args, &mut out),
             Self::Rotate(args) => rotate::run(args, &mut out),
@@ -141,6 +149,7 @@ Started under the name choria-provisioner, it takes the command line of the Chor
         if name.is_none_or(|name| name != CHORIA_NAME) {
             return parse(arguments);
         }
+
         let ChoriaCli { command: ChoriaCommand::Run, run, log } = ChoriaCli::try_parse_from(arguments)?;
         Ok(CommandLine { command: AnyCommand::Own(Self::Run(run)), log })
     }
@@ -162,6 +171,7 @@ pub struct RunArgs {
     pub trace_wire: Option<PathBuf>,
 }
 
+/// `quartermaster run`: checks the configuration, sets up the log, and runs the daemon until it stops.
 fn run_provisioner(args: &RunArgs, log: &LogArgs) -> Exit {
     let system = machine::system_context();
     let Some(file) = args.config.clone().or_else(|| initialised_file(&system)) else {
@@ -170,15 +180,21 @@ fn run_provisioner(args: &RunArgs, log: &LogArgs) -> Exit {
         ));
         return Exit::Usage;
     };
+    // `init` may have made this configuration for another folder. The user didn't choose it, so say that.
     if args.config.is_none() {
         check::copy::note_destination(&file);
     }
-    let (config, faults) = load_and_examine(&file, args.choria_config.as_deref(), &system);
-    let Some(config) = config.filter(|_| faults.may_start()) else {
-        let style = Style::of_terminal(std::io::stderr().is_terminal(), system.env);
-        say(&format!("{}not started, because the configuration has errors\n", render(&faults, style)));
-        return Exit::Config;
+
+    let (config, rules, faults) = load_and_examine(&file, args.choria_config.as_deref(), &system);
+    let config = match config {
+        Some(config) if faults.may_start() => config,
+        _ => {
+            let style = Style::of_terminal(std::io::stderr().is_terminal(), system.env);
+            say(&format!("{}not started, because the configuration has errors\n", render(&faults, style)));
+            return Exit::Config;
+        }
     };
+
     let level = if log.debug { LogLevel::Debug } else { config.loglevel };
     let settings = LogConfig { target: config.logfile.clone(), level };
     let telemetry = match telemetry::init(&settings, log.log_format, None) {
@@ -190,8 +206,13 @@ fn run_provisioner(args: &RunArgs, log: &LogArgs) -> Exit {
     };
     telemetry.reopen_on_hangup();
     log_warnings(&faults);
-    let (pid_file, trace_wire) = (args.pid.clone(), args.trace_wire.clone());
-    let exit = app::run(&config, &RunOptions { pid_file, trace_wire, ..RunOptions::default() });
+
+    let options = RunOptions {
+        pid_file: args.pid.clone(),
+        trace_wire: args.trace_wire.clone(),
+        ..RunOptions::default()
+    };
+    let exit = app::run_with_rules(&config, &options, rules);
     telemetry.close();
     exit
 }

@@ -1,12 +1,13 @@
 //! Commands that have moved to `quartermaster-mesh` and `quartermaster-lab`.
 //!
-//! The process is replaced by the other program, so its process id, signals, notifications to the service manager and exit
-//! code are that program's. That program also translates old flags and names the current form.
+//! The process is replaced by the other program, so its process id, signals, notifications to the service
+//! manager and exit code are that program's. That program also translates old flags and names the current
+//! form.
 
 use std::ffi::{OsStr, OsString};
 use std::io;
 use std::os::unix::process::CommandExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 
 use quartermaster_runtime::cli::out::say;
@@ -20,23 +21,28 @@ const LAB: &str = "quartermaster-lab";
 
 /// If the command of this process has moved, replaces the process with the program that has it now.
 ///
-/// Returns `None` for every other command, and an exit code if the program can't be started. Call it first in `main`: the
-/// other program prepares its process itself, also as process 1.
+/// Returns `None` for every other command, and an exit code if the program can't be started. Call it first in
+/// `main`: the other program prepares its process itself, also as process 1.
 pub fn run_moved() -> Option<Exit> {
     let mut arguments = std::env::args_os();
-    if Path::new(&arguments.next()?).file_name() == Some(OsStr::new(CHORIA_NAME)) {
+    let started_as = PathBuf::from(arguments.next()?);
+    // Under this name the command line is that of the Choria Provisioner, which has none of these commands.
+    if started_as.file_name() == Some(OsStr::new(CHORIA_NAME)) {
         return None;
     }
+
     let mut arguments: Vec<OsString> = arguments.collect();
-    let at = skip_global_flags(&arguments, 0)?;
-    let mut old = arguments.get(at)?.to_str()?.to_owned();
-    let next = skip_global_flags(&arguments, at + 1);
-    let bench = next.filter(|&next| arguments.get(next).is_some_and(|word| word == "bench"));
-    let program = match (old.as_str(), bench) {
-        ("node", Some(next)) => {
+    let command_index = skip_global_flags(&arguments, 0)?;
+    let mut old = arguments.get(command_index)?.to_str()?.to_owned();
+    let bench_index = skip_global_flags(&arguments, command_index + 1)
+        .filter(|&index| arguments.get(index).is_some_and(|word| word == "bench"));
+
+    let program = match (old.as_str(), bench_index) {
+        // The two words `node bench` are the lab's command `bench-node`.
+        ("node", Some(bench_index)) => {
             old.push_str(" bench");
-            *arguments.get_mut(next)? = "bench-node".into();
-            arguments.remove(at);
+            *arguments.get_mut(bench_index)? = "bench-node".into();
+            arguments.remove(command_index);
             LAB
         }
         ("mesh" | "node" | "engine" | "vault", _) => MESH,
@@ -50,9 +56,12 @@ pub fn run_moved() -> Option<Exit> {
     if program == MESH {
         command.env("QM_OLD_COMMAND", "1");
     } else {
-        // The lab starts the other programs, which would inherit a variable. It recognises an old command by this name.
+        // The lab starts the other programs, which would inherit a variable. It recognises an old command by
+        // this name.
         command.arg0("quartermaster");
     }
+
+    // `exec` only returns if it fails.
     let error = command.exec();
     let problem = if error.kind() == io::ErrorKind::NotFound && path.is_relative() {
         "which is neither in the folder of this program nor in the PATH; install it from the same package"

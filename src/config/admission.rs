@@ -1,4 +1,7 @@
-//! The section `admission`.
+//! Checks the section `admission` against the other keys, and reads its secret.
+//!
+//! With admission, a server's name is bound to the SSH host key of its machine (docs/admission.md). The
+//! secret authenticates these *bindings*, which the instances of a cluster share.
 
 use quartermaster_runtime::config::{FaultKind, Faults};
 use quartermaster_runtime::file::{SMALL_FILE, read_text};
@@ -7,7 +10,8 @@ use secrecy::ExposeSecret as _;
 use super::keys::Config;
 use super::sections::ClusterMode;
 
-/// Minimum length of the secret, in characters. Servers can read what it has authenticated, and try to guess it.
+/// Minimum length of the secret, in characters. Servers can read what it has authenticated, and try to guess
+/// it.
 pub(super) const MIN_SECRET: usize = 16;
 
 impl Config {
@@ -15,11 +19,17 @@ impl Config {
         let folder = self.folder();
         let Some(admission) = &mut self.admission else { return };
         let features = &mut self.cycle.features;
-        (features.admission, self.roster.max_pending) = (true, admission.max_pending);
+        features.admission = true;
+        self.roster.max_pending = admission.max_pending;
+
+        // A machine proves itself with evidence: its host key's signature over the key that the server has
+        // made for its certificate (`pki`) or its token (`ed25519`).
         if !features.pki && !features.ed25519 {
             let what = "evidence names the key that a server makes, and in this network servers make none";
             faults.error("admission", what, "set features.ed25519 or features.pki");
         }
+        // `staging.shared` makes instances share their records through JetStream, and the bindings with them.
+        // In a cluster, the section `fleet` turns it on.
         if !self.staging.shared && self.cluster.mode != ClusterMode::Off {
             let help = "add the section `fleet`, or set staging.shared";
             faults.error(
@@ -32,26 +42,28 @@ impl Config {
             let what = "without `state_dir`, this instance keeps no copy of the bindings of names";
             faults.warning("admission", what, "set state_dir, unless systemd provides it");
         }
+
         admission.key_file = admission.key_file.take().map(|file| folder.join(file));
-        admission.secret = match admission.key_file.as_ref().map(|file| (file, read_text(file, SMALL_FILE))) {
+        admission.secret = match &admission.key_file {
             None => self.broker_provisioning_password.clone(),
-            Some((_, Ok(text))) => text.trim().into(),
-            Some((file, Err(error))) => {
-                let what = format!("cannot read {}: {error}", file.display());
-                let help = "copy it from another instance, or create it with `openssl rand -hex 32`";
-                return faults
-                    .with_kind(FaultKind::Files, |faults| faults.error("admission.key_file", what, help));
-            }
+            Some(file) => match read_text(file, SMALL_FILE) {
+                Ok(text) => text.trim().into(),
+                Err(error) => {
+                    let what = format!("cannot read {}: {error}", file.display());
+                    let help = "copy it from another instance, or create it with `openssl rand -hex 32`";
+                    faults
+                        .with_kind(FaultKind::Files, |faults| faults.error("admission.key_file", what, help));
+                    return;
+                }
+            },
         };
+
         if self.staging.shared && admission.secret.expose_secret().chars().count() < MIN_SECRET {
             let what =
                 format!("instances that share bindings need a secret of at least {MIN_SECRET} characters");
             let help = "write the output of `openssl rand -hex 32` to a file, and name it in admission.key_file of all instances";
-            faults.error(
-                if admission.key_file.is_some() { "admission.key_file" } else { "admission" },
-                what,
-                help,
-            );
+            let key = if admission.key_file.is_some() { "admission.key_file" } else { "admission" };
+            faults.error(key, what, help);
         }
     }
 }

@@ -1,4 +1,8 @@
 //! The names under which instances send requests to running servers.
+//!
+//! Each Choria request names its *caller*, such as `choria=one.mcollective`. A server checks that name
+//! against the sender's certificate, and looks it up in its action policies. An instance is a running
+//! provisioner, and its *identity* is its own name from choria.cfg.
 
 use quartermaster_proto::choria::certificate::CertificateFacts;
 use quartermaster_runtime::config::Faults;
@@ -24,14 +28,14 @@ pub(super) fn certified_name<'a>(own: &'a CertificateFacts, derived: &'a str, id
         let mut names = own.common_name.iter().chain(&own.names);
         names.find(|name| endings.iter().any(|ending| name.ends_with(ending)))
     };
-    // Servers accept the derived name from it, so that is the one in their policies.
+    // Servers accept the derived name from a privileged certificate, so that is the one in their policies.
     if name_with(PRIVILEGED_ENDINGS).is_some() {
         return derived;
     }
     name_with(CLIENT_ENDINGS).map_or(derived, String::as_str)
 }
 
-/// Checks `fleet.callers`.
+/// Checks `fleet.callers`, the callers of all instances, which are written into the policies of servers.
 pub(super) fn check_callers(callers: &[String], faults: &mut Faults) {
     for (index, caller) in callers.iter().enumerate() {
         if !is_caller_id(caller) {

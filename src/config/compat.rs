@@ -1,4 +1,7 @@
-//! Members of the first release in the configuration that an instance shows.
+//! Keeps the JSON view of an instance's configuration compatible with the first release.
+//!
+//! That release had members such as `broker` and `security`, which are not keys of the configuration.
+//! Scripts may read them, so they are derived from the current settings and added to the view.
 
 use std::path::Path;
 
@@ -18,6 +21,7 @@ pub fn redacted(config: &Config) -> Value {
     add(Some(&mut view), "security", security(config));
     add(view.get_mut("cluster"), "ttl_seconds", config.cluster.ttl.as_secs().into());
     add(view.get_mut("control"), "login", login(&config.control));
+
     for (name, provider) in &config.providers {
         let (program, builtin) = match &provider.source {
             ProviderSource::Program(program) => (path(program), Value::Null),
@@ -27,9 +31,11 @@ pub fn redacted(config: &Config) -> Value {
             add(view.get_mut("providers").and_then(|all| all.get_mut(name)), member, value);
         }
     }
+
     view
 }
 
+/// Sets a member of `object`, if that exists and is a JSON object.
 fn add(object: Option<&mut Value>, name: &str, value: Value) {
     if let Some(members) = object.and_then(Value::as_object_mut) {
         members.insert(name.to_owned(), value);

@@ -1,4 +1,7 @@
-//! The keys `rules` and `certificates`, which do the work of a helper.
+//! Checks the keys `rules` and `certificates`, and makes their paths absolute.
+//!
+//! With them, a site needs no helper program: rules decide what a server becomes, and Quartermaster gets
+//! its certificate signed by a local CA or by Vault.
 
 use std::path::{Path, PathBuf};
 
@@ -8,10 +11,11 @@ use quartermaster_runtime::config::Faults;
 
 use super::keys::Config;
 
-/// In the state folder.
+/// The file in the state folder that lists the issued certificates.
 const RECORD: &str = "issued-certificates.jsonl";
 
 impl Config {
+    /// The folder of the YAML file, at which its relative paths begin.
     pub(super) fn folder(&self) -> PathBuf {
         self.yaml_file.parent().unwrap_or_else(|| Path::new("/")).to_owned()
     }
@@ -19,6 +23,7 @@ impl Config {
     pub(super) fn complete_rules(&mut self, faults: &mut Faults) {
         let Some(file) = self.rules.take() else { return };
         self.rules = Some(self.folder().join(file));
+
         for key in ["helper", "helper_protocol", "helper_user"] {
             if faults.is_set(key) {
                 faults.error(key, "it cannot be used together with `rules`", "remove one of the two");
@@ -30,23 +35,10 @@ impl Config {
         let folder = self.folder();
         let Some(certificates) = &mut self.vault.certificates else { return };
         certificates.record = self.state_dir.as_ref().map(|state| state.join(RECORD));
-        if certificates.names.is_empty() {
-            faults.error(
-                "certificates.names",
-                "it is missing",
-                "list the names that may get a certificate, such as '*.example.net'",
-            );
-        }
-        for (index, name) in
-            certificates.names.iter().enumerate().filter(|(_, name)| !Identity::is_pattern(name))
-        {
-            let help = "write a host name in which `*` stands for any text";
-            faults.error(
-                &format!("certificates.names[{index}]"),
-                format!("no server can match {name:?}"),
-                help,
-            );
-        }
+
+        check_certified_names(&certificates.names, faults);
+
+        // Each kind of signer has its own required keys and files.
         let (required, paths): (&[&str], Vec<&mut PathBuf>) =
             match (&mut certificates.ca, &mut certificates.vault) {
                 (Some(LocalCa { certificate, key }), None) => {
@@ -73,13 +65,33 @@ impl Config {
                 faults.error(&key, "it is missing", "see docs/certificates.md");
             }
         }
+
         self.cycle.certified_names = Some(certificates.names.clone());
+
+        // Only `features.pki` fetches certificate requests, so it is implied. `features.ed25519` gives
+        // servers tokens instead of certificates.
         let features = &mut self.cycle.features;
-        if features.ed25519 || (faults.is_set("features.pki") && !features.pki) {
+        let is_pki_disabled = faults.is_set("features.pki") && !features.pki;
+        if features.ed25519 || is_pki_disabled {
             let what = "it needs `features.pki`, and cannot be used with `features.ed25519`";
             faults.error("certificates", what, "remove it, or remove these two keys");
         } else {
             features.pki = true;
+        }
+    }
+}
+
+fn check_certified_names(names: &[String], faults: &mut Faults) {
+    if names.is_empty() {
+        let help = "list the names that may get a certificate, such as '*.example.net'";
+        faults.error("certificates.names", "it is missing", help);
+    }
+
+    for (index, name) in names.iter().enumerate() {
+        if !Identity::is_pattern(name) {
+            let what = format!("no server can match {name:?}");
+            let help = "write a host name in which `*` stands for any text";
+            faults.error(&format!("certificates.names[{index}]"), what, help);
         }
     }
 }

@@ -1,4 +1,8 @@
 //! The secrets with which the stored facts of servers are encrypted.
+//!
+//! *Facts* are what a server reports about itself when it is provisioned. They are kept to predict what it
+//! would get next time. The provisioners of a cluster share them, and so need a secret that all of them have
+//! and servers don't.
 
 use quartermaster_runtime::config::{FaultKind, Faults};
 use quartermaster_runtime::file::{SMALL_FILE, read_text};
@@ -12,10 +16,14 @@ fn is_long_enough(secret: &SecretString) -> bool {
 }
 
 impl Config {
+    /// Collects the usable secrets in the order of preference: that of `facts_key_file`, that of admission,
+    /// and the broker's password.
     pub(super) fn complete_facts_key(&mut self, faults: &mut Faults) {
         let folder = self.folder();
         self.facts_key_file = self.facts_key_file.take().map(|file| folder.join(file));
 
+        // Admission, which ties names to machines, has such a secret too. Without its `key_file`, that is
+        // just the broker's password.
         let of_admission = self.admission.as_ref().filter(|admission| admission.key_file.is_some());
         let secrets = [
             self.read_facts_key(faults),
@@ -23,10 +31,13 @@ impl Config {
             Some(self.broker_provisioning_password.clone()),
         ];
 
-        // Every server knows the provisioning token.
+        // Every server knows the provisioning token, so it would protect nothing.
         let is_token = |secret: &SecretString| self.cycle.knows_token(secret.expose_secret());
-        self.facts_secrets =
-            secrets.into_iter().flatten().filter(|it| is_long_enough(it) && !is_token(it)).collect();
+        self.facts_secrets = secrets
+            .into_iter()
+            .flatten()
+            .filter(|secret| is_long_enough(secret) && !is_token(secret))
+            .collect();
     }
 
     fn read_facts_key(&self, faults: &mut Faults) -> Option<SecretString> {

@@ -1,5 +1,5 @@
-//! The top-level keys of the YAML file, and the default file that lists all keys. The other keys are in `sections` and in
-//! the settings of the parts that use them.
+//! The top-level keys of the YAML file, and the default file that lists all keys. The other keys are in
+//! `sections` and in the settings of the parts that use them.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -31,7 +31,7 @@ use super::sections::{
 pub static KEYS: LazyLock<Vec<KeyDefinition>> = LazyLock::new(|| {
     let mut keys = Vec::new();
     Config::keys("", &mut keys);
-    // They are those of `steps.before`.
+    // The keys of `steps.after` are the same as those of `steps.before`, so they are listed once.
     keys.retain(|key| !key.path.starts_with("steps.after."));
     keys
 });
@@ -47,6 +47,8 @@ pub const HEADINGS: [(&str, &str); 7] = [
     ("state_dir", "This instance"),
 ];
 
+// `section!` makes a key of each field, with its default after `=`. A field with `as ""` puts its own keys at
+// the top level, and the fields after `and` are not keys.
 // The descriptions are shown to users. (+) marks keys that the Choria Provisioner doesn't have.
 section! {
     /// The configuration of one instance, from the YAML file and choria.cfg. Its `Debug` output contains no secrets.
@@ -185,70 +187,90 @@ const HEADER: &str = "\
 /// Maximum length of comment lines.
 const WIDTH: usize = 120;
 
-/// A key with keys of its own, while these are written.
+/// A section or list of the default file whose keys are being written.
 struct Outer<'k> {
     path: &'k str,
-    /// Of its keys.
+    /// The indentation of its keys, in spaces.
     indent: usize,
     is_list: bool,
+    /// Whether it is commented out, and so are its keys.
     is_example: bool,
 }
 
 /// The text that `quartermaster check --print-default` prints.
 pub(crate) fn default_file() -> String {
     let mut file = HEADER.to_owned();
-    let mut around: Vec<Outer<'_>> = Vec::new();
-    let mut before = "";
+    let mut enclosing: Vec<Outer<'_>> = Vec::new();
+    let mut previous_path = "";
     let mut keys = KEYS.iter().peekable();
+
     while let Some(key) = keys.next() {
-        around.retain(|outer| is_inside(&key.path, outer.path));
+        enclosing.retain(|outer| is_inside(&key.path, outer.path));
         let name = key.path.rsplit('.').next().unwrap_or(&key.path);
-        if around.is_empty() {
+        if enclosing.is_empty() {
             if let Some((_, heading)) = HEADINGS.iter().find(|(first, _)| *first == name) {
                 let _ = write!(file, "\n# --- {heading} ---\n");
             }
             file.push('\n');
         }
+
         let has_keys = keys.peek().is_some_and(|next| is_inside(&next.path, &key.path));
-        let outer = around.last();
-        let is_list = outer.is_some_and(|outer| outer.is_list);
-        let is_first = outer.is_some_and(|outer| outer.path == before);
-        let indent = outer.map_or(0, |outer| outer.indent) + if is_list && !is_first { 2 } else { 0 };
+        let outer = enclosing.last();
+        let is_in_list = outer.is_some_and(|outer| outer.is_list);
+        let is_first = outer.is_some_and(|outer| outer.path == previous_path);
+
+        // The first key of a list item follows a dash, and the others line up with it.
+        let mut indent = outer.map_or(0, |outer| outer.indent);
+        if is_in_list && !is_first {
+            indent += "- ".len();
+        }
+
+        // `NAME` stands for a name that the user chooses, such as that of a provider.
         let is_example = outer.is_some_and(|outer| outer.is_example)
             || !key.example.is_empty()
             || name == "NAME"
-            || key.kind == "list" && has_keys;
+            || (key.kind == "list" && has_keys);
+
         write_comment(&mut file, indent, &key.description);
         if !key.range.is_empty() {
             write_comment(&mut file, indent, &format!("Range: {}.", key.range));
         }
+
         let mark = if is_example { "#" } else { "" };
-        let item = if is_list && is_first { "- " } else { "" };
+        let item = if is_in_list && is_first { "- " } else { "" };
         let _ = write!(file, "{:indent$}{mark}{item}{name}:", "");
         if has_keys {
             let is_list = key.kind == "list";
-            around.push(Outer { path: &key.path, indent: indent + 2, is_list, is_example });
+            enclosing.push(Outer { path: &key.path, indent: indent + 2, is_list, is_example });
         } else {
-            let default = key.default_text();
-            let _ = match (key.example, default) {
-                ("", Some(default)) => write!(file, " {default}"),
-                ("", None) if key.default.is_array() => write!(file, " []"),
-                ("", None) => write!(file, " \"\""),
-                (example, None) => write!(file, " {example}"),
-                (example, Some(default)) => write!(file, " {example}    # default: {default}"),
-            };
+            write_value(&mut file, key);
         }
         file.push('\n');
-        before = &key.path;
+
+        previous_path = &key.path;
     }
+
     file
+}
+
+/// Appends the example of a key, or else its default.
+fn write_value(file: &mut String, key: &KeyDefinition) {
+    let _ = match (key.example, key.default_text()) {
+        ("", Some(default)) => write!(file, " {default}"),
+        ("", None) if key.default.is_array() => write!(file, " []"),
+        ("", None) => write!(file, " \"\""),
+        (example, None) => write!(file, " {example}"),
+        (example, Some(default)) => write!(file, " {example}    # default: {default}"),
+    };
 }
 
 fn is_inside(path: &str, outer: &str) -> bool {
     path.strip_prefix(outer).is_some_and(|rest| rest.starts_with('.'))
 }
 
+/// Appends `text` as a comment, wrapped at [`WIDTH`].
 fn write_comment(file: &mut String, indent: usize, text: &str) {
+    // Start as if a line were full, so that the first word opens a new one.
     let mut length = WIDTH;
     for word in text.split(' ') {
         length += word.chars().count() + 1;

@@ -171,7 +171,8 @@ fn every_key_that_messages_and_documentation_name_exists() {
     for folder in ["src", "actors/src", "providers/src", "runtime/src", "docs", "packaging"] {
         texts(&root.join(folder), &mut found);
     }
-    // Not sections: in expressions, `steps.` is followed by the name of a step, and `providers.lock` is a file.
+    // Not sections: in expressions, `steps.` is followed by the name of a step, and `providers.lock` is a
+    // file.
     let sections: BTreeSet<&str> =
         KEYS.iter().filter_map(|key| key.path.rsplit_once('.')).map(|(section, _)| section).collect();
     for section in sections.into_iter().filter(|section| !["providers", "steps"].contains(section)) {

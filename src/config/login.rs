@@ -1,5 +1,8 @@
 //! Loads a configuration for the commands that only need its login, so that a mistake elsewhere in the file
 //! doesn't keep an operator from pausing the instance.
+//!
+//! The *login* is how a command reaches the broker: the section `control`, or else choria.cfg, whose keys are
+//! `identity` and `plugin.*`. An *instance* is the running daemon.
 
 use std::path::Path;
 
@@ -20,11 +23,11 @@ pub(crate) fn load_login(file: &Path, choria: Option<&Path>, system: &SystemCont
 
     let mut syntax_errors = None;
     if config.is_none()
-        && let Some((part, its_faults)) = read_login_part(file)
+        && let Some((part, part_faults)) = read_login_part(file)
     {
         syntax_errors = Some(faults.errors().count());
         config = Some(part);
-        faults = its_faults;
+        faults = part_faults;
     }
 
     let Loaded { config, faults } = complete(config, faults, file, choria, system);
@@ -36,16 +39,19 @@ pub(crate) fn load_login(file: &Path, choria: Option<&Path>, system: &SystemCont
     (Loaded { config, faults }, others)
 }
 
+/// Whether a fault can affect how a command connects. `has_own_broker` means that `control.server` is set, so
+/// the command doesn't use Choria's login.
 fn concerns_login(fault: &Fault, has_own_broker: bool) -> bool {
     let Some(key) = &fault.key else { return true };
     match key.split(['.', '[']).next().unwrap_or_default() {
         "plugin" | "identity" | "choria_insecure" | "broker_provisioning_password" => !has_own_broker,
+        // A key of the login inside another section may only be indented by mistake.
         section => is_login_key(section) || key.split('.').any(|part| LOGIN_KEYS.contains(&part)),
     }
 }
 
-/// Includes keys that are misspelled or have slipped out of `control`. Without them, a command could reach other
-/// instances than those that were meant.
+/// Includes keys that are misspelled or have slipped out of `control`. Without them, a command could reach
+/// other instances than those that were meant.
 fn is_login_key(key: &str) -> bool {
     if KEYS.iter().any(|known| known.path == key) {
         return LOGIN_KEYS.contains(&key);
@@ -68,7 +74,9 @@ fn read_login_part(file: &Path) -> Option<(Config, Faults)> {
     Some((read_root(root, &mut faults)?, faults))
 }
 
-/// Empties the lines of all other top-level keys. `None` if one of those lines may belong to the login.
+/// Empties the lines of all other top-level keys, which keeps the line numbers for messages. `None` if one of
+/// those lines may belong to the login. That includes `subject_prefix`, the key of `control` that selects
+/// which instances a command reaches.
 fn login_lines(text: &str) -> Option<zeroize::Zeroizing<String>> {
     const END: &str = "strict: true\n";
     let mut part = zeroize::Zeroizing::new(String::with_capacity(text.len() + END.len() + 1));
@@ -94,7 +102,7 @@ fn login_lines(text: &str) -> Option<zeroize::Zeroizing<String>> {
         part.push('\n');
     }
 
-    // What is left has to be exactly right.
+    // In a damaged file, an unknown key may be a mangled part of the login, so make it an error.
     part.push_str(END);
     Some(part)
 }

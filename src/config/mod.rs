@@ -1,8 +1,9 @@
 //! Reads and checks the configuration files, which are compatible with the Choria Provisioner.
 //!
-//! Each key of the YAML file is defined once, as a field of a struct in `keys` or `sections`, or in the settings of the part that uses it;
-//! [`quartermaster_runtime::config`] explains how. `rules` checks combinations of keys. `choria_cfg` reads choria.cfg and the files it includes, and `network` checks
-//! its values. [`load`] does all of this.
+//! Each key of the YAML file is defined once, as a field of a struct in `keys` or `sections`, or in the
+//! settings of the part that uses it; [`quartermaster_runtime::config`] explains how. `rules` checks
+//! combinations of keys. `choria_cfg` reads choria.cfg and the files it includes, and `network` checks its
+//! values. [`load`] does all of this.
 
 mod admission;
 mod callers;
@@ -67,16 +68,20 @@ pub(crate) const PACKAGED_CHORIA_FILE: &str = "/etc/quartermaster/choria.cfg";
 /// Where `init` writes the configuration.
 pub(crate) const INITIALISED_FILE: &str = "provisioner/provisioner.yaml";
 
-/// The configuration that `init` wrote in the working directory. That of another user is ignored, because it can name programs.
+/// The configuration that `init` wrote in the working directory. That of another user is ignored, because it
+/// can name programs.
 pub(crate) fn initialised_file(system: &SystemContext<'_>) -> Option<PathBuf> {
     let file = system.absolute(Path::new(INITIALISED_FILE));
     let is_own = |path: &Path| {
         path.symlink_metadata().is_ok_and(|meta| meta.uid() == rustix::process::geteuid().as_raw())
     };
+
+    // Check both the file and its folder.
     file.ancestors().take(2).all(is_own).then_some(file)
 }
 
-/// Why the default configuration can't be used, if it is for lack of rights.
+/// Why the default configuration can't be used, if it is for lack of rights. The default is the user's own
+/// file from `init`, or else that of the packaged service.
 pub(crate) fn closed_default(system: &SystemContext<'_>) -> Option<String> {
     if initialised_file(system).is_some() {
         return None;
@@ -84,10 +89,12 @@ pub(crate) fn closed_default(system: &SystemContext<'_>) -> Option<String> {
 
     let user = user_name();
     let packaged = Path::new(PACKAGED_FILE);
+    // `how_to_read` only has advice if permissions deny access.
     if how_to_read(packaged).is_some() {
         return Some(format!("the user `{user}` has no permission to read {PACKAGED_FILE}: use sudo"));
     }
 
+    // A file from `init` can only be another user's here. In a closed folder, `exists` can't see it.
     let local = system.absolute(Path::new(INITIALISED_FILE));
     let is_closed = local.parent().is_some_and(Path::is_dir) && how_to_read(&local).is_some();
     let is_foreign = is_closed || local.exists();
@@ -96,10 +103,11 @@ pub(crate) fn closed_default(system: &SystemContext<'_>) -> Option<String> {
     })
 }
 
+/// The result of reading a configuration, with all its errors and warnings.
 #[derive(Debug)]
 pub struct Loaded {
-    /// `None` if a file can't be read or has no valid identity. Otherwise present even if there are errors; invalid values are
-    /// replaced by defaults, so that the files it refers to can be checked, too.
+    /// `None` if a file can't be read or has no valid identity. Otherwise present even if there are errors;
+    /// invalid values are replaced by defaults, so that the files it refers to can be checked, too.
     pub config: Option<Config>,
     pub faults: Faults,
 }
@@ -117,7 +125,8 @@ impl Loaded {
     }
 }
 
-/// Reads the YAML file and choria.cfg (by default the one that it names, or the standard one) with the files it includes.
+/// Reads the YAML file and choria.cfg (by default the one that it names, or the standard one) with the files
+/// it includes.
 pub fn load(yaml: &Path, choria: Option<&Path>, system: &SystemContext<'_>) -> Loaded {
     let mut faults = schema::faults(yaml, Path::new(""));
     let config = read_yaml(yaml, &mut faults);
@@ -132,24 +141,33 @@ fn complete(
     choria: Option<&Path>,
     system: &SystemContext<'_>,
 ) -> Loaded {
-    let named = || Some(yaml.parent()?.join(config.as_ref()?.choria_cfg.as_ref()?));
+    let named_in_yaml = || {
+        let file = config.as_ref()?.choria_cfg.as_ref()?;
+        Some(yaml.parent()?.join(file))
+    };
     let choria =
-        choria.map(Path::to_owned).or_else(named).unwrap_or_else(|| choria_cfg::default_path(system));
+        choria.map(Path::to_owned).or_else(named_in_yaml).unwrap_or_else(|| choria_cfg::default_path(system));
     faults.use_choria_file(&choria);
     let cfg = choria_cfg::read(&choria, system, &mut faults);
-    let config = config.zip(cfg).and_then(|(mut config, cfg)| {
+
+    let config = if let (Some(mut config), Some(cfg)) = (config, cfg) {
         config.yaml_file = system.absolute(yaml);
         config.choria_file = system.absolute(&choria);
         let has_identity = network::complete(&mut config, cfg, system, &mut faults);
         config.complete(system, &mut faults);
+        // Errors in settings that no enabled feature uses become warnings.
         config.excuse_unused(&mut faults);
         has_identity.then_some(config)
-    });
+    } else {
+        None
+    };
+
     faults.sort();
     Loaded { config, faults }
 }
 
-/// Loads a file of which only `providers` and `steps` are used. The other settings of a provisioner may be missing or invalid.
+/// Loads a file of which only `providers` and `steps` are used. The other settings of a provisioner may be
+/// missing or invalid.
 pub(crate) fn load_steps(yaml: &Path, system: &SystemContext<'_>) -> Loaded {
     let mut faults = schema::faults(yaml, Path::new(""));
     let mut config = read_yaml(yaml, &mut faults);
@@ -157,10 +175,12 @@ pub(crate) fn load_steps(yaml: &Path, system: &SystemContext<'_>) -> Loaded {
         config.yaml_file = system.absolute(yaml);
         config.complete_steps(&mut faults);
     }
+
     let concerns_steps = |fault: &Fault| {
         let key = fault.key.as_deref().unwrap_or_default();
         let section = key.split('.').next().unwrap_or_default();
         let is_known = KEYS.iter().any(|known| known.path == section);
+        // An unknown key may be a misspelling of one of the two.
         !is_known || key.starts_with("providers") || key.starts_with("steps")
     };
     let mut faults = faults.only(concerns_steps);
@@ -168,23 +188,29 @@ pub(crate) fn load_steps(yaml: &Path, system: &SystemContext<'_>) -> Loaded {
     Loaded { config, faults }
 }
 
-/// Reads the section `providers` from JSON, as if it were in the file with this absolute path. Unknown keys are errors.
+/// Reads the section `providers` from JSON, as if it were in the file with this absolute path. Unknown keys
+/// are errors.
 pub(crate) fn load_providers(json: &str, file: &Path) -> Loaded {
     let mut faults = schema::faults(file, Path::new(""));
-    let root = yaml::parse(&format!(r#"{{"strict":true,"providers":{json}}}"#)).map(|document| document.root);
-    let root = root.unwrap_or_else(|error| faults.reject("providers", error.what, ""));
+    let parsed = yaml::parse(&format!(r#"{{"strict":true,"providers":{json}}}"#));
+    let root = match parsed {
+        Ok(document) => document.root,
+        Err(error) => faults.reject("providers", error.what, ""),
+    };
+
     let mut config = root.and_then(|root| read_root(root, &mut faults));
     if let Some(config) = &mut config {
         file.clone_into(&mut config.yaml_file);
         config.complete_steps(&mut faults);
     }
+
     let faults = faults.only(|fault| fault.key.as_deref().is_some_and(|key| key.starts_with("providers")));
     Loaded { config, faults }
 }
 
 impl Config {
-    /// The configuration in force, without secrets: the keys of the YAML file, `choria_config` with those of choria.cfg, the
-    /// identity and the paths of both files.
+    /// The configuration in force, without secrets: the keys of the YAML file, `choria_config` with those of
+    /// choria.cfg, the identity and the paths of both files.
     pub fn redacted(&self) -> serde_json::Value {
         let others = json!({
             "choria_config": self.choria.show(),
@@ -192,16 +218,21 @@ impl Config {
             "files": [self.yaml_file, self.choria_file],
         });
         let mut config = self.show();
-        // The arguments of these programs can contain secrets.
-        let providers = config.get_mut("providers").and_then(serde_json::Value::as_object_mut);
-        for provider in providers.into_iter().flat_map(|all| all.values_mut()) {
-            let words = provider.get_mut("wrapper").and_then(serde_json::Value::as_array_mut);
-            for word in words.into_iter().flatten().skip(1) {
-                *word = "[redacted]".into();
-            }
-        }
+        redact_wrapper_arguments(&mut config);
+
         let shown = [config, others].into_iter().filter_map(|part| part.as_object().cloned());
         serde_json::Value::Object(shown.flatten().collect())
+    }
+}
+
+/// Hides the arguments of each provider's `wrapper`, which can contain secrets. The program stays visible.
+fn redact_wrapper_arguments(config: &mut serde_json::Value) {
+    let Some(serde_json::Value::Object(providers)) = config.get_mut("providers") else { return };
+    for provider in providers.values_mut() {
+        let Some(serde_json::Value::Array(words)) = provider.get_mut("wrapper") else { continue };
+        for argument in words.iter_mut().skip(1) {
+            *argument = "[redacted]".into();
+        }
     }
 }
 
@@ -211,6 +242,7 @@ fn read_yaml(file: &Path, faults: &mut Faults) -> Option<Config> {
         faults.about_file(Severity::Error, file, place, what, help);
         None
     };
+
     let bytes = match read_bytes(file, SMALL_FILE) {
         Ok(bytes) => bytes,
         Err(error) => {
@@ -226,6 +258,7 @@ fn read_yaml(file: &Path, faults: &mut Faults) -> Option<Config> {
     };
     let text = text.as_str();
     faults.add_text(file, text);
+
     let document = match yaml::parse(text) {
         Ok(document) => document,
         Err(error) => {
@@ -233,6 +266,7 @@ fn read_yaml(file: &Path, faults: &mut Faults) -> Option<Config> {
             return refuse(faults, error.what, Some(error.place), help);
         }
     };
+
     let root = match document.root {
         None | Some(YamlNode { value: YamlValue::Null, .. }) => {
             let help = "`quartermaster check --print-default` prints a commented file to start with";
@@ -248,13 +282,19 @@ fn read_yaml(file: &Path, faults: &mut Faults) -> Option<Config> {
         let what = "a second document begins here; it is ignored";
         faults.about_file(Severity::Warning, file, document.second, what, "keep one document in the file");
     }
+
     read_root(root, faults)
 }
 
 /// Reads the map at the top level of the YAML file.
 fn read_root(root: YamlNode, faults: &mut Faults) -> Option<Config> {
-    // Needed before the first unknown key is reported.
-    faults.strict = matches!(&root.value, YamlValue::Map(entries)
-        if entries.iter().any(|(key, node)| key.text == "strict" && node.value == YamlValue::Bool(true)));
+    // `strict` decides how unknown keys are reported, so it is looked up before any key is read.
+    faults.strict = match &root.value {
+        YamlValue::Map(entries) => {
+            entries.iter().any(|(key, node)| key.text == "strict" && node.value == YamlValue::Bool(true))
+        }
+        _ => false,
+    };
+
     Config::read("", root, faults)
 }

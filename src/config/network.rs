@@ -1,4 +1,11 @@
 //! Checks the settings from choria.cfg: identity, security provider and brokers.
+//!
+//! `choria_cfg` parses the file. Here its values are combined with the YAML file and the environment, and
+//! stored in the [`Config`]. The *security provider* is Choria's term for the source of credentials: `file`
+//! and `puppet` use certificates, and `choria` uses tokens.
+//!
+//! Certificates go with version 1 of Choria's protocol, and tokens with version 2. The *identity* is this
+//! provisioner's name, and the *caller ID* names the sender in its requests. Defaults follow those of Choria.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -16,6 +23,7 @@ use super::choria_cfg::ChoriaCfg;
 use super::keys::Config;
 use crate::machine::SystemContext;
 
+/// How to connect to the broker for provisioning.
 #[derive(Debug, Clone)]
 pub struct BrokerConfig {
     /// `plugin.choria.middleware_hosts`, or where to find SRV records.
@@ -26,7 +34,8 @@ pub struct BrokerConfig {
     pub password: Option<SecretString>,
     /// Timeout of a connection attempt (`plugin.choria.network.connect_timeout`).
     pub connect_timeout: Duration,
-    /// The longest duration of a discovery (`discovery_timeout`). It is also added to the timeout of every request.
+    /// The longest duration of a discovery (`discovery_timeout`). It is also added to the timeout of every
+    /// request.
     pub discovery_timeout: Duration,
     /// Validity of requests in seconds (`ttl`).
     pub ttl: u32,
@@ -46,12 +55,15 @@ impl Default for BrokerConfig {
 }
 
 const MAX_CONNECT_TIMEOUT: Duration = Duration::from_mins(2);
+/// In seconds.
 const MAX_DISCOVERY_TIMEOUT: u32 = 300;
 /// Choria servers reject protocol 1 requests with a shorter TTL.
 const MIN_V1_TTL: u32 = 30;
 const SRV_SERVICES: [&str; 2] = ["_mcollective-server._tcp", "_x-puppet-mcollective._tcp"];
 const PUPPET_SSL_DIR: &str = "/etc/puppetlabs/puppet/ssl";
 
+/// Derives settings from choria.cfg. A method that finds a fault reports it and returns a fallback, so that
+/// one run shows all faults.
 struct NetworkCheck<'a, 'e> {
     cfg: &'a ChoriaCfg,
     system: &'a SystemContext<'e>,
@@ -68,11 +80,13 @@ pub(super) fn complete(
     let mut check = NetworkCheck { cfg: &cfg, system, faults };
     check.refuse_federation();
     check.refuse_credentials();
+
     let identity = check.identity();
     config.identity = identity.as_ref().map(ToString::to_string).unwrap_or_default();
     (config.security, config.certname) = check.security(config);
     config.broker = check.broker(config);
     config.vault.legacy_names = check.legacy_names(config);
+
     config.choria = cfg;
     identity.is_some()
 }
@@ -111,18 +125,25 @@ impl NetworkCheck<'_, '_> {
         }
     }
 
+    /// The configured identity, or else this machine's name. An invalid one is repaired if possible.
     fn identity(&mut self) -> Option<Identity> {
         let configured = self.cfg.text("identity").map(str::to_owned);
         let text = configured.unwrap_or_else(|| {
             let hostname = self.system.names.hostname();
+            // A name with fewer than two dots may lack a part of its domain, so the full one is looked up.
             if hostname.matches('.').count() > 1 {
                 hostname
             } else {
                 self.system.names.full_name().unwrap_or(hostname)
             }
         });
+
+        let error = match Identity::parse(&text) {
+            Ok(identity) => return Some(identity),
+            Err(error) => error,
+        };
+
         let help = "set `identity` to the full name of this machine";
-        let Err(error) = Identity::parse(&text) else { return Identity::parse(&text).ok() };
         let Ok(identity) = Identity::parse(&usable_name(&text)) else {
             return self.faults.reject("identity", error.to_string(), help);
         };
@@ -136,6 +157,7 @@ impl NetworkCheck<'_, '_> {
         if let Some(name) = self.system.variable("MCOLLECTIVE_CERTNAME") {
             return name;
         }
+
         let user = self.system.variable("USER");
         match user {
             Some(user) if always_user || !self.system.is_root => format!("{user}.mcollective"),
@@ -155,14 +177,18 @@ impl NetworkCheck<'_, '_> {
         if config.choria_insecure {
             return (Security::Insecure, self.certname(identity, false));
         }
+
         match self.cfg.text(KEY).unwrap_or("puppet") {
             "file" => {
                 let certificate = self.required("plugin.security.file.certificate");
                 let mut certname = self.certname(identity, false);
+                // A name that was only derived from the user may not be in the certificate, and servers would
+                // refuse it. Then a name from the certificate is used.
                 let is_derived = self.system.variable("MCOLLECTIVE_CERTNAME").is_none();
                 if is_derived && let Some(own) = own_certificate(&certificate) {
                     certname = certified_name(&own, &certname, identity).to_owned();
                 }
+
                 let security = Security::File {
                     certificate,
                     key: self.required("plugin.security.file.key"),
@@ -201,6 +227,7 @@ impl NetworkCheck<'_, '_> {
             Some(home) if !self.system.is_root => Path::new(&home).join(".puppetlabs/etc/puppet/ssl"),
             _ => PathBuf::from(PUPPET_SSL_DIR),
         });
+
         let pem = format!("{certname}.pem");
         let security = Security::File {
             certificate: folder.join("certs").join(&pem),
@@ -213,11 +240,17 @@ impl NetworkCheck<'_, '_> {
     fn choria(&mut self) -> Security {
         let token_file = self.required("plugin.security.choria.token_file");
         let seed_file = self.required("plugin.security.choria.seed_file");
+        Security::Choria { token_file, seed_file, tls: self.choria_tls() }
+    }
+
+    /// The TLS files of the provider `choria`. An incomplete pair of certificate and key is left out.
+    fn choria_tls(&mut self) -> ClientTls {
         let mut tls = ClientTls {
             certificate: self.cfg.path("plugin.security.choria.certificate"),
             key: self.cfg.path("plugin.security.choria.key"),
             ca: self.cfg.path("plugin.security.choria.ca"),
         };
+
         let files = [("certificate", &tls.certificate), ("key", &tls.key)];
         let missing = files
             .into_iter()
@@ -229,14 +262,17 @@ impl NetworkCheck<'_, '_> {
                 what,
                 "correct the path, or remove the line",
             );
-            (tls.certificate, tls.key) = (None, None);
+            tls.certificate = None;
+            tls.key = None;
         } else if tls.certificate.is_some() != tls.key.is_some() {
             let (set, unset) =
                 if tls.key.is_some() { ("key", "certificate") } else { ("certificate", "key") };
             let what = format!("it has no effect without `plugin.security.choria.{unset}`");
             self.faults.warning(&format!("plugin.security.choria.{set}"), what, "set both or none");
-            (tls.certificate, tls.key) = (None, None);
+            tls.certificate = None;
+            tls.key = None;
         }
+
         if tls.ca.is_none() {
             self.faults.warning(
                 "plugin.security.choria.ca",
@@ -245,7 +281,8 @@ impl NetworkCheck<'_, '_> {
                 "set it to the CA that signed the broker's certificate",
             );
         }
-        Security::Choria { token_file, seed_file, tls }
+
+        tls
     }
 
     fn broker(&mut self, config: &Config) -> BrokerConfig {
@@ -264,6 +301,7 @@ impl NetworkCheck<'_, '_> {
         } else {
             (Some(PROVISIONER_USER.to_owned()), Some(password.clone()))
         };
+
         if password.is_some() && config.choria_insecure {
             let key = if user.as_deref() == Some(PROVISIONER_USER) {
                 "broker_provisioning_password"
@@ -273,6 +311,7 @@ impl NetworkCheck<'_, '_> {
             let what = "it is sent without TLS, because choria_insecure is true, so others in the network can read it";
             self.faults.warning(key, what, "remove choria_insecure; it is only meant for test networks");
         }
+
         BrokerConfig {
             servers: self.servers(),
             user,
@@ -283,19 +322,21 @@ impl NetworkCheck<'_, '_> {
         }
     }
 
-    /// Choria's rules for the names of brokers in Puppet networks, if they apply.
+    /// Choria's rules for the names of brokers in Puppet networks, if they apply. They accept a certificate
+    /// that has the broker's name only as its common name.
     fn legacy_names(&mut self, config: &Config) -> Option<LegacyNames> {
         let is_legacy = self.cfg.text("plugin.security.provider").is_none_or(|provider| provider == "puppet")
             || self.cfg.boolean("plugin.security.support_legacy_certificates") == Some(true);
         if !is_legacy || !matches!(config.security, Security::File { .. }) {
             return None;
         }
+
         let listed = if let Servers::List(listed) = &config.broker.servers { listed.as_slice() } else { &[] };
         let addresses: Vec<IpAddr> =
             listed.iter().filter_map(|address| address.host().parse().ok()).collect();
         let has_certificate =
             matches!(&config.security, Security::File { certificate, .. } if certificate.exists());
-        if let Some(address) = addresses.first().filter(|_| has_certificate) {
+        if has_certificate && let Some(address) = addresses.first() {
             let what = format!(
                 "any certificate of the CA is accepted for {address}, because Choria's legacy rules do not compare addresses"
             );
@@ -305,9 +346,11 @@ impl NetworkCheck<'_, '_> {
                 "use the name in the broker's certificate",
             );
         }
+
         Some(LegacyNames { addresses })
     }
 
+    /// The listed brokers, or else those of SRV records, or else `puppet:4222`.
     fn servers(&mut self) -> Servers {
         const KEY: &str = "plugin.choria.middleware_hosts";
         let mut hosts = Vec::new();
@@ -320,10 +363,12 @@ impl NetworkCheck<'_, '_> {
         if !hosts.is_empty() {
             return Servers::List(hosts);
         }
+
         let fallback = ServerAddress::new("puppet", 4222);
         if self.cfg.boolean("plugin.choria.use_srv") == Some(false) {
             return Servers::List(vec![fallback]);
         }
+
         let from_file = self.cfg.text("plugin.choria.srv_domain").map(str::to_owned);
         let configured = self.system.env.get("CHORIA_SRV_DOMAIN").or(from_file);
         let domain = configured.filter(|domain| !domain.is_empty()).or_else(|| self.system.names.domain());
@@ -335,6 +380,7 @@ impl NetworkCheck<'_, '_> {
                 "set it, or set plugin.choria.middleware_hosts",
             );
         }
+
         Servers::Srv {
             domain: domain.unwrap_or_default(),
             services: SRV_SERVICES.map(str::to_owned).to_vec(),
@@ -351,11 +397,11 @@ impl NetworkCheck<'_, '_> {
                 self.faults.warning(KEY, "it must be greater than zero; 2s is used", "for example 5s");
                 default
             }
-            Some(limit) if limit > MAX_CONNECT_TIMEOUT => {
+            Some(timeout) if timeout > MAX_CONNECT_TIMEOUT => {
                 self.faults.warning(KEY, "it is longer than two minutes; 120s is used", "use 120s or less");
                 MAX_CONNECT_TIMEOUT
             }
-            Some(limit) => limit,
+            Some(timeout) => timeout,
         }
     }
 
@@ -365,13 +411,14 @@ impl NetworkCheck<'_, '_> {
         if let Ok(seconds @ 1..=MAX_DISCOVERY_TIMEOUT) = u32::try_from(seconds) {
             return Duration::from_secs(seconds.into());
         }
+
         let what =
             format!("{seconds} is not a number of seconds between 1 and {MAX_DISCOVERY_TIMEOUT}; 2 is used");
         self.faults.warning(KEY, what, "set the number of seconds to wait for replies");
         BrokerConfig::default().discovery_timeout
     }
 
-    fn ttl(&mut self, v2: bool) -> u32 {
+    fn ttl(&mut self, is_protocol_2: bool) -> u32 {
         let default = BrokerConfig::default().ttl;
         let Some(seconds) = self.cfg.int("ttl") else { return default };
         let Some(ttl) = u32::try_from(seconds).ok().filter(|ttl| *ttl > 0) else {
@@ -379,7 +426,8 @@ impl NetworkCheck<'_, '_> {
             self.faults.warning("ttl", what, "set the number of seconds for which a request is valid");
             return default;
         };
-        if !v2 && ttl < MIN_V1_TTL {
+
+        if !is_protocol_2 && ttl < MIN_V1_TTL {
             let what = format!(
                 "servers ignore requests of protocol 1 that are valid for less than {MIN_V1_TTL} seconds"
             );
@@ -389,15 +437,17 @@ impl NetworkCheck<'_, '_> {
     }
 }
 
-/// The nearest name to `text` that is a valid identity: without a comment and empty labels, and with `_` for other characters.
+/// The nearest name to `text` that is a valid identity: without a comment and empty labels, and with `_` for
+/// other characters.
 fn usable_name(text: &str) -> String {
-    let name =
-        text.split(" #").next().unwrap_or(text).trim().trim_matches(['"', '\'']).trim_start_matches('-');
+    let without_comment = text.split(" #").next().unwrap_or(text);
+    let name = without_comment.trim().trim_matches(['"', '\'']).trim_start_matches('-');
     let name = name.replace(|c: char| !c.is_ascii_alphanumeric() && !matches!(c, '.' | '-'), "_");
     name.split('.').filter(|label| !label.is_empty()).collect::<Vec<_>>().join(".")
 }
 
-/// Parses `[scheme://]host:port` like the Choria Provisioner: with any scheme but WebSockets, and not without a port.
+/// Parses `[scheme://]host:port` like the Choria Provisioner: with any scheme but WebSockets, and not without
+/// a port.
 fn parse_address(text: &str) -> Result<ServerAddress, String> {
     let rest = match text.split_once("://") {
         Some((scheme, _)) if ["ws", "wss"].contains(&scheme.to_ascii_lowercase().as_str()) => {
@@ -408,8 +458,11 @@ fn parse_address(text: &str) -> Result<ServerAddress, String> {
         Some((_, rest)) => rest.split(['/', '?', '#']).next().unwrap_or(rest),
         None => text,
     };
+
+    // Drop a login first, so that no message shows its password.
     let host_port = rest.rsplit_once('@').map_or(rest, |(_, host)| host);
     let shown = format!("{host_port:?}");
+
     let (host, port) = if let Some(v6) = host_port.strip_prefix('[') {
         let (host, port) = v6.split_once("]:").ok_or_else(|| format!("{shown} has no port"))?;
         if host.parse::<std::net::Ipv6Addr>().is_err() {
@@ -423,6 +476,7 @@ fn parse_address(text: &str) -> Result<ServerAddress, String> {
         }
         (host, port)
     };
+
     let number = port.parse::<u16>().ok().filter(|port| *port > 0);
     let port = number.ok_or_else(|| format!("the port of {shown} is not a number between 1 and 65535"))?;
     if host.is_empty() || host.contains(|c: char| c.is_whitespace() || c.is_control()) {

@@ -1,4 +1,7 @@
-//! The patterns of `cert_deny_list`, which are written for Go's regular expressions.
+//! The patterns of `cert_deny_list`: names that a certificate request must not contain.
+//!
+//! Files of the Choria Provisioner have patterns for Go's regular expressions, so the syntax that the `regex`
+//! crate reads differently is translated.
 
 use std::ops::Deref;
 
@@ -17,8 +20,10 @@ const MAX_PATTERNS: usize = 1_000;
 /// Maximum number of patterns that take more than [`SMALL_PATTERN`] bytes when they are compiled.
 const MAX_LARGE_PATTERNS: usize = 50;
 const SMALL_PATTERN: usize = 64 * 1024;
-/// No name of a class and no count of repetitions is longer.
+/// How far to look for the end of `[:alpha:]`, `\p{Greek}` or `{1,3}`, in bytes.
 const LONGEST_NAME: usize = 64;
+/// How much of an invalid pattern is quoted in its error, in bytes.
+const MAX_QUOTED: usize = 200;
 
 pub(crate) fn default_deny_list() -> DenyList {
     DenyList(
@@ -42,24 +47,15 @@ impl SettingType for DenyList {
     const KIND: &'static str = Vec::<DenyPattern>::KIND;
 
     fn read(key: &str, node: YamlNode, faults: &mut Faults) -> Option<Self> {
-        let is_large = |item: &&YamlNode| {
-            let YamlValue::Text(pattern) = &item.value else { return false };
-            let small = RegexBuilder::new(&literal_parts(&quoted_parts(pattern)))
-                .case_insensitive(true)
-                .size_limit(SMALL_PATTERN)
-                .build();
-            matches!(small, Err(regex::Error::CompiledTooBig(_)))
-        };
         if let YamlValue::List(items) = &node.value
-            && (items.len() > MAX_PATTERNS
-                || items.len() > MAX_LARGE_PATTERNS
-                    && items.iter().filter(is_large).count() > MAX_LARGE_PATTERNS)
+            && exceeds_limits(items)
         {
             let what = format!(
                 "it has more than {MAX_PATTERNS} patterns, or more than {MAX_LARGE_PATTERNS} large ones"
             );
             return faults.reject(key, what, "join them with `|`, and write `[a-z0-9_]` instead of `\\w`");
         }
+
         Vec::read(key, node, faults).map(Self)
     }
 
@@ -68,20 +64,42 @@ impl SettingType for DenyList {
     }
 }
 
+fn exceeds_limits(patterns: &[YamlNode]) -> bool {
+    if patterns.len() > MAX_PATTERNS {
+        return true;
+    }
+
+    // Measuring compiles each pattern, which a short list doesn't need.
+    patterns.len() > MAX_LARGE_PATTERNS
+        && patterns.iter().filter(|node| is_large(node)).count() > MAX_LARGE_PATTERNS
+}
+
+fn is_large(node: &YamlNode) -> bool {
+    let YamlValue::Text(pattern) = &node.value else { return false };
+    let compiled = RegexBuilder::new(&escape_literals(&expand_quotes(pattern)))
+        .case_insensitive(true)
+        .size_limit(SMALL_PATTERN)
+        .build();
+    matches!(compiled, Err(regex::Error::CompiledTooBig(_)))
+}
+
 #[derive(Debug, Clone)]
 pub struct DenyPattern(pub Regex);
 
-/// A pattern of `cert_deny_list`. It is unanchored and ignores case, because host names do. An invalid pattern is an error. The
-/// Choria Provisioner ignores it, which would allow the names it was meant to deny.
+/// A pattern of `cert_deny_list`. It is unanchored and ignores case, because host names do. An invalid
+/// pattern is an error. The Choria Provisioner ignores it, which would allow the names it was meant to deny.
 impl SettingType for DenyPattern {
     const KIND: &'static str = "regular expression";
 
     fn read(key: &str, node: YamlNode, faults: &mut Faults) -> Option<Self> {
         let text = text(key, node, faults)?;
         let pattern = without_slashes(&text);
-        let quoted = quoted_parts(pattern);
-        match deny_pattern(&quoted).or_else(|error| deny_pattern(&literal_parts(&quoted)).map_err(|_| error))
-        {
+        let quoted = expand_quotes(pattern);
+
+        // If escaping doesn't help, report the first error, which is about what the user wrote.
+        let compiled =
+            deny_pattern(&quoted).or_else(|error| deny_pattern(&escape_literals(&quoted)).map_err(|_| error));
+        match compiled {
             Ok(regex) => {
                 if regex.is_match("") && regex.is_match("a") {
                     let what = "the pattern matches every name, so every certificate request is refused";
@@ -92,7 +110,7 @@ impl SettingType for DenyPattern {
             Err(error) => {
                 let reason = error.source.to_string();
                 let reason = reason.lines().last().unwrap_or_default().trim_start_matches("error: ");
-                let pattern = pattern.get(..pattern.floor_char_boundary(200)).unwrap_or(pattern);
+                let pattern = pattern.get(..pattern.floor_char_boundary(MAX_QUOTED)).unwrap_or(pattern);
                 let what = format!("the pattern {pattern:?} is not a valid regular expression: {reason}");
                 faults.reject(key, what, "correct or remove it")
             }
@@ -114,7 +132,7 @@ fn without_slashes(pattern: &str) -> &str {
 }
 
 /// Converts `\Q…\E` quotes, which Go's regular expressions support and ours don't.
-fn quoted_parts(pattern: &str) -> String {
+fn expand_quotes(pattern: &str) -> String {
     let mut out = String::new();
     let mut rest = pattern;
     while let Some((before, after)) = rest.split_once(r"\Q") {
@@ -126,57 +144,99 @@ fn quoted_parts(pattern: &str) -> String {
             rest = after;
             continue;
         }
+
         let (literal, after) = after.split_once(r"\E").unwrap_or((after, ""));
         out.push_str(&regex::escape(literal));
         rest = after;
     }
+
     out.push_str(rest);
     out
 }
 
-/// Escapes what Go reads as ordinary characters and our library refuses: a brace that begins no repetition, and in a class a
-/// bracket, doubled punctuation, or a hyphen after a class such as `\w`.
-fn literal_parts(pattern: &str) -> String {
-    let (mut out, mut rest) = (String::new(), pattern);
-    // Inside of a class: whether the last item can begin a range.
-    let mut class: Option<bool> = None;
+/// Where the scan of a pattern stands in relation to a character class such as `[a-z]`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ClassPosition {
+    Outside,
+    /// `may_begin_range` tells whether a hyphen would make a range with the previous item.
+    Inside {
+        may_begin_range: bool,
+    },
+}
+
+/// Escapes what Go reads as ordinary characters and our library refuses: a brace that begins no repetition,
+/// and in a class a bracket, doubled punctuation, or a hyphen after a class such as `\w`.
+fn escape_literals(pattern: &str) -> String {
+    use ClassPosition::{Inside, Outside};
+
+    let mut out = String::new();
+    let mut rest = pattern;
+    let mut position = Outside;
+
     while let Some(first) = rest.chars().next() {
-        let near = rest.get(..rest.floor_char_boundary(LONGEST_NAME)).unwrap_or(rest);
-        let up_to = |end: &str| near.find(end).map(|at| at + end.len());
-        let (mut length, mut is_escaped) = (first.len_utf8(), false);
-        match (first, class) {
+        let lookahead = rest.get(..rest.floor_char_boundary(LONGEST_NAME)).unwrap_or(rest);
+        let mut length = first.len_utf8();
+        let mut needs_escape = false;
+
+        match (first, position) {
             ('\\', _) => {
                 let letter = rest.chars().nth(1).unwrap_or_default();
-                let has_braces = "pPx".contains(letter) && rest.get(2..3) == Some("{");
-                length = up_to("}")
-                    .filter(|_| has_braces)
-                    .unwrap_or(1 + letter.len_utf8() + usize::from("pP".contains(letter)));
-                class = class.map(|_| !"dDsSwWpP".contains(letter));
+                length = escape_length(lookahead, letter);
+                if position != Outside {
+                    let is_class = "dDsSwWpP".contains(letter);
+                    position = Inside { may_begin_range: !is_class };
+                }
             }
-            ('[', None) => {
-                length = ["[^]", "[^", "[]"]
-                    .iter()
-                    .find(|start| rest.starts_with(**start))
-                    .map_or(1, |start| start.len());
-                class = Some(false);
+            ('[', Outside) => {
+                // A `]` at the start of a class doesn't close it.
+                let opening = ["[^]", "[^", "[]"].into_iter().find(|start| rest.starts_with(*start));
+                length = opening.map_or(1, str::len);
+                position = Inside { may_begin_range: false };
             }
-            ('[', Some(_)) if rest.starts_with("[:") && near.contains(":]") => {
-                (length, class) = (up_to(":]").unwrap_or(1), Some(false));
+            ('[', Inside { .. }) if rest.starts_with("[:") && lookahead.contains(":]") => {
+                length = length_through(lookahead, ":]").unwrap_or(1);
+                position = Inside { may_begin_range: false };
             }
-            (']', Some(_)) => class = None,
-            ('-', Some(true)) => class = Some(false),
-            (_, Some(_)) => (is_escaped, class) = ("-[&~".contains(first), Some(true)),
-            ('{', None) => {
-                let count = up_to("}").and_then(|end| rest.get(1..end - 1)).unwrap_or_default();
-                let (least, most) = count.split_once(',').unwrap_or((count, ""));
-                is_escaped =
-                    least.is_empty() || !least.chars().chain(most.chars()).all(|c| c.is_ascii_digit());
+            (']', Inside { .. }) => position = Outside,
+            ('-', Inside { may_begin_range: true }) => position = Inside { may_begin_range: false },
+            (_, Inside { .. }) => {
+                needs_escape = "-[&~".contains(first);
+                position = Inside { may_begin_range: true };
             }
+            ('{', Outside) => needs_escape = !begins_repetition(lookahead),
             _ => {}
         }
+
         let (part, after) = rest.split_at_checked(length).unwrap_or((rest, ""));
-        out.extend([if is_escaped { "\\" } else { "" }, part]);
+        if needs_escape {
+            out.push('\\');
+        }
+        out.push_str(part);
         rest = after;
     }
+
     out
+}
+
+/// The length in bytes of the escape sequence at the start of `text`, whose backslash precedes `letter`.
+fn escape_length(text: &str, letter: char) -> usize {
+    let has_braces = "pPx".contains(letter) && text.get(2..3) == Some("{");
+    if has_braces && let Some(length) = length_through(text, "}") {
+        return length;
+    }
+
+    // Without braces, the name of a Unicode class is one more letter.
+    if "pP".contains(letter) { r"\pL".len() } else { 1 + letter.len_utf8() }
+}
+
+/// Whether the brace at the start of `text` begins `{N}`, `{N,}` or `{N,M}`.
+fn begins_repetition(text: &str) -> bool {
+    let counts = text.find('}').and_then(|end| text.get(1..end)).unwrap_or_default();
+    let (min, max) = counts.split_once(',').unwrap_or((counts, ""));
+    !min.is_empty() && min.chars().chain(max.chars()).all(|c| c.is_ascii_digit())
+}
+
+/// The length of `text` up to and including the first `end`.
+fn length_through(text: &str, end: &str) -> Option<usize> {
+    text.find(end).map(|offset| offset + end.len())
 }

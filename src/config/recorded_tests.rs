@@ -1,5 +1,5 @@
-//! Checks that configuration files mean the same as in the Choria Provisioner: `vectors/` contains the results of its Go
-//! libraries.
+//! Checks that configuration files mean the same as in the Choria Provisioner: `vectors/` contains the
+//! results of its Go libraries.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;

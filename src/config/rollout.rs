@@ -1,4 +1,8 @@
-//! The sections `fleet`, `renewal` and `staging`.
+//! Defines the section `fleet`, and checks it together with `renewal` and `staging` (docs/renewal.md).
+//!
+//! *Staging* provisions a few servers first, and pauses if they don't come up. *Renewal* calls running
+//! servers back for new credentials, through the login `fleet`. A *collective* is Choria's namespace for
+//! subjects.
 
 use std::path::PathBuf;
 
@@ -41,6 +45,30 @@ impl Config {
     }
 
     pub(super) fn complete_rollout(&mut self, faults: &mut Faults) {
+        self.check_staging_and_renewal(faults);
+
+        let collective = self.default_collective();
+        let Some(fleet) = &mut self.fleet else {
+            self.refuse_keys_that_need_fleet(faults);
+            // A file with neither section, such as that of a Choria Provisioner, has not asked for pauses.
+            self.staging.only_warns = !faults.is_set("staging");
+            return;
+        };
+
+        // The provisioners of a cluster must agree on limits, pauses and expiry dates, so they share them.
+        self.staging.shared |= self.cluster.mode != ClusterMode::Off;
+        if fleet.collectives.is_empty() {
+            fleet.collectives.push(collective.to_owned());
+        }
+
+        fleet.check_token_files(&self.security, faults);
+        check_callers(&fleet.callers, faults);
+        fleet.check_collectives(faults);
+    }
+
+    fn check_staging_and_renewal(&self, faults: &mut Faults) {
+        // Both limit how many restarted servers may not have been seen yet: `canary` at first, and
+        // `max_unconfirmed` at most.
         if self.staging.canary > self.staging.max_unconfirmed && faults.is_set("staging.canary") {
             let help = "the limit grows from staging.canary to staging.max_unconfirmed";
             faults.error("staging.canary", "it is greater than staging.max_unconfirmed", help);
@@ -53,33 +81,37 @@ impl Config {
             let what = "it requires staging, which stops the calls if servers don't return";
             faults.error("renewal.enabled", what, "remove staging.enabled");
         }
-        let collective = self.default_collective();
-        let Some(fleet) = &mut self.fleet else {
-            if self.renewal.enabled {
-                let help = "add the section `fleet`, see docs/renewal.md";
-                faults.error("renewal.enabled", "it requires a login that reaches running servers", help);
-            }
-            if self.duplicates != DuplicatePolicy::Allow {
-                let help = "add the section `fleet`, see docs/renewal.md";
-                faults.error(
-                    "duplicates",
-                    "they go unnoticed without a login that reaches running servers",
-                    help,
-                );
-            }
-            if self.cluster.connection == ClaimsConnection::Fleet {
-                faults.error(
-                    "cluster.connection",
-                    "there is no login `fleet`",
-                    "add the section `fleet`, or use provisioning",
-                );
-            }
-            self.staging.only_warns = !faults.is_set("staging");
-            return;
-        };
-        self.staging.shared |= self.cluster.mode != ClusterMode::Off;
-        let uses_tokens = matches!(self.security, Security::Choria { .. });
-        for (key, file) in [("fleet.token_file", &fleet.token_file), ("fleet.seed_file", &fleet.seed_file)] {
+    }
+
+    fn refuse_keys_that_need_fleet(&self, faults: &mut Faults) {
+        if self.renewal.enabled {
+            let help = "add the section `fleet`, see docs/renewal.md";
+            faults.error("renewal.enabled", "it requires a login that reaches running servers", help);
+        }
+        // A duplicate is a new machine that has the name of a running server.
+        if self.duplicates != DuplicatePolicy::Allow {
+            let help = "add the section `fleet`, see docs/renewal.md";
+            faults.error(
+                "duplicates",
+                "they go unnoticed without a login that reaches running servers",
+                help,
+            );
+        }
+        if self.cluster.connection == ClaimsConnection::Fleet {
+            faults.error(
+                "cluster.connection",
+                "there is no login `fleet`",
+                "add the section `fleet`, or use provisioning",
+            );
+        }
+    }
+}
+
+impl FleetConfig {
+    /// A network with tokens (an issuer network) needs a second token for this login.
+    fn check_token_files(&self, security: &Security, faults: &mut Faults) {
+        let uses_tokens = matches!(security, Security::Choria { .. });
+        for (key, file) in [("fleet.token_file", &self.token_file), ("fleet.seed_file", &self.seed_file)] {
             if uses_tokens && file.is_none() {
                 faults.error(
                     key,
@@ -94,17 +126,19 @@ impl Config {
                 );
             }
         }
-        check_callers(&fleet.callers, faults);
-        if fleet.collectives.is_empty() {
-            fleet.collectives.push(collective.to_owned());
-        }
-        if fleet.collectives.len() > MAX_COLLECTIVES {
+    }
+
+    fn check_collectives(&self, faults: &mut Faults) {
+        if self.collectives.len() > MAX_COLLECTIVES {
             let what = format!("there are more than {MAX_COLLECTIVES} collectives");
             faults.error("fleet.collectives", what, "one collective that contains all servers is enough");
         }
-        for (index, name) in fleet.collectives.iter().enumerate() {
-            let is_repeated = fleet.collectives.iter().take(index).any(|earlier| earlier == name);
-            if !subject::is_publishable(name) || name.contains('.') || name == "provisioning" || is_repeated {
+
+        for (index, name) in self.collectives.iter().enumerate() {
+            let is_repeated = self.collectives.iter().take(index).any(|earlier| earlier == name);
+            let is_one_token = subject::is_publishable(name) && !name.contains('.');
+            // `provisioning` is the collective of the servers that still wait for their configuration.
+            if !is_one_token || name == "provisioning" || is_repeated {
                 let help = "list each collective of running servers once, without dots or wildcards";
                 faults.error(
                     &format!("fleet.collectives[{index}]"),

@@ -1,4 +1,13 @@
-//! Checks what the definition of a single key can't: combinations of keys, and values that depend on the machine.
+//! Checks what the definition of a single key can't: combinations of keys, and values that depend on the
+//! machine.
+//!
+//! This runs after both files are read. The methods report faults and fill in defaults. It has nothing to do
+//! with the key `rules`, which `decisions.rs` checks.
+//!
+//! The *helper* is the program that decides a server's configuration. *Providers* are long-running programs,
+//! which *steps* call for each server; the helper can be one too. `roster` has the settings of the queue of
+//! servers, `cycle` those of one attempt to provision a server, and `vault` the keys. `control` is the
+//! connection for commands such as `status`.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -18,8 +27,9 @@ use super::sections::{
 };
 use crate::machine::SystemContext;
 
+/// By default, this many servers are provisioned at once for each helper that may run.
 const IN_FLIGHT_PER_WORKER: usize = 32;
-/// Leaves room for the rest of the subject.
+/// Maximum length of `control.subject_prefix`, which leaves room for the rest of a subject.
 const MAX_PREFIX: usize = 100;
 /// Maximum number of `web.names`.
 const MAX_NAMES: usize = 64;
@@ -39,6 +49,8 @@ impl Config {
         if self.cert_deny_list.is_empty() {
             self.cert_deny_list = default_deny_list();
         }
+
+        // The order matters: for example, `certificates` needs the state folder and turns on a feature.
         self.complete_steps(faults);
         self.complete_rules(faults);
         self.complete_helper(faults);
@@ -55,6 +67,7 @@ impl Config {
         self.complete_admission(faults);
         self.complete_facts_key(faults);
         self.complete_listen(faults);
+        self.complete_listen_tls(faults);
         self.complete_web(faults);
     }
 
@@ -67,18 +80,21 @@ impl Config {
             provider.allowed = self.allowed_providers.clone();
             provider.complete(name, folder, faults);
         }
+
+        // Crashes of the helper count for a shorter time, because servers soon make their next attempt.
         if let Some(helper) = self.providers.get_mut(HELPER_PROVIDER)
             && !faults.is_set("providers.helper.restart.window")
         {
             helper.restart.window = HELPER_WINDOW;
         }
+
         self.steps.complete(&self.providers, faults);
     }
 
+    /// Checks that the helper's program is set in one place: in `helper`, or as a provider.
     fn complete_helper(&mut self, faults: &mut Faults) {
-        let provider = self.providers.get(HELPER_PROVIDER);
-        match provider.filter(|_| self.helper_protocol == HelperProtocol::Provider) {
-            Some(provider) => {
+        match self.providers.get(HELPER_PROVIDER) {
+            Some(provider) if self.helper_protocol == HelperProtocol::Provider => {
                 if faults.is_set("helper") {
                     let what = format!("the program is already set in providers.{HELPER_PROVIDER}");
                     faults.error("helper", what, "remove one of the two");
@@ -88,24 +104,24 @@ impl Config {
                     let help = "use `exec:` and the path of your helper";
                     faults.error(&key, "a builtin provider cannot be used as the helper", help);
                 }
+
                 let program = provider.program().to_string_lossy().into_owned();
                 self.helper = HelperCommand { program, arguments: Vec::new() };
             }
-            None if !faults.is_set("helper") && !faults.is_set("rules") => {
+            _ if !faults.is_set("helper") && !faults.is_set("rules") => {
                 faults.error(
                     "helper",
                     "it is not set",
                     "set it to the path of your helper, see docs/helpers.md; or set `rules`, see docs/rules.md",
                 );
             }
-            None => {}
+            _ => {}
         }
+
         check_variables("helper_env", &self.helper_runs.env, faults);
-        let is_name = |name: &str| {
-            let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
-            !name.is_empty() && !name.starts_with('-') && name.bytes().all(is_allowed)
-        };
-        if let Some(user) = self.helper_runs.user.as_ref().filter(|user| !user.splitn(2, ':').all(is_name)) {
+        if let Some(user) = &self.helper_runs.user
+            && !user.splitn(2, ':').all(is_account_name)
+        {
             let help = "use the name of a user, or USER:GROUP if its main group has another name";
             faults.error("helper_user", format!("{user:?} is not a valid user name"), help);
         }
@@ -139,6 +155,8 @@ impl Config {
             };
             faults.warning("features.upgrades", what, "set upgrades_repository");
         }
+
+        // A server only gets a token (`ed25519`) after its provisioning.jwt has been verified (`jwt`).
         features.jwt |= features.ed25519;
         features.steps = !self.steps.is_empty();
     }
@@ -152,6 +170,7 @@ impl Config {
                 "remove choria_insecure, unless the broker is configured for it",
             );
         }
+
         if self.lifecycle_component.is_empty() {
             self.lifecycle_component = Self::default().lifecycle_component;
         }
@@ -167,7 +186,9 @@ impl Config {
     fn check_verify_key(&mut self, system: &SystemContext<'_>, faults: &mut Faults) {
         let Some(source) = &self.vault.jwt_verify_cert else { return };
         let is_key = hex::decode_to_slice(source.trim(), &mut [0; 32]).is_ok();
-        // If rights are missing, reading the file says so.
+
+        // A file in a folder that the user may not enter seems to be missing. Reading it reports the real
+        // cause.
         let file = system.absolute(Path::new(source));
         if !is_key && !file.exists() && crate::account::how_to_read(&file).is_none() {
             let what =
@@ -208,12 +229,13 @@ impl Config {
             }
             cluster.mode = ClusterMode::Election;
         }
-        if cluster.connection == ClaimsConnection::Control
-            && !(self.control.enabled && self.control.has_login())
-        {
+
+        let has_control_login = self.control.enabled && self.control.has_login();
+        if cluster.connection == ClaimsConnection::Control && !has_control_login {
             let help = "set control.server or control.credentials, or use provisioning";
             faults.error("cluster.connection", "control does not have its own login", help);
         }
+
         let is_allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_');
         if cluster.bucket.is_empty() || !cluster.bucket.bytes().all(is_allowed) {
             let what = format!("{:?} is not a valid bucket name", cluster.bucket);
@@ -224,6 +246,7 @@ impl Config {
     /// Combines `listen` with `monitor_port`.
     fn complete_listen(&mut self, faults: &mut Faults) {
         let port = self.monitor_port;
+        // Without any port, a loopback address gets a free one below, but no random port is opened to others.
         let is_open = |address: &std::net::SocketAddr| address.port() == 0 && !address.ip().is_loopback();
         if port == 0 && matches!(&self.listen, Some(ListenAddress::At(address)) if is_open(address)) {
             faults.warning(
@@ -233,6 +256,7 @@ impl Config {
             );
             self.listen = None;
         }
+
         match &mut self.listen {
             None => self.listen = (port > 0).then_some(ListenAddress::Everywhere { port }),
             Some(ListenAddress::At(address)) if address.port() == 0 => {
@@ -250,30 +274,35 @@ impl Config {
         }
     }
 
-    fn complete_web(&mut self, faults: &mut Faults) {
-        if let Some(tls) = &self.listen_tls {
-            let is_missing = [&tls.certificate, &tls.key].map(|path| path.as_os_str().is_empty());
-            match is_missing {
-                [false, true] => {
-                    let help = "set it to the private key of the certificate";
-                    faults.error("listen_tls.key", "it is missing", help);
-                }
-                [true, false] => {
-                    let help = "set it to the certificate that belongs to the key";
-                    faults.error("listen_tls.certificate", "it is missing", help);
-                }
-                _ => {}
-            }
-            if is_missing.contains(&true) {
-                self.listen_tls = None;
-            }
+    /// Reports a certificate without a key or the reverse, and drops the section unless it has both.
+    fn complete_listen_tls(&mut self, faults: &mut Faults) {
+        let Some(tls) = &self.listen_tls else { return };
+        let has_certificate = !tls.certificate.as_os_str().is_empty();
+        let has_key = !tls.key.as_os_str().is_empty();
+        if has_certificate && has_key {
+            return;
         }
+
+        if has_certificate {
+            let help = "set it to the private key of the certificate";
+            faults.error("listen_tls.key", "it is missing", help);
+        } else if has_key {
+            let help = "set it to the certificate that belongs to the key";
+            faults.error("listen_tls.certificate", "it is missing", help);
+        }
+        self.listen_tls = None;
+    }
+
+    /// Checks the section `web`. Its `names` are the host names under which the page may be opened, and the
+    /// instance's identity is always one of them.
+    fn complete_web(&mut self, faults: &mut Faults) {
         let names = &mut self.web.names;
         if names.len() > MAX_NAMES {
             let what = format!("there are more than {MAX_NAMES} names");
             faults.error("web.names", what, "only list the names that people use");
             names.truncate(MAX_NAMES);
         }
+
         for (index, name) in names.iter().enumerate() {
             let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_');
             if name.is_empty() || !name.chars().all(is_allowed) {
@@ -283,6 +312,7 @@ impl Config {
             }
         }
         names.push(self.identity.clone());
+
         match self.listen {
             Some(listen) if listen.is_open() => self.warn_of_open_listener(faults),
             Some(_) => {}
@@ -312,6 +342,7 @@ impl Config {
                  read server names, failures and helper output"
             }
         };
+
         let key = if faults.is_set("listen") { "listen" } else { "monitor_port" };
         let help = "set `listen: 127.0.0.1:PORT`, or set listen_tls and web.read_token_file";
         faults.warning(key, what, help);
@@ -319,16 +350,23 @@ impl Config {
 
     fn complete_state_dir(&mut self, system: &SystemContext<'_>, faults: &mut Faults) {
         // systemd separates several state folders with colons.
-        let given = || {
+        let from_systemd = || {
             let folders = system.env.get("STATE_DIRECTORY")?;
             folders.split(':').next().filter(|path| !path.is_empty()).map(PathBuf::from)
         };
-        self.state_dir = self.state_dir.take().or_else(given).map(|folder| system.absolute(&folder));
+        self.state_dir = self.state_dir.take().or_else(from_systemd).map(|folder| system.absolute(&folder));
+
         if let Some(folder) = self.state_dir.as_ref().filter(|folder| folder.exists() && !folder.is_dir()) {
             let help = "use a separate folder for each instance; it is created if it does not exist";
             faults.error("state_dir", format!("{} is not a folder", folder.display()), help);
         }
     }
+}
+
+/// Whether this can be the name of a Unix user or group.
+fn is_account_name(name: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
+    !name.is_empty() && !name.starts_with('-') && name.bytes().all(is_allowed)
 }
 
 impl ControlConfig {
@@ -343,25 +381,31 @@ impl ControlConfig {
             let help = "use words separated by dots, without wildcards, white space or a leading `$`";
             faults.error("control.subject_prefix", format!("{prefix:?} is not a valid subject prefix"), help);
         }
+
         let mut require = |is_set: bool, key: &str, other_is_set: bool, other: &str| {
             if is_set && !other_is_set {
                 faults.error(key, format!("it requires {other}"), "set both or none");
             }
         };
-        let (user, password) = (self.user.is_some(), self.password.is_some());
-        require(user, "control.user", password, "control.password");
-        require(password, "control.password", user, "control.user");
-        let (certificate, key) = (self.certificate.is_some(), self.key.is_some());
-        require(certificate, "control.certificate", key, "control.key");
-        require(key, "control.key", certificate, "control.certificate");
-        if certificate && key && self.ca.is_none() {
+        let has_user = self.user.is_some();
+        let has_password = self.password.is_some();
+        require(has_user, "control.user", has_password, "control.password");
+        require(has_password, "control.password", has_user, "control.user");
+
+        let has_certificate = self.certificate.is_some();
+        let has_key = self.key.is_some();
+        require(has_certificate, "control.certificate", has_key, "control.key");
+        require(has_key, "control.key", has_certificate, "control.certificate");
+        if has_certificate && has_key && self.ca.is_none() {
             let help = "set control.ca to the CA that signed the broker's certificate";
             faults.error("control.certificate", "it requires control.ca", help);
         }
+
         self.warn_of_clear_text(insecure, faults);
     }
 
-    /// Without TLS files or a `tls://` address, the login is sent in clear text if the broker doesn't require TLS.
+    /// Without TLS files or a `tls://` address, the login is sent in clear text if the broker doesn't require
+    /// TLS.
     fn warn_of_clear_text(&self, insecure: bool, faults: &mut Faults) {
         let is_local = |server: &ServerAddress| {
             server.host() == "localhost" || server.host().parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
@@ -370,14 +414,19 @@ impl ControlConfig {
             || match &self.server {
                 // One `tls://` address makes TLS mandatory for all of them.
                 Some(list) => list.0.iter().any(ServerAddress::wants_tls) || list.0.iter().all(is_local),
+                // The brokers of choria.cfg are used, with TLS unless `choria_insecure` is set.
                 None => !insecure,
             };
+        if is_protected {
+            return;
+        }
+
         let key = match (&self.credentials, &self.user) {
-            _ if is_protected => return,
             (Some(_), _) => "control.credentials",
             (None, Some(_)) => "control.password",
             (None, None) => return,
         };
+
         let what = "this login is sent without TLS if the broker does not require it, so another server could intercept it";
         faults.warning(key, what, "set control.server to tls://host:port, or set control.ca");
     }

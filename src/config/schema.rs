@@ -1,4 +1,5 @@
-//! What the two files may contain, for messages about them.
+//! Tells [`Faults`], the collector of configuration errors, which keys the YAML file and choria.cfg may
+//! contain, and which of them are secret, so that messages can quote the files without showing a secret.
 
 use std::path::Path;
 use std::sync::LazyLock;

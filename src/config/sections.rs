@@ -1,4 +1,7 @@
 //! The smaller sections of the YAML file, and the types of values that have a format of their own.
+//!
+//! In `section!`, a field reads `key: Type = default`, optionally with a range or an example. Its doc comment
+//! is shown to users, in the default file and in the reference.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -28,6 +31,9 @@ section! {
         ttl: Duration = Duration::from_mins(1), in Duration::from_secs(5)..=Duration::from_hours(1);
         /// Replicas of the bucket. 0: three in a cluster of brokers, otherwise one.
         replicas: usize = 0, in 0..=5;
+        /// Also for `election`: reply subjects have one more token, so that instances with one login don't get each other's
+        /// replies. Switch it off if your brokers let servers publish only on `COLLECTIVE.reply.*.*`.
+        own_replies: bool = true;
     }
 }
 
@@ -106,8 +112,16 @@ pub struct Brokers(pub Vec<ServerAddress>);
 impl Brokers {
     pub fn parse(text: &str) -> Result<Self, ServerAddressError> {
         let addresses = text.split(',').filter(|one| !one.trim().is_empty()).map(ServerAddress::parse);
-        addresses.collect::<Result<Vec<_>, _>>().map(Self)
+        addresses.collect::<Result<Vec<_>, _>>().map(Self).map_err(|error| login_error(text).unwrap_or(error))
     }
+}
+
+/// The error for a list of addresses that has a login. A password may contain commas, so the error for a
+/// single item could quote a part of it. This one only shows the host after the last `@`.
+fn login_error(list: &str) -> Option<ServerAddressError> {
+    let (_, rest) = list.rsplit_once('@')?;
+    let host = rest.split(',').next()?;
+    ServerAddress::parse(&format!("user@{host}")).err()
 }
 
 impl SettingType for Brokers {
@@ -117,6 +131,7 @@ impl SettingType for Brokers {
         let place = node.place;
         let text = text(key, node, faults)?;
         if text.contains('@') {
+            // Errors quote their line of the file, which must not show the password.
             faults.hide(place);
             return faults.reject(
                 key,
@@ -124,6 +139,7 @@ impl SettingType for Brokers {
                 "use the keys `user` and `password` of the same section",
             );
         }
+
         match Self::parse(&text) {
             Ok(brokers) => Some(brokers),
             Err(error) => faults.reject(key, error.to_string(), "use nats://host:port or tls://host:port"),
@@ -186,13 +202,12 @@ impl SettingType for ListenAddress {
             YamlValue::Integer(port) => port.to_string(),
             _ => text(key, node, faults)?,
         };
-        // A port without an address, optionally after a colon, means the loopback address.
-        let port = || text.strip_prefix(':').unwrap_or(&text).parse().ok();
-        let on_loopback = || Some(SocketAddr::new(Ipv4Addr::LOCALHOST.into(), port()?));
-        let ip = || text.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>().ok();
-        let address = text.parse().ok().or_else(on_loopback).or_else(|| Some(SocketAddr::new(ip()?, 0)));
+
+        if let Some(address) = parse_listen_address(&text) {
+            return Some(Self::At(address));
+        }
         let help = "for example 127.0.0.1:8322 or [::1]:8322";
-        address.map(Self::At).or_else(|| faults.reject(key, format!("{text:?} is not a valid address"), help))
+        faults.reject(key, format!("{text:?} is not a valid address"), help)
     }
 
     fn show(&self) -> Json {
@@ -203,7 +218,23 @@ impl SettingType for ListenAddress {
     }
 }
 
-/// The helper's command line, split like in a shell; no shell runs it. Only a configuration with errors has an empty `program`.
+/// Parses an address with a port, a port alone, or an address alone, which gets port 0.
+fn parse_listen_address(text: &str) -> Option<SocketAddr> {
+    if let Ok(address) = text.parse() {
+        return Some(address);
+    }
+
+    // A port without an address, optionally after a colon, means the loopback address.
+    if let Ok(port) = text.strip_prefix(':').unwrap_or(text).parse() {
+        return Some(SocketAddr::new(Ipv4Addr::LOCALHOST.into(), port));
+    }
+
+    let ip: IpAddr = text.trim_start_matches('[').trim_end_matches(']').parse().ok()?;
+    Some(SocketAddr::new(ip, 0))
+}
+
+/// The helper's command line, split like in a shell; no shell runs it. Only a configuration with errors has
+/// an empty `program`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HelperCommand {
     /// A path, or a name to look up in PATH.
@@ -225,11 +256,12 @@ impl SettingType for HelperCommand {
                 );
             }
         };
-        let program = words.next().filter(|program| !program.is_empty());
-        if program.is_none() {
+
+        let Some(program) = words.next().filter(|program| !program.is_empty()) else {
             faults.error(key, "it has no program", "set it to the path of your helper, see docs/helpers.md");
-        }
-        Some(Self { program: program?, arguments: words.collect() })
+            return None;
+        };
+        Some(Self { program, arguments: words.collect() })
     }
 
     /// Without the arguments, because they may contain secrets.
@@ -237,6 +269,21 @@ impl SettingType for HelperCommand {
         match self.arguments.len() {
             0 => self.program.clone().into(),
             count => format!("{} ({count} arguments)", self.program).into(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Brokers;
+
+    #[test]
+    fn password_with_commas_is_not_quoted() {
+        for list in ["nats://u:pa,ss@host", "nats://u:p@a,ss@host", "nats://a:1,tls://u:pa,ss@host,b:1"] {
+            assert_eq!(
+                Brokers::parse(list).unwrap_err().to_string(),
+                "`[redacted]@host` is not a valid broker address: it must not contain user and password"
+            );
         }
     }
 }

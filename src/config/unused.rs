@@ -1,4 +1,8 @@
-//! Settings that no enabled feature uses. A mistake in one of them is a warning, unless the site has chosen `strict`.
+//! Settings that no enabled feature uses. A mistake in one of them is a warning, unless the site has chosen
+//! `strict`.
+//!
+//! A *provider* is a program that acts on another system. It is used if a provisioning *step* calls it, or if
+//! it is the *helper*, which decides the configuration of servers.
 
 use quartermaster_providers::provider::HELPER_PROVIDER;
 use quartermaster_runtime::config::Faults;
@@ -6,23 +10,30 @@ use quartermaster_runtime::config::Faults;
 use super::{ClusterMode, Config, HelperProtocol};
 
 impl Config {
+    /// Turns the errors in unused settings into warnings.
     pub(crate) fn excuse_unused(&mut self, faults: &mut Faults) {
         if faults.strict {
             return;
         }
-        // An undo from an earlier start would still run the provider, and renewals still read the signer.
-        for key in faults.excuse(|key| self.why_unused(key)) {
+
+        let excused_keys = faults.excuse(|key| self.why_unused(key));
+
+        // Remove faulty settings that could be used after all: undoing a step from before the restart would
+        // still run the provider, and the renewal of credentials would still read the signing key.
+        for key in excused_keys {
             let mut parts = key.split(['.', '[']);
             match (parts.next(), parts.next()) {
                 (Some("providers"), Some(name)) => self.providers.retain(|_, provider| provider.name != name),
                 (Some("jwt_signing_key" | "jwt_signing_token"), _) => {
-                    (self.vault.jwt_signing_key, self.vault.jwt_signing_token) = (None, None);
+                    self.vault.jwt_signing_key = None;
+                    self.vault.jwt_signing_token = None;
                 }
                 _ => {}
             }
         }
     }
 
+    /// Why this key has no effect; `None` if it has one.
     fn why_unused(&self, key: &str) -> Option<&'static str> {
         let features = self.cycle.features;
         let mut parts = key.split(['.', '[']);
@@ -34,15 +45,14 @@ impl Config {
             }
             ("upgrades_repository", _) => (features.upgrades, "`features.upgrades` is off"),
             ("cluster", Some("bucket" | "connection")) => {
+                // With `staging.shared`, records are kept in JetStream even without a cluster.
                 (self.cluster.mode != ClusterMode::Off || self.staging.shared, "there is no cluster")
             }
             ("web" | "listen_tls", Some(_)) => (self.listen.is_some(), "the web listener is disabled"),
             ("providers", Some(name)) => {
                 let is_helper = name == HELPER_PROVIDER && self.helper_protocol == HelperProtocol::Provider;
-                (
-                    is_helper || self.steps.all().any(|step| step.provider == name),
-                    "no step names this provider",
-                )
+                let has_step = self.steps.all().any(|step| step.provider == name);
+                (is_helper || has_step, "no step names this provider")
             }
             _ => return None,
         };

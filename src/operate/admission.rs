@@ -1,4 +1,9 @@
-//! The verbs about names and their machines. See docs/admission.md.
+//! The operations, or *verbs*, that decide which machine may have which name: `invite`, `invitations`,
+//! `uninvite` and `accept`.
+//!
+//! Admission *binds* a server's name to the SSH host key of its machine. An *invitation* is a secret with
+//! which machines get new names. A machine that is not admitted is *pending* until an operator accepts it.
+//! See docs/admission.md.
 
 use std::sync::Arc;
 
@@ -19,11 +24,12 @@ use super::verb::{Button, ButtonPlace, Verb, bad};
 use super::verbs::{NoFields, identity};
 use super::{OperateError, Operator};
 
+/// The default number of machines that an ephemeral invitation admits.
 const EPHEMERAL_USES: u32 = 1_000_000;
 const MAX_LABELS: usize = 32;
 /// Maximum length of a label with its name, in bytes.
 const MAX_LABEL: usize = 256;
-/// Few enough for the default message size limit of brokers.
+/// Maximum number of invitations in a response; few enough for the default message size limit of brokers.
 const MAX_LISTED: usize = 100;
 
 pub(super) fn verbs() -> [Verb; 4] {
@@ -147,7 +153,7 @@ pub struct InvitationsReport {
     pub total: usize,
 }
 
-/// The facts file with a new secret, and the digest of that.
+/// Makes a new secret. Returns the content of the facts file that has it, and the secret's digest.
 pub fn invitation_file() -> (Zeroizing<String>, InvitationDigest) {
     let (secret, digest) = new_invitation();
     (Zeroizing::new(["{\"", INVITATION_FACT, "\":\"", &secret, "\"}"].concat()), digest)
@@ -156,7 +162,7 @@ pub fn invitation_file() -> (Zeroizing<String>, InvitationDigest) {
 impl Operator {
     fn admissions(&self) -> Result<&Admissions, OperateError> {
         let state = "without a section `admission` in its configuration, see docs/admission.md";
-        self.rollout.admissions().ok_or_else(|| OperateError::NotNow { state: state.to_owned() })
+        self.rollout.admissions().ok_or_else(|| OperateError::not_now(state))
     }
 }
 
@@ -166,10 +172,11 @@ impl From<OrderError> for OperateError {
     }
 }
 
-/// The effect of a change once it is on disk.
+/// Waits until a change is on disk, and returns its effect, with a warning if it could not be saved.
 pub(super) async fn saved(admissions: &Admissions, changed: bool) -> ChangeEffect {
-    let warning = (!admissions.saved().await)
-        .then(|| "it is not saved on disk, and is lost when this instance restarts".to_owned());
+    let is_saved = admissions.saved().await;
+    let warning =
+        (!is_saved).then(|| "it is not saved on disk, and is lost when this instance restarts".to_owned());
     ChangeEffect { warning, ..changed.into() }
 }
 
@@ -181,26 +188,33 @@ pub(super) fn check_pattern(pattern: &str) -> Result<(), OperateError> {
 }
 
 pub(super) fn machine_key(text: &str) -> Result<MachineKey, OperateError> {
-    let what = "it must be a whole fingerprint: `SHA256:` and 43 characters";
-    MachineKey::parse(text).map_or_else(|| bad("/key", what), Ok)
+    match MachineKey::parse(text) {
+        Some(key) => Ok(key),
+        None => bad("/key", "it must be a whole fingerprint: `SHA256:` and 43 characters"),
+    }
 }
 
-fn labels(texts: &[String]) -> Result<Labels, OperateError> {
-    let is_name = |name: &str| {
-        name.starts_with(|c: char| c.is_ascii_alphabetic())
-            && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
-    };
+/// Splits `NAME=VALUE`; `None` if it is not a valid label.
+fn parse_label(text: &str) -> Option<(&str, &str)> {
+    let (name, value) = text.split_once('=')?;
+
+    let is_name = name.starts_with(|c: char| c.is_ascii_alphabetic())
+        && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
+    let is_valid = is_name && !value.contains(char::is_control) && text.len() <= MAX_LABEL;
+    is_valid.then_some((name, value))
+}
+
+fn parse_labels(texts: &[String]) -> Result<Labels, OperateError> {
+    let usage = format!(
+        "write up to {MAX_LABELS} labels as NAME=VALUE, each of up to {MAX_LABEL} bytes; a name has letters, digits and `_`"
+    );
+    if texts.len() > MAX_LABELS {
+        return bad("/labels", usage);
+    }
+
     let mut labels = Labels::new();
     for text in texts {
-        let label =
-            text.split_once('=').filter(|(name, value)| is_name(name) && !value.contains(char::is_control));
-        let Some((name, value)) = label.filter(|_| text.len() <= MAX_LABEL && texts.len() <= MAX_LABELS)
-        else {
-            let what = format!(
-                "write up to {MAX_LABELS} labels as NAME=VALUE, each of up to {MAX_LABEL} bytes; a name has letters, digits and `_`"
-            );
-            return bad("/labels", what);
-        };
+        let Some((name, value)) = parse_label(text) else { return bad("/labels", usage) };
         if labels.insert(name.to_owned(), value.to_owned()).is_some() {
             return bad("/labels", format!("`{name}` is given twice"));
         }
@@ -220,6 +234,8 @@ async fn invite(
         Ok(seconds) => i64::try_from(seconds).unwrap_or(i64::MAX),
         Err(error) => return bad("/valid_for", error.to_string()),
     };
+
+    // A requester who sends a digest has made the secret, and needs no file from us.
     let (file, digest) = match digest.as_deref().map(InvitationDigest::parse) {
         Some(Some(digest)) => (None, digest),
         Some(None) => return bad("/digest", "it must be 64 hexadecimal digits"),
@@ -228,24 +244,29 @@ async fn invite(
             (Some(file), digest)
         }
     };
+
     let invitation = NameInvitation {
         pattern,
         uses: uses.unwrap_or(if ephemeral { EPHEMERAL_USES } else { 1 }),
         expires: quartermaster_runtime::clock::now().seconds().saturating_add(seconds),
-        labels: labels(&texts)?,
+        labels: parse_labels(&texts)?,
         by: reason.who,
         ..NameInvitation::default()
     };
+
     let admissions = operator.admissions()?;
+    // An ephemeral name is freed when its machine stays away, which only the login for running servers sees.
     if ephemeral && !operator.rollout.sees_servers() {
         let state = "unable to see that a machine is gone: add `fleet` to its configuration";
-        return Err(OperateError::NotNow { state: state.to_owned() });
+        return Err(OperateError::not_now(state));
     }
 
-    // Each instance would make a secret of its own.
+    // If all instances were asked, only the one that does the cluster's one-off work acts. Otherwise each
+    // would make a secret of its own.
     if file.is_some() && reason.is_for_all && !operator.rollout.is_responsible() {
         return Ok(false.into());
     }
+
     let invitation = if ephemeral {
         admissions.invite_ephemeral(&digest, invitation).await?
     } else {
@@ -272,7 +293,8 @@ async fn uninvite(
     let ids = match request {
         UninviteRequest { id: Some(id), all: false } => vec![id],
         UninviteRequest { id: None, all: true } => {
-            operator.rollout.wait_for_records().await.map_err(|state| OperateError::NotNow { state })?;
+            // Just after a start, this instance may not have read the cluster's shared bucket yet.
+            operator.rollout.wait_for_records().await.map_err(OperateError::not_now)?;
             admissions.invitations().into_iter().map(|invitation| invitation.id).collect()
         }
         _ => return bad("/id", "give either `id` or `all`"),
@@ -295,13 +317,15 @@ async fn accept(
 ) -> Result<ChangeEffect, OperateError> {
     let name = identity(&request.name)?;
     let mut key = request.key.as_deref().map(machine_key).transpose()?;
-    let labels = if request.labels.is_empty() { None } else { Some(labels(&request.labels)?) };
+    let labels = if request.labels.is_empty() { None } else { Some(parse_labels(&request.labels)?) };
 
+    // To change only the labels, the machine that already has the name is accepted again.
     let only_labels = key.is_none() && !request.without_key && labels.is_some();
     if only_labels {
         key = operator.admissions()?.binding(&name).key;
     }
-    if key.is_some() == request.without_key {
+    let has_both_or_neither = key.is_some() == request.without_key;
+    if has_both_or_neither {
         return bad(
             "/key",
             format!("give either `key` or `without_key`: `quartermaster host {name}` shows the key"),
@@ -309,38 +333,63 @@ async fn accept(
     }
 
     let admissions = operator.admissions()?;
-    let reopened = (key.is_none() && admissions.is_removed(&name))
-        .then(|| "any machine can take the name for an hour, even the one that was removed".to_owned());
-    let unbound = admissions.binding(&name).key.filter(|_| key.is_none());
-    let unbound = unbound.map(|old| {
-        format!("the name no longer belongs to the machine {old}, and any machine can take it for an hour")
-    });
+    let risk = if request.without_key { risk_without_key(admissions, &name) } else { None };
 
     let mut order = Acceptance::default();
     order.key.clone_from(&key);
     order.labels = labels;
+    // A server that has got credentials under this name may keep running after it has lost the name.
     order.is_in_use = operator.rollout.state(&name).is_some();
-    let effect = saved(admissions, admissions.accept_machine(&name, order).await?).await;
+    let has_changed = admissions.accept_machine(&name, order).await?;
+    let mut effect = saved(admissions, has_changed).await;
     if only_labels {
         return Ok(effect);
     }
 
+    let retry_warning = retry_accepted(&operator, name, request.key.as_deref()).await?;
+    effect.warning = effect.warning.or(risk).or(retry_warning);
+    Ok(effect)
+}
+
+/// A warning about the protection that a name loses when it is accepted without a key.
+fn risk_without_key(admissions: &Admissions, name: &Identity) -> Option<String> {
+    if let Some(old) = admissions.binding(name).key {
+        Some(format!(
+            "the name no longer belongs to the machine {old}, and any machine can take it for an hour"
+        ))
+    } else if admissions.is_removed(name) {
+        Some("any machine can take the name for an hour, even the one that was removed".to_owned())
+    } else {
+        None
+    }
+}
+
+/// Retries the machine that waits for this name. Returns a warning if there is none, or if it has another key.
+async fn retry_accepted(
+    operator: &Operator,
+    name: Identity,
+    accepted_key: Option<&str>,
+) -> Result<Option<String>, OperateError> {
     let failure = operator.fleet.host(name.clone()).await?.and_then(|host| host.failure);
+    // With these causes, two machines answer under the name. That is a failure, which `retry_pending` leaves
+    // alone, and the operator has just decided between them.
     let contests = [FailureReason::Conflict.name(), FailureReason::Duplicate.name()];
     let is_contested = failure.is_some_and(|failure| contests.contains(&failure.cause.as_str()));
     if is_contested {
         operator.fleet.retry(name.clone()).await?;
     }
 
-    let warning = match operator.fleet.retry_pending(name).await?.map(|machine| machine.pending_key) {
-        Some(shown) if key.is_some() && shown != request.key => Some(match shown {
+    let pending = operator.fleet.retry_pending(name).await?;
+    let warning = match pending.map(|machine| machine.pending_key) {
+        Some(shown) if accepted_key.is_some() && shown.as_deref() != accepted_key => Some(match shown {
             Some(shown) => format!("the pending machine has shown the key {shown}, so it stays pending"),
             None => "the pending machine has shown no key, so it stays pending".to_owned(),
         }),
+        // In a cluster, the machine may be pending on another instance.
         None if operator.cluster_mode == "off" && !is_contested => {
             Some("no machine with this name is pending; it is admitted when it comes".to_owned())
         }
         _ => None,
     };
-    Ok(ChangeEffect { warning: effect.warning.clone().or(unbound).or(reopened).or(warning), ..effect })
+    Ok(warning)
 }

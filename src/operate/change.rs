@@ -1,5 +1,7 @@
-//! Changes by operators: who requests them and why, their result, and the audit log, which records each in a file and publishes it
-//! on a subject, independently of each other.
+//! What all changes by operators have in common: who requests them and why, their result, and the audit log.
+//!
+//! An instance makes one change at a time. The audit log appends each to a file and publishes it on a
+//! subject; a failure of one doesn't affect the other.
 
 use std::fs::OpenOptions;
 use std::io;
@@ -76,8 +78,10 @@ impl Reason {
 }
 
 fn take_line(fields: &mut RequestFields, name: &str) -> Result<String, OperateError> {
-    let (at, value) = (format!("/{name}"), fields.remove(name).unwrap_or_default());
+    let at = format!("/{name}");
+    let value = fields.remove(name).unwrap_or_default();
     let text = value.as_str().unwrap_or_default().trim();
+
     if text.is_empty() {
         return bad(&at, "it is required, because every change is logged with a name and a reason");
     }
@@ -87,6 +91,7 @@ fn take_line(fields: &mut RequestFields, name: &str) -> Result<String, OperateEr
     Ok(text.to_owned())
 }
 
+/// What a *verb*, an operation such as `pause` or `retry`, has done. [`ChangeReport`] describes the fields.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ChangeEffect {
     /// False if there was nothing to do.
@@ -160,26 +165,30 @@ impl Operator {
         via: Via,
         changing: impl Future<Output = Result<impl Into<ChangeEffect>, OperateError>>,
     ) -> Result<ChangeReport, OperateError> {
-        let done: Result<ChangeEffect, _> =
+        let result: Result<ChangeEffect, _> =
             match tokio::time::timeout(LOCK_TIMEOUT, self.change_lock.lock()).await {
                 Ok(_guard) => changing.await.map(Into::into),
                 Err(_) => Err(OperateError::Busy),
             };
-        let outcome = match done {
+
+        let outcome = match result {
             Ok(ChangeEffect { changed: true, .. }) => "done",
             Ok(_) => "nothing_to_do",
             // Not recorded: an invalid request may contain anything, and changed nothing.
             Err(error @ OperateError::BadInput { .. }) => return Err(error),
             Err(ref error) => error.code(),
         };
-        let [host, cause] = selected_hosts(fields);
-        // A record would read as if the servers had been forgotten.
-        if matches!(verb, "forget" | "remove") && fields.get("dry_run") == Some(&Value::Bool(true)) {
-            return Ok(self.change_report(verb, host, done?));
+        let host = selected_names(fields);
+        let cause = selection_cause(fields);
+
+        // These dry runs are not recorded, because a record would read as if the servers were gone.
+        if matches!(verb, "forget" | "remove") && is_set(fields, "dry_run") {
+            return Ok(self.change_report(verb, host, result?));
         }
 
-        let detail = detail(fields, done.as_ref().ok());
-        let (id, via) = (uuid::Uuid::new_v4().to_string(), via.as_str());
+        let detail = detail(fields, result.as_ref().ok());
+        let id = uuid::Uuid::new_v4().to_string();
+        let via = via.as_str();
         let run_state = run_state_view(&self.control.state()).says;
         tracing::info!(
             component = "control",
@@ -193,14 +202,13 @@ impl Operator {
             id,
             "{who} requested {verb}: {outcome}; now {run_state}"
         );
-        let (instance, site) = (self.instance.clone(), self.site.clone());
-        let time = rfc3339(quartermaster_runtime::clock::now().seconds());
+
         let record = AuditRecord {
             format: FORMAT,
-            time,
+            time: rfc3339(quartermaster_runtime::clock::now().seconds()),
             id,
-            instance,
-            site,
+            instance: self.instance.clone(),
+            site: self.site.clone(),
             via,
             verb,
             host,
@@ -212,7 +220,8 @@ impl Operator {
             run_state,
         };
         self.audit.record(&record).await;
-        Ok(self.change_report(verb, record.host, done?))
+
+        Ok(self.change_report(verb, record.host, result?))
     }
 
     fn change_report(&self, verb: &str, host: Option<String>, effect: ChangeEffect) -> ChangeReport {
@@ -246,39 +255,71 @@ impl Operator {
     }
 }
 
-/// The hosts that a change is about: their names, and the cause by which they are selected.
-fn selected_hosts(fields: &RequestFields) -> [Option<String>; 2] {
-    let text = |name| Some(fields.get(name)?.as_str()?.to_owned());
-    let names = fields.get("names").and_then(Value::as_array);
-    let names = names.map(|names| names.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(" "));
-    let expiry = text("expires_within").map(|time| format!("expires within {}", time.escape_debug()));
-    [text("name").or(names), text("cause").or(expiry).or_else(|| text("state"))]
+fn text_field<'a>(fields: &'a RequestFields, name: &str) -> Option<&'a str> {
+    fields.get(name)?.as_str()
 }
 
-/// What a change has granted or cancelled.
+fn is_set(fields: &RequestFields, flag: &str) -> bool {
+    fields.get(flag) == Some(&Value::Bool(true))
+}
+
+/// The names of the hosts that a change is about, separated by spaces.
+fn selected_names(fields: &RequestFields) -> Option<String> {
+    if let Some(name) = text_field(fields, "name") {
+        return Some(name.to_owned());
+    }
+
+    let names = fields.get("names")?.as_array()?;
+    Some(names.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(" "))
+}
+
+/// The cause, expiry or state by which a change selects its hosts.
+fn selection_cause(fields: &RequestFields) -> Option<String> {
+    if let Some(cause) = text_field(fields, "cause") {
+        Some(cause.to_owned())
+    } else if let Some(time) = text_field(fields, "expires_within") {
+        Some(format!("expires within {}", time.escape_debug()))
+    } else {
+        text_field(fields, "state").map(str::to_owned)
+    }
+}
+
+/// What a change has granted or cancelled, such as a name for the machine with a host key, or an invitation
+/// with which new machines join. `effect` is `None` if the change has failed.
 fn detail(fields: &RequestFields, effect: Option<&ChangeEffect>) -> Option<String> {
-    let text = |name, what| Some(format!("{what} {}", fields.get(name)?.as_str()?.escape_debug()));
-    let without_key =
-        fields.get("without_key").filter(|flag| **flag == true).map(|_| "without key".to_owned());
+    let mut parts = Vec::new();
+    if let Some(key) = text_field(fields, "key") {
+        parts.push(format!("key {}", key.escape_debug()));
+    }
+    if let Some(id) = text_field(fields, "id") {
+        parts.push(format!("invitation {}", id.escape_debug()));
+    }
+    if is_set(fields, "without_key") {
+        parts.push("without key".to_owned());
+    }
 
-    let granted = match effect.and_then(|effect| effect.invited.as_ref()) {
-        Some(NewInvitation { invitation: InvitationView { id, uses, expires, labels, .. }, .. }) => {
-            Some(format!("invitation {id}, {uses} uses until {}, labels {labels:?}", rfc3339(*expires)))
-        }
-        None => fields.get("labels").map(|labels| format!("labels {labels}")),
-    };
-    let removed = effect.and_then(|effect| effect.removed.as_ref()).filter(|removed| removed.hosts > 0);
-    let removed = removed.map(|it| format!("removed {}", Vec::from_iter(it.names.clone()).join(" ")));
+    if let Some(invited) = effect.and_then(|effect| effect.invited.as_ref()) {
+        let InvitationView { id, uses, expires, labels, .. } = &invited.invitation;
+        parts.push(format!("invitation {id}, {uses} uses until {}, labels {labels:?}", rfc3339(*expires)));
+    } else if let Some(labels) = fields.get("labels") {
+        parts.push(format!("labels {labels}"));
+    }
+    parts.extend(flags(fields));
 
-    let parts = [text("key", "key"), text("id", "invitation"), without_key, granted, flags(fields), removed];
-    parts.into_iter().flatten().reduce(|all, next| format!("{all}, {next}"))
+    if let Some(removed) = effect.and_then(|effect| effect.removed.as_ref())
+        && removed.hosts > 0
+    {
+        let names: Vec<_> = removed.names.iter().map(String::as_str).collect();
+        parts.push(format!("removed {}", names.join(" ")));
+    }
+
+    (!parts.is_empty()).then(|| parts.join(", "))
 }
 
 /// The options that select servers, skip checks or change the effect.
 fn flags(fields: &RequestFields) -> Option<String> {
-    let is_set = |name: &&str| fields.get(*name).is_some_and(|flag| *flag == true);
-    let flags: Vec<_> =
-        ["all", "outdated", "force", "revoke", "ephemeral"].into_iter().filter(is_set).collect();
+    let mut flags = vec!["all", "outdated", "force", "revoke", "ephemeral"];
+    flags.retain(|flag| is_set(fields, flag));
     (!flags.is_empty()).then(|| flags.join(" "))
 }
 
@@ -298,6 +339,7 @@ pub(crate) fn retry_summary(retried: RetriedHosts) -> String {
     };
     let repeat =
         if unfinished { "; there may be more, because the instance was too busy: try again" } else { "" };
+
     format!("{tried}{decide}{repeat}")
 }
 
@@ -369,9 +411,11 @@ impl Audit {
     pub async fn record(&self, record: &AuditRecord) {
         let Ok(json) = serde_json::to_vec(record) else { return };
         let id = record.id.as_str();
+
         if let Some(publisher) = &self.publisher {
             self.publish(publisher, Bytes::from(json.clone()), id);
         }
+
         if let Some(file) = self.file.clone() {
             let path = file.display().to_string();
             let write = tokio::task::spawn_blocking(move || append(&file, json));
@@ -385,12 +429,15 @@ impl Audit {
         }
     }
 
+    /// Publishes in the background, so that a change never waits for the broker.
     fn publish(&self, publisher: &AuditPublisher, json: Bytes, id: &str) {
         let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() else {
             tracing::warn!(component = "control", id, "A change was not published: too many are being sent");
             return;
         };
-        let (publishing, id) = (publisher(json), id.to_owned());
+
+        let publishing = publisher(json);
+        let id = id.to_owned();
         tokio::spawn(async move {
             if let Err(error) = publishing.await {
                 tracing::warn!(component = "control", id, "A change could not be published: {error}");

@@ -1,5 +1,9 @@
-//! The verbs that compare what servers have with what they would get: `diff`, and `snapshots` for commands that do it
-//! themselves.
+//! The operations, or *verbs*, that compare what servers have with what they would get: `diff`, and
+//! `snapshots` for commands that do it themselves.
+//!
+//! A *rehearsal* works out from a server's *snapshot*, its stored and encrypted facts, what it would get if
+//! it were provisioned now. The rollout's `outlook` keeps the results. Responses come in pages, so that each
+//! fits into a message and arrives before its timeout.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -21,9 +25,11 @@ use super::{OperateError, Operator, RequestFields};
 
 /// The time that one request spends on rehearsals.
 pub(super) const REHEARSE_FOR: Duration = Duration::from_millis(1200);
-/// If not even one batch ends in that time, a page has this many servers, and waits this long for their look-ups.
+/// Rehearsals run in batches, and may look servers up in an external inventory. If not even one batch ends in
+/// that time, a page has this many servers, and waits this long for their look-ups.
 const SLOW_PAGE: usize = 8;
 pub const SLOW_PAGE_WITHIN: Duration = Duration::from_secs(80);
+/// Maximum number of servers on a page.
 const MAX_PAGE: usize = 2048;
 /// Half of what brokers accept by default, in bytes.
 pub(super) const MAX_PAGE_BYTES: usize = 512 << 10;
@@ -117,7 +123,7 @@ pub struct HostSnapshot {
 #[derive(Default)]
 pub(super) struct Selection {
     pub hosts: BTreeSet<Identity>,
-    /// Those that match nobody.
+    /// The names and patterns that match no server.
     pub missing: Vec<String>,
 }
 
@@ -125,6 +131,7 @@ impl Selection {
     pub fn among(known: &BTreeSet<Identity>, patterns: &[String]) -> Result<Self, OperateError> {
         let mut selection = Self::default();
         for pattern in patterns {
+            // A pattern is valid if it is a valid name with a letter in place of each `*`.
             let name = Identity::parse(&pattern.replace('*', "x"))
                 .or_else(|error| bad("/names", error.to_string()))?;
             let matching: Vec<_> = if pattern.contains('*') {
@@ -141,21 +148,25 @@ impl Selection {
         Ok(selection)
     }
 
-    /// Without patterns, all servers.
+    /// Selects among the servers that have been configured. Without patterns, it selects all of them.
     async fn of_configured(operator: &Operator, patterns: &[String]) -> Result<Self, OperateError> {
-        operator.rollout.wait_for_records().await.map_err(|state| OperateError::NotNow { state })?;
+        // Just after a start, the servers that other instances have configured may not have been read yet.
+        operator.rollout.wait_for_records().await.map_err(OperateError::not_now)?;
 
         let known = operator.rollout.outlook.servers();
         if patterns.is_empty() { Ok(known.into()) } else { Self::among(&known, patterns) }
     }
 
     fn after<'a>(&'a self, name: Option<&'a str>) -> impl Iterator<Item = &'a Identity> {
-        self.hosts.iter().skip_while(move |host| Some(host.as_str()) <= name)
+        self.hosts.iter().skip_while(move |host| name.is_some_and(|name| host.as_str() <= name))
     }
 
-    /// Where the page begins that follows the one with this last server.
-    fn next(&self, last: Option<&Identity>) -> Option<String> {
-        last.filter(|last| Some(*last) != self.hosts.last()).map(Identity::to_string)
+    /// The `after` of the next page, given the last server of this one; `None` if no server follows.
+    fn next(&self, last_on_page: Option<&Identity>) -> Option<String> {
+        if last_on_page == self.hosts.last() {
+            return None;
+        }
+        last_on_page.map(Identity::to_string)
     }
 }
 
@@ -175,6 +186,7 @@ async fn diff(operator: Arc<Operator>, request: DiffRequest) -> Result<DiffPage,
     let rest = selection.after(request.after.as_deref());
     let mut hosts: Vec<_> = rest.take(request.most.unwrap_or(MAX_PAGE)).cloned().collect();
 
+    // `done` is the number of servers, from the first on, that were rehearsed in time.
     let mut done = rollout.outlook.refresh(&hosts, REHEARSE_FOR).await;
     if done == 0 {
         hosts.truncate(SLOW_PAGE);
@@ -185,6 +197,7 @@ async fn diff(operator: Arc<Operator>, request: DiffRequest) -> Result<DiffPage,
     }
     hosts.truncate(done);
 
+    // Halve the page until it fits into a message.
     let mut groups = rollout.outlook.groups(&hosts, usize::MAX);
     while hosts.len() > 1 && json_size(&groups) > MAX_PAGE_BYTES {
         hosts.truncate(hosts.len() / 2);
@@ -244,12 +257,12 @@ async fn snapshots(
 /// The servers that would get something else now. A partial list would pass for the whole, so it is an error.
 pub(super) async fn outdated(
     operator: &Operator,
-    time: Duration,
+    timeout: Duration,
 ) -> Result<BTreeSet<Identity>, OperateError> {
     let outlook = &operator.rollout.outlook;
     let all = Selection::of_configured(operator, &[]).await?.hosts;
 
-    match outlook.catch_up(&all, time).await {
+    match outlook.catch_up(&all, timeout).await {
         0 => Ok(outlook.outdated()),
         left => Err(OperateError::NotNow {
             state: format!(

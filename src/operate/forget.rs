@@ -1,4 +1,10 @@
-//! The verb `forget`, and its dry run.
+//! The operation `forget`, which drops servers and their history from an instance, and its dry run.
+//!
+//! Unlike `remove`, it doesn't keep their machines out. A *committed* server can't be forgotten: it may have
+//! got its new configuration, and must still be told to restart.
+//!
+//! The `Operator` is this instance as its operators see it, and its `fleet` lists the servers. A boolean
+//! converts into a `ChangeEffect` that only says whether anything has changed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,8 +20,10 @@ use super::verb::bad;
 use super::verbs::{check_cause, identity};
 use super::{OperateError, Operator};
 
-/// Few enough for the default message size limit of brokers.
+/// Maximum number of names in a preview; few enough for the default message size limit of brokers.
 const MAX_NAMED: usize = 2000;
+/// Number of servers that are requested from the fleet at a time.
+pub(super) const FLEET_PAGE: usize = 1000;
 
 /// At least one of `name`, `state` and `cause`. All that are given have to match.
 #[derive(Debug, Deserialize, ToSchema)]
@@ -77,8 +85,8 @@ pub(super) async fn forget(
     }
     check_cause(cause.as_deref())?;
 
-    let single = name.as_deref().filter(|name| !name.contains('*'));
-    if let Some(name) = single
+    let exact_name = name.as_deref().filter(|name| !name.contains('*'));
+    if let Some(name) = exact_name
         && !has_filter
     {
         let host = identity(name)?;
@@ -86,9 +94,10 @@ pub(super) async fn forget(
     }
 
     let named = HostQuery { pattern: name.clone(), ..HostQuery::default() };
-    let is_unknown = single.is_some() && operator.fleet.hosts(named.clone()).await?.total == 0;
+    let is_unknown = exact_name.is_some() && operator.fleet.hosts(named.clone()).await?.total == 0;
 
-    // Also for an unknown name, because this instance may keep the server in reserve for another one.
+    // This is also done for an unknown name. In a cluster, an instance remembers servers that it leaves to
+    // another one, without listing them, and would otherwise take them over later.
     let query = HostQuery { state, cause, ..named };
     let effect = if dry_run {
         preview_all(&operator, query).await?.into()
@@ -96,6 +105,7 @@ pub(super) async fn forget(
         let forgotten = operator.fleet.forget_all(query).await?;
         ChangeEffect { forgotten: Some(forgotten), ..(forgotten > 0).into() }
     };
+
     match name {
         Some(name) if is_unknown => Err(OperateError::UnknownHost { name }),
         _ => Ok(effect),
@@ -128,7 +138,7 @@ async fn preview_all(operator: &Operator, mut query: HostQuery) -> Result<Forget
     let committed = operator.fleet.committed().await?;
     let mut preview = ForgetPreview::default();
 
-    query.most = 1000;
+    query.most = FLEET_PAGE;
     loop {
         let HostPage { hosts, next, .. } = operator.fleet.hosts(query.clone()).await?;
         for host in hosts.iter().filter(|host| !committed.contains(&host.identity)) {

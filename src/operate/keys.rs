@@ -1,4 +1,9 @@
-//! The verbs from which `quartermaster rotate` learns who has which keys.
+//! The operations, or *verbs*, from which `quartermaster rotate` learns who has which keys.
+//!
+//! A rotation only continues when nobody depends on the old key. `keys` reports the fingerprints of what an
+//! instance uses, and `holders` those of what each server has. The keys are the signer of server tokens, the
+//! CAs, and the *provisioning token*: a secret in each machine's image, without which a server that waits to
+//! be configured (*provisioning mode*) doesn't obey us.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +20,7 @@ use super::verb::{Verb, bad};
 use super::verbs::NoFields;
 use super::{OperateError, Operator};
 
-/// The time that one page may take. Each server's snapshot has to be decrypted.
+/// The time that one page may take. What is stored about each server has to be decrypted.
 const PAGE_WITHIN: Duration = Duration::from_millis(500);
 /// The list of machines in provisioning mode ends with the page on which it reaches this length.
 const MAX_WAITING: usize = 1000;
@@ -80,14 +85,20 @@ async fn keys(operator: Arc<Operator>, _: NoFields) -> Result<KeysReport, Operat
     Ok(KeysReport {
         instance: operator.instance.clone(),
         is_responsible: rollout.is_responsible(),
+        // A server with an old key could be overlooked until all running servers have been asked to answer
+        // (the census), or if other instances keep their servers to themselves.
         knows_all_hosts: rollout.outlook.summary().has_census && !rollout.view().is_partial,
         missing: (operator.cluster)().missing,
-        waiting: waiting(&operator, &own).await?,
+        waiting: waiting_without_new_token(&operator, &own).await?,
         own,
     })
 }
 
-async fn waiting(operator: &Operator, own: &InstanceKeys) -> Result<Vec<String>, OperateError> {
+/// During a rotation of the provisioning token, the servers in provisioning mode that have not shown the new one.
+async fn waiting_without_new_token(
+    operator: &Operator,
+    own: &InstanceKeys,
+) -> Result<Vec<String>, OperateError> {
     let mut names = Vec::new();
     if own.previous_token.is_none() {
         return Ok(names);
@@ -113,7 +124,8 @@ async fn waiting(operator: &Operator, own: &InstanceKeys) -> Result<Vec<String>,
 async fn holders(operator: Arc<Operator>, request: HoldersRequest) -> Result<HoldersPage, OperateError> {
     let after = request.after.as_deref().map(Identity::parse).transpose();
     let mut after = after.or_else(|error| bad("/after", error.to_string()))?;
-    operator.rollout.wait_for_records().await.map_err(|state| OperateError::NotNow { state })?;
+    // Just after a start, the servers that other instances have configured may not have been read yet.
+    operator.rollout.wait_for_records().await.map_err(OperateError::not_now)?;
 
     let began = Instant::now();
     let mut page = HoldersPage { instance: operator.instance.clone(), hosts: Vec::new(), next: None };

@@ -1,5 +1,9 @@
-//! The operations that an instance offers to operators. `verbs.rs` defines each of them once; the control service, the commands,
-//! the HTTP API and the web page are generated from it. Every change requires a name and a reason, and is logged and audited here.
+//! The operations, or *verbs*, that an instance offers to operators.
+//!
+//! `verbs.rs` defines each of them once; the control service, the commands, the HTTP API and the web page are
+//! generated from it. Verbs reach the instance through [`Operator`]. Every change requires a name and a
+//! reason, and is logged and audited in `change.rs`.
+//! An *instance* is one running daemon, and its *peers* are the other instances of its cluster.
 
 mod admission;
 mod change;
@@ -59,8 +63,8 @@ pub(crate) use self::whole::{HOSTS_PER_MESSAGE, counts_of, joined_overview, run_
 #[doc(hidden)]
 pub use crate::config::compat::redacted;
 
-/// If the supervisor's last heartbeat is older than this, the instance isn't live. It beats every few seconds; the watchdog waits
-/// longer before it ends the process.
+/// If the supervisor's last heartbeat is older than this, the instance isn't live. It beats every few
+/// seconds; the watchdog waits longer before it ends the process.
 const SILENT_LIMIT: Duration = Duration::from_secs(30);
 
 /// One instance, as its operators see it.
@@ -72,11 +76,15 @@ pub struct Operator {
     pub cluster_mode: &'static str,
     /// The active configuration without secrets.
     pub config: Value,
+    /// Whether the instance works, is paused, is on standby, or *drains*: finishes its work and exits.
     pub control: ControlHandle,
+    /// The actor that queues servers and provisions them.
     pub fleet: FleetHandle,
+    /// The history of each server's attempts.
     pub journal: JournalHandle,
+    /// Limits how many servers are changed at once, and renews their credentials.
     pub rollout: Arc<Rollout>,
-    /// Starts a discovery.
+    /// Starts a broadcast that finds the servers that wait to be provisioned.
     pub start_discovery: Arc<dyn Fn() -> Result<(), SendRefused> + Send + Sync>,
     /// Returns the current state of the broker link.
     pub link: Arc<dyn Fn() -> LinkSnapshot + Send + Sync>,
@@ -108,7 +116,8 @@ impl Operator {
         HealthView { live: reasons.is_empty(), reasons }
     }
 
-    /// Ready means live, connected to the broker, able to provision and not draining. An instance can be ready as leader, on standby or paused.
+    /// Ready means live, connected to the broker, able to provision and not draining. An instance can be
+    /// ready as leader, on standby or paused.
     pub fn ready(&self) -> ReadyView {
         let mut view =
             report::readiness(&self.health(), &self.control.state(), &(self.link)().state, (self.cluster)());
@@ -117,7 +126,8 @@ impl Operator {
         view
     }
 
-    /// The member `deferral` of the status, for which the fleet has to be asked.
+    /// Says why the site's rules or helper program told the first deferred server to wait. [`Self::status`]
+    /// leaves this out, because it can't wait for the fleet.
     pub(crate) async fn deferral(&self) -> Option<String> {
         if self.fleet.snapshot().counts.deferred == 0 {
             return None;
@@ -138,14 +148,18 @@ impl Operator {
         let Self { fleet, rollout, link, cluster, overseer, warnings, started, .. } = self;
         let cluster = cluster();
 
+        // `warnings` has every message. Those that are also in `advice` don't mean that something is wrong
+        // now. The findings are about the connections to brokers and to other instances.
         let mut faults = [warnings(), rollout.warnings()].concat();
         let mut advice = [(self.advice)(), rollout.advice()].concat();
         let mut findings = cluster.findings;
+        // A gap means that the broker doesn't deliver our requests, or that some peers don't answer.
         findings.extend(self.peers.as_ref().and_then(|peers| peers.gap()));
         for finding in &findings {
             let list = if finding.level == FindingLevel::Bad { &mut faults } else { &mut advice };
             list.push(finding.text.clone());
         }
+        // A site need not permit requests to peers, so the broker's refusal of one is only advice.
         advice.extend(self.peers.as_ref().and_then(|peers| peers.refusal()));
 
         StatusReport {
@@ -206,6 +220,11 @@ pub enum OperateError {
 }
 
 impl OperateError {
+    /// `state` completes the sentence "not possible while this instance is".
+    fn not_now(state: impl Into<String>) -> Self {
+        Self::NotNow { state: state.into() }
+    }
+
     pub const fn code(&self) -> &'static str {
         match self {
             Self::BadInput { .. } => "bad_input",
@@ -217,6 +236,7 @@ impl OperateError {
         }
     }
 
+    /// The corresponding HTTP status code.
     pub const fn status(&self) -> u16 {
         match self {
             Self::BadInput { .. } => 400,

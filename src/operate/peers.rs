@@ -1,4 +1,8 @@
-//! The other instances of a cluster, asked through their control service.
+//! Finds the other instances of a cluster, and asks them through their control service.
+//!
+//! The page and the HTTP API need this to show the whole fleet. Instances are found by a ping to all of them,
+//! which is only sent while there are requests. This instance answers its own ping too, so it can tell a
+//! broker that doesn't deliver from a cluster without other members.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +24,7 @@ use super::{Finding, FindingKind, RequestFields};
 const QUERY_LIMIT: Duration = Duration::from_secs(1);
 /// Timeout for the reply to a change.
 const CHANGE_LIMIT: Duration = Duration::from_secs(10);
-/// While somebody looks, the instances are pinged this often. Otherwise, nothing is sent.
+/// While there are requests, the instances are pinged this often.
 const PING_EVERY: Duration = Duration::from_secs(2);
 /// A list of instances that is older than this is not used.
 const OUTDATED: Duration = Duration::from_secs(10);
@@ -29,10 +33,14 @@ const STRAGGLERS: Duration = Duration::from_millis(150);
 /// How long an instance that has stopped answering is reported.
 const MISSED_FOR: Duration = Duration::from_mins(1);
 const MAX_PEERS: usize = 64;
+/// The beginning of the warnings about incomplete answers. Only the instance that works on a waiting server
+/// lists it.
 const INCOMPLETE: &str = "servers in provisioning mode may be missing here, because";
 
+/// What the pings and requests so far have shown.
 #[derive(Default)]
 struct KnownPeers {
+    /// When the last ping was sent.
     pinged: Option<Instant>,
     /// When this instance last answered its own ping, which shows that it may ask.
     heard_self: Option<Instant>,
@@ -45,14 +53,40 @@ struct KnownPeers {
     heard_other_site: Option<Instant>,
     /// The members of the cluster that a ping has looked for.
     members: Vec<String>,
-    /// Each with the time since when it has been silent.
+    /// The other instances, each with the time since when it has been silent, or `None` if it answers.
     names: BTreeMap<String, Option<Instant>>,
+}
+
+impl KnownPeers {
+    fn answering(&self) -> Vec<String> {
+        self.names.iter().filter(|(_, since)| since.is_none()).map(|(name, _)| name.clone()).collect()
+    }
+
+    fn silent(&self) -> Vec<String> {
+        self.names.iter().filter(|(_, since)| since.is_some()).map(|(name, _)| name.clone()).collect()
+    }
+
+    /// Notes a reply to a ping. `own` is what this instance replies.
+    fn note_pong(&mut self, pong: Pong, own: &Pong) {
+        let has_room = self.names.len() < MAX_PEERS || self.names.contains_key(&pong.instance);
+
+        if pong.site != own.site {
+            self.heard_other_site = Some(Instant::now());
+        } else if pong.instance == own.instance {
+            self.heard_self = Some(Instant::now());
+            self.first_heard = self.first_heard.or(self.heard_self);
+            self.unanswered = None;
+        } else if has_room && fits_in_subject(&pong.instance) {
+            self.names.insert(pong.instance, None);
+        }
+    }
 }
 
 fn is_recent(time: Option<Instant>) -> bool {
     time.is_some_and(|time| time.elapsed() < OUTDATED)
 }
 
+/// The client for the other instances of a cluster.
 pub struct Peers {
     link: LinkHandle,
     prefix: String,
@@ -60,6 +94,7 @@ pub struct Peers {
     known: watch::Sender<KnownPeers>,
 }
 
+/// The reply to a ping.
 #[derive(Deserialize)]
 struct Pong {
     instance: String,
@@ -67,7 +102,8 @@ struct Pong {
 }
 
 impl Peers {
-    /// Instances of other sites may use the same `prefix`. They are left out.
+    /// Instances with another `site` in their configuration may use the same `prefix` of subjects. They are
+    /// left out.
     pub fn new(link: LinkHandle, prefix: String, instance: String, site: String) -> Self {
         Self { link, prefix, own: Pong { instance, site }, known: watch::Sender::default() }
     }
@@ -77,7 +113,8 @@ impl Peers {
         self.gap().map(|gap| gap.text).or_else(|| self.refusal())
     }
 
-    /// A site need not grant the permission to ask, so a refusal is only advice.
+    /// Says that the broker has recently refused a request. A site need not grant the permission to ask, so
+    /// this is only advice.
     pub(super) fn refusal(&self) -> Option<String> {
         let prefix = &self.prefix;
         is_recent(self.known.borrow().refused).then(|| {
@@ -85,7 +122,7 @@ impl Peers {
         })
     }
 
-    /// Who is silent: the broker, or other instances.
+    /// Reports a broker that doesn't deliver, or else the instances that don't answer.
     pub(super) fn gap(&self) -> Option<Finding> {
         let known = self.known.borrow();
         if !is_recent(known.pinged) || !self.link.is_connected() {
@@ -98,8 +135,7 @@ impl Peers {
             return Some(finding.remedy("check the broker and the network: quartermaster check --connect"));
         }
 
-        let silent: Vec<_> =
-            known.names.iter().filter(|(_, since)| since.is_some()).map(|(name, _)| name.clone()).collect();
+        let silent = known.silent();
         (!silent.is_empty()).then(|| Finding::silent(&silent))
     }
 
@@ -107,6 +143,7 @@ impl Peers {
     pub(super) fn reaches_all(&self) -> bool {
         let known = self.known.borrow();
         let has_settled = known.first_heard.is_some_and(|first| first.elapsed() >= STRAGGLERS);
+        // An instance with another `site` is never asked, although it may be a member of this cluster.
         let is_limited = is_recent(known.refused) || is_recent(known.heard_other_site);
         has_settled && is_recent(known.heard_self) && !is_limited
     }
@@ -131,10 +168,14 @@ impl Peers {
     /// The instances that answer.
     pub async fn names(self: &Arc<Self>) -> Vec<String> {
         let Some(client) = self.link.client() else { return Vec::new() };
-        let (mut is_due, mut is_outdated) = (false, false);
+
+        // Deciding and recording the ping are one step, so that concurrent requests send only one.
+        let mut is_due = false;
+        let mut is_outdated = false;
         self.known.send_modify(|known| {
             is_outdated = !is_recent(known.pinged);
             is_due = known.pinged.is_none_or(|pinged| pinged.elapsed() > PING_EVERY);
+
             if is_outdated {
                 known.first_heard = None;
                 known.unanswered = None;
@@ -145,19 +186,25 @@ impl Peers {
             }
             known.names.retain(|_, since| since.is_none_or(|since| since.elapsed() < MISSED_FOR));
         });
+
         if is_due {
             let peers = Arc::clone(self);
             tokio::spawn(async move { timeout(PING_EVERY, peers.ping(client)).await });
         }
         if is_outdated {
-            let mut known = self.known.subscribe();
-            let heard = async { known.wait_for(|known| known.unanswered.is_none()).await.is_ok() };
-            if timeout(QUERY_LIMIT, heard).await.is_ok() {
-                sleep(STRAGGLERS).await;
-            }
+            self.wait_for_pongs().await;
         }
-        let known = self.known.borrow();
-        known.names.iter().filter(|(_, since)| since.is_none()).map(|(name, _)| name.clone()).collect()
+
+        self.known.borrow().answering()
+    }
+
+    /// Waits until the ping is answered or refused, and a little longer for slower instances.
+    async fn wait_for_pongs(&self) {
+        let mut known = self.known.subscribe();
+        let heard = async { known.wait_for(|known| known.unanswered.is_none()).await.is_ok() };
+        if timeout(QUERY_LIMIT, heard).await.is_ok() {
+            sleep(STRAGGLERS).await;
+        }
     }
 
     /// Notes all instances that answer, until it is dropped. [`Self::warning`] shows a failure.
@@ -178,25 +225,13 @@ impl Peers {
     async fn collect_pongs(&self, client: Client, subject: String, inbox: String) -> Option<()> {
         let mut replies = client.subscribe(inbox.clone()).await.ok()?;
         client.publish_with_reply(subject, inbox, Bytes::new()).await.ok()?;
+
         while let Some(reply) = replies.next().await {
-            let Ok(Pong { instance, site }) = serde_json::from_slice(&reply.payload) else {
+            match serde_json::from_slice::<Pong>(&reply.payload) {
+                Ok(pong) => self.known.send_modify(|known| known.note_pong(pong, &self.own)),
                 // An error also shows that the broker delivers.
-                self.known.send_modify(|known| known.unanswered = None);
-                continue;
-            };
-            self.known.send_modify(|known| {
-                if site != self.own.site {
-                    known.heard_other_site = Some(Instant::now());
-                } else if instance == self.own.instance {
-                    known.heard_self = Some(Instant::now());
-                    known.first_heard = known.first_heard.or(known.heard_self);
-                    known.unanswered = None;
-                } else if is_token(&instance)
-                    && (known.names.len() < MAX_PEERS || known.names.contains_key(&instance))
-                {
-                    known.names.insert(instance, None);
-                }
-            });
+                Err(_) => self.known.send_modify(|known| known.unanswered = None),
+            }
         }
         None
     }
@@ -221,32 +256,48 @@ impl Peers {
         fields: RequestFields,
         is_change: bool,
     ) -> Option<Value> {
-        let (peers, client) = (Arc::clone(self), self.link.client()?);
+        let client = self.link.client()?;
         let limit = if is_change { CHANGE_LIMIT } else { QUERY_LIMIT };
         let request =
             Request::new().inbox(inbox()).timeout(None).payload(Value::from(fields).to_string().into());
-        // In a task of its own, so that the silence is noted even if the caller gives up earlier.
-        let asked = tokio::spawn(async move {
-            let subject = format!("{}.{verb}.{name}", peers.prefix);
-            let reply = tokio::select! {
-                () = peers.link.refusal_of(vec![subject.clone()]) => {
-                    peers.note_refusal();
-                    return None;
-                }
-                reply = timeout(limit, client.send_request(subject, request)) => reply,
-            };
-            match reply {
-                Ok(Ok(reply)) => return serde_json::from_slice(&reply.payload).ok(),
-                Ok(Err(error)) if error.kind() == RequestErrorKind::NoResponders => {
-                    peers.known.send_modify(|known| {
-                        known.names.remove(&name);
-                    });
-                }
-                _ => peers.missed(name),
+
+        // The request has a task of its own, so that silence is noted even if the caller gives up earlier.
+        let peers = Arc::clone(self);
+        let task = tokio::spawn(async move { peers.send(&client, name, verb, request, limit).await });
+        task.await.ok().flatten()
+    }
+
+    /// Sends a request to one instance, and notes a refusal, its silence, or that it is gone.
+    async fn send(
+        &self,
+        client: &Client,
+        name: String,
+        verb: &str,
+        request: Request,
+        limit: Duration,
+    ) -> Option<Value> {
+        let subject = format!("{}.{verb}.{name}", self.prefix);
+        let reply = tokio::select! {
+            () = self.link.refusal_of(vec![subject.clone()]) => {
+                self.note_refusal();
+                return None;
             }
-            None
-        });
-        asked.await.ok().flatten()
+            reply = timeout(limit, client.send_request(subject, request)) => reply,
+        };
+
+        match reply {
+            Ok(Ok(reply)) => serde_json::from_slice(&reply.payload).ok(),
+            Ok(Err(error)) if error.kind() == RequestErrorKind::NoResponders => {
+                self.known.send_modify(|known| {
+                    known.names.remove(&name);
+                });
+                None
+            }
+            _ => {
+                self.missed(name);
+                None
+            }
+        }
     }
 
     /// Notes an instance whose answer is missing or can't be used.
@@ -258,11 +309,11 @@ impl Peers {
 }
 
 /// Whether a name can be the end of a subject.
-fn is_token(name: &str) -> bool {
+fn fits_in_subject(name: &str) -> bool {
     name.len() <= 255 && name.bytes().all(|byte| byte.is_ascii_graphic() && !b"*>".contains(&byte))
 }
 
-/// The control service only replies to such subjects.
+/// A new subject for replies. The control service only replies to subjects of this form.
 fn inbox() -> String {
     format!("_INBOX.{}", uuid::Uuid::new_v4().simple())
 }

@@ -1,4 +1,12 @@
-//! The verbs `remove` and `removed`. See docs/removal.md.
+//! The operations `remove`, which takes machines out of the fleet, and `removed`, which lists them.
+//!
+//! `Admissions` *binds* each server's name to the SSH host key of one machine. A machine that asks for a name
+//! and is not let in is *pending*. `rollout.state` is only known for a server that has been configured or
+//! seen running.
+//!
+//! A removal ends the binding, keeps that machine from taking the name again, and forgets the server. With
+//! `revoke`, the key is barred under all names. A machine that was renamed when it was provisioned has a
+//! second name, its *alias*, and loses that too. See docs/admission.md#remove-machines.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -14,11 +22,12 @@ use utoipa::ToSchema;
 
 use super::admission::{check_pattern, machine_key, saved};
 use super::change::{ChangeEffect, Reason};
+use super::forget::FLEET_PAGE;
 use super::verb::{Button, ButtonPlace, Verb, bad};
 use super::verbs::identity;
 use super::{ForgetPreview, OperateError, Operator};
 
-/// Few enough for the default message size limit of brokers.
+/// Maximum number of machines in a response; few enough for the default message size limit of brokers.
 const MAX_LISTED: usize = 1000;
 /// So many characters of the reason are stored with each name. The audit log has all of it.
 const MAX_WHY: usize = 100;
@@ -28,7 +37,7 @@ const BATCH: usize = 64;
 const UNKNOWN_KEY: &str = "unknown";
 const WITHOUT_ADMISSION: &str = "without a section `admission`, so nothing would keep the machine out. Add \
     `admission: {new: anyone, machine_keys: optional}` to its configuration and restart it; the servers need no \
-    change, see docs/removal.md. For a machine that no longer exists, `forget` is enough";
+    change, see docs/admission.md#remove-machines. For a machine that no longer exists, `forget` is enough";
 
 pub(super) fn verbs() -> [Verb; 2] {
     let place =
@@ -85,7 +94,15 @@ pub struct RemovedReport {
 struct Target {
     name: Identity,
     key: Option<MachineKey>,
+    /// When its credentials expire, in Unix seconds, if that is certain.
     expires: Option<i64>,
+}
+
+/// What the removal of one target has done.
+struct TargetOutcome {
+    /// False if the removal was stored already.
+    is_new: bool,
+    forgotten: ForgetOutcome,
 }
 
 impl Operator {
@@ -124,14 +141,18 @@ async fn remove(
 ) -> Result<ChangeEffect, OperateError> {
     let is_pattern = request.name.contains('*');
     check_pattern(&request.name)?;
-    let key = request.key.as_deref().filter(|key| *key != UNKNOWN_KEY).map(machine_key).transpose()?;
+    let key = match request.key.as_deref() {
+        None | Some(UNKNOWN_KEY) => None,
+        Some(text) => Some(machine_key(text)?),
+    };
     if is_pattern && request.key.is_some() {
         return bad("/key", "it stands for one machine, so give its name instead of a pattern");
     }
     let Some(admissions) = operator.rollout.admissions() else {
-        return Err(OperateError::NotNow { state: WITHOUT_ADMISSION.to_owned() });
+        return Err(OperateError::not_now(WITHOUT_ADMISSION));
     };
 
+    // If the request is about a machine without a binding, one that has the name by now stays.
     let is_for_unbound = request.key.as_deref() == Some(UNKNOWN_KEY);
     if is_for_unbound && admissions.binding(&identity(&request.name)?).key.is_some() {
         return Ok(false.into());
@@ -142,8 +163,8 @@ async fn remove(
         return Err(OperateError::UnknownHost { name: request.name });
     }
 
-    let mut names = ForgetPreview::default();
     if request.dry_run {
+        let mut names = ForgetPreview::default();
         for target in &targets {
             names.add(&target.name);
         }
@@ -154,16 +175,28 @@ async fn remove(
     order.by = reason.who;
     order.why = reason.why.chars().take(MAX_WHY).collect();
     order.revokes = request.revoke;
-    let mut configured = None;
+    remove_all(&operator, admissions, &targets, order).await
+}
+
+async fn remove_all(
+    operator: &Operator,
+    admissions: &Admissions,
+    targets: &[Target],
+    order: RemovalOrder,
+) -> Result<ChangeEffect, OperateError> {
+    let mut names = ForgetPreview::default();
+    let mut being_configured = None;
     for batch in targets.chunks(BATCH) {
         let removals: Vec<_> =
-            batch.iter().map(|it| remove_one(&operator, admissions, it, order.clone())).collect();
-        for (target, result) in batch.iter().zip(join_all(removals).await) {
-            let (has_changed, forgotten) = result?;
+            batch.iter().map(|target| remove_one(operator, admissions, target, order.clone())).collect();
+        let outcomes = join_all(removals).await;
+
+        for (target, outcome) in batch.iter().zip(outcomes) {
+            let TargetOutcome { is_new, forgotten } = outcome?;
             if forgotten == ForgetOutcome::Committed {
-                configured = Some(&target.name);
+                being_configured = Some(&target.name);
             }
-            if has_changed || forgotten == ForgetOutcome::Forgotten {
+            if is_new || forgotten == ForgetOutcome::Forgotten {
                 names.add(&target.name);
             }
         }
@@ -171,11 +204,11 @@ async fn remove(
 
     let effect = saved(admissions, names.hosts > 0).await;
     let mut warnings = Vec::from_iter(effect.warning.clone());
-    if let Some(name) = configured {
+    if let Some(name) = being_configured {
         warnings.push(format!("{name} was being configured, and may just have got new credentials"));
     }
-    if request.revoke {
-        warnings.extend(ways_back(admissions, &targets));
+    if order.revokes {
+        warnings.extend(ways_back(admissions, targets));
     }
 
     let warning = (!warnings.is_empty()).then(|| warnings.join("; "));
@@ -192,29 +225,38 @@ async fn select(
     let stored = admissions.names();
     let mut names = listed(operator, &request.name).await?;
     let matching = stored.iter().map(|(name, _)| name).filter(|name| name.matches(&request.name));
+    // A name that is already removed is only selected again to revoke its key.
     names.extend(matching.filter(|name| request.revoke || !admissions.is_removed(name)).cloned());
+    // With a key, the machine is removed even if nothing is known under its name.
     if request.key.is_some() {
         names.push(identity(&request.name)?);
     }
 
     let mut targets = BTreeMap::new();
     for name in names {
-        let own = admissions.last_key(&name);
+        // The key to which the name is bound, or else that of the machine that was last removed from it.
+        let last_key = admissions.last_key(&name);
         let alias = operator.rollout.alias(&name).or_else(|| admissions.alias(&name));
-        add_target(&mut targets, operator, name, key.clone().or_else(|| own.clone())).await?;
+        add_target(&mut targets, operator, name, key.clone().or_else(|| last_key.clone())).await?;
 
-        let is_own = key.is_none() || key == own;
-        if let Some(alias) = alias.filter(|alias| is_own && admissions.last_key(alias) == own) {
-            add_target(&mut targets, operator, alias, own).await?;
+        // The alias is only removed if it belongs to the same machine.
+        let is_last_owner = key.is_none() || key == last_key;
+        if is_last_owner
+            && let Some(alias) = alias
+            && admissions.last_key(&alias) == last_key
+        {
+            add_target(&mut targets, operator, alias, last_key).await?;
         }
     }
 
+    // A revoked key also loses the names that don't match.
     if request.revoke {
         let keys: HashSet<_> =
-            targets.values().filter_map(|it| it.key.as_ref()).map(ToString::to_string).collect();
+            targets.values().filter_map(|target| target.key.as_ref()).map(ToString::to_string).collect();
         for (name, key) in stored {
             let is_revoked = key.as_ref().is_some_and(|key| keys.contains(&key.to_string()));
             if is_revoked && !targets.contains_key(name.as_str()) {
+                // Stored names are in lower case, but the server has to be forgotten as it is listed.
                 let spelling = listed(operator, name.as_str()).await?.pop();
                 add_target(&mut targets, operator, spelling.unwrap_or(name), key).await?;
             }
@@ -223,9 +265,10 @@ async fn select(
     Ok(targets.into_values().collect())
 }
 
-/// The servers that match. Those with a record come first, because an impostor may spell a name differently.
+/// The servers that match. Those that have been configured or seen running come first, because the first
+/// spelling of a name is used, and an impostor may write it with other capitals.
 async fn listed(operator: &Operator, pattern: &str) -> Result<Vec<Identity>, OperateError> {
-    let mut query = HostQuery { pattern: Some(pattern.to_owned()), most: 1000, ..HostQuery::default() };
+    let mut query = HostQuery { pattern: Some(pattern.to_owned()), most: FLEET_PAGE, ..HostQuery::default() };
     let mut names = Vec::new();
     loop {
         let HostPage { hosts, next, .. } = operator.fleet.hosts(query.clone()).await?;
@@ -242,6 +285,7 @@ async fn listed(operator: &Operator, pattern: &str) -> Result<Vec<Identity>, Ope
             || !operator.journal.history(name).is_empty()
     };
     names.extend(Identity::parse(pattern).ok().filter(is_known));
+
     names.sort_by_cached_key(|name| operator.rollout.state(name).is_none());
     Ok(names)
 }
@@ -268,33 +312,38 @@ async fn add_target(
     let is_changing = operator.rollout.state(&name) == Some(HostState::Restarting);
     let settled = host.filter(|host| !is_changing && host.state != HostState::Provisioning);
     let expires = settled.and_then(|host| host.credential).map(|credential| credential.expires);
+
     targets.entry(name.as_str().to_ascii_lowercase()).or_insert(Target { name, key, expires });
     Ok(())
 }
 
-/// Stores the removal first, so that no census adopts the server once it is forgotten. Returns whether the removal
-/// is new, and what has become of the server.
+/// Stores the removal before it forgets the server. Otherwise the regular search for running servers could
+/// list it again.
 async fn remove_one(
     operator: &Operator,
     admissions: &Admissions,
     Target { name, key, expires }: &Target,
     mut order: RemovalOrder,
-) -> Result<(bool, ForgetOutcome), OperateError> {
+) -> Result<TargetOutcome, OperateError> {
     let has_other_owner = admissions.binding(name).key.is_some_and(|bound| Some(&bound) != key.as_ref());
     order.key.clone_from(key);
+    // If another machine has the name by now, the known expiry is that of its credentials.
     order.expires = if has_other_owner { None } else { *expires };
-    let has_changed = admissions.remove_machine(name, order).await?;
+
+    let is_new = admissions.remove_machine(name, order).await?;
+    // Unless the name's latest machine is removed, the listed server is its successor, and stays.
     if !admissions.awaits_replacement(name) {
-        return Ok((has_changed, ForgetOutcome::Unknown));
+        return Ok(TargetOutcome { is_new, forgotten: ForgetOutcome::Unknown });
     }
 
-    // The first time may only remove a pending machine with this name.
+    // It is forgotten twice, because the first call may only drop a pending machine with this name.
     let forgotten = operator.fleet.forget(name.clone()).await?;
     operator.fleet.forget(name.clone()).await?;
-    Ok((has_changed, forgotten))
+    Ok(TargetOutcome { is_new, forgotten })
 }
 
-/// How a thief can still get in under another name.
+/// How the thief of a machine can still get in under another name: if there is no key to bar, or with an
+/// invitation, the secret that admits new machines.
 fn ways_back(admissions: &Admissions, targets: &[Target]) -> Vec<String> {
     let mut ways = Vec::new();
     if let Some(Target { name, .. }) = targets.iter().find(|target| target.key.is_none()) {
@@ -302,8 +351,9 @@ fn ways_back(admissions: &Admissions, targets: &[Target]) -> Vec<String> {
     }
 
     let invitations = admissions.invitations();
-    let mut fitting =
-        invitations.iter().filter(|it| targets.iter().any(|target| target.name.matches(&it.name)));
+    let mut fitting = invitations
+        .iter()
+        .filter(|invitation| targets.iter().any(|target| target.name.matches(&invitation.name)));
     if let Some(invitation) = fitting.next() {
         let which = if fitting.next().is_some() { "--all" } else { &invitation.id };
         ways.push(format!(

@@ -1,4 +1,9 @@
 //! Reports about an instance, as JSON for the web page, the control service and scripts.
+//!
+//! The types are the JSON form, and their comments appear in the OpenAPI document. The functions after them
+//! fill them from the snapshots that the actors publish. In a cluster, either an elected leader does all the
+//! work, or the instances share it, and each *claims* a server before it provisions it. An instance that
+//! *drains* finishes its work and exits.
 
 use quartermaster_actors::claim::ClaimSnapshot;
 use quartermaster_actors::control::RunState;
@@ -143,6 +148,7 @@ impl StatusReport {
         let Counts { waiting, provisioning, restarting, serving, unconfirmed, retrying, failed, .. } =
             self.fleet.counts;
         let broker = if self.link.connected { "connected" } else { "not connected" };
+
         let line = format!(
             "{}; {broker}; {waiting} waiting, {provisioning} provisioning, {restarting} restarting, {serving} serving, \
              {unconfirmed} unconfirmed, {} failing",
@@ -164,6 +170,13 @@ pub struct RunStateView {
     pub draining: bool,
     /// Run state as text, for example `paused by ann@ops since 2026-03-01T08:00:00Z because of the move`.
     pub says: String,
+}
+
+impl RunStateView {
+    /// Whether the instance is neither on standby, paused nor draining.
+    pub(crate) const fn is_working(&self) -> bool {
+        self.leading && self.paused.is_none() && !self.draining
+    }
 }
 
 /// Pause by an operator or by staged provisioning.
@@ -266,11 +279,12 @@ pub(crate) fn run_state_view(state: &RunState) -> RunStateView {
         why: paused.why.clone(),
         since: paused.since,
     });
+    // Leadership lapses if it is not renewed in time; another instance may lead by now.
     let leading = state.leading && !state.has_lapsed();
-    RunStateView { paused, leading, draining: state.draining, says: sentence(state) }
+    RunStateView { paused, leading, draining: state.draining, says: describe_run_state(state) }
 }
 
-fn sentence(state: &RunState) -> String {
+fn describe_run_state(state: &RunState) -> String {
     let mut parts = Vec::new();
     if state.draining {
         parts.push("draining, no new servers are started".to_owned());
@@ -286,6 +300,7 @@ fn sentence(state: &RunState) -> String {
     if !state.leading || state.has_lapsed() {
         parts.push("on standby, another instance is the leader".to_owned());
     }
+
     if parts.is_empty() {
         parts.push("working".to_owned());
     }
@@ -300,6 +315,7 @@ pub(crate) fn election_view(election: ElectionSnapshot) -> ElectionView {
         silent_seconds: now.saturating_duration_since(leader.heard).as_secs(),
         name: leader.name,
     });
+
     let state = match election.state {
         ElectionState::Candidate => "candidate",
         ElectionState::Winning => "winning",
@@ -331,6 +347,7 @@ pub(super) fn link_view(link: LinkSnapshot) -> LinkView {
         LinkState::Connected { server, .. } => (Some(server), None, false),
         LinkState::Connecting { last_error, refused, .. } => (None, Some(last_error), refused),
     };
+
     LinkView {
         connected: server.is_some(),
         server,
@@ -364,20 +381,29 @@ pub(super) fn actor_view(child: ChildSnapshot) -> ActorView {
     }
 }
 
+/// What the instance does now. The first role that applies wins.
+fn role(run: &RunState, cluster: &ClusterView) -> &'static str {
+    if run.draining {
+        "draining"
+    } else if run.paused.is_some() {
+        "paused"
+    } else if !run.leading || run.has_lapsed() {
+        "standby"
+    } else if cluster.claims.is_some() {
+        "sharing"
+    } else {
+        "leading"
+    }
+}
+
 pub(super) fn readiness(
     health: &HealthView,
     run: &RunState,
     link: &LinkState,
     cluster: ClusterView,
 ) -> ReadyView {
-    let role = match run {
-        RunState { draining: true, .. } => "draining",
-        RunState { paused: Some(_), .. } => "paused",
-        RunState { leading: false, .. } => "standby",
-        run if run.has_lapsed() => "standby",
-        RunState { .. } if cluster.claims.is_some() => "sharing",
-        RunState { .. } => "leading",
-    };
+    let role = role(run, &cluster);
+
     let mut reasons = health.reasons.clone();
     if run.draining {
         reasons.push("draining: no new servers are started".to_owned());
@@ -389,17 +415,18 @@ pub(super) fn readiness(
             (error, false) => format!("not connected to a broker: {error}"),
         });
     }
-    let mut leader = None;
-    if let Some(election) = cluster.election {
-        leader = election.leader;
-        // Without a connection the election can't work; the missing connection is already reported.
-        if let Some(trouble) = election.trouble.filter(|_| link.is_connected()) {
+
+    // Without a connection, neither election nor claims can work, and the cause is already reported.
+    if link.is_connected() {
+        if let Some(ElectionView { trouble: Some(trouble), .. }) = &cluster.election {
             reasons.push(format!("the leader election does not work: {trouble}"));
         }
+        if let Some(ClaimsView { trouble: Some(trouble), .. }) = &cluster.claims {
+            reasons.push(format!("cannot claim servers: {trouble}"));
+        }
     }
-    if let Some(trouble) = cluster.claims.and_then(|claims| claims.trouble).filter(|_| link.is_connected()) {
-        reasons.push(format!("cannot claim servers: {trouble}"));
-    }
+
+    let leader = cluster.election.and_then(|election| election.leader);
     ReadyView { ready: reasons.is_empty(), role: role.to_owned(), leader, reasons }
 }
 

@@ -1,9 +1,16 @@
-//! The verbs that need the login `fleet`: `reprovision`, `progress` and `reject`.
+//! The operations that need the login `fleet`, which reaches running servers: `reprovision`, `progress` and
+//! `reject`.
+//!
+//! To *call a server back* is to send it into provisioning mode again. `reprovision` only records that
+//! request; the rollout makes the calls later. Each is *rehearsed* first, from stored facts, to find those
+//! that would fail, and the servers that would get something else now (*outdated*). The results are in
+//! `outlook`.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quartermaster_actors::model::FailureReason;
-use quartermaster_actors::rollout::{CallOptions, CallProgress};
+use quartermaster_actors::rollout::{CallOptions, CallPlan, CallProgress};
 use quartermaster_proto::choria::Identity;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -57,21 +64,30 @@ pub(super) async fn reprovision(
 
     let rollout = &operator.rollout;
     if cancel {
-        let changed = !dry_run && rollout.cancel_requests();
-        let warning = rollout.store_requests().await.err().as_deref().map(may_be_lost);
+        let changed = if dry_run { false } else { rollout.cancel_requests() };
+        let stored = rollout.store_requests().await;
+        let warning = stored.err().as_deref().map(may_be_lost);
         return Ok(ChangeEffect { warning, ..changed.into() });
     }
 
     // Every instance refuses a wrong request, whether it would carry it out or not.
-    Selection::among(&[].into(), &request.names)?;
-    request.expires_within.as_ref().map(|time| expiring(&operator, time)).transpose()?;
-    if !rollout.takes_requests().await.map_err(|state| OperateError::NotNow { state })? {
+    Selection::among(&BTreeSet::new(), &request.names)?;
+    if let Some(time) = &request.expires_within {
+        expiring(&operator, time)?;
+    }
+
+    // Only one instance of a cluster calls servers back. The others have nothing to do.
+    let takes_requests = rollout.takes_requests().await.map_err(OperateError::not_now)?;
+    if !takes_requests {
         return Ok(false.into());
     }
 
-    let Selection { hosts, missing } = select(&operator, request).await?;
-    let unrehearsed = if outdated { 0 } else { rollout.outlook.catch_up(&hosts, REHEARSE_FOR).await };
+    // Servers that we have not provisioned are only known once all running ones were asked to answer.
+    let lacks_census = expiry_unknown && !rollout.outlook.summary().has_census;
 
+    let Selection { hosts, missing } = select(&operator, request).await?;
+    // Selecting the outdated servers has rehearsed all of them already.
+    let unrehearsed = if outdated { 0 } else { rollout.outlook.catch_up(&hosts, REHEARSE_FOR).await };
     let unknown = if outdated { count_unknown(&operator, hosts.len())? } else { 0 };
 
     let mut options = CallOptions::default();
@@ -80,28 +96,54 @@ pub(super) async fn reprovision(
     let mut calls = rollout.request_calls(&hosts, options).await;
     calls.missing = missing;
 
-    let warnings = [
-        (!calls.missing.is_empty()).then(|| not_known(&calls.missing)),
-        calls.unshared.as_deref().map(may_be_lost),
-        (unknown > 0).then(|| {
-            format!("left out {} for which the result is unknown; see `quartermaster diff`", servers(unknown))
-        }),
-        (unrehearsed > 0).then(|| {
-            format!("{unrehearsed} of the servers are only rehearsed before their call; `quartermaster diff` does it now")
-        }),
-    ];
-    let warning = warnings.into_iter().flatten().reduce(|all, next| format!("{all}; {next}"));
+    let warning = reprovision_warning(&calls, unknown, unrehearsed, lacks_census);
+    // `held` servers are left out for now because their call would fail, but their request is stored too.
     let changed = calls.plan.hosts + calls.held > 0 && !dry_run;
     Ok(ChangeEffect { warning, reprovision: Some(calls), ..changed.into() })
 }
 
-/// The servers that `outdated` can't judge. It is an error if that leaves none, since nobody would be called.
+/// Says which servers the plan leaves out or hasn't checked, and whether the request may be lost.
+fn reprovision_warning(
+    calls: &CallPlan,
+    unknown: usize,
+    unrehearsed: usize,
+    lacks_census: bool,
+) -> Option<String> {
+    let mut warnings = Vec::new();
+    if lacks_census {
+        let warning = "the running servers have not been counted yet, so some may be left out: run this \
+                       command again later";
+        warnings.push(warning.to_owned());
+    }
+    if !calls.missing.is_empty() {
+        warnings.push(not_known(&calls.missing));
+    }
+    if let Some(why) = &calls.unshared {
+        warnings.push(may_be_lost(why));
+    }
+    if unknown > 0 {
+        warnings.push(format!(
+            "left out {} for which the result is unknown; see `quartermaster diff`",
+            servers(unknown)
+        ));
+    }
+    if unrehearsed > 0 {
+        warnings.push(format!(
+            "{unrehearsed} of the servers are only rehearsed before their call; `quartermaster diff` does it now"
+        ));
+    }
+
+    (!warnings.is_empty()).then(|| warnings.join("; "))
+}
+
+/// The number of servers that `outdated` can't judge. It is an error if no server could be judged, because
+/// calling none would suggest that all are up to date.
 fn count_unknown(operator: &Operator, selected: usize) -> Result<usize, OperateError> {
     let summary = operator.rollout.outlook.summary();
     if summary.unknown > 0 && summary.same + selected == 0 {
         let state = "unable to tell who is out of date, because no server could be compared: see \
                      `quartermaster diff`, or use --all";
-        return Err(OperateError::NotNow { state: state.to_owned() });
+        return Err(OperateError::not_now(state));
     }
     Ok(summary.unknown)
 }
@@ -115,6 +157,7 @@ async fn select(operator: &Operator, request: ReprovisionRequest) -> Result<Sele
     match request {
         ReprovisionRequest { outdated: true, .. } => {
             let mut hosts = outdated(operator, REHEARSE_FOR).await?;
+            // These may be outdated too: their rehearsal ended without a configuration to compare.
             hosts.extend(rollout.outlook.uncompared());
             Ok(hosts.into())
         }
@@ -125,11 +168,13 @@ async fn select(operator: &Operator, request: ReprovisionRequest) -> Result<Sele
             let (patterns, names): (Vec<_>, Vec<_>) = names.into_iter().partition(|name| name.contains('*'));
             let mut selection = Selection::among(&rollout.outlook.servers(), &patterns)?;
 
+            // Unlike a pattern, an exact name can find a server that we don't know yet, by a ping.
             let names = names.iter().map(|name| identity(name)).collect::<Result<Vec<_>, _>>()?;
             for (name, recorded) in names.iter().zip(rollout.recorded_names(&names).await) {
-                match recorded {
-                    Some(host) => drop(selection.hosts.insert(host)),
-                    None => selection.missing.push(name.to_string()),
+                if let Some(host) = recorded {
+                    selection.hosts.insert(host);
+                } else {
+                    selection.missing.push(name.to_string());
                 }
             }
             Ok(selection)
@@ -158,12 +203,13 @@ pub(super) async fn progress(
     ProgressRequest { request }: ProgressRequest,
 ) -> Result<ProgressReport, OperateError> {
     let rollout = &operator.rollout;
-    rollout.wait_for_records().await.map_err(|state| OperateError::NotNow { state })?;
+    rollout.wait_for_records().await.map_err(OperateError::not_now)?;
 
     let progress = rollout.is_responsible().then(|| rollout.progress(request));
     Ok(ProgressReport { instance: operator.instance.clone(), progress })
 }
 
+/// Shuts down a *duplicate*: a machine in provisioning mode that has the name of a running server.
 pub(super) async fn reject(
     operator: Arc<Operator>,
     HostName { name }: HostName,
@@ -171,7 +217,9 @@ pub(super) async fn reject(
 ) -> Result<ChangeEffect, OperateError> {
     let host = identity(&name)?;
     let rejected = operator.rollout.reject(&host).await;
-    let rejected = rejected.map_err(|error| OperateError::NotNow { state: error.to_string() })?;
+    let rejected = rejected.map_err(|error| OperateError::not_now(error.to_string()))?;
+    // `rollout.reject` has found no duplicate. That is only an error if the queue of waiting servers
+    // (`operator.fleet`) doesn't know the name either.
     if !rejected && operator.fleet.host(host.clone()).await?.is_none() {
         return Err(OperateError::UnknownHost { name });
     }
@@ -180,13 +228,14 @@ pub(super) async fn reject(
     Ok(rejected.into())
 }
 
-/// Only an attempt finds that a duplicate is gone and ends its failure, and the next one may be many minutes away.
+/// Retries a server as soon as its duplicate is gone. Only an attempt ends the failure, and the scheduled one may be
+/// many minutes away.
 async fn clear_duplicate(operator: Arc<Operator>, host: Identity) {
-    let failure = operator.fleet.host(host.clone()).await.ok().flatten().and_then(|view| view.failure);
-    if failure.is_some_and(|failure| failure.cause == FailureReason::Duplicate.name())
-        && operator.rollout.wait_until_duplicate_is_gone(&host).await
-    {
-        // If the keeper doesn't respond, the scheduled attempt still ends the failure.
+    let Ok(Some(view)) = operator.fleet.host(host.clone()).await else { return };
+    let is_duplicate = view.failure.is_some_and(|failure| failure.cause == FailureReason::Duplicate.name());
+
+    if is_duplicate && operator.rollout.wait_until_duplicate_is_gone(&host).await {
+        // If the fleet's actor doesn't respond, the scheduled attempt still ends the failure.
         let _ = operator.fleet.retry(host).await;
     }
 }

@@ -1,4 +1,7 @@
 //! JSON schemas of requests and responses, generated from their types, and the fields that they describe.
+//!
+//! The fields of a request are read back from its schema. Command line options, query parameters and the
+//! checks of their values all come from these fields, so a request's type is their only definition.
 
 use serde_json::{Map, Value, json};
 use utoipa::ToSchema;
@@ -16,6 +19,7 @@ pub struct TypeSchema {
     pub definitions: Map<String, Value>,
 }
 
+/// One field of a request.
 #[derive(Debug, Clone)]
 pub struct RequestField {
     pub name: String,
@@ -29,6 +33,7 @@ pub struct RequestField {
     pub kind: FieldKind,
 }
 
+/// The values that a field accepts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FieldKind {
     Text {
@@ -49,6 +54,7 @@ impl TypeSchema {
     pub fn of<T: ToSchema>() -> Self {
         let mut used = Vec::new();
         T::schemas(&mut used);
+
         let json = |schema| serde_json::to_value(schema).unwrap_or_default();
         let definitions = used.into_iter().map(|(name, schema)| (name, json(schema))).collect();
         Self { schema: json(T::schema()), definitions }
@@ -57,15 +63,15 @@ impl TypeSchema {
     /// The schema of an object with the fields of both.
     #[must_use]
     pub fn and(mut self, other: Self) -> Self {
-        let (own, more) = (&mut self.schema, other.schema);
         for (key, empty) in [("properties", json!({})), ("required", json!([]))] {
-            let Some(own) = own.as_object_mut() else { continue };
-            match (own.entry(key).or_insert(empty), more.get(key)) {
+            let Some(own) = self.schema.as_object_mut() else { continue };
+            match (own.entry(key).or_insert(empty), other.schema.get(key)) {
                 (Value::Object(own), Some(Value::Object(more))) => own.extend(more.clone()),
                 (Value::Array(own), Some(Value::Array(more))) => own.extend(more.iter().cloned()),
                 _ => {}
             }
         }
+
         self.definitions.extend(other.definitions);
         self
     }
@@ -84,16 +90,17 @@ impl TypeSchema {
 
     /// A self-contained JSON schema. It has no descriptions, because it is part of the metadata that every endpoint publishes.
     pub fn published(&self) -> Value {
-        let mut schema = tidy(self.schema.clone());
+        let mut schema = to_json_schema(self.schema.clone());
         if let Some(object) = schema.as_object_mut() {
             object.insert("$schema".to_owned(), json!("https://json-schema.org/draft/2020-12/schema"));
             if !self.definitions.is_empty() {
-                object.insert("$defs".to_owned(), tidy(Value::Object(self.definitions.clone())));
+                object.insert("$defs".to_owned(), to_json_schema(Value::Object(self.definitions.clone())));
             }
         }
         schema
     }
 
+    /// The fields of the object that this schema describes.
     pub fn fields(&self) -> Vec<RequestField> {
         let required = self.schema.get("required").and_then(Value::as_array).cloned().unwrap_or_default();
         let properties = self.schema.get("properties").and_then(Value::as_object);
@@ -101,53 +108,68 @@ impl TypeSchema {
             name: name.clone(),
             value_name: name.to_uppercase(),
             option: name.replace('_', "-"),
-            description: options(property)
-                .find_map(|option| option.get("description")?.as_str())
-                .unwrap_or_default()
-                .replace('\n', " "),
+            description: description(property),
             is_required: required.iter().any(|required| required == name),
             kind: self.kind(property),
         };
+
         properties.into_iter().flatten().map(field).collect()
     }
 
+    /// The definition to which a schema refers, if it is a reference.
+    fn resolve(&self, schema: &Value) -> Option<&Value> {
+        let reference = schema.get("$ref")?.as_str()?;
+        self.definitions.get(reference.strip_prefix(COMPONENTS)?)
+    }
+
     fn kind(&self, property: &Value) -> FieldKind {
-        let referred = options(property)
-            .find_map(|option| self.definitions.get(option.get("$ref")?.as_str()?.strip_prefix(COMPONENTS)?));
-        let property = referred.unwrap_or(property);
+        let property = alternatives(property).find_map(|schema| self.resolve(schema)).unwrap_or(property);
+
         let number = |key| property.get(key).and_then(Value::as_u64);
         if let Some(values) = property.get("enum").and_then(Value::as_array) {
             return FieldKind::Choice(values.iter().filter_map(Value::as_str).map(str::to_owned).collect());
         }
+
+        // The type of an optional number is the list `["integer", "null"]`.
         if property.get("type").is_some_and(|kind| kind.to_string().contains("integer")) {
-            let (least, most) = (number("minimum").unwrap_or(0), number("maximum").unwrap_or(u64::MAX));
+            let least = number("minimum").unwrap_or(0);
+            let most = number("maximum").unwrap_or(u64::MAX);
             return FieldKind::Number { least, most };
         }
+
         match property.get("type").and_then(Value::as_str) {
-            Some("boolean") => return FieldKind::Flag,
-            Some("array") => return FieldKind::List,
-            _ => {}
+            Some("boolean") => FieldKind::Flag,
+            Some("array") => FieldKind::List,
+            _ => {
+                let max_length = number("maxLength").and_then(|length| usize::try_from(length).ok());
+                FieldKind::Text { most: max_length.unwrap_or(usize::MAX) }
+            }
         }
-        let most = number("maxLength").and_then(|most| usize::try_from(most).ok());
-        FieldKind::Text { most: most.unwrap_or(usize::MAX) }
     }
 }
 
 /// The schema of a property and its alternatives. An optional enum is
 /// `{"oneOf": [{"type": "null"}, {"$ref": "#/components/schemas/HostState"}]}`.
-fn options(property: &Value) -> impl Iterator<Item = &Value> {
-    let options = property.get("oneOf").and_then(Value::as_array).into_iter().flatten();
-    std::iter::once(property).chain(options)
+fn alternatives(property: &Value) -> impl Iterator<Item = &Value> {
+    let one_of = property.get("oneOf").and_then(Value::as_array).into_iter().flatten();
+    std::iter::once(property).chain(one_of)
+}
+
+/// The description of a property, in one line.
+fn description(property: &Value) -> String {
+    let text = alternatives(property).find_map(|schema| schema.get("description")?.as_str());
+    text.unwrap_or_default().replace('\n', " ")
 }
 
 /// Converts references to the form of JSON Schema and removes descriptions.
-fn tidy(value: Value) -> Value {
+fn to_json_schema(value: Value) -> Value {
     match value {
         Value::Object(object) => {
+            // A property that is named `description` is an object, and stays.
             let kept = object.into_iter().filter(|(key, value)| !(key == "description" && value.is_string()));
-            Value::Object(kept.map(|(key, value)| (key, tidy(value))).collect())
+            Value::Object(kept.map(|(key, value)| (key, to_json_schema(value))).collect())
         }
-        Value::Array(items) => Value::Array(items.into_iter().map(tidy).collect()),
+        Value::Array(items) => Value::Array(items.into_iter().map(to_json_schema).collect()),
         Value::String(text) => Value::String(text.replace(COMPONENTS, DEFINITIONS)),
         other => other,
     }
@@ -178,14 +200,10 @@ impl RequestField {
             (FieldKind::Flag, other) => Err(format!("it must be true or false but is {}", kind(other))),
             (FieldKind::List, Value::Array(items)) if items.iter().all(Value::is_string) => Ok(()),
             (FieldKind::List, _) => Err("it must be a list of strings".to_owned()),
-            (FieldKind::Choice(values), Value::String(text)) if values.contains(text) => Ok(()),
-            (FieldKind::Choice(_), Value::String(text))
-                if hidden_values(&self.name).any(|old| old == text) =>
-            {
-                Ok(())
-            }
-            (FieldKind::Choice(values), Value::String(_)) => {
-                Err(format!("it must be one of {}", values.join(", ")))
+            (FieldKind::Choice(values), Value::String(text)) => {
+                // Values of earlier releases are still accepted, although the schema doesn't list them.
+                let is_valid = values.contains(text) || hidden_values(&self.name).any(|old| old == text);
+                if is_valid { Ok(()) } else { Err(format!("it must be one of {}", values.join(", "))) }
             }
             (_, other) => Err(format!("it must be a string but is {}", kind(other))),
         }

@@ -64,7 +64,7 @@ pub fn link(state: LinkState) -> LinkSnapshot {
 }
 
 /// An operator with an audit file and subject that the test can read.
-struct Bench {
+struct AuditedOperator {
     operator: Arc<Operator>,
     overseer: OverseerHandle,
     folder: tempfile::TempDir,
@@ -72,7 +72,7 @@ struct Bench {
     looks: Arc<Mutex<usize>>,
 }
 
-impl Bench {
+impl AuditedOperator {
     fn new() -> Self {
         let overseer = Overseer::launch(OverseerSettings::default(), Vec::new(), Arc::new(|_| {}));
         let folder = tempfile::tempdir().unwrap();
@@ -120,7 +120,7 @@ impl Bench {
 
 #[actix::test]
 async fn a_pause_says_who_why_and_since_when_until_it_is_resumed() {
-    let bench = Bench::new();
+    let bench = AuditedOperator::new();
     let paused = bench.change("pause", "ann", "a move").await.unwrap();
     assert_eq!((&paused["changed"], &paused["run_state"]["paused"]["who"]), (&json!(true), &json!("ann")));
     let says = paused["run_state"]["says"].as_str().unwrap();
@@ -136,7 +136,7 @@ async fn a_pause_says_who_why_and_since_when_until_it_is_resumed() {
 
 #[actix::test]
 async fn a_flip_pauses_and_then_resumes() {
-    let bench = Bench::new();
+    let bench = AuditedOperator::new();
     assert!(bench.change("flip", "ann", "x").await.unwrap()["run_state"]["paused"].is_object());
     assert!(bench.change("flip", "ann", "x").await.unwrap()["run_state"]["paused"].is_null());
     bench.close().await;
@@ -144,7 +144,7 @@ async fn a_flip_pauses_and_then_resumes() {
 
 #[actix::test]
 async fn a_look_is_refused_while_paused_and_made_when_working() {
-    let bench = Bench::new();
+    let bench = AuditedOperator::new();
     bench.change("discover", "ann", "x").await.unwrap();
     bench.change("pause", "ann", "x").await.unwrap();
     let error = bench.change("discover", "ann", "x").await.unwrap_err();
@@ -156,7 +156,7 @@ async fn a_look_is_refused_while_paused_and_made_when_working() {
 
 #[actix::test]
 async fn a_drain_is_heard_by_who_waits_for_it() {
-    let bench = Bench::new();
+    let bench = AuditedOperator::new();
     let waiting = tokio::spawn({
         let operator = bench.operator.clone();
         async move { operator.drain.cancelled().await }
@@ -168,7 +168,7 @@ async fn a_drain_is_heard_by_who_waits_for_it() {
 
 #[actix::test]
 async fn every_change_is_in_the_file_and_on_the_subject_with_its_outcome() {
-    let bench = Bench::new();
+    let bench = AuditedOperator::new();
     bench.change("pause", "ann", "a \"move\"").await.unwrap();
     bench.change("discover", "bob", "x").await.unwrap_err();
     bench.change("resume", "ann", "done").await.unwrap();
@@ -193,7 +193,7 @@ async fn every_change_is_in_the_file_and_on_the_subject_with_its_outcome() {
 
 #[actix::test]
 async fn a_file_that_was_moved_away_is_begun_anew_and_one_that_cannot_be_written_stops_nothing() {
-    let bench = Bench::new();
+    let bench = AuditedOperator::new();
     bench.change("pause", "ann", "x").await.unwrap();
     let file = bench.folder.path().join("audit.log");
     std::fs::rename(&file, bench.folder.path().join("audit.log.1")).unwrap();
@@ -220,7 +220,7 @@ fn what_a_retry_by_cause_did_is_said_in_numbers() {
 
 #[actix::test]
 async fn a_change_without_a_name_and_a_reason_of_one_line_is_refused_and_not_audited() {
-    let bench = Bench::new();
+    let bench = AuditedOperator::new();
     for (who, why, at, words) in [
         (" ", "x", "/who", "is required"),
         ("ann", "", "/why", "is required"),
@@ -240,7 +240,7 @@ async fn a_change_without_a_name_and_a_reason_of_one_line_is_refused_and_not_aud
 
 #[actix::test]
 async fn a_name_that_cannot_be_one_a_keeper_that_is_down_and_their_codes() {
-    let bench = Bench::new();
+    let bench = AuditedOperator::new();
     let wrong = bench.ask("host", json!({"name": "no such name"})).await.unwrap_err();
     assert_eq!((wrong.code(), wrong.at(), wrong.status()), ("bad_input", Some("/name"), 400));
     let retry = json!({"name": "web1.example.net", "who": "ann", "why": "x"});

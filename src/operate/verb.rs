@@ -1,4 +1,10 @@
-//! What all verbs have in common: where they are offered, and how requests are checked. `verbs.rs` lists them.
+//! What all verbs have in common: where they are offered, and how requests are checked.
+//!
+//! A *verb* is an operation for operators, such as `status` or `pause`; `verbs.rs` lists them. [`Verb`] wraps
+//! a function with its own types of request and response, so that every caller can run it with JSON.
+//!
+//! The `Operator` is the instance on which a verb runs, and `Via` says whether the request came over NATS or
+//! the web. A `Reason` says who asks for a change, and why.
 
 use std::fmt;
 use std::future::ready;
@@ -20,6 +26,8 @@ use crate::operate::compat;
 
 /// Maximum size of a request in bytes.
 const MAX_REQUEST: usize = 64 * 1024;
+/// So many characters of an unknown field's name are repeated in the error.
+const MAX_QUOTED_NAME: usize = 100;
 
 /// The fields of a request.
 pub type RequestFields = Map<String, Value>;
@@ -37,7 +45,7 @@ pub struct Verb {
     pub about: &'static str,
     /// Whether it changes something. Changes need the admin token and are audited.
     pub kind: EndpointKind,
-    /// Whether it is an endpoint of the control service.
+    /// Whether it is an endpoint of the control service, through which commands reach instances over NATS.
     pub is_endpoint: bool,
     /// Whether it is a command of `quartermaster`.
     pub is_command: bool,
@@ -77,9 +85,9 @@ pub enum ButtonPlace {
     },
     /// The same, unless the server is serving.
     NotServing { done: &'static str },
-    /// The same, while the host is pending.
+    /// The same, while its machine waits for an operator to let it have the name.
     Pending { done: &'static str },
-    /// The same, on a site that binds names.
+    /// The same, on a site that ties each name to the host key of one machine.
     Bound { done: &'static str },
     /// On the page of the invitations.
     Invitations,
@@ -91,6 +99,7 @@ impl fmt::Debug for Verb {
     }
 }
 
+/// Refuses a request. `at` is the JSON pointer of the invalid field, or empty for the whole request.
 pub(super) fn bad<T>(at: &str, what: impl Into<String>) -> Result<T, OperateError> {
     Err(OperateError::BadInput { at: at.to_owned(), what: what.into() })
 }
@@ -103,6 +112,7 @@ pub(crate) fn read_fields(payload: &[u8]) -> Result<RequestFields, OperateError>
     if payload.iter().all(u8::is_ascii_whitespace) {
         return Ok(RequestFields::new());
     }
+
     match serde_json::from_slice(payload) {
         Ok(Value::Object(fields)) => Ok(fields),
         Ok(other) => bad("", format!("the request must be a JSON object but is {}", kind(&other))),
@@ -110,6 +120,7 @@ pub(crate) fn read_fields(payload: &[u8]) -> Result<RequestFields, OperateError>
     }
 }
 
+/// Converts the fields to the type of the verb's request.
 pub(super) fn typed<T: DeserializeOwned>(fields: RequestFields) -> Result<T, OperateError> {
     serde_json::from_value(Value::Object(fields)).or_else(|error| bad("", error.to_string()))
 }
@@ -139,10 +150,15 @@ impl Verb {
         F: Future<Output = Result<R, OperateError>> + Send + 'static,
     {
         let run = move |operator: Arc<Operator>, fields: RequestFields, _: Via| -> VerbFuture {
-            Box::pin(async move { query_response(name, &run(operator, typed(fields)?).await?) })
+            Box::pin(async move {
+                let request = typed(fields)?;
+                let response = run(operator, request).await?;
+                query_response(name, &response)
+            })
         };
-        let schemas = [TypeSchema::of::<Q>(), compat::json::extend_schema(TypeSchema::of::<R>())];
-        Self::new(name, about, EndpointKind::Query, routes, schemas, Box::new(run))
+
+        let response = compat::json::extend_schema(TypeSchema::of::<R>());
+        Self::new(name, about, EndpointKind::Query, routes, TypeSchema::of::<Q>(), response, Box::new(run))
     }
 
     /// A verb that changes something. Its request also has the fields of [`Reason`], and its response is a [`ChangeReport`].
@@ -161,13 +177,19 @@ impl Verb {
         let run = move |operator: Arc<Operator>, mut fields: RequestFields, via| -> VerbFuture {
             Box::pin(async move {
                 let reason = Reason::take_from(&mut fields, via)?;
-                let changing = run(Arc::clone(&operator), typed(fields.clone())?, reason.clone());
-                encoded(&operator.run_change(name, &fields, reason, via, changing).await?)
+                let request = typed(fields.clone())?;
+
+                // This future only starts when `run_change` holds the lock.
+                let changing = run(Arc::clone(&operator), request, reason.clone());
+                let report = operator.run_change(name, &fields, reason, via, changing).await?;
+                encoded(&report)
             })
         };
+
         let request = TypeSchema::of::<Q>().and(TypeSchema::of::<Reason>());
-        let schemas = [request, TypeSchema::of::<ChangeReport>()];
-        Self { button, ..Self::new(name, about, EndpointKind::Command, routes, schemas, Box::new(run)) }
+        let response = TypeSchema::of::<ChangeReport>();
+        let verb = Self::new(name, about, EndpointKind::Command, routes, request, response, Box::new(run));
+        Self { button, ..verb }
     }
 
     fn new(
@@ -175,7 +197,8 @@ impl Verb {
         about: &'static str,
         kind: EndpointKind,
         routes: &'static [&'static str],
-        [request, response]: [TypeSchema; 2],
+        request: TypeSchema,
+        response: TypeSchema,
         run: Run,
     ) -> Self {
         Self {
@@ -211,27 +234,32 @@ impl Verb {
     pub fn check(&self, fields: &mut RequestFields) -> Result<(), OperateError> {
         fields.retain(|_, value| !value.is_null());
         if let Some(unknown) = fields.keys().find(|name| self.field(name).is_none()) {
-            return self.unknown(unknown);
+            return self.refuse_unknown_field(unknown);
         }
+
         for field in &self.fields {
-            let wrong = match fields.get(&field.name) {
+            let checked = match fields.get(&field.name) {
                 Some(value) => field.check(value),
                 None if field.is_required => Err("it is missing".to_owned()),
                 None => Ok(()),
             };
-            wrong.or_else(|what| bad(&format!("/{}", field.name), what))?;
+            if let Err(what) = checked {
+                return bad(&format!("/{}", field.name), what);
+            }
         }
         Ok(())
     }
 
-    fn unknown(&self, name: &str) -> Result<(), OperateError> {
+    fn refuse_unknown_field(&self, name: &str) -> Result<(), OperateError> {
         let names = self.fields.iter().map(|field| field.name.as_str());
         let what = match near(name, names.clone().rev()) {
             Some(known) => format!("unknown field: did you mean `{known}`?"),
             None if self.fields.is_empty() => "unknown field: this request has no fields".to_owned(),
             None => format!("unknown field; known: {}", names.collect::<Vec<_>>().join(", ")),
         };
-        let name: String = name.chars().take(100).collect();
-        bad(&format!("/{}", name.replace('~', "~0").replace('/', "~1")), what)
+
+        let name: String = name.chars().take(MAX_QUOTED_NAME).collect();
+        let json_pointer = format!("/{}", name.replace('~', "~0").replace('/', "~1"));
+        bad(&json_pointer, what)
     }
 }

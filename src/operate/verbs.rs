@@ -1,5 +1,12 @@
-//! What operators can ask and change, besides the verbs about admission. Each verb has a row in [`VERBS`] and a function.
-//! To add one, write both; the endpoint, command, HTTP routes, their documentation and the button on the web page are generated from the row.
+//! The table of all *verbs*, which are what operators can ask and change, and the functions of the basic
+//! ones.
+//!
+//! Each verb has a row in [`VERBS`] and a function. To add one, write both; the endpoint, command, HTTP
+//! routes, their documentation and the button on the web page are generated from the row.
+//!
+//! Verbs reach the instance through `Operator`. Its `fleet` is the actor that queues and provisions the
+//! servers that wait for a configuration (*provisioning mode*). Its `rollout` knows the provisioned ones, and
+//! *rehearses* them: it works out from stored facts what they would get now.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, LazyLock};
@@ -23,9 +30,14 @@ use super::verb::{Button, ButtonPlace, Verb, bad};
 use super::{FleetVerdict, OperateError, Operator, StatusReport};
 use crate::operate::compat::states::HostsRequest;
 
-/// Timeout for the fleet's part of a status; the fleet keeper may be busy.
+/// Timeout for the fleet's part of a status; its actor may be busy.
 const OVERVIEW_LIMIT: Duration = Duration::from_millis(500);
+/// Causes of earlier releases, which are still accepted as filters.
+const OLD_CAUSES: [&str; 2] = ["take_back", "other"];
 
+// A row has the verb's name, its description, its HTTP routes and its function. Unless `is_command` or
+// `is_endpoint` is turned off, it is also on the command line and on NATS. Of the options in `one_of`, a
+// command needs exactly one.
 pub static VERBS: LazyLock<Vec<Verb>> = LazyLock::new(|| {
     let mut verbs = vec![
         Verb { is_command: false, ..Verb::query("ping", "Show name and version of the instance", &[], ping) },
@@ -146,6 +158,7 @@ pub static VERBS: LazyLock<Vec<Verb>> = LazyLock::new(|| {
             forget,
         ),
     ];
+
     verbs.extend(super::admission::verbs());
     verbs.extend(super::removal::verbs());
     verbs.extend(super::diff::verbs());
@@ -266,30 +279,43 @@ impl HostReport {
 
 /// Refuses a cause that no server can have. An empty one selects all servers.
 pub(super) fn check_cause(cause: Option<&str>) -> Result<(), OperateError> {
-    let is_known =
-        |cause| FailureReason::selectors().chain(["", "take_back", "other"]).any(|known| known == cause);
-    let Some(cause) = cause.filter(|cause| !is_known(*cause)) else { return Ok(()) };
-    let advice = near(cause, FailureReason::selectors()).map_or_else(
-        || "`quartermaster status` shows the causes".to_owned(),
-        |near| format!("did you mean `{near}`?"),
-    );
+    let Some(cause) = cause else { return Ok(()) };
+    let is_known = FailureReason::selectors().chain(OLD_CAUSES).any(|known| known == cause);
+    if is_known || cause.is_empty() {
+        return Ok(());
+    }
+
+    let advice = match near(cause, FailureReason::selectors()) {
+        Some(near) => format!("did you mean `{near}`?"),
+        None => "`quartermaster status` shows the causes".to_owned(),
+    };
     bad("/cause", format!("there is no such cause; {advice}"))
 }
 
 async fn ping(operator: Arc<Operator>, _: NoFields) -> Result<PingReply, OperateError> {
-    let (instance, site) = (operator.instance.clone(), operator.site.clone());
-    Ok(PingReply { instance, site, version: env!("CARGO_PKG_VERSION"), role: operator.ready().role })
+    Ok(PingReply {
+        instance: operator.instance.clone(),
+        site: operator.site.clone(),
+        version: env!("CARGO_PKG_VERSION"),
+        role: operator.ready().role,
+    })
 }
 
 async fn status(operator: Arc<Operator>, _: NoFields) -> Result<StatusReply, OperateError> {
-    let asked = tokio::time::timeout(OVERVIEW_LIMIT, operator.fleet.overview());
-    let (overview, deferral) = tokio::join!(asked, tokio::time::timeout(OVERVIEW_LIMIT, operator.deferral()));
+    let (overview, deferral) = tokio::join!(
+        tokio::time::timeout(OVERVIEW_LIMIT, operator.fleet.overview()),
+        tokio::time::timeout(OVERVIEW_LIMIT, operator.deferral()),
+    );
+
     let mut overview = overview.ok().and_then(Result::ok);
-    for group in overview.iter_mut().flat_map(|overview| &mut overview.failures) {
-        without_output(&mut group.example);
+    if let Some(overview) = &mut overview {
+        for group in &mut overview.failures {
+            drop_helper_output(&mut group.example);
+        }
     }
 
     let status = StatusReport { deferral: deferral.ok().flatten(), ..operator.status() };
+    // The verdict says whether all is well. `false`: the other instances have not been asked.
     Ok(StatusReply { status, overview, others: Vec::new(), verdict: None }.with_verdict(false))
 }
 
@@ -298,8 +324,7 @@ async fn overview(operator: Arc<Operator>, _: NoFields) -> Result<FleetOverview,
 }
 
 async fn config(operator: Arc<Operator>, _: NoFields) -> Result<ConfigReply, OperateError> {
-    let (instance, config) = (operator.instance.clone(), operator.config.clone());
-    Ok(ConfigReply { instance, config })
+    Ok(ConfigReply { instance: operator.instance.clone(), config: operator.config.clone() })
 }
 
 async fn hosts(
@@ -311,9 +336,12 @@ async fn hosts(
 
     let mut among = query.expires_within.as_ref().map(|time| expiring(&operator, time)).transpose()?;
     if outdated {
-        // Another instance may be asking, and it waits for one second.
+        // A server is outdated if its rehearsal differs from what it has. Rehearsing gets half of the usual
+        // time, because another instance may be asking, and that only waits for one second.
         let mut hosts = super::diff::outdated(&operator, REHEARSE_FOR / 2).await?;
-        hosts.retain(|host| among.as_ref().is_none_or(|expiring| expiring.contains(host)));
+        if let Some(expiring) = &among {
+            hosts.retain(|host| expiring.contains(host));
+        }
         among = Some(hosts);
     }
 
@@ -321,19 +349,24 @@ async fn hosts(
         Some(among) => fleet.hosts_among(among, query).await?,
         None => fleet.hosts(query).await?,
     };
-    page.hosts.iter_mut().for_each(without_output);
+    for host in &mut page.hosts {
+        drop_helper_output(host);
+    }
+
     let removed = operator.removed_among(&page.hosts);
     Ok(HostsReport { instance: operator.instance.clone(), page, removed })
 }
 
+/// The servers whose credentials expire within `time`, such as `7d`.
 pub(super) fn expiring(operator: &Operator, time: &str) -> Result<BTreeSet<Identity>, OperateError> {
     let within = quartermaster_runtime::duration::parse_duration(time)
         .or_else(|error| bad("/expires_within", error.to_string()))?;
     Ok(operator.rollout.expiring(within))
 }
 
-/// Removes helper output, which could make a list of hosts too large for the broker. `host` returns it for a single host.
-fn without_output(host: &mut HostView) {
+/// Removes the output of the helper, the site's program that decides what a server gets. It could make a list
+/// of hosts too large for the broker. `host` returns it for a single host.
+fn drop_helper_output(host: &mut HostView) {
     if let Some(failure) = &mut host.failure {
         failure.helper = None;
     }
@@ -348,6 +381,7 @@ async fn host(operator: Arc<Operator>, HostName { name }: HostName) -> Result<Ho
     if now.is_none() && history.is_empty() {
         return Err(OperateError::UnknownHost { name });
     }
+
     let details = operator.journal.details(&identity);
     let rehearsal = operator.rollout.outlook.of(&identity);
     Ok(HostReport {
@@ -362,21 +396,26 @@ async fn host(operator: Arc<Operator>, HostName { name }: HostName) -> Result<Ho
     })
 }
 
+/// Parses the field `name` of a request.
 pub(super) fn identity(name: &str) -> Result<Identity, OperateError> {
     Identity::parse(name).or_else(|error| bad("/name", error.to_string()))
 }
 
-/// Starts no new hosts, helpers or discoveries; cycles end at their next safe point. Pausing a paused instance replaces the name and
-/// the reason.
+/// Starts no new hosts, helpers or searches for servers. Attempts under way end, but not between `configure`
+/// and the restart. Pausing a paused instance replaces the name and the reason.
 async fn pause(operator: Arc<Operator>, _: NoFields, reason: Reason) -> Result<ChangeEffect, OperateError> {
     let Reason { who, why, is_for_all } = reason;
     let changed = !operator.control.state().paused.is_some_and(|by| by.who == who && by.why == why);
+
     let mut warning = None;
     if changed {
         let is_saved = operator.control.pause(who, why, quartermaster_runtime::clock::now().seconds()).await;
-        warning = (!is_saved)
-            .then(|| "the pause is not saved on disk and ends when this instance restarts".to_owned());
+        if !is_saved {
+            warning = Some("the pause is not saved on disk and ends when this instance restarts".to_owned());
+        }
     }
+
+    // A pause of all instances is also stored where they share their state, for those that start later.
     let pause = operator.control.state().paused.as_deref().cloned();
     if is_for_all && let Err(error) = operator.rollout.pause_all(pause).await {
         warning = Some(format!("instances that start later may not learn of the pause: {error}"));
@@ -384,9 +423,12 @@ async fn pause(operator: Arc<Operator>, _: NoFields, reason: Reason) -> Result<C
     Ok(ChangeEffect { warning, ..changed.into() })
 }
 
+/// Ends an operator's pause, and also the automatic one (the *brake*) that begins when too many servers don't
+/// come back from their restart.
 async fn resume(operator: Arc<Operator>, _: NoFields, reason: Reason) -> Result<ChangeEffect, OperateError> {
     let was_paused = operator.control.state().paused.is_some();
     let was_braked = operator.rollout.is_braked();
+
     operator.control.resume().await;
     let stored = operator.rollout.resume(reason.is_for_all).await;
     let warning = stored
@@ -396,7 +438,7 @@ async fn resume(operator: Arc<Operator>, _: NoFields, reason: Reason) -> Result<
 }
 
 async fn flip(operator: Arc<Operator>, none: NoFields, reason: Reason) -> Result<ChangeEffect, OperateError> {
-    // Instances may flip in different directions.
+    // Instances may flip in different directions, so neither result is stored as an order for all.
     let reason = Reason { is_for_all: false, ..reason };
     if operator.control.state().paused.is_some() {
         resume(operator, none, reason).await
@@ -406,17 +448,20 @@ async fn flip(operator: Arc<Operator>, none: NoFields, reason: Reason) -> Result
 }
 
 async fn drain(operator: Arc<Operator>, _: NoFields, _: Reason) -> Result<bool, OperateError> {
-    let before = operator.control.state().draining;
+    let was_draining = operator.control.state().draining;
     operator.control.drain();
+    // Cancelling this token starts the shutdown.
     operator.drain.cancel();
-    Ok(!before)
+    Ok(!was_draining)
 }
 
 async fn discover(operator: Arc<Operator>, _: NoFields, _: Reason) -> Result<bool, OperateError> {
     let state = operator.control.state();
+    // On standby, during a drain or after an operator's pause, the servers that it finds would not be taken.
     if !state.admits() {
         return Err(OperateError::NotNow { state: run_state_view(&state).says });
     }
+
     (operator.start_discovery)()?;
     Ok(true)
 }
@@ -426,27 +471,11 @@ async fn retry(
     request: RetryRequest,
     _: Reason,
 ) -> Result<ChangeEffect, OperateError> {
-    let fleet = &operator.fleet;
     match (request.name, request.cause) {
-        (Some(name), None) => {
-            let host = identity(&name)?;
-            let serves = fleet.host(host.clone()).await?.is_some_and(|view| view.state == HostState::Serving);
-            // A server that is still in the roster is tried all the same, because it may have returned to provisioning mode unnoticed.
-            let is_retried = fleet.retry(host).await?;
-            if !is_retried && !serves {
-                return Err(OperateError::UnknownHost { name });
-            }
-            let warning = serves.then(|| {
-                format!(
-                    "{name} was last seen serving, and a retry only reaches servers in provisioning mode. \
-                     To provision it again, run `quartermaster reprovision {name} --why REASON`"
-                )
-            });
-            Ok(ChangeEffect { warning, ..is_retried.into() })
-        }
+        (Some(name), None) => retry_host(&operator, name).await,
         (None, Some(cause)) if !cause.is_empty() => {
             check_cause(Some(&cause))?;
-            let retried = fleet.retry_cause(&cause).await?;
+            let retried = operator.fleet.retry_cause(&cause).await?;
             Ok(ChangeEffect { retried: Some(retried), ..(retried.hosts > 0).into() })
         }
         (None, Some(_)) => bad("/cause", "it is empty"),
@@ -455,4 +484,25 @@ async fn retry(
         }
         (Some(_), Some(_)) => bad("/cause", "give either `name` or `cause`"),
     }
+}
+
+async fn retry_host(operator: &Operator, name: String) -> Result<ChangeEffect, OperateError> {
+    let fleet = &operator.fleet;
+    let host = identity(&name)?;
+    let serves = fleet.host(host.clone()).await?.is_some_and(|view| view.state == HostState::Serving);
+
+    // A serving server that the fleet still tracks is tried all the same, because it may have returned to
+    // provisioning mode unnoticed.
+    let is_retried = fleet.retry(host).await?;
+    if !is_retried && !serves {
+        return Err(OperateError::UnknownHost { name });
+    }
+
+    let warning = serves.then(|| {
+        format!(
+            "{name} was last seen serving, and a retry only reaches servers in provisioning mode. \
+             To provision it again, run `quartermaster reprovision {name} --why REASON`"
+        )
+    });
+    Ok(ChangeEffect { warning, ..is_retried.into() })
 }

@@ -1,5 +1,10 @@
-//! The whole fleet of a cluster, for the page and the HTTP API of any instance. The control service answers for one instance,
-//! because its clients ask all of them.
+//! Answers for the whole fleet of a cluster, on the page and in the HTTP API of any instance.
+//!
+//! A request about servers runs on this instance and on its peers, and their responses are merged. The
+//! NATS service for commands doesn't need this, because its clients ask all instances themselves.
+//!
+//! A *verb* is an operation such as `status`. A waiting server is listed by the instance that works on it.
+//! A provisioned one has a *record*, which instances may share; it must then be counted only once.
 
 use std::sync::Arc;
 
@@ -36,9 +41,12 @@ pub fn run_for_cluster(
     verb: &'static Verb,
     mut fields: RequestFields,
 ) -> VerbFuture {
-    let Some(peers) = operator.peers.clone().filter(|_| verb.check(&mut fields).is_ok()) else {
-        return verb.run(operator, fields, Via::Web);
+    // An invalid request is not passed on. Running it here returns its error.
+    let peers = match &operator.peers {
+        Some(peers) if verb.check(&mut fields).is_ok() => Arc::clone(peers),
+        _ => return verb.run(operator, fields, Via::Web),
     };
+
     let request = ClusterRequest { operator: Arc::clone(operator), peers, verb, fields };
     Box::pin(async move {
         match verb.name {
@@ -57,35 +65,39 @@ impl ClusterRequest {
         query_response(self.verb.name, response)
     }
 
+    /// The response of this instance.
     async fn own<T: DeserializeOwned>(&self) -> Result<T, OperateError> {
         let response = self.verb.run(&self.operator, self.fields.clone(), Via::Web).await?;
         serde_json::from_slice(&response).or_else(|error| bad("", error.to_string()))
     }
 
-    /// Reads a reply. An instance that can't answer counts as silent.
+    /// Reads the reply of another instance. An error counts as silence, unless it is about the server: that
+    /// it is unknown, or `committed`, which means between its configuration and its restart.
     fn read<T: DeserializeOwned>(&self, reply: &Value) -> Option<T> {
-        let read = T::deserialize(reply).ok();
-        if let (None, Some(instance)) = (&read, reply.get("instance").and_then(Value::as_str))
-            && !matches!(error_code(reply), Some("unknown_host" | "committed"))
-        {
+        if let Ok(response) = T::deserialize(reply) {
+            return Some(response);
+        }
+
+        let is_about_server = matches!(error_code(reply), Some("unknown_host" | "committed"));
+        if !is_about_server && let Some(instance) = reply.get("instance").and_then(Value::as_str) {
             self.peers.missed(instance.to_owned());
         }
-        read
+        None
     }
 
+    /// The responses of the other instances to a query.
     async fn others<T: DeserializeOwned>(&self, verb: &'static str) -> Vec<T> {
-        self.peers
-            .ask_all(verb, &self.fields, false)
-            .await
-            .iter()
-            .filter_map(|reply| self.read(reply))
-            .collect()
+        let replies = self.peers.ask_all(verb, &self.fields, false).await;
+        replies.iter().filter_map(|reply| self.read(reply)).collect()
     }
 
     async fn status(&self) -> Result<StatusReply, OperateError> {
-        self.peers
-            .look_for((self.operator.cluster)().claims.map(|claims| claims.members).unwrap_or_default());
+        // Instances that share the work are listed in `claims`. A new one must be found before we ask.
+        let claims = (self.operator.cluster)().claims;
+        self.peers.look_for(claims.map(|claims| claims.members).unwrap_or_default());
+
         let others: Vec<StatusReply> = self.others("status").await;
+        // An instance that was too busy to describe its servers leaves the same gap as a silent one.
         for busy in others.iter().filter(|other| other.overview.is_none()) {
             self.peers.missed(busy.status.instance.clone());
         }
@@ -94,7 +106,9 @@ impl ClusterRequest {
         let overview = joined_overview(&reply, &others);
         reply.status.fleet.own = Some(reply.status.fleet.counts);
         reply.status.fleet.counts.join(&counts_of(&others));
-        reply.overview = reply.overview.and(Some(overview));
+        if reply.overview.is_some() {
+            reply.overview = Some(overview);
+        }
         reply.others = others.into_iter().map(|other| other.status).collect();
         Ok(reply.with_verdict(self.peers.reaches_all()))
     }
@@ -102,16 +116,21 @@ impl ClusterRequest {
     async fn overview(&self) -> Result<FleetOverview, OperateError> {
         let others: Vec<StatusReply> = self.others("status").await;
         let mut overview: FleetOverview = self.own().await?;
+
         overview.counts.join(&counts_of(&others));
-        others.into_iter().filter_map(|other| other.overview).for_each(|other| overview.join(other));
+        for other in others.into_iter().filter_map(|other| other.overview) {
+            overview.join(other);
+        }
         Ok(overview)
     }
 
     async fn hosts(&self) -> Result<HostsReport, OperateError> {
         let mut own: HostsReport = self.own().await?;
         let FilteredHosts { request: HostsRequest(query), .. } = typed(self.fields.clone())?;
-        let pages =
-            join_all(self.peers.names().await.into_iter().map(|name| self.page_of(name, &query))).await;
+
+        let names = self.peers.names().await;
+        let pages = join_all(names.into_iter().map(|name| self.page_of(name, &query))).await;
+
         own.page.join(pages.into_iter().flatten().collect(), &query);
         own.removed = self.operator.removed_among(&own.page.hosts);
         Ok(own)
@@ -119,82 +138,112 @@ impl ClusterRequest {
 
     /// The page of another instance, in as many messages as it takes.
     async fn page_of(&self, name: String, query: &HostQuery) -> Option<HostPage> {
-        let (mut fields, mut hosts) = (self.fields.clone(), Vec::new());
+        let mut fields = self.fields.clone();
+        let mut hosts = Vec::new();
+
         loop {
             let left = query.page_size().saturating_sub(hosts.len());
             fields.insert("most".to_owned(), left.min(HOSTS_PER_MESSAGE).into());
             let reply = self.peers.ask(name.clone(), "hosts", fields.clone(), false).await?;
             let HostsReport { mut page, .. } = self.read(&reply)?;
+
             let is_last = page.hosts.len() < HOSTS_PER_MESSAGE || left <= HOSTS_PER_MESSAGE;
             hosts.append(&mut page.hosts);
-            match page.next.as_ref().filter(|_| !is_last) {
-                Some(next) => fields.insert("after".to_owned(), json!(next)),
-                None => return Some(HostPage { hosts, ..page }),
-            };
+            if is_last || page.next.is_none() {
+                return Some(HostPage { hosts, ..page });
+            }
+            fields.insert("after".to_owned(), json!(page.next));
         }
     }
 
+    /// The state from the instance that knows most about the server, with the history from all of them.
     async fn host(&self) -> Result<HostReport, OperateError> {
         let own = self.own::<HostReport>().await;
-        if own.as_ref().is_err_and(|error| !matches!(error, OperateError::UnknownHost { .. })) {
+        if own.as_ref().is_err_and(is_final) {
             return own;
         }
         let mut reports: Vec<HostReport> = own.iter().cloned().chain(self.others("host").await).collect();
+
         let mut history: Vec<_> =
             reports.iter_mut().flat_map(|report| std::mem::take(&mut report.history)).collect();
         history.sort_by_key(|attempt| attempt.began_ms);
         let details =
             reports.iter_mut().filter_map(|report| report.details.take()).max_by_key(|details| details.at);
+
+        // The lowest rank is that of the instance that works on the server, or has done so.
         let best = reports
             .into_iter()
             .min_by_key(|report| (report.now.is_none(), report.now.as_ref().map(HostView::rank)));
-        best.map_or(own, |best| Ok(HostReport { history, details, ..best }))
+        match best {
+            Some(best) => Ok(HostReport { history, details, ..best }),
+            None => own,
+        }
     }
 
     /// Makes a change on every instance that knows the servers. Each audits it.
     async fn change(&self) -> Result<ChangeReport, OperateError> {
-        let mut all = self.own::<ChangeReport>().await;
-        if all.as_ref().is_err_and(|error| !matches!(error, OperateError::UnknownHost { .. })) {
-            return all;
+        let mut result = self.own::<ChangeReport>().await;
+        if result.as_ref().is_err_and(is_final) {
+            return result;
         }
+
         for reply in self.peers.ask_all(self.verb.name, &self.fields, true).await {
-            all = match (all, self.read::<ChangeReport>(&reply)) {
+            // A success anywhere wins. Otherwise "try again in a moment" from the instance that has the
+            // server says more than our "unknown".
+            result = match (result, self.read::<ChangeReport>(&reply)) {
                 (Err(OperateError::UnknownHost { name }), None)
                     if error_code(&reply) == Some("committed") =>
                 {
                     Err(OperateError::Committed { name })
                 }
-                (all, None) => all,
+                (unchanged, None) => unchanged,
                 (Err(_), Some(other)) => Ok(other),
-                (Ok(mut all), Some(other)) => {
-                    if let Some((all, other)) = all.retried.as_mut().zip(other.retried) {
-                        all.hosts = all.hosts.saturating_add(other.hosts);
-                        all.undecided = all.undecided.saturating_add(other.undecided);
-                        all.unfinished |= other.unfinished;
-                    }
-                    let selections = [
-                        all.would_forget.as_mut().zip(other.would_forget),
-                        all.would_remove.as_mut().zip(other.would_remove),
-                        all.removed.as_mut().zip(other.removed),
-                    ];
-                    for (all, other) in selections.into_iter().flatten() {
-                        all.join(other);
-                    }
-                    // Instances that share their records forget the same servers.
-                    all.forgotten = all.forgotten.max(other.forgotten);
-                    Ok(ChangeReport { changed: all.changed || other.changed, ..all })
-                }
+                (Ok(report), Some(other)) => Ok(joined_change(report, other)),
             };
         }
-        all.map(|all| ChangeReport { warning: all.warning.clone().or_else(|| self.peers.warning()), ..all })
+
+        let mut report = result?;
+        report.warning = report.warning.or_else(|| self.peers.warning());
+        Ok(report)
     }
+}
+
+/// Whether an error of this instance ends the request. A server that it doesn't know may be known to another
+/// one.
+fn is_final(error: &OperateError) -> bool {
+    !matches!(error, OperateError::UnknownHost { .. })
+}
+
+/// Adds what another instance has changed.
+fn joined_change(mut report: ChangeReport, other: ChangeReport) -> ChangeReport {
+    if let Some(retried) = &mut report.retried
+        && let Some(more) = other.retried
+    {
+        retried.hosts = retried.hosts.saturating_add(more.hosts);
+        retried.undecided = retried.undecided.saturating_add(more.undecided);
+        retried.unfinished |= more.unfinished;
+    }
+
+    let selections = [
+        report.would_forget.as_mut().zip(other.would_forget),
+        report.would_remove.as_mut().zip(other.would_remove),
+        report.removed.as_mut().zip(other.removed),
+    ];
+    for (selected, more) in selections.into_iter().flatten() {
+        selected.join(more);
+    }
+
+    // Instances that share their records forget the same servers.
+    report.forgotten = report.forgotten.max(other.forgotten);
+    report.changed |= other.changed;
+    report
 }
 
 fn error_code(reply: &Value) -> Option<&str> {
     reply.pointer("/error/code")?.as_str()
 }
 
-/// The argument of `Counts::join`.
+/// For `Counts::join`: the counts of each instance, and the part of them that comes from shared records.
 pub fn counts_of(others: &[StatusReply]) -> Vec<(Counts, Counts)> {
     others.iter().map(|other| (other.status.fleet.counts, other.status.fleet.shared)).collect()
 }
@@ -207,17 +256,21 @@ pub fn joined_overview(first: &StatusReply, others: &[StatusReply]) -> FleetOver
 
     let mut all: Vec<_> = others.iter().chain([first]).collect();
     all.sort_by_key(|reply| &reply.status.instance);
-    all.into_iter().filter_map(|reply| reply.overview.clone()).for_each(|one| overview.join(one));
+    for part in all.into_iter().filter_map(|reply| reply.overview.clone()) {
+        overview.join(part);
+    }
     overview
 }
 
 impl StatusReply {
-    /// Adds the verdict on this instance and `others`.
+    /// Adds the verdict, which says whether all is well with this instance and `others`. A missing answer is
+    /// only a fault if all instances were asked.
     pub(super) fn with_verdict(self, asked_all: bool) -> Self {
+        let silent = if self.overview.is_none() { vec![self.status.instance.clone()] } else { Vec::new() };
         let verdict = FleetVerdict::new(SiteReports {
             instances: self.others.iter().chain([&self.status]).collect(),
             overview: &joined_overview(&self, &[]),
-            silent: self.overview.is_none().then(|| self.status.instance.clone()).into_iter().collect(),
+            silent,
             asked_all,
         });
         Self { verdict: Some(verdict), ..self }

@@ -1,4 +1,8 @@
 //! Decides whether a request may read or make changes, by its token, session and origin.
+//!
+//! There are two optional tokens: the admin token allows changes, and the read token, if it is set, is needed
+//! for reading. Programs send a token with each request. Browsers exchange it for a session cookie, and their
+//! forms carry the session's CSRF token.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Mutex};
@@ -14,9 +18,9 @@ use super::sessions::{LoginSession, Right, SecretDigest, Sessions};
 use crate::web::lock;
 
 /// Random bytes in a session ID and in a CSRF token.
-const RANDOM: usize = 32;
-/// Delay of the response to a wrong token. Correct tokens are never delayed, even if someone guesses tokens from the same
-/// address; the length of the tokens protects against guessing.
+const RANDOM_BYTES: usize = 32;
+/// Delay of the response to a wrong token. Correct tokens are never delayed, even if someone guesses tokens
+/// from the same address; the length of the tokens protects against guessing.
 const WRONG_TOKEN_DELAY: Duration = Duration::from_secs(1);
 
 /// Why a request is refused.
@@ -102,9 +106,10 @@ pub struct AccessSettings {
     pub tls: bool,
 }
 
+/// Checks requests, and keeps the sessions.
 pub(super) struct AccessControl {
     settings: AccessSettings,
-    cookie: String,
+    cookie_name: String,
     sessions: Mutex<Sessions>,
 }
 
@@ -122,18 +127,18 @@ fn address(request: &HttpRequest) -> IpAddr {
     request.peer_addr().map_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED), |address| address.ip())
 }
 
-fn random() -> Option<String> {
-    let mut bytes = [0_u8; RANDOM];
+fn random_hex() -> Option<String> {
+    let mut bytes = [0_u8; RANDOM_BYTES];
     aws_lc_rs::rand::fill(&mut bytes).ok()?;
     Some(hex::encode(bytes))
 }
 
 impl AccessControl {
-    /// Starts without sessions. The port is part of the cookie name, because browsers share cookies between ports of the same
-    /// host.
+    /// Starts without sessions. The port is part of the cookie name, because browsers share cookies between
+    /// ports of the same host.
     pub fn new(settings: AccessSettings, port: u16) -> Self {
         let prefix = if settings.tls { "__Host-" } else { "" };
-        Self { settings, cookie: format!("{prefix}quartermaster-{port}"), sessions: Mutex::default() }
+        Self { settings, cookie_name: format!("{prefix}quartermaster-{port}"), sessions: Mutex::default() }
     }
 
     pub(crate) const fn has_admin(&self) -> bool {
@@ -145,8 +150,8 @@ impl AccessControl {
         self.has_admin() || self.settings.read.is_some()
     }
 
-    /// Refuses unknown host names, which protects against DNS rebinding. With TLS, browsers already check the name against the
-    /// certificate.
+    /// Refuses unknown host names, which protects against DNS rebinding. With TLS, browsers already check the
+    /// name against the certificate.
     pub(crate) fn check_host(&self, request: &HttpRequest) -> Result<(), Denied> {
         let host = host(request);
         if self.settings.tls || is_allowed_host(host, &self.settings.names) {
@@ -161,10 +166,11 @@ impl AccessControl {
         self.find_visitor(request, true)
     }
 
-    fn find_visitor(&self, request: &HttpRequest, is_use: bool) -> Result<Visitor, Denied> {
+    fn find_visitor(&self, request: &HttpRequest, extends_session: bool) -> Result<Visitor, Denied> {
         self.check_host(request)?;
+
         let session = self.cookie_of(request).and_then(|id| {
-            lock(&self.sessions).find(id, Instant::now(), is_use, |right| self.current(right))
+            lock(&self.sessions).find(id, Instant::now(), extends_session, |right| self.token_digest(right))
         });
         Ok(Visitor { session })
     }
@@ -175,15 +181,15 @@ impl AccessControl {
         if self.has_login() && self.bearer(request).await?.is_some() {
             return Ok(Visitor::default());
         }
-        self.if_reader(self.visitor(request)?)
+        self.require_read_access(self.visitor(request)?)
     }
 
     /// Like [`AccessControl::reader`], but for event streams: doesn't extend the session.
     pub fn watcher(&self, request: &HttpRequest) -> Result<Visitor, Denied> {
-        self.if_reader(self.find_visitor(request, false)?)
+        self.require_read_access(self.find_visitor(request, false)?)
     }
 
-    fn if_reader(&self, visitor: Visitor) -> Result<Visitor, Denied> {
+    fn require_read_access(&self, visitor: Visitor) -> Result<Visitor, Denied> {
         if self.settings.read.is_some() && visitor.session.is_none() {
             Err(Denied::NoToken)
         } else {
@@ -196,6 +202,7 @@ impl AccessControl {
         if !self.has_admin() {
             return Err(Denied::Closed);
         }
+
         let session = self.sender(request, csrf)?;
         match session.right {
             Right::Admin => Ok(session),
@@ -215,6 +222,7 @@ impl AccessControl {
         if !self.has_admin() {
             return Err(Denied::Closed);
         }
+
         match self.bearer(request).await? {
             Some(Right::Admin) => Ok(()),
             Some(Right::Read) => Err(Denied::ReadOnly),
@@ -229,13 +237,17 @@ impl AccessControl {
             return Err(Denied::Foreign);
         }
         let right = self.check_token(request, token).await?;
-        if let Some(before) = self.cookie_of(request) {
-            lock(&self.sessions).close(before);
+
+        if let Some(previous_id) = self.cookie_of(request) {
+            lock(&self.sessions).close(previous_id);
         }
-        let (id, csrf) = random().zip(random()).ok_or(Denied::Unusable)?;
+
+        let id = random_hex().ok_or(Denied::Unusable)?;
+        let csrf = random_hex().ok_or(Denied::Unusable)?;
         let cookie = self.set_cookie(&id, "");
         let presented = SecretDigest::of(token.trim().as_bytes());
-        lock(&self.sessions).open([id, csrf], who, right, presented, Instant::now());
+        lock(&self.sessions).open(&id, csrf, who, right, presented, Instant::now());
+
         tracing::info!(component = "web", address = %address(request), who, ?right, "Logged in");
         Ok(cookie)
     }
@@ -246,12 +258,13 @@ impl AccessControl {
         if let Some(id) = self.cookie_of(request) {
             lock(&self.sessions).close(id);
         }
+
         tracing::info!(component = "web", address = %address(request), who = session.who, "Logged out");
         Ok(self.set_cookie("", "; Max-Age=0"))
     }
 
-    /// The permission granted by the bearer token in the `Authorization` header. Other schemes are ignored, because a proxy may
-    /// pass on credentials of its own.
+    /// The permission granted by the bearer token in the `Authorization` header. Other schemes are ignored,
+    /// because a proxy may pass on credentials of its own.
     async fn bearer(&self, request: &HttpRequest) -> Result<Option<Right>, Denied> {
         let presented = header(request, AUTHORIZATION).and_then(|value| value.split_once(' '));
         match presented {
@@ -267,9 +280,12 @@ impl AccessControl {
         if !self.has_login() {
             return Err(Denied::Closed);
         }
+
         let presented = SecretDigest::of(token.trim().as_bytes());
+        let admin = self.token_digest(Right::Admin);
+        let read = self.token_digest(Right::Read);
+
         // Always compare both, so that the duration reveals nothing.
-        let (admin, read) = (self.current(Right::Admin), self.current(Right::Read));
         let is_admin = admin.is_some_and(|admin| admin.equals(&presented));
         let is_read = read.is_some_and(|read| read.equals(&presented));
         if is_admin || is_read {
@@ -278,17 +294,19 @@ impl AccessControl {
         if admin.is_none() && read.is_none() {
             return Err(Denied::Unusable);
         }
+
         tracing::warn!(component = "web", address = %address(request), "Rejected a wrong token");
         tokio::time::sleep(WRONG_TOKEN_DELAY).await;
         Err(Denied::WrongToken)
     }
 
     /// The digest of the token that currently grants this permission.
-    fn current(&self, right: Right) -> Option<SecretDigest> {
+    fn token_digest(&self, right: Right) -> Option<SecretDigest> {
         let (source, key) = match right {
             Right::Admin => (self.settings.admin.as_ref()?, "web.admin_token_file"),
             Right::Read => (self.settings.read.as_ref()?, "web.read_token_file"),
         };
+
         match source() {
             Ok(token) => Some(SecretDigest::of(token.expose_secret().as_bytes())),
             Err(error) => {
@@ -299,15 +317,17 @@ impl AccessControl {
         }
     }
 
+    /// The session ID in the request's cookie.
     fn cookie_of<'a>(&self, request: &'a HttpRequest) -> Option<&'a str> {
         let cookies = header(request, COOKIE)?.split(';').filter_map(|pair| pair.trim().split_once('='));
-        let mut ours = cookies.filter(|(name, value)| *name == self.cookie && value.len() == RANDOM * 2);
+        let mut ours =
+            cookies.filter(|(name, value)| *name == self.cookie_name && value.len() == RANDOM_BYTES * 2);
         ours.next().map(|(_, value)| value)
     }
 
-    fn set_cookie(&self, id: &str, more: &str) -> String {
+    fn set_cookie(&self, id: &str, attributes: &str) -> String {
         let secure = if self.settings.tls { "; Secure" } else { "" };
-        format!("{}={id}; Path=/; HttpOnly; SameSite=Strict{secure}{more}", self.cookie)
+        format!("{}={id}; Path=/; HttpOnly; SameSite=Strict{secure}{attributes}", self.cookie_name)
     }
 }
 
@@ -316,8 +336,8 @@ fn is_same_site_request(request: &HttpRequest) -> bool {
     is_same_site(host(request), origin, header(request, "sec-fetch-site"))
 }
 
-/// False if these headers (`Host`, `Origin` and `Sec-Fetch-Site`) show that another site sent the request. Some browsers send none of the
-/// last two; then only the CSRF token protects the form.
+/// False if these headers (`Host`, `Origin` and `Sec-Fetch-Site`) show that another site sent the request.
+/// Some browsers send none of the last two; then only the CSRF token protects the form.
 fn is_same_site(host: &str, origin: Option<&str>, fetch_site: Option<&str>) -> bool {
     let is_site = fetch_site.is_none_or(|site| matches!(site, "same-origin" | "none"));
     let is_origin = origin.is_none_or(|origin| {
@@ -328,15 +348,23 @@ fn is_same_site(host: &str, origin: Option<&str>, fetch_site: Option<&str>) -> b
     is_site && is_origin
 }
 
-/// True if this `Host` header is allowed: an IP address, `localhost` or a configured name. Any other name could belong to a DNS
-/// rebinding attack.
+/// True if this `Host` header is allowed: an IP address, `localhost` or a configured name. Any other name
+/// could belong to a DNS rebinding attack.
 fn is_allowed_host(host: &str, names: &[String]) -> bool {
-    let bracketed = host.strip_prefix('[').and_then(|rest| rest.split_once(']')).map(|(host, _)| host);
-    let host = bracketed.unwrap_or_else(|| host.split_once(':').map_or(host, |(host, _)| host));
-    let host = host.trim_end_matches('.');
+    let host = without_port(host).trim_end_matches('.');
     host.parse::<IpAddr>().is_ok()
         || host.eq_ignore_ascii_case("localhost")
         || names.iter().any(|name| host.eq_ignore_ascii_case(name))
+}
+
+/// The name or address in a `Host` header. An IPv6 address is written in brackets there.
+fn without_port(host: &str) -> &str {
+    if let Some(rest) = host.strip_prefix('[')
+        && let Some((address, _)) = rest.split_once(']')
+    {
+        return address;
+    }
+    host.split_once(':').map_or(host, |(name, _)| name)
 }
 
 /// Minimum length of a token. 16 random characters can't be guessed.

@@ -1,4 +1,7 @@
 //! The HTTP API `/api/v1`: the routes of all verbs, and the OpenAPI document that describes them.
+//!
+//! A *verb* is an operation for operators, defined in `crate::operate`. Routes and document are both
+//! generated from the table of verbs, so they always agree.
 
 use actix_web::http::{Method, StatusCode};
 use actix_web::{HttpRequest, HttpResponse, Route, web};
@@ -20,15 +23,16 @@ pub(super) struct ApiRoute {
 }
 
 pub(super) fn routes() -> Vec<ApiRoute> {
-    let served = |verb: &'static Verb, path: &str| ApiRoute {
+    let api_route = |verb: &'static Verb, path: &str| ApiRoute {
         method: if verb.kind == EndpointKind::Command { Method::POST } else { Method::GET },
         path: format!("{BASE}{path}"),
         route: web::to(move |site: web::Data<WebSite>, request: HttpRequest, body: web::Bytes| {
             handle(verb, site, request, body)
         }),
     };
+
     let document = ApiRoute { method: Method::GET, path: DOCUMENT_PATH.to_owned(), route: web::to(document) };
-    let verbs = VERBS.iter().flat_map(|verb| verb.routes.iter().map(move |path| served(verb, path)));
+    let verbs = VERBS.iter().flat_map(|verb| verb.routes.iter().map(move |path| api_route(verb, path)));
     verbs.chain([document]).collect()
 }
 
@@ -45,6 +49,7 @@ async fn handle(
     if let Err(refusal) = allowed {
         return denied(&refusal);
     }
+
     let response = match fields(verb, &request, &body) {
         Ok(fields) => (site.state.run)(verb, fields).await,
         Err(fault) => Err(fault),
@@ -57,21 +62,27 @@ async fn handle(
     }
 }
 
-/// The fields of a request: those in the path, and the others in the body of a change or in the query string of a query.
+/// The fields of a request: those in the path, and the others in the body of a change or in the query string
+/// of a query.
 fn fields(verb: &Verb, request: &HttpRequest, body: &[u8]) -> Result<RequestFields, OperateError> {
-    let wrong = |at: &str, what: &str| OperateError::BadInput { at: at.to_owned(), what: what.to_owned() };
+    let invalid = |what: &str| OperateError::BadInput { at: String::new(), what: what.to_owned() };
     let (mut fields, query) = match verb.kind {
         EndpointKind::Command => (read_fields(body)?, Vec::new()),
         EndpointKind::Query => {
             let query = web::Query::<Vec<(String, String)>>::from_query(request.query_string());
-            (RequestFields::new(), query.map_err(|_| wrong("", "invalid query"))?.into_inner())
+            (RequestFields::new(), query.map_err(|_| invalid("invalid query"))?.into_inner())
         }
     };
+
     let path = request.match_info().iter().map(|(name, text)| (name.to_owned(), text.to_owned()));
     for (name, text) in path.chain(query) {
-        let value = verb.field(&name).map_or_else(|| Value::from(text.as_str()), |field| field.value(&text));
+        let value = match verb.field(&name) {
+            Some(field) => field.value(&text),
+            // The verb refuses an unknown field, with a better message than we have here.
+            None => Value::from(text),
+        };
         if fields.insert(name, value).is_some() {
-            return Err(wrong("", "a field is given twice"));
+            return Err(invalid("a field is given twice"));
         }
     }
     Ok(fields)
@@ -91,7 +102,7 @@ const ABOUT: &str = "State and control of one Quartermaster instance. Changes re
                      reading requires the read token or the admin token if a read token is configured. Requests with a host name \
                      that is not allowed get status 421.";
 
-/// Error responses of all operations, and of changes.
+/// Error responses of all operations.
 const ERRORS: [(&str, &str); 5] = [
     ("400", "Invalid request"),
     ("401", "The token is missing or wrong"),
@@ -99,6 +110,7 @@ const ERRORS: [(&str, &str); 5] = [
     ("429", "Too many requests"),
     ("503", "The responsible part of the instance does not respond"),
 ];
+/// Further error responses of changes.
 const CHANGE_ERRORS: [(&str, &str); 2] = [
     ("403", "Changes are disabled, or not allowed with this token"),
     ("409", "Not possible in the current state"),
@@ -108,13 +120,14 @@ fn openapi() -> Value {
     let error = TypeSchema::of::<ErrorView>();
     let mut schemas = error.definitions;
     schemas.insert("Error".to_owned(), error.schema);
-    let own = json!({"get": {
+
+    let document_operation = json!({"get": {
         "operationId": "openapi",
         "summary": "Show this document",
         "tags": ["watch"],
         "responses": {"200": response("The OpenAPI document of this API", &json!({"type": "object"}))},
     }});
-    let mut paths = Map::from_iter([(DOCUMENT_PATH.to_owned(), own)]);
+    let mut paths = Map::from_iter([(DOCUMENT_PATH.to_owned(), document_operation)]);
     for verb in VERBS.iter() {
         for route in verb.routes {
             let method = if verb.kind == EndpointKind::Command { "post" } else { "get" };
@@ -123,6 +136,7 @@ fn openapi() -> Value {
             schemas.extend(verb.response.definitions.clone());
         }
     }
+
     json!({
         "openapi": "3.1.0",
         "info": {
@@ -143,17 +157,26 @@ fn openapi() -> Value {
     })
 }
 
+/// The OpenAPI operation for one route of a verb.
 fn operation(verb: &Verb, route: &str) -> Value {
-    let changes = verb.kind == EndpointKind::Command;
+    let is_change = verb.kind == EndpointKind::Command;
+
+    // `one_of` lists the fields of which a request has exactly one, such as `name` and `cause`. If the path
+    // has one of them, the body can't have another.
+    let is_in_path = |name: &str| route.contains(&format!("{{{name}}}"));
+    let path_has_choice = verb.one_of.iter().copied().any(is_in_path);
+
     let mut id = verb.name.to_owned();
     let mut body = verb.request.clone();
     let mut parameters = Vec::new();
     for field in &verb.fields {
-        let in_path = route.contains(&format!("{{{}}}", field.name));
-        if in_path || verb.one_of.contains(&field.name.as_str()) {
+        let in_path = is_in_path(&field.name);
+        if in_path || (path_has_choice && verb.one_of.contains(&field.name.as_str())) {
             body = body.without(&field.name);
         }
-        if changes && !in_path {
+
+        // The other fields of a change are in its body.
+        if is_change && !in_path {
             continue;
         }
         if in_path {
@@ -167,25 +190,36 @@ fn operation(verb: &Verb, route: &str) -> Value {
             "schema": verb.request.schema.pointer(&format!("/properties/{}", field.name)),
         }));
     }
-    let more = if changes { CHANGE_ERRORS.as_slice() } else { &[] };
-    let errors = ERRORS.iter().chain(more);
-    let error = json!({"$ref": "#/components/schemas/Error"});
-    let mut responses: Map<String, Value> =
-        errors.map(|(status, about)| ((*status).to_owned(), response(about, &error))).collect();
-    responses.insert("200".to_owned(), response(verb.about, &verb.response.schema));
+
     let mut operation = json!({
         "operationId": id,
         "summary": verb.about,
-        "tags": [if changes { "change" } else { "watch" }],
+        "tags": [if is_change { "change" } else { "watch" }],
         "parameters": parameters,
-        "responses": responses,
+        "responses": responses(verb),
     });
-    if let Some(operation) = operation.as_object_mut().filter(|_| changes) {
+    if is_change && let Some(operation) = operation.as_object_mut() {
         operation.insert("security".to_owned(), json!([{"admin": []}]));
         let body = json!({"required": true, "content": {"application/json": {"schema": body.schema}}});
         operation.insert("requestBody".to_owned(), body);
     }
     operation
+}
+
+/// The possible responses of a verb, by status code.
+fn responses(verb: &Verb) -> Map<String, Value> {
+    let mut errors = ERRORS.to_vec();
+    if verb.kind == EndpointKind::Command {
+        errors.extend(CHANGE_ERRORS);
+    }
+
+    let error_schema = json!({"$ref": "#/components/schemas/Error"});
+    let mut responses = Map::new();
+    for (status, about) in errors {
+        responses.insert(status.to_owned(), response(about, &error_schema));
+    }
+    responses.insert("200".to_owned(), response(verb.about, &verb.response.schema));
+    responses
 }
 
 fn response(about: &str, schema: &Value) -> Value {

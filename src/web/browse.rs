@@ -1,4 +1,8 @@
-//! Handlers of the web pages: permissions, parameters and content.
+//! The handlers of the web pages and their forms.
+//!
+//! Each checks the visitor's permission, gets its data, and lets `pages` render it. Most data comes from
+//! *verbs*, the operations that the command line and the API use too. Forms that change something all go to
+//! [`change`].
 
 use actix_web::http::StatusCode;
 use actix_web::http::header::{LOCATION, SET_COOKIE};
@@ -16,12 +20,13 @@ use super::live::{FleetParameters, HostsParameters, LiveView};
 use super::pages::{self, PageKind, Shell, parts};
 use super::routes::{html, uncached};
 use crate::operate::{
-    ButtonPlace, ChangeReport, NewInvitation, OperateError, RequestFields, Verb, find_verb,
+    Button, ButtonPlace, ChangeReport, NewInvitation, OperateError, RequestFields, Verb, find_verb,
 };
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct HostParameters {
+    /// The verb that has just changed the host, which the redirect passes on.
     done: String,
 }
 
@@ -48,15 +53,17 @@ pub(super) async fn overview(
         Ok(visitor) => visitor,
         Err(denied) => return refusal_page(&site, &denied),
     };
+
     let parameters = parameters.map(web::Query::into_inner).unwrap_or_default();
     let range = parameters.range();
     let data = site.page_data().await;
-    let mut all = parts(&data, visitor.admin().is_some());
-    all.extend(LiveView::Fleet(range).parts(&site).await);
-    let content = pages::overview(&all, &visitor, range, parameters.retried());
+    let mut live_parts = parts(&data, visitor.admin().is_some());
+    live_parts.extend(LiveView::Fleet(range).parts(&site).await);
+
+    let content = pages::overview(&live_parts, &visitor, range, parameters.retried());
     let has_login = site.access.has_login();
     let shell = Shell { place: PageKind::Fleet, title: "", data: Some(&data), visitor: &visitor, has_login };
-    html(StatusCode::OK, shell.page(&all, &content))
+    html(StatusCode::OK, shell.page(&live_parts, &content))
 }
 
 /// `/hosts`
@@ -69,11 +76,13 @@ pub(super) async fn hosts(
         Ok(visitor) => Visit { site: &site, visitor },
         Err(denied) => return refusal_page(&site, &denied),
     };
+
     let query = parameters.ok_or("invalid query").and_then(|parameters| parameters.into_inner().query());
     let query = match query {
         Ok(query) => query,
         Err(what) => return visit.message(StatusCode::BAD_REQUEST, "Invalid request", what).await,
     };
+
     match site.state.ask("hosts", &query).await {
         Ok(found) => {
             let failures = site.page_data().await.overview.problems;
@@ -95,8 +104,9 @@ pub(super) async fn host(
         Ok(visitor) => Visit { site: &site, visitor },
         Err(denied) => return refusal_page(&site, &denied),
     };
+
     let name = name.into_inner();
-    let done = parameters.and_then(|parameters| done(find_verb(&parameters.done)?));
+    let done = parameters.and_then(|parameters| done_message(find_verb(&parameters.done)?));
     match site.state.ask("host", &json!({"name": name})).await {
         Ok(report) => {
             let content = pages::host(&report, &pages::host_parts(&report), &visit.visitor, done);
@@ -111,7 +121,7 @@ pub(super) async fn host(
 }
 
 /// The message after a change to a host.
-fn done(verb: &Verb) -> Option<&'static str> {
+fn done_message(verb: &Verb) -> Option<&'static str> {
     match verb.button?.place {
         ButtonPlace::Host { done }
         | ButtonPlace::NotServing { done }
@@ -121,21 +131,23 @@ fn done(verb: &Verb) -> Option<&'static str> {
     }
 }
 
-/// `/outdated`. It shows the latest rehearsals, and starts none.
+/// `/outdated`: what running servers would get if they were provisioned again. It shows the latest of these
+/// predictions, and starts none.
 pub(super) async fn outdated(site: web::Data<WebSite>, request: HttpRequest) -> HttpResponse {
-    const NAMED: usize = 5;
+    const NAMES_PER_GROUP: usize = 5;
+
     let visit = match site.access.reader(&request).await {
         Ok(visitor) => Visit { site: &site, visitor },
         Err(denied) => return refusal_page(&site, &denied),
     };
 
     let rollout = &site.state.operator.rollout;
-    let groups = rollout.outlook.groups(&rollout.outlook.servers(), NAMED);
+    let groups = rollout.outlook.groups(&rollout.outlook.servers(), NAMES_PER_GROUP);
     let content = pages::outdated(groups, rollout.outlook.summary().unrehearsed, rollout.view().is_partial);
     visit.page(StatusCode::OK, PageKind::Outdated, "Out of date", &content).await
 }
 
-/// `/invitations`
+/// `/invitations`: the valid invitations, which are secrets with which new machines get their names.
 pub(super) async fn invitations(site: web::Data<WebSite>, request: HttpRequest) -> HttpResponse {
     match site.access.reader(&request).await {
         Ok(visitor) => Visit { site: &site, visitor }.invitations(None).await,
@@ -155,9 +167,8 @@ pub(super) async fn removed(site: web::Data<WebSite>, request: HttpRequest) -> H
 pub(super) async fn runbook(site: web::Data<WebSite>, request: HttpRequest) -> HttpResponse {
     match site.access.reader(&request).await {
         Ok(visitor) => {
-            Visit { site: &site, visitor }
-                .page(StatusCode::OK, PageKind::Other, "Runbook", &pages::runbooks())
-                .await
+            let visit = Visit { site: &site, visitor };
+            visit.page(StatusCode::OK, PageKind::Other, "Runbook", &pages::runbooks()).await
         }
         Err(denied) => refusal_page(&site, &denied),
     }
@@ -184,8 +195,10 @@ pub(super) async fn login(
         let wrong = "enter your name: every change is logged with it";
         return login_form(StatusCode::BAD_REQUEST, Some(wrong), "");
     }
+
     match site.access.login(&request, &token, &who).await {
         Ok(cookie) => redirect_with_cookie(&cookie),
+        // `Closed`: no admin token is configured. `Unusable`: the file with the token can't be read.
         Err(denied @ (Denied::WrongToken | Denied::Closed | Denied::Unusable)) => {
             login_form(denied.status(), Some(denied.message()), &who)
         }
@@ -206,45 +219,91 @@ pub(super) async fn logout(
     }
 }
 
-/// `/change`, with `do=VERB`, `VERB=HOST` for a change to a host, or `cause=CAUSE` to retry all hosts that fail with it.
-/// `field.NAME` is a further field of the request, for the verbs that have it, and `VERB.NAME` is one for that verb.
+/// The inputs of a form that was sent to `/change`, as names and values.
+struct ChangeForm(Vec<(String, String)>);
+
+/// The change that a form asks for.
+struct RequestedChange {
+    verb: &'static Verb,
+    button: Button,
+    fields: RequestFields,
+}
+
+impl ChangeForm {
+    /// The value of an input; empty if it is missing.
+    fn value(&self, name: &str) -> &str {
+        self.0.iter().find(|(input, _)| input == name).map_or("", |(_, value)| value.trim())
+    }
+
+    /// The whole request of the user `who`; `None` if the form names no verb that has a button.
+    fn request(&self, who: &str) -> Option<RequestedChange> {
+        let mut change = self.0.iter().find_map(|(name, value)| RequestedChange::from_input(name, value))?;
+
+        let why = match self.value("why") {
+            "" if !change.button.needs_reason => "requested on the web page",
+            why => why,
+        };
+        change.fields.insert("who".to_owned(), who.into());
+        change.fields.insert("why".to_owned(), why.into());
+
+        for (name, value) in &self.0 {
+            change.add_field(name, value.trim());
+        }
+        Some(change)
+    }
+}
+
+impl RequestedChange {
+    /// Reads the input that chooses the verb: `do=VERB`, `VERB=HOST` for a change to a host, or `cause=CAUSE`
+    /// to retry all hosts that fail with it.
+    fn from_input(name: &str, value: &str) -> Option<Self> {
+        let (verb, selector) = match name {
+            "csrf" | "why" => return None,
+            "do" => (value, None),
+            "cause" => ("retry", Some("cause")),
+            verb => (verb, Some("name")),
+        };
+        let verb = find_verb(verb)?;
+
+        let mut fields = RequestFields::new();
+        if let Some(selector) = selector {
+            fields.insert(selector.to_owned(), value.into());
+        }
+        Some(Self { verb, button: verb.button?, fields })
+    }
+
+    /// Adds an input that is a further field: `field.NAME` for every verb that has it, or `VERB.NAME` for
+    /// one verb. It never replaces a field, so a form can't override `who`.
+    fn add_field(&mut self, input: &str, text: &str) {
+        let Some((scope, name)) = input.split_once('.') else { return };
+        let Some(field) = self.verb.field(name) else { return };
+
+        let is_for_this_verb = scope == "field" || scope == self.verb.name;
+        if is_for_this_verb && !text.is_empty() {
+            self.fields.entry(field.name.clone()).or_insert_with(|| field.value(text));
+        }
+    }
+}
+
+/// `/change`. It makes the change, and then shows the result or redirects to the page that does.
 pub(super) async fn change(
     site: web::Data<WebSite>,
     request: HttpRequest,
     form: Option<web::Form<Vec<(String, String)>>>,
 ) -> HttpResponse {
-    let Some(web::Form(form)) = form else { return invalid_form() };
-    let field = |name: &str| form.iter().find(|(field, _)| field == name).map(|(_, value)| value.trim());
-    let session = match site.access.form(&request, field("csrf").unwrap_or_default()) {
+    let Some(web::Form(inputs)) = form else { return invalid_form() };
+    let form = ChangeForm(inputs);
+    let session = match site.access.form(&request, form.value("csrf")) {
         Ok(session) => session,
         Err(denied) => return refusal_page(&site, &denied),
     };
-    let chosen = form.iter().find_map(|(name, value)| {
-        let (verb, field) = match name.as_str() {
-            "csrf" | "why" => return None,
-            "do" => (value.as_str(), None),
-            "cause" => ("retry", Some("cause")),
-            verb => (verb, Some("name")),
-        };
-        let verb = find_verb(verb)?;
-        let fields: RequestFields = field.map(|field| (field.to_owned(), json!(value))).into_iter().collect();
-        Some((verb, verb.button?, fields))
-    });
-    let Some((verb, button, mut fields)) = chosen else { return invalid_form() };
-    let why = match field("why").unwrap_or_default() {
-        "" if !button.needs_reason => "requested on the web page",
-        why => why,
+    let Some(RequestedChange { verb, button, fields }) = form.request(&session.who) else {
+        return invalid_form();
     };
-    fields.extend([("who".to_owned(), session.who.as_str().into()), ("why".to_owned(), why.into())]);
-    let further = form.iter().filter_map(|(name, text)| {
-        let (scope, name) = name.split_once('.')?;
-        let is_given = (scope == "field" || scope == verb.name) && !text.trim().is_empty();
-        is_given.then_some((verb.field(name)?, text.trim()))
-    });
-    for (field, text) in further {
-        fields.entry(field.name.clone()).or_insert_with(|| field.value(text));
-    }
+
     let visit = Visit { site: &site, visitor: Visitor { session: Some(session) } };
+    // A redirect would lose the secret of a new invitation, which is not stored, and the names and warnings
+    // of a removal. So these two are shown at once.
     match site.state.ask(verb.name, &fields).await {
         Ok(ChangeReport { invited: Some(invited), .. }) => visit.invitations(Some(&invited)).await,
         Ok(change) if verb.name == "remove" => visit.removed(Some(&change)).await,

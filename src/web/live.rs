@@ -1,5 +1,8 @@
-//! Live pages. Shared parts are rendered once for all viewers, at regular intervals and when the run state changes. `/events/…`
-//! sends the changed parts of the page at `/…` as server-sent events.
+//! Keeps open pages up to date: `/events/…` sends the changed parts of the page at `/…` as server-sent
+//! events.
+//!
+//! A *part* is the content of one HTML element. The parts that all viewers share are rendered once, as a
+//! *frame*, at regular intervals and when the run state (working, paused, on standby, stopping) changes.
 //!
 //! Ordinary page loads (`browse.rs`) use the page data and the query parameters defined here, too.
 
@@ -35,25 +38,32 @@ const OVERVIEW_MAX_AGE: Duration = Duration::from_millis(900);
 /// Maximum number of open live pages.
 pub(super) const MAX_VIEWERS: usize = 64;
 
-/// All shared parts at one time, each with the ID of its HTML element.
+/// The ID of an HTML element, and its content in a form that is cheap to clone.
+type RenderedPart = (&'static str, Arc<str>);
+
+/// All shared parts at one time.
 #[derive(Default)]
 struct LiveFrame {
     /// For users who can only read.
-    reader: Vec<(&'static str, Arc<str>)>,
+    reader: Vec<RenderedPart>,
     /// For users who can make changes.
-    admin: Vec<(&'static str, Arc<str>)>,
+    admin: Vec<RenderedPart>,
 }
 
+/// The latest answer about the fleet, which is shown until there is a newer one.
 #[derive(Debug, Clone, Default)]
 struct LastOverview {
     view: FleetOverview,
     /// The other instances of a cluster, whose servers it includes.
     others: Vec<StatusReport>,
+    /// Why one of the servers that were told to wait has to, as an example.
     deferral: Option<String>,
+    /// Whether the request could have reached every instance.
     asked_all: bool,
     updated: Option<Instant>,
 }
 
+/// The state that all live pages share.
 pub(super) struct LivePages {
     rates: Mutex<Rates>,
     overview: Mutex<LastOverview>,
@@ -74,32 +84,38 @@ impl LivePages {
 }
 
 impl WebSite {
-    /// Collects everything that the pages show. Waits for the fleet's overview for a limited time, and for nothing else.
+    /// Collects everything that the pages show. Waits for the fleet's overview for a limited time, and for
+    /// nothing else.
     pub(crate) async fn page_data(&self) -> PageData {
-        let fresh = self.refresh_overview().await;
+        let is_fresh = self.refresh_overview().await;
         let mut status = self.state.operator.status();
         let LastOverview { view: overview, others, deferral, asked_all, .. } =
             lock(&self.live.overview).clone();
+
         status.deferral = deferral;
-        if fresh && self.state.operator.peers.is_some() {
+        // In a cluster, only the overview counts the servers of all instances.
+        if is_fresh && self.state.operator.peers.is_some() {
             status.fleet.counts = overview.counts;
         }
+
         PageData {
             status,
             others,
             asked_all,
             rate: lock(&self.live.rates).now(),
             overview,
-            overview_is_fresh: fresh,
+            overview_is_fresh: is_fresh,
             now: quartermaster_runtime::clock::now(),
         }
     }
 
     /// Updates the overview. Returns false if the old one has to be used.
     async fn refresh_overview(&self) -> bool {
-        if lock(&self.live.overview).updated.is_some_and(|updated| updated.elapsed() < OVERVIEW_MAX_AGE) {
+        let updated = lock(&self.live.overview).updated;
+        if updated.is_some_and(|updated| updated.elapsed() < OVERVIEW_MAX_AGE) {
             return true;
         }
+
         match tokio::time::timeout(OVERVIEW_LIMIT, self.ask_overview()).await {
             Ok(Ok(overview)) => {
                 *lock(&self.live.overview) = overview;
@@ -115,24 +131,26 @@ impl WebSite {
 
     async fn ask_overview(&self) -> Result<LastOverview, OperateError> {
         let operator = &self.state.operator;
-        let (view, others, deferral) = if operator.peers.is_none() {
-            (self.state.ask("overview", &()).await?, Vec::new(), operator.deferral().await)
+
+        let mut latest = LastOverview::default();
+        // In a cluster, `status` has both the merged overview and the reports of the other instances.
+        if operator.peers.is_none() {
+            latest.view = self.state.ask("overview", &()).await?;
+            latest.deferral = operator.deferral().await;
         } else {
-            let StatusReply { status, overview, others, .. } = self.state.ask("status", &()).await?;
-            (overview.ok_or(OperateError::Busy)?, others, status.deferral)
-        };
-        Ok(LastOverview {
-            view,
-            others,
-            deferral,
-            asked_all: operator.asked_all(),
-            updated: Some(Instant::now()),
-        })
+            let reply: StatusReply = self.state.ask("status", &()).await?;
+            latest.view = reply.overview.ok_or(OperateError::Busy)?;
+            latest.others = reply.others;
+            latest.deferral = reply.status.deferral;
+        }
+
+        Ok(LastOverview { asked_all: operator.asked_all(), updated: Some(Instant::now()), ..latest })
     }
 
-    fn sample(&self) {
+    fn sample_rates(&self) {
         let fleet = self.state.operator.status().fleet;
-        let (now, wall) = (Instant::now(), quartermaster_runtime::clock::now());
+        let now = Instant::now();
+        let wall = quartermaster_runtime::clock::now();
         lock(&self.live.rates).sample(fleet.provisioned_total, fleet.failed_total, now, wall);
     }
 
@@ -151,16 +169,19 @@ impl WebSite {
 pub(super) async fn keep_updated(site: Weak<WebSite>, mut run_state: RunStateReceiver) {
     let mut tick = tokio::time::interval(SAMPLE_EVERY);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
+
     loop {
         let is_tick = tokio::select! {
             _ = tick.tick() => true,
             Ok(()) = run_state.changed() => false,
         };
         let Some(site) = site.upgrade() else { return };
+
         if is_tick {
-            site.sample();
+            site.sample_rates();
         }
-        if site.live.viewers.available_permits() < MAX_VIEWERS {
+        let has_viewers = site.live.viewers.available_permits() < MAX_VIEWERS;
+        if has_viewers {
             site.publish().await;
         }
     }
@@ -171,8 +192,11 @@ pub(super) async fn keep_updated(site: Weak<WebSite>, mut run_state: RunStateRec
 #[serde(default)]
 pub(super) struct FleetParameters {
     range: String,
+    /// After a retry of failing servers: how many are retried.
     retried: Option<usize>,
+    /// How many are not, because each needs an operator's decision.
     undecided: usize,
+    /// The instance stopped responding before it had reached all of them.
     unfinished: bool,
 }
 
@@ -192,6 +216,7 @@ impl FleetParameters {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct HostsParameters {
+    /// A part of the name.
     q: String,
     state: String,
     cause: String,
@@ -203,20 +228,30 @@ impl HostsParameters {
     /// The search with these parameters. Forms send empty ones, too. The error is a message for users.
     pub fn query(self) -> Result<HostQuery, &'static str> {
         let Self { q, state, cause, expires, after } = self;
-        let given = |text: String| Some(text.trim().to_owned()).filter(|text| !text.is_empty());
-        let named = |name: String| {
-            HostState::from_name(&name).or_else(|| compat::states::current(&name)?.first().copied())
+        let state = match non_empty(&state) {
+            Some(name) => Some(parse_state(&name).ok_or("unknown state")?),
+            None => None,
         };
-        let state = given(state).map(|name| named(name).ok_or("unknown state")).transpose()?;
+
         Ok(HostQuery {
             state,
-            cause: given(cause),
-            text: given(q),
-            expires_within: given(expires),
-            after: given(after),
+            cause: non_empty(&cause),
+            text: non_empty(&q),
+            expires_within: non_empty(&expires),
+            after: non_empty(&after),
             ..HostQuery::default()
         })
     }
+}
+
+fn non_empty(text: &str) -> Option<String> {
+    let text = text.trim();
+    if text.is_empty() { None } else { Some(text.to_owned()) }
+}
+
+/// A state of the first release stands for the most common of those that have replaced it.
+fn parse_state(name: &str) -> Option<HostState> {
+    HostState::from_name(name).or_else(|| compat::states::current(name)?.first().copied())
 }
 
 /// The content of a live page.
@@ -231,7 +266,7 @@ pub(super) enum LiveView {
 }
 
 impl LiveView {
-    /// Whether the page contains this shared part.
+    /// Whether the page contains this shared part. Pages about hosts only have those of the header.
     pub fn has(&self, part: &str) -> bool {
         matches!(self, Self::Fleet(_) | Self::Summary) || ["state", "notices"].contains(&part)
     }
@@ -251,9 +286,10 @@ impl LiveView {
                 report.map(|report| pages::host_parts(&report))
             }
         };
+
         match found {
             Ok(parts) => parts,
-            Err(error) if error.status() == 404 => {
+            Err(OperateError::UnknownHost { .. }) => {
                 vec![("now", html! { p.calm { "This server is no longer known." } })]
             }
             Err(error) => {
@@ -266,15 +302,17 @@ impl LiveView {
 
 /// An event is sent at least this often, so that both sides detect a broken connection.
 const BEAT_EVERY: Duration = Duration::from_secs(10);
-/// A stream ends after this time, before its connection reaches its time limit, and the browser opens a new one. This also ends
-/// the streams of users whose permission was revoked.
+/// A stream ends after this time, before its connection reaches its time limit, and the browser opens a new
+/// one. This also ends the streams of users whose permission was revoked.
 const STREAM_LIMIT: Duration = CONNECTION_LIMIT.saturating_sub(BEAT_EVERY.saturating_mul(2));
 
+/// The event stream of one open page.
 struct Watcher {
     site: web::Data<WebSite>,
     view: LiveView,
     frames: watch::Receiver<LiveFrame>,
     admin: bool,
+    /// What the page has, by the ID of each part.
     sent: BTreeMap<&'static str, Arc<str>>,
     until: Instant,
     _permit: OwnedSemaphorePermit,
@@ -315,6 +353,7 @@ pub(super) async fn host(
     events(site, &request, LiveView::Host(name.into_inner()))
 }
 
+/// Opens the event stream for a page, if the visitor may read and not too many are open.
 fn events(site: web::Data<WebSite>, request: &HttpRequest, view: LiveView) -> HttpResponse {
     let visitor = match site.access.watcher(request) {
         Ok(visitor) => visitor,
@@ -325,6 +364,7 @@ fn events(site: web::Data<WebSite>, request: &HttpRequest, view: LiveView) -> Ht
         busy.headers_mut().insert(RETRY_AFTER, actix_web::http::header::HeaderValue::from_static("30"));
         return busy;
     };
+
     let watcher = Watcher {
         frames: site.live.frames.subscribe(),
         admin: visitor.admin().is_some(),
@@ -336,6 +376,7 @@ fn events(site: web::Data<WebSite>, request: &HttpRequest, view: LiveView) -> Ht
     };
     uncached(StatusCode::OK)
         .content_type("text/event-stream")
+        // Keeps nginx from holding events back.
         .insert_header(("x-accel-buffering", "no"))
         .streaming(stream(watcher))
 }
@@ -351,16 +392,19 @@ impl Watcher {
     /// The next message; `None` at the end of the stream.
     async fn next(&mut self) -> Option<Bytes> {
         if self.sent.is_empty() {
+            // No frames are rendered while nobody watches, so the last one may be old.
             self.site.publish().await;
         } else {
             let changed = tokio::time::timeout(BEAT_EVERY, self.frames.changed()).await;
-            if matches!(changed, Ok(Err(_))) {
+            let is_closed = matches!(changed, Ok(Err(_)));
+            if is_closed {
                 return None;
             }
         }
         if Instant::now() >= self.until {
             return None;
         }
+
         let shared = {
             let frame = self.frames.borrow_and_update();
             if self.admin { frame.admin.clone() } else { frame.reader.clone() }
@@ -372,10 +416,7 @@ impl Watcher {
 }
 
 /// An event with the parts that have changed since the last one, or a heartbeat.
-fn message(
-    parts: impl Iterator<Item = (&'static str, Arc<str>)>,
-    sent: &mut BTreeMap<&'static str, Arc<str>>,
-) -> Bytes {
+fn message(parts: impl Iterator<Item = RenderedPart>, sent: &mut BTreeMap<&'static str, Arc<str>>) -> Bytes {
     let mut changed = Vec::new();
     for (id, html) in parts {
         if sent.get(id) != Some(&html) {
@@ -386,6 +427,7 @@ fn message(
     if changed.is_empty() {
         return Bytes::from_static(b"event: beat\ndata: {}\n\n");
     }
+
     // JSON contains no raw line breaks, so it fits one `data` line. Serializing a map of strings can't fail.
     let changed: BTreeMap<_, _> = changed.into_iter().filter_map(|id| Some((id, &**sent.get(id)?))).collect();
     let data = serde_json::to_string(&changed).unwrap_or_else(|_| "{}".to_owned());

@@ -1,5 +1,8 @@
-//! The web listener: metrics, health, web pages and API. It reads published snapshots and only waits for actors for a limited
-//! time. Pages for monitoring only wait for the metrics actor.
+//! The web listener: metrics, health, web pages and API.
+//!
+//! It reads published snapshots and only waits for actors for a limited time. Pages for monitoring only wait
+//! for the metrics actor. This file binds and starts the listener; `routes` lists all paths with their
+//! handlers.
 
 mod access;
 mod api;
@@ -20,6 +23,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use actix_rt::Arbiter;
 use actix_web::web;
 use quartermaster_actors::metrics::MetricsHandle;
+use quartermaster_runtime::http::serve_http;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -27,13 +31,11 @@ use serde_json::Value;
 use self::access::AccessControl;
 pub use self::access::MAX_TOKEN;
 pub(crate) use self::access::{AccessSettings, MIN_TOKEN, TokenFileError, TokenSource};
-use quartermaster_runtime::http::serve_http;
-
 use self::live::LivePages;
 use crate::config::ListenAddress;
 use crate::operate::{OperateError, Operator, RequestFields, Verb, VerbFuture, find_verb};
 
-/// Runs a verb of the instance.
+/// Runs a *verb*, one of the operations that the instance offers to operators.
 pub type RunVerb = Arc<dyn Fn(&'static Verb, RequestFields) -> VerbFuture + Send + Sync>;
 
 /// The parts of the instance that the web listener uses.
@@ -54,15 +56,16 @@ impl WebState {
         verb: &str,
         request: &impl Serialize,
     ) -> Result<T, OperateError> {
-        let wrong = |what: String| OperateError::BadInput { at: String::new(), what };
-        let verb = find_verb(verb).ok_or_else(|| wrong(format!("unknown request `{verb}`")))?;
+        let invalid = |what: String| OperateError::BadInput { at: String::new(), what };
+        let verb = find_verb(verb).ok_or_else(|| invalid(format!("unknown request `{verb}`")))?;
         let fields = match serde_json::to_value(request) {
             Ok(Value::Object(fields)) => fields,
             _ => RequestFields::new(),
         };
+
         let response = (self.run)(verb, fields).await?;
         serde_json::from_slice(&response)
-            .map_err(|error| wrong(format!("could not read the response: {error}")))
+            .map_err(|error| invalid(format!("could not read the response: {error}")))
     }
 }
 
@@ -73,7 +76,8 @@ struct WebSite {
     pub live: LivePages,
 }
 
-/// Locks a mutex even if it is poisoned. The data in this module is consistent after every statement, so a panic can't corrupt it.
+/// Locks a mutex even if it is poisoned. The data in this module is consistent after every statement, so a
+/// panic can't corrupt it.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -107,7 +111,8 @@ impl BoundWeb {
             ListenAddress::At(address) => vec![open(address)?],
             ListenAddress::Everywhere { port } => everywhere(port)?,
         };
-        let addresses: Vec<_> = listeners.iter().filter_map(|l| l.local_addr().ok()).collect();
+
+        let addresses: Vec<_> = listeners.iter().filter_map(|listener| listener.local_addr().ok()).collect();
         let scheme = if tls { "https" } else { "http" };
         for address in &addresses {
             tracing::info!(component = "web", "Listening for web requests on {scheme}://{address}");
@@ -120,7 +125,9 @@ impl BoundWeb {
         let port = self.addresses.first().map_or(0, SocketAddr::port);
         let access = AccessControl::new(state.access.clone(), port);
         let site = web::Data::new(WebSite { state, access, live: LivePages::new() });
+        // This task keeps the pages that are open in browsers up to date.
         actix_rt::spawn(live::keep_updated(Arc::downgrade(&site), site.state.operator.control.subscribe()));
+
         let routes = move |service: &mut web::ServiceConfig| {
             service.app_data(site);
             routes::configure(service);
@@ -133,13 +140,17 @@ fn open(address: SocketAddr) -> Result<TcpListener, WebError> {
     TcpListener::bind(address).map_err(|source| WebError::Bind { address, source })
 }
 
-/// Binds all addresses of the machine, like `monitor_port` of the Choria Provisioner. An IPv6 listener usually accepts IPv4 as
-/// well. If it doesn't, or without IPv6, this adds an IPv4 listener.
+/// Binds all addresses of the machine, like `monitor_port` of the Choria Provisioner. An IPv6 listener
+/// usually accepts IPv4 as well. If it doesn't, or without IPv6, this adds an IPv4 listener.
 fn everywhere(port: u16) -> Result<Vec<TcpListener>, WebError> {
-    let Ok(six) = open((Ipv6Addr::UNSPECIFIED, port).into()) else {
+    let Ok(ipv6) = open((Ipv6Addr::UNSPECIFIED, port).into()) else {
         return Ok(vec![open((Ipv4Addr::UNSPECIFIED, port).into())?]);
     };
-    let port = six.local_addr().map_or(port, |bound| bound.port());
-    let four = TcpListener::bind((Ipv4Addr::UNSPECIFIED, port));
-    Ok(std::iter::once(six).chain(four.ok()).collect())
+
+    // With port 0, both listeners must have the one that the system has chosen.
+    let port = ipv6.local_addr().map_or(port, |bound| bound.port());
+    match TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)) {
+        Ok(listener) => Ok(vec![ipv6, listener]),
+        Err(_) => Ok(vec![ipv6]),
+    }
 }

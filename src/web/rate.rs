@@ -1,4 +1,7 @@
-//! Calculates provisioning rates from periodic samples of the totals. The caller supplies the time.
+//! Calculates the provisioning rates that the overview page shows, from periodic samples of the totals.
+//!
+//! Each range of the chart keeps its own samples, further apart for longer ranges. The caller supplies the
+//! time.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -49,6 +52,7 @@ struct TotalsSample {
 #[derive(Debug, Default)]
 pub(super) struct Rates {
     recent: VecDeque<TotalsSample>,
+    /// In the order of [`Range::ALL`].
     ranges: [VecDeque<TotalsSample>; 4],
 }
 
@@ -58,27 +62,31 @@ pub(crate) struct Rate {
     /// Unix seconds.
     pub unix: i64,
     pub provisioned: u64,
-    /// Failed cycles.
+    /// Failed attempts to provision a server.
     pub failed: u64,
 }
 
 impl Rates {
+    /// Records the totals since the start, and drops the samples that are too old.
     pub fn sample(&mut self, provisioned: u64, failed: u64, at: Instant, wall: WallClock) {
         let sample = TotalsSample { at, unix: wall.seconds(), provisioned, failed };
         let age = |older: &TotalsSample| at.saturating_duration_since(older.at);
+
         self.recent.push_back(sample);
         while self.recent.front().is_some_and(|first| age(first) > WINDOW) {
             self.recent.pop_front();
         }
+
         for (range, samples) in Range::ALL.into_iter().zip(&mut self.ranges) {
             // Tolerate samples that are slightly early.
             let due = Duration::from_secs(range.step).saturating_sub(SAMPLE_EVERY / 2);
             if samples.back().is_some_and(|last| age(last) < due) {
                 continue;
             }
+
             samples.push_back(sample);
-            let end = Duration::from_secs(range.seconds).saturating_add(SAMPLE_EVERY);
-            while samples.front().is_some_and(|first| age(first) > end) {
+            let max_age = Duration::from_secs(range.seconds).saturating_add(SAMPLE_EVERY);
+            while samples.front().is_some_and(|first| age(first) > max_age) {
                 samples.pop_front();
             }
         }
@@ -111,6 +119,7 @@ fn rate(earlier: &TotalsSample, later: &TotalsSample) -> Rate {
             .unwrap_or_default();
         u64::try_from(rounded).unwrap_or(u64::MAX)
     };
+
     Rate {
         unix: later.unix,
         provisioned: per_minute(earlier.provisioned, later.provisioned),

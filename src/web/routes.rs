@@ -1,4 +1,5 @@
-//! The routes, the responses and headers that their handlers share, and the handlers for monitoring, assets and unknown paths.
+//! The routes, the responses and headers that their handlers share, and the handlers for monitoring, assets
+//! and unknown paths.
 
 use std::future::{Ready, ready};
 
@@ -21,6 +22,7 @@ const MAX_BODY: usize = 16 * 1024;
 
 const SCRIPT: &str = include_str!("assets/app.js");
 
+/// Registers all paths of the listener. `browse` serves the pages, `live` their updates, and `api` the JSON API.
 pub(super) fn configure(service: &mut web::ServiceConfig) {
     service
         .app_data(web::FormConfig::default().limit(MAX_BODY))
@@ -52,6 +54,7 @@ pub(super) fn configure(service: &mut web::ServiceConfig) {
         .service(page("/healthz").route(web::to(health)))
         .service(page("/readyz").route(web::to(readiness)))
         .default_service(web::to(unknown));
+
     for api::ApiRoute { method, path, route } in api::routes() {
         let resource = if method == Method::POST { form(&path) } else { page(&path) };
         service.service(resource.route(route));
@@ -70,8 +73,8 @@ fn form(path: &str) -> Resource {
     web::resource(path).route(web::route().guard(other).to(|| wrong_method("POST")))
 }
 
-fn asset(kind: &'static str, text: &'static str) -> Ready<HttpResponse> {
-    ready(HttpResponse::Ok().insert_header((CACHE_CONTROL, "no-cache")).content_type(kind).body(text))
+fn asset(content_type: &'static str, text: &'static str) -> Ready<HttpResponse> {
+    ready(HttpResponse::Ok().insert_header((CACHE_CONTROL, "no-cache")).content_type(content_type).body(text))
 }
 
 async fn metrics(site: web::Data<WebSite>) -> HttpResponse {
@@ -100,9 +103,9 @@ async fn readiness(site: web::Data<WebSite>) -> HttpResponse {
 }
 
 fn wrong_method(allowed: &'static str) -> Ready<HttpResponse> {
-    let mut wrong = plain(StatusCode::METHOD_NOT_ALLOWED, &format!("only {allowed} can be used here"));
-    wrong.headers_mut().insert(ALLOW, HeaderValue::from_static(allowed));
-    ready(wrong)
+    let mut response = plain(StatusCode::METHOD_NOT_ALLOWED, &format!("only {allowed} can be used here"));
+    response.headers_mut().insert(ALLOW, HeaderValue::from_static(allowed));
+    ready(response)
 }
 
 async fn unknown(request: HttpRequest) -> HttpResponse {

@@ -55,10 +55,12 @@ pub(super) struct Sessions {
 }
 
 impl Sessions {
-    /// Starts a session with these random texts for the cookie and the forms. `presented` is the digest of the token used for the login.
+    /// Starts a session. `id` and `csrf` are random texts for the cookie and the forms. `presented` is the
+    /// digest of the token used for the login.
     pub fn open(
         &mut self,
-        [id, csrf]: [String; 2],
+        id: &str,
+        csrf: String,
         who: &str,
         right: Right,
         presented: SecretDigest,
@@ -67,32 +69,38 @@ impl Sessions {
         self.expire(now);
         if self.list.len() >= MAX_SESSIONS {
             let oldest = self.list.iter().enumerate().min_by_key(|(_, session)| session.used);
-            if let Some(at) = oldest.map(|(at, _)| at) {
-                self.list.swap_remove(at);
+            if let Some((index, _)) = oldest {
+                self.list.swap_remove(index);
             }
         }
-        let (id, who) = (SecretDigest::of(id.as_bytes()), who.to_owned());
+
+        let id = SecretDigest::of(id.as_bytes());
+        let who = who.to_owned();
         self.list.push(LoginSession { id, csrf, who, right, presented, created: now, used: now });
     }
 
-    /// Finds a valid session. `current` returns the digest of the token that currently grants a permission, if there is one. The
-    /// session only lasts longer if `is_use` is set.
+    /// Finds a valid session. `current` returns the digest of the token that currently grants a permission,
+    /// if there is one. With `extends_session`, the session's idle time starts again.
     pub fn find(
         &mut self,
         id: &str,
         now: Instant,
-        is_use: bool,
+        extends_session: bool,
         current: impl Fn(Right) -> Option<SecretDigest>,
     ) -> Option<LoginSession> {
         self.expire(now);
+
         let id = SecretDigest::of(id.as_bytes());
-        let at = self.list.iter().position(|session| session.id.equals(&id))?;
-        let session = self.list.get_mut(at)?;
-        if !current(session.right).is_some_and(|token| token.equals(&session.presented)) {
-            self.list.swap_remove(at);
+        let index = self.list.iter().position(|session| session.id.equals(&id))?;
+        let session = self.list.get_mut(index)?;
+
+        let has_current_token = current(session.right).is_some_and(|token| token.equals(&session.presented));
+        if !has_current_token {
+            self.list.swap_remove(index);
             return None;
         }
-        if is_use {
+
+        if extends_session {
             session.used = now;
         }
         Some(session.clone())
@@ -120,8 +128,7 @@ mod tests {
     const TOKEN: &[u8] = b"token";
 
     fn open(sessions: &mut Sessions, id: &str, now: Instant) {
-        let random = [id.to_owned(), "form".to_owned()];
-        sessions.open(random, "kim", Right::Admin, SecretDigest::of(TOKEN), now);
+        sessions.open(id, "form".to_owned(), "kim", Right::Admin, SecretDigest::of(TOKEN), now);
     }
 
     fn find(sessions: &mut Sessions, id: &str, now: Instant) -> bool {

@@ -1,4 +1,7 @@
-//! Runs in which names are bound to machines.
+//! `bench --admission`: runs in which the provisioner checks which machine gets which name.
+//!
+//! Each emulated machine then shows two things: an *invitation*, a secret from the provisioner that allows
+//! new names, and *evidence*, a signature by its SSH host key over the key that its server has just made.
 
 use std::time::Duration;
 
@@ -12,11 +15,12 @@ use crate::emulate::NetworkFiles;
 use crate::stage::StageError;
 
 const INVITATION: &str = "invitation.json";
-/// The control service starts shortly after the web listener.
+/// `invite` may fail at first, because the provisioner takes commands shortly after it serves metrics.
 const INVITE_TRIES: usize = 50;
 
 impl BenchRun<'_> {
-    /// The delay of the evidence; `None` without admission. Other provisioners have none.
+    /// How long a machine takes to write its evidence. `None` without admission, which includes the runs of
+    /// another provisioner (`other`), since that lacks the feature.
     fn evidence(&self) -> Option<Duration> {
         self.setting.admission.filter(|_| self.other.is_none())
     }
@@ -31,7 +35,7 @@ impl BenchRun<'_> {
         set_key(&network.config, "admission", &json!({"new": "invited", "key_file": key_file}))
     }
 
-    /// Asks the running provisioner for an invitation for all servers.
+    /// Asks the running provisioner for an invitation for all servers. Does nothing without admission.
     pub(super) async fn invite(&self, network: &NetworkFiles) -> Result<(), StageError> {
         let mut log = Vec::new();
         for _ in 0..self.evidence().map_or(0, |_| INVITE_TRIES) {
@@ -51,6 +55,7 @@ impl BenchRun<'_> {
         if log.is_empty() { Ok(()) } else { Err(StageError::Ended { how: "invite failed".to_owned(), log }) }
     }
 
+    /// Adds the options for evidence and invitation to the command that starts the emulated servers.
     pub(super) fn show_evidence(&self, fleet: &mut Command) {
         if let Some(delay) = self.evidence() {
             fleet

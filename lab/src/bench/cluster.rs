@@ -9,7 +9,7 @@ use super::measure::{BenchNetwork, BenchRun, Children};
 use crate::stage::{Samples, StageError, free_port};
 
 impl BenchRun<'_> {
-    /// The number of provisioners of this run.
+    /// The number of provisioners of this run. Another program that is measured for comparison runs alone.
     pub(super) fn instances(&self) -> u8 {
         if self.other.is_some() { 1 } else { self.setting.instances }
     }
@@ -21,7 +21,8 @@ impl BenchRun<'_> {
         command
     }
 
-    /// Starts all instances but the first, and waits until each knows all. Returns the ports of their metrics.
+    /// Starts all instances but the first, and waits until each knows all. Returns the ports of their
+    /// metrics.
     pub(super) async fn start_peers(
         &self,
         setup: &BenchNetwork,
@@ -37,6 +38,8 @@ impl BenchRun<'_> {
                 .and_then(|text| std::fs::write(&choria, text))
                 .and_then(|()| std::fs::copy(&network.config, &config))
                 .map_err(StageError::setup("the configuration"))?;
+            // Each instance needs a port and a state folder of its own. The configuration that
+            // `quartermaster init` writes has both `listen` and `state_dir`.
             set_key(&config, "listen", &serde_json::Value::Null)?;
             set_key(&config, "monitor_port", &port.into())?;
             if self.setting.state || self.setting.network == "init" {

@@ -1,4 +1,5 @@
-//! Times `quartermaster diff` after a run.
+//! Times `quartermaster diff` after a run. That command works out what each provisioned server would get from
+//! the current rules, and groups the servers by the result. Other provisioners don't have it.
 
 use std::time::Duration;
 
@@ -10,23 +11,26 @@ use super::measure::BenchRun;
 use crate::emulate::NetworkFiles;
 use crate::stage::StageError;
 
-/// The instance reads changed rules within this time. `diff` uses no result of the background, so this gives it no head start.
+/// The instance reads changed rules within this time. It then starts to compare servers by itself, but `diff`
+/// doesn't use those results, so the wait gives it no head start.
 const SETTLING: Duration = Duration::from_millis(1500);
 
 impl BenchRun<'_> {
-    /// With `--diff`: changes a setting of every server in the rules, and returns the seconds from the start of the
-    /// command to its end. It is an error unless the command finds that change for all of them.
+    /// With `--diff`: changes a setting of every server in the rules, and returns the seconds from the start
+    /// of the command to its end. It is an error unless the command finds that change for all of them.
     pub(super) async fn time_diff(&self, network: &NetworkFiles) -> Result<Option<f64>, StageError> {
         if !self.setting.diff || self.other.is_some() {
             return Ok(None);
         }
 
+        // In this network, `helper` is the file of the rules. The new line extends its last rule.
         let rules = std::fs::read_to_string(&network.helper).map_err(StageError::setup("the rules"))?;
         let changed = rules + "    configuration: {loglevel: warn}\n";
         std::fs::write(&network.helper, changed).map_err(StageError::setup("the rules"))?;
         tokio::time::sleep(SETTLING).await;
 
         let mut command = Command::new(&self.programs.provisioner);
+        // Only the measured servers are named `node…`; those of the warm-up are not.
         command.args(["diff", "node*", "--json", "--config"]).arg(&network.config).kill_on_drop(true);
         let began = Instant::now();
         let output =

@@ -1,4 +1,7 @@
 //! The figures of one run, their spread over several runs, and the comparison with another provisioner.
+//!
+//! In a run, a *fleet* of emulated servers is provisioned. A *cycle* is one attempt for one server, and the
+//! *helper* is the program that the provisioner asks what the server gets.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -65,7 +68,8 @@ pub(crate) struct RunFigures {
     pub(crate) helper_runs: u64,
     /// Median time of a server's cycle, from its first provisioning request to its restart request.
     pub(crate) median_cycle_ms: Option<u64>,
-    /// Seconds from the first announcement (with `--announce discovery`: the first request) to the last `configure`.
+    /// Seconds from the first announcement (with `--announce discovery`: the first request) to the last
+    /// `configure`.
     pub(crate) elapsed_s: f64,
     /// Seconds from the first announcement until the last server was back from its restart.
     pub(crate) serving_s: f64,
@@ -77,6 +81,9 @@ pub(crate) struct RunFigures {
     pub(crate) helpers_cpu_s: f64,
     pub(crate) broker: Consumption,
     pub(crate) fleet: Consumption,
+    /// Messages that the brokers have delivered to any client, divided by `servers`. `None` with `--broker`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) deliveries_per_server: Option<f64>,
     /// Latencies by step.
     pub(crate) steps: BTreeMap<String, Latency>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -140,7 +147,7 @@ impl Spread {
 type ReadFigure = fn(&RunFigures) -> Option<f64>;
 
 /// The compared figures: name, whether a higher or a lower value is better, and the value.
-const COMPARED: [(&str, Better, ReadFigure); 11] = [
+const COMPARED: [(&str, Better, ReadFigure); 12] = [
     ("servers a minute", Better::More, |run| Some(run.per_minute)),
     ("elapsed, s", Better::Less, |run| Some(run.elapsed_s)),
     ("provisioner's CPU time, s", Better::Less, |run| Some(run.provisioner.cpu_s)),
@@ -150,6 +157,7 @@ const COMPARED: [(&str, Better, ReadFigure); 11] = [
     ("provisioner's peak memory, MiB", Better::Less, |run| Some(run.provisioner.peak_rss_mib)),
     ("broker's peak memory, MiB", Better::Less, |run| Some(run.broker.peak_rss_mib)),
     ("fleet's peak memory, MiB", Better::Less, |run| Some(run.fleet.peak_rss_mib)),
+    ("deliveries per server", Better::Less, |run| run.deliveries_per_server),
     ("wait of the additional server, s", Better::Less, |run| run.lone_s),
     ("diff, s", Better::Less, |run| run.diff_s),
 ];

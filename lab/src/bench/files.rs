@@ -1,4 +1,5 @@
-//! The files of a run, and the commands that name them.
+//! Edits the provisioner's YAML configuration for a benchmark run, writes scripts, and builds the commands
+//! that name these files.
 
 use std::path::Path;
 
@@ -18,6 +19,8 @@ pub(super) fn filled(words: &[String], values: &[(&str, &str)]) -> Command {
 
 /// Sets a top-level key of the provisioner's configuration. Null removes it.
 pub(super) fn set_key(file: &Path, key: &str, value: &serde_json::Value) -> Result<(), StageError> {
+    // The old entry is the key's line and the indented lines after it. The new one is appended as JSON, which
+    // is valid YAML.
     let mut is_inside = false;
     let is_other = |line: &&str| {
         is_inside = (is_inside && line.starts_with(' '))

@@ -1,4 +1,9 @@
-//! The helpers of measurements: one for each server of an x509 network, which signs its certificate request, and a long-running one.
+//! The helpers of measurements. A *helper* is the program that the provisioner asks what a server gets; its
+//! reply is the *decision*.
+//!
+//! `answer` runs once for each server of a network with certificates (x509), and signs its request. `serve`
+//! keeps running and answers many requests, as a *provider*: a program that declares its actions in a schema
+//! and is called over standard input and output.
 
 use std::io::{IsTerminal as _, Write as _, stdin, stdout};
 use std::path::Path;
@@ -59,7 +64,8 @@ fn signed_decision(dir: &Path, request: &Json) -> Result<Json, String> {
     }))
 }
 
-/// Serves standard input and output until the input ends. `rest` are the arguments after `--`: `schema`, or nothing.
+/// Serves standard input and output until the input ends. `rest` are the arguments after `--`: `schema`, or
+/// nothing.
 pub(super) fn serve(dir: &Path, rest: &[String]) -> Exit {
     let decision = std::fs::read_to_string(dir.join("decision.json")).unwrap_or_default();
     let mut helper = Helper { dir, decision: serde_json::from_str(&decision).unwrap_or_default() };

@@ -1,4 +1,9 @@
-//! Runs with the files of `quartermaster init`. nats-server stands in for the Choria broker.
+//! Benchmark runs with the keys and configuration that `quartermaster init` writes for a new site.
+//! nats-server stands in for the Choria broker.
+//!
+//! There, a file of *rules* decides what servers get; a run can use a *helper* program instead. *Staging*
+//! configures only a few servers at once, and raises that limit as they are *confirmed*: seen running after
+//! their restart, through a second login named `fleet`. `other` is another provisioner, for comparison.
 
 use std::path::Path;
 
@@ -14,9 +19,10 @@ use crate::emulate::NetworkFiles;
 use crate::program;
 use crate::stage::{StageError, free_port, start_broker};
 
-/// The default of `staging.max_unconfirmed`.
+/// The limit of staging grows no further than this, the default of `staging.max_unconfirmed`.
 const HIGHEST_LIMIT: usize = 2000;
-/// Both helpers read the folder of the server's key from their input, and print the reply with it in the place of `@`.
+/// Both helpers read the folder of the server's key from their input, and print the reply with it in the
+/// place of `@`.
 const PYTHON: &str = r#"#!/usr/bin/env python3
 import json, sys
 folder = json.load(sys.stdin)["ed25519_pubkey"]["directory"]
@@ -28,7 +34,7 @@ REPLY
 END"#;
 
 impl BenchRun<'_> {
-    /// Like [`Self::stage`].
+    /// Runs `init` and starts the brokers.
     pub(crate) async fn initialise(&self, children: &mut Children) -> Result<BenchNetwork, StageError> {
         let (port, monitor) = (free_port()?, free_port()?);
         let others = (1..self.setting.brokers).map(|_| free_port());
@@ -38,7 +44,12 @@ impl BenchRun<'_> {
             .map(|number| self.dir.join(format!("network{number}")))
             .find(|dir| !dir.exists())
             .unwrap_or_default();
-        let mut init = Command::new(program("quartermaster").map_err(StageError::Program)?);
+        // An older build must write its own configuration. A stand-in for the provisioner may have no `init`.
+        let mut init = if self.programs.has_init {
+            Command::new(&self.programs.provisioner)
+        } else {
+            Command::new(program("quartermaster").map_err(StageError::Program)?)
+        };
         let broker = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect::<Vec<_>>().join(",");
         let listen = format!("127.0.0.1:{monitor}");
         init.args(["init", "--broker", &broker, "--names", NAMES, "--listen", &listen, "--dir"]).arg(&dir);
@@ -56,6 +67,8 @@ impl BenchRun<'_> {
         Ok(BenchNetwork { network: NetworkFiles { dir, config, choria_config, helper }, monitor, port })
     }
 
+    /// Starts a broker on each port, with the certificate that `init` made for it. Several brokers form a
+    /// cluster. Several instances of the provisioner need JetStream, in which they share their work.
     async fn start_brokers(
         &self,
         network: &Path,
@@ -90,6 +103,7 @@ impl BenchRun<'_> {
                 .map_err(StageError::setup("the broker's configuration"))?;
             let mut command = Command::new(&self.programs.nats_server);
             command.arg("--config").arg(file);
+            children.monitor(&mut command)?;
             let broker = start_broker(command, &dir, *port).await?;
             match children.broker {
                 None => children.broker = Some(broker),
@@ -99,13 +113,15 @@ impl BenchRun<'_> {
         Ok(())
     }
 
-    /// Changes only what the setting asks for. Another provisioner has no rules, and gets the shell helper instead.
+    /// Changes only what the setting asks for. Another provisioner has no rules, and gets the shell helper
+    /// instead.
     pub(super) fn adapt_initialised(&self, setup: &BenchNetwork) -> Result<(), StageError> {
         let (setting, config) = (self.setting, &setup.network.config);
         let mut changes = Vec::new();
         if setting.helper != "rules" || self.other.is_some() {
             let (helper, reply) = (self.dir.join("helper"), reply(setup)?);
             write_script(&helper, &SHELL.replace("REPLY", &reply.replace('@', "$folder")))?;
+            // The file stays executable when its text is replaced.
             if setting.helper == "python" {
                 std::fs::write(&helper, PYTHON.replace("REPLY", &reply))
                     .map_err(StageError::setup("the helper"))?;
@@ -119,6 +135,7 @@ impl BenchRun<'_> {
             ]);
         }
         if setting.staging != StagingMode::Fleet {
+            // `renewal` and `duplicates` need the login `fleet`, so they are removed with it.
             changes.extend(["fleet", "renewal", "duplicates"].map(|key| (key, Value::Null)));
         }
         changes.extend((setting.staging == StagingMode::Off).then(|| ("staging", json!({"enabled": false}))));
@@ -129,7 +146,8 @@ impl BenchRun<'_> {
         changes.iter().try_for_each(|(key, value)| set_key(config, key, value))
     }
 
-    /// With `--proven`: provisions servers until staging has raised its limit. They keep running, or they would count as lost.
+    /// With `--proven`: provisions servers until staging has raised its limit, so that the measurement
+    /// doesn't include its slow start. They keep running, or staging would count them as failures.
     pub(super) async fn prove(
         &self,
         network: &NetworkFiles,

@@ -1,4 +1,9 @@
 //! One run: starts all processes, warms them up, provisions the fleet and computes the figures.
+//!
+//! The *fleet* is a process with emulated servers. The provisioner asks its *rules* or a *helper* program
+//! what each gets, and counts a server as *confirmed* when it sees it running after the restart. *Staging*
+//! limits the number of unconfirmed servers, and raises that limit as they are confirmed. Options that only
+//! Quartermaster has are skipped when another provisioner (`other`) is measured.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -8,6 +13,7 @@ use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
 use tokio::process::{ChildStdout, Command};
 use tokio::time::Instant;
 
+use super::deliveries::count_deliveries;
 use super::figures::{Consumption, RunFigures};
 use super::files::{filled, set_key, write_script};
 use super::probe::{Probe, latency, step_latencies};
@@ -32,6 +38,8 @@ const HELPER_MARGIN: Duration = Duration::from_secs(30);
 /// The programs of a measurement.
 #[derive(Debug, Clone)]
 pub(crate) struct BenchPrograms {
+    /// The provisioner is a build of Quartermaster, and runs `init` itself.
+    pub(crate) has_init: bool,
     pub(crate) provisioner: PathBuf,
     /// `quartermaster-lab`.
     pub(crate) lab: PathBuf,
@@ -48,11 +56,14 @@ pub(crate) struct Children {
     /// The other instances of a cluster.
     pub(super) peers: Vec<ChildProcess>,
     pub(super) fleet: Option<ChildProcess>,
+    /// With `--lone`: one server that starts after all others, to measure how long it waits.
     lone: Option<ChildProcess>,
-    /// The servers that have proven the revision.
+    /// With `--proven`: the servers that were provisioned first, to raise the limit of staging.
     pub(super) proof: Option<ChildProcess>,
     /// The other brokers of a cluster.
     pub(super) brokers: Vec<ChildProcess>,
+    /// The monitoring ports of the brokers.
+    monitors: Vec<u16>,
 }
 
 impl Children {
@@ -62,6 +73,15 @@ impl Children {
         for running in fleets.chain(&mut self.peers).chain(others).chain(&mut self.brokers) {
             running.stop(GRACE).await;
         }
+        self.monitors.clear();
+    }
+
+    /// Makes a nats-server show its counters, on the address on which it listens.
+    pub(super) fn monitor(&mut self, broker: &mut Command) -> Result<(), StageError> {
+        let port = free_port()?;
+        broker.args(["--http_port", &port.to_string()]);
+        self.monitors.push(port);
+        Ok(())
     }
 
     /// The usage of all instances together, and that of the broker.
@@ -130,12 +150,13 @@ impl BenchRun<'_> {
     ) -> Result<RunFigures, StageError> {
         let network = &setup.network;
         if self.setting.discovered() {
+            // The servers start first, so the provisioner misses their startup events and has to search.
             let mut fleet = self.start_fleet(network, children)?;
             while !fleet.all_started() {
                 read(&mut fleet, children).await?;
             }
             let probe = self.start_provisioner(setup, children).await?;
-            self.follow(fleet, probe, [Usage::default(); 2], network, children).await
+            self.follow(fleet, probe, [Usage::default(); 2], Some(0), network, children).await
         } else {
             let mut probe = self.start_provisioner(setup, children).await?;
             self.invite(network).await?;
@@ -150,10 +171,13 @@ impl BenchRun<'_> {
                 tokio::time::sleep(Duration::from_millis(20)).await;
                 probe.ask().await;
             }
+            // The figures leave out the warm-up: its response times are dropped, and the messages and the
+            // usage so far are subtracted later.
             probe.forget();
+            let delivered = count_deliveries(&children.monitors).await;
             let before = children.usage();
             let fleet = self.start_fleet(network, children)?;
-            self.follow(fleet, probe, before, network, children).await
+            self.follow(fleet, probe, before, delivered, network, children).await
         }
     }
 
@@ -180,13 +204,15 @@ impl BenchRun<'_> {
         };
         self.configure_admission(&network)?;
         self.configure(&network)?;
-        children.broker = Some(self.start_broker(&prepared, port).await?);
+        children.broker = Some(self.start_broker(&prepared, port, children).await?);
         Ok(BenchNetwork { network, monitor, port })
     }
 
     /// Writes the helper and state settings of this measurement.
     fn configure(&self, network: &NetworkFiles) -> Result<(), StageError> {
         let setting = self.setting;
+        // `exec` is a process for each server, and `provider` one that keeps running. `static.sh` prints a
+        // fixed reply, which won't do with x509, where each server needs its own certificate.
         let mut helper = match setting.helper.as_str() {
             // Other provisioners only support a process per server.
             "rules" if self.other.is_none() => PathBuf::new(),
@@ -227,6 +253,7 @@ impl BenchRun<'_> {
             StagingMode::Off if self.other.is_none() => {
                 set_key(&network.config, "staging", &serde_json::json!({"enabled": false}))
             }
+            // This adds the provisioner's second login, with which it pings running servers.
             StagingMode::Fleet if self.other.is_none() => {
                 std::fs::read_to_string(network.dir.join("fleet.yaml"))
                     .and_then(|login| {
@@ -238,7 +265,12 @@ impl BenchRun<'_> {
         }
     }
 
-    async fn start_broker(&self, prepared: &PreparedNetworks, port: u16) -> Result<ChildProcess, StageError> {
+    async fn start_broker(
+        &self,
+        prepared: &PreparedNetworks,
+        port: u16,
+        children: &mut Children,
+    ) -> Result<ChildProcess, StageError> {
         let mut command = if let Some(words) = &self.programs.broker {
             let own = prepared.broker_config.to_string_lossy();
             let choria = prepared.choria_broker_config.to_string_lossy();
@@ -246,6 +278,7 @@ impl BenchRun<'_> {
         } else {
             let mut command = Command::new(&self.programs.nats_server);
             command.arg("--config").arg(&prepared.broker_config);
+            children.monitor(&mut command)?;
             if self.instances() > 1 {
                 command.args(["--jetstream", "--store_dir", "jetstream"]);
             }
@@ -276,7 +309,8 @@ impl BenchRun<'_> {
         let provisioner = children.provisioner.insert(self.start("provisioner", command, false)?);
         Samples::wait(provisioner, *monitor).await?;
         let peers = self.start_peers(setup, children).await?;
-        // Other brokers require a login.
+        // The probe also times `status` requests, which only Quartermaster answers. It has no login, which
+        // other brokers require.
         let has_control = self.other.is_none() && self.programs.broker.is_none();
         Ok(Probe::new(*monitor, peers, has_control.then(|| format!("nats://127.0.0.1:{port}"))).await)
     }
@@ -327,7 +361,8 @@ impl BenchRun<'_> {
         command.args(["--connections", &setting.connections.to_string()]);
         command.args(["--reply-delay", &millis(setting.reply_delay), "--ramp", &millis(setting.ramp)]);
         if setting.connections > 1 {
-            // TLS handshakes only load the broker and the fleet, so they are completed before the measurement starts.
+            // TLS handshakes only load the broker and the fleet, so they are completed before the measurement
+            // starts.
             command.arg("--together");
         }
         if let Some(delay) = setting.restart_delay {
@@ -341,13 +376,14 @@ impl BenchRun<'_> {
             .ok_or_else(|| StageError::Ended { how: "the fleet has no output".to_owned(), log: Vec::new() })
     }
 
-    /// Follows the fleet until all servers are back or the time limit is reached, and computes the figures. `before` is the earlier usage
-    /// of provisioner and broker.
+    /// Follows the fleet until all servers are back or the time limit is reached, and computes the figures.
+    /// `before` is the earlier usage of provisioner and broker.
     async fn follow(
         &mut self,
         mut fleet: FleetOutput,
         mut probe: Probe,
         before: [Usage; 2],
+        delivered_before: Option<u64>,
         network: &NetworkFiles,
         children: &mut Children,
     ) -> Result<RunFigures, StageError> {
@@ -399,9 +435,11 @@ impl BenchRun<'_> {
         }
         self.view.clear();
         let ([provisioner, broker], of_fleet) = (children.usage(), usage(children.fleet.as_ref()));
+        // Servers that started before the provisioner are timed from the first request, not from their start.
         let elapsed = if self.setting.discovered() { fleet.times.served_ms } else { fleet.times.worked_ms };
         let elapsed_s = Duration::from_millis(elapsed.unwrap_or(0)).as_secs_f64();
         let configured = fleet.stats.configures.min(servers) as f64;
+        let delivered = count_deliveries(&children.monitors).await.zip(delivered_before);
         Ok(RunFigures {
             servers,
             provisioned: fleet.stats.provisioned,
@@ -417,6 +455,8 @@ impl BenchRun<'_> {
             helpers_cpu_s: provisioner.children_cpu.saturating_sub(before[0].children_cpu).as_secs_f64(),
             broker: Consumption::between(before[1], broker),
             fleet: Consumption::between(Usage::default(), of_fleet),
+            deliveries_per_server: delivered
+                .map(|(now, before)| now.saturating_sub(before) as f64 / servers as f64),
             steps: step_latencies(&baseline, probe.latest()),
             helper_wait: latency(&baseline, probe.latest(), "quartermaster_helper_wait_seconds"),
             queue_wait: latency(&baseline, probe.latest(), "quartermaster_queue_wait_seconds"),

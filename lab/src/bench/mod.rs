@@ -1,9 +1,14 @@
-//! `quartermaster-lab bench`: runs broker, fleet and provisioner as processes on this machine, measures them, and compares the
-//! results with another provisioner.
+//! `quartermaster-lab bench`: runs broker, fleet and provisioner as processes on this machine, measures them,
+//! and compares the results with another provisioner.
+//!
+//! The *fleet* consists of emulated servers. The provisioner asks its *rules* or a *helper* program what each
+//! gets. With *staging*, it configures a few servers first, and more at once as it sees them running again;
+//! the *fleet login* is a second connection on which it pings them for that.
 
 mod admission;
 mod chart;
 mod cluster;
+mod deliveries;
 mod diff;
 mod figures;
 mod files;
@@ -41,7 +46,8 @@ pub struct BenchArgs {
     /// Number of runs, each with newly started processes
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=1000))]
     runs: u32,
-    /// Compare staged provisioning, no staging, and staging with the fleet login; the first is reported in full [default: on,off,fleet; with --sweep or --broker: on]
+    /// Compare staged provisioning, no staging, and staging with the fleet login; the first is reported in
+    /// full [default: on,off,fleet; with --sweep or --broker: on]
     #[arg(long, value_name = "MODE,...", value_delimiter = ',', conflicts_with = "soak")]
     staging: Vec<StagingMode>,
     /// Then measure this provisioner in the same way; {config} and {choria_config} are replaced by its files
@@ -53,12 +59,14 @@ pub struct BenchArgs {
     /// With --sweep: file for the chart
     #[arg(long, value_name = "FILE", default_value = "quartermaster-bench.svg", requires = "sweep")]
     svg: PathBuf,
-    /// Instead, provision waves of --servers for this long, and check whether the provisioner's memory grows (10m: with --servers 4000)
+    /// Instead, provision waves of --servers for this long, and check whether the provisioner's memory grows
+    /// (10m: with --servers 4000)
     #[arg(long, value_name = "TIME", value_parser = parse_cfg_duration, conflicts_with_all = ["sweep", "against", "lone", "announce"])]
     soak: Option<Duration>,
     #[command(flatten)]
     nats_server: NatsServerArg,
-    /// Start this broker instead, for example `choria broker run --config {choria_broker_config}`; {broker_config} is nats-server's
+    /// Start this broker instead, for example `choria broker run --config {choria_broker_config}`;
+    /// {broker_config} is nats-server's
     #[arg(long, value_name = "CMD")]
     broker: Option<String>,
     /// Print JSON
@@ -80,6 +88,7 @@ pub struct BenchArgs {
 
 /// Runs the measurement and prints the result.
 pub fn run(args: &BenchArgs) -> Exit {
+    // The provisioner of a run starts this same command as its helper.
     if let Some(dir) = &args.sign_as {
         return helpers::answer(dir);
     }
@@ -95,7 +104,7 @@ pub fn run(args: &BenchArgs) -> Exit {
     }
 }
 
-/// The words of `--against` and `--broker`.
+/// Refuses options that don't go together, and returns the words of `--against` and `--broker`.
 fn commands(args: &BenchArgs) -> Result<[Option<Vec<String>>; 2], String> {
     if ["provider", "rules"].contains(&args.setting.helper.as_str()) && !args.setting.helper_delay.is_zero() {
         return Err("--helper-delay cannot be used with the long-running helper, or with rules".to_owned());
@@ -153,7 +162,7 @@ async fn bench(
     };
     let provisioner = program("quartermaster").map_err(StageError::Program)?;
     let lab = program("quartermaster-lab").map_err(StageError::Program)?;
-    let programs = BenchPrograms { provisioner, lab, nats_server, broker };
+    let programs = BenchPrograms { has_init: false, provisioner, lab, nats_server, broker };
     let mut bench = BenchRunner { args, programs, against, children: Children::default() };
     let outcome = until_interrupted(Box::pin(bench.work())).await;
     bench.children.stop().await;
@@ -205,8 +214,9 @@ impl BenchRunner<'_> {
 
     fn setting(&self, servers: usize, staging: StagingMode) -> BenchSetting {
         let setting = self.args.setting.clone();
-        // With discovery, the warm-up servers would be found together with the measured ones. With the fleet login, they would take
-        // the place of the canary servers, and end before they are confirmed.
+        // With discovery, the warm-up servers would be found together with the measured ones. With the fleet
+        // login, they would be the few servers that staging tries first, and exit before they are pinged.
+        // `--proven` provisions other servers first anyway.
         let warm_up = if setting.discovered() || setting.proven || staging == StagingMode::Fleet {
             0
         } else {
@@ -307,17 +317,20 @@ pub struct BenchSetting {
     /// The provisioner's workers
     #[arg(long, value_name = "W", default_value_t = 4)]
     pub(crate) workers: usize,
-    /// The helper: a small shell script for each server (exec), a long-running one (provider), rules (the other provisioner gets the example x509.py or issuer.rb), or your own program
+    /// The helper: a small shell script for each server (exec), a long-running one (provider), rules (the
+    /// other provisioner gets the example x509.py or issuer.rb), or your own program
     #[arg(long, value_name = "exec|provider|rules|PATH", default_value = "exec")]
     pub(crate) helper: String,
     /// Additional run time of the helper
     #[arg(long, value_name = "TIME", default_value = "0s", value_parser = parse_cfg_duration)]
     #[serde(rename = "helper_delay_ms", serialize_with = "as_millis")]
     pub(crate) helper_delay: Duration,
-    /// The kind of network; init has the settings that `quartermaster init` writes, and takes the helpers rules, exec and python
+    /// The kind of network; init has the settings that `quartermaster init` writes, and takes the helpers
+    /// rules, exec and python
     #[arg(long, value_name = "KIND", default_value = "plain", value_parser = ["plain", "issuer", "x509", "init"])]
     pub(crate) network: String,
-    /// How servers are found: by their startup events (events), or by a discovery after the provisioner's start (discovery)
+    /// How servers are found: by their startup events (events), or by a discovery after the provisioner's
+    /// start (discovery)
     #[arg(long, value_name = "HOW", default_value = "events", value_parser = ["events", "discovery"])]
     pub(crate) announce: String,
     /// Delay before each reply of a server

@@ -1,4 +1,5 @@
-//! Measures the provisioner while it works: response times of `/metrics` and control, and latencies from its histograms.
+//! Measures the provisioner while it works: response times of `/metrics` and of *control*, its NATS service
+//! for operators' commands, and latencies from its histograms.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -120,7 +121,8 @@ struct Histogram {
     buckets: Vec<(f64, f64)>,
 }
 
-/// Latencies by step, from Quartermaster's histograms or else from the summaries that both provisioners export.
+/// Latencies by step of provisioning, from Quartermaster's histograms or else from the summaries that the
+/// Choria Provisioner exports too. Those label each request as `AGENT#ACTION`.
 pub(super) fn step_latencies(before: &Samples, after: &Samples) -> BTreeMap<String, Latency> {
     let ours = latencies(before, after, "quartermaster_step_seconds", "step");
     if !ours.is_empty() {
@@ -143,6 +145,7 @@ pub(super) fn latency(before: &Samples, after: &Samples, name: &str) -> Option<L
     latencies(before, after, name, "").into_values().next()
 }
 
+/// The latencies of what was observed between two scrapes, by the value of `label`.
 fn latencies(before: &Samples, after: &Samples, name: &str, label: &str) -> BTreeMap<String, Latency> {
     let (before, after) = (gather(before, name, label), gather(after, name, label));
     let nothing = Histogram::default();

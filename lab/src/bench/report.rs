@@ -102,7 +102,8 @@ pub(super) struct BenchReport {
     /// Figures of each run of Quartermaster.
     pub(super) runs: Vec<RunFigures>,
     pub(super) summary: Vec<Summary>,
-    /// The runs in the further modes of `--staging`.
+    /// The runs in the further modes of `--staging`. They show what it costs to limit how many servers are
+    /// changed at once.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) staging: Vec<StagingRuns>,
     /// Figures of each run of the other provisioner.
@@ -188,6 +189,8 @@ impl BenchReport {
         for summary in &self.summary {
             add(&mut table, summary.figure, summary.spread);
         }
+        // A slow helper, the program that runs for each server, caps the rate at one run for each worker at a
+        // time.
         if let Some(limit) = self.setting.helper_limit() {
             let share = Spread::of(self.runs.iter().map(|run| run.per_minute * 100.0 / limit));
             add(&mut table, "of the maximum with this helper, %", share);

@@ -1,4 +1,8 @@
-//! Runs with rules instead of a helper, in a test network.
+//! `bench --helper rules` in a test network: a YAML file of *rules* decides what servers get, instead of a
+//! *helper* program. Another provisioner has no rules, and gets an example helper that does the same work.
+//!
+//! The kind of network says how servers log in: with certificates (`x509`), with signed tokens (`issuer`), or
+//! without a check (`plain`).
 
 use std::path::PathBuf;
 
@@ -9,7 +13,7 @@ use crate::emulate::NetworkFiles;
 use crate::stage::StageError;
 
 pub(super) const NAMES: &str = "*.example.net";
-/// What `issuer.rb` decides, as far as rules can.
+/// What the example helper `issuer.rb` decides, as far as rules can.
 const RULES: &str = r#"rules:
   - names: ["*.example.net"]
     action_policies: {rpcutil.policy: "policy default deny\nallow\t*\tping inventory\t*\t*\n"}
@@ -20,6 +24,7 @@ const RULES: &str = r#"rules:
 pub(super) fn use_rules(network: &NetworkFiles, kind: &str) -> Result<(), StageError> {
     std::fs::write(network.dir.join("rules.yaml"), RULES).map_err(StageError::setup("the rules"))?;
     set_key(&network.config, "helper", &json!(null))?;
+    // The helper has signed the certificates. Without it, the provisioner needs the CA.
     if kind == "x509" {
         let certificates = json!({"names": [NAMES], "ca": {"certificate": "ca.pem", "key": "ca.key"}});
         set_key(&network.config, "certificates", &certificates)?;

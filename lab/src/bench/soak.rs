@@ -1,5 +1,5 @@
-//! `--soak`: provisions waves of servers for some time and checks that the provisioner doesn't leak memory, descriptors or
-//! threads.
+//! `--soak`: provisions waves of servers for some time and checks that the provisioner doesn't leak memory,
+//! descriptors or threads.
 
 use std::time::Duration;
 
@@ -15,7 +15,8 @@ use crate::stage::{ProvisioningProgress, StageError, Usage};
 
 /// Interval between waves. A wave starts later if the previous one is not provisioned yet.
 const PACE: Duration = Duration::from_secs(10);
-/// Names repeat after this many waves. By then the provisioner has forgotten the first servers with these names.
+/// Names repeat after this many waves. By then the provisioner has forgotten the first servers with these
+/// names.
 const WAVES: u64 = 12;
 /// How often the provisioner is sampled.
 const SAMPLE_EVERY: Duration = Duration::from_secs(1);
@@ -27,7 +28,8 @@ const MEMORY_KIB: f64 = 8.0 * 1024.0;
 const DESCRIPTORS: f64 = 16.0;
 const THREADS: f64 = 4.0;
 
-/// The median of a figure early and late in the run.
+/// The median of a figure early and late in the run. The first quarter is left out, because growth at the
+/// start is not a leak.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
 pub(super) struct Trend {
     /// In the second quarter.
@@ -81,20 +83,37 @@ impl Soak {
         add("memory, KiB", self.memory_kib);
         add("descriptors", self.descriptors);
         add("threads", self.threads);
+
+        let grown = grown_resources(self.memory_kib, self.descriptors, self.threads);
+        let verdict = if self.flat { "flat".to_owned() } else { grown.join(", ") };
         format!(
-            "{}\n{} servers in {} waves over {:.0} s, {} of them unfinished in their time\n{table}\n{}",
+            "{}\n{} servers in {} waves over {:.0} s, {} of them unfinished in their time\n{table}\n{verdict}",
             self.machine.line(),
             self.provisioned,
             self.waves,
             self.seconds,
             self.unfinished,
-            if self.flat { "flat" } else { "memory grows" }
         )
     }
 
     pub(super) const fn good(&self) -> bool {
         self.flat && self.unfinished == 0
     }
+}
+
+/// A phrase for each resource that has grown by more than is allowed.
+fn grown_resources(memory_kib: Trend, descriptors: Trend, threads: Trend) -> Vec<&'static str> {
+    let mut grown = Vec::new();
+    if !memory_kib.within((memory_kib.early * MEMORY_SHARE).max(MEMORY_KIB)) {
+        grown.push("memory grows");
+    }
+    if !descriptors.within(DESCRIPTORS) {
+        grown.push("descriptors grow");
+    }
+    if !threads.within(THREADS) {
+        grown.push("threads grow");
+    }
+    grown
 }
 
 /// Samples of the provisioner's resource usage.
@@ -154,6 +173,7 @@ impl BenchRun<'_> {
                 tokio::time::sleep(SAMPLE_EVERY).await;
                 sample(children, &mut samples).await?;
             }
+            // Here the progress bar counts seconds instead of servers.
             self.view.show(ProvisioningProgress {
                 provisioned: begin.elapsed().as_secs().min(length.as_secs()),
                 ..ProvisioningProgress::default()
@@ -161,9 +181,7 @@ impl BenchRun<'_> {
         }
         let memory_kib = Trend::of(&samples.memory);
         let (descriptors, threads) = (Trend::of(&samples.descriptors), Trend::of(&samples.threads));
-        let flat = memory_kib.within((memory_kib.early * MEMORY_SHARE).max(MEMORY_KIB))
-            && descriptors.within(DESCRIPTORS)
-            && threads.within(THREADS);
+        let flat = grown_resources(memory_kib, descriptors, threads).is_empty();
         Ok(Soak {
             machine,
             versions,
@@ -222,6 +240,25 @@ mod tests {
         let mut settled = vec![9.0; 100];
         settled.splice(0..20, (0..20).map(|_| 1.0));
         assert!(Trend::of(&settled).within(0.0));
+    }
+
+    #[test]
+    fn verdict_names_what_has_grown() {
+        let rising = Trend { early: 10.0, late: 100.0 };
+        let soak = Soak {
+            machine: MachineInfo::default(),
+            versions: Versions::default(),
+            setting: BenchSetting::default(),
+            seconds: 1.0,
+            waves: 1,
+            unfinished: 0,
+            provisioned: 1,
+            memory_kib: Trend::default(),
+            descriptors: rising,
+            threads: rising,
+            flat: false,
+        };
+        assert_eq!(soak.text().lines().last(), Some("descriptors grow, threads grow"));
     }
 
     #[test]

@@ -1,4 +1,11 @@
-//! The RPC actions of a server, with the exact texts of real servers. `configure` also checks what a broker or TLS would check later.
+//! The RPC actions of an emulated Choria server, with the exact texts of real servers.
+//!
+//! A new server waits in *provisioning mode*. A provisioner reads its token (`jwt`), has it make a key
+//! (`gen25519`) or a certificate request (`gencsr`), and sends `configure` and `restart`. The server is then
+//! *serving*, until `reprovision` sends it back. A `ServerFault` is a failure that a test has asked for.
+//!
+//! `configure` also checks what a broker or TLS would check later. A real server would not notice these
+//! problems, so the action succeeds, and they are only recorded as *complaints*.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -36,6 +43,7 @@ const SSL_DIR: &str = "/etc/choria/ssl";
 const AGENT_LIMIT: Duration = Duration::from_secs(20);
 /// The shortest time to a restart.
 const RESTART: Duration = Duration::from_secs(2);
+/// These actions lock the server for their sender for a while, which keeps other provisioners out.
 const LOCKED: [&str; 5] = ["configure", "gen25519", "gencsr", "jwt", "release_update"];
 const ACTIONS: [&str; 8] =
     ["configure", "gen25519", "gencsr", "jwt", "release_update", "reprovision", "restart", "shutdown"];
@@ -104,7 +112,8 @@ pub(super) fn call(
     }
 }
 
-/// The nine keys in the order of real servers. The facts are passed on unchanged, so that numbers keep their digits.
+/// The nine keys in the order of real servers. The facts are passed on unchanged, so that numbers keep their
+/// digits.
 fn inventory(server: &EmulatedServer, now: WallClock) -> String {
     let mut agents = AGENTS;
     agents.sort_unstable();
@@ -158,6 +167,7 @@ fn provision(
     let arguments = Arguments::decode(data).map_err(|error| {
         Refusal::Error(4, format!("Could not parse request data for choria_provision#{action}: {error}"))
     })?;
+    // `cht` is the secret in the server's provisioning.jwt, which a provisioner has to know.
     let token = &server.settings.network.claims.cht;
     if server.has(action, &ServerFault::WrongToken) || (!token.is_empty() && arguments.token != *token) {
         server.record.token_refusals += 1;
@@ -193,6 +203,7 @@ fn gen25519(server: &mut EmulatedServer, nonce: &str, now: WallClock) -> String 
     let key = SigningKey::from_bytes(&seed);
     server.disk.server_jwt = None;
     server.disk.seed = Some(seed);
+    // With `made_key`, the machine soon shows evidence in its facts that ties the new key to its host key.
     server.made_key(|| Some(FreshKey::of_ed25519(key.verifying_key().as_bytes())), now);
     let public = hex::encode(key.verifying_key().to_bytes());
     let signature = hex::encode(key.sign(nonce.as_bytes()).to_bytes());
@@ -213,6 +224,7 @@ fn gencsr(server: &mut EmulatedServer, mut subject: CsrSubject, now: WallClock) 
     Ok(format!(r#"{{"csr":{csr},"public_key":{public_key},"ssldir":"{SSL_DIR}"}}"#))
 }
 
+/// Schedules the restart. `splay` limits a random extra delay, in seconds.
 fn restart(server: &mut EmulatedServer, splay: i64, now: WallClock) -> Outputs {
     let refused = |why: &str| Err(Refusal::failed(format!("Configuration {CONFIG_FILE} {why}")));
     if server.disk.config.is_none() {
@@ -311,6 +323,7 @@ pub(super) fn configure(server: &mut EmulatedServer, arguments: &Arguments, now:
         server.disk.server_jwt = Some(arguments.server_jwt.clone());
     }
     server.disk.config = Some(written_and_read(&config));
+    // A configuration that can't work is accepted, but the server won't come back from its restart.
     server.disk.defect = server.defect(arguments, now);
     server.record.expires = expiry(arguments);
     server.record.config_digest = Some(hex::encode(Sha256::digest(text.as_bytes())));
@@ -329,14 +342,16 @@ pub(super) fn configure(server: &mut EmulatedServer, arguments: &Arguments, now:
             server.disk.policies.insert(name.clone(), policy.clone());
         }
     }
-    // Only a server that fell back to provisioning mode may be configured again; other repetitions count as duplicates.
+    // Only a server that fell back to provisioning mode may be configured again; other repetitions count as
+    // duplicates.
     server.note(FleetEvent::Configured(server.record.configures > server.record.returns()));
     server.record.configures += 1;
     server.announce(EventKind::Provisioned, None, now);
     Ok(message(&format!("Wrote {} lines to {CONFIG_FILE}", config.len() + 1)))
 }
 
-/// Uses no code of the provisioner, so that tests can compare the two.
+/// The earliest expiry of the token, its issuer, the certificate and the CA. Uses no code of the provisioner,
+/// so that tests can compare the two.
 fn expiry(Arguments { server_jwt, certificate, ca, .. }: &Arguments) -> Option<i64> {
     let claims = decode_claims(server_jwt).unwrap_or_default();
     let token = ["exp", "issexp"].into_iter().filter_map(|name| claims.get(name)?.as_i64());
@@ -419,6 +434,7 @@ fn check_token(server: &EmulatedServer, jwt: &str, now: WallClock) -> Result<(),
     };
     let claims = claims.map_err(|error| causes(&error))?;
     let own = server.disk.seed.map(|seed| ed25519_dalek::SigningKey::from_bytes(&seed).verifying_key());
+    // In such a network, brokers only trust one key, the issuer. A token's `tcs` must lead back to it.
     let is_issuer =
         network.generation() == Generation::V2 && matches!(network.server_key, Some(VerifyKey::Ed25519(_)));
     if claims.identity != server.identity.as_str() {

@@ -1,4 +1,5 @@
-//! Connects to the broker like Choria servers.
+//! Connects a fleet of emulated servers to the broker like real Choria servers. A server has one login while
+//! it waits for its configuration (*provisioning mode*), and another afterwards.
 
 use std::io;
 use std::os::unix::process::CommandExt as _;
@@ -17,21 +18,22 @@ use tokio::sync::Semaphore;
 use super::fleet::EmulatorSettings;
 use super::record::{FleetEvent, Totals};
 
-/// Maximum number of concurrent handshakes. With thousands at once on a few cores, each would exceed its time limit and start
-/// again, forever.
+/// Maximum number of concurrent handshakes. With thousands at once on a few cores, each would exceed its time
+/// limit and start again, forever.
 const HANDSHAKES: usize = 64;
 
 #[derive(Clone)]
 pub(super) enum BrokerLogin {
     /// A server in provisioning mode: with its provisioning token and the user and password from that token.
     Provisioning,
-    /// A provisioned server of an issuer network: with its token and the broker's nonce, signed with its key.
+    /// A provisioned server of a network with tokens: with its own, and the broker's nonce signed by its key.
     Server { jwt: String, seed: [u8; 32] },
     /// A provisioned server of a network without tokens.
     None,
 }
 
-/// Why a connection failed. Rejected logins and unreachable brokers are not among them: they are retried forever.
+/// Why a connection failed. Rejected logins and unreachable brokers are not among them: they are retried
+/// forever.
 #[derive(Debug, thiserror::Error)]
 pub enum FleetConnectError {
     /// The broker's address can't be used.
@@ -59,8 +61,8 @@ impl Connector {
         Self { settings, totals, handshakes: Arc::new(Semaphore::new(HANDSHAKES)) }
     }
 
-    /// Connects, with any number of attempts, and subscribes. Completes when the broker has processed the subscriptions, however long
-    /// that takes. The client reconnects by itself when the connection is lost.
+    /// Connects, with any number of attempts, and subscribes. Completes when the broker has processed the
+    /// subscriptions, however long that takes. The client reconnects by itself when the connection is lost.
     pub(super) async fn connect(
         &self,
         name: Option<String>,
@@ -91,6 +93,7 @@ impl Connector {
 
     async fn open(&self, name: Option<String>, login: BrokerLogin) -> Result<Client, FleetConnectError> {
         let network = &self.settings.network;
+        // Tests can ask that waiting servers use the brokers in their provisioning token, as real ones do.
         let brokers = match login {
             BrokerLogin::Provisioning if network.is_dialled => network.brokers(),
             _ => self.settings.brokers.clone(),
@@ -170,9 +173,9 @@ const ROOTS_FILE: &str = "SSL_CERT_FILE";
 /// Environment variable with the directory of the system's root certificates.
 const ROOTS_DIR: &str = "SSL_CERT_DIR";
 
-/// Restarts this program in the same process, with the same arguments but without the system's root certificates. The NATS client
-/// would load them for every connection, although they aren't used here, and this takes much longer than a handshake. Only
-/// returns if nothing needs to be done or on failure.
+/// Restarts this program in the same process, with the same arguments but without the system's root
+/// certificates. The NATS client would load them for every connection, although they aren't used here, and
+/// this takes much longer than a handshake. Only returns if nothing needs to be done or on failure.
 pub(super) fn restart_without_roots() -> io::Result<()> {
     let empty = "/dev/null";
     if std::env::var_os(ROOTS_FILE).is_some_and(|file| file == empty) && std::env::var_os(ROOTS_DIR).is_none()

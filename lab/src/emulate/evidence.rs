@@ -1,4 +1,10 @@
-//! The facts with which an emulated machine shows who it is, as the script of `quartermaster init` writes them.
+//! The facts with which an emulated machine shows who it is, as the script of `quartermaster init` writes
+//! them.
+//!
+//! *Facts* are the JSON with which a server describes its machine. While it is provisioned, the server makes
+//! a *fresh key* for its new credentials. The *evidence* is a signature over that key and the server's name
+//! by the machine's SSH host key, which ties both to this machine. The *invitation* is a secret from an
+//! operator that allows the machine to take a new name.
 
 use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::evidence::{EVIDENCE_FACT, FreshKey, INVITATION_FACT, NAMESPACE, SSH};
@@ -12,7 +18,8 @@ use super::network::seeded;
 use super::server::{EmulatedServer, after};
 
 impl EmulatedServer {
-    /// Notes the key that the server has just made. `key` is only called if the machine shows evidence.
+    /// Notes the key that the server has just made, and when its evidence will appear: the real script takes
+    /// a moment. `key` is only called if the machine shows evidence.
     pub(super) fn made_key(&mut self, key: impl FnOnce() -> Option<FreshKey>, now: WallClock) {
         self.disk.fresh =
             self.settings.evidence.and_then(|delay| Some(Box::new((key()?, after(now, delay)))));
@@ -37,7 +44,8 @@ impl EmulatedServer {
         format!("{{{}}}", members.join(","))
     }
 
-    /// Of the facts, a filter can only search the signature of the evidence.
+    /// Whether a request with this filter is for this server. Of the facts, a filter can only search the
+    /// signature of the evidence, by which a provisioner addresses one of several machines with one name.
     pub(super) fn matches(&self, filter: &Filter, agents: &[&str], identity: &str) -> bool {
         if filter.fact.is_empty() {
             return filter.matches(agents, identity);
@@ -49,8 +57,8 @@ impl EmulatedServer {
             && Filter { fact: Vec::new(), ..filter.clone() }.matches(agents, identity)
     }
 
-    /// Returns the statement and its signature. The host key depends on name and seed, so a fleet with another
-    /// seed consists of other machines.
+    /// Returns the statement and its signature. The host key depends on name and seed, so a fleet with
+    /// another seed consists of other machines.
     fn sign(&self, key: &FreshKey) -> Option<(String, String)> {
         let seed = seeded(self.settings.seed, &format!("host key of {}", self.identity)).random();
         let statement = format!("{} {}", key.as_str(), self.identity);

@@ -1,8 +1,9 @@
-//! `--fault`: which faults occur on which servers. Each kind is defined once, in [`FAULTS`].
+//! `--fault`: which faults occur on which emulated servers. Each kind is defined once, in [`FAULTS`]. A
+//! *malformation* is one of the ways in which a reply can be invalid.
 //!
-//! A plan is a comma-separated list of `KIND[:ARGUMENT][/ACTION]=WHO`. WHO is a fraction (`0.1`), `all`, or identities
-//! (`@web1.example.net`, several joined by `+`). Fractions are drawn from the fleet's seed, separately for each entry, so the
-//! same seed gives the same servers the same faults.
+//! A plan is a comma-separated list of `KIND[:ARGUMENT][/ACTION]=WHO`. WHO is a fraction (`0.1`), `all`, or
+//! identities (`@web1.example.net`, several joined by `+`). Fractions are drawn from the fleet's seed,
+//! separately for each entry, so the same seed gives the same servers the same faults.
 
 use std::time::Duration;
 
@@ -138,7 +139,7 @@ pub const FAULTS: &[FaultKind] = &[
     kind("facts", false, Argument::Size(ServerFault::Facts), "has facts of about this size"),
 ];
 
-/// The actions of a provisioning cycle.
+/// The requests that a provisioner sends to a server.
 const ACTIONS: &[&str] =
     &["jwt", "gen25519", "inventory", "gencsr", "shutdown", "release_update", "configure", "restart"];
 /// The longest accepted duration.

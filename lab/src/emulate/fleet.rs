@@ -1,4 +1,7 @@
 //! Starts a fleet of emulated servers and controls it.
+//!
+//! Each server waits in *provisioning mode* until a provisioner configures it, and then restarts in *normal
+//! mode*. The servers are dealt out to *groups*, each with one broker connection and one task.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -38,16 +41,17 @@ pub struct EmulatorSettings {
     pub identity_format: String,
     /// The facts, as a JSON object.
     pub facts: String,
-    /// How long after a new key a machine shows its evidence. `None`: never.
+    /// How long a machine takes to sign its server's new key with its SSH host key, which proves to the
+    /// provisioner who it is. `None`: it never does.
     pub evidence: Option<Duration>,
-    /// The secret of the invitation that all machines show.
+    /// The secret that all machines show to be allowed a new name.
     pub invitation: Option<String>,
     pub version: String,
     pub faults: FaultPlan,
     pub reply_delay: Duration,
     /// Replaces the delays of restart and shutdown. `None` keeps the real ones: 2 s plus a splay of 0 to 9 s.
     pub restart_delay: Option<Duration>,
-    /// How long a provisioning lock lasts. Real servers: 2 minutes.
+    /// How long a server refuses other provisioners after a request of one. Real servers: 2 minutes.
     pub lock_time: Duration,
     /// User and password for the broker, instead of those in the provisioning token.
     pub user: Option<(String, String)>,
@@ -128,8 +132,8 @@ pub struct Fleet {
 }
 
 impl Fleet {
-    /// Starts the fleet on the current Tokio runtime. The servers connect, subscribe and announce themselves in the background,
-    /// and wait for the broker if it isn't running yet.
+    /// Starts the fleet on the current Tokio runtime. The servers connect, subscribe and announce themselves
+    /// in the background, and wait for the broker if it isn't running yet.
     #[expect(clippy::unused_async, reason = "must be called inside a runtime, and callers await the start")]
     pub async fn start(settings: EmulatorSettings) -> Result<Self, FleetError> {
         serde_json::from_str::<BTreeMap<String, &RawValue>>(&settings.facts).map_err(FleetError::Facts)?;
@@ -155,7 +159,8 @@ impl Fleet {
             let (sender, commands) = mpsc::channel(COMMANDS);
             let group = Arc::new(Group::new(servers, sender));
             groups.push(Arc::clone(&group));
-            // With one connection per server, the ramp spreads the connections; otherwise it spreads the starts on the connection.
+            // With one connection per server, the ramp spreads the connections; otherwise it spreads the
+            // starts on the connection.
             let (delay, ramp) = if own_connection {
                 (settings.ramp * number / count, Duration::ZERO)
             } else {
@@ -165,6 +170,7 @@ impl Fleet {
                 group,
                 totals: Arc::clone(&totals),
                 connector: connector.clone(),
+                // A connection with all servers needs only one subscription for their names.
                 wildcard: connections == 1 && !own_connection,
                 own_connection,
                 delay,
@@ -201,8 +207,8 @@ impl Fleet {
         self.groups.iter().find_map(|group| group.one(identity, read))?
     }
 
-    /// Cuts a server's power and restores it after `down`, or never if `None`. Returns false if there is no such server or the
-    /// queue is full.
+    /// Cuts a server's power and restores it after `down`, or never if `None`. Returns false if there is no
+    /// such server or the queue is full.
     pub fn cut_power(&self, identity: &str, down: Option<Duration>) -> bool {
         self.groups.iter().any(|group| group.command(identity, PowerCommand::CutPower(down)))
     }
@@ -217,8 +223,8 @@ impl Fleet {
         self.groups.iter().any(|group| group.command(identity, PowerCommand::Start))
     }
 
-    /// Deletes a server's configuration and starts it in provisioning mode, even if the network can't reach it. Returns false in
-    /// the same cases as [`Self::cut_power`].
+    /// Deletes a server's configuration and starts it in provisioning mode, even if the network can't reach
+    /// it. Returns false in the same cases as [`Self::cut_power`].
     pub fn reset(&self, identity: &str) -> bool {
         self.groups.iter().any(|group| group.command(identity, PowerCommand::Reset))
     }
@@ -238,8 +244,8 @@ impl Fleet {
         }
     }
 
-    /// Changes the machines, as their administrator would: their provisioning.jwt, facts, host keys or faults.
-    /// They keep their configuration and their connections.
+    /// Changes the machines, as their administrator would: their provisioning.jwt, facts, host keys or
+    /// faults. They keep their configuration and their connections.
     pub fn alter(&self, change: impl Fn(&mut EmulatorSettings)) {
         for group in &self.groups {
             group.each_mut(|server| {
@@ -284,8 +290,8 @@ impl Fleet {
         })
     }
 
-    /// Waits until every server has sent its startup event. The broker processes these events after the subscriptions, but a
-    /// moment later. To be sure that it has, wait for the event itself.
+    /// Waits until every server has sent its startup event. The broker processes these events after the
+    /// subscriptions, but a moment later. To be sure that it has, wait for the event itself.
     pub async fn wait_until_announced(&self, limit: Duration) -> Result<FleetStats, FleetError> {
         self.wait_until(limit, |stats| stats.down == 0).await
     }

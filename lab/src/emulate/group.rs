@@ -1,4 +1,9 @@
-//! The servers that share one connection: delivers requests to them and executes their actions.
+//! The emulated servers that share one connection: delivers requests to them and executes their actions.
+//!
+//! A server is a state machine without I/O, which returns what to publish, when to wake it and how to
+//! connect. Its subjects begin with a *collective*, a Choria group of servers. While it waits for its
+//! configuration (*provisioning mode*), that is `COLLECTIVE`. Afterwards, in *normal mode*, it has the
+//! collectives and the name from its configuration. Broadcasts have a subject for each *agent*, or service.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -45,7 +50,8 @@ impl Group {
         Self { servers: Mutex::new(servers), index, commands }
     }
 
-    /// Queues a command for the group's task. Returns false if the server isn't in this group or the queue is full.
+    /// Queues a command for the group's task. Returns false if the server isn't in this group or the queue is
+    /// full.
     pub(super) fn command(&self, identity: &str, command: PowerCommand) -> bool {
         self.index.get(identity).is_some_and(|position| self.commands.try_send((*position, command)).is_ok())
     }
@@ -82,6 +88,7 @@ pub(super) struct GroupTask {
     pub(super) commands: mpsc::Receiver<(usize, PowerCommand)>,
 }
 
+/// What a timer does: publish a delayed message, or start or wake the server at this position.
 enum Due {
     Publish(String, Vec<u8>),
     Start(usize),
@@ -163,7 +170,8 @@ impl GroupTask {
         Ok(())
     }
 
-    /// Connects and subscribes in provisioning mode. Startup events must come after that, because the provisioner may reply at once.
+    /// Connects and subscribes in provisioning mode. Startup events must come after that, because the
+    /// provisioner may reply at once.
     async fn connect(&self, session: &mut GroupConnection) -> Result<(), FleetConnectError> {
         let mut subjects: Vec<String> =
             AGENTS.iter().map(|agent| subject::broadcast(COLLECTIVE, agent)).collect();
@@ -229,6 +237,7 @@ impl GroupTask {
             let Some(&position) = index.get(identity) else { return Ok(()) };
             return self.deliver(session, position, &open).await;
         }
+        // A broadcast goes to all servers, and each checks whether it is meant.
         for position in 0..self.group.index.len() {
             self.deliver(session, position, &open).await?;
             yield_after_batch(position).await;
@@ -282,7 +291,8 @@ impl GroupTask {
                     session.schedule(Instant::now() + delay, Due::Publish(subject, payload));
                 }
                 ServerAction::Wake(delay) => session.schedule(Instant::now() + delay, Due::Wake(position)),
-                // On a shared connection the other servers stay connected. A stopped server ignores all requests.
+                // On a shared connection the other servers stay connected. A stopped server ignores all
+                // requests.
                 ServerAction::Leave | ServerAction::ComeBack if !self.own_connection => {}
                 ServerAction::Leave => {
                     // Send what was just published first.
@@ -291,6 +301,7 @@ impl GroupTask {
                     }
                     self.hang_up(session);
                 }
+                // The server has started in provisioning mode again.
                 ServerAction::ComeBack => self.connect(session).await?,
                 ServerAction::Serve(serving) => {
                     session.serving.insert(serving.identity.clone(), position);

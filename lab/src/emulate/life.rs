@@ -1,4 +1,11 @@
 //! The life cycle of an emulated server: start, restart, shutdown and power cuts.
+//!
+//! A server without a configuration starts in *provisioning mode*, and waits for one. It *relapses* if it
+//! starts in that mode although it has one. `Down` means not started yet, `Off` without power for a while,
+//! and `Vanished` gone for good. *Faults* are failures that a test has asked for, such as a wrong clock
+//! (`own_time`). The public methods return the actions that the caller has to carry out on the network.
+//!
+//! A fault can be limited to the remote call of one name, its `action`. Outside of a call, that is empty.
 
 use std::time::Duration;
 
@@ -15,7 +22,8 @@ use super::record::{FleetEvent, ServerPhase};
 use super::server::{EmulatedServer, ServerAction, ServerMemory, Serving, after};
 
 impl EmulatedServer {
-    /// Starts the machine, which sends its startup event after it has subscribed. Has no effect if it was started before.
+    /// Starts the machine, which sends its startup event after it has subscribed. Has no effect if it was
+    /// started before.
     pub fn start(&mut self, now: WallClock) -> Vec<ServerAction> {
         if self.record.phase == ServerPhase::Down {
             let now = self.own_time(now);
@@ -23,6 +31,7 @@ impl EmulatedServer {
             if let Some(time) =
                 self.fault("", |fault| if let ServerFault::Lock(time) = fault { Some(*time) } else { None })
             {
+                // The server acts as if another provisioner had already reserved it.
                 let stranger = "stranger.example.net.choria=stranger".to_owned();
                 self.memory.lock = Some((stranger, after(now, time)));
             }
@@ -48,8 +57,9 @@ impl EmulatedServer {
         std::mem::take(&mut self.actions)
     }
 
-    /// Cuts the machine's power and restores it after `down`, or never if `None`. The disk keeps its contents and no event is
-    /// sent. Has no effect on a machine that is gone; one without power may lose it permanently.
+    /// Cuts the machine's power and restores it after `down`, or never if `None`. The disk keeps its contents
+    /// and no event is sent. Has no effect on a machine that is gone; one without power may lose it
+    /// permanently.
     pub fn cut_power(&mut self, down: Option<Duration>, now: WallClock) -> Vec<ServerAction> {
         match self.record.phase {
             ServerPhase::Down | ServerPhase::Vanished | ServerPhase::Stopped => {}
@@ -67,8 +77,8 @@ impl EmulatedServer {
         std::mem::take(&mut self.actions)
     }
 
-    /// Deletes the configuration and starts the server in provisioning mode, as configuration management would. Has no effect on
-    /// a server without a configuration.
+    /// Deletes the configuration and starts the server in provisioning mode, as configuration management
+    /// would. Has no effect on a server without a configuration.
     pub fn reset(&mut self, now: WallClock) -> Vec<ServerAction> {
         if self.disk.config.take().is_some() {
             self.record.resets += 1;
@@ -78,7 +88,8 @@ impl EmulatedServer {
         std::mem::take(&mut self.actions)
     }
 
-    /// Cuts the power if a fault says so for this action; an empty one is the start. If it comes back, this happens only once.
+    /// Cuts the power if a fault says so for this action; an empty one is the start. Returns true if it did.
+    /// A fault that restores the power occurs only once, or the server would never get past this action.
     pub(super) fn apply_vanish_fault(&mut self, action: &str, now: WallClock) -> bool {
         let mut affecting =
             self.faults.iter_mut().filter(|drawn| drawn.action.is_none_or(|only| only == action));
@@ -95,6 +106,7 @@ impl EmulatedServer {
         back.is_some()
     }
 
+    /// Takes the machine off the network for the time `back`, or for good if that is `None`.
     fn vanish(&mut self, back: Option<Duration>, now: WallClock) {
         self.memory = ServerMemory::default();
         self.powered_at = back.map(|down| after(now, down));
@@ -122,10 +134,11 @@ impl EmulatedServer {
         }
     }
 
-    /// Starts the new process with what is on the disk.
+    /// Starts the new process with what is on the disk. With `relapses`, it ignores its configuration.
     fn boot(&mut self, relapses: bool, now: WallClock) {
         self.powered_at = None;
         if let Some(serving) = self.serving().filter(|_| !relapses) {
+            // A server that can't connect with its configuration is never heard of again.
             let dead = self.has_dead_brokers().then(|| "none of the configured brokers exists".to_owned());
             if let Some(error) = dead.or_else(|| self.disk.defect.clone()) {
                 self.record.last_error = Some(error);
@@ -137,7 +150,8 @@ impl EmulatedServer {
             self.announce(EventKind::Startup, None, now);
             return;
         }
-        // Only a configured server counts as relapsed. An upgraded one is expected to restart in provisioning mode.
+        // Only a configured server counts as relapsed. An upgraded one is expected to restart in provisioning
+        // mode.
         if self.disk.config.is_some() {
             self.record.relapses += 1;
             self.note(FleetEvent::Relapsed);
@@ -154,6 +168,8 @@ impl EmulatedServer {
         if network.trust == NetworkTrust::Unknown {
             return None;
         }
+        // The provisioner has a check for this, which takes a configuration in the form in which its helper
+        // program returns one. So the request is converted to that form.
         let reply = HelperReply {
             configuration: self.disk.config.clone()?,
             key: (!sent.key.is_empty()).then(Default::default),
@@ -167,7 +183,8 @@ impl EmulatedServer {
             }),
             ..HelperReply::default()
         };
-        // It has no disk, so any folder will do that a site's real servers may have.
+        // The emulator has no real files. So it takes its folders from the configuration, and the check
+        // accepts whichever folders a site's real servers have.
         let folder = |key: &str| Some(reply.configuration.get(key)?.rsplit_once('/')?.0);
         let ssldir = folder("plugin.security.file.certificate");
         let csr = self
@@ -183,21 +200,23 @@ impl EmulatedServer {
             organisation: Some(&network.claims.ou),
             will_be_certified: false,
         };
-        // It is the broker's clock that counts.
+        // It is the broker's clock that counts, so the offset of this server's clock is taken out.
         let now = own_time.seconds() - self.own_time(WallClock::from_seconds(0)).seconds();
         let network =
             ServerNetwork { trust: network.trust.clone(), lists_brokers: true, collectives: Vec::new() };
         judge_reply(&reply, &server, &network, now).errors.into_iter().next()
     }
 
-    /// Whether all configured brokers are in the reserved domain `invalid`. Any other name stands for the emulator's broker.
+    /// Whether all configured brokers are in the reserved domain `invalid`. Any other name stands for the
+    /// emulator's broker.
     fn has_dead_brokers(&self) -> bool {
         let is_dead = |url: &str| url.trim().split(':').any(|part| part.ends_with(".invalid"));
         let urls = self.disk.config.as_ref().and_then(|config| config.get("plugin.choria.middleware_hosts"));
         urls.is_some_and(|urls| urls.split(',').all(is_dead))
     }
 
-    /// Whether its configuration enables provisioning mode; `None` if it doesn't say. Parsed like Choria parses booleans.
+    /// Whether its configuration enables provisioning mode; `None` if it doesn't say. Parsed like Choria
+    /// parses booleans.
     pub(super) fn provisions(&self) -> Option<bool> {
         let value = self.disk.config.as_ref()?.get("plugin.choria.server.provision")?.to_ascii_lowercase();
         Some(matches!(value.as_str(), "1" | "yes" | "true" | "y" | "t"))
@@ -208,7 +227,8 @@ impl EmulatedServer {
         let config = self.disk.config.as_ref().filter(|_| self.provisions() == Some(false))?;
         let (login, default) = if config.get("plugin.security.provider").is_some_and(|name| name == "choria")
         {
-            // Without usable credentials, such a server falls back to provisioning mode regardless of its configuration.
+            // Without usable credentials, such a server falls back to provisioning mode regardless of its
+            // configuration.
             (Some(self.disk.server_jwt.clone().zip(self.disk.seed)?), "choria")
         } else {
             (None, "mcollective")

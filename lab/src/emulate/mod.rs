@@ -1,7 +1,8 @@
-//! `quartermaster-lab emulate`: a fleet of emulated Choria servers in provisioning mode, for demos, load and fault tests.
+//! `quartermaster-lab emulate`: a fleet of emulated Choria servers that wait for a provisioner to configure
+//! them, for demos, load and fault tests.
 //!
-//! `server.rs` is one server as a pure state machine, `fleet.rs` runs many of them over real connections, `fault.rs` and
-//! `reply.rs` define their faults, and `prepare.rs` writes the files of a test network.
+//! `server.rs` is one server as a pure state machine, `fleet.rs` runs many of them over real connections,
+//! `fault.rs` and `reply.rs` define their faults, and `prepare.rs` writes the files of a test network.
 
 mod agents;
 mod connection;
@@ -60,7 +61,8 @@ pub struct EmulateArgs {
     /// Create keys, tokens, a helper and configuration files for three test networks in DIR, and exit
     #[arg(long, value_name = "DIR", conflicts_with_all = ["network", "jwt"])]
     pub prepare: Option<PathBuf>,
-    /// The network to join: DIR/plain, DIR/issuer or DIR/x509, as created by --prepare; or the folder of `quartermaster init`
+    /// The network to join: DIR/plain, DIR/issuer or DIR/x509, as created by --prepare; or the folder of
+    /// `quartermaster init`
     #[arg(long, value_name = "DIR", required_unless_present_any = ["prepare", "jwt"], conflicts_with = "jwt")]
     pub network: Option<PathBuf>,
     /// Join an existing network with this provisioning.jwt
@@ -99,7 +101,8 @@ pub struct EmulateArgs {
     /// The servers may be upgraded
     #[arg(long)]
     pub upgradable: bool,
-    /// Faults: `KIND[:ARGUMENT][/ACTION]=WHO`, where WHO is a fraction, `all`, an @identity, or several joined with +
+    /// Faults: `KIND[:ARGUMENT][/ACTION]=WHO`, where WHO is a fraction, `all`, an @identity, or several
+    /// joined with +
     #[arg(long, value_name = "FAULTS", value_parser = FaultPlan::parse)]
     pub fault: Vec<FaultPlan>,
     /// Delay before each reply
@@ -258,12 +261,21 @@ fn settings(args: &EmulateArgs) -> Result<EmulatorSettings, EmulateError> {
 
 fn emulate(args: &EmulateArgs) -> Result<Exit, EmulateError> {
     let settings = settings(args)?;
+    // The NATS client would load the system's root certificates for each connection, which is slow. So the
+    // program replaces itself with a copy that sees none.
     if settings.tls
         && settings.connections > 1
         && let Err(error) = restart_without_roots()
     {
         tracing::debug!(%error, "the system's certificates will be read for every connection");
     }
+    // The servers share a few RSA keys, which are made now so that the first requests don't stall. With the
+    // old option `--rsa-keys`, they are made when they are needed.
+    if args.old.rsa_keys.is_none() {
+        let filled = settings.keys.fill(&settings.network, settings.servers);
+        filled.map_err(|error| EmulateError::Start(std::io::Error::other(error)))?;
+    }
+
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     runtime.map_err(EmulateError::Start)?.block_on(async {
         let mut fleet = Fleet::start(settings).await?;
@@ -313,6 +325,10 @@ pub(crate) struct ProgressLine {
 }
 
 /// Prints the counters. Returns false if standard output is closed.
+///
+/// A server is `down` before its start, and `off` during a power cut. It *relapses* if it returns to
+/// provisioning mode although it was configured. A *complaint* is a fault in what it was sent, such as a
+/// token that doesn't verify.
 fn show(args: &EmulateArgs, fleet: &Fleet) -> bool {
     let stats = fleet.stats();
     let line = if args.json {

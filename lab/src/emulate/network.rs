@@ -1,4 +1,9 @@
-//! The credentials of a fleet's network: provisioning token, signing key, certificate authority, and the servers' certificate requests.
+//! The credentials of a fleet's network: provisioning token, signing key, certificate authority, and the
+//! servers' certificate requests.
+//!
+//! The *provisioning token* is the JWT with which emulated servers log in until they are configured
+//! (*provisioning mode*); its claim `chu` lists the brokers. Afterwards each has a certificate from the CA
+//! or, in an *issuer network*, a *server token* that goes back to one key, the issuer.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -32,7 +37,8 @@ pub struct Network {
     signer: Option<SigningKey>,
     /// The key that verifies server tokens. `None` disables the check.
     pub server_key: Option<VerifyKey>,
-    /// If it is known, servers don't start with a configuration that can't work in it.
+    /// The issuer or CA that the brokers trust. If it is known, servers don't start with a configuration that
+    /// can't work with it.
     pub(super) trust: NetworkTrust,
     /// Servers in provisioning mode dial the brokers of the token, whatever the fleet's settings say.
     pub(super) is_dialled: bool,
@@ -93,6 +99,7 @@ impl Network {
 
     /// Loads a network from a directory written by [`super::prepare()`] or `quartermaster init`.
     pub fn load(dir: &Path) -> Result<Self, NetworkError> {
+        // The names with a folder are those of `init`.
         let find = |names: &[&str]| names.iter().map(|name| dir.join(name)).find(|path| path.exists());
         let jwt = read(&find(&["image/provisioning.jwt"]).unwrap_or_else(|| dir.join("provisioning.jwt")))?;
         // In an issuer network, the issuer signs the provisioning tokens and the provisioner's client token.
@@ -170,8 +177,8 @@ pub(super) fn decode_claims(jwt: &str) -> Option<Map<String, Value>> {
     serde_json::from_slice(&URL_SAFE_NO_PAD.decode(jwt.split('.').nth(1)?).ok()?).ok()
 }
 
-/// Random numbers that are always the same for this seed and name. Keys made from them are predictable on purpose: never use them
-/// outside a test network.
+/// Random numbers that are always the same for this seed and name. Keys made from them are predictable on
+/// purpose: never use them outside a test network.
 pub(super) fn seeded(seed: u64, name: &str) -> Xoshiro256PlusPlus {
     Xoshiro256PlusPlus::from_seed(Sha256::digest(format!("{seed} {name}")).into())
 }
@@ -249,8 +256,8 @@ pub struct Certified {
     pub key: String,
 }
 
-/// Creates an authority, a broker's certificate for localhost, and a provisioner's certificate. The latter has an RSA key, because it
-/// signs requests of protocol 1.
+/// Creates an authority, a broker's certificate for localhost, and a provisioner's certificate. The latter
+/// has an RSA key, because it signs requests of protocol 1.
 pub(super) fn create_authority() -> Result<[Certified; 3], CertificateError> {
     let key = KeyPair::generate().map_err(CertificateError::Key)?;
     let root = Certified {
@@ -322,7 +329,8 @@ pub(super) struct CertificateRequest {
     pub(super) public_key: String,
 }
 
-/// RSA keys, shared by a fleet. Generating one takes about 0.1 s, and a load test needs thousands of requests.
+/// RSA keys, shared by a fleet. Generating one takes about 0.1 s, and a load test needs thousands of
+/// requests.
 pub struct KeyPool {
     /// Keys are generated until there are so many, then reused in turn.
     size: usize,
@@ -348,6 +356,17 @@ impl KeyPool {
         Self { size: size.max(1), keys: Mutex::default() }
     }
 
+    /// Generates the keys that so many servers of this network will use. Otherwise the first requests stall
+    /// all servers.
+    pub(super) fn fill(&self, network: &Network, servers: usize) -> Result<(), CertificateError> {
+        if matches!(network.trust, NetworkTrust::Certificates { .. }) {
+            for _ in 0..servers.min(self.size) {
+                self.key()?;
+            }
+        }
+        Ok(())
+    }
+
     fn key(&self) -> Result<Arc<KeyPair>, CertificateError> {
         let mut pool = self.keys.lock().unwrap_or_else(PoisonError::into_inner);
         let (keys, next) = &mut *pool;
@@ -362,7 +381,8 @@ impl KeyPool {
         Ok(key)
     }
 
-    /// A certificate request for `subject`, with the server's malformation if that concerns such requests.
+    /// A certificate request for `subject`. A `malformation` is a defect that a test has asked for; it is
+    /// applied if it concerns such requests.
     pub(super) fn request(
         &self,
         subject: &CsrSubject,

@@ -1,4 +1,10 @@
-//! `emulate --prepare`: writes all files of a test network (broker, fleet, helper and provisioner) to one directory.
+//! `emulate --prepare`: writes all files of a test network (broker, fleet, helper and provisioner) to one
+//! directory.
+//!
+//! There is a folder for each way in which servers log in: without a check (`plain`), with tokens that go
+//! back to one key of the organisation (`issuer`), and with certificates (`x509`). Each has the
+//! `provisioning.jwt` with which new servers connect, and a *helper*: the program that the provisioner asks
+//! what a server gets.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -17,6 +23,7 @@ use super::network::{CertificateError, create_authority, provisioning_jwt, seede
 pub struct PrepareSettings {
     /// `host:port`.
     pub broker: String,
+    /// The shared secret with which the provisioner proves itself to new servers.
     pub token: String,
     /// The provisioner's workers; `None` keeps its default.
     pub workers: Option<usize>,
@@ -91,7 +98,7 @@ pub fn prepare(dir: &Path, settings: &PrepareSettings) -> Result<PreparedNetwork
         |name: &str| NetworkFolder { dir: dir.join(name), settings, random: seeded(random.random(), name) };
     let plain = folder("plain").plain()?;
     let (issuer, x509) = (folder("issuer"), folder("x509"));
-    // Both use the broker's certificate of the x509 network.
+    // This comes first, because `issuer` and `broker` use the broker's certificate that it writes.
     let x509 = x509.x509()?;
     let (issuer, choria_broker_config) = issuer.issuer()?;
     let broker_config = folder("").broker()?;
@@ -144,7 +151,8 @@ impl NetworkFolder<'_> {
         )
     }
 
-    /// Writes the provisioner's configuration: `choria` and `yaml` are the lines that differ between the networks.
+    /// Writes the provisioner's configuration: `choria` and `yaml` are the lines that differ between the
+    /// networks.
     fn provisioner(self, helper: PathBuf, choria: &str, yaml: &str) -> Result<NetworkFiles, PrepareError> {
         let choria_config =
             self.write("choria.cfg", &format!("plugin.choria.use_srv = false\n{choria}"), 0o644)?;
@@ -163,7 +171,8 @@ impl NetworkFolder<'_> {
         Ok(NetworkFiles { dir: self.dir, config, choria_config, helper })
     }
 
-    /// Writes the section `fleet` to a file of its own, so that `provisioner.yaml` also works with the Choria Provisioner.
+    /// Writes the section `fleet`, the login that reaches running servers. It has a file of its own, so that
+    /// `provisioner.yaml` also works with the Choria Provisioner, which has no such login.
     fn fleet_login(&self, section: &Value) -> Result<PathBuf, PrepareError> {
         self.write("fleet.yaml", &format!("fleet: {section}\n"), 0o644)
     }
@@ -217,8 +226,8 @@ impl NetworkFolder<'_> {
         Ok((self.provisioner(helper, &choria, &yaml)?, broker))
     }
 
-    /// A network with protocol 1, signed with the provisioner's certificate. The helper signs the servers' certificate requests with
-    /// the authority that also issued the broker's certificate.
+    /// A network with protocol 1, signed with the provisioner's certificate. The helper signs the servers'
+    /// certificate requests with the authority that also issued the broker's certificate.
     fn x509(mut self) -> Result<NetworkFiles, PrepareError> {
         let key = self.key("signer")?;
         self.provisioning_token(false, &key)?;
@@ -231,7 +240,7 @@ impl NetworkFolder<'_> {
             }
         }
         let dir = self.dir.display();
-        // Other networks don't need this program.
+        // A missing program is no error here, because the other two networks work without it.
         let program = crate::program("quartermaster-lab").unwrap_or_else(|_| "quartermaster-lab".into());
         let script = format!("#!/bin/sh\nexec '{}' bench --sign-as '{dir}'\n", program.display());
         let helper = self.write("helper.sh", &script, 0o755)?;
@@ -285,9 +294,9 @@ impl NetworkFolder<'_> {
         self.write("broker.conf", &file.text(), 0o600)
     }
 
-    /// Writes the sample helper and the simplest ones, for measurements, which give every server the same decision: `static.sh` prints
-    /// it without parsing the request, and long-running helpers read it from `decision.json`. `security` are the servers' settings
-    /// that differ between the networks.
+    /// Writes the sample helper and the simplest ones, for measurements, which give every server the same
+    /// decision: `static.sh` prints it without parsing the request, and long-running helpers read it from
+    /// `decision.json`. `security` are the servers' settings that differ between the networks.
     fn helpers(&self, security: &[(&str, &str)]) -> Result<PathBuf, PrepareError> {
         let common = [
             ("loglevel", "info"),

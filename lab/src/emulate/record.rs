@@ -1,4 +1,11 @@
 //! The history of each emulated server and the fleet's counters, for reports and tests.
+//!
+//! A server waits in *provisioning mode* until a provisioner sends `configure` and restarts it; `reprovision`
+//! sends it back there. Tests use the history to show that no server was configured twice without a reason.
+//! A *fault* is a failure that a test has asked for.
+//!
+//! A server has a *lock*, which reserves it for one provisioner at a time. *Protocol 1* is the older of
+//! Choria's two message formats.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -44,7 +51,8 @@ pub struct Configured {
     pub reply_lost: bool,
     /// The server found a problem in the configuration that would keep it from working.
     pub complaint: bool,
-    /// How often the server had returned to provisioning mode before. A `configure` after that is not a repetition.
+    /// How often the server had returned to provisioning mode before. A `configure` after that is not a
+    /// repetition.
     pub relapses: u32,
 }
 
@@ -85,7 +93,8 @@ pub struct EmulatedHistory {
     pub lost_replies: u32,
     /// Power cuts that ended.
     pub power_cuts: u32,
-    /// Problems it found in what it received, such as a server token that doesn't verify or a key it can't decrypt.
+    /// Problems it found in what it received, such as a server token that doesn't verify or a key it can't
+    /// decrypt.
     pub complaints: u32,
     /// SHA-256 of its latest configuration, in hexadecimal.
     pub config_digest: Option<String>,
@@ -115,8 +124,8 @@ impl EmulatedHistory {
         self.configures.saturating_sub(1).saturating_sub(self.returns())
     }
 
-    /// Pairs of successive `configure` requests without a return to provisioning mode in between, where the first one succeeded
-    /// and its reply was sent. The network may still have lost that reply.
+    /// Pairs of successive `configure` requests without a return to provisioning mode in between, where the
+    /// first one succeeded and its reply was sent. The network may still have lost that reply.
     pub fn repetitions(&self) -> impl Iterator<Item = (&Configured, &Configured)> {
         self.configured.iter().zip(self.configured.iter().skip(1)).filter(|(earlier, later)| {
             earlier.relapses == later.relapses && !earlier.reply_lost && !earlier.complaint
@@ -130,9 +139,11 @@ pub enum FleetEvent {
     Phase(ServerPhase, ServerPhase),
     /// A request for this server was accepted.
     Request,
-    /// A request was dropped without a reply because of its schema, filter, collective, time or protocol version.
+    /// A request was dropped without a reply because of its schema, filter, collective, time or protocol
+    /// version.
     Dropped,
-    /// `configure` succeeded. True if the server was already configured and hadn't returned to provisioning mode since.
+    /// `configure` succeeded. True if the server was already configured and hadn't returned to provisioning
+    /// mode since.
     Configured(bool),
     Restarted,
     /// The server came back in provisioning mode.
@@ -179,7 +190,8 @@ pub struct FleetStats {
     pub dropped: u64,
     pub unreadable: u64,
     pub configures: u64,
-    /// Successful `configure` calls to servers that were already configured and had not returned to provisioning mode since.
+    /// Successful `configure` calls to servers that were already configured and had not returned to
+    /// provisioning mode since.
     pub repeated_configures: u64,
     pub restarts: u64,
     pub relapses: u64,

@@ -1,5 +1,5 @@
-//! Compares the emulated server with recordings of real ones: the same requests must get replies with the same keys, types and
-//! texts.
+//! Compares the emulated server with recordings of real ones: the same requests must get replies with the
+//! same keys, types and texts.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -12,7 +12,8 @@ use super::fleet::EmulatorSettings;
 use super::network::Network;
 use super::server::{EmulatedServer, ServerAction};
 
-/// The shape of a JSON text: values are replaced by their types, except `message` and literals. Keys and their order stay.
+/// The shape of a JSON text: values are replaced by their types, except `message` and literals. Keys and
+/// their order stay.
 fn shape(text: &str) -> String {
     let mut shape = String::new();
     let mut rest = text;

@@ -1,4 +1,10 @@
-//! Encodes replies, including the wrong ones of hostile or broken servers. Each malformation is defined once, with description and effect.
+//! Encodes replies, including the wrong ones of hostile or broken servers. Each malformation is defined once,
+//! with description and effect.
+//!
+//! Emulated servers send them to test the provisioner. A Choria reply has layers: the *outputs* of an action
+//! are the `data` of an RPC payload, which is inside a reply with sender and request ID. That is wrapped with
+//! its hash (`secure`), and again in the *transport*, whose bytes are the published *frame*. `Generation` is
+//! the version of the protocol.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -15,14 +21,17 @@ use super::agents::Refusal;
 use super::network::{Network, armour, encode, encode_header, sign};
 use super::server::EmulatedServer;
 
-/// A privileged name, which the provisioner must never accept from a server.
+/// Choria lets a certificate with such a name act for others, so the provisioner must never accept it from a
+/// server.
 const PRIVILEGED: &str = "ops.privileged.choria";
-/// Almost the maximum that fits into the broker's limit of 1 MiB after the three base64 encodings of protocol 2.
+/// Almost the maximum that fits into the broker's limit of 1 MiB after the three base64 encodings of
+/// protocol 2.
 const FILLER: usize = 400 * 1024;
 const DEPTH: usize = 100_000;
 const DAY: i64 = 86_400;
 
-/// A wrong reply. `--fault` takes the name in snake case; the comment is the description in docs/reference/faults.md.
+/// A wrong reply. `--fault` takes the name in snake case; the comment is the description in
+/// docs/reference/faults.md.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 #[value(rename_all = "snake_case")]
 pub enum Malformation {
@@ -406,7 +415,8 @@ fn der(tag: u8, content: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// The RPC payload of a reply; `None` for no reply. The outputs are JSON text, so that numbers keep their digits.
+/// The RPC payload of a reply; `None` for no reply. The outputs are JSON text, so that numbers keep their
+/// digits.
 pub(super) fn payload(action: &str, result: &Result<String, Refusal>) -> Option<Vec<u8>> {
     let (code, text, data) = match result {
         Ok(outputs) => (0, "OK", outputs.as_str()),
@@ -452,15 +462,18 @@ pub(super) fn seal(
                 set_output(&mut reply, "jwt", &token);
             }
         }
+        // A certificate request was changed when it was made, and a frame is changed below.
         Some(ReplyChange::Request(_) | ReplyChange::Frame(_)) | None => {}
     }
     let hop = settings.brokers.first().map_or("", String::as_str);
     let hop = Some([hop, &reply.sender, hop]);
+    // Only a provisioned server has a token of its own with which it can sign.
     let frame = match server.memory.serving.as_ref().and_then(|serving| serving.login.as_ref()) {
         Some((token, seed)) if open.generation == Generation::V2 => {
             seal_signed_reply(&reply, &SigningKey::from_seed(seed), token, hop)
         }
-        // Protocol 1 can't carry a payload that isn't text. Such a reply is sent empty, which is malformed too.
+        // Protocol 1 can't carry a payload that isn't text. Such a reply is sent empty, which is malformed
+        // too.
         _ => seal_reply(open.generation, &reply, hop).unwrap_or_default(),
     };
     if let Some(ReplyChange::Frame(change)) = change { change(frame) } else { frame }

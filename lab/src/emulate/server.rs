@@ -1,7 +1,11 @@
 //! An emulated server as a pure state machine: it takes requests and the time, and returns actions.
 //!
-//! It uses no socket and no clock. Call `start` once, `receive` for each request, and `wake` when the delay of an
-//! [`ServerAction::Wake`] has passed. `agents.rs` has its RPC actions, `life.rs` its starts and ends.
+//! It uses no socket and no clock. Call `start` once, `receive` for each request, and `wake` when the delay
+//! of an [`ServerAction::Wake`] has passed. `agents.rs` has its RPC actions, `life.rs` its starts and ends.
+//!
+//! A server waits in *provisioning mode* until it is configured, and then restarts in *normal mode*. In
+//! Choria, an *agent* is a set of RPC actions, and a *collective* a group of servers with its own subjects.
+//! *Faults* are failures that a test has asked for, for all RPC actions or for one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -56,7 +60,8 @@ pub enum ServerAction {
 pub struct Serving {
     pub identity: String,
     pub collectives: Vec<String>,
-    /// Server token, and the seed of the key that signs the broker's nonce; `None` in a network without tokens.
+    /// Server token, and the seed of the key that signs the broker's nonce; `None` in a network without
+    /// tokens.
     pub login: Option<(String, [u8; 32])>,
 }
 
@@ -78,6 +83,7 @@ pub struct EmulatedServer {
     pub(super) memory: ServerMemory,
     pub(super) disk: ServerDisk,
     pub(super) faults: Box<[DrawnFault]>,
+    /// During a power cut: when the power returns.
     pub(super) powered_at: Option<WallClock>,
     /// What the caller has to do next.
     pub(super) actions: Vec<ServerAction>,
@@ -86,7 +92,7 @@ pub struct EmulatedServer {
 /// Lost at a restart.
 #[derive(Default)]
 pub(super) struct ServerMemory {
-    /// The owner of the provisioning lock, and when it ends.
+    /// The provisioner that has reserved this server, and until when. Others are refused meanwhile.
     pub(super) lock: Option<(String, WallClock)>,
     pub(super) ecdh: Option<ecdh::KeyPair>,
     /// `None` in provisioning mode.
@@ -104,7 +110,7 @@ pub(super) struct ServerDisk {
     pub(super) version: Option<String>,
     /// Its last certificate request.
     pub(super) csr: Option<Box<CsrReply>>,
-    /// Its last key, and when its evidence is written.
+    /// Its last key, and from when its facts show a signature over it by the machine's SSH host key.
     pub(super) fresh: Option<Box<(FreshKey, WallClock)>>,
     /// Why a real server would not come into service with these files.
     pub(super) defect: Option<String>,
@@ -216,6 +222,7 @@ impl EmulatedServer {
         if self.apply_vanish_fault(&call.action, now) {
             return;
         }
+        // If this count rises during the call, the server has found a problem in what it was sent.
         let complaints = self.record.complaints;
         let is_call_back = call.action == "reprovision" && self.record.phase == ServerPhase::Provisioned;
         let result = agents::call(self, request, &call, now);
@@ -232,6 +239,7 @@ impl EmulatedServer {
             self.record.last_error = Some(text.clone());
         }
         let faults = self.reply_faults(&call.action, result.is_ok());
+        // The action was carried out, but the provisioner can't know that, so it may rightly repeat it.
         let lost = result.is_ok() && (faults.lost || faults.malformation.is_some());
         if lost {
             self.record.lost_replies += 1;
@@ -255,8 +263,8 @@ impl EmulatedServer {
         }
     }
 
-    /// What the server's faults do to the reply to `action`. The other faults take effect elsewhere: at the start, at the restart, or
-    /// in one action.
+    /// What the server's faults do to the reply to `action`. The other faults take effect elsewhere: at the
+    /// start, at the restart, or in one action.
     fn reply_faults(&mut self, action: &str, done: bool) -> ReplyFaults {
         let mut changes = ReplyFaults::default();
         let all = self.faults.iter_mut();
@@ -332,7 +340,8 @@ impl EmulatedServer {
         self.fault(action, |own| (own == fault).then_some(())).is_some()
     }
 
-    /// Counts an occurrence of a fault that occurs a limited number of times. Returns false if there is none left.
+    /// Counts an occurrence of a fault that occurs a limited number of times. Returns false if there is none
+    /// left.
     pub(super) fn occurs(&mut self, times: impl Fn(&ServerFault) -> Option<u32>) -> bool {
         let mut left = self.faults.iter_mut();
         let left = left.find(|drawn| times(&drawn.fault).is_some_and(|times| drawn.occurred < times));
@@ -392,6 +401,7 @@ impl EmulatedServer {
         self.disk.version.as_deref().unwrap_or(&self.settings.version)
     }
 
+    /// The time on the server's clock, which a fault can set wrong.
     pub(super) fn own_time(&self, now: WallClock) -> WallClock {
         let offset =
             self.fault(

@@ -42,7 +42,8 @@ impl MeshCli {
         self.run(&words.split(' ').collect::<Vec<_>>(), input).await
     }
 
-    /// Starts a command that keeps running. For the vault, waits until it accepts requests.
+    /// Starts a command that keeps running. For the vault, which stores the secrets, waits until it accepts
+    /// requests.
     pub(super) async fn start(&self, name: &str, line: &str) -> Result<ChildProcess, StageError> {
         self.say(&format!("$ quartermaster-mesh {line} &"));
         let mut program =
@@ -56,6 +57,7 @@ impl MeshCli {
         Ok(program)
     }
 
+    /// Creates the secret with which machines such as `app[01-10]` may join, and starts them with it.
     pub(super) async fn machines(&self, pattern: &str) -> Result<EmulatedMachines, StageError> {
         let token = Zeroizing::new(self.mesh(&["invite", pattern]).await?);
         let names: Vec<_> = pattern.parse().iter().flat_map(NamePattern::names).collect();
@@ -69,6 +71,7 @@ impl MeshCli {
     }
 
     /// Runs `quartermaster-mesh node digest`: the digest of a machine's file as its client would report it.
+    /// `is_plain` is for a file without secrets, whose digest needs no key from the client's `state` folder.
     pub(super) async fn digest(
         &self,
         file: &Path,

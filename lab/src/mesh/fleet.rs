@@ -1,5 +1,9 @@
-//! A mesh with many machines on this one. Broker, service and vault are processes. The machines run the real client and engine, each
-//! with its own keys, connections and folder, on a few threads of this process.
+//! A mesh with many machines on this one. Broker, service and vault are processes. The machines run the real
+//! client and engine, each with its own keys, connections and folder, on a few threads of this process.
+//!
+//! A *mesh* keeps files up to date: a machine's *client* fills the templates of its *modules*, with secrets
+//! from the *vault*, and its *engine* writes them. A new machine *joins* by showing an *invitation*, a secret
+//! for which the service (`serve`) gives it its logins.
 #![expect(clippy::disallowed_types, reason = "compares the times of files")]
 
 use std::fs::{self, Permissions};
@@ -33,6 +37,7 @@ const JOINS: usize = 8;
 const APP_FILE: &str = "root/etc/app.conf";
 
 /// Writes the module `app` with one file into `dir/app`. Its check fails if the file contains `bad`.
+/// `rollout` says how a change is spread over the machines; a failed check rolls it back.
 pub fn write_app(dir: &Path, template: &str, mut rollout: Value) -> io::Result<()> {
     if let Some(policy) = rollout.as_object_mut() {
         policy.insert("check".to_owned(), json!(["app-healthy"]));
@@ -65,6 +70,7 @@ impl EmulatedMachines {
         // Each machine has about ten open files.
         let maximum = getrlimit(Resource::Nofile).maximum;
         setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })?;
+        // All machines link to one script, which finds a machine's file by the path under which it is called.
         let check = dir.join("app-healthy");
         if !check.exists() {
             fs::write(&check, format!("#!/bin/sh\n! grep -q bad \"${{0%/*}}/../{APP_FILE}\"\n"))?;
@@ -124,6 +130,7 @@ impl EmulatedMachines {
     }
 }
 
+/// Joining writes this file, the client's login for the broker.
 fn has_joined(folder: &Path) -> bool {
     folder.join("provisioner-broker").exists()
 }
@@ -167,16 +174,18 @@ pub struct FleetMesh {
 impl FleetMesh {
     /// Runs `init` with these additional arguments, and starts `broker`, `serve` and `vault`.
     pub async fn start(nats: &Path, dir: &Path, init: &[&str]) -> Result<Self, StageError> {
-        Self::with_brokers(1, nats, dir, init).await
+        let program = program("quartermaster-mesh").map_err(StageError::Program)?;
+        Self::with_brokers(program, 1, nats, dir, init).await
     }
 
     pub(crate) async fn with_brokers(
+        program: PathBuf,
         count: usize,
         nats: &Path,
         dir: &Path,
         init: &[&str],
     ) -> Result<Self, StageError> {
-        let cli = MeshCli::quiet(program("quartermaster-mesh").map_err(StageError::Program)?, dir);
+        let cli = MeshCli::quiet(program, dir);
         let mut brokers = Vec::new();
         while brokers.len() < count {
             // The brokers of a cluster also use their ports plus 2,000.
@@ -196,12 +205,14 @@ impl FleetMesh {
         Ok(mesh)
     }
 
-    /// Runs a command of `quartermaster-mesh` and returns its output. Words are separated by spaces; text after ` < ` is its input.
+    /// Runs a command of `quartermaster-mesh` and returns its output. Words are separated by spaces; text
+    /// after ` < ` is its input.
     pub async fn run(&self, line: &str) -> Result<String, StageError> {
         self.cli.line(line).await
     }
 
-    /// Kills the program with this name if it runs, and starts the `broker`, or a command of `quartermaster-mesh`.
+    /// Kills the program with this name if it runs, and starts the `broker`, or a command of
+    /// `quartermaster-mesh`.
     pub async fn restart(&mut self, name: &str, line: &str) -> Result<(), StageError> {
         self.kill(name).await;
         if line == "broker" {

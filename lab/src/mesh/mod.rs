@@ -1,4 +1,8 @@
-//! Runs the programs of a mesh on this machine, for the demo and measurements: broker, vault, and engines and clients.
+//! Runs the programs of a mesh on this machine, for the demo and measurements: broker, vault, and engines and
+//! clients.
+//!
+//! A *mesh* keeps files on machines up to date. Each machine's *client* fills templates, with secrets from
+//! the *vault*, and passes the results over `fill.sock` to its *engine*, which writes the files.
 
 pub(crate) mod bench;
 mod cli;
@@ -16,6 +20,7 @@ use quartermaster_mesh::bus::Bus;
 use quartermaster_mesh::client::service::NodeError;
 use quartermaster_mesh::operator::Site;
 use quartermaster_mesh::wire::accounts::Account;
+use rustix::process::Signal;
 use tokio::process::Command;
 
 use crate::stage::{ChildProcess, StageError, Usage, free_port, start_broker};
@@ -27,10 +32,13 @@ const GRACE: Duration = Duration::from_secs(10);
 struct LocalMesh {
     /// `quartermaster-mesh`.
     program: PathBuf,
-    /// Contains the operator's directory `mesh`, the vault's directory `vault`, and one directory for each machine.
+    /// Contains the operator's directory `mesh`, the vault's directory `vault`, and one directory for each
+    /// machine.
     dir: PathBuf,
+    /// The operator's directory, with the signing key and the broker logins.
     site: Site,
     servers: String,
+    /// The public half of that key, with which the programs verify what the operator has signed.
     pin: String,
 }
 
@@ -114,6 +122,12 @@ impl Programs {
         }
     }
 
+    fn signal(&self, name: &str, signal: Signal) {
+        for program in self.0.iter().filter(|program| program.name == name) {
+            program.signal(signal);
+        }
+    }
+
     /// Starts the vault and waits until its admin socket exists.
     async fn vault(&mut self, mesh: &LocalMesh) -> Result<(), StageError> {
         let folder = mesh.dir.join("vault");
@@ -123,7 +137,8 @@ impl Programs {
         self.start_with_socket("vault", command, mesh, &folder.join("admin.sock")).await
     }
 
-    /// Starts the engine of a machine and waits until its socket exists. `client` is the user that may connect to it.
+    /// Starts the engine of a machine and waits until its socket exists. `client` is the user that may
+    /// connect to it.
     async fn engine(
         &mut self,
         mesh: &LocalMesh,

@@ -71,7 +71,8 @@ pub(crate) fn block_on(command: impl Future<Output = Result<Exit, StageError>>) 
     outcome.unwrap_or_else(|error| complain(&error))
 }
 
-/// Drops `work` when the process is asked to end, and returns `None`. The caller stops the processes it started in any case.
+/// Drops `work` when the process is asked to end, and returns `None`. The caller stops the processes it
+/// started in any case.
 pub(crate) async fn until_interrupted<T>(
     work: impl Future<Output = Result<T, StageError>>,
 ) -> Result<Option<T>, StageError> {
@@ -85,8 +86,8 @@ pub(crate) async fn until_interrupted<T>(
     }
 }
 
-/// The directory for keys, configuration and logs: the one to keep, or a temporary one that is deleted when the second value is
-/// dropped.
+/// The directory for keys, configuration and logs: the one to keep, or a temporary one that is deleted when
+/// the second value is dropped.
 pub(crate) fn work_dir(keep: Option<&Path>) -> Result<(PathBuf, Option<TempDir>), StageError> {
     if let Some(keep) = keep {
         let created = std::fs::create_dir_all(keep).and_then(|()| std::path::absolute(keep));
@@ -109,6 +110,7 @@ pub(crate) struct ProvisioningProgress {
     pub(crate) helper_runs: u64,
 }
 
+/// Shows how many servers are provisioned: as a bar on a terminal, and otherwise as occasional lines.
 pub(crate) struct ProgressView {
     bar: Option<ProgressBar>,
     servers: u64,

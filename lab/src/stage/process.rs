@@ -1,4 +1,5 @@
-//! The broker and other child processes, and their resource usage. Each has its own process group and is stopped by its PID.
+//! The broker and other child processes, and their resource usage. Each has its own process group and is
+//! stopped by its PID.
 
 use std::fs::File;
 use std::io::{Read as _, Seek as _, SeekFrom};
@@ -89,12 +90,16 @@ impl ChildProcess {
         StageError::TooLate { what, limit, log: self.tail(20) }
     }
 
-    /// Sends SIGTERM, and SIGKILL if it hasn't ended after `grace`.
-    pub(crate) async fn stop(&mut self, grace: Duration) {
+    pub(crate) fn signal(&self, signal: Signal) {
         let pid = self.child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw);
         let Some(pid) = pid else { return };
         // Fails if it has just ended by itself.
-        let _ = kill_process(pid, Signal::TERM);
+        let _ = kill_process(pid, signal);
+    }
+
+    /// Sends SIGTERM, and SIGKILL if it hasn't ended after `grace`.
+    pub(crate) async fn stop(&mut self, grace: Duration) {
+        self.signal(Signal::TERM);
         if tokio::time::timeout(grace, self.child.wait()).await.is_err() {
             self.kill().await;
         }
@@ -148,7 +153,8 @@ impl Usage {
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
         let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
         let mut usage = Self::read(&stat, &status)?;
-        // Since Linux 6.2, the directory's size is the number of descriptors. Listing it may need root rights.
+        // Since Linux 6.2, the directory's size is the number of descriptors. Listing it may need root
+        // rights.
         let folder = format!("/proc/{pid}/fd");
         let size = std::fs::metadata(&folder).ok().map(|folder| folder.len()).filter(|size| *size > 0);
         let listed = || u64::try_from(std::fs::read_dir(&folder).ok()?.count()).ok();
@@ -156,7 +162,8 @@ impl Usage {
         Some(usage)
     }
 
-    /// Fields are counted from the last closing parenthesis, because the process name before it may contain anything.
+    /// Fields are counted from the last closing parenthesis, because the process name before it may contain
+    /// anything.
     fn read(stat: &str, status: &str) -> Option<Self> {
         let (_, rest) = stat.rsplit_once(')')?;
         let fields: Vec<&str> = rest.split_ascii_whitespace().collect();
@@ -166,6 +173,7 @@ impl Usage {
             let line = status.lines().find_map(|line| line.strip_prefix(name))?;
             line.trim().strip_suffix("kB")?.trim().parse().ok()
         };
+        // In proc(5), these fields are `utime` and `stime`, `cutime` and `cstime`, and `num_threads`.
         Some(Self {
             cpu: Duration::from_millis((number(11) + number(12)) * TICK_MS),
             children_cpu: Duration::from_millis((number(13) + number(14)) * TICK_MS),
@@ -185,7 +193,8 @@ pub(crate) struct NatsServerArg {
 }
 
 impl NatsServerArg {
-    /// The nats-server to use: the given one, the one in the PATH, or the one that the script of a source checkout downloads.
+    /// The nats-server to use: the given one, the one in the PATH, or the one that the script of a source
+    /// checkout downloads.
     pub(crate) async fn find(&self) -> Result<PathBuf, StageError> {
         if let Some(named) = &self.nats_server {
             return if named.exists() { Ok(named.to_owned()) } else { Err(StageError::NoBroker) };

@@ -1,4 +1,7 @@
-//! Tells the files in the folder of `init` from the copy that the service uses.
+//! Chooses which configuration `check` looks at when it runs in the folder of `init`.
+//!
+//! `site install` copies the provisioner's files from that folder to the place where the service uses them,
+//! so a machine can have two versions of them. The notes here tell the operator which one is meant.
 
 use std::path::Path;
 
@@ -7,13 +10,20 @@ use quartermaster_runtime::cli::out::say;
 use crate::commands::site::install::destination;
 use crate::config::{INITIALISED_FILE, PACKAGED_FILE};
 
-/// Whether `check` is to check this configuration of `init`, and not the service's. Says which, if there are two.
+/// Whether `check` is to check this configuration of `init`, and not the service's. Says which, if there are
+/// two.
 pub(super) fn is_checked_here(file: &Path) -> bool {
     let packaged = Path::new(PACKAGED_FILE);
-    if file.parent().and_then(destination).as_deref() != packaged.parent() {
+    // The paths in its choria.cfg tell which folder the files are made for. `None` if it is their own.
+    let made_for = file.parent().and_then(destination);
+    let is_made_for_service = made_for.as_deref() == packaged.parent();
+
+    if !is_made_for_service {
         note_destination(file);
-        // Only the service may be able to look into its folder.
-        if !matches!(packaged.try_exists(), Ok(false)) {
+
+        // An error is no proof of absence: perhaps only the service can look into its folder.
+        let may_have_service = !matches!(packaged.try_exists(), Ok(false));
+        if may_have_service {
             say(&format!(
                 "note: checking {INITIALISED_FILE}; for the service's {PACKAGED_FILE}, change the folder\n"
             ));
@@ -24,6 +34,7 @@ pub(super) fn is_checked_here(file: &Path) -> bool {
     say(&format!(
         "note: checking {PACKAGED_FILE}, which the service uses; `quartermaster site install` copies provisioner/ there\n"
     ));
+    // An instance has run in this folder, and what it has learnt about servers is still in this database.
     if file.with_file_name("state/journal.redb").exists() {
         say(
             "note: the service lacks the records and bindings in provisioner/state, which that command moves\n",

@@ -1,4 +1,11 @@
-//! Checks what the configuration refers to: helper, providers, keys, tokens, folders and the web listener, and their permissions.
+//! Checks what the configuration refers to: helper, providers, keys, tokens, folders and the web listener.
+//!
+//! The checks use the permissions of the current user. Each adds what it finds to `Faults`, under the
+//! configuration key concerned and with a remedy, so that one run reports all problems.
+//!
+//! The *helper* is the site's program that decides how a new server is configured, and *providers* are
+//! programs that act on other systems for it. `vault` is the daemon's module for keys and signing. The
+//! section `fleet` is a second login, which reaches servers once they are in service.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -30,55 +37,72 @@ use crate::app::settings;
 use crate::app::web::{read_certificate, read_token};
 use crate::config::{Config, FleetConfig, ListenAddress, SECRET_KEYS, SystemContext};
 
-/// Checks everything the configuration refers to without changing or connecting to anything; providers are only asked for their
-/// schemas. Returns the schemas of the providers used in steps.
+/// The permission bit that lets everybody write.
+const WORLD_WRITABLE: u32 = 0o002;
+/// The permission bits of users who are neither the owner nor in the group.
+const WORLD_ACCESSIBLE: u32 = 0o007;
+/// The permission bits that a private file must not have. Its group may only read it.
+const NOT_PRIVATE: u32 = 0o027;
+
+/// Checks everything the configuration refers to, except the rules, without changing or connecting to
+/// anything; providers are only asked for their schemas. Returns the schemas of the providers used in steps.
 pub fn examine(
     config: &Config,
     system: &SystemContext<'_>,
     faults: &mut Faults,
 ) -> BTreeMap<String, Arc<Schema>> {
     let path = OsString::from(system.env.get("PATH").unwrap_or_default());
-    faults.absorb(settings::rules(config).1);
     match &config.helper_runs.user {
         None => helper(config, &path, faults),
         Some(user) => {
-            // The service manager sets this variable. In the service itself, a missing permission is final.
+            // The service manager sets this variable. In the service itself, a missing permission is final,
+            // while a user who runs `check` may just lack the capabilities that the service will have.
             let is_service = system.env.get("STATE_DIRECTORY").is_some();
             let severity = if is_service { Severity::Error } else { Severity::Warning };
             helper_as(user, config, &path, severity, faults);
         }
     }
+
     secrets(config, faults);
     caller(config, faults);
+
     for provider in config.providers.values() {
         program_of(config, provider, &path, faults);
     }
+    // A wrong step is a mistake in the configuration's text, unlike the other findings, which are about
+    // files.
     let schemas = faults.with_kind(FaultKind::Config, |faults| steps::examine(config, faults));
+
     log_file(config, system, faults);
-    if let Some(folder) = &config.state_dir
-        && let Err(error) = journal::examine(folder)
-    {
-        let help = match &error {
-            StateDirError::Unusable { source, .. } => {
-                let command = if folder.exists() { "chown -R" } else { "install -d -m 0700 -o" };
-                let remedy = format!("{command} {} {}", user_name(), folder.display());
-                how_to_write(folder, source, &remedy)
-            }
-            StateDirError::Taken { .. } | StateDirError::Newer { .. } | StateDirError::Conversion { .. } => {
-                String::new()
-            }
-        };
-        faults.error("state_dir", text::chain(&error), &help);
-    }
+    state_dir(config, faults);
     web_files(config, faults);
     config_file(&config.yaml_file, faults);
     config_file(&config.choria_file, faults);
     schemas
 }
 
+/// Checks that the journal, the daemon's database, can use its folder.
+fn state_dir(config: &Config, faults: &mut Faults) {
+    let Some(folder) = &config.state_dir else { return };
+    let Err(error) = journal::examine(folder) else { return };
+
+    let help = match &error {
+        StateDirError::Unusable { source, .. } => {
+            let command = if folder.exists() { "chown -R" } else { "install -d -m 0700 -o" };
+            let remedy = format!("{command} {} {}", user_name(), folder.display());
+            how_to_write(folder, source, &remedy)
+        }
+        StateDirError::Taken { .. } | StateDirError::Newer { .. } | StateDirError::Conversion { .. } => {
+            String::new()
+        }
+    };
+    faults.error("state_dir", text::chain(&error), &help);
+}
+
 /// Checks keys, tokens and certificates by loading them as the vault does.
 fn secrets(config: &Config, faults: &mut Faults) {
     const PROVIDER: &str = "plugin.security.provider";
+    // A signer whose tokens our own brokers refuse does no harm if servers are sent to another network.
     let foreign_signer = if settings::servers_join_own_network(config) {
         vault::VaultSeverity::Refuse
     } else {
@@ -86,6 +110,7 @@ fn secrets(config: &Config, faults: &mut Faults) {
     };
 
     let mut found = vault::examine_with(&settings::vault(config), foreign_signer, clock::now());
+
     if let Some(file) = &config.operators
         && let Err(what) =
             crate::app::operators::read_operators(&config.yaml_file.with_file_name("").join(file))
@@ -96,6 +121,7 @@ fn secrets(config: &Config, faults: &mut Faults) {
             "admins and readers are refused until you copy it from the site's folder",
         );
     }
+
     if config.control.has_login() {
         let own = settings::plain_vault(&config.control, &config.identity);
         found.extend(vault::examine(&own, clock::now()));
@@ -103,7 +129,9 @@ fn secrets(config: &Config, faults: &mut Faults) {
     if let Some(FleetConfig { token_file: Some(token), seed_file: Some(seed), .. }) = &config.fleet {
         found.extend(vault::examine_fleet(token, seed, config.staging.shared, clock::now()));
     }
-    // Puppet's files are only the default for networks that configure no security provider.
+
+    // Without a security provider, Choria's default is Puppet's files. If these don't exist, the real mistake
+    // is the missing setting, so one error about it replaces those about each file.
     if let Security::File { certificate, .. } = &config.security
         && !faults.is_set(PROVIDER)
         && matches!(certificate.try_exists(), Ok(false))
@@ -117,14 +145,27 @@ fn secrets(config: &Config, faults: &mut Faults) {
         );
         faults.error(PROVIDER, what, &help);
     }
+
+    report_vault_faults(found, faults);
+}
+
+/// Adds the vault's findings to `faults`, each with its file and a remedy.
+fn report_vault_faults(found: Vec<vault::VaultFault>, faults: &mut Faults) {
     let mut refused = BTreeSet::new();
     for fault in found {
-        // Skip paths that aren't set, which was already reported, and report a path that is used twice only once.
-        if fault.path.as_ref().is_some_and(|path| path.as_os_str().is_empty())
-            || fault.severity == vault::VaultSeverity::Refuse && !refused.insert(fault.key)
-        {
+        // A path that isn't set has been reported already.
+        if fault.path.as_ref().is_some_and(|path| path.as_os_str().is_empty()) {
             continue;
         }
+
+        // A file can be used twice, and one error for its key is enough.
+        if fault.severity == vault::VaultSeverity::Refuse {
+            let is_first = refused.insert(fault.key);
+            if !is_first {
+                continue;
+            }
+        }
+
         let (severity, help) = match fault.severity {
             vault::VaultSeverity::Warn => (Severity::Warning, String::new()),
             vault::VaultSeverity::Refuse => (Severity::Error, how_to_load(&fault.path)),
@@ -142,17 +183,22 @@ fn secrets(config: &Config, faults: &mut Faults) {
 /// Running servers only accept a request if the certificate has the name of its caller.
 fn caller(config: &Config, faults: &mut Faults) {
     let Security::File { certificate, .. } = &config.security else { return };
-    let Some(own) = vault::own_certificate(certificate).filter(|own| !own.has_name(&config.certname)) else {
+    let Some(own) = vault::own_certificate(certificate) else { return };
+    if own.has_name(&config.certname) {
         return;
-    };
+    }
+
+    // Choria lets a privileged certificate act as any caller.
     let name = own.common_name.unwrap_or(own.subject);
     if name.ends_with(".privileged.mcollective") || name.ends_with(".privileged.choria") {
         return;
     }
+
     let what = format!(
         "the certificate is for {name}, but requests are signed as {}, so running servers refuse them",
         config.certname
     );
+    // Only the login `fleet` sends requests to running servers.
     let severity = if config.fleet.is_some() { Severity::Error } else { Severity::Warning };
     faults.about(
         severity,
@@ -162,7 +208,7 @@ fn caller(config: &Config, faults: &mut Faults) {
     );
 }
 
-/// Warns about protection that is off.
+/// Warns if staging, which pauses provisioning when servers don't come up, has no login to ping them.
 pub(super) fn protection(config: &Config, faults: &mut Faults) {
     if config.staging.enabled && config.fleet.is_none() {
         let what = "it is not set, so restarts are not confirmed, duplicates go unnoticed, and servers that stay away cause no pause";
@@ -170,35 +216,38 @@ pub(super) fn protection(config: &Config, faults: &mut Faults) {
     }
 }
 
+/// Checks that the current user can start the helper. `path` is the value of `PATH`.
 fn helper(config: &Config, path: &OsString, faults: &mut Faults) {
     let program = config.helper.program.as_str();
     if program.is_empty() {
         return;
     }
-    match find_program(Path::new(program), path) {
-        None if !program.contains('/') => {
-            let what = format!("`{program}` is not in the PATH ({})", path.to_string_lossy());
-            faults.error("helper", what, "use the absolute path of the helper");
-        }
-        found => {
-            let found = found.unwrap_or_else(|| program.into());
-            // `setpriv` passes a script without an interpreter to the shell.
-            if startable("helper", &found, path, "install the helper, or correct the path", faults)
-                && config.helper_runs.user.is_none()
-            {
-                interpreter_line("helper", &found, faults);
-            }
-        }
+
+    let found = find_program(Path::new(program), path);
+    if found.is_none() && !program.contains('/') {
+        let what = format!("`{program}` is not in the PATH ({})", path.to_string_lossy());
+        faults.error("helper", what, "use the absolute path of the helper");
+        return;
+    }
+
+    let file = found.unwrap_or_else(|| program.into());
+    let can_start = startable("helper", &file, path, "install the helper, or correct the path", faults);
+
+    // `setpriv`, which starts the helper as another user, passes a script without `#!` to the shell.
+    if can_start && config.helper_runs.user.is_none() {
+        interpreter_line("helper", &file, faults);
     }
 }
 
-/// Checks the helper with the permissions of the user that runs it. `severity` applies if this process can't switch to that user.
+/// Checks the helper with the permissions of the user that runs it. `severity` applies if this process can't
+/// switch to that user.
 fn helper_as(user: &str, config: &Config, path: &OsString, severity: Severity, faults: &mut Faults) {
     const KEY: &str = "helper_user";
     if find_program(Path::new(SETPRIV), path).is_none() {
         let what = format!("it requires the program `{SETPRIV}`, which is not in the PATH");
         faults.error(KEY, what, "install util-linux");
     }
+
     let account = match UnixAccount::parse(user) {
         Ok(account) => account,
         Err(error) => {
@@ -207,17 +256,27 @@ fn helper_as(user: &str, config: &Config, path: &OsString, severity: Severity, f
             return faults.error(KEY, error.to_string(), help);
         }
     };
+
     let needed = CapabilitySet::SETUID | CapabilitySet::SETGID | CapabilitySet::KILL;
-    let may = capabilities(None).is_ok_and(|sets| sets.effective.contains(needed));
-    if !may || account.act(CapabilitySet::empty(), || helper(config, path, faults)).is_err() {
-        let what = format!("the user `{}` is not allowed to start the helper as another user", user_name());
-        faults.about(severity, KEY, what, "docs/helpers.md shows what to add to the service");
+    let may_switch_user = capabilities(None).is_ok_and(|sets| sets.effective.contains(needed));
+    if may_switch_user {
+        // `act` runs the check as that user, without capabilities.
+        let checked = account.act(CapabilitySet::empty(), || helper(config, path, faults));
+        if checked.is_ok() {
+            return;
+        }
     }
+
+    let what = format!("the user `{}` is not allowed to start the helper as another user", user_name());
+    faults.about(severity, KEY, what, "docs/helpers.md shows what to add to the service");
 }
 
-/// Reports why the current user can't start this program, or that other users can modify it. Returns true if it can be started.
+/// Reports why the current user can't start this program, or that other users can modify it. Returns true if
+/// it can be started.
 fn startable(key: &str, program: &Path, path: &OsString, hint: &str, faults: &mut Faults) -> bool {
-    let (shown, user) = (program.display(), user_name());
+    let shown = program.display();
+    let user = user_name();
+
     let (what, help) = match std::fs::metadata(program) {
         Err(error) if error.kind() == ErrorKind::PermissionDenied => (
             format!("the user `{user}` cannot access `{shown}`"),
@@ -236,19 +295,21 @@ fn startable(key: &str, program: &Path, path: &OsString, hint: &str, faults: &mu
                 faults.error(key, format!("`{shown}` cannot be started by the user `{user}`: {why}"), help);
                 return false;
             }
+
             if access(program, Access::READ_OK).is_err() {
                 let what = format!(
                     "the user `{user}` can execute `{shown}` but not read it, which is necessary for scripts"
                 );
                 faults.warning(key, what, &format!("chmod 0755 {shown}"));
             }
-            if metadata.permissions().mode() & 0o002 != 0 {
+            if metadata.permissions().mode() & WORLD_WRITABLE != 0 {
                 let what = format!("everybody on this machine can change `{shown}`");
                 faults.warning(key, what, &format!("chmod o-w {shown}"));
             }
             return true;
         }
     };
+
     faults.error(key, what, &help);
     false
 }
@@ -268,9 +329,9 @@ fn interpreter_line(key: &str, program: &Path, faults: &mut Faults) {
 fn program_of(config: &Config, provider: &ProviderSettings, path: &OsString, faults: &mut Faults) {
     let key = format!("providers.{}.source", provider.name);
     if let ProviderSource::Builtin(builtin) = provider.source {
-        if builtin.starts_programs()
-            && (config.allowed_providers.directory.is_some() || config.allowed_providers.digests.is_some())
-        {
+        let allowed = &config.allowed_providers;
+        let is_restricted = allowed.directory.is_some() || allowed.digests.is_some();
+        if builtin.starts_programs() && is_restricted {
             let what = format!(
                 "{builtin} can start any program, but providers_dir or providers_allow limits the allowed ones"
             );
@@ -279,20 +340,22 @@ fn program_of(config: &Config, provider: &ProviderSettings, path: &OsString, fau
         }
         return;
     }
+
     let hint = provider.missing_hint().unwrap_or("install it, or correct the path");
     let program = provider.program();
     if program.as_os_str().is_empty() {
-        // Already reported.
+        // The missing path has been reported already.
         return;
     }
-    if startable(&key, program, path, hint, faults)
-        && let Err(error) = provider.trust().verify(program)
-    {
+
+    let can_start = startable(&key, program, path, hint, faults);
+    if can_start && let Err(error) = provider.trust().verify(program) {
         let help = "check who changed the program, or correct sha256, providers_dir or providers_allow";
         faults.error(&key, error.to_string(), help);
     }
 }
 
+/// Checks that the current user can write the log file, and that other users can't read it.
 fn log_file(config: &Config, system: &SystemContext<'_>, faults: &mut Faults) {
     const KEY: &str = "logfile";
     let LogTarget::File(file) = &config.logfile else { return };
@@ -301,6 +364,8 @@ fn log_file(config: &Config, system: &SystemContext<'_>, faults: &mut Faults) {
     if metadata.as_ref().is_ok_and(std::fs::Metadata::is_dir) {
         return faults.error(KEY, format!("`{}` is a folder", file.display()), "use a file in it");
     }
+
+    // A file that doesn't exist yet needs a folder in which it can be created.
     let (place, wanted, remedy) = match (&metadata, file.parent()) {
         (Err(_), Some(folder)) => {
             let remedy = "use a file in a folder of this user, such as /var/log/quartermaster".to_owned();
@@ -312,8 +377,9 @@ fn log_file(config: &Config, system: &SystemContext<'_>, faults: &mut Faults) {
         let what = format!("the user `{}` cannot write to `{}`: {error}", user_name(), place.display());
         return faults.error(KEY, what, &how_to_write(place, &error.into(), &remedy));
     }
+
     if metadata.is_ok_and(|metadata| metadata.is_file())
-        && let Some(mode) = mode_with(0o027, &file)
+        && let Some(mode) = mode_with(NOT_PRIVATE, &file)
     {
         let what =
             format!("other users can read or change the log file `{}` (mode {mode:04o})", file.display());
@@ -344,13 +410,10 @@ fn mode_with(permissions: u32, file: &Path) -> Option<u32> {
 
 /// Warns if everybody can read a configuration file that contains a secret.
 fn config_file(file: &Path, faults: &mut Faults) {
-    let Some(key) = SECRET_KEYS
-        .iter()
-        .find(|key| faults.place(key).is_some_and(|(at, _)| at.file_name() == file.file_name()))
-    else {
-        return;
-    };
-    if let Some(mode) = mode_with(0o007, file) {
+    let is_set_here = |key: &str| faults.place(key).is_some_and(|(at, _)| at.file_name() == file.file_name());
+    let Some(key) = SECRET_KEYS.iter().find(|key| is_set_here(key)) else { return };
+
+    if let Some(mode) = mode_with(WORLD_ACCESSIBLE, file) {
         let what =
             format!("it is a secret, but everybody on this machine can read this file (mode {mode:04o})");
         faults.warning(key, what, &format!("chmod 0640 {}", file.display()));
@@ -365,6 +428,7 @@ fn web_files(config: &Config, faults: &mut Faults) {
     let web = &config.web;
     token("web.admin_token_file", web.admin_token_file.as_deref(), faults);
     token("web.read_token_file", web.read_token_file.as_deref(), faults);
+
     if let Some(files) = &config.listen_tls {
         if let Err(error) = read_certificate(files) {
             let help = how_to_load([&files.certificate, &files.key]);
@@ -380,16 +444,18 @@ pub(super) fn web_listener(config: &Config, faults: &mut Faults) {
     let (key, address, bound) = match listen {
         ListenAddress::At(address) => ("listen", address, bind(address)),
         ListenAddress::Everywhere { port } => {
-            let four = SocketAddr::from((Ipv4Addr::UNSPECIFIED, port));
-            let six = bind((Ipv6Addr::UNSPECIFIED, port).into());
-            ("monitor_port", four, six.or_else(|_| bind(four)))
+            let ipv4 = SocketAddr::from((Ipv4Addr::UNSPECIFIED, port));
+            let bound = bind((Ipv6Addr::UNSPECIFIED, port).into()).or_else(|_| bind(ipv4));
+            ("monitor_port", ipv4, bound)
         }
     };
     let Err(error) = bound else { return };
+
     let port = address.port();
-    let runs = || config.state_dir.as_deref().is_some_and(journal::is_in_use) && is_own(port);
+    let is_used_by_instance =
+        || config.state_dir.as_deref().is_some_and(journal::is_in_use) && is_own_port(port);
     let help = match error {
-        Errno::ADDRINUSE if runs() => return,
+        Errno::ADDRINUSE if is_used_by_instance() => return,
         Errno::ADDRINUSE => format!(
             "stop the program that uses the port (`ss -ltnp sport = :{port}` shows it), or choose another port"
         ),
@@ -412,13 +478,19 @@ fn bind(address: SocketAddr) -> rustix::io::Result<()> {
 }
 
 /// True if the current user listens on this port.
-fn is_own(port: u16) -> bool {
-    let (port, user) = (format!(":{port:04X}"), rustix::process::geteuid().to_string());
+fn is_own_port(port: u16) -> bool {
+    let port_suffix = format!(":{port:04X}");
+    let user = rustix::process::geteuid().to_string();
+
+    let is_own_listener = |line: &str| {
+        let fields: Vec<&str> = line.split_whitespace().collect();
+        let [_, local_address, _, state, _, _, _, uid, ..] = fields[..] else { return false };
+        state == LISTENS && local_address.ends_with(&port_suffix) && uid == user
+    };
+
     ["/proc/net/tcp", "/proc/net/tcp6"].iter().any(|file| {
-        std::fs::read_to_string(file).unwrap_or_default().lines().any(|line| {
-            let fields: Vec<&str> = line.split_whitespace().collect();
-            matches!(fields[..], [_, local, _, LISTENS, _, _, _, uid, ..] if local.ends_with(&port) && uid == user)
-        })
+        let sockets = std::fs::read_to_string(file).unwrap_or_default();
+        sockets.lines().any(is_own_listener)
     })
 }
 
@@ -439,7 +511,7 @@ fn token(key: &str, path: Option<&Path>, faults: &mut Faults) {
 
 /// Warns if a private key is writable by its group or accessible for everybody.
 fn private_key(path: &Path, key: &str, faults: &mut Faults) {
-    if let Some(mode) = mode_with(0o027, path) {
+    if let Some(mode) = mode_with(NOT_PRIVATE, path) {
         let what =
             format!("other users can read or change the private key `{}` (mode {mode:04o})", path.display());
         let help = format!("chmod 0640 {}", path.display());

@@ -1,4 +1,8 @@
-//! `quartermaster check`: reports all errors in the configuration at once, as text or JSON, and optionally logs in to the broker.
+//! `quartermaster check`: reports all errors in the configuration at once, as text or JSON.
+//!
+//! It loads the configuration, checks the files and programs that it refers to (`examine`, `steps`), and with
+//! `--connect` logs in to the broker and to Vault. Run as root, it first takes on the user and the
+//! environment of the installed service (`service`), so that it finds what the service would find.
 
 pub(crate) mod copy;
 mod examine;
@@ -10,8 +14,9 @@ use std::fmt::Write as _;
 use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
 
+use quartermaster_actors::rules::Rules;
 use quartermaster_actors::service::OPEN_TO_ALL;
-use quartermaster_actors::vault::Security;
+use quartermaster_actors::vault::{Security, VaultSeverity};
 use rustix::process::geteuid;
 use serde::Serialize;
 
@@ -22,10 +27,11 @@ use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::config::{FaultKind, Faults, Severity};
 use quartermaster_runtime::exit::Exit;
 use quartermaster_runtime::telemetry::LogTarget;
+use quartermaster_runtime::text::chain;
 
 use self::service::InstalledService;
 use crate::account::user_name;
-use crate::app::{ConnectError, ConnectReport, connect_check};
+use crate::app::{ConnectError, ConnectReport, connect_check, pki_check};
 use crate::config::{
     Config, ListenAddress, Loaded, PACKAGED_CHORIA_FILE, PACKAGED_FILE, SystemContext, closed_default,
     default_file, initialised_file, load,
@@ -42,10 +48,11 @@ pub struct CheckArgs {
     /// YAML configuration file [default: that of `init` in this folder, else that of the service]
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Choria client configuration file [default: that of the service; with --config the user's or the system's]
+    /// Choria client configuration file [default: that of the service; with --config the user's or the
+    /// system's]
     #[arg(long, value_name = "FILE")]
     pub choria_config: Option<PathBuf>,
-    /// Also log in to the broker
+    /// Also log in to the broker, and to Vault if it signs
     #[arg(long)]
     pub connect: bool,
     /// Check with the rights of this user; needs root [default: for root the user of the service, else you]
@@ -68,6 +75,7 @@ struct ConfigReport {
     user: String,
     #[serde(serialize_with = "list")]
     faults: Faults,
+    /// A line for each successful test. Empty if there are errors.
     tested: Vec<String>,
     /// Describes which tests were not run, and how to run them.
     #[serde(skip)]
@@ -84,17 +92,24 @@ pub(crate) fn load_and_examine(
     yaml: &Path,
     choria: Option<&Path>,
     system: &SystemContext<'_>,
-) -> (Option<Config>, Faults) {
+) -> (Option<Config>, Option<Rules>, Faults) {
     let Loaded { mut config, mut faults } = load(yaml, choria, system);
+    let (rules, rule_faults) = config.as_ref().map(crate::app::settings::rules).unwrap_or_default();
+    faults.absorb(rule_faults);
+
     if let Some(config) = &mut config {
         let mut schemas = faults.with_kind(FaultKind::Files, |faults| examine(config, system, faults));
+        // Unless `strict` is set, an error in a setting that isn't used becomes a warning.
         config.excuse_unused(&mut faults);
         faults.sort();
+
+        // The schema is kept for a warning if the provider's process declares something else later.
         for (name, provider) in &mut config.providers {
             provider.probed = schemas.remove(name);
         }
     }
-    (config, faults)
+
+    (config, rules, faults)
 }
 
 pub fn run(args: &CheckArgs, out: &mut Out) -> Exit {
@@ -102,6 +117,7 @@ pub fn run(args: &CheckArgs, out: &mut Out) -> Exit {
         out.text(&default_file());
         return Exit::Success;
     }
+
     let report = match inspect_as_service(args) {
         Ok(report) => report,
         Err(why) => {
@@ -109,6 +125,7 @@ pub fn run(args: &CheckArgs, out: &mut Out) -> Exit {
             return Exit::Failure;
         }
     };
+
     if args.json {
         out.escaped(&format!("{}\n", serde_json::to_string_pretty(&report).unwrap_or_default()));
     } else {
@@ -125,7 +142,9 @@ const fn exit_for(ok: bool) -> Exit {
 /// Checks the configuration with the permissions of the user that runs the service.
 fn inspect_as_service(args: &CheckArgs) -> Result<ConfigReport, String> {
     let system = machine::system_context();
-    // What `init` wrote here is run by this user.
+
+    // The files that `init` wrote into this folder are run by the current user, not by the service.
+    // `is_checked_here` chooses between them and the service's files.
     if args.config.is_none()
         && args.user.is_none()
         && let Some(file) = initialised_file(&system)
@@ -133,12 +152,14 @@ fn inspect_as_service(args: &CheckArgs) -> Result<ConfigReport, String> {
     {
         return Ok(inspect(&CheckArgs { config: Some(file), ..args.clone() }, &system, None));
     }
+
     let service = match &args.user {
-        Some(user) => Some(InstalledService::of_user(user, system.env)),
-        None if geteuid().is_root() => InstalledService::installed().transpose(),
-        None => None,
+        Some(user) => InstalledService::of_user(user, system.env).map(Some),
+        None if geteuid().is_root() => InstalledService::installed(),
+        None => Ok(None),
     };
-    let Some(service) = service.transpose().map_err(|error| error.to_string())? else {
+    let Some(service) = service.map_err(|error| error.to_string())? else {
+        // Say so if the user lacks the rights for the default file.
         if args.config.is_none()
             && let Some(why) = closed_default(&system)
         {
@@ -146,11 +167,12 @@ fn inspect_as_service(args: &CheckArgs) -> Result<ConfigReport, String> {
         }
         return Ok(inspect(args, &system, None));
     };
-    let acted = service.account.act(service.capabilities, || {
+
+    let report = service.account.act(service.capabilities, || {
         let system = SystemContext { env: &service.environment, ..machine::system_context() };
         inspect(args, &system, Some(&service))
     });
-    acted.map_err(|error| {
+    report.map_err(|error| {
         format!(
             "could not check with the rights of the user `{}`: {error}; run it as root",
             service.account.name
@@ -158,44 +180,60 @@ fn inspect_as_service(args: &CheckArgs) -> Result<ConfigReport, String> {
     })
 }
 
+/// Runs all checks with the permissions that the caller has now.
 fn inspect(args: &CheckArgs, system: &SystemContext<'_>, service: Option<&InstalledService>) -> ConfigReport {
-    let of_service = |name: &str, packaged: &str| {
-        let set = service.and_then(|service| service.environment.get(name));
-        set.map_or_else(|| packaged.into(), PathBuf::from)
+    let service_file = |variable: &str, packaged: &str| {
+        let configured = service.and_then(|service| service.environment.get(variable));
+        configured.map_or_else(|| packaged.into(), PathBuf::from)
     };
-    let yaml = args.config.clone().unwrap_or_else(|| of_service("CONFIG", PACKAGED_FILE));
-    let choria = args
-        .choria_config
-        .clone()
-        .or_else(|| args.config.is_none().then(|| of_service("CHORIA_CONFIG", PACKAGED_CHORIA_FILE)));
-    let (config, mut faults) = load_and_examine(&yaml, choria.as_deref(), system);
+    let yaml = args.config.clone().unwrap_or_else(|| service_file("CONFIG", PACKAGED_FILE));
+    let choria = match &args.choria_config {
+        Some(file) => Some(file.clone()),
+        None if args.config.is_none() => Some(service_file("CHORIA_CONFIG", PACKAGED_CHORIA_FILE)),
+        None => None,
+    };
+    let (config, _, mut faults) = load_and_examine(&yaml, choria.as_deref(), system);
+
     let mut broker = None;
+    let mut tested_in_vault = Vec::new();
     let mut untested = if args.connect { " Correct the errors to test the login to the broker." } else { "" };
     if let Some(config) = &config {
+        // This warns if there is no login with which to confirm that provisioned servers come up.
         examine::protection(config, &mut faults);
-        faults.with_kind(FaultKind::Files, |faults| {
-            examine::web_listener(config, faults);
-            if let Some(service) = service {
-                service.examine(config, faults);
-            }
-            if faults.may_start() {
-                steps::examine_helper(config, faults);
-            }
-        });
+        faults.with_kind(FaultKind::Files, |faults| examine_startup(config, service, faults));
+
         if faults.may_start() {
             if args.connect {
                 untested = "";
                 broker = faults.with_kind(FaultKind::Broker, |faults| connect(config, faults));
+                tested_in_vault = faults.with_kind(FaultKind::Broker, |faults| ask_vault(config, faults));
+            } else if uses_vault(config) {
+                untested =
+                    " Add --connect to test the login to the broker, and the token, role and CA in Vault.";
             } else {
                 untested = " Add --connect to test the login to the broker.";
             }
         }
         faults.sort();
     }
+
     let ok = faults.may_start();
-    let tested =
-        config.filter(|_| ok).map(|config| tested(&config, &faults, broker.as_ref())).unwrap_or_default();
+    let tested = match config {
+        Some(config) if ok => [tested(&config, &faults, broker.as_ref()), tested_in_vault].concat(),
+        _ => Vec::new(),
+    };
     ConfigReport { ok, exit: exit_for(ok).code(), user: user_name(), faults, tested, untested, broker }
+}
+
+/// Checks what else a start needs: the listener's port, the service's sandbox and the helper's schema.
+fn examine_startup(config: &Config, service: Option<&InstalledService>, faults: &mut Faults) {
+    examine::web_listener(config, faults);
+    if let Some(service) = service {
+        service.examine(config, faults);
+    }
+    if faults.may_start() {
+        steps::examine_helper(config, faults);
+    }
 }
 
 /// Tests the login to the broker.
@@ -203,12 +241,15 @@ fn connect(config: &Config, faults: &mut Faults) -> Option<ConnectReport> {
     match connect_check(config) {
         Ok((report, findings)) => {
             for (login, finding) in findings {
+                // The login for provisioning has no section of its name, because it comes from choria.cfg.
                 let key = if login == "provisioning" { "plugin.choria.middleware_hosts" } else { login };
+                // The broker refuses a subscription that the daemon can't work without.
                 let is_unusable =
                     finding.kind == FindingKind::Subscription && finding.level == FindingLevel::Bad;
                 let severity = if is_unusable { Severity::Error } else { Severity::Warning };
                 faults.about(severity, key, finding.text, &finding.remedy);
             }
+
             if report.control_open_to_all {
                 faults.warning("control.enabled", OPEN_TO_ALL, "");
             }
@@ -221,6 +262,33 @@ fn connect(config: &Config, faults: &mut Faults) -> Option<ConnectReport> {
     }
 }
 
+fn uses_vault(config: &Config) -> bool {
+    config.vault.certificates.as_ref().is_some_and(|certificates| certificates.vault.is_some())
+}
+
+/// Tests the token, the role and the CA in Vault. Returns a line for each successful test.
+fn ask_vault(config: &Config, faults: &mut Faults) -> Vec<String> {
+    if !uses_vault(config) {
+        return Vec::new();
+    }
+
+    let review = match pki_check(config) {
+        Ok(review) => review,
+        Err(error) => {
+            faults.error("certificates.vault", chain(&error), "see docs/certificates.md#vault");
+            return Vec::new();
+        }
+    };
+
+    for fault in review.faults {
+        match fault.severity {
+            VaultSeverity::Warn => faults.warning(fault.key, fault.message, ""),
+            VaultSeverity::Refuse => faults.error(fault.key, fault.message, ""),
+        }
+    }
+    review.tested
+}
+
 impl ConfigReport {
     /// The end of the report: successful tests and the number of problems.
     fn summary(&self) -> String {
@@ -228,6 +296,7 @@ impl ConfigReport {
         for item in &self.tested {
             let _ = writeln!(text, "ok: {item}");
         }
+
         let count = |number: usize, word: &str| match number {
             1 => format!("1 {word}"),
             _ => format!("{number} {word}s"),
@@ -236,6 +305,7 @@ impl ConfigReport {
             (0, 0) => "No problems found".to_owned(),
             (errors, warnings) => format!("{}, {}", count(errors, "error"), count(warnings, "warning")),
         };
+
         let _ =
             writeln!(text, "{found}. Checked with the rights of the user `{}`.{}", self.user, self.untested);
         text
@@ -244,24 +314,33 @@ impl ConfigReport {
 
 /// One line for each successful test.
 fn tested(config: &Config, faults: &Faults, broker: Option<&ConnectReport>) -> Vec<String> {
-    let (yaml, choria) = (config.yaml_file.display(), config.choria_file.display());
+    let yaml = config.yaml_file.display();
+    let choria = config.choria_file.display();
     let mut list = vec![format!("configuration files {yaml} and {choria}")];
+
     let helper = &config.helper.program;
-    list.extend(config.rules.as_ref().map(|file| format!("rules {}", file.display())));
-    match &config.helper_runs.user {
-        _ if config.rules.is_some() => {}
-        None => list.push(format!("helper {helper}")),
+    if let Some(file) = &config.rules {
+        list.push(format!("rules {}", file.display()));
+    } else if let Some(user) = &config.helper_runs.user {
         // With this warning, the helper could not be tested as that user.
-        Some(_) if faults.warnings().any(|fault| fault.key.as_deref() == Some("helper_user")) => {}
-        Some(user) => list.push(format!("helper {helper}, as the user {user}")),
+        let is_untested = faults.warnings().any(|fault| fault.key.as_deref() == Some("helper_user"));
+        if !is_untested {
+            list.push(format!("helper {helper}, as the user {user}"));
+        }
+    } else {
+        list.push(format!("helper {helper}"));
     }
+
     if !matches!(config.security, Security::Insecure) {
         list.push("keys, tokens and certificates".to_owned());
     }
-    if let Some(fleet) = config.fleet.as_ref().filter(|_| config.staging.enabled) {
+    if config.staging.enabled
+        && let Some(fleet) = &config.fleet
+    {
         list.push(format!("staging, with confirmation in the collective {}", fleet.collectives.join(", ")));
     }
     list.extend(config.providers.keys().map(|name| format!("provider {name}")));
+
     if let LogTarget::File(file) = &config.logfile {
         list.push(format!("log file {}", file.display()));
     }

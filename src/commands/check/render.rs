@@ -18,12 +18,14 @@ pub enum Style {
 }
 
 impl Style {
-    /// Source lines on a terminal, in colour unless `NO_COLOR` is set or the terminal is dumb; single lines elsewhere.
+    /// Source lines on a terminal, in colour unless `NO_COLOR` is set or the terminal is dumb; single lines
+    /// elsewhere.
     pub(crate) fn of_terminal(is_terminal: bool, env: &dyn Environment) -> Self {
         if is_terminal { Self::Excerpts { color: allows_color(|name| env.get(name)) } } else { Self::Lines }
     }
 }
 
+/// Formats all errors and warnings, in their order.
 pub fn render(faults: &Faults, style: Style) -> String {
     let mut text = String::new();
     for fault in faults.list() {
@@ -35,7 +37,7 @@ pub fn render(faults: &Faults, style: Style) -> String {
     text
 }
 
-const fn word(severity: Severity) -> &'static str {
+const fn severity_name(severity: Severity) -> &'static str {
     match severity {
         Severity::Error => "error",
         Severity::Warning => "warning",
@@ -51,7 +53,7 @@ fn location(fault: &Fault) -> String {
 
 fn line(text: &mut String, fault: &Fault) {
     text.push_str(&location(fault));
-    let _ = write!(text, "{}: {}", word(fault.severity), message(fault));
+    let _ = write!(text, "{}: {}", severity_name(fault.severity), message(fault));
     if let Some(help) = &fault.help {
         let _ = write!(text, "; {}", plain_text(help, false));
     }
@@ -66,35 +68,39 @@ fn message(fault: &Fault) -> String {
     }
 }
 
-fn excerpt(text: &mut String, fault: &Fault, faults: &Faults, color: bool) {
-    let source = fault.file.as_deref().zip(fault.place).and_then(|(file, place)| {
-        let content = faults.text(file)?;
-        (place.offset <= content.len()).then(|| (file, place, content.to_owned()))
-    });
-    let mut message = message(fault);
-    // With a source line, the location is shown above it.
-    if source.is_none() {
-        message.insert_str(0, &location(fault));
-    }
-    let mut diagnostic = MietteDiagnostic::new(message).with_severity(match fault.severity {
+/// Converts a fault for `miette`. Its place is underlined if the text of its file is known.
+fn report_of(fault: &Fault, faults: &Faults) -> Report {
+    let mut diagnostic = MietteDiagnostic::new(message(fault)).with_severity(match fault.severity {
         Severity::Error => miette::Severity::Error,
         Severity::Warning => miette::Severity::Warning,
     });
     diagnostic.help = fault.help.as_deref().map(|help| plain_text(help, false));
-    let report = match source {
-        None => Report::new(diagnostic),
-        Some((file, place, content)) => {
-            let end = place.offset.saturating_add(place.length).min(content.len());
-            let label = LabeledSpan::underline(place.offset..end);
-            Report::new(diagnostic.and_label(label))
-                .with_source_code(NamedSource::new(file.to_string_lossy(), content))
-        }
-    };
+
+    if let Some(file) = fault.file.as_deref()
+        && let Some(place) = fault.place
+        && let Some(content) = faults.text(file)
+        && place.offset <= content.len()
+    {
+        let end = place.offset.saturating_add(place.length).min(content.len());
+        let label = LabeledSpan::underline(place.offset..end);
+        let source = NamedSource::new(file.to_string_lossy(), content.to_owned());
+        return Report::new(diagnostic.and_label(label)).with_source_code(source);
+    }
+
+    // `miette` only shows the location above a source line, so here it has to be part of the message.
+    diagnostic.message.insert_str(0, &location(fault));
+    Report::new(diagnostic)
+}
+
+/// Appends the fault with its source line, or as a single line if it can't be drawn.
+fn excerpt(text: &mut String, fault: &Fault, faults: &Faults, color: bool) {
+    let report = report_of(fault, faults);
     let theme = if color { GraphicalTheme::unicode() } else { GraphicalTheme::unicode_nocolor() };
     let handler = GraphicalReportHandler::new_themed(theme)
         .with_context_lines(1)
         .with_links(false)
         .without_cause_chain();
+
     let mut shown = String::new();
     if handler.render_report(&mut shown, report.as_ref()).is_ok() {
         text.push_str(&shown);

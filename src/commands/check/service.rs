@@ -1,4 +1,7 @@
 //! The installed systemd service: its user, capabilities, environment and writable folders.
+//!
+//! Root can read files that the service can't. So `check` asks systemd how the service runs, and examines the
+//! configuration under the same conditions.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -18,8 +21,8 @@ const UNIT: &str = "quartermaster.service";
 const USER: &str = "quartermaster";
 /// The PATH that systemd gives to services.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-/// Capabilities that a unit may grant to the program (see docs/helpers.md and docs/operations.md). Used if there is no unit to
-/// read them from.
+/// Capabilities that a unit may grant to the program (see docs/helpers.md and docs/operations.md). Used if
+/// there is no unit to read them from.
 const PACKAGED_CAPABILITIES: CapabilitySet = CapabilitySet::SETUID
     .union(CapabilitySet::SETGID)
     .union(CapabilitySet::KILL)
@@ -51,6 +54,7 @@ impl InstalledService {
     pub fn installed() -> Result<Option<Self>, AccountError> {
         let unit = properties();
         let get = |name: &str| unit.get(name).map(String::as_str).filter(|value| !value.is_empty());
+
         let (user, capabilities) = match get("LoadState") {
             Some("loaded") => {
                 let capabilities = capabilities(get("AmbientCapabilities").unwrap_or_default());
@@ -59,18 +63,25 @@ impl InstalledService {
             _ if UnixAccount::find(USER, None, &[]).is_ok() => (USER, PACKAGED_CAPABILITIES),
             _ => return Ok(None),
         };
+
         let groups: Vec<&str> = get("SupplementaryGroups").unwrap_or_default().split_whitespace().collect();
         let account = UnixAccount::find(user, get("Group"), &groups)?;
+
         let mut environment = variables(&account, PATH);
+        // Without systemd, assume the packaged state folder, which has the name of the user.
         let state = if unit.contains_key("StateDirectory") { get("StateDirectory") } else { Some(USER) };
         if let Some(folder) = state.and_then(|folders| folders.split_whitespace().next()) {
             environment.insert("STATE_DIRECTORY".to_owned(), format!("/var/lib/{folder}"));
         }
+
+        // As in systemd, the files override `Environment=`.
         environment.extend(assignments(get("Environment").unwrap_or_default()));
         for file in get("EnvironmentFiles").unwrap_or_default().lines() {
+            // A line looks like `/etc/default/quartermaster (ignore_errors=yes)`.
             let file = file.split(" (").next().unwrap_or(file);
             environment.extend(file_assignments(&read_text(file, SMALL_FILE).unwrap_or_default()));
         }
+
         Ok(Some(Self { account, capabilities, environment, unit }))
     }
 
@@ -78,27 +89,32 @@ impl InstalledService {
     pub(crate) fn of_user(user: &str, env: &dyn Environment) -> Result<Self, AccountError> {
         let account = UnixAccount::find(user, None, &[])?;
         let mut environment = variables(&account, &env.get("PATH").unwrap_or_default());
-        environment.extend(env.get("STATE_DIRECTORY").map(|folder| ("STATE_DIRECTORY".to_owned(), folder)));
+        if let Some(folder) = env.get("STATE_DIRECTORY") {
+            environment.insert("STATE_DIRECTORY".to_owned(), folder);
+        }
+
         Ok(Self { account, capabilities: PACKAGED_CAPABILITIES, environment, unit: BTreeMap::new() })
     }
 
     /// Reports folders that the unit's sandbox closes although file permissions would allow access.
     pub fn examine(&self, config: &Config, faults: &mut Faults) {
-        let is = |name: &str, value: &str| self.unit.get(name).is_some_and(|set| set == value);
+        let unit_has = |name: &str, value: &str| self.unit.get(name).is_some_and(|set| set == value);
+
         let log = match &config.logfile {
             LogTarget::File(file) => file.parent(),
             _ => None,
         };
-        let written = [("logfile", log), ("state_dir", config.state_dir.as_deref())];
-        for (key, folder) in written.into_iter().filter_map(|(key, folder)| Some((key, folder?))) {
-            if is("ProtectSystem", "strict") && !self.may_write_to(folder) {
+        for (key, folder) in [("logfile", log), ("state_dir", config.state_dir.as_deref())] {
+            let Some(folder) = folder else { continue };
+            if unit_has("ProtectSystem", "strict") && !self.may_write_to(folder) {
                 let what = format!("{UNIT} is not allowed to write to `{}`", folder.display());
                 faults.error(key, what, &open_for_service(folder));
             }
         }
+
         let helper = Path::new(&config.helper.program);
-        let is_hidden = is("ProtectHome", "yes") || is("ProtectHome", "tmpfs");
-        if is_hidden && HOMES.iter().any(|home| helper.starts_with(home)) {
+        let hides_homes = unit_has("ProtectHome", "yes") || unit_has("ProtectHome", "tmpfs");
+        if hides_homes && HOMES.iter().any(|home| helper.starts_with(home)) {
             let what = format!("{UNIT} cannot access `{}`", helper.display());
             let help = format!(
                 "move the helper, or open the home folders with `systemctl edit {UNIT}`: [Service] ProtectHome=read-only"
@@ -111,8 +127,10 @@ impl InstalledService {
     fn may_write_to(&self, folder: &Path) -> bool {
         let allows = |(property, base): (&str, &str)| {
             let mut names = self.unit.get(property).map_or("", String::as_str).split_whitespace();
+            // A leading `-` or `+` is an option of systemd, and no part of the path.
             names.any(|name| folder.starts_with(Path::new(base).join(name.trim_start_matches(['-', '+']))))
         };
+        // `ProtectSystem=strict` exempts /dev, so a log to /dev/stderr works.
         folder.starts_with("/dev") || WRITABLE.into_iter().any(allows)
     }
 }
@@ -127,11 +145,14 @@ fn properties() -> BTreeMap<String, String> {
     let wanted = "LoadState,User,Group,SupplementaryGroups,AmbientCapabilities,Environment,EnvironmentFiles,StateDirectory,\
                   LogsDirectory,RuntimeDirectory,CacheDirectory,ReadWritePaths,ProtectSystem,ProtectHome";
     let output = system_tool("systemctl").args(["show", "--property", wanted, UNIT]).output();
-    let text =
-        output.ok().filter(|output| output.status.success()).map(|output| output.stdout).unwrap_or_default();
-    parse_properties(&String::from_utf8_lossy(&text))
+
+    match output {
+        Ok(output) if output.status.success() => parse_properties(&String::from_utf8_lossy(&output.stdout)),
+        _ => BTreeMap::new(),
+    }
 }
 
+/// Parses `Name=value` lines. The values of a repeated name are joined by line breaks.
 fn parse_properties(text: &str) -> BTreeMap<String, String> {
     let mut properties: BTreeMap<String, String> = BTreeMap::new();
     for (name, value) in text.lines().filter_map(|line| line.split_once('=')) {
@@ -144,6 +165,7 @@ fn parse_properties(text: &str) -> BTreeMap<String, String> {
     properties
 }
 
+/// The environment variables that every process of this account starts with.
 fn variables(account: &UnixAccount, path: &str) -> BTreeMap<String, String> {
     let home = account.home.to_string_lossy();
     [("USER", account.name.as_str()), ("LOGNAME", &account.name), ("HOME", &home), ("PATH", path)]
@@ -163,20 +185,25 @@ fn assignments(text: &str) -> Vec<(String, String)> {
 
 /// Parses an environment file. Unlike in a shell, a value without quotes may contain spaces.
 fn file_assignments(text: &str) -> Vec<(String, String)> {
+    // A backslash at the end of a line continues it.
     let text = text.replace("\\\n", "");
-    let lines = text.lines().map(str::trim).filter(|line| !line.starts_with(['#', ';']));
-    let pairs = lines.filter_map(|line| line.split_once('='));
-    pairs
-        .map(|(name, value)| {
-            let value = value.trim_start();
-            let quoted = Some(value).filter(|value| value.starts_with(['"', '\'']));
-            let value = match quoted.and_then(|value| split(value).ok()) {
-                Some(words) => words.join(" "),
-                None => value.replace('\\', ""),
-            };
-            (name.trim_end().to_owned(), value)
-        })
+
+    text.lines()
+        .map(str::trim)
+        .filter(|line| !line.starts_with(['#', ';']))
+        .filter_map(|line| line.split_once('='))
+        .map(|(name, value)| (name.trim_end().to_owned(), unquote(value.trim_start())))
         .collect()
+}
+
+/// Removes the quotes or the backslashes from a value in an environment file.
+fn unquote(value: &str) -> String {
+    if value.starts_with(['"', '\''])
+        && let Ok(words) = split(value)
+    {
+        return words.join(" ");
+    }
+    value.replace('\\', "")
 }
 
 /// Parses a list like `cap_setuid cap_kill`, ignoring unknown names.

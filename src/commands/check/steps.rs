@@ -1,6 +1,9 @@
-//! Checks the steps against the schemas of their providers: actions, attributes, references and conditions. Also checks the schema
-//! of a helper that is a provider. This only runs the programs' `schema` subcommand or, if configured, a process for a `describe`
-//! request; no provider is configured.
+//! Checks the steps against the schemas of their providers: actions, attributes, references and conditions.
+//!
+//! A *provider* is a program that offers actions, such as creating a DNS record, and a *step* calls one of
+//! them while a server is provisioned. Values that only exist then are checked by their types. The schema of
+//! a helper that is a provider is checked here too. Programs are only asked for their schema, with the
+//! subcommand `schema` or a `describe` request; no provider is configured.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,6 +23,8 @@ use crate::config::{Config, HelperProtocol};
 
 /// Help for errors in the values of a step.
 const VALUES: &str = "see docs/steps.md for the possible values";
+/// The maximum number of allowed values that an error lists.
+const MAX_CHOICES_SHOWN: usize = 20;
 
 /// The steps as far as they are known before any of them runs.
 #[derive(Debug)]
@@ -45,15 +50,19 @@ pub fn examine(config: &Config, faults: &mut Faults) -> BTreeMap<String, Arc<Sch
     plan(config, &Members::new(), faults).schemas
 }
 
-/// Checks all steps and evaluates them as far as possible. `sample` has the values of `server` and `helper` that are known.
+/// Checks all steps and evaluates them as far as possible. `sample` has the values of `server` and `helper`
+/// (see `roots`) that are known.
 pub fn plan<'c>(config: &'c Config, sample: &Members, faults: &mut Faults) -> PlannedSteps<'c> {
     let schemas = schemas(config, faults);
     let mut scope = Scope { roots: roots(config), steps: BTreeMap::new() };
     let sample = sample.iter().map(|(name, value)| (name.clone(), PartialValue::Known(value.clone())));
     scope.roots.extend(sample);
+
     let mut steps = Vec::new();
     for step in config.steps.all() {
         let planned = plan_step(step, schemas.get(&step.provider), &scope, faults);
+
+        // Later steps may refer to the outputs of this one.
         let outputs = match &planned {
             Some(PlannedStep { runs: Some(false), .. }) => PartialValue::Known(Value::Null),
             // An action that doesn't declare its outputs may return anything.
@@ -65,6 +74,7 @@ pub fn plan<'c>(config: &'c Config, sample: &Members, faults: &mut Faults) -> Pl
         scope.steps.insert(step.name.clone(), outputs);
         steps.extend(planned);
     }
+
     PlannedSteps { steps, schemas }
 }
 
@@ -73,11 +83,18 @@ fn schemas(config: &Config, faults: &mut Faults) -> BTreeMap<String, Arc<Schema>
     let used: BTreeSet<&str> = config.steps.all().map(|step| step.provider.as_str()).collect();
     let used: Vec<&ProviderSettings> =
         config.providers.values().filter(|provider| used.contains(provider.name.as_str())).collect();
+
     let mut schemas = BTreeMap::new();
     let settings = used.iter().map(|used| (used.with_environment(), used.is_probed_by_describe()));
-    for (provider, probed) in used.iter().zip(probed(settings.collect())) {
+    let mut results = probed(settings.collect()).into_iter();
+    for provider in used {
         let key = format!("providers.{}.source", provider.name);
-        match probed {
+        let Some(result) = results.next() else {
+            faults.with_kind(FaultKind::Files, |faults| faults.error(&key, "could not get its schema", ""));
+            continue;
+        };
+
+        match result {
             Ok((schema, warnings)) => {
                 for warning in warnings {
                     faults
@@ -108,12 +125,14 @@ fn is_reported(provider: &ProviderSettings, faults: &Faults) -> bool {
     faults.errors().filter_map(|fault| fault.key.as_deref()).any(|key| key == entry || key == source)
 }
 
-/// Checks whether the schema of a helper that is a provider fits this site.
+/// Checks whether the schema of a helper that is a provider fits the enabled features. The helper is the
+/// program that decides how each server is configured.
 pub(super) fn examine_helper(config: &Config, faults: &mut Faults) {
     const KEY: &str = "helper";
     if config.helper_protocol != HelperProtocol::Provider {
         return;
     }
+
     let by_describe =
         config.providers.get(HELPER_PROVIDER).is_some_and(ProviderSettings::is_probed_by_describe);
     match probed(vec![(settings::helper_provider(config), by_describe)]).pop() {
@@ -143,37 +162,42 @@ fn explained(error: &CallError) -> String {
     }
 }
 
-/// Gets the schemas of these providers concurrently, from the cache if possible. The flag is
-/// [`ProviderSettings::is_probed_by_describe`]. Empty if there is no runtime for it.
+/// Gets the schemas of these providers concurrently, from the cache if possible. The flag selects a
+/// `describe` request instead of the subcommand `schema`. Empty if no async runtime could be started.
 fn probed(providers: Vec<(ProviderSettings, bool)>) -> Vec<Result<SchemaWithWarnings, CallError>> {
     if providers.is_empty() {
         return Vec::new();
     }
+
     // On its own thread, because the caller may already be inside a runtime.
-    let probed = std::thread::spawn(move || {
+    let thread = std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
-        let each = providers.iter().map(|(settings, by_describe)| cached_schema(settings, *by_describe));
-        Some(runtime.block_on(futures::future::join_all(each)))
+        let probes = providers.iter().map(|(settings, by_describe)| cached_schema(settings, *by_describe));
+        Some(runtime.block_on(futures::future::join_all(probes)))
     });
-    probed.join().ok().flatten().unwrap_or_default()
+    thread.join().ok().flatten().unwrap_or_default()
 }
 
+/// Checks the settings in `providers.NAME.config` against the provider's schema.
 fn provider_config(provider: &ProviderSettings, schema: &Schema, faults: &mut Faults) {
     let complaints = schema.config.check(&provider.config.0).err().unwrap_or_default();
     for ValidationError { path, message } in complaints {
         let help = "`quartermaster provider schema PROGRAM` shows the settings of the provider";
         let key = format!("providers.{}.config.{path}", provider.name);
+        // A setting that is missing has no place in the file, so its error points at the provider.
         let key =
             if faults.place(&key).is_some() { key } else { format!("providers.{}.source", provider.name) };
         faults.error(&key, format!("config.{path}: {message}"), help);
     }
 }
 
-/// The types of the values that steps can refer to, which depend on the enabled features.
+/// The types of the values that steps can refer to, which depend on the enabled features. `server` is what
+/// the server reports, `machine` has its verified host key and labels, and `helper` is the helper's reply.
 fn roots(config: &Config) -> BTreeMap<String, PartialValue> {
     let input = HelperInput::example(*config.cycle.features).members(&Limits::PROVIDER);
     let mut server: BTreeMap<_, _> = input.keys().map(|name| (name.as_str(), Type::Any)).collect();
     server.extend([("identity", Type::String), ("version", Type::String), ("facts", Type::Any)]);
+
     let texts = || Type::Map(Box::new(Type::String));
     let helper = BTreeMap::from([
         ("defer", Type::Bool),
@@ -188,15 +212,19 @@ fn roots(config: &Config) -> BTreeMap<String, PartialValue> {
         ("action_policies", texts()),
         ("opa_policies", texts()),
     ]);
+
+    // Steps refer to `machine` directly, and not as a member of `server`.
     server.remove("machine");
     let machine = BTreeMap::from([("key", Type::Any), ("evidence", Type::Any), ("labels", texts())]);
+
     let roots = [("server", server), ("machine", machine), ("helper", helper)];
     roots.map(|(name, fields)| (name.to_owned(), object(fields))).into()
 }
 
+/// An object whose fields have known types and unknown values.
 fn object(fields: BTreeMap<&str, Type>) -> PartialValue {
-    let each = fields.into_iter().map(|(name, ty)| (name.to_owned(), Field { ty, optional: false }));
-    PartialValue::Unknown(Type::Object(each.collect()))
+    let fields = fields.into_iter().map(|(name, ty)| (name.to_owned(), Field { ty, optional: false }));
+    PartialValue::Unknown(Type::Object(fields.collect()))
 }
 
 /// Checks one step. Returns `None` if its action isn't known.
@@ -206,40 +234,78 @@ fn plan_step<'c>(
     scope: &Scope,
     faults: &mut Faults,
 ) -> Option<PlannedStep<'c>> {
-    let when = step.when.as_ref();
-    let condition = when.map_or(Ok(Some(true)), |when| StepTemplate::read(when)?.condition(scope));
-    let runs = condition.unwrap_or_else(|complaints| {
-        complain(step, "when", complaints, faults);
-        None
-    });
+    let runs = match condition(step, scope) {
+        Ok(runs) => runs,
+        Err(complaints) => {
+            complain(step, "when", complaints, faults);
+            None
+        }
+    };
+
     let action = schema.and_then(|schema| schema.actions.get(&step.action));
-    if let (Some(schema), None) = (schema, action) {
+    if let Some(schema) = schema
+        && action.is_none()
+    {
         let known: Vec<&str> = schema.actions.keys().map(String::as_str).collect();
         let what = format!("provider {:?} has no action {:?}", step.provider, step.action);
         faults.error(&format!("{}.action", step.path), what, &format!("known: {}", known.join(", ")));
     }
+
+    // What a skipped step refers to may be missing, so its attributes are not evaluated.
+    let is_skipped = runs == Some(false);
+    let mut attrs = if is_skipped { BTreeMap::new() } else { given_attributes(step, action, scope, faults) };
+
+    let action = action?.clone();
+    add_defaults(&mut attrs, step, &action, faults);
+    Some(PlannedStep { config: step, action, runs, attrs })
+}
+
+/// Whether the step runs; `None` if that depends on values that aren't known yet.
+fn condition(step: &StepConfig, scope: &Scope) -> Result<Option<bool>, Vec<ValidationError>> {
+    let Some(when) = &step.when else { return Ok(Some(true)) };
+    StepTemplate::read(when)?.condition(scope)
+}
+
+/// Evaluates the attributes that the step sets, and checks them against its action if that is known.
+fn given_attributes(
+    step: &StepConfig,
+    action: Option<&ActionSchema>,
+    scope: &Scope,
+    faults: &mut Faults,
+) -> BTreeMap<String, PartialValue> {
     let mut attrs = BTreeMap::new();
-    // What a skipped step refers to may be missing.
-    for (name, value) in step.attrs.iter().filter(|_| runs != Some(false)) {
-        let declared = action.map(|action| action.attrs.get(name));
-        if let (Some(action), Some(None)) = (action, declared) {
+    for (name, value) in &step.attrs {
+        let declared = action.and_then(|action| action.attrs.get(name));
+        if let Some(action) = action
+            && declared.is_none()
+        {
             let known: Vec<&str> = action.attrs.keys().map(String::as_str).collect();
             let what = format!("action {:?} has no such attribute", step.action);
             let key = format!("{}.attrs.{name}", step.path);
             faults.error(&key, what, &format!("known: {}", known.join(", ")));
         }
-        let declared = declared.flatten();
+
         match attribute(value, declared, scope) {
             Ok(value) => {
                 attrs.insert(name.clone(), value);
             }
             Err(complaints) => complain(step, &format!("attrs.{name}"), complaints, faults),
         }
+
         if let Some(why) = declared.and_then(|attr| attr.deprecated.as_ref()) {
             faults.warning(&format!("{}.attrs.{name}", step.path), format!("it is deprecated: {why}"), "");
         }
     }
-    let action = action?.clone();
+    attrs
+}
+
+/// Adds the defaults of the attributes that the step leaves out, and reports those that are required.
+fn add_defaults(
+    attrs: &mut BTreeMap<String, PartialValue>,
+    step: &StepConfig,
+    action: &ActionSchema,
+    faults: &mut Faults,
+) {
     for (name, attr) in action.attrs.iter().filter(|(name, _)| !step.attrs.contains_key(*name)) {
         match &attr.default {
             Some(default) => {
@@ -252,7 +318,6 @@ fn plan_step<'c>(
             None => {}
         }
     }
-    Some(PlannedStep { config: step, action, runs, attrs })
 }
 
 /// Evaluates an attribute and checks its type and whether its value is allowed.
@@ -264,12 +329,14 @@ fn attribute(
     let value = StepTemplate::read(value)?.evaluate(scope)?;
     let Some(declared) = declared else { return Ok(value) };
     value.check(&declared.ty)?;
+
     let Some(known) = value.known() else { return Ok(value) };
     let known = validate(&declared.ty, known)?;
     if declared.choices.is_empty() || known.is_null() || declared.choices.contains(&known) {
         return Ok(PartialValue::Known(known));
     }
-    let allowed: Vec<String> = declared.choices.iter().take(20).map(Value::to_json).collect();
+
+    let allowed: Vec<String> = declared.choices.iter().take(MAX_CHOICES_SHOWN).map(Value::to_json).collect();
     let message = format!("it is not one of the allowed values: {}", allowed.join(", "));
     Err(vec![ValidationError { path: Path::default(), message }])
 }
@@ -281,6 +348,7 @@ pub fn complain(step: &StepConfig, part: &str, complaints: Vec<ValidationError>,
         let path = path.to_string();
         let dot = if path.is_empty() || path.starts_with('[') { "" } else { "." };
         let key = format!("{whole}{dot}{path}");
+
         // If a part of a value has no position of its own, report the position of the whole value.
         if path.is_empty() || faults.place(&key).is_some() {
             faults.error(&key, message, VALUES);

@@ -1,4 +1,11 @@
-//! Formats invitations and the machines behind names.
+//! Formats the replies about admission, for `invite`, `invitations`, `removed`, `hosts` and `host`.
+//!
+//! With admission, the name of a server is bound to the key of one machine. An *invitation* lets new machines
+//! take names, and a *pending* machine waits for an operator to accept it. A *removed* machine is one whose
+//! name an operator has taken away. Every running daemon (instance) replies, so lists are merged.
+//!
+//! *Labels* are values that an operator gives a machine for the site's rules. A machine with an *ephemeral*
+//! invitation loses its name when it stays away.
 
 use std::cmp::Reverse;
 use std::fmt::Write as _;
@@ -23,16 +30,19 @@ fn invited(replies: &InstanceReplies) -> Option<NewInvitation> {
     readable::<ChangeReport>(replies).find_map(|report| report.invited)
 }
 
-/// The output of `invite`: only the file, so that it can be redirected.
+/// The output of `invite`: only the file that invited machines must present, so that it can be redirected.
 pub(super) fn file(replies: &InstanceReplies) -> String {
     invited(replies).and_then(|invited| invited.file).map(|file| file + "\n").unwrap_or_default()
 }
 
+/// The table of valid invitations, with the latest expiry first.
 pub(super) fn invitations(replies: &InstanceReplies) -> String {
     let mut all: Vec<_> =
         readable::<InvitationsReport>(replies).flat_map(|report| report.invitations).collect();
-    all.sort_by_cached_key(|ListedInvitation { invitation: it, .. }| {
-        (Reverse(it.expires), it.id.clone(), Reverse(it.used))
+
+    // Several instances may list one invitation. The entry with the most uses is the latest, and is kept.
+    all.sort_by_cached_key(|ListedInvitation { invitation, .. }| {
+        (Reverse(invitation.expires), invitation.id.clone(), Reverse(invitation.used))
     });
     all.dedup_by(|a, b| a.invitation.id == b.invitation.id);
 
@@ -45,9 +55,10 @@ pub(super) fn invitations(replies: &InstanceReplies) -> String {
     list(table)
 }
 
+/// The table of removed machines, with the latest first.
 pub(super) fn removed(replies: &InstanceReplies) -> String {
     let mut all: Vec<_> = readable::<RemovedReport>(replies).flat_map(|report| report.machines).collect();
-    all.sort_by_cached_key(|it| (Reverse(it.at), it.name.clone(), it.key.clone()));
+    all.sort_by_cached_key(|machine| (Reverse(machine.at), machine.name.clone(), machine.key.clone()));
     all.dedup();
 
     let unknown = || "unknown".to_owned();
@@ -60,46 +71,71 @@ pub(super) fn removed(replies: &InstanceReplies) -> String {
     list(table)
 }
 
-/// Lines for standard error.
+/// The lines for standard error that follow the output of this verb.
 pub(super) fn remarks(verb: &str, replies: &InstanceReplies) -> Vec<String> {
     match verb {
-        "invite" => {
-            let summary = invited(replies).map(|NewInvitation { invitation, .. }| {
-                let InvitationView { id, name, uses, expires, .. } = invitation;
-                let machines = if uses == 1 { "1 machine".to_owned() } else { format!("{uses} machines") };
-                format!("invitation {id} admits {machines} as {name} until {}; they need it as /etc/choria/invitation.json", rfc3339(expires))
-            });
-            let warnings = readable::<ChangeReport>(replies).filter_map(|report| report.warning);
-            summary.into_iter().chain(warnings.map(|warning| format!("warning: {warning}"))).collect()
-        }
-        "invitations" => {
-            match readable::<InvitationsReport>(replies).map(|it| (it.total, it.invitations.len())).max() {
-                Some((0, _)) => vec!["no invitation is valid".to_owned()],
-                Some((total, shown)) if shown < total => vec![format!("{shown} of {total} invitations")],
-                _ => Vec::new(),
-            }
-        }
-        "removed" => match readable::<RemovedReport>(replies).map(|it| (it.total, it.machines.len())).max() {
-            Some((0, _)) => vec!["no removed machine matches".to_owned()],
-            Some((total, shown)) if shown < total => {
-                vec![format!("the latest {shown} of {total} machines; a pattern shows others")]
-            }
-            _ => Vec::new(),
-        },
-        "hosts" => {
-            let hosts = readable::<HostsReport>(replies).flat_map(|HostsReport { page, removed, .. }| {
-                page.hosts.into_iter().filter(move |host| !removed.contains(&host.identity.to_string()))
-            });
-            let commands = hosts.filter_map(|host| host.accept_command()).take(MAX_COMMANDS);
-            commands.map(|command| format!("if this machine is yours: {command}")).collect()
+        "invite" => invite_remarks(replies),
+        "invitations" => invitations_remarks(replies),
+        "removed" => removed_remarks(replies),
+        "hosts" => accept_commands(replies),
+        _ => Vec::new(),
+    }
+}
+
+/// A summary of the new invitation, and the warnings of the instances.
+fn invite_remarks(replies: &InstanceReplies) -> Vec<String> {
+    let mut lines = Vec::new();
+    if let Some(NewInvitation { invitation, .. }) = invited(replies) {
+        let InvitationView { id, name, uses, expires, .. } = invitation;
+        let machines = if uses == 1 { "1 machine".to_owned() } else { format!("{uses} machines") };
+        lines.push(format!(
+            "invitation {id} admits {machines} as {name} until {}; they need it as /etc/choria/invitation.json",
+            rfc3339(expires)
+        ));
+    }
+
+    let warnings = readable::<ChangeReport>(replies).filter_map(|report| report.warning);
+    lines.extend(warnings.map(|warning| format!("warning: {warning}")));
+    lines
+}
+
+/// Says so if the list of invitations is empty or truncated.
+fn invitations_remarks(replies: &InstanceReplies) -> Vec<String> {
+    let sizes = readable::<InvitationsReport>(replies).map(|report| (report.total, report.invitations.len()));
+    match sizes.max() {
+        Some((0, _)) => vec!["no invitation is valid".to_owned()],
+        Some((total, shown)) if shown < total => vec![format!("{shown} of {total} invitations")],
+        _ => Vec::new(),
+    }
+}
+
+/// Says so if the list of removed machines is empty or truncated.
+fn removed_remarks(replies: &InstanceReplies) -> Vec<String> {
+    let sizes = readable::<RemovedReport>(replies).map(|report| (report.total, report.machines.len()));
+    match sizes.max() {
+        Some((0, _)) => vec!["no removed machine matches".to_owned()],
+        Some((total, shown)) if shown < total => {
+            vec![format!("the latest {shown} of {total} machines; a pattern shows others")]
         }
         _ => Vec::new(),
     }
 }
 
+/// The commands that accept pending machines. None is offered for a machine that may have been removed,
+/// because pasting it would let that machine back in.
+fn accept_commands(replies: &InstanceReplies) -> Vec<String> {
+    let hosts = readable::<HostsReport>(replies).flat_map(|HostsReport { page, removed, .. }| {
+        page.hosts.into_iter().filter(move |host| !removed.contains(&host.identity.to_string()))
+    });
+
+    let commands = hosts.filter_map(|host| host.accept_command()).take(MAX_COMMANDS);
+    commands.map(|command| format!("if this machine is yours: {command}")).collect()
+}
+
 /// The lines of `host` about its machine.
 pub(super) fn machine(out: &mut String, host: &HostView, is_removed: bool) {
     let Some(machine) = &host.machine else { return };
+
     let _ = match &machine.key {
         Some(key) => writeln!(out, "  the name belongs to the machine {key}"),
         None => writeln!(out, "  the name is not bound to a machine"),
@@ -107,12 +143,13 @@ pub(super) fn machine(out: &mut String, host: &HostView, is_removed: bool) {
     if !machine.labels.is_empty() {
         let _ = writeln!(out, "  labels: {}", labels(&machine.labels));
     }
+
     if is_removed {
         let key = machine.pending_key.as_deref().unwrap_or("none");
         let _ = writeln!(out, "  key of the pending machine: {key}");
         let _ = writeln!(
             out,
-            "  it may be a machine that was removed: read docs/removal.md before you accept it"
+            "  it may be a machine that was removed: read docs/admission.md#remove-machines before you accept it"
         );
     } else if let Some(command) = host.accept_command() {
         let _ = writeln!(out, "  if the pending machine is yours: {command}");

@@ -1,5 +1,8 @@
-//! The command line of the commands that talk to running instances, generated from the verbs, and shell completion for the names of
-//! servers and instances.
+//! The command line of the commands that talk to instances, the running daemons.
+//!
+//! A *verb* is a request that instances answer, such as `status` or `pause`. Its subcommand is generated from
+//! its entry in `VERBS`, with an argument for each field of the request. The shell completion for the names
+//! of servers and instances is here too; it asks the instances for them.
 
 use std::ffi::OsStr;
 use std::path::PathBuf;
@@ -52,7 +55,8 @@ pub struct AccessArgs {
     /// Its private key, PEM
     #[arg(long, value_name = "FILE", requires = "tls_cert")]
     pub tls_key: Option<PathBuf>,
-    /// Use the login of the instance with this YAML configuration file [default, without --server: that of `init` in this folder, else the packaged service's]
+    /// Use the login of the instance with this YAML configuration file [default, without --server: that of
+    /// `init` in this folder, else the packaged service's]
     #[arg(long, value_name = "FILE", conflicts_with = "server")]
     pub config: Option<PathBuf>,
     /// Its Choria client configuration file [default: the user's or the system's]
@@ -132,15 +136,7 @@ impl FromArgMatches for VerbCommand {
         let Some((verb, matches)) = chosen else {
             return Err(clap::Error::new(ErrorKind::MissingSubcommand));
         };
-        let given = fields_with_options(verb).filter_map(|field| {
-            let value = match field.kind {
-                // Instances of earlier releases refuse a flag that they don't know, even if it is false.
-                FieldKind::Flag => matches.get_flag(&field.name).then_some(Value::Bool(true))?,
-                FieldKind::List => matches.get_many::<String>(&field.name)?.cloned().collect(),
-                _ => field.value(matches.get_one::<String>(&field.name)?),
-            };
-            Some((field.name.clone(), value))
-        });
+
         let options = match verb.name {
             "diff" => LocalOptions::Diff(DiffArgs::from_arg_matches(matches)?),
             "reprovision" => LocalOptions::Reprovision(ReprovisionArgs::from_arg_matches(matches)?),
@@ -149,7 +145,10 @@ impl FromArgMatches for VerbCommand {
             }
             _ => LocalOptions::None,
         };
-        Ok(Self { verb, options, fields: given.collect(), access: AccessArgs::from_arg_matches(matches)? })
+
+        let fields = given_fields(verb, matches);
+        let access = AccessArgs::from_arg_matches(matches)?;
+        Ok(Self { verb, fields, options, access })
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -158,27 +157,41 @@ impl FromArgMatches for VerbCommand {
     }
 }
 
-/// `diff` turns the pages by itself.
+/// The fields of the request that have a value on the command line.
+fn given_fields(verb: &'static Verb, matches: &ArgMatches) -> RequestFields {
+    let given = fields_with_options(verb).filter_map(|field| {
+        let value = match field.kind {
+            FieldKind::Flag if matches.get_flag(&field.name) => Value::Bool(true),
+            // Instances of earlier releases refuse a flag that they don't know, even if it is false.
+            FieldKind::Flag => return None,
+            FieldKind::List => matches.get_many::<String>(&field.name)?.cloned().collect(),
+            _ => field.value(matches.get_one::<String>(&field.name)?),
+        };
+        Some((field.name.clone(), value))
+    });
+    given.collect()
+}
+
+/// The fields that the user can set. `diff` only offers `names`, because it fetches all pages by itself.
 fn fields_with_options(verb: &'static Verb) -> impl Iterator<Item = &'static RequestField> {
     verb.fields.iter().filter(|field| verb.name != "diff" || field.name == "names")
 }
 
+/// Builds the subcommand of a verb.
 fn definition(verb: &'static Verb) -> Command {
     let mut command = Command::new(verb.name).args(fields_with_options(verb).map(argument));
-    if verb.name == "diff" {
-        command = DiffArgs::augment_args(command);
-    }
-    if verb.name == "reprovision" {
-        command = ReprovisionArgs::augment_args(command);
-    }
-    if verb.name == "invite" {
-        // The command makes the secret itself.
-        command = command.mut_arg("why", |why| why.required(false).default_value("new machines"));
-        command = command.mut_arg("digest", |digest| digest.hide(true));
-    }
-    if verb.name == "status" {
-        command = command.arg(FailOn::argument());
-    }
+    command = match verb.name {
+        "diff" => DiffArgs::augment_args(command),
+        "reprovision" => ReprovisionArgs::augment_args(command),
+        "status" => command.arg(FailOn::argument()),
+        // An invitation for new machines has a secret. The command makes it and its digest itself.
+        "invite" => command
+            .mut_arg("why", |why| why.required(false).default_value("new machines"))
+            .mut_arg("digest", |digest| digest.hide(true)),
+        _ => command,
+    };
+
+    // A dry run changes nothing, so it needs no reason.
     if verb.field("dry_run").is_some() {
         command = command.mut_arg("why", |why| {
             why.required(false)
@@ -186,10 +199,14 @@ fn definition(verb: &'static Verb) -> Command {
                 .default_value_if("dry_run", "true", "dry run")
         });
     }
+
+    // The user must give exactly one option of `one_of`. For `drain`, `--all` is no field of the request: it
+    // only confirms that `--instance` was left out on purpose.
     if verb.one_of.contains(&"all") && verb.field("all").is_none() {
         let all = Arg::new("all").long("all").action(ArgAction::SetTrue);
         command = command.arg(all.help(format!("Apply `{}` to all instances", verb.name)));
     }
+
     command = AccessArgs::augment_args(command).about(verb.about);
     if !verb.one_of.is_empty() {
         command = command.group(ArgGroup::new("one_of").required(true).args(verb.one_of));
@@ -202,18 +219,21 @@ fn argument(field: &'static RequestField) -> Arg {
     let name = field.name.as_str();
     let arg = Arg::new(name).required(field.is_required).value_name(field.value_name.as_str());
     let arg = arg.help(field.description.trim_end_matches('.'));
+
     if name == "name" {
         return arg.add(ArgValueCompleter::new(complete_servers));
     }
     if name == "id" {
         return arg;
     }
+
     let arg = match &field.kind {
         FieldKind::List if name == "labels" => {
             return arg.long("label").value_name("NAME=VALUE").action(ArgAction::Append);
         }
         FieldKind::Choice(values) => {
             let shown = values.iter().map(|value| PossibleValue::new(value.as_str()));
+            // The names that states had in earlier releases are accepted, but not shown in the help.
             let hidden = hidden_values(name).filter(|value| !value.is_empty());
             let hidden = hidden.map(|value| PossibleValue::new(value).hide(true));
             arg.value_parser(PossibleValuesParser::new(shown.chain(hidden)))
@@ -223,6 +243,7 @@ fn argument(field: &'static RequestField) -> Arg {
         FieldKind::Flag => arg.value_name(Resettable::Reset).action(ArgAction::SetTrue),
         FieldKind::List => return arg.num_args(1..).add(ArgValueCompleter::new(complete_servers)),
     };
+
     match name {
         "who" => {
             let help = "Your name, for the log and the audit file [default: user name and host name]";
@@ -269,10 +290,10 @@ pub(super) async fn similar_host(name: &str, instances: &Instances<'_>) -> Optio
     let replies = instances.ask("hosts", with_text(prefix)).await.ok()?;
     let pages: Vec<_> = replies.bodies().filter_map(|body| body.get("hosts")?.as_array()).collect();
     let names = pages.into_iter().flatten().filter_map(|host| host.get("identity")?.as_str());
-    // All of them contain the first part of the name.
-    near(name, names.clone())
-        .or_else(|| names.min_by_key(|name| name.len()))
-        .map(|near| plain_text(near, false))
+
+    // All of them contain the first part of the name, so the shortest is a good guess if none is near.
+    let similar = near(name, names.clone()).or_else(|| names.min_by_key(|name| name.len()))?;
+    Some(plain_text(similar, false))
 }
 
 /// A request for hosts whose name contains this text.
@@ -286,26 +307,35 @@ fn candidates<'a>(
     named: impl Iterator<Item = (&'a str, Option<&'a str>)>,
 ) -> Vec<CompletionCandidate> {
     let Some(prefix) = current.to_str() else { return Vec::new() };
+
     let candidate = |(name, state): (&str, Option<&str>)| {
         CompletionCandidate::new(name).help(state.map(|state| state.to_owned().into()))
     };
+
     // The shell inserts the name unquoted, so only offer valid identities.
     let is_offered = |(name, _): &(&str, _)| name.starts_with(prefix) && Identity::parse(name).is_ok();
     named.filter(is_offered).map(candidate).collect()
 }
 
-/// Queries all instances, using the connection options that are already on the command line. Returns nothing if the
-/// broker can't be reached in time.
-fn query_instances(verb: &'static str, fields: RequestFields) -> Vec<Value> {
+/// The connection options on the unfinished command line, which the shell passes after `--`.
+fn typed_access() -> Option<AccessArgs> {
     let words = std::env::args_os().skip_while(|word| word != "--").skip(1);
-    let command = VerbCommand::augment_subcommands(clap::Command::new("quartermaster"))
-        .subcommand(WatchArgs::augment_args(clap::Command::new("watch")));
-    let matches = command.ignore_errors(true).try_get_matches_from(words).ok();
-    let access =
-        matches.as_ref().and_then(|matches| AccessArgs::from_arg_matches(matches.subcommand()?.1).ok());
-    let Some(mut access) = access else { return Vec::new() };
-    (access.timeout, access.instance) = (COMPLETION_TIMEOUT, None);
+    let command = VerbCommand::augment_subcommands(Command::new("quartermaster"))
+        .subcommand(WatchArgs::augment_args(Command::new("watch")));
+
+    let matches = command.ignore_errors(true).try_get_matches_from(words).ok()?;
+    let (_, options) = matches.subcommand()?;
+    AccessArgs::from_arg_matches(options).ok()
+}
+
+/// Queries all instances, using the connection options that are already on the command line. Returns nothing
+/// if the broker can't be reached in time.
+fn query_instances(verb: &'static str, fields: RequestFields) -> Vec<Value> {
+    let Some(mut access) = typed_access() else { return Vec::new() };
+    access.timeout = COMPLETION_TIMEOUT;
+    access.instance = None;
     let Ok((route, prefix)) = route(&access, &machine::system_context(), |_| {}) else { return Vec::new() };
+
     let replies = actix_rt::System::new().block_on(async {
         let instances = Instances::connect(&access, &route, prefix).await.ok()?;
         instances.ask(verb, fields).await.ok()

@@ -1,4 +1,11 @@
-//! Sends requests to instances and collects their replies.
+//! Sends requests over NATS to instances, the running daemons, and collects their replies.
+//!
+//! The number of instances is not known in advance. So a request to all of them is sent together with a ping,
+//! and ends when everybody who answered the ping has replied and nothing more arrives. With the login of an
+//! admin or reader, requests and replies are encrypted with that operator's key.
+//!
+//! `reprovision` asks to *call servers back*: to send running servers through provisioning again. Only one
+//! instance does that, and only its reply has a *plan* of these calls. A *host* is a server.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,9 +25,13 @@ use crate::app::{ControlClient, Route};
 use crate::config::Config;
 use crate::operate::{HOSTS_PER_MESSAGE, RequestFields};
 
-/// Without a new reply for this long, and with a reply from every known instance, the request is complete. A long timeout
-/// extends it, for instances that are too slow to become known in this time.
+/// Without a new reply for this long, and with a reply from every known instance, the request is complete. A
+/// long timeout extends it, for instances that are too slow to become known in this time.
 const QUIET: Duration = Duration::from_millis(300);
+/// The quiet time is at least the timeout divided by this.
+const QUIET_DIVISOR: u32 = 20;
+/// How many servers of each instance `hosts` lists without `--most`.
+const DEFAULT_HOSTS: u64 = 100;
 /// Maximum number of replies, far above any real number of instances.
 const MAX_REPLIES: usize = 1000;
 /// The error code of a reply that this program can't read.
@@ -45,6 +56,11 @@ impl InstanceReply {
 
     pub fn is_unreadable(&self) -> bool {
         self.body.as_ref().is_err_and(|error| error.code == UNREADABLE)
+    }
+
+    /// True if the instance has left a `reprovision` to the one that calls servers back.
+    fn is_without_plan(&self) -> bool {
+        self.body.as_ref().is_ok_and(|body| !body.get("reprovision").is_some_and(Value::is_object))
     }
 
     /// True if the instance doesn't know the requested host.
@@ -75,8 +91,8 @@ impl InstanceReplies {
 
     /// Adds an error if every instance has left a `reprovision` to another one, as they do during a failover.
     pub(super) fn require_reprovision_plan(&mut self) {
-        let is_accepted = self.bodies().any(|body| body.get("reprovision").is_some_and(Value::is_object));
-        if is_accepted || !self.is_success() {
+        let is_left_to_others = self.replies.iter().all(InstanceReply::is_without_plan);
+        if !is_left_to_others || !self.is_success() {
             return;
         }
         let Some(first) = self.replies.first() else { return };
@@ -116,6 +132,7 @@ pub(crate) struct Instances<'a> {
     pub access: &'a AccessArgs,
     /// The configuration whose login is used, if it is that of an instance.
     pub config: Option<Arc<Config>>,
+    /// The prefix of the subjects of requests.
     prefix: String,
     /// Set for an admin or reader with a login of their own.
     key: Option<OperatorKey>,
@@ -127,12 +144,15 @@ impl<'a> Instances<'a> {
     pub async fn connect(access: &'a AccessArgs, route: &Route, prefix: String) -> Result<Self, String> {
         let (config, key) = match route {
             Route::Instance(config) => match &config.control.operator_key {
+                // An operator's file has only a login, and none of an instance's settings.
                 Some(file) => (None, Some(OperatorKey::read(file)?)),
                 None => (Some(Arc::clone(config)), None),
             },
             Route::Server(_) => (None, None),
         };
-        Ok(Self { access, config, prefix, key, client: ControlClient::open(route, access.timeout).await? })
+
+        let client = ControlClient::open(route, access.timeout).await?;
+        Ok(Self { access, config, prefix, key, client })
     }
 
     /// Sends one message, and returns the subscription to its replies.
@@ -147,11 +167,13 @@ impl<'a> Instances<'a> {
             Some(instance) => format!("{}.{verb}.{instance}", self.prefix),
             None => format!("{}.{verb}", self.prefix),
         };
+
         let (inbox, body) = match &self.key {
             Some(key) => {
                 let inbox = format!("{REPLIES}.{}", uuid::Uuid::new_v4().simple());
                 let sealed = key.seal_request(&inbox, verb, instance, fields);
-                (inbox, sealed.ok_or_else(|| AskFault::Broker("it could not be encrypted".to_owned()))?)
+                let body = sealed.ok_or_else(|| AskFault::Broker("it could not be encrypted".to_owned()))?;
+                (inbox, body)
             }
             None => (client.new_inbox(), Value::from(fields).to_string().into_bytes()),
         };
@@ -161,7 +183,8 @@ impl<'a> Instances<'a> {
         Ok(replies)
     }
 
-    /// `None` if an operator's key doesn't open it. Anybody could have sent such a reply.
+    /// Decrypts and parses a reply. `None` if the operator's key doesn't open it: anybody could have sent
+    /// that.
     fn open(&self, message: &Message) -> Option<Result<InstanceReply, String>> {
         if let Some(key) = &self.key {
             let (body, is_error) = key.open_reply(&message.subject, &message.payload)?;
@@ -173,12 +196,14 @@ impl<'a> Instances<'a> {
         Some(read(&message.payload, is_error))
     }
 
-    /// Sends a request to the instances that the options select. If one of them knows a host, the others' `unknown_host` errors are
-    /// removed.
+    /// Sends a request to the instances that the options select. If one of them knows a host, the others'
+    /// `unknown_host` errors are removed.
     pub async fn ask(&self, verb: &'static str, fields: RequestFields) -> Result<InstanceReplies, AskFault> {
         let mut replies =
             self.request(self.access.instance.as_deref(), verb, fields, self.access.timeout).await?;
-        if replies.bodies().next().is_some() {
+
+        let has_response = replies.bodies().next().is_some();
+        if has_response {
             replies.replies.retain(|reply| !reply.is_unknown_host());
         }
         Ok(replies)
@@ -202,8 +227,9 @@ impl<'a> Instances<'a> {
         serde_json::from_value(body).map_err(|error| failed(format!("its reply cannot be read: {error}")))
     }
 
-    /// Sends a request to one instance, or to all, and collects the replies. A request to all instances is accompanied by a ping, which
-    /// shows which instances exist. So slow instances are waited for, and those that don't reply are reported.
+    /// Sends a request to one instance, or to all, and collects the replies. A request to all instances is
+    /// accompanied by a ping, which shows which instances exist. So slow instances are waited for, and those
+    /// that don't reply are reported.
     async fn request(
         &self,
         instance: Option<&str>,
@@ -213,6 +239,8 @@ impl<'a> Instances<'a> {
     ) -> Result<InstanceReplies, AskFault> {
         let disconnected = || AskFault::Broker("the connection was lost".to_owned());
         let client = self.client.client().ok_or_else(disconnected)?;
+        let needs_plan = needs_plan(verb, &fields);
+
         let mut messages = self.send(&client, instance, verb, fields).await?;
         let mut pings = futures::stream::empty().boxed();
         if instance.is_none() && verb != "ping" {
@@ -220,14 +248,20 @@ impl<'a> Instances<'a> {
         }
         client.flush().await.map_err(AskFault::broker)?;
 
-        let (end, mut last) = (Instant::now() + timeout, Instant::now());
-        let quiet = QUIET.max(self.access.timeout / 20);
+        let deadline = Instant::now() + timeout;
+        let quiet = QUIET.max(self.access.timeout / QUIET_DIVISOR);
+        let mut last_heard = Instant::now();
         let mut replies: Vec<InstanceReply> = Vec::new();
         let mut present: BTreeSet<String> = BTreeSet::new();
         let mut why_nobody = "no response in time";
+
         loop {
-            let is_complete = !replies.is_empty() && present.iter().all(|name| has_replied(&replies, name));
-            let until = if is_complete { end.min(last + quiet) } else { end };
+            let all_known_replied = present.iter().all(|name| has_replied(&replies, name));
+            // The instance that makes the plan may be too slow even for the ping.
+            let awaits_plan = needs_plan && replies.iter().all(InstanceReply::is_without_plan);
+            let is_complete = !replies.is_empty() && all_known_replied && !awaits_plan;
+            let until = if is_complete { deadline.min(last_heard + quiet) } else { deadline };
+
             tokio::select! {
                 () = tokio::time::sleep_until(until) => break,
                 Some(message) = messages.next() => {
@@ -243,16 +277,20 @@ impl<'a> Instances<'a> {
                     }));
                 }
                 Some(message) = pings.next() => {
-                    present.extend(self.open(&message).and_then(Result::ok).map(|reply| reply.instance));
+                    if let Some(Ok(reply)) = self.open(&message) {
+                        present.insert(reply.instance);
+                    }
                 }
                 else => return Err(disconnected()),
             }
-            last = Instant::now();
+            last_heard = Instant::now();
+
             // A request to one instance has one reply.
             if (instance.is_some() && !replies.is_empty()) || replies.len() >= MAX_REPLIES {
                 break;
             }
         }
+
         replies.sort_by(|a, b| a.instance.cmp(&b.instance));
         let silent: Vec<_> = present.into_iter().filter(|name| !has_replied(&replies, name)).collect();
         if replies.is_empty() && silent.is_empty() {
@@ -263,22 +301,22 @@ impl<'a> Instances<'a> {
 
     /// Lists the hosts of every instance, page by page.
     pub async fn hosts(&self, mut fields: RequestFields) -> Result<InstanceReplies, AskFault> {
-        let most = fields.get("most").and_then(Value::as_u64).unwrap_or(100);
-        let wanted = if most == 0 { usize::MAX } else { usize::try_from(most).unwrap_or(usize::MAX) };
+        let wanted = match fields.get("most").and_then(Value::as_u64).unwrap_or(DEFAULT_HOSTS) {
+            0 => usize::MAX,
+            limit => usize::try_from(limit).unwrap_or(usize::MAX),
+        };
         fields.insert("most".to_owned(), wanted.min(HOSTS_PER_MESSAGE).into());
         let mut replies = self.ask("hosts", fields.clone()).await?;
+
+        // If a later page fails, the hosts so far are kept, and the failure is reported beside them.
         let mut errors = Vec::new();
         for reply in &mut replies.replies {
             let Ok(body) = &mut reply.body else { continue };
-            loop {
-                let left = wanted.saturating_sub(listed(body).len());
-                let Some(next) = body.get("next").filter(|next| !next.is_null() && left > 0) else { break };
-                fields.insert("after".to_owned(), next.clone());
-                fields.insert("most".to_owned(), left.min(HOSTS_PER_MESSAGE).into());
-                let more =
-                    self.request(Some(&reply.instance), "hosts", fields.clone(), self.access.timeout).await;
-                let mut more = match more.ok().and_then(|replies| replies.replies.into_iter().next()) {
-                    Some(InstanceReply { body: Ok(more), .. }) => more,
+
+            while let Some(request) = next_page_request(&fields, body, wanted) {
+                let answer = self.request(Some(&reply.instance), "hosts", request, self.access.timeout).await;
+                match answer.ok().and_then(|answer| answer.replies.into_iter().next()) {
+                    Some(InstanceReply { body: Ok(page), .. }) => append_page(body, page),
                     Some(error) => {
                         errors.push(error);
                         break;
@@ -287,19 +325,44 @@ impl<'a> Instances<'a> {
                         replies.silent.push(reply.instance.clone());
                         break;
                     }
-                };
-                let hosts = [listed(body), listed(&more)].concat();
-                if let Some(more) = more.as_object_mut() {
-                    more.insert("hosts".to_owned(), hosts.into());
                 }
-                *body = more;
             }
         }
+
         replies.replies.extend(errors);
         Ok(replies)
     }
 }
 
+/// Whether one of the instances must answer this request with a plan for calling servers back.
+pub(super) fn needs_plan(verb: &str, fields: &RequestFields) -> bool {
+    verb == "reprovision" && fields.get("cancel") != Some(&Value::Bool(true))
+}
+
+/// The request for the hosts that follow those in `body`. `None` if there are no more, or it has enough.
+fn next_page_request(fields: &RequestFields, body: &Value, wanted: usize) -> Option<RequestFields> {
+    let remaining = wanted.saturating_sub(listed(body).len());
+    let cursor = body.get("next")?;
+    if cursor.is_null() || remaining == 0 {
+        return None;
+    }
+
+    let mut request = fields.clone();
+    request.insert("after".to_owned(), cursor.clone());
+    request.insert("most".to_owned(), remaining.min(HOSTS_PER_MESSAGE).into());
+    Some(request)
+}
+
+/// Adds the hosts of `page` to `body`. All other members, such as the cursor, become those of `page`.
+fn append_page(body: &mut Value, mut page: Value) {
+    let hosts = [listed(body), listed(&page)].concat();
+    if let Some(members) = page.as_object_mut() {
+        members.insert("hosts".to_owned(), hosts.into());
+    }
+    *body = page;
+}
+
+/// The hosts in a response to `hosts`.
 fn listed(page: &Value) -> &[Value] {
     page.get("hosts").and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default()
 }
@@ -313,6 +376,7 @@ fn read(payload: &[u8], is_error: bool) -> Result<InstanceReply, String> {
     let body: Value = serde_json::from_slice(payload).map_err(|error| format!("it is not JSON: {error}"))?;
     let instance =
         body.get("instance").and_then(Value::as_str).ok_or("it has no member `instance`")?.to_owned();
+
     if !is_error {
         return Ok(InstanceReply { instance, body: Ok(body) });
     }

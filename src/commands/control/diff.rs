@@ -1,7 +1,12 @@
-//! `quartermaster diff`: collects the rehearsals of all servers, page by page.
+//! `quartermaster diff`: shows what would change if the servers were provisioned again.
 //!
-//! Other rules are tried in this process, with the encrypted facts from the instance. Rules can copy secrets into what
-//! is shown, so only somebody who has the site's keys may run them.
+//! A *rehearsal* makes the decisions for one server from its stored facts, without side effects. This command
+//! collects the rehearsals of all servers from the instances, page by page, and groups equal results. *Rules*
+//! are the file that decides a server's configuration, and may look it up in a *table*; a *helper* program
+//! can take their place.
+//!
+//! Other rules are tried in this process, with the encrypted facts from the instance. Rules can copy secrets
+//! into what is shown, so only somebody who has the site's keys may run them.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -29,6 +34,8 @@ use crate::operate::{DiffPage, RequestFields, SLOW_PAGE_WITHIN, SnapshotsPage, s
 const NAMED: usize = 3;
 /// The width of the column with the result and the number of servers.
 const INDENT: usize = 17;
+/// How many servers are rehearsed at once with other rules.
+const BATCH_SIZE: usize = 1024;
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct DiffArgs {
@@ -45,13 +52,16 @@ pub struct DiffArgs {
 
 #[derive(Default)]
 struct FleetDiff {
+    /// The rehearsal of each server, by its name.
     found: BTreeMap<String, Rehearsal>,
+    /// The instances that are asked.
     instances: Vec<String>,
+    /// The requested names that match no server of any of them.
     missing: Vec<String>,
     warnings: Vec<String>,
 }
 
-/// The error is a message for users.
+/// Runs the command. The error is a message for users.
 pub(super) async fn run(
     args: &DiffArgs,
     fields: &RequestFields,
@@ -63,7 +73,9 @@ pub(super) async fn run(
     let mut diff = FleetDiff::begin(fields, instances).await?;
     for instance in diff.instances.clone() {
         match &candidate {
-            Some((config, rules)) => diff.try_rules(config, rules, &instance, fields, instances).await?,
+            Some(CandidateRules { config, rules }) => {
+                diff.try_rules(config, rules, &instance, fields, instances).await?;
+            }
             None => diff.fetch(&instance, fields, instances).await?,
         }
     }
@@ -75,22 +87,34 @@ pub(super) async fn run(
     if is_all_unknown {
         diff.warnings.push("no server could be compared".to_owned());
     }
-    let fails_check = has_findings || is_all_unknown;
+    let fails_check = args.exit_code && (has_findings || is_all_unknown);
     let is_ok = diff.missing.is_empty();
 
     if instances.access.json {
         let FleetDiff { instances, missing, warnings, .. } = diff;
-        let output = json!({"ok": is_ok, "instances": instances, "groups": groups, "missing": missing, "warnings": warnings});
+        let output = json!({
+            "ok": is_ok,
+            "instances": instances,
+            "groups": groups,
+            "missing": missing,
+            "warnings": warnings,
+        });
         out.escaped(&format!("{output}\n"));
     } else {
         out.text(&text(&groups));
         diff.print_remarks();
     }
-    Ok(if is_ok && !(args.exit_code && fails_check) { Exit::Success } else { Exit::Failure })
+
+    Ok(if is_ok && !fails_check { Exit::Success } else { Exit::Failure })
 }
 
-type CandidateRules = (Arc<Config>, Arc<Rules>);
+/// Rules to try instead of those in use, with the configuration of their site.
+struct CandidateRules {
+    config: Arc<Config>,
+    rules: Arc<Rules>,
+}
 
+/// Loads what `--rules` and `--table` name. `None` without these options.
 fn candidate_rules(
     args: &DiffArgs,
     instances: &Instances<'_>,
@@ -101,7 +125,7 @@ fn candidate_rules(
     }
     let config = instances.config.clone().ok_or("other rules need the site's configuration: use --config")?;
 
-    // Only its login has been checked so far.
+    // Connecting has only checked the part of the configuration that the login needs.
     if let Some(error) = load(&config.yaml_file, Some(&config.choria_file), system).faults.errors().next() {
         return Err(format!("other rules need a valid configuration: {error}"));
     }
@@ -118,13 +142,16 @@ fn candidate_rules(
         say(&render(&faults, Style::of_terminal(false, system.env)));
     }
     let rules = rules.ok_or_else(|| format!("the rules in {} or their table have errors", path.display()))?;
-    Ok(Some((config, Arc::new(rules))))
+    Ok(Some(CandidateRules { config, rules: Arc::new(rules) }))
 }
 
 impl FleetDiff {
-    /// Finds out whom to ask: the instance that would make the calls, or all if each knows only its own servers.
+    /// Finds out whom to ask. If the instances (the running daemons) share what they know about servers, one
+    /// is enough, preferably the one that would provision them again (`is_responsible`). If each knows only
+    /// its own servers (`is_partial`), all must answer.
     async fn begin(fields: &RequestFields, instances: &Instances<'_>) -> Result<Self, String> {
         let mut fields = fields.clone();
+        // An empty page is enough to learn that.
         fields.insert("most".to_owned(), 0.into());
         let replies = instances.ask("diff", fields).await.map_err(|fault| fault.to_string())?;
 
@@ -133,11 +160,13 @@ impl FleetDiff {
         if pages.is_empty() || (needs_all && !replies.is_success()) {
             return Err(format!("the servers cannot be compared:\n{}", show::problems(&replies).join("\n")));
         }
+
         if !needs_all {
             pages.sort_by_key(|page| !page.is_responsible);
             pages.truncate(1);
         }
 
+        // A name is only missing if no instance knows it.
         let mut missing = pages.first().map(|page| page.missing.clone()).unwrap_or_default();
         missing.retain(|name| pages.iter().all(|page| page.missing.contains(name)));
         Ok(Self {
@@ -148,6 +177,7 @@ impl FleetDiff {
         })
     }
 
+    /// Adds the rehearsals that this instance makes with the rules or the helper in use.
     async fn fetch(
         &mut self,
         instance: &str,
@@ -166,6 +196,7 @@ impl FleetDiff {
         }
     }
 
+    /// Fetches the encrypted facts of this instance's servers, and rehearses them here with other rules.
     async fn try_rules(
         &mut self,
         config: &Config,
@@ -176,6 +207,7 @@ impl FleetDiff {
     ) -> Result<(), String> {
         let mut fields = fields.clone();
         let mut cases = Vec::new();
+        // Rules can also read a name's binding: the key and the labels of the machine that owns the name.
         let mut bindings = BTreeMap::new();
         let state_dir = loop {
             let page: SnapshotsPage =
@@ -191,6 +223,8 @@ impl FleetDiff {
 
         let binding_of = Box::new(move |name: &Identity| bindings.get(name).cloned().unwrap_or_default());
         let rehearser = candidate_rehearser(config, Arc::clone(rules), binding_of, state_dir.as_deref());
+
+        // One snapshot, the encrypted facts of one server, is enough to tell whether this user has the key.
         let first = cases.iter().find_map(|case| Some((&case.host, case.snapshot.as_ref()?)));
         if first.is_some_and(|(host, sealed)| rehearser.keys().open(host, sealed).is_none()) {
             return Err(format!(
@@ -199,9 +233,10 @@ impl FleetDiff {
             ));
         }
 
-        for batch in cases.chunks(1024) {
+        for batch in cases.chunks(BATCH_SIZE) {
             let names = batch.iter().map(|case| case.host.to_string());
-            self.found.extend(names.zip(rehearser.rehearse(batch).await));
+            let rehearsals = rehearser.rehearse(batch).await;
+            self.found.extend(names.zip(rehearsals));
         }
         Ok(())
     }
@@ -242,9 +277,12 @@ pub(super) fn text(groups: &[RehearsalGroup]) -> String {
             RehearsalResult::WouldFail => '✗',
             RehearsalResult::Unknown => '?',
         };
+
+        // Only the first line of a group has something in the left column.
         let mut head = format!("{mark} {}", servers(group.hosts));
         for line in lines {
-            let _ = writeln!(out, "{:INDENT$}{}", std::mem::take(&mut head), plain_text(&line, false));
+            let _ = writeln!(out, "{head:INDENT$}{}", plain_text(&line, false));
+            head.clear();
         }
     }
     out

@@ -1,4 +1,8 @@
-//! Formats the list of servers, and one server with its history.
+//! Formats the replies to `hosts`, a table of servers, and to `host`, one server with its history.
+//!
+//! Each running daemon (instance) replies with the servers that it knows, its *fleet*. An *attempt*, or
+//! cycle, is one try to provision a server. A *rehearsal* predicts from stored facts what a new attempt would
+//! change.
 
 use std::fmt::Write as _;
 
@@ -15,6 +19,12 @@ use super::ask::InstanceReplies;
 use super::show::{readable, span};
 use crate::operate::{HostReport, HostsReport};
 
+/// The positions of the columns of `hosts` that are hidden if they would say nothing.
+const EXPIRES_COLUMN: usize = 5;
+const INSTANCE_COLUMN: usize = 7;
+/// The maximum height of a row on a terminal.
+const MAX_ROW_LINES: usize = 4;
+
 /// `in 29d04h` or `expired 3h04m ago`.
 fn expiry(credential: &CredentialView) -> String {
     let left = credential.expires.saturating_sub(quartermaster_runtime::clock::now().seconds());
@@ -22,30 +32,23 @@ fn expiry(credential: &CredentialView) -> String {
     if left > 0 { format!("in {time}") } else { format!("expired {time} ago") }
 }
 
+/// The table of `hosts`, with one row for each server.
 pub(super) fn list(replies: &InstanceReplies) -> String {
     let pages: Vec<HostsReport> = readable(replies).collect();
     let mut table =
         table(&["server", "state", "for", "retry in", "step", "expires", "last failure", "instance"]);
-    // Instances that share their records all list a server. The one that has worked on it knows most.
+
+    // Instances that share their records all list a server. The one that has worked on it knows most, and has
+    // the lowest `rank`, so its row is kept.
     let mut rows: Vec<_> = pages
         .iter()
         .flat_map(|report| report.page.hosts.iter().map(|host| (host, &report.instance)))
         .collect();
     rows.sort_by_key(|(host, _)| (&host.identity, host.rank()));
     rows.dedup_by_key(|(host, _)| &host.identity);
+
     let is_terminal = Terminal::of_stdout().is_some();
     for (host, instance) in rows {
-        let refusal =
-            host.note.as_deref().filter(|_| matches!(host.state, HostState::Pending | HostState::Deferred));
-        let failure = host
-            .failure
-            .as_ref()
-            .map(|failure| {
-                Some(&*failure.advice.detail)
-                    .filter(|detail| is_terminal && !detail.is_empty())
-                    .unwrap_or(&failure.error)
-            })
-            .or(refusal);
         table.add_row([
             Cell::new(&host.identity),
             coloured(host.state),
@@ -53,17 +56,38 @@ pub(super) fn list(replies: &InstanceReplies) -> String {
             Cell::new(host.retry_in_ms.map(span).unwrap_or_default()),
             Cell::new(host.step.as_deref().unwrap_or_default()),
             Cell::new(host.credential.as_ref().map(expiry).unwrap_or_default()),
-            Cell::new(failure.or_else(|| host.credential.as_ref()?.problem.as_deref()).unwrap_or_default()),
+            Cell::new(last_failure(host, is_terminal).unwrap_or_default()),
             Cell::new(instance),
         ]);
     }
+
     let has_expiry = pages.iter().flat_map(|report| &report.page.hosts).any(|host| host.credential.is_some());
-    for (column, is_shown) in [(5, has_expiry), (7, pages.len() != 1)] {
-        if let Some(column) = table.column_mut(column).filter(|_| !is_shown) {
+    for (index, is_shown) in [(EXPIRES_COLUMN, has_expiry), (INSTANCE_COLUMN, pages.len() != 1)] {
+        if !is_shown && let Some(column) = table.column_mut(index) {
             column.set_constraint(ColumnConstraint::Hidden);
         }
     }
-    list_with_lines(table, 4)
+    list_with_lines(table, MAX_ROW_LINES)
+}
+
+/// Why the server has failed, or else why it is held back, or else why it was not renewed.
+fn last_failure(host: &HostView, is_terminal: bool) -> Option<&str> {
+    if let Some(failure) = &host.failure {
+        // Other programs get the whole error.
+        if is_terminal && !failure.advice.detail.is_empty() {
+            return Some(&failure.advice.detail);
+        }
+        return Some(&failure.error);
+    }
+
+    // A pending server waits for an operator to accept it, and a deferred one was put off by the site's rules
+    // or helper program. Neither has failed, so the reason is in the note.
+    let is_held_back = matches!(host.state, HostState::Pending | HostState::Deferred);
+    if is_held_back && let Some(note) = host.note.as_deref() {
+        return Some(note);
+    }
+
+    host.credential.as_ref()?.problem.as_deref()
 }
 
 fn coloured(state: HostState) -> Cell {
@@ -76,15 +100,18 @@ fn coloured(state: HostState) -> Cell {
     }
 }
 
+/// The text of `host`: the server's present state, its last rehearsal, and the attempts to provision it.
 pub(super) fn host(report: &HostReport) -> String {
     let mut out = format!("{} on {}: ", report.host, report.instance);
     match &report.now {
         None => out.push_str("not in the fleet now\n"),
         Some(now) => now_in_fleet(&mut out, now, report.removed),
     }
+
     if let Some(details) = report.details.as_ref().filter(|details| !details.version.is_empty()) {
         let _ = writeln!(out, "  Choria {}; --json shows its facts and what it was sent", details.version);
     }
+
     if let Some(rehearsal) = &report.rehearsal {
         let _ = writeln!(out, "  last rehearsal: {}", rehearsal.result.name().replace('_', " "));
         for line in rehearsal.lines() {
@@ -94,16 +121,19 @@ pub(super) fn host(report: &HostReport) -> String {
             let _ = writeln!(out, "    what to do: {}", reason.remedy(&report.host));
         }
     }
+
     let mut attempts: Vec<_> = report.history.iter().chain(&report.running).collect();
+    // A terminal gets the newest attempt first, next to the present state.
     if Terminal::of_stdout().is_some() {
         attempts.reverse();
     }
-    for one in attempts {
-        attempt(&mut out, one, report.came_back_before(one));
+    for record in attempts {
+        attempt(&mut out, record, report.came_back_before(record));
     }
     out
 }
 
+/// Appends the present state of a server. It continues the line with the server's name.
 fn now_in_fleet(out: &mut String, now: &HostView, is_removed: bool) {
     let again = now.retry_in_ms.map(|wait| format!(", again in {}", span(wait))).unwrap_or_default();
     let _ = writeln!(out, "{} for {}{again}", now.state.name(), span(now.in_state_ms));
@@ -116,10 +146,12 @@ fn now_in_fleet(out: &mut String, now: &HostView, is_removed: bool) {
         now.failures,
         span(now.waited_ms)
     );
+
     if let Some(note) = &now.note {
         let _ = writeln!(out, "  {note}");
     }
     admission::machine(out, now, is_removed);
+
     if let Some(credential) = &now.credential {
         let renewal =
             credential.renews.map(|at| format!(", renewal due {}", rfc3339(at))).unwrap_or_default();
@@ -133,6 +165,7 @@ fn now_in_fleet(out: &mut String, now: &HostView, is_removed: bool) {
             let _ = writeln!(out, "  not renewed: {problem}");
         }
     }
+
     if let Some(failure) = &now.failure {
         let _ = writeln!(out, "  failed {} ago: {}", span(failure.ago_ms), failure.error);
         if !failure.advice.remedy.is_empty() {
@@ -145,6 +178,7 @@ fn now_in_fleet(out: &mut String, now: &HostView, is_removed: bool) {
     }
 }
 
+/// Appends a paragraph on one attempt, with its steps and what the helper has printed.
 fn attempt(out: &mut String, attempt: &AttemptRecord, came_back: bool) {
     let _ = writeln!(
         out,
@@ -155,6 +189,7 @@ fn attempt(out: &mut String, attempt: &AttemptRecord, came_back: bool) {
         attempt.ending.name().replace('_', " "),
         span(attempt.took_ms)
     );
+
     if came_back {
         out.push_str("  it came back to provisioning mode after the attempt before\n");
     }
@@ -162,6 +197,7 @@ fn attempt(out: &mut String, attempt: &AttemptRecord, came_back: bool) {
         let cause = attempt.cause.as_ref().map(|cause| format!("{cause}: ")).unwrap_or_default();
         let _ = writeln!(out, "  {cause}{error}");
     }
+
     if !attempt.steps.is_empty() {
         let mut table = table(&["step", "tries", "took", "error"]);
         for step in &attempt.steps {
@@ -174,6 +210,7 @@ fn attempt(out: &mut String, attempt: &AttemptRecord, came_back: bool) {
         }
         let _ = writeln!(out, "{}", table.trim_fmt());
     }
+
     if let Some(helper) = &attempt.helper {
         let _ = writeln!(out, "  helper: {} after {}", helper.ending, span(helper.took_ms));
         for line in &helper.stderr {

@@ -1,4 +1,8 @@
 //! Fetches the input of a real server from the instances, for `helper test`.
+//!
+//! A *helper* is the site's program that decides how a server is configured, and the *input* is what it is
+//! told about that server. Instances, the running daemons, keep it in an encrypted snapshot, which is
+//! decrypted here with the keys that the configuration leads to.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,6 +43,7 @@ pub fn real_input(config: &Config, name: &Identity) -> Result<(HelperInput, Stri
     Ok((input, format!("its real input of {}, from {instance}", rfc3339(snapshot.taken))))
 }
 
+/// Asks all instances for their snapshot of this server.
 async fn fetch(config: &Config, name: &Identity) -> Result<Vec<SnapshotsPage>, String> {
     let access = AccessArgs { timeout: TIMEOUT, ..AccessArgs::default() };
     let route = Route::Instance(Arc::new(config.clone()));
@@ -49,5 +54,6 @@ async fn fetch(config: &Config, name: &Identity) -> Result<Vec<SnapshotsPage>, S
     let replies = instances.ask("snapshots", fields).await;
     instances.client.close().await;
 
-    Ok(readable(&replies.map_err(|fault| fault.to_string())?).collect())
+    let replies = replies.map_err(|fault| fault.to_string())?;
+    Ok(readable(&replies).collect())
 }

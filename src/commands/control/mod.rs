@@ -1,7 +1,8 @@
 //! Control over NATS: runs the commands that talk to running instances, once or repeatedly (`watch`).
 //!
-//! `service` offers the verbs of `src/operate/verbs.rs` as endpoints. `args` makes commands of them, `ask` sends requests and collects
-//! the replies, and `show` formats them.
+//! Instances offer the requests in `src/operate/verbs.rs`, the *verbs*, as NATS endpoints. `args` makes
+//! commands of them, `route` finds the broker and the login, `ask` sends requests and collects the replies,
+//! and `show` formats them.
 
 mod admission;
 mod args;
@@ -47,18 +48,20 @@ fn connected(
             return exit;
         }
     };
+
     actix_rt::System::new().block_on(async {
         let instances = match Instances::connect(access, &route, prefix).await {
             Ok(instances) => instances,
             Err(why) => return failed(access, verb, &(why + listener_hint(&route).as_str()), out),
         };
+
         let exit = action(&instances, out).await;
         instances.client.close().await;
         exit
     })
 }
 
-/// The web listener of an instance answers without a broker.
+/// Text for the end of a connection error. It points to the web listener, which answers without a broker.
 fn listener_hint(route: &Route) -> String {
     let Route::Instance(config) = route else { return String::new() };
     let address = match config.listen {
@@ -67,6 +70,7 @@ fn listener_hint(route: &Route) -> String {
         Some(ListenAddress::Everywhere { port }) => format!("localhost:{port}"),
         None => return String::new(),
     };
+
     let scheme = if config.listen_tls.is_some() { "https" } else { "http" };
     format!("; if the instance runs, {scheme}://{address}/ shows its state without the broker")
 }
@@ -75,17 +79,27 @@ fn listener_hint(route: &Route) -> String {
 pub fn run(command: &VerbCommand, system: &SystemContext<'_>, out: &mut Out) -> Exit {
     let VerbCommand { verb, fields, options, access } = command;
     let mut fields = fields.clone();
+    // Requests that change something name their sender, for the log and the audit file.
     if verb.kind == EndpointKind::Command && !fields.contains_key("who") {
         fields.insert("who".to_owned(), user(system).into());
     }
+    // Warn if the request uses a name that a state had in an earlier release.
     if let Some(notice) = crate::operate::compat::states::notice(&fields) {
         say(&notice);
     }
-    // All instances get the same invitation, and its secret stays on this machine.
-    let invitation = (verb.name == "invite" && !fields.contains_key("digest")).then(invitation_file);
-    fields.extend(invitation.iter().map(|(_, digest)| ("digest".to_owned(), digest.as_str().into())));
+
+    // An invitation is a file with a secret that lets new machines join. It is made here, so that all
+    // instances get the same one, and the secret stays on this machine.
+    let mut invitation = None;
+    if verb.name == "invite" && !fields.contains_key("digest") {
+        let (file, digest) = invitation_file();
+        fields.insert("digest".to_owned(), digest.as_str().into());
+        invitation = Some(file);
+    }
+
     let host = fields.get("name").and_then(Value::as_str).map(str::to_owned);
-    let needs_plan = verb.name == "reprovision" && fields.get("cancel") != Some(&Value::Bool(true));
+    // For `reprovision`, one instance must reply with a plan: which servers it will provision again.
+    let needs_plan = ask::needs_plan(verb.name, &fields);
     connected(access, verb.name, system, out, async |instances, out| {
         if let LocalOptions::Diff(args) = options {
             let compared = diff::run(args, &fields, instances, system, out).await;
@@ -101,6 +115,7 @@ pub fn run(command: &VerbCommand, system: &SystemContext<'_>, out: &mut Out) -> 
             Err(fault) => return failed(access, verb.name, &fault.to_string(), out),
         };
         show::report_unreadable(verb.name, &mut replies);
+
         if let LocalOptions::Status(fail_on) = options {
             return print_status(access, fail_on, &replies, out);
         }
@@ -108,11 +123,12 @@ pub fn run(command: &VerbCommand, system: &SystemContext<'_>, out: &mut Out) -> 
             replies.require_reprovision_plan();
             return reprovision::follow(args, &replies, instances, out).await;
         }
-        let answers = replies.replies.iter_mut().filter_map(|reply| reply.body.as_mut().ok());
-        for invited in answers.filter_map(|answer| answer.get_mut("invited")?.as_object_mut()) {
-            invited.extend(invitation.iter().map(|(file, _)| ("file".to_owned(), file.as_str().into())));
+
+        if let Some(file) = &invitation {
+            attach_invitation(&mut replies, file.as_str());
         }
         print(access, verb.name, &replies, out);
+
         if !access.json
             && replies.replies.iter().any(InstanceReply::is_unknown_host)
             && let Some(host) = host
@@ -122,6 +138,17 @@ pub fn run(command: &VerbCommand, system: &SystemContext<'_>, out: &mut Out) -> 
         }
         replies.exit()
     })
+}
+
+/// Adds the invitation's file to the replies to `invite`. The instances only know its digest.
+fn attach_invitation(replies: &mut InstanceReplies, file: &str) {
+    for reply in &mut replies.replies {
+        if let Ok(body) = &mut reply.body
+            && let Some(Value::Object(invited)) = body.get_mut("invited")
+        {
+            invited.insert("file".to_owned(), file.into());
+        }
+    }
 }
 
 fn print_status(
@@ -139,17 +166,20 @@ fn print_status(
     exit
 }
 
+/// Prints the replies. Without `--json`, remarks and errors go to standard error.
 fn print(access: &AccessArgs, verb: &str, replies: &InstanceReplies, out: &mut Out) {
     if access.json {
         out.escaped(&format!("{}\n", show::json(replies)));
         return;
     }
+
     out.text(&show::text(verb, replies));
     for line in admission::remarks(verb, replies).into_iter().chain(show::problems(replies)) {
         say(&format!("{line}\n"));
     }
 }
 
+/// Reports that the command has failed as a whole.
 fn failed(access: &AccessArgs, verb: &str, why: &str, out: &mut Out) -> Exit {
     if access.json {
         out.text(&format!("{}\n", show::json_failure(verb, why)));

@@ -1,4 +1,7 @@
 //! `quartermaster reprovision`: shows the plan, and with `--wait` follows the request to its end.
+//!
+//! To *call back* a running server is to send it into provisioning mode, where it is provisioned again. One
+//! instance makes these calls. It answers the request with a plan, and this command polls it for progress.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -21,7 +24,8 @@ const BLOCKED_FOR: Duration = Duration::from_mins(3);
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct ReprovisionArgs {
-    /// Follow the servers until they serve again; the exit code is 1 unless all do. Ctrl-C leaves the request in place
+    /// Follow the servers until they serve again; the exit code is 1 unless all do. Ctrl-C leaves the request
+    /// in place
     #[arg(long, conflicts_with_all = ["dry_run", "cancel"])]
     wait: bool,
 }
@@ -40,18 +44,25 @@ pub(super) async fn follow(
         super::print(access, "reprovision", replies, out);
     }
 
+    // The plan leaves some selected servers out. For the `held` ones a call would fail now, but the request
+    // stays in force. The `refused` ones get no new configuration, now or later.
     let total = calls.plan.hosts + calls.held;
     let mut is_complete = calls.held + calls.refused == 0 || calls.plan.dry_run;
     let mut progress = None;
     if args.wait {
-        progress =
-            wait(&calls, total, instances).await.inspect_err(|why| say(&format!("error: {why}\n"))).ok();
+        match wait(&calls, total, instances).await {
+            Ok(end) => progress = Some(end),
+            Err(why) => say(&format!("error: {why}\n")),
+        }
+
+        // A `retired` server was shut down on purpose when it came back, which completes its request too.
         let selected = calls.plan.hosts + count(&calls.plan.left_out);
         is_complete = progress.as_ref().is_some_and(|end| end.done + end.retired == selected);
     }
 
     let is_good = replies.is_success() && calls.missing.is_empty() && is_complete;
     let exit = if is_good { Exit::Success } else { Exit::Failure };
+
     if access.json {
         let mut output = show::json_members(replies);
         if let Value::Object(members) = &mut output {
@@ -59,17 +70,21 @@ pub(super) async fn follow(
             members.insert("progress".to_owned(), json!(progress));
         }
         out.escaped(&format!("{}\n", with_exit(output, exit)));
-    } else if let Some(end) = progress.filter(|end| total > 0 || end.is_stopped) {
+    } else if let Some(end) = progress
+        && (total > 0 || end.is_stopped)
+    {
         out.text(&ending(&end, total));
     }
     exit
 }
 
+/// The number of servers in these groups.
 fn count(groups: &[LeftOut]) -> usize {
     groups.iter().map(|group| group.hosts).sum()
 }
 
-/// Returns when nothing more happens without an operator, or without a server that is off.
+/// Polls until the request is done, or until the rest of it depends on an operator or on a server that is
+/// off.
 async fn wait(
     calls: &CallPlan,
     total: usize,
@@ -84,30 +99,38 @@ async fn wait(
     let bar =
         ProgressBar::new(total as u64).with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
 
-    let mut working_at = Instant::now();
-    while working_at.elapsed() < BLOCKED_FOR {
+    let mut last_unblocked = Instant::now();
+    while last_unblocked.elapsed() < BLOCKED_FOR {
         let replies = instances.ask("progress", fields.clone()).await.unwrap_or_default();
-        if let Some(progress) = show::readable::<ProgressReport>(&replies).find_map(|report| report.progress)
-        {
-            if progress.away == 0 && (progress.waiting == 0 || progress.is_stopped) {
+        let progress = show::readable::<ProgressReport>(&replies).find_map(|report| report.progress);
+
+        if let Some(progress) = progress {
+            // `waiting` servers have not been called yet, and those `away` were called and don't serve yet.
+            // `is_stopped` lasts until an operator acts, while `is_blocked` (as without a connection) may
+            // pass.
+            let has_no_more_calls = progress.waiting == 0 || progress.is_stopped;
+            if progress.away == 0 && has_no_more_calls {
                 return Ok(progress);
             }
 
             if !progress.is_blocked {
-                working_at = Instant::now();
+                last_unblocked = Instant::now();
             }
             bar.set_position((progress.done + progress.retired) as u64);
             bar.set_message(format!("done, {} restarting, {} waiting", progress.away, progress.waiting));
         } else {
             bar.set_message("done; no instance answers");
         }
+
         sleep(POLL).await;
     }
+
     Err(
         "no instance has been able to make calls for three minutes. The request stays; see `quartermaster status`",
     )
 }
 
+/// The summary after `--wait`: what has become of the `total` servers.
 fn ending(end: &CallProgress, total: usize) -> String {
     let mut text = format!("{} of {} provisioned again and serving", end.done, servers(total));
     let counted = end.done + end.retired + end.waiting + count(&end.stuck);
@@ -131,7 +154,8 @@ fn list(text: &mut String, groups: &[LeftOut], what: &str) {
     }
 }
 
-/// What follows the name of the instance. `state` says why it doesn't work at the moment.
+/// The plan as text, to follow the name of the instance. `state` is empty, or says why the instance is not
+/// working at the moment.
 pub(super) fn plan(calls: &CallPlan, state: &str) -> String {
     let plan = &calls.plan;
     let verb = if plan.dry_run { "would call" } else { "calling" };
@@ -150,6 +174,7 @@ pub(super) fn plan(calls: &CallPlan, state: &str) -> String {
     }
     list(&mut text, &plan.left_out, "left out");
 
+    // A rehearsal predicts what the servers will get. Outside of a dry run, only the bad news is shown.
     let mut shown = calls.rehearsal.clone();
     shown.retain(|group| plan.dry_run || group.rehearsal.would_fail() || group.rehearsal.shuts_down());
     format!("{text}\n{}", diff::text(&shown))

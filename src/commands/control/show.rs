@@ -1,4 +1,7 @@
-//! Formats replies as text or JSON.
+//! Formats the replies of instances, the running daemons, as text or JSON.
+//!
+//! Replies arrive as JSON, and the *verb*, the name of the request, tells their type. Verbs with a long
+//! output have their own modules; those that change something share one short format, which is here.
 
 use std::time::Duration;
 
@@ -21,12 +24,15 @@ pub fn json(replies: &InstanceReplies) -> String {
     with_exit(json_members(replies), replies.exit()).to_string()
 }
 
+/// The object of `--json` without its exit code, for commands that add members to it.
 pub(super) fn json_members(replies: &InstanceReplies) -> Value {
     let errors = replies.replies.iter().filter_map(|reply| {
         let error = reply.body.as_ref().err()?;
         Some(json!({"instance": reply.instance, "error": error}))
     });
-    let (answers, errors): (Vec<_>, Vec<_>) = (replies.bodies().collect(), errors.collect());
+    let errors: Vec<_> = errors.collect();
+    let answers: Vec<_> = replies.bodies().collect();
+
     json!({"ok": replies.is_success(), "answers": answers, "errors": errors, "silent": replies.silent})
 }
 
@@ -51,15 +57,17 @@ pub fn problems(replies: &InstanceReplies) -> Vec<String> {
             Ok(body) => lines.extend(left_out(body).map(|left| format!("{instance}: {left}"))),
         }
     }
+
     for name in &replies.silent {
         lines.push(format!("error: {}: it did not answer in time", plain_text(name, false)));
     }
     lines
 }
 
-/// Adds an error for each response to this verb that can't be read. The response stays, so that `--json` still shows it.
+/// Adds an error for each response to this verb that can't be read. The response stays, so that `--json`
+/// still shows it.
 pub(crate) fn report_unreadable(verb: &str, replies: &mut InstanceReplies) {
-    let fault = |body: &Value| match verb {
+    let parse_error = |body: &Value| match verb {
         "status" => read::<StatusReply>(body).err(),
         "hosts" => read::<HostsReport>(body).err(),
         "host" => read::<HostReport>(body).err(),
@@ -68,10 +76,15 @@ pub(crate) fn report_unreadable(verb: &str, replies: &mut InstanceReplies) {
         "removed" => read::<RemovedReport>(body).err(),
         _ => read::<ChangeReport>(body).err(),
     };
-    let errors = replies.replies.iter().filter_map(|reply| {
-        Some(InstanceReply::unreadable(&reply.instance, fault(reply.body.as_ref().ok()?)?))
-    });
-    let errors: Vec<_> = errors.collect();
+
+    let mut errors = Vec::new();
+    for reply in &replies.replies {
+        if let Ok(body) = &reply.body
+            && let Some(error) = parse_error(body)
+        {
+            errors.push(InstanceReply::unreadable(&reply.instance, error));
+        }
+    }
     replies.replies.extend(errors);
 }
 
@@ -84,8 +97,13 @@ pub fn text(verb: &str, replies: &InstanceReplies) -> String {
         "config" => each(replies, |ConfigReply { instance, config }: &ConfigReply| {
             format!("{instance}:\n{config:#}\n")
         }),
-        "forget" if let Some(preview) = selection(replies, "would forget", |it| it.would_forget) => preview,
-        "remove" if let Some(preview) = selection(replies, "would remove", |it| it.would_remove) => preview,
+        // Only the replies to a dry run have these lists.
+        "forget" if let Some(preview) = selection(replies, "would forget", |report| report.would_forget) => {
+            preview
+        }
+        "remove" if let Some(preview) = selection(replies, "would remove", |report| report.would_remove) => {
+            preview
+        }
         "remove" => {
             each(replies, change) + selection(replies, "removed", other_names).unwrap_or_default().as_str()
         }
@@ -101,6 +119,7 @@ pub(super) fn each<T: DeserializeOwned>(replies: &InstanceReplies, format: impl 
     readable(replies).map(|report| format(&report)).collect()
 }
 
+/// The responses that can be read as a `T`, with their control characters escaped.
 pub(super) fn readable<T: DeserializeOwned>(replies: &InstanceReplies) -> impl Iterator<Item = T> {
     replies.bodies().filter_map(|body| read(body).ok())
 }
@@ -144,45 +163,59 @@ fn selection(
 ) -> Option<String> {
     let mut previews = readable(replies).filter_map(member);
     let mut all = previews.next()?;
-    previews.for_each(|other| all.join(other));
+    for other in previews {
+        all.join(other);
+    }
 
     let ForgetPreview { hosts, names } = all;
     let is_cut = names.len() < hosts;
+    // Truncated lists of several instances may overlap, so the exact number is unknown.
     let bound = if is_cut && replies.replies.len() > 1 { "at least " } else { "" };
 
     let mut lines = vec![format!("{title} {bound}{}", servers(hosts))];
     lines.extend(names);
-    lines.extend(is_cut.then(|| "…".to_owned()));
+    if is_cut {
+        lines.push("…".to_owned());
+    }
     Some(lines.join("\n  ") + "\n")
 }
 
+/// What one instance has done for a command, and its state afterwards.
 fn change(report: &ChangeReport) -> String {
-    let (instance, says) = (&report.instance, &report.run_state.says);
+    let instance = &report.instance;
+    // `says` is the instance's state in words, such as that it is paused.
+    let says = &report.run_state.says;
     let warning = report
         .warning
         .as_ref()
         .map(|warning| format!("{instance}: warning: {warning}\n"))
         .unwrap_or_default();
-    let waits = if says == "working" { String::new() } else { format!("; now {says}") };
+    // `reprovision` and `retry` only queue work, so they mention the state only if it holds that work up.
+    let waits = if report.run_state.is_working() { String::new() } else { format!("; now {says}") };
+
     if let Some(calls) = &report.reprovision {
         return format!("{instance}: {}{warning}", reprovision::plan(calls, &waits));
     }
     if let Some(summary) = report.retried.map(retry_summary) {
         return format!("{instance}: {summary}{waits}\n{warning}");
     }
+
     let host = report.host.as_ref().map(|host| format!(" {host}")).unwrap_or_default();
     let done = match report.forgotten {
         Some(count) => format!("{} forgotten", servers(count)),
-        None => if report.changed { "done" } else { "nothing to do" }.to_owned(),
+        None if report.changed => "done".to_owned(),
+        None => "nothing to do".to_owned(),
     };
     let in_flight = match report.in_flight {
         0 => String::new(),
         1 => "; 1 server in progress".to_owned(),
         many => format!("; {many} servers in progress"),
     };
+
     format!("{instance}: {}{host}: {done}; now {says}{in_flight}\n{warning}", report.verb)
 }
 
+/// A number of milliseconds as a rounded duration, such as `3 h 4 min`.
 pub(super) fn span(ms: u64) -> String {
     rounded(Duration::from_millis(ms))
 }

@@ -1,4 +1,13 @@
 //! Formats `status`: as a screen for a terminal, and as lines for other programs.
+//!
+//! A terminal gets one screen for each site, with the verdict at the top and as much detail as fits. Other
+//! programs get all lines of every instance, followed by the findings and the verdict. This file only renders
+//! verdicts; `operate::verdict` draws them.
+//!
+//! A *site* is a group of instances (running daemons). Its *verdict* sums up the *findings*: it is good, bad,
+//! or unproven if too little is known. *Renewal* calls running servers back for new credentials. *Staging*
+//! limits how many servers may be *unconfirmed*, that is, restarted and not seen since. The limit belongs to
+//! a *revision*, one version of the provisioner's rules and configuration.
 
 use quartermaster_actors::fleet::{CANNOT_CONFIRM, FleetOverview, Problem};
 use quartermaster_actors::model::{HostState, RolloutView};
@@ -21,18 +30,27 @@ pub(super) fn rows() -> usize {
 
 pub(super) fn text(replies: &InstanceReplies) -> String {
     let sites = sites(replies);
-    let Some(terminal) = Terminal::of_stdout() else {
-        let verdicts = sites.iter().rev().map(|site| verdict_lines(site, sites.len() > 1));
-        return total(replies).into_iter().chain([each(replies, status)]).chain(verdicts).collect();
-    };
+    let Some(terminal) = Terminal::of_stdout() else { return text_for_programs(replies, &sites) };
 
     // Errors follow the screens, and an empty line separates them from each other.
     let other_rows = terminal.height(&problems(replies).join("\n")) + sites.len().saturating_sub(1);
     let rows = rows().saturating_sub(other_rows) / sites.len().max(1);
+
     let render = |site: &JudgedSite| {
         screen(site).render_within(site.verdict.mark(), terminal, rows, "quartermaster status | less")
     };
     sites.iter().map(render).collect::<Vec<_>>().join("\n")
+}
+
+fn text_for_programs(replies: &InstanceReplies, sites: &[JudgedSite]) -> String {
+    let mut text = total(replies).unwrap_or_default();
+    text.push_str(&each(replies, status));
+
+    // In reverse order, the worst verdict is the last line.
+    for site in sites.iter().rev() {
+        text.push_str(&verdict_lines(site, sites.len() > 1));
+    }
+    text
 }
 
 /// The end of the text for other programs. The verdict is its last line.
@@ -42,6 +60,7 @@ fn verdict_lines(JudgedSite { name, overview, verdict, .. }: &JudgedSite, names_
         let who = format!("{} with reason `{}`, such as {example}", servers(*hosts), advice.reason);
         lines.push(format!("finding: {who}: {} → {}\n", advice.detail, advice.remedy));
     }
+    // The problems above already describe the failing servers.
     for finding in verdict.findings.iter().filter(|finding| finding.kind != FindingKind::Failing) {
         lines.push(format!("finding: {}\n", with_remedy(finding)));
     }
@@ -59,28 +78,24 @@ fn screen(JudgedSite { replies, overview, verdict, .. }: &JudgedSite) -> Screen 
     let instances: Vec<_> = replies.iter().map(|reply| &reply.status).collect();
     let Some(first) = instances.first() else { return Screen::default() };
 
-    let others = HostState::ALL
-        .into_iter()
-        .filter(|state| *state != HostState::Serving && overview.counts.of(*state) > 0);
-    let counts = [HostState::Serving]
-        .into_iter()
-        .chain(others)
-        .map(|state| format!("{} {}", state.name(), overview.counts.of(state)));
-
-    // The table shows the servers that fail.
+    // Failing servers are left out here, because the table of problems shows them. The findings that decide
+    // the verdict are its troubles, and the others become notes.
     let findings = verdict.findings.iter().filter(|finding| finding.kind != FindingKind::Failing);
     let deciding = if verdict.is_bad { FindingLevel::Bad } else { FindingLevel::Unproven };
     let (troubles, remarks): (Vec<_>, Vec<_>) = findings.partition(|finding| finding.level == deciding);
 
     let mut lines: Vec<_> = remarks.into_iter().map(|finding| ("note", with_remedy(finding))).collect();
     lines.extend(verdict.advice.iter().map(|advice| ("warning", advice.clone())));
-    // A standby knows less about staging and renewal.
-    let active = instances.iter().find(|one| one.run_state.leading).unwrap_or(first);
+
+    // A standby, which only waits to replace the leader, knows less about staging and renewal.
+    let active = instances.iter().find(|instance| instance.run_state.leading).unwrap_or(first);
     lines.extend(notes(&active.rollout));
     if let Some(oldest) = &overview.oldest_waiting {
         lines.push(("queue", format!("{} has waited longest, {}", oldest.identity, span(oldest.waited_ms))));
     }
-    lines.extend(overview.problems.first().map(|problem| ("runbook", problem.advice.runbook.clone())));
+    if let Some(problem) = overview.problems.first() {
+        lines.push(("runbook", problem.advice.runbook.clone()));
+    }
 
     Screen {
         is_good: verdict.is_good,
@@ -90,11 +105,24 @@ fn screen(JudgedSite { replies, overview, verdict, .. }: &JudgedSite) -> Screen 
             .into_iter()
             .map(|finding| (finding.text.clone(), finding.remedy.clone()))
             .collect(),
-        counts: vec![counts.collect::<Vec<_>>().join("   ")],
+        counts: vec![counts_line(overview)],
         columns: ["servers", "cause", "since"],
         problems: overview.problems.iter().cloned().map(row).collect(),
         notes: lines,
     }
+}
+
+/// The number of serving servers, even if it is zero, followed by each other state that has servers.
+fn counts_line(overview: &FleetOverview) -> String {
+    let describe = |state: HostState| format!("{} {}", state.name(), overview.counts.of(state));
+
+    let mut counts = vec![describe(HostState::Serving)];
+    for state in HostState::ALL {
+        if state != HostState::Serving && overview.counts.of(state) > 0 {
+            counts.push(describe(state));
+        }
+    }
+    counts.join("   ")
 }
 
 fn row(Problem { hosts, since_ms, example, advice }: Problem) -> ProblemRow {
@@ -107,9 +135,11 @@ fn row(Problem { hosts, since_ms, example, advice }: Problem) -> ProblemRow {
     }
 }
 
+/// Says whom the verdict is about: the site, its instances, and their leader.
 fn context(first: &StatusReport, all: &[&StatusReport]) -> String {
     let site = if first.site.is_empty() { String::new() } else { format!("site {} · ", first.site) };
-    let leader = all.iter().filter(|one| one.cluster == "election").find(|one| one.run_state.leading);
+    let leader = all.iter().find(|instance| instance.cluster == "election" && instance.run_state.leading);
+
     match (all.len(), leader) {
         (1, None) if first.cluster == "election" => format!("{site}{}, on standby", first.instance),
         (1, _) => format!("{site}{}", first.instance),
@@ -119,31 +149,42 @@ fn context(first: &StatusReport, all: &[&StatusReport]) -> String {
     }
 }
 
+/// The screen's notes on renewal and staging, each with its label.
 fn notes(view: &RolloutView) -> Vec<(&'static str, String)> {
     let RolloutView { revision, unconfirmed, requested, credentials, .. } = view;
-    let renewal = credentials.next_expiry.map(|at| {
+    let mut notes = Vec::new();
+
+    if let Some(at) = credentials.next_expiry {
         let left = page::span(at.saturating_sub(now().seconds()).max(0).unsigned_abs());
         let overdue =
             if credentials.overdue == 0 { "none".to_owned() } else { credentials.overdue.to_string() };
         let called =
             if *requested > 0 { format!(" · {requested} to be called back") } else { String::new() };
-        ("renewal", format!("next expiry in {left} · {overdue} overdue{called}"))
-    });
-    let staging = view.limit.map(|limit| {
-        ("staging", format!("revision {revision}, limit {limit}, {unconfirmed} not confirmed yet"))
-    });
-    renewal.into_iter().chain(staging).collect()
+        notes.push(("renewal", format!("next expiry in {left} · {overdue} overdue{called}")));
+    }
+
+    if let Some(limit) = view.limit {
+        notes.push((
+            "staging",
+            format!("revision {revision}, limit {limit}, {unconfirmed} not confirmed yet"),
+        ));
+    }
+    notes
 }
 
 /// The servers of all instances of one cluster, each once.
 fn total(replies: &InstanceReplies) -> Option<String> {
     let all: Vec<StatusReply> = readable(replies).collect();
-    let (first, others) = all.split_first().filter(|(_, others)| !others.is_empty())?;
+    let (first, others) = all.split_first()?;
+    let is_one_cluster =
+        all.iter().all(|reply| reply.status.cluster != "off" && reply.status.site == first.status.site);
+    if others.is_empty() || !is_one_cluster {
+        return None;
+    }
+
     let mut counts = first.status.fleet.counts;
     counts.join(&counts_of(others));
-    let is_one_cluster =
-        all.iter().all(|one| one.status.cluster != "off" && one.status.site == first.status.site);
-    is_one_cluster.then(|| format!("all {} instances: {}\n", all.len(), by_state(|state| counts.of(state))))
+    Some(format!("all {} instances: {}\n", all.len(), by_state(|state| counts.of(state))))
 }
 
 fn by_state(count: impl Fn(HostState) -> usize) -> String {
@@ -152,8 +193,11 @@ fn by_state(count: impl Fn(HostState) -> usize) -> String {
     format!("servers: {}", if states.is_empty() { "none".to_owned() } else { states.join(", ") })
 }
 
+/// The lines of one instance for other programs. Each begins with the instance's name.
 fn status(StatusReply { status, overview, .. }: &StatusReply) -> String {
-    let (instance, fleet, counts) = (&status.instance, &status.fleet, &status.fleet.counts);
+    let StatusReport { instance, fleet, .. } = status;
+    let counts = &fleet.counts;
+
     let broker = match &status.link.server {
         Some(server) => format!("connected to {server}"),
         None => "not connected to a broker".to_owned(),
@@ -161,13 +205,16 @@ fn status(StatusReply { status, overview, .. }: &StatusReply) -> String {
     let up = span(status.uptime_seconds.saturating_mul(1000));
     let mut lines = vec![format!("{}, up {up}, {broker}", status.ready.role)];
     lines.push(by_state(|state| counts.of(state)));
-    // Everything that needs attention.
-    if status.run_state.says != "working" {
+
+    // The remaining lines only appear if they have something to report.
+    if !status.run_state.is_working() {
         lines.push(status.run_state.says.clone());
     }
     lines.extend(status.ready.reasons.iter().cloned());
     let warnings = status.warnings.iter().filter(|warning| !status.ready.reasons.contains(warning));
     lines.extend(warnings.map(|warning| format!("warning: {warning}")));
+
+    // An instance that has never seen a server after its restart may just lack the permission for that.
     if counts.unconfirmed > 0 && !fleet.sees_restarts {
         lines.push(format!("unconfirmed servers: {CANNOT_CONFIRM}"));
     }
@@ -177,32 +224,42 @@ fn status(StatusReply { status, overview, .. }: &StatusReply) -> String {
             fleet.turned_away_total
         ));
     }
+    // Provider steps are changes on other systems, such as DNS, that a failed attempt has to take back.
     if counts.pending_undo > 0 {
         lines.push(format!(
             "provider steps of {} servers could not be undone; {} of these servers are waiting for `retry` or `forget`",
             counts.pending_undo, counts.undecided
         ));
     }
+
     lines.extend(rollout(&status.rollout));
     lines.extend(overview.iter().flat_map(attention));
     format!("{instance}: {}\n", lines.join(&format!("\n{instance}: ")))
 }
 
+/// The lines on staging, on requests to reprovision, and on the expiry of credentials.
 fn rollout(view: &RolloutView) -> Vec<String> {
     let RolloutView { revision, unconfirmed, requested, credentials, .. } = view;
     let mut lines = Vec::new();
-    if let Some(limit) = view.limit.filter(|_| *unconfirmed > 0) {
+
+    if *unconfirmed > 0
+        && let Some(limit) = view.limit
+    {
         lines
             .push(format!("staging: {unconfirmed} not confirmed yet, limit {limit} for revision {revision}"));
     }
     if *requested > 0 {
         lines.push(format!("reprovision: {} still to be called back", servers(*requested)));
     }
+
     if credentials.known > 0 {
         let next =
             credentials.next_expiry.map(|at| format!(", next expiry {}", rfc3339(at))).unwrap_or_default();
-        let (known, overdue, stranded) =
-            (servers(credentials.known), credentials.overdue, credentials.stranded);
+        let known = servers(credentials.known);
+        // Overdue servers should have been renewed by now, but their credentials are still valid.
+        let overdue = credentials.overdue;
+        // Stranded servers have expired credentials, or have not served since they were configured or called.
+        let stranded = credentials.stranded;
         lines.push(format!("credentials: {known}{next}, {overdue} overdue, {stranded} stranded"));
     }
     if credentials.stranded > 0 {
@@ -211,6 +268,7 @@ fn rollout(view: &RolloutView) -> Vec<String> {
     lines
 }
 
+/// The lines on servers that wait, are slow or fail.
 fn attention(overview: &FleetOverview) -> Vec<String> {
     let mut lines = Vec::new();
     if let Some(oldest) = &overview.oldest_waiting {
@@ -219,6 +277,7 @@ fn attention(overview: &FleetOverview) -> Vec<String> {
     if let Some(slowest) = &overview.slowest_step {
         lines.push(format!("{} is at step {} for {}", slowest.identity, slowest.step, span(slowest.took_ms)));
     }
+
     for group in &overview.failures {
         let servers = if group.hosts == 1 {
             "1 server fails".to_owned()

@@ -1,4 +1,11 @@
 //! The verdict of `status` on each site that has answered, as JSON and as an exit code.
+//!
+//! Instances of several sites can share a broker, so the replies are grouped by site, and `FleetVerdict`
+//! judges each group. A verdict only changes the exit code if `--fail-on` asks for that.
+//!
+//! An instance is a running daemon, and its *site* is a label in its configuration. A *verdict* sums up the
+//! *findings*, such as failing servers: it is good, bad, or neither if a finding is `Unproven`, which means
+//! that too little is known. docs/control.md explains each value of `--fail-on`.
 
 use std::collections::BTreeMap;
 
@@ -20,16 +27,18 @@ pub(super) struct JudgedSite {
     pub verdict: FleetVerdict,
 }
 
-/// The site with the worst verdict comes first.
+/// Groups the replies by site and judges each site. The one with the worst verdict comes first.
 pub(super) fn sites(replies: &InstanceReplies) -> Vec<JudgedSite> {
     let mut by_site = BTreeMap::<_, Vec<_>>::new();
     for reply in readable::<StatusReply>(replies) {
         by_site.entry(reply.status.site.clone()).or_default().push(reply);
     }
 
+    // The site of an instance without a status is unknown, so it counts against every site.
     let failed = replies.replies.iter().filter(|reply| reply.body.is_err()).map(|reply| &reply.instance);
     let unanswered: Vec<_> = failed.chain(&replies.silent).collect();
-    // The members of a cluster may have answered for another site.
+    // With `asked_all`, a member of the cluster that is not among the replies counts as silent. That would be
+    // wrong with several sites, because it may have answered for another one.
     let asked_all = replies.asked_all && by_site.len() == 1;
 
     let mut sites = Vec::new();
@@ -37,6 +46,7 @@ pub(super) fn sites(replies: &InstanceReplies) -> Vec<JudgedSite> {
         let Some((first, others)) = replies.split_first() else { continue };
         let overview = joined_overview(first, others);
 
+        // An instance that was too busy to send an overview of its servers counts as silent.
         let busy =
             replies.iter().filter(|reply| reply.overview.is_none()).map(|reply| &reply.status.instance);
         let verdict = FleetVerdict::new(SiteReports {
@@ -52,6 +62,7 @@ pub(super) fn sites(replies: &InstanceReplies) -> Vec<JudgedSite> {
     sites
 }
 
+/// The output of `status --json`: the replies, the worst verdict, and that of each site if there are several.
 pub(super) fn json(replies: &InstanceReplies, exit: Exit) -> String {
     let sites = sites(replies);
     let unanswered = FleetVerdict::unanswered("no instance has sent a status that can be read");
@@ -80,11 +91,17 @@ pub(super) fn exit(replies: &InstanceReplies, fail_on: &[FailOn]) -> Exit {
 pub enum FailOn {
     #[value(alias = "failed")]
     Failing,
+    // Credentials of servers are not being renewed in time, or could not be.
     Renewal,
+    // Servers were told to wait.
     Deferred,
+    // Servers would get something else if they were provisioned now.
     Outdated,
+    // Names are not tied to a machine's key.
     Unbound,
+    // Servers went silent without being retired.
     Absent,
+    // An instance doesn't answer or has left the cluster, or there is no leader.
     Missing,
     Broker,
     Paused,
@@ -109,6 +126,7 @@ impl FailOn {
 
         let names = |kinds: &[Kind]| verdict.findings.iter().any(|finding| kinds.contains(&finding.kind));
         let lacks_evidence = verdict.findings.iter().any(|finding| finding.level == FindingLevel::Unproven);
+
         match self {
             Self::Failing => names(&[Kind::Failing]),
             Self::Renewal => names(&[Kind::WouldFail, Kind::LockedOut, Kind::Stranded, Kind::Renewal]),

@@ -1,4 +1,6 @@
-//! `watch`: repeats `status`, or `host` for one server.
+//! `quartermaster watch`: repeats `status`, or `host` for one server, until Ctrl-C.
+//!
+//! On a terminal, each result replaces the previous one. Otherwise the results follow each other.
 
 use std::io::IsTerminal as _;
 use std::ops::ControlFlow;
@@ -13,6 +15,7 @@ use super::{WatchArgs, connected, print, show, status, verdict};
 use crate::config::SystemContext;
 use crate::operate::RequestFields;
 
+/// The escape sequence that clears the terminal.
 const CLEAR: &str = "\x1b[2J";
 
 pub fn watch(args: &WatchArgs, system: &SystemContext<'_>, out: &mut Out) -> Exit {
@@ -22,6 +25,7 @@ pub fn watch(args: &WatchArgs, system: &SystemContext<'_>, out: &mut Out) -> Exi
         if redraws {
             out.text(CLEAR);
         }
+
         let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
         let mut is_first = true;
         loop {
@@ -34,6 +38,7 @@ pub fn watch(args: &WatchArgs, system: &SystemContext<'_>, out: &mut Out) -> Exi
                 }
             }
             is_first = false;
+
             if out.is_closed() {
                 return Exit::Success;
             }
@@ -45,8 +50,8 @@ pub fn watch(args: &WatchArgs, system: &SystemContext<'_>, out: &mut Out) -> Exi
     })
 }
 
-/// Asks once and prints the replies. Ends the watch if one of them can't be read, because asking again won't help,
-/// or if the server is unknown from the start.
+/// Asks once and prints the replies. Ends the watch if one of them can't be read, because asking again won't
+/// help, or if the server is unknown from the start.
 async fn print_replies(
     args: &WatchArgs,
     instances: &Instances<'_>,
@@ -58,15 +63,18 @@ async fn print_replies(
         None => ("status", RequestFields::new()),
     };
     let mut replies = instances.ask(verb, fields).await;
+
     if let Ok(replies) = &mut replies {
         show::report_unreadable(verb, replies);
         let is_unknown =
             replies.silent.is_empty() && replies.replies.iter().all(InstanceReply::is_unknown_host);
-        if (is_first && is_unknown) || replies.replies.iter().any(InstanceReply::is_unreadable) {
+        let has_unreadable = replies.replies.iter().any(InstanceReply::is_unreadable);
+        if (is_first && is_unknown) || has_unreadable {
             print(&args.access, verb, replies, out);
             return ControlFlow::Break(Exit::Failure);
         }
     }
+
     let shown = match replies {
         Ok(replies) if args.access.json && args.name.is_none() => verdict::json(&replies, replies.exit()),
         Ok(replies) if args.access.json => show::json(&replies),
@@ -77,24 +85,31 @@ async fn print_replies(
         }
         Err(fault) => format!("✗ {fault}\n"),
     };
+
     let now = quartermaster_runtime::clock::rfc3339(quartermaster_runtime::clock::now().seconds());
-    out.text(&match (args.access.json, Terminal::of_stdout()) {
-        (true, _) => format!("{shown}\n"),
-        (false, Some(terminal)) => {
-            format!("{REDRAW}{}\n{now}   Ctrl-C ends\n", terminal.clip(&shown, status::rows()))
-        }
-        (false, None) => format!("{now}\n{shown}\n"),
-    });
+    let frame = if args.access.json {
+        format!("{shown}\n")
+    } else if let Some(terminal) = Terminal::of_stdout() {
+        format!("{REDRAW}{}\n{now}   Ctrl-C ends\n", terminal.clip(&shown, status::rows()))
+    } else {
+        format!("{now}\n{shown}\n")
+    };
+    out.text(&frame);
     ControlFlow::Continue(())
 }
 
-/// Only keeps the newest attempt, because all of them wouldn't fit on a terminal.
+/// Only keeps the newest attempt to provision the server, because all of them wouldn't fit on a terminal.
 fn keep_newest_attempt(replies: &mut InstanceReplies) {
     for report in replies.replies.iter_mut().filter_map(|reply| reply.body.as_mut().ok()) {
         let is_running = report.get("running").is_some_and(|running| !running.is_null());
-        if let Some(history) = report.get_mut("history").and_then(Value::as_array_mut) {
-            let surplus = history.len().saturating_sub(usize::from(!is_running));
-            history.drain(..surplus);
+        let Some(history) = report.get_mut("history").and_then(Value::as_array_mut) else { continue };
+
+        if is_running {
+            // The running attempt is the newest, and is not in the history yet.
+            history.clear();
+        } else {
+            let older = history.len().saturating_sub(1);
+            history.drain(..older);
         }
     }
 }

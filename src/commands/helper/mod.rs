@@ -1,5 +1,8 @@
-//! `quartermaster helper test`: runs the site's helper once, exactly like the daemon, and shows its input, its output and the
-//! requests that would be sent to the server. Nothing is sent.
+//! `quartermaster helper test`: runs the site's helper once, exactly like the daemon, and shows its input,
+//! its output and the requests that would be sent to the server. Nothing is sent.
+//!
+//! The *helper* decides what a server becomes. It is a program that runs once for each server, a long-running
+//! provider, or a file of rules. `sample.rs` invents its input, and `outcome.rs` judges its reply.
 
 mod outcome;
 mod report;
@@ -14,8 +17,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use quartermaster_actors::helper::{HelperSettings, execute};
-use quartermaster_actors::rules::RulesDecision;
-use quartermaster_actors::vault::Security;
+use quartermaster_actors::rules::{Rules, RulesDecision};
+use quartermaster_actors::vault::{Security, examine_name};
 use quartermaster_kit::provider::Value;
 use quartermaster_kit::time::rounded;
 use quartermaster_proto::choria::identity::Identity;
@@ -33,14 +36,20 @@ use quartermaster_runtime::text::causes;
 use secrecy::ExposeSecret as _;
 use zeroize::Zeroizing;
 
-use self::outcome::{HelperDecision, ReplyContext, ServerInput};
+use self::outcome::{HelperDecision, HelperOutcome, ReplyContext, ServerInput};
 use self::report::{HelperReport, InputOrigin};
 use crate::app::settings;
 use crate::commands::check::{Style, render};
 use crate::commands::control::real_input;
-use crate::config::{Config, HelperProtocol, PACKAGED_CHORIA_FILE, PACKAGED_FILE, initialised_file, load};
+use crate::config::{
+    Config, HelperProtocol, Loaded, PACKAGED_CHORIA_FILE, PACKAGED_FILE, initialised_file, load,
+};
+use crate::machine::SystemContext;
 
+/// Stands in for choria.cfg if there is none.
 const NO_FILE: &str = "/dev/null";
+/// The beginnings of the configuration keys whose faults affect the test.
+const RELEVANT_KEYS: [&str; 4] = ["helper", "features", "rules", "certificates"];
 
 #[derive(Debug, Clone, clap::Args)]
 #[command(
@@ -48,10 +57,12 @@ const NO_FILE: &str = "/dev/null";
     after_help = "Nothing is sent to any server. It succeeds if the server would come into service with the reply; deferring and stopping a server are valid replies."
 )]
 pub struct HelperTestArgs {
-    /// YAML configuration file; only the settings of the helper must be valid [default: that of `init` in this folder, else that of the service]
+    /// YAML configuration file; only the settings of the helper must be valid [default: that of `init` in
+    /// this folder, else that of the service]
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Choria client configuration file, by whose network the reply is judged; without one, most problems are only warnings
+    /// Choria client configuration file, by whose network the reply is judged; without one, most problems are
+    /// only warnings
     #[arg(long, value_name = "FILE")]
     pub choria_config: Option<PathBuf>,
     /// Use this recorded input for the helper, unchanged (- is standard input)
@@ -82,8 +93,6 @@ enum TestError {
     Identity(#[from] quartermaster_proto::choria::identity::IdentityError),
     #[error(transparent)]
     Sample(#[from] sample::SampleError),
-    #[error("{0}")]
-    Rules(String),
     #[error("cannot start")]
     Runtime(#[from] std::io::Error),
     #[error(transparent)]
@@ -92,8 +101,8 @@ enum TestError {
 
 /// Runs the helper once and prints a report.
 pub fn run(args: &HelperTestArgs, out: &mut Out) -> Exit {
-    let Some(config) = configuration(args) else { return Exit::Failure };
-    match test(args, &config) {
+    let Some((config, rules)) = configuration(args) else { return Exit::Failure };
+    match test(args, &config, rules.as_ref()) {
         Ok(report) => {
             out.escaped(&if args.json { report.json() } else { report.text() });
             report.exit()
@@ -109,10 +118,11 @@ pub fn run(args: &HelperTestArgs, out: &mut Out) -> Exit {
 }
 
 /// Loads the configuration and prints its errors. Fails only because of errors that affect the helper.
-fn configuration(args: &HelperTestArgs) -> Option<Config> {
+fn configuration(args: &HelperTestArgs) -> Option<(Config, Option<Rules>)> {
     let system = crate::machine::system_context();
     let yaml =
         args.config.clone().or_else(|| initialised_file(&system)).unwrap_or_else(|| PACKAGED_FILE.into());
+    // `closed_default` gives a reason if the user lacks the rights for the default file.
     if args.config.is_none()
         && let Some(why) = crate::config::closed_default(&system)
     {
@@ -120,46 +130,78 @@ fn configuration(args: &HelperTestArgs) -> Option<Config> {
         return None;
     }
     if args.config.is_none() && yaml.as_os_str() != PACKAGED_FILE {
+        // Tell the user if `init` made these files for another folder, where they may differ.
         crate::commands::check::copy::note_destination(&yaml);
     }
-    // Helper authors often have no choria.cfg, and that of the user may be for another network.
-    let mut loaded = load(&yaml, Some(args.choria_config.as_deref().unwrap_or(Path::new(NO_FILE))), &system);
-    if let Some(config) = loaded.config.as_ref().filter(|_| args.choria_config.is_none()) {
-        let packaged = Some(Path::new(PACKAGED_CHORIA_FILE))
-            .filter(|file| yaml == Path::new(PACKAGED_FILE) && file.exists());
-        if config.choria_cfg.is_some() || packaged.is_some() {
-            loaded = load(&yaml, packaged, &system);
-        }
-    }
+
+    let mut loaded = load_files(&yaml, args.choria_config.as_deref(), &system);
     let mut relevant = Faults::default();
     for fault in loaded.faults.list() {
         let key = fault.key.as_deref().unwrap_or_default();
-        if loaded.config.is_none()
-            || ["helper", "features", "rules", "certificates"].iter().any(|known| key.starts_with(known))
-        {
+        if loaded.config.is_none() || RELEVANT_KEYS.iter().any(|prefix| key.starts_with(prefix)) {
             relevant.push(fault.clone());
         }
     }
-    if let Some(config) = &mut loaded.config {
-        relevant.absorb(settings::rules(config).1);
-        if config.choria_file == Path::new(NO_FILE) {
-            config.security = Security::Insecure;
-        }
+
+    // Without a choria.cfg the network is unknown, so don't judge the reply by the default, Puppet's files.
+    if let Some(config) = &mut loaded.config
+        && config.choria_file == Path::new(NO_FILE)
+    {
+        config.security = Security::Insecure;
     }
+
+    let (rules, faults) = loaded.config.as_ref().map(settings::rules).unwrap_or_default();
+    relevant.absorb(faults);
     if !relevant.list().is_empty() {
         say(&render(&relevant, Style::of_terminal(false, system.env)));
     }
-    loaded.config.filter(|_| relevant.may_start())
+
+    relevant.may_start().then_some((loaded.config?, rules))
 }
 
-fn test(args: &HelperTestArgs, config: &Config) -> Result<HelperReport, TestError> {
+/// Loads the YAML file with the given choria.cfg, or with one that is known to belong to it.
+fn load_files(yaml: &Path, choria: Option<&Path>, system: &SystemContext<'_>) -> Loaded {
+    if choria.is_some() {
+        return load(yaml, choria, system);
+    }
+
+    // Helper authors often have no choria.cfg, and that of the user may be for another network.
+    let loaded = load(yaml, Some(Path::new(NO_FILE)), system);
+    let Some(config) = &loaded.config else { return loaded };
+
+    let packaged = Path::new(PACKAGED_CHORIA_FILE);
+    if yaml == Path::new(PACKAGED_FILE) && packaged.exists() {
+        load(yaml, Some(packaged), system)
+    } else if config.choria_cfg.is_some() {
+        // The YAML file names its choria.cfg itself.
+        load(yaml, None, system)
+    } else {
+        loaded
+    }
+}
+
+/// Whether Quartermaster would add a certificate to this reply, or why it can't.
+fn certifies(config: &Config, name: &Identity, reply: &HelperReply) -> Result<bool, String> {
+    if !config.cycle.certifies(name, reply).map_err(|error| error.to_string())? {
+        return Ok(false);
+    }
+
+    match examine_name(&settings::vault(config), name, quartermaster_runtime::clock::now()) {
+        Some(refusal) => Err(refusal),
+        None => Ok(true),
+    }
+}
+
+/// Gets the input, asks the helper or the rules, and judges the reply.
+fn test(args: &HelperTestArgs, config: &Config, rules: Option<&Rules>) -> Result<HelperReport, TestError> {
     let (input, server, origin) = input(args, config, quartermaster_runtime::clock::now().seconds())?;
     let settings = settings::helper(config);
     let mut report = HelperReport::new(&settings, &server.identity, args.server.as_deref(), &input);
     report.note_origin(origin);
-    let reply = match config.helper_protocol {
-        _ if config.rules.is_some() => apply_rules(config, &input, &mut report)?,
-        HelperProtocol::Exec => {
+
+    let reply = match (rules, config.helper_protocol) {
+        (Some(rules), _) => apply_rules(rules, &input, &mut report)?,
+        (None, HelperProtocol::Exec) => {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
             // Like in the daemon, terminate processes that the helper leaves behind.
             let orphans = Orphans::adopt()?;
@@ -167,75 +209,88 @@ fn test(args: &HelperTestArgs, config: &Config) -> Result<HelperReport, TestErro
             orphans.sweep();
             reply
         }
-        HelperProtocol::Provider => call_provider(config, settings.timeout, &input, &mut report),
+        (None, HelperProtocol::Provider) => call_provider(config, settings.timeout, &input, &mut report),
     };
+
     match reply {
-        Ok(reply) => {
-            let network = settings::network(config);
-            let site = ReplyContext {
-                features: *config.cycle.features,
-                upgrades_repository: &config.cycle.upgrades_repository,
-                upgrades_optional: config.cycle.upgrades_optional,
-                token: config.cycle.token.expose_secret(),
-                // After the helper has run: a certificate is valid from the moment when it was signed.
-                now: quartermaster_runtime::clock::now().seconds(),
-                network: network.current(),
-                joins_network: network.is_destination_of(&reply),
-                certifies: config
-                    .cycle
-                    .certifies(&server.identity, &reply)
-                    .map_err(|error| error.to_string()),
-            };
-            let mut outcome = outcome::outcome(&reply, &server, &site);
-            let name = server.identity.as_str();
-            if site.features.pki && config.cert_deny_list.iter().any(|pattern| pattern.0.is_match(name)) {
-                outcome.errors.push(format!(
-                    "{name} matches `cert_deny_list`, so its certificate request would be refused"
-                ));
-                outcome.decision = HelperDecision::Fail;
-            }
-            let is_known = config.fleet.is_some() && config.choria_file != Path::new(NO_FILE);
-            let callers = if is_known { network.callers() } else { Vec::new() };
-            outcome.warnings.extend(report.stdout.as_ref().map(outcome::unknown_keys).unwrap_or_default());
-            if outcome.decision != HelperDecision::Defer
-                && (config.fleet.is_some() || site.network.trust != NetworkTrust::Unknown)
-            {
-                outcome.warnings.extend(outcome::missing_policy(&reply, &callers));
-            }
-            if report.took * 2 > settings.timeout {
-                outcome.warnings.push(format!(
-                    "it took {}, more than half of helper_timeout ({})",
-                    rounded(report.took),
-                    rounded(settings.timeout)
-                ));
-            }
-            report.outcome = outcome;
-        }
+        Ok(reply) => report.outcome = judge(&reply, &server, config, &report, settings.timeout),
         Err(error) => report.outcome.errors.push(error),
     }
+
     if !args.show_secrets {
         report.redact();
     }
     Ok(report)
 }
 
+/// What the daemon would do with `reply`, with warnings about the run that `report` describes.
+fn judge(
+    reply: &HelperReply,
+    server: &ServerInput,
+    config: &Config,
+    report: &HelperReport,
+    timeout: Duration,
+) -> HelperOutcome {
+    let network = settings::network(config);
+    let site = ReplyContext {
+        features: *config.cycle.features,
+        upgrades_repository: &config.cycle.upgrades_repository,
+        upgrades_optional: config.cycle.upgrades_optional,
+        token: config.cycle.token.expose_secret(),
+        // After the helper has run: a certificate is valid from the moment when it was signed.
+        now: quartermaster_runtime::clock::now().seconds(),
+        network: network.current(),
+        joins_network: network.is_destination_of(reply),
+        certifies: certifies(config, &server.identity, reply),
+    };
+    let mut outcome = outcome::outcome(reply, server, &site);
+
+    let name = server.identity.as_str();
+    if site.features.pki && config.cert_deny_list.iter().any(|pattern| pattern.0.is_match(name)) {
+        outcome
+            .errors
+            .push(format!("{name} matches `cert_deny_list`, so its certificate request would be refused"));
+        outcome.decision = HelperDecision::Fail;
+    }
+
+    if let Some(stdout) = &report.stdout {
+        outcome.warnings.extend(outcome::unknown_keys(stdout));
+    }
+
+    // To renew a running server, the daemon calls it through its second login, `fleet`. The server's action
+    // policy must allow that to the names of this login, which are only known with a choria.cfg. A deferred
+    // server gets no policy yet, and without `fleet` or a known network there is nothing to judge.
+    let knows_callers = config.fleet.is_some() && config.choria_file != Path::new(NO_FILE);
+    let callers = if knows_callers { network.callers() } else { Vec::new() };
+    let checks_policy = config.fleet.is_some() || site.network.trust != NetworkTrust::Unknown;
+    if checks_policy && outcome.decision != HelperDecision::Defer {
+        outcome.warnings.extend(outcome::missing_policy(reply, &callers));
+    }
+
+    if report.took * 2 > timeout {
+        outcome.warnings.push(format!(
+            "it took {}, more than half of helper_timeout ({})",
+            rounded(report.took),
+            rounded(timeout)
+        ));
+    }
+    outcome
+}
+
 /// Returns the reply of the rules, or why there is none.
 fn apply_rules(
-    config: &Config,
+    rules: &Rules,
     input: &[u8],
     report: &mut HelperReport,
 ) -> Result<Result<HelperReply, String>, TestError> {
-    let (rules, faults) = settings::rules(config);
-    let rules = rules.ok_or_else(|| {
-        TestError::Rules(faults.errors().next().map(ToString::to_string).unwrap_or_default())
-    })?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let started = Instant::now();
     let RulesDecision { verdicts, reply } = runtime.block_on(rules.decide(input));
-    (report.took, report.rules) = (started.elapsed(), Some(verdicts));
-    report.answered(
-        reply.as_ref().ok().map(|found| Zeroizing::new(found.value.to_json())).as_deref().map(String::as_str),
-    );
+    report.took = started.elapsed();
+    report.rules = Some(verdicts);
+
+    let json = reply.as_ref().ok().map(|found| Zeroizing::new(found.value.to_json()));
+    report.answered(json.as_deref().map(String::as_str));
     Ok(reply.map(|found| found.reply).map_err(|error| causes(&error)))
 }
 
@@ -249,11 +304,13 @@ async fn execute_once(
     let started = Instant::now();
     let execution = execute(settings, orphans, input, |line| report.stderr.push(line)).await;
     report.took = started.elapsed();
+
     let execution = execution.map_err(|error| error.chain())?;
     report.ended(&execution);
     settings.reply_of(&execution).map_err(|error| error.chain())
 }
 
+/// The helper's input as JSON and parsed, and its origin: a file, a running instance, or a sample.
 fn input(
     args: &HelperTestArgs,
     config: &Config,
@@ -265,17 +322,23 @@ fn input(
             .map_err(|source| TestError::Input { file: file.clone(), source })?;
         return Ok((bytes, server, InputOrigin::AsAsked));
     }
+
     let identity = Identity::parse(args.identity.as_deref().unwrap_or_default())?;
     let sample = || sample::input(&identity, *config.cycle.features, config.cycle.token.expose_secret(), now);
     let has_login = config.choria_file != Path::new(NO_FILE) || config.control.has_login();
-    let (mut input, origin) = match (has_login && !args.sample).then(|| real_input(config, &identity)) {
-        Some(Ok((input, from))) => (input, InputOrigin::Real(from)),
-        Some(Err(why)) => (sample()?, InputOrigin::Invented(why)),
-        None if args.sample => (sample()?, InputOrigin::AsAsked),
-        None => {
-            (sample()?, InputOrigin::Invented("without --choria-config, no instance can be asked".to_owned()))
+    let (mut input, origin) = if args.sample {
+        (sample()?, InputOrigin::AsAsked)
+    } else if has_login {
+        match real_input(config, &identity) {
+            Ok((input, from)) => (input, InputOrigin::Real(from)),
+            Err(why) => (sample()?, InputOrigin::Invented(why)),
         }
+    } else {
+        (sample()?, InputOrigin::Invented("without --choria-config, no instance can be asked".to_owned()))
     };
+
+    // A helper program only gets `machine`, the verified host key, with admission, which ties each name to
+    // such a key. Rules always get it.
     if !config.cycle.features.admission && config.rules.is_none() {
         input.machine = None;
     }
@@ -285,19 +348,26 @@ fn input(
     Ok((bytes, server, origin))
 }
 
+/// Reads a file, or standard input for `-`, and converts it to UTF-8.
 fn read(file: &Path) -> std::io::Result<Zeroizing<Vec<u8>>> {
-    let bytes = match std::io::stdin() {
-        _ if file.as_os_str() != "-" => read_bytes(file, DATA_FILE)?,
-        stdin if stdin.is_terminal() => return Err(std::io::Error::other("standard input is a terminal")),
-        stdin => read_stream(stdin.lock(), DATA_FILE)?,
+    let bytes = if file.as_os_str() == "-" {
+        let stdin = std::io::stdin();
+        if stdin.is_terminal() {
+            return Err(std::io::Error::other("standard input is a terminal"));
+        }
+        read_stream(stdin.lock(), DATA_FILE)?
+    } else {
+        read_bytes(file, DATA_FILE)?
     };
-    Ok(Zeroizing::new(decode(&bytes).map_err(std::io::Error::other)?.as_bytes().to_vec()))
+
+    let text = decode(&bytes).map_err(std::io::Error::other)?;
+    Ok(Zeroizing::new(text.as_bytes().to_vec()))
 }
 
 /// Starts a helper that is a provider, makes one call and stops it. Returns its reply, or why there is none.
 fn call_provider(
     config: &Config,
-    limit: Duration,
+    timeout: Duration,
     input: &[u8],
     report: &mut HelperReport,
 ) -> Result<HelperReply, String> {
@@ -312,6 +382,7 @@ fn call_provider(
             };
             lines.lock().unwrap_or_else(PoisonError::into_inner).push(line);
         });
+
         let mut settings = settings::helper_provider(config);
         "test".clone_into(&mut settings.run);
         // Don't restart it after a failure.
@@ -319,17 +390,18 @@ fn call_provider(
         let provider =
             ProviderHandle::start_alone(ProviderParts::new(settings, record, Orphans::unadopted()));
 
-        let reply = provision(&provider, config, limit, input, report).await;
+        let reply = provision(&provider, config, timeout, input, report).await;
         provider.close(Duration::ZERO).await;
         report.stderr = std::mem::take(&mut *stderr.lock().unwrap_or_else(PoisonError::into_inner));
         reply
     })
 }
 
+/// Checks that the provider can act as a helper, and calls its action `provision`.
 async fn provision(
     provider: &ProviderHandle,
     config: &Config,
-    limit: Duration,
+    timeout: Duration,
     input: &[u8],
     report: &mut HelperReport,
 ) -> Result<HelperReply, String> {
@@ -339,12 +411,14 @@ async fn provision(
     if !problems.is_empty() {
         return Err(format!("the provider cannot be used as a helper: {}", problems.join("; ")));
     }
+
     let action = JsonAction { action: PROVISION.to_owned(), attrs: input.to_vec().into(), context: None };
     let call =
-        ProviderCall { request: ProviderRequest::ExecuteJson(action), timeout: Some(limit), about: None };
+        ProviderCall { request: ProviderRequest::ExecuteJson(action), timeout: Some(timeout), about: None };
     let begun = Instant::now();
     let answer = provider.call(call, None).await;
     report.took = begun.elapsed();
+
     let outputs = match answer {
         Ok(ProviderReply::Executed(done)) => Value::Object(done.outputs),
         Ok(_) => Value::Null,
@@ -356,6 +430,7 @@ async fn provision(
             return Err(error.to_string());
         }
     };
+
     report.answered(Some(&Zeroizing::new(outputs.to_json())));
     reply_of_outputs(&outputs).map_err(|error| format!("the outputs are invalid: {error}"))
 }

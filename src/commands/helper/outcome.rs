@@ -1,4 +1,11 @@
-//! Determines what the daemon would do with a helper's reply, and whether the server would come into service. Has no side effects.
+//! Determines what the daemon would do with a helper's reply, and whether the server would come into service.
+//! Has no side effects.
+//!
+//! This is the judging part of `helper test`. It builds the requests with the daemon's own functions, but
+//! puts placeholders where the daemon would sign or encrypt something.
+//!
+//! The *helper* is the site's program that decides how a new Choria server is configured. With `features.pki`
+//! servers log in with a certificate, and with `features.ed25519` with a token that the daemon signs.
 
 use quartermaster_actors::host::{
     Features, HelperWish, OwnParts, ServerSoftware, configure_request, restart_request, update_request,
@@ -14,6 +21,8 @@ use quartermaster_runtime::suggest::{hint, near};
 use secrecy::{ExposeSecret as _, SecretString};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+
+use crate::redact::KEY_PLACEHOLDER;
 
 /// All valid keys of a reply.
 const KEYS: [&str; 13] = [
@@ -65,7 +74,7 @@ pub struct HelperOutcome {
     /// The claims of the server JWT.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub server_token: Option<Value>,
-    /// Problems that make the cycle fail.
+    /// Problems that make the provisioning of the server fail.
     pub errors: Vec<String>,
     /// Probable mistakes.
     pub warnings: Vec<String>,
@@ -125,6 +134,7 @@ pub struct ReplyContext<'a> {
     pub upgrades_optional: bool,
     /// The token sent in every `choria_provision` request.
     pub token: &'a str,
+    /// In Unix seconds.
     pub now: i64,
     pub network: ServerNetwork,
     /// Whether the reply sends the server to the brokers of `network`.
@@ -152,9 +162,13 @@ pub fn outcome(reply: &HelperReply, server: &ServerInput, site: &ReplyContext<'_
         outcome.request("shutdown", &ShutdownInput { token: site.token.into() });
         return outcome;
     }
-    outcome.errors.extend(site.certifies.clone().err());
+
+    if let Err(refusal) = &site.certifies {
+        outcome.errors.push(refusal.clone());
+    }
     outcome.check_certificate(reply, site);
     outcome.check_token(reply, server, site);
+
     if outcome.upgrade(reply, server, site) {
         outcome.decision = HelperDecision::Upgrade;
     } else {
@@ -167,14 +181,16 @@ pub fn outcome(reply: &HelperReply, server: &ServerInput, site: &ReplyContext<'_
         }
         outcome.configure(reply, server, site);
     }
+
     if !outcome.errors.is_empty() {
         outcome.decision = HelperDecision::Fail;
     }
     outcome
 }
 
-/// Warns if a server with this configuration would refuse to be called back by one of the callers, or if none
-/// is known, by everybody.
+/// Warns if the server could not be renewed. For that, the daemon sends it `reprovision` under one of the
+/// names in `callers`, which the server's action policy must allow. If no name is known, it only warns of a
+/// policy that refuses everybody.
 pub(crate) fn missing_policy(reply: &HelperReply, callers: &[String]) -> Option<String> {
     let policy = ["choria_provision.policy", "default.policy"]
         .iter()
@@ -185,10 +201,14 @@ pub(crate) fn missing_policy(reply: &HelperReply, callers: &[String]) -> Option<
     let denied: Vec<_> = callers.iter().map(String::as_str).filter(|caller| refuses(Some(*caller))).collect();
     let is_missing = if callers.is_empty() { refuses(None) } else { !denied.is_empty() };
 
-    (is_needed && is_missing).then(|| {
-        let whom = if denied.is_empty() { String::new() } else { format!(" for {}", denied.join(" and ")) };
-        format!("`action_policies` has no `choria_provision.policy` that allows `reprovision`{whom}, with tabs between its fields, so the server cannot be renewed; see docs/renewal.md")
-    })
+    if !is_needed || !is_missing {
+        return None;
+    }
+
+    let whom = if denied.is_empty() { String::new() } else { format!(" for {}", denied.join(" and ")) };
+    Some(format!(
+        "`action_policies` has no `choria_provision.policy` that allows `reprovision`{whom}, with tabs between its fields, so the server cannot be renewed; see docs/renewal.md"
+    ))
 }
 
 /// Warnings about unknown keys in a reply. They are ignored, but often misspelt.
@@ -207,21 +227,23 @@ impl HelperOutcome {
         self.requests.push(PlannedRequest { to: format!("choria_provision#{action}"), arguments });
     }
 
+    /// Checks that the reply has everything that the server needs in order to start.
     fn check_needs(&mut self, reply: &HelperReply, server: &ServerInput, site: &ReplyContext<'_>) {
         let csr = server.csr.clone().map(|CsrFields { csr, ssldir }| CsrReply {
             csr,
             ssldir,
             public_key: String::new(),
         });
+        let token_folder = match &server.ed25519_pubkey {
+            Some(key) if site.features.ed25519 => Some(key.directory.as_str()),
+            _ => None,
+        };
         let target = ReplyTarget {
             identity: &server.identity,
-            token_folder: server
-                .ed25519_pubkey
-                .as_ref()
-                .filter(|_| site.features.ed25519)
-                .map(|key| key.directory.as_str()),
+            token_folder,
             csr: csr.as_ref(),
             organisation: server.jwt.as_ref().and_then(|claims| claims.ou.as_deref()),
+            // A refusal to sign has been reported already, and must not also count as a missing certificate.
             will_be_certified: site.certifies != Ok(false),
         };
         let certain = ServerCertainties {
@@ -249,12 +271,14 @@ impl HelperOutcome {
                          server's public key";
             self.errors.push(error.to_owned());
         }
+
         // Only checks whether the key can be encrypted, so any secret will do.
         if let Err(error) = encrypt_private_key(key.expose_secret(), &[0; 32], [0; 16]) {
             self.errors.push(format!("`key` cannot be encrypted for the server: {error}"));
         }
     }
 
+    /// Works out the claims of the token that the server would get.
     fn check_token(&mut self, reply: &HelperReply, server: &ServerInput, site: &ReplyContext<'_>) {
         if !site.features.ed25519 {
             if reply.server_claims.is_some() {
@@ -262,6 +286,7 @@ impl HelperOutcome {
             }
             return;
         }
+
         let Some(key) = server.ed25519_pubkey.as_ref() else {
             self.errors.push("features.ed25519 is enabled, but the input has no `ed25519_pubkey`".to_owned());
             return;
@@ -272,6 +297,7 @@ impl HelperOutcome {
                 .push("`ed25519_pubkey.public_key` of the input is not 64 hexadecimal digits".to_owned());
             return;
         }
+
         let order = ServerTokenOrder::new(
             &server.identity,
             public,
@@ -284,6 +310,7 @@ impl HelperOutcome {
                  validity is used instead"
             ));
         }
+
         let permissions = order.permissions.map(|permissions| json!(permissions));
         self.server_token = Some(json!({
             "identity": order.identity,
@@ -296,7 +323,7 @@ impl HelperOutcome {
         }));
     }
 
-    /// Returns true if the server would be upgraded. Then the cycle does nothing else.
+    /// Returns true if the server would be upgraded. Then it is not configured until it returns.
     fn upgrade(&mut self, reply: &HelperReply, server: &ServerInput, site: &ReplyContext<'_>) -> bool {
         if reply.upgrade.is_empty() {
             return false;
@@ -305,6 +332,7 @@ impl HelperOutcome {
             self.warnings.push("`upgrade` is ignored: features.upgrades is disabled".to_owned());
             return false;
         }
+
         let inventory: Inventory = serde_json::from_str(&server.inventory).unwrap_or_default();
         let software = ServerSoftware { version: &inventory.version, is_upgradable: inventory.upgradable };
         let repository = Some(site.upgrades_repository).filter(|repository| !repository.is_empty());
@@ -316,6 +344,7 @@ impl HelperOutcome {
             }
             Some(Err(problem)) => problem,
         };
+
         let text = format!("upgrade to {}: {problem}", reply.upgrade);
         if site.upgrades_optional {
             self.warnings
@@ -326,21 +355,26 @@ impl HelperOutcome {
         false
     }
 
+    /// Adds the requests `configure` and `restart`.
     fn configure(&mut self, reply: &HelperReply, server: &ServerInput, site: &ReplyContext<'_>) {
         let config = ConfigureInput::config_text(&reply.configuration);
         let csr_directory = server.csr.as_ref().map(|csr| csr.ssldir.as_str());
-        let made = |there: bool, text: &'static str| if there { text } else { "" };
+        let placeholder = |is_sent: bool, text: &'static str| if is_sent { text } else { "" };
         let own = OwnParts {
-            server_token: made(self.server_token.is_some(), "(the server's token, signed)"),
-            encrypted_key: made(reply.key.is_some(), "(the private key, encrypted for this server)"),
-            ecdh_public: made(reply.key.is_some(), "(the provisioner's public key for this server)"),
+            server_token: placeholder(self.server_token.is_some(), "(the server's token, signed)"),
+            encrypted_key: placeholder(reply.key.is_some(), KEY_PLACEHOLDER),
+            ecdh_public: placeholder(reply.key.is_some(), "(the provisioner's public key for this server)"),
             token: site.token,
         };
+
         let mut request = configure_request(reply, &config, csr_directory, own);
         if site.certifies == Ok(true) {
             request.certificate = "(the server's certificate, signed)".into();
-            request.ca = if reply.ca.is_empty() { "(the CA of choria.cfg)".into() } else { request.ca };
+            if reply.ca.is_empty() {
+                request.ca = "(the CA of choria.cfg)".into();
+            }
         }
+
         self.request("configure", &request);
         self.request("restart", &restart_request(site.token));
     }

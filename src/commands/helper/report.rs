@@ -1,4 +1,8 @@
-//! The report on one run as text or JSON, and the redaction of secrets in it.
+//! The report of `helper test`, as text or JSON: what the helper got, how it ran, what it replied, and what
+//! would be sent to the server. It is filled in as the test proceeds, and secrets are redacted at the end.
+//!
+//! The *helper* decides how a server is configured. It is a program that runs once and exits, a long-running
+//! *provider* that answers calls, or a file of rules.
 
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
@@ -33,6 +37,7 @@ enum HelperEnd {
     Unknown,
 }
 
+/// Where the helper's input came from.
 pub enum InputOrigin {
     /// The file or the sample that the command line names.
     AsAsked,
@@ -106,13 +111,14 @@ impl HelperReport {
         self.ended = match (execution.ending, execution.status) {
             (RunEnding::TimedOut, _) => HelperEnd::TimedOut,
             (RunEnding::Overflowed, _) => HelperEnd::TooMuchOutput,
-            (RunEnding::Ended, Some(status)) => status
-                .code()
-                .map(HelperEnd::Status)
-                .or(status.signal().map(HelperEnd::Signal))
-                .unwrap_or(HelperEnd::Unknown),
+            (RunEnding::Ended, Some(status)) => match (status.code(), status.signal()) {
+                (Some(code), _) => HelperEnd::Status(code),
+                (None, Some(signal)) => HelperEnd::Signal(signal),
+                (None, None) => HelperEnd::Unknown,
+            },
             (RunEnding::Ended, None) => HelperEnd::Unknown,
         };
+
         self.stdout_bytes = execution.stdout.len();
         if !execution.stdout.is_empty() {
             self.stdout = Some(decoded(&execution.stdout));
@@ -131,7 +137,8 @@ impl HelperReport {
         if self.outcome.errors.is_empty() { Exit::Success } else { Exit::Failure }
     }
 
-    /// Redacts all secrets. Output that isn't JSON is removed completely, because it can contain secrets anywhere.
+    /// Redacts all secrets. Output that isn't JSON is removed completely, because it can contain secrets
+    /// anywhere.
     pub(crate) fn redact(&mut self) {
         redact(&mut self.input);
         if matches!(self.stdout, Some(Value::String(_))) {
@@ -159,6 +166,7 @@ impl HelperReport {
             format!("ran       {ms} ms, {}, {} bytes of output", self.end(), self.stdout_bytes),
             format!("\ninput\n{}", indented(&self.input)),
         ];
+
         if !self.stderr.is_empty() {
             lines.push(format!("\nstandard error\n  {}", self.stderr.join("\n  ")));
         }
@@ -166,12 +174,14 @@ impl HelperReport {
             lines.push("\nrules".to_owned());
             lines.extend(verdicts.iter().map(|verdict| format!("  {verdict}")));
         }
+
         lines.push("\nreply".to_owned());
         lines.push(match &self.stdout {
             Some(stdout) => indented(stdout),
             None if self.stdout_bytes > 0 => "  (not JSON, use --show-secrets)".to_owned(),
             None => "  (nothing)".to_owned(),
         });
+
         if !self.outcome.requests.is_empty() {
             lines.push("\nwould be sent to the server".to_owned());
         }
@@ -181,6 +191,7 @@ impl HelperReport {
         if let Some(token) = &self.outcome.server_token {
             lines.push(format!("\nclaims of the server token\n{}", indented(token)));
         }
+
         lines.push(String::new());
         if let Some(why) = &self.invented_because {
             lines.push(format!(
@@ -190,6 +201,7 @@ impl HelperReport {
         }
         lines.extend(self.outcome.warnings.iter().map(|warning| format!("warning: {}", printable(warning))));
         lines.extend(self.outcome.errors.iter().map(|error| format!("error: {}", printable(error))));
+
         format!("{}\n{}\n", lines.join("\n"), self.verdict())
     }
 
@@ -225,6 +237,7 @@ fn quoted(word: &str) -> String {
     format!("'{}'", printable(word).replace('\'', "'\\''"))
 }
 
+/// The JSON in `bytes`, or else their text as a string.
 fn decoded(bytes: &[u8]) -> Value {
     serde_json::from_slice(bytes).unwrap_or_else(|_| String::from_utf8_lossy(bytes).into_owned().into())
 }

@@ -1,4 +1,8 @@
 //! Creates realistic input for `helper test`, with newly generated keys.
+//!
+//! The *helper* is the site's program that decides how a new Choria server is configured, and its input is
+//! what the daemon has fetched from that server. Features add parts to it: `pki` a certificate request,
+//! `ed25519` a public key, `jwt` the claims of the server's first login, and `admission` its SSH host key.
 
 use std::collections::BTreeMap;
 
@@ -35,8 +39,8 @@ pub enum SampleError {
     Randomness,
 }
 
-/// Creates the helper's input for a server with this name, with the parts that the enabled features add. `now` is in Unix
-/// seconds.
+/// Creates the helper's input for a server with this name, with the parts that the enabled features add.
+/// `now` is in Unix seconds.
 pub fn input(
     identity: &Identity,
     features: Features,
@@ -54,12 +58,14 @@ pub fn input(
     Ok(input)
 }
 
-/// Creates a CSR like Choria servers do: a 2048-bit RSA key, and a PKCS#1 public key with the PEM label `PUBLIC KEY`.
+/// Creates a CSR like Choria servers do: a 2048-bit RSA key, and a PKCS#1 public key with the PEM label
+/// `PUBLIC KEY`.
 fn request(identity: &Identity) -> Result<CsrReply, SampleError> {
     let key = KeyPair::generate_rsa_for(&PKCS_RSA_SHA256, RsaKeySize::_2048)?;
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, identity.as_str());
+
     let public = pem::Pem::new("PUBLIC KEY", key.der_bytes().to_vec());
     Ok(CsrReply {
         csr: params.serialize_request(&key)?.pem()?,
@@ -71,11 +77,13 @@ fn request(identity: &Identity) -> Result<CsrReply, SampleError> {
     })
 }
 
+/// A new Ed25519 key, with the signature of a nonce by which a server proves that it has the key.
 fn public_key() -> Result<Gen25519Reply, SampleError> {
     let mut seed = zeroize::Zeroizing::new([0; 32]);
     let mut nonce = [0; 16];
     aws_lc_rs::rand::fill(seed.as_mut()).map_err(|_| SampleError::Randomness)?;
     aws_lc_rs::rand::fill(&mut nonce).map_err(|_| SampleError::Randomness)?;
+
     let key = SigningKey::from_bytes(&seed);
     Ok(Gen25519Reply {
         public_key: hex::encode(key.verifying_key().as_bytes()),
@@ -108,18 +116,24 @@ fn inventory(features: Features) -> Result<String, SampleError> {
     Ok(json::sorted(&inventory.to_string())?)
 }
 
-/// The claims in the order used by the Choria Provisioner.
+/// The claims of the server's provisioning.jwt, in the order used by the Choria Provisioner.
 fn claims(features: Features, token: &str, now: i64) -> Result<Box<RawValue>, SampleError> {
     #[derive(serde::Serialize)]
     struct Claims<'a> {
+        /// The provisioning token.
         cht: &'a str,
+        /// Whether protocol security is on.
         chs: bool,
+        /// The URLs of the brokers.
         chu: &'a str,
+        /// Whether the server enters provisioning mode by default.
         chpd: bool,
         extensions: serde_json::Value,
         ou: &'a str,
+        /// Whether the server uses version 2 of Choria's protocol.
         #[serde(skip_serializing_if = "std::ops::Not::not")]
         v2: bool,
+        /// Whether its software may be updated.
         #[serde(skip_serializing_if = "std::ops::Not::not")]
         update: bool,
         purpose: &'a str,
@@ -130,6 +144,7 @@ fn claims(features: Features, token: &str, now: i64) -> Result<Box<RawValue>, Sa
         iat: i64,
         jti: &'a str,
     }
+
     Ok(to_raw_value(&Claims {
         cht: token,
         chs: false,

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::outcome::{HelperDecision, HelperOutcome, ReplyContext, ServerInput, outcome, unknown_keys};
 use super::sample;
-use crate::redact::{REDACTED, redact};
+use crate::redact::{KEY_PLACEHOLDER, REDACTED, redact};
 
 const NAME: &str = "web1.example.net";
 const NOW: i64 = 1_800_000_000;
@@ -302,6 +302,20 @@ fn secrets_are_taken_out_wherever_they_stand() {
     assert_eq!(shown["policies"][0], REDACTED);
     assert_eq!(shown["token"], "");
     assert_eq!(shown["server_jwt"], "(the server's token, signed)");
+}
+
+#[test]
+fn secrets_may_resemble_paths_and_placeholders() {
+    for secret in ["(hunter2)", "/hunter2"] {
+        let mut shown = json!({"chpwd": secret, "x.pass": secret, "x.api_token": secret});
+        redact(&mut shown);
+        assert_eq!(shown, json!({"chpwd": REDACTED, "x.pass": REDACTED, "x.api_token": REDACTED}));
+    }
+
+    let harmless = json!({"key": KEY_PLACEHOLDER, "x.token_path": "/etc/t"});
+    let mut shown = harmless.clone();
+    redact(&mut shown);
+    assert_eq!(shown, harmless);
 }
 
 #[test]

@@ -1,7 +1,10 @@
-//! `quartermaster init`: creates everything that a Choria network with Quartermaster needs, or renews its logins.
+//! `quartermaster init`: creates everything that a Choria network with Quartermaster needs, or renews its
+//! logins.
 //!
-//! It turns its command line into the description of a site, from which `commands::site` makes the files. `network`
-//! makes or loads the keys of the whole network, and `mesh` adds a mesh.
+//! It turns its command line into a description (site.yaml), from which `commands::site` makes the *site*: a
+//! folder with the configurations, and with the *logins*, which are keys with their tokens or certificates.
+//! `network` makes or loads the keys of the whole network. `mesh` adds a mesh, the optional service that
+//! keeps files on the servers up to date.
 
 mod mesh;
 mod network;
@@ -64,7 +67,8 @@ pub struct InitArgs {
     /// Let provisioning.jwt name this domain, whose SRV records name the brokers
     #[arg(long, value_name = "DOMAIN", conflicts_with_all = ["renew", "jwt"])]
     srv_domain: Option<String>,
-    /// Where the broker's files will be [default: where they are written; with --service, --ca or several brokers /etc/choria/broker]
+    /// Where the broker's files will be [default: where they are written; with --service, --ca or several
+    /// brokers /etc/choria/broker]
     #[arg(long, value_name = "DIR", conflicts_with = "renew")]
     broker_folder: Option<PathBuf>,
     /// The address of the web page
@@ -119,14 +123,19 @@ pub fn run(args: &InitArgs, out: &mut Out) -> Exit {
         ca_key: args.ca_key.clone(),
         ..FolderArgs::default()
     };
-    finish(if args.renew { renew(&folder, args.validity) } else { create(args, &folder) }, out)
+
+    let report = if args.renew { renew(&folder, args.validity) } else { create(args, &folder) };
+    finish(report, out)
 }
 
+/// Writes the files of a new site, and returns the text for the user.
 fn create(args: &InitArgs, folder: &FolderArgs) -> Result<String, SiteError> {
+    // The error names a key of site.yaml, but the user has typed an option.
     let description = describe(args).map_err(|DescriptionError { key, why }| {
         let option = if key == "brokers" { "broker".to_owned() } else { key.replace('_', "-") };
         SiteError::Usage(format!("--{option}: {why}"))
     })?;
+
     let mut site = Site::new(folder, description)?;
     network::prepare(args, &mut site)?;
 
@@ -137,6 +146,7 @@ fn create(args: &InitArgs, folder: &FolderArgs) -> Result<String, SiteError> {
     Ok(report::report(args, &site))
 }
 
+/// The mesh comes first, because the site's rules contain its settings. A failure removes it again.
 fn create_with_mesh(site: &mut Site, brokers: &str) -> Result<(), SiteError> {
     let folder = site.dir.join(mesh::FOLDER);
     if folder.symlink_metadata().is_ok() {
@@ -147,12 +157,17 @@ fn create_with_mesh(site: &mut Site, brokers: &str) -> Result<(), SiteError> {
         site.shared.mesh = settings;
         site.create()
     });
-    created.inspect_err(|_| drop(std::fs::remove_dir_all(folder)))
+    if created.is_err() {
+        drop(std::fs::remove_dir_all(folder));
+    }
+    created
 }
 
+/// Turns the options into a description, with the same checks as for site.yaml.
 fn describe(args: &InitArgs) -> Result<Description, DescriptionError> {
     let mut description = Description {
         certificates: args.certificates || args.vault.is_some() || args.ca.is_some(),
+        // An existing issuer (the key that signs tokens) or CA means that the network and its brokers exist.
         joined: args.issuer.is_some() || args.ca.is_some(),
         admission: args.admission,
         validity: args.validity,

@@ -1,4 +1,10 @@
 //! Makes the keys and secrets of a new network, or loads those of an existing one.
+//!
+//! A network uses either tokens, which its *issuer* signs, or certificates from a CA. The *image* is what new
+//! servers boot from; its provisioning.jwt lets them reach the provisioner. New files are only staged here,
+//! and `Site::create` writes them.
+//!
+//! The *site* is the folder that `init` writes. It has `joined` if the network existed before.
 
 use std::path::Path;
 
@@ -16,6 +22,7 @@ use crate::commands::site::files::{read, unusable};
 use crate::commands::site::keys::{self, ROOT_NAME, ROOT_VALIDITY, certificate_terms, password};
 use crate::commands::site::{Site, SiteError};
 
+/// Fills `site.shared`, the values on which all files of the site have to agree.
 pub(super) fn prepare(args: &InitArgs, site: &mut Site) -> Result<(), SiteError> {
     if args.issuer.is_some() && args.ca.is_some() {
         let why = "use either --issuer or --ca; --broker-ca verifies the brokers of an issuer";
@@ -41,19 +48,27 @@ pub(super) fn prepare(args: &InitArgs, site: &mut Site) -> Result<(), SiteError>
 
     site.shared.system_password = password()?;
     site.shared.password = match &args.password_file {
-        Some(file) => Some(Zeroizing::new(read(file)?.trim().to_owned()))
-            .filter(|password| !password.is_empty() && !password.contains(char::is_control))
-            .ok_or_else(|| unusable(file, "it must have one line with the password"))?,
+        Some(file) => read_password(file)?,
         None => password()?,
     };
 
-    // This signer goes to Vault, so it is not among the logins of the site.
+    // The signer is the CA for the certificates of servers. `Site::create` only makes one that stays in the
+    // site's folder, so one that goes to Vault is made here.
     if site.description.vault.is_some() {
         site.make_signer("provisioner/signer")?;
     }
     Ok(())
 }
 
+fn read_password(file: &Path) -> Result<Zeroizing<String>, SiteError> {
+    let password = Zeroizing::new(read(file)?.trim().to_owned());
+    if password.is_empty() || password.contains(char::is_control) {
+        return Err(unusable(file, "it must have one line with the password"));
+    }
+    Ok(password)
+}
+
+/// The trusted roots in PEM. A new network gets a new CA. `None` for an existing one whose CA was not given.
 fn roots(args: &InitArgs, site: &mut Site) -> Result<Option<String>, SiteError> {
     // The file may have further roots, and also a private key.
     if let Some(file) = args.broker_ca.as_ref().or(args.ca.as_ref()) {
@@ -72,11 +87,14 @@ fn roots(args: &InitArgs, site: &mut Site) -> Result<Option<String>, SiteError> 
     Ok(only_certificates(&certificate))
 }
 
+/// The certificates in this text without anything else, such as a private key. `None` if there are none.
 fn only_certificates(pem: &str) -> Option<String> {
-    Some(blocks(pem, CERTIFICATE).iter().map(|der| armour(der)).collect::<String>())
-        .filter(|found| !found.is_empty())
+    let certificates: String = blocks(pem, CERTIFICATE).iter().map(|der| armour(der)).collect();
+    if certificates.is_empty() { None } else { Some(certificates) }
 }
 
+/// Chooses the key that signs a new provisioning.jwt, and the secret token in it. A network with certificates
+/// has no issuer, so it gets a key for this alone.
 fn prepare_image(site: &mut Site) -> Result<(), SiteError> {
     let key = match site.shared.issuer {
         Some(issuer) => issuer,
@@ -87,15 +105,22 @@ fn prepare_image(site: &mut Site) -> Result<(), SiteError> {
     Ok(())
 }
 
+/// Reads the certificate or the public key that verifies provisioning.jwt.
+fn read_image_key(file: &Path) -> Result<String, SiteError> {
+    let text = read(file)?;
+    match only_certificates(&text) {
+        Some(certificates) => Ok(certificates),
+        None if text.contains("PRIVATE KEY") => {
+            Err(unusable(file, "it is a private key; use its certificate"))
+        }
+        None => Ok(text.to_string()),
+    }
+}
+
 /// Takes over what the provisioning.jwt of existing images says.
 fn use_image(args: &InitArgs, file: &Path, site: &mut Site) -> Result<(), SiteError> {
     site.shared.image_key = match &args.jwt_cert {
-        Some(file) => {
-            let text = read(file)?;
-            let is_secret = text.contains("PRIVATE KEY");
-            let key = only_certificates(&text).or_else(|| (!is_secret).then(|| text.to_string()));
-            key.ok_or_else(|| unusable(file, "it is a private key; use its certificate"))?
-        }
+        Some(file) => read_image_key(file)?,
         None => site.shared.issuer.map(hex::encode).unwrap_or_default(),
     };
 
@@ -103,7 +128,12 @@ fn use_image(args: &InitArgs, file: &Path, site: &mut Site) -> Result<(), SiteEr
     let claims = VerifyKey::from_text(&site.shared.image_key)
         .and_then(|key| verify_provisioning(jwt.trim(), &key, clock::now()))
         .map_err(|error| unusable(file, causes(&error)))?;
-    if args.admission && !claims.chf.split(':').any(|name| name.ends_with("/evidence.json")) {
+
+    // In Choria's claims, `chf` lists the files with facts, and `cht` is the provisioning token. Admission
+    // ties each name to one machine. It needs the facts in evidence.json, by which a server proves that it
+    // has the machine's SSH host key.
+    let reports_evidence = claims.chf.split(':').any(|name| name.ends_with("/evidence.json"));
+    if args.admission && !reports_evidence {
         return Err(unusable(
             file,
             format!("--admission needs one that was made with `--facts {FACTS_FILES}`"),
@@ -118,9 +148,10 @@ fn use_image(args: &InitArgs, file: &Path, site: &mut Site) -> Result<(), SiteEr
     Ok(())
 }
 
-/// The facts files of provisioning mode without the invitation, which other callers must not read.
+/// The facts files for a server in service: those of provisioning mode without the invitation. That is the
+/// secret with which new machines join, and any client that may ask for facts could read it.
 fn own_facts(files: &str) -> Option<String> {
     let names: Vec<_> =
         files.split(':').filter(|name| !name.is_empty() && !name.ends_with("/invitation.json")).collect();
-    (!names.is_empty()).then(|| names.join(":"))
+    if names.is_empty() { None } else { Some(names.join(":")) }
 }

@@ -1,4 +1,8 @@
 //! What `init` tells the user: which file goes where, and what to do next.
+//!
+//! `init` has written a *site*, the folder with the files of a Choria network. The site has `joined` if the
+//! network existed before, so that its brokers only need additional settings. provisioning.jwt is the login
+//! with which new servers ask to be configured; with `--admission`, they also need an invitation.
 
 use super::InitArgs;
 use crate::commands::site::Site;
@@ -24,9 +28,11 @@ pub(super) fn report(args: &InitArgs, site: &Site) -> String {
     text.join("\n") + "\n"
 }
 
+/// A line for each folder that was written, which says what it is for.
 fn folders(args: &InitArgs, site: &Site) -> Vec<String> {
     let Site { description, files, dir, .. } = site;
 
+    // The path at which the files will be on the broker's machine.
     let home =
         description.brokers.first().map(|broker| description.broker_home(dir, broker)).unwrap_or_default();
     let broker = match description.brokers.len() {
@@ -39,10 +45,12 @@ fn folders(args: &InitArgs, site: &Site) -> Vec<String> {
         1 => format!("for the broker, as {home}"),
         _ => format!("one folder for each broker, as {home}"),
     };
+
     let provisioner = format!(
         "for Quartermaster, as {}; rules.yaml decides what servers become",
         description.provisioner_home(dir)
     );
+
     let image = match (files.has("image/provisioning.jwt"), args.admission) {
         (_, true) => "for the image of every server; docs/admission.md says where each file goes",
         (true, false) => {
@@ -61,17 +69,19 @@ fn folders(args: &InitArgs, site: &Site) -> Vec<String> {
         ("vault/", "setup.sh moves the CA for servers into Vault"),
         ("offline/", "the keys of the whole network: move them off this machine; only new logins need them"),
     ];
-    let written =
-        folders.into_iter().filter(|(folder, _)| files.names().any(|name| name.starts_with(folder)));
-    let mesh = args
-        .mesh
-        .as_ref()
-        .map(|_| ("mesh/", "the keys of the mesh and the files of its brokers, see docs/mesh.md"));
-    written.chain(mesh).map(|(name, about)| format!("  {name:<14}{about}")).collect()
+
+    let mut written = folders.to_vec();
+    // The line without a name continues that of `image/`, and always stays.
+    written.retain(|(folder, _)| files.names().any(|name| name.starts_with(folder)));
+    if args.mesh.is_some() {
+        written.push(("mesh/", "the keys of the mesh and the files of its brokers, see docs/mesh.md"));
+    }
+    written.into_iter().map(|(name, about)| format!("  {name:<14}{about}")).collect()
 }
 
 fn warnings(args: &InitArgs, site: &Site) -> Vec<String> {
     let mut warnings = Vec::from_iter(peer_warning(site));
+    warnings.extend(site.notes.iter().cloned());
 
     if args.srv_domain.is_some() {
         warnings.push(format!("Publish these records in DNS:\n  {}", srv_records(site).join("\n  ")));
@@ -89,6 +99,7 @@ fn warnings(args: &InitArgs, site: &Site) -> Vec<String> {
     warnings
 }
 
+/// The shell commands that start the brokers and the provisioner, and let the first server join.
 fn commands(args: &InitArgs, site: &Site) -> Vec<String> {
     let mut commands = Vec::new();
     if std::env::current_dir().is_ok_and(|here| here != site.dir) {
@@ -118,6 +129,7 @@ fn commands(args: &InitArgs, site: &Site) -> Vec<String> {
         let names = quoted(args.names.first().map_or("", String::as_str));
         next(&format!("quartermaster invite {names} > invitation.json"));
     } else if args.jwt.is_none() {
+        // With `--jwt`, the images would have the file already. Both `enable` and `restart` are needed:
         // Choria's rpm doesn't enable the server, and its deb has started it without the file.
         next("scp image/provisioning.jwt SERVER:/etc/choria/");
         next("ssh SERVER 'systemctl enable choria-server && systemctl restart choria-server'");

@@ -1,4 +1,7 @@
-//! Restricts a provider's process: this program applies the restrictions to itself and then replaces itself with the provider.
+//! Restricts a provider's process: this program applies the restrictions to itself and then replaces itself
+//! with the provider.
+//!
+//! A *provider* is a program that Quartermaster starts to act on other systems, such as DNS.
 
 use std::ffi::OsString;
 use std::io;
@@ -42,6 +45,7 @@ pub fn run(args: &ConfinedArgs) -> CommandResult {
     let Some(program) = words.next() else { return Ok(Exit::Usage) };
     let mut command = Command::new(program);
     command.args(words);
+
     if let Some(gid) = args.gid {
         command.gid(gid);
         // `Command` removes the supplementary groups only if it changes the user, too.
@@ -53,10 +57,12 @@ pub fn run(args: &ConfinedArgs) -> CommandResult {
     if let Some(uid) = args.uid {
         command.uid(uid);
     }
-    // Set the limits last, because this process may already exceed them, which makes other system calls fail.
+
     if args.no_new_privileges {
         set_no_new_privs(true).map_err(|error| format!("could not drop privileges: {error}"))?;
     }
+
+    // Set the limits last, because this process may already exceed them, which makes other system calls fail.
     let limits = [
         (Resource::Nofile, args.open_files, "open files"),
         (Resource::As, args.memory, "memory"),
@@ -64,10 +70,11 @@ pub fn run(args: &ConfinedArgs) -> CommandResult {
     ];
     for (resource, limit, name) in limits {
         if let Some(limit) = limit {
-            limited(resource, limit)
+            set_limit(resource, limit)
                 .map_err(|error| format!("could not limit {name} to {limit}: {error}"))?;
         }
     }
+
     let error = command.exec();
     let shown = program.to_string_lossy();
     match (args.uid, args.gid) {
@@ -77,7 +84,7 @@ pub fn run(args: &ConfinedArgs) -> CommandResult {
 }
 
 /// Sets a resource limit, but never raises the current maximum.
-fn limited(resource: Resource, limit: u64) -> io::Result<()> {
-    let most = getrlimit(resource).maximum.map_or(limit, |most| most.min(limit));
-    Ok(setrlimit(resource, Rlimit { current: Some(most), maximum: Some(most) })?)
+fn set_limit(resource: Resource, limit: u64) -> io::Result<()> {
+    let limit = getrlimit(resource).maximum.map_or(limit, |maximum| maximum.min(limit));
+    Ok(setrlimit(resource, Rlimit { current: Some(limit), maximum: Some(limit) })?)
 }

@@ -1,4 +1,8 @@
 //! `quartermaster provider …`: tests, describes, pins, wraps and replays providers.
+//!
+//! A *provider* is a long-running program that executes actions, such as creating a DNS record, for a *host*
+//! such as Quartermaster (docs/writing-a-provider.md). This file dispatches the subcommands and has what they
+//! share.
 
 mod check;
 mod confined;
@@ -49,6 +53,7 @@ pub fn run(command: &ProviderCommand, out: &mut Out) -> Exit {
         // Without a runtime, because this requires a single thread.
         ProviderCommand::Confined(args) => confined::run(args),
     };
+
     result.unwrap_or_else(|message| {
         say(&format!("{message}\n"));
         Exit::Failure
@@ -62,12 +67,14 @@ fn block_on(command: impl Future<Output = CommandResult>) -> CommandResult {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| format!("could not start: {error}"))?;
     let result = LocalSet::new().block_on(&runtime, command);
+
     // Don't wait for a thread that reads standard input: nothing can wake it.
     runtime.shutdown_background();
     result
 }
 
-/// The environment of a provider started from the command line. Like in a shell, it is our own, but without our credentials.
+/// The environment of a provider started from the command line. Like in a shell, it is our own, but without
+/// our credentials.
 fn inherited_environment() -> Vec<(OsString, OsString)> {
     ProviderEnv { mode: Inherit::All, ..ProviderEnv::default() }.apply(std::env::vars_os())
 }
@@ -78,6 +85,7 @@ fn settings(program: &Path) -> ProviderSettings {
     let program = std::path::absolute(program).unwrap_or_else(|_| program.to_owned());
     let name =
         program.file_name().map_or_else(|| "provider".into(), |name| name.to_string_lossy().into_owned());
+
     let mut settings = ProviderSettings::new(name, program);
     settings.environment = inherited_environment();
     settings
@@ -101,6 +109,7 @@ pub(crate) fn explained(error: &CallError) -> String {
     for line in &error.stderr {
         text = format!("{text}\n  stderr: {line}");
     }
+
     let lines: Vec<String> = text.lines().map(|line| printable(line.as_bytes())).collect();
     lines.join("\n")
 }

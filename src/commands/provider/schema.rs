@@ -1,10 +1,13 @@
-//! Gets the schemas of providers without configuring them: `provider schema` shows one, `provider lock` records digests to detect
-//! changed programs, and other commands keep the schemas of pinned programs in a cache.
+//! Gets the schemas of providers without configuring them: `provider schema` shows one, `provider lock`
+//! records digests to detect changed programs, and other commands keep the schemas of pinned programs in a
+//! cache.
+//!
+//! A *provider* is a program that executes actions for Quartermaster, and its *schema* declares these actions
+//! and its settings. To *probe* it is to run it with the argument `schema`, or with `by_describe` to send it
+//! the request `describe`. A program is *pinned* if its settings name its SHA-256 digest.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::io::{self, Write as _};
-use std::os::unix::fs::DirBuilderExt as _;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -14,6 +17,7 @@ use quartermaster_providers::provider::{
 };
 use quartermaster_runtime::child::Orphans;
 use quartermaster_runtime::cli::out::{Out, say};
+use quartermaster_runtime::durable;
 use quartermaster_runtime::exit::Exit;
 use quartermaster_runtime::file::{DATA_FILE, read_bytes, read_text};
 use quartermaster_runtime::text::causes;
@@ -33,12 +37,14 @@ pub struct SchemaArgs {
     pub json: bool,
 }
 
+/// `provider schema`: prints the schema of a program.
 pub async fn show(args: &SchemaArgs, out: &mut Out) -> CommandResult {
     let probed = probe(&settings(&args.program), &Orphans::unadopted()).await;
     let Probed { schema, warnings, .. } = probed.map_err(|error| explained(&error))?;
     for warning in warnings {
         say(&format!("warning: {warning}\n"));
     }
+
     out.escaped(&if args.json { format!("{}\n", schema.to_value().to_json()) } else { schema.to_text() });
     Ok(Exit::Success)
 }
@@ -54,18 +60,13 @@ pub(crate) async fn cached_schema(
     settings: &ProviderSettings,
     by_describe: bool,
 ) -> Result<SchemaWithWarnings, CallError> {
-    let program = settings.program().to_owned();
-    let found = tokio::task::spawn_blocking(move || digest(&program).ok()).await.ok().flatten();
-    let pinned = found.filter(|found| settings.sha256 == Some(*found));
-    // The two ways to get a schema may return different ones, so cache them separately.
-    let way = if by_describe { "describe" } else { "schema" };
-    let file = pinned
-        .zip(user_folder("XDG_CACHE_HOME", ".cache"))
-        .map(|(sha256, folder)| folder.join(format!("schemas/{sha256}.{way}.json")));
+    let file = cache_path(settings, by_describe).await;
     let cached = file.as_ref().and_then(|file| read_bytes(file, DATA_FILE).ok());
     if let Some(read) = cached.and_then(|cached| Schema::from_probe(&cached).ok()) {
+        // The cache has what the program printed. How values are encoded for it depends on the settings.
         return Ok((Arc::new(read.value.with_rules(settings.compat.value_rules())), read.warnings));
     }
+
     let orphans = Orphans::unadopted();
     let probed = if by_describe {
         probe_by_describe(settings, &orphans).await?
@@ -76,18 +77,33 @@ pub(crate) async fn cached_schema(
         // If caching fails, the program is asked again next time.
         let _ = cache(&file, &probed.printed);
     }
+
     let schema = Arc::unwrap_or_clone(probed.schema).with_rules(settings.compat.value_rules());
     Ok((Arc::new(schema), probed.warnings))
 }
 
-fn cache(file: &Path, printed: &[u8]) -> std::io::Result<()> {
-    if let Some(folder) = file.parent() {
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
+/// Where the program's schema is cached. `None` unless it has its pinned digest and the user has a cache.
+async fn cache_path(settings: &ProviderSettings, by_describe: bool) -> Option<PathBuf> {
+    let program = settings.program().to_owned();
+    let sha256 = tokio::task::spawn_blocking(move || digest(&program).ok()).await.ok().flatten()?;
+    if settings.sha256 != Some(sha256) {
+        return None;
     }
-    replace_file(file, printed)
+
+    // The two ways to get a schema may return different ones, so cache them separately.
+    let way = if by_describe { "describe" } else { "schema" };
+    let folder = user_folder("XDG_CACHE_HOME", ".cache")?;
+    Some(folder.join(format!("schemas/{sha256}.{way}.json")))
 }
 
-/// Version of the file format.
+fn cache(file: &Path, printed: &[u8]) -> std::io::Result<()> {
+    if let Some(folder) = file.parent() {
+        durable::create_private_folder(folder)?;
+    }
+    durable::replace(file, printed)
+}
+
+/// Version of the lock file's format.
 const FORM: u32 = 1;
 
 #[derive(Debug, Clone, clap::Args)]
@@ -115,6 +131,7 @@ pub struct LockFile {
     pub providers: BTreeMap<String, LockedProvider>,
 }
 
+/// Only the version of a lock file.
 #[derive(Deserialize)]
 struct LockFormat {
     form: u32,
@@ -130,9 +147,11 @@ pub struct LockedProvider {
     pub schema_sha256: String,
 }
 
+/// `provider lock`: adds the programs to the lock file, or with `--check` compares them with it.
 pub async fn lock(args: &LockArgs, out: &mut Out) -> CommandResult {
     let file = args.file.display();
     let mut lock = read(&args.file).map_err(|error| format!("{file}: {error}"))?;
+
     let mut exit = Exit::Success;
     for program in &args.programs {
         let key = program.to_string_lossy().into_owned();
@@ -150,6 +169,7 @@ pub async fn lock(args: &LockArgs, out: &mut Out) -> CommandResult {
             lock.providers.insert(key, seen);
         }
     }
+
     if !args.check {
         write(&args.file, &lock).map_err(|error| format!("{file}: {error}"))?;
     }
@@ -161,6 +181,7 @@ async fn inspect(program: &Path) -> Result<(LockedProvider, Arc<Schema>), String
     let sha256 = digest(settings.program())
         .map_err(|error| format!("{} cannot be read: {}", program.display(), causes(&error)))?;
     let probed = probe(&settings, &Orphans::unadopted()).await.map_err(|error| explained(&error))?;
+
     let seen = LockedProvider {
         name: probed.schema.name.clone(),
         version: probed.schema.version.clone(),
@@ -173,15 +194,19 @@ async fn inspect(program: &Path) -> Result<(LockedProvider, Arc<Schema>), String
 /// Describes the difference. Returns `None` if there is none.
 fn compare(locked: Option<&LockedProvider>, seen: &LockedProvider, schema: &Schema) -> Option<String> {
     let Some(locked) = locked else { return Some("is not in the file".to_owned()) };
+    // Not compared with `seen`, because an earlier release may have computed another digest for the same
+    // schema.
     let is_same_schema = has_schema_digest(schema, &locked.schema_sha256);
     if locked.sha256 == seen.sha256 && is_same_schema {
         return None;
     }
+
     let what =
         if is_same_schema { "is a different program with the same schema" } else { "has a different schema" };
     Some(format!("{what}: {} {}, expected {} {}", seen.name, seen.version, locked.name, locked.version))
 }
 
+/// Reads a lock file. A missing one counts as empty.
 fn read(file: &Path) -> Result<LockFile, String> {
     let text = match read_text(file, DATA_FILE) {
         Ok(text) => text,
@@ -190,6 +215,7 @@ fn read(file: &Path) -> Result<LockFile, String> {
         }
         Err(error) => return Err(error.to_string()),
     };
+
     let invalid = |error: serde_json::Error| format!("not a lock file: {error}");
     // The version comes first, because a newer file may have another shape.
     match serde_json::from_str::<LockFormat>(&text).map_err(invalid)?.form {
@@ -202,15 +228,5 @@ fn read(file: &Path) -> Result<LockFile, String> {
 }
 
 fn write(file: &Path, lock: &LockFile) -> io::Result<()> {
-    replace_file(file, format!("{}\n", serde_json::to_string_pretty(lock)?).as_bytes())
-}
-
-/// Replaces a file atomically. Only the current user can read it.
-fn replace_file(file: &Path, content: &[u8]) -> io::Result<()> {
-    let folder = file.parent().filter(|folder| !folder.as_os_str().is_empty());
-    let mut new = tempfile::NamedTempFile::new_in(folder.unwrap_or_else(|| Path::new(".")))?;
-    new.write_all(content)?;
-    new.as_file().sync_all()?;
-    new.persist(file)?;
-    Ok(())
+    durable::replace(file, format!("{}\n", serde_json::to_string_pretty(lock)?).as_bytes())
 }

@@ -1,5 +1,9 @@
-//! Runs this program as a provider: `provider builtin NAME` serves a builtin, and `provider wrap -- CMD` serves a helper that needs
-//! one process per server.
+//! Runs this program as a provider: `provider builtin NAME` serves a builtin, and `provider wrap -- CMD`
+//! serves a helper that needs one process per server.
+//!
+//! A *provider* is a long-running program that executes actions for its *host*, over standard input and
+//! output; a *builtin* is one that is part of Quartermaster. A *helper* reads a server's data as JSON, prints
+//! how that server is to be configured, and exits.
 
 use std::ffi::OsString;
 use std::io::IsTerminal as _;
@@ -43,6 +47,7 @@ pub async fn builtin(args: &BuiltinArgs, out: &mut Out) -> CommandResult {
         );
         return Ok(Exit::Usage);
     }
+
     let surroundings =
         Surroundings { environment: inherited_environment(), directory: None, orphans: Orphans::unadopted() };
     let served = builtin.run(surroundings, tokio::io::stdin(), tokio::io::stdout(), tokio::io::stderr());
@@ -70,15 +75,18 @@ pub struct WrapArgs {
 /// Runs until the host sends `shutdown` or closes standard input.
 pub async fn wrap(args: &WrapArgs, out: &mut Out) -> CommandResult {
     let schema = schema(args.at_once);
+    // A host asks for the schema by appending this word, so it ends up after the helper's arguments.
     if args.command.last().is_some_and(|last| last == "schema") {
         out.text(&schema);
         return Ok(Exit::Success);
     }
+
     let Some((program, arguments)) = args.command.split_first() else { return Ok(Exit::Usage) };
     if std::io::stdin().is_terminal() {
         let hint = "set `helper_protocol: provider`, and `helper` to this command.";
         return Err(format!("a provider is started by its host: {hint}"));
     }
+
     let orphans = Orphans::adopt().unwrap_or_else(|error| {
         say(&format!("cannot clean up processes that the helper leaves behind: {error}\n"));
         Orphans::unadopted()
@@ -86,6 +94,7 @@ pub async fn wrap(args: &WrapArgs, out: &mut Out) -> CommandResult {
     let mut helper = HelperSettings::new(program.clone(), arguments.to_vec());
     helper.timeout = args.timeout;
     helper.environment = helper_environment();
+
     let wrapped = WrappedHelper { helper, orphans: orphans.clone() };
     let served = serve(&schema, wrapped, tokio::io::stdin(), tokio::io::stdout()).await;
     orphans.sweep();
@@ -94,10 +103,11 @@ pub async fn wrap(args: &WrapArgs, out: &mut Out) -> CommandResult {
 
 /// This process's environment, without the variables that are meant for a provider.
 fn helper_environment() -> Vec<(OsString, OsString)> {
-    let ours = |name: &OsString| name.to_string_lossy().starts_with("X_PROVIDER_");
-    std::env::vars_os().filter(|(name, _)| !ours(name)).collect()
+    let is_for_provider = |name: &OsString| name.to_string_lossy().starts_with("X_PROVIDER_");
+    std::env::vars_os().filter(|(name, _)| !is_for_provider(name)).collect()
 }
 
+/// The schema of a wrapped helper, as a line of JSON: one action, whose attributes are the helper's input.
 fn schema(at_once: NonZeroU32) -> String {
     let attrs = ATTRS.map(|name| match name {
         "identity" => format!(r#""{name}":{{"type":"string","required":true}}"#),
@@ -105,6 +115,7 @@ fn schema(at_once: NonZeroU32) -> String {
         _ => format!(r#""{name}":{{"type":"any"}}"#),
     });
     let attrs = attrs.join(",");
+
     format!(
         "{{\"name\":\"wrapped-helper\",\"version\":\"{}\",\"protocol\":\"1\",\"config\":{{}},\"actions\":{{\"{PROVISION}\":{{\
          \"description\":\"run the helper once for a server\",\"attrs\":{{{attrs}}},\"outputs\":{{\"type\":\"any\"}}}}}},\
@@ -126,6 +137,7 @@ impl AsyncProvider for WrappedHelper {
             // Dropping the other future kills the helper.
             () = stop.cancelled() => {
                 let error = ProviderError::new(ErrorCode::Cancelled, "the helper was cancelled");
+                // The helper may have changed something before it was killed.
                 Err(error.with_state(DoneState::Partial))
             }
         }
@@ -143,6 +155,7 @@ async fn provision(
     let input = input(attrs);
     let run = execute(helper, orphans, &input, |line| forward_log(identity, &line));
     let execution = run.await.map_err(|error| failed(&error))?;
+
     // Validate the reply like the daemon does, so that error messages are the same.
     helper.reply_of(&execution).map_err(|error| failed(&error))?;
     let text = String::from_utf8_lossy(&execution.stdout);
@@ -151,19 +164,20 @@ async fn provision(
     Ok(Executed { outputs: json_object(&text).map_err(invalid)?, undo: None })
 }
 
-/// Builds the helper's input: a JSON object with the members [`ATTRS`], in this order. Missing ones are `null`, except for
-/// `machine`, which a helper only gets with `admission`.
+/// Builds the helper's input: a JSON object with the members [`ATTRS`], in this order. Missing ones are
+/// `null`, except for `machine` (the verified host key), which a helper only gets with `admission`.
 fn input(attrs: &Members) -> Zeroizing<Vec<u8>> {
+    let names = ATTRS.iter().filter(|name| **name != "machine" || attrs.contains_key(**name));
+
     let mut text = Zeroizing::new(String::from("{"));
-    for (index, name) in
-        ATTRS.iter().filter(|name| **name != "machine" || attrs.contains_key(**name)).enumerate()
-    {
+    for (index, name) in names.enumerate() {
         let value = Zeroizing::new(attrs.get(*name).unwrap_or(&Value::Null).to_json());
         let comma = if index == 0 { "" } else { "," };
         for part in [comma, "\"", name, "\":", &value] {
             text.push_str(part);
         }
     }
+
     text.push('}');
     Zeroizing::new(std::mem::take(&mut *text).into_bytes())
 }

@@ -1,4 +1,15 @@
-//! Compares what was observed with the goal of a phase. What could not be observed is behind.
+//! Compares what was observed in the network with the goal of a rotation's phase.
+//!
+//! A broker, instance or server is *behind* if it doesn't have the keys of the phase yet. What could not be
+//! observed is behind too, because ending the phase might lock it out. A server catches up when it is *called
+//! back* into provisioning mode and provisioned again. Nothing here does I/O.
+//!
+//! A rotation replaces the root CA, the *signer* of the servers' credentials, or the *token*, the secret in
+//! the servers' provisioning.jwt. An *instance* is a running provisioner, and the *survey* is what they
+//! reported.
+//!
+//! A key that is `None` in the goal doesn't matter in this phase. The goal's `side` is "new", or "old" in a
+//! rollback. The survey's `gap` says why its list of servers may be incomplete.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -29,7 +40,7 @@ pub(super) struct Behind {
     pub kind: MemberKind,
     pub name: String,
     pub why: String,
-    /// A call back may help it, and none is requested.
+    /// Calling it back may help, and no call has been requested yet.
     #[serde(skip)]
     pub needs_call: bool,
 }
@@ -44,8 +55,10 @@ impl Behind {
     }
 }
 
+/// Judges a broker by its TLS handshake. `None` if it has reached the goal.
 pub(super) fn broker(goal: &PhaseGoal, name: &str, handshake: io::Result<Handshake>) -> Option<Behind> {
     let behind = |why: String| Some(Behind::new(MemberKind::Broker, name, &why));
+    // Only the rotation of a root CA concerns brokers.
     let root = goal.root.as_ref()?;
     let handshake = match handshake {
         Ok(handshake) => handshake,
@@ -65,12 +78,13 @@ pub(super) fn broker(goal: &PhaseGoal, name: &str, handshake: io::Result<Handsha
     behind(format!("{lack}; copy its files and restart it"))
 }
 
-/// `described` are the instances that the site names. Those that the cluster misses count too.
+/// The instances that are behind. All that the site names (`described`) or the cluster misses must answer.
 pub(super) fn instances(goal: &PhaseGoal, survey: &Survey, described: &[String]) -> Vec<Behind> {
     let mut behind = Vec::new();
     let mut add = |name: &str, why: &str| behind.push(Behind::new(MemberKind::Instance, name, why));
 
-    // The description may have another name for a machine than its instance has, so their number decides.
+    // site.yaml may have another name for a machine than its instance has, so its names only count as unheard
+    // if fewer instances were found than it lists.
     let mut unheard = BTreeSet::new();
     if survey.instances.len() + survey.failed.len() < described.len() {
         unheard.extend(described);
@@ -98,6 +112,7 @@ pub(super) fn instances(goal: &PhaseGoal, survey: &Survey, described: &[String])
     behind
 }
 
+/// Why an instance with these keys has not reached the goal, and what to do about it.
 fn instance_lacks(goal: &PhaseGoal, own: &InstanceKeys) -> Option<String> {
     if let Some(problem) = own.problems.first() {
         return Some(problem.clone());
@@ -107,12 +122,14 @@ fn instance_lacks(goal: &PhaseGoal, own: &InstanceKeys) -> Option<String> {
     if goal.token.is_some() && !has_tokens {
         return Some("runs with the tokens of another phase; copy its files and restart it".to_owned());
     }
+    // `login_signer` has signed the instance's own certificate, while `signer` signs for the servers.
     if goal.login_signer.is_some() && own.login_signer != goal.login_signer {
         return Some(format!("has no certificate of the {} CA; copy its files", goal.side));
     }
     lacks(goal, &own.keys).map(|lack| format!("{lack}; copy its files"))
 }
 
+/// The first way in which the keys of an instance or a server miss the goal.
 fn lacks(goal: &PhaseGoal, keys: &KeySet) -> Option<String> {
     let roots = keys.roots.as_deref().unwrap_or_default();
     let trusts = |pem: &String| root_fingerprints(pem).iter().any(|root| roots.contains(root));
@@ -130,13 +147,15 @@ fn lacks(goal: &PhaseGoal, keys: &KeySet) -> Option<String> {
     }
 }
 
+/// The servers that are behind. If the survey is incomplete, one more entry stands for those it has missed.
 pub(super) fn servers(goal: &PhaseGoal, survey: &Survey) -> Vec<Behind> {
     if !goal.moves_servers {
         return Vec::new();
     }
     let mut behind: Vec<_> = survey.servers.iter().filter_map(|host| server(goal, host)).collect();
 
-    // These get the present signer and roots whenever their turn comes, but they need the token for that.
+    // Servers that wait in provisioning mode get the present signer and roots when their turn comes, but
+    // they need the right token for that.
     if goal.token.is_some() {
         let mut waiting: BTreeSet<_> = survey.instances.iter().flat_map(|report| &report.waiting).collect();
         for known in &behind {
@@ -150,7 +169,9 @@ pub(super) fn servers(goal: &PhaseGoal, survey: &Survey) -> Vec<Behind> {
         behind.extend(waiting.into_iter().map(|name| Behind::new(MemberKind::Server, name, &why)));
     }
 
-    behind.extend(survey.gap.iter().map(|why| Behind::new(MemberKind::Server, UNLISTED, why)));
+    if let Some(why) = &survey.gap {
+        behind.push(Behind::new(MemberKind::Server, UNLISTED, why));
+    }
     behind
 }
 
@@ -166,14 +187,19 @@ fn server(goal: &PhaseGoal, host: &HostKeys) -> Option<Behind> {
 
     let lack = match host.provisioned {
         None => Some("has unknown keys".to_owned()),
+        // In a rollback, the server may have been given the other provisioning.jwt since it last showed one.
         Some(at) if goal.provisioned_after.is_some_and(|after| at <= after) => {
             Some("has not shown its provisioning.jwt since the rollback".to_owned())
         }
         Some(_) => lacks(goal, &host.keys),
     };
     let Some(lack) = lack else {
-        let is_confirmed = matches!(host.state, HostState::Serving | HostState::Absent);
-        return (!is_confirmed).then(|| behind("has not been seen serving since its last change"));
+        // The right keys only count once the server has served with them. An `Absent` server did so before it
+        // went silent.
+        if matches!(host.state, HostState::Serving | HostState::Absent) {
+            return None;
+        }
+        return Some(behind("has not been seen serving since its last change"));
     };
 
     let why = match &host.obstacle {

@@ -1,4 +1,7 @@
-//! Looks at the TLS handshake of a running broker, which only reads its files when it starts. No login is sent.
+//! Finds out from its TLS handshake which certificate and which CAs a running broker uses.
+//!
+//! A broker only reads its files when it starts, so they don't tell whether it has reached a phase of a
+//! rotation. The handshake accepts any certificate, to be judged afterwards, and no login is sent.
 
 use std::io::{self, BufRead as _, BufReader, Read as _};
 use std::net::{TcpStream, ToSocketAddrs as _};
@@ -17,6 +20,7 @@ use x509_parser::parse_x509_certificate;
 /// Maximum size of the line that a broker sends before TLS, in bytes.
 const MAX_GREETING: u64 = 64 << 10;
 
+/// What a broker has shown in a handshake.
 pub(super) struct Handshake {
     /// The broker's certificate and the intermediate ones, in DER.
     presented: Vec<Vec<u8>>,
@@ -25,10 +29,13 @@ pub(super) struct Handshake {
 }
 
 impl Handshake {
+    /// Connects to a broker, and hangs up after the handshake.
     pub fn with(host: &str, port: u16, timeout: Duration) -> io::Result<Self> {
         let mut stream = connect(host, port, timeout)?;
         stream.set_read_timeout(Some(timeout))?;
         stream.set_write_timeout(Some(timeout))?;
+
+        // NATS sends one line in plain text before TLS begins.
         BufReader::new((&stream).take(MAX_GREETING)).skip_until(b'\n')?;
 
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
@@ -62,12 +69,13 @@ impl Handshake {
     /// Whether it accepts the clients of this root. Each root of a site has a name of its own.
     pub fn accepts(&self, root: &str) -> bool {
         blocks(root, CERTIFICATE).iter().any(|der| {
-            parse_x509_certificate(der)
-                .is_ok_and(|(_, root)| self.accepted.iter().any(|name| name == root.subject().as_raw()))
+            let Ok((_, certificate)) = parse_x509_certificate(der) else { return false };
+            self.accepted.iter().any(|name| name == certificate.subject().as_raw())
         })
     }
 }
 
+/// Tries each address of the host in turn.
 fn connect(host: &str, port: u16, timeout: Duration) -> io::Result<TcpStream> {
     let mut last_error = io::ErrorKind::AddrNotAvailable.into();
     for address in (host, port).to_socket_addrs()? {

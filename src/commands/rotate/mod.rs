@@ -1,7 +1,16 @@
 //! `quartermaster rotate`: replaces the signer, the CA or the provisioning token of a running network.
 //!
-//! `site::rotation` has the phases and their files. Here, `survey` and `broker` observe the network, `behind` judges
-//! what they have found, and `watch` repeats that until the phase may end.
+//! A rotation has phases, and each ends when no broker, instance or server is *behind*, that is, without the
+//! keys of that phase. `site::rotation` has the phases and their files. Here, `survey` and `broker` observe
+//! the network, `behind` judges what they have found, and `watch` repeats that until the phase may end.
+//!
+//! The *signer* signs the credentials of servers, and the *token* is the secret in their provisioning.jwt.
+//! The *site* is the folder of `init`, from which the operator copies files to brokers and instances (the
+//! running provisioners). Servers get new keys by being *called back* to be provisioned again.
+//!
+//! Of the phases, `Trust` adds the new CA beside the old one, `Switch` changes to its certificates or to the
+//! new provisioning.jwt, and `Retire` ends the old key. A server is *left behind* if `--force` has ended a
+//! phase without it. Later phases still call it back, but don't wait for it.
 
 mod behind;
 mod broker;
@@ -86,7 +95,10 @@ pub fn run(args: &RotateArgs, out: &mut Out) -> Exit {
     };
 
     if args.access.json {
-        let output = error.map_or_else(|| json!(outcome), |error| json!({"ok": false, "error": error}));
+        let output = match error {
+            None => json!(outcome),
+            Some(error) => json!({"ok": false, "error": error}),
+        };
         out.escaped(&format!("{}\n", with_exit(output, exit)));
     } else if error.is_none() {
         out.text(&outcome.text());
@@ -132,16 +144,23 @@ impl RotateArgs {
         }
 
         let mut folder = self.folder.clone();
-        folder.dry_run |= self.action == RotateAction::Status;
+        if self.action == RotateAction::Status {
+            folder.dry_run = true;
+        }
         Site::open(&folder)
     }
 
+    /// The connection options, with the site's own login as the default.
     fn access_to(&self, site: &Site) -> AccessArgs {
         let mut access = self.access.clone();
-        access.config.get_or_insert_with(|| site.provisioner_file());
+        if access.config.is_none() {
+            access.config = Some(site.provisioner_file());
+        }
         access
     }
 
+    /// Prepares to observe the present phase. `None` if no rotation is under way.
+    ///
     /// The watch doesn't keep the folder locked, so the files can be installed while it waits.
     fn watch(&self) -> Result<Option<PhaseWatch>, SiteError> {
         let site = self.open()?;
@@ -151,6 +170,7 @@ impl RotateArgs {
         Ok(Some(PhaseWatch { rotation, goal, access: self.access_to(&site), description: site.description }))
     }
 
+    /// Starts a rotation of this key, or continues it if it is under way.
     fn begin(&self, kind: KeyKind, outcome: &mut Outcome, out: &mut Out) -> Result<(), SiteError> {
         let mut site = self.open()?;
         if let Some(running) = Rotation::of(&site)? {
@@ -160,6 +180,8 @@ impl RotateArgs {
                     running.kind
                 )));
             }
+
+            // This releases the folder's lock, which `proceed` takes again.
             drop(site);
             return self.proceed(outcome);
         }
@@ -187,6 +209,7 @@ impl RotateArgs {
         self.proceed(outcome)
     }
 
+    /// `rotate continue`: lets the network catch up, and then begins the next phase or ends the rotation.
     fn proceed(&self, outcome: &mut Outcome) -> Result<(), SiteError> {
         let Some(watch) = self.watch()? else {
             outcome.say("No rotation is under way.");
@@ -198,9 +221,11 @@ impl RotateArgs {
             if self.folder.dry_run { watch.look() } else { watch.catch_up(self.wait.unwrap_or_default()) };
         let may_end = match self.force {
             None => seen.behind.is_empty(),
+            // An entry without a name stands for servers that could not be listed, which may be all of them.
             Some(ForceScope::Servers) => seen.behind.iter().all(Behind::is_named_server),
             Some(ForceScope::All) => true,
         };
+
         if !may_end {
             outcome.ok = false;
             outcome.show_phase(rotation);
@@ -215,17 +240,19 @@ impl RotateArgs {
             return Ok(());
         }
 
+        // The folder was not locked during the wait, so the observation may be about another state.
         let mut site = self.open()?;
-        if Rotation::of(&site)?.as_ref() != Some(rotation) || site.description != watch.description {
+        let is_same_phase = Rotation::of(&site)?.as_ref() == Some(rotation);
+        if !is_same_phase || site.description != watch.description {
             return Err(SiteError::Refused(
                 "another command has changed the site; run this one again".to_owned(),
             ));
         }
 
-        let left = [seen.behind, seen.left_behind].concat();
-        let servers = left.iter().filter(|member| member.is_named_server());
+        let left_behind = [seen.behind, seen.left_behind].concat();
+        let servers = left_behind.iter().filter(|member| member.is_named_server());
         let next = rotation.advance(&mut site, servers.map(|server| server.name.clone()))?;
-        outcome.show_left_behind(left, rotation);
+        outcome.show_left_behind(left_behind, rotation);
 
         match next {
             Some(next) => commit_phase(site, &next, outcome),
@@ -233,6 +260,7 @@ impl RotateArgs {
         }
     }
 
+    /// Writes the files after the last phase, and says what remains to be done.
     fn commit_end(&self, site: Site, rotation: &Rotation, outcome: &mut Outcome) -> Result<(), SiteError> {
         let report = site.commit()?;
         outcome.rotation = None;
@@ -273,11 +301,13 @@ impl RotateArgs {
         commit_phase(site, &rollback, outcome)
     }
 
+    /// Shows who is behind, or outside of a rotation who has which keys.
     fn status(&self, outcome: &mut Outcome) -> Result<(), SiteError> {
         if !self.has_site() {
             outcome.show_holders(Survey::take(&self.access));
             return Ok(());
         }
+
         let Some(watch) = self.watch()? else {
             let access = self.access_to(&self.open()?);
             outcome.say("No rotation is under way.");
@@ -298,6 +328,7 @@ impl RotateArgs {
 
 /// Writes the files of a phase, and says what to do with them.
 fn commit_phase(site: Site, rotation: &Rotation, outcome: &mut Outcome) -> Result<(), SiteError> {
+    // Servers join the mesh, a separate service, with their certificates, so it needs the new roots too.
     let mesh_trusts_ca = site.description.certificates && !site.shared.mesh.is_empty();
     let report = site.commit()?;
     outcome.show_phase(rotation);

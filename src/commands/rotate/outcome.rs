@@ -1,4 +1,10 @@
 //! What a run of `rotate` has found and done, as text and as JSON.
+//!
+//! The command fills one [`Outcome`] as it goes. Each `show_` method sets the members for `--json` and adds
+//! the matching paragraphs of the text, so that the two agree.
+//!
+//! A rotation replaces a key in phases: the root CA, the *signer* of the servers' credentials, or the *token*
+//! that servers must have to be provisioned. The last phase, `Retire`, drops the old CA or token.
 
 use std::collections::BTreeMap;
 
@@ -10,35 +16,55 @@ use super::behind::{Behind, MemberKind};
 use super::survey::Survey;
 use crate::commands::site::rotation::{KeyKind, Phase, Rotation};
 
-/// The text has so many names for each group, unless they are left behind.
+/// The maximum number of names in a group of the text. Members that are left behind are all named.
 const MAX_NAMED: usize = 20;
 
 #[derive(Default, Serialize)]
 pub(super) struct Outcome {
     pub ok: bool,
-    /// As it is after this run.
+    /// The key whose rotation is under way after this run.
     pub rotation: Option<KeyKind>,
     pub phase: Option<Phase>,
     pub is_rollback: bool,
+    /// The brokers, instances and servers that don't have the keys of this phase yet.
     pub behind: Vec<Behind>,
     /// Those that `--force` has passed over, now or in an earlier phase.
     pub left_behind: Vec<Behind>,
-    /// Only outside of a rotation.
+    /// Who has which keys. It is only filled outside of a rotation.
     pub holders: Vec<HolderGroup>,
     /// The paragraphs of the text.
     pub notes: Vec<String>,
 }
 
+/// Instances with the same keys, or servers with the same keys and state.
 #[derive(Serialize)]
 pub(super) struct HolderGroup {
     kind: MemberKind,
     keys: KeySet,
-    /// Of servers.
+    /// The state of the servers; `None` for instances.
     state: Option<&'static str>,
     names: Vec<String>,
 }
 
+impl HolderGroup {
+    fn paragraph(&self) -> String {
+        let Self { kind, keys, state, names } = self;
+        let members = count(*kind, names.len());
+        let title = match state {
+            Some(state) => format!("{members}, {state}"),
+            None => members,
+        };
+
+        let mut lines = vec![format!("{title}: {}", list(names, MAX_NAMED))];
+        for (what, value) in [("signer", &keys.signer), ("roots", &keys.roots), ("token", &keys.token)] {
+            lines.push(format!("  {what:<8}{}", plain_text(value.as_deref().unwrap_or("-"), false)));
+        }
+        lines.join("\n")
+    }
+}
+
 impl Outcome {
+    /// Adds a paragraph to the text.
     pub fn say(&mut self, note: impl Into<String>) {
         self.notes.push(note.into());
     }
@@ -64,6 +90,7 @@ impl Outcome {
         self.left_behind = left;
     }
 
+    /// Groups instances and servers by their keys. An incomplete survey makes the command fail.
     pub fn show_holders(&mut self, survey: Survey) {
         let mut found = BTreeMap::<_, Vec<_>>::new();
         for report in survey.instances {
@@ -77,15 +104,9 @@ impl Outcome {
         }
 
         for ((kind, keys, state), names) in found {
-            let title =
-                count(kind, names.len()) + &state.map(|state| format!(", {state}")).unwrap_or_default();
-            let mut lines = vec![format!("{title}: {}", list(&names, MAX_NAMED))];
-            for (what, value) in [("signer", &keys.signer), ("roots", &keys.roots), ("token", &keys.token)] {
-                lines.push(format!("  {what:<8}{}", plain_text(value.as_deref().unwrap_or("-"), false)));
-            }
-
-            self.say(lines.join("\n"));
-            self.holders.push(HolderGroup { kind, keys, state, names });
+            let group = HolderGroup { kind, keys, state, names };
+            self.say(group.paragraph());
+            self.holders.push(group);
         }
 
         let failures = survey.failed.into_iter().map(|(name, why)| format!("{name}: {why}"));
@@ -116,7 +137,8 @@ const fn fate(rotation: &Rotation) -> &'static str {
     }
 }
 
-fn groups(behind: &[Behind], most: usize) -> String {
+/// Two lines for each kind of member and reason: how many they are, and their names.
+fn groups(behind: &[Behind], max_names: usize) -> String {
     let mut found = BTreeMap::<_, Vec<_>>::new();
     for member in behind {
         found.entry((member.kind, &member.why)).or_default().push(member.name.clone());
@@ -125,7 +147,7 @@ fn groups(behind: &[Behind], most: usize) -> String {
     let mut lines = Vec::new();
     for ((kind, why), names) in found {
         lines.push(format!("  {:<14} {why}", count(kind, names.len())));
-        lines.push(format!("  {:<14} {}", "", list(&names, most)));
+        lines.push(format!("  {:<14} {}", "", list(&names, max_names)));
     }
     lines.join("\n")
 }
@@ -140,8 +162,8 @@ fn count(kind: MemberKind, number: usize) -> String {
     format!("{number} {noun}{ending}")
 }
 
-fn list(names: &[String], most: usize) -> String {
-    match names.split_at_checked(most) {
+fn list(names: &[String], max_names: usize) -> String {
+    match names.split_at_checked(max_names) {
         Some((first, rest)) if !rest.is_empty() => format!("{}, … (--json lists all)", first.join(", ")),
         _ => names.join(", "),
     }

@@ -1,4 +1,8 @@
-//! Asks the running instances which keys they and the servers have, and has servers called back.
+//! Asks the instances (the running provisioners) which keys they and the servers have, and has servers called
+//! back. `rotate` uses this to follow the replacement of a key.
+//!
+//! Every instance reports its own keys. One of them is *responsible* for calling servers back into
+//! provisioning mode, where they get new credentials, and that one also lists the keys of the servers.
 
 use std::time::Duration;
 
@@ -12,17 +16,19 @@ use crate::operate::{ChangeReport, HoldersPage, KeysReport, RequestFields};
 /// So many names of the greatest length fit into one request.
 const NAMES_PER_REQUEST: usize = 200;
 
+/// The keys in the network at one moment, as far as the instances have reported them.
 #[derive(Default)]
 pub(super) struct Survey {
     pub instances: Vec<KeysReport>,
     /// The instances that run but have not reported their keys, each with the reason.
     pub failed: Vec<(String, String)>,
     pub servers: Vec<HostKeys>,
-    /// Why there may be further servers.
+    /// Why the list of servers may be incomplete. `None` if it is complete.
     pub gap: Option<String>,
 }
 
 impl Survey {
+    /// Asks the instances. A failure is recorded in `gap`, and what was found until then is kept.
     pub fn take(access: &AccessArgs) -> Self {
         let mut survey = Self::default();
         let taken = connected(access, async |instances| {
@@ -37,11 +43,14 @@ impl Survey {
     async fn ask_instances(&mut self, instances: &Instances<'_>) -> Result<(), String> {
         let replies = match instances.ask("keys", RequestFields::new()).await {
             Ok(replies) => replies,
-            // Instances of earlier releases don't listen for this request.
-            Err(_) if instances.ask("ping", RequestFields::new()).await.is_ok() => {
-                return Err("no instance reports its keys; they may need an upgrade".to_owned());
+            Err(fault) => {
+                // Instances of earlier releases don't listen for this request, but they answer a ping.
+                let ping = instances.ask("ping", RequestFields::new()).await;
+                if ping.is_ok() {
+                    return Err("no instance reports its keys; they may need an upgrade".to_owned());
+                }
+                return Err(fault.to_string());
             }
-            Err(fault) => return Err(fault.to_string()),
         };
 
         for name in replies.silent {
@@ -63,6 +72,8 @@ impl Survey {
     async fn list_servers(&mut self, instances: &Instances<'_>) -> Result<(), String> {
         let responsible = self.responsible()?;
         let name = responsible.instance.clone();
+        // It knows all servers once it has the records of the other instances and has taken a census, a ping
+        // to all running servers through its login `fleet`.
         let is_complete = responsible.knows_all_hosts;
 
         let mut fields = RequestFields::new();
@@ -84,7 +95,8 @@ impl Survey {
         found.ok_or("the instance that calls servers back has not answered")
     }
 
-    /// The requests are stored, so they also reach servers that are switched off now.
+    /// Requests that these servers are provisioned again. The requests are stored, so they also reach servers
+    /// that are switched off now.
     pub fn call_back(&self, access: &AccessArgs, names: &[String], why: &str) -> Result<(), String> {
         let instance = &self.responsible()?.instance;
         let mut fields = RequestFields::new();
@@ -92,8 +104,8 @@ impl Survey {
         fields.insert("why".to_owned(), why.into());
 
         connected(access, async |instances| {
-            for some in names.chunks(NAMES_PER_REQUEST) {
-                fields.insert("names".to_owned(), Value::from(some));
+            for batch in names.chunks(NAMES_PER_REQUEST) {
+                fields.insert("names".to_owned(), Value::from(batch));
                 let report: ChangeReport =
                     instances.ask_one(instance, "reprovision", &fields, Duration::ZERO).await?;
                 if report.reprovision.is_none() {

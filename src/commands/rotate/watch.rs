@@ -1,4 +1,7 @@
-//! Watches the running network until it has reached the goal of a phase, and has servers called back for that.
+//! Watches the running network until it has reached the goal of one phase in the replacement of a key.
+//!
+//! A broker, instance or server without the keys of the phase is *behind*. Servers catch up when they are
+//! *called back* to be provisioned again, which the watch requests. The others need the operator.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -17,6 +20,7 @@ use crate::operate::servers;
 const MIN_PAUSE: Duration = Duration::from_secs(1);
 const MAX_PAUSE: Duration = Duration::from_secs(30);
 
+/// What is needed to observe one phase. It is copied from the site, whose folder stays unlocked meanwhile.
 pub(super) struct PhaseWatch {
     pub rotation: Rotation,
     pub goal: PhaseGoal,
@@ -26,16 +30,19 @@ pub(super) struct PhaseWatch {
 
 pub(super) struct Observation {
     pub behind: Vec<Behind>,
-    /// Those that are still behind after `--force` in an earlier phase.
+    /// Servers that `--force` passed over in an earlier phase. They are still called, but not waited for.
     pub left_behind: Vec<Behind>,
     survey: Survey,
 }
 
 impl PhaseWatch {
+    /// Observes brokers, instances and servers once, and changes nothing.
     pub fn look(&self) -> Observation {
         let Self { rotation, goal, description, access } = self;
         let mut all = Vec::new();
 
+        // Brokers only matter if the phase is about the CA that they trust, or that their certificate is
+        // from.
         if goal.brokers_verify || goal.brokers_present {
             for broker in &description.brokers {
                 let handshake = Handshake::with(broker.host(), broker.port(), access.timeout);
@@ -44,20 +51,22 @@ impl PhaseWatch {
         }
 
         let survey = Survey::take(access);
+        // The instances, the running provisioners, of a cluster must all answer. In Kubernetes they are pods,
+        // which the site's description doesn't list.
         let names_instances = description.cluster && !description.kubernetes;
         let described = if names_instances { description.instances.as_slice() } else { &[] };
         all.extend(behind::instances(goal, &survey, described));
         all.extend(behind::servers(goal, &survey));
 
-        let is_left = |member: &Behind| {
+        let is_left_behind = |member: &Behind| {
             member.kind == MemberKind::Server && rotation.left_behind.contains(&member.name)
         };
-        let (left_behind, behind) = all.into_iter().partition(is_left);
+        let (left_behind, behind) = all.into_iter().partition(is_left_behind);
         Observation { behind, left_behind, survey }
     }
 
     /// Returns when none is behind, or when the time is over. Each server is called at most once.
-    pub fn catch_up(&self, time: Duration) -> Observation {
+    pub fn catch_up(&self, timeout: Duration) -> Observation {
         let began = Instant::now();
         let mut called = BTreeSet::new();
         let mut shown = String::new();
@@ -66,9 +75,9 @@ impl PhaseWatch {
             let seen = self.look();
             self.call_back(&seen, &mut called);
 
-            let left = time.saturating_sub(began.elapsed());
+            let remaining = timeout.saturating_sub(began.elapsed());
             let Some(first) = seen.behind.first() else { return seen };
-            if left.is_zero() {
+            if remaining.is_zero() {
                 return seen;
             }
 
@@ -77,12 +86,16 @@ impl PhaseWatch {
                 say(&progress);
                 shown = progress;
             }
-            std::thread::sleep((began.elapsed() / 10).clamp(MIN_PAUSE, MAX_PAUSE).min(left));
+
+            // The longer the phase takes, the less often it is worth looking.
+            let pause = (began.elapsed() / 10).clamp(MIN_PAUSE, MAX_PAUSE);
+            std::thread::sleep(pause.min(remaining));
         }
     }
 
     fn call_back(&self, seen: &Observation, called: &mut BTreeSet<String>) {
-        // A server could be given the keys of another phase, or be refused with those of this one.
+        // While a broker or an instance is behind, a server could be given the keys of another phase, or be
+        // refused with those of this one.
         if seen.behind.iter().any(|member| member.kind != MemberKind::Server) {
             return;
         }

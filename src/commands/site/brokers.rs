@@ -1,4 +1,13 @@
 //! Follows a change of the brokers, so that servers still find one and JetStream loses nothing.
+//!
+//! It compares the description that the files follow (`applied`) with the new one. A broker that is renamed
+//! keeps its keys, the operator's edits and its name in the cluster, and its former address stays valid.
+//!
+//! The *description* is site.yaml, from which `init` and `site` generate the files of a Choria network. To
+//! *stage* a change is to make it in memory; the caller writes all of them at the end.
+//!
+//! `own_brokers` are those whose files the site has: all, or none if it has joined an existing network. The
+//! site's `history` is what it remembers from earlier runs.
 
 use std::collections::BTreeMap;
 
@@ -14,6 +23,7 @@ impl Description {
     /// Whether a server with these addresses finds a broker.
     fn serves_one_of(&self, list: &[String]) -> bool {
         list.iter().filter_map(|text| address(text).ok()).any(|known| {
+            // A former host name still leads to the renamed broker, but nothing listens on a former port.
             let is_former = self.former_brokers.get(&known).is_some_and(|new| new.port() == known.port());
             is_former || self.brokers.contains(&known)
         })
@@ -33,7 +43,8 @@ impl Site {
         self.applied.own_brokers().iter().filter(|old| !kept.contains(old)).cloned().collect()
     }
 
-    /// A cluster deletes the streams of a single broker, and goes on counting a member that has left.
+    /// Whether the brokers must begin with empty storage. A cluster would delete the streams of a single
+    /// broker, and would go on counting a member that has left.
     pub(super) fn resets_storage(&self) -> bool {
         let becomes_cluster = self.applied.own_brokers().len() == 1 && self.description.brokers.len() > 1;
         becomes_cluster || !self.removed_brokers().is_empty()
@@ -45,10 +56,12 @@ impl Site {
         known.cloned().unwrap_or_else(|| self.description.short_name(broker))
     }
 
+    /// Checks the change, and stages the removal and the moves of the brokers' files.
     pub(super) fn update_brokers(&mut self) -> Result<(), SiteError> {
         self.keep_servers_connected()?;
         self.name_members();
         if self.resets_storage() {
+            // The count is part of the name of JetStream's folder, so the brokers get a new one.
             self.history.storage_resets += 1;
         }
 
@@ -62,6 +75,8 @@ impl Site {
         self.move_broker_files()
     }
 
+    /// Refuses a change after which a list of brokers that servers may have leads nowhere, unless it is
+    /// forced. Then records the new list.
     fn keep_servers_connected(&mut self) -> Result<(), SiteError> {
         let mut lists = std::mem::take(&mut self.history.broker_lists);
         let is_lost =
@@ -84,12 +99,15 @@ impl Site {
         Ok(())
     }
 
+    /// Gives each broker a unique name in its cluster. Existing brokers keep theirs.
     fn name_members(&mut self) {
         let mut members = BTreeMap::new();
         let mut new = Vec::new();
         for broker in self.description.own_brokers() {
             match self.predecessor(broker).and_then(|old| self.history.members.get(&written(old))) {
-                Some(name) => drop(members.insert(written(broker), name.clone())),
+                Some(name) => {
+                    members.insert(written(broker), name.clone());
+                }
                 None => new.push(broker),
             }
         }
@@ -119,14 +137,22 @@ impl Site {
 
         // In two steps, because one broker may get the folder of another.
         let parked = |name: &str| format!(".site/{name}");
-        let away = moves.iter().map(|(from, to)| (from.clone(), parked(to)));
-        for (from, to) in away.chain(moves.iter().map(|(_, to)| (parked(to), to.clone()))) {
-            if self.files.has(&from) {
-                self.files.rename(&from, &to)?;
-            }
-            if let Some(generated) = self.history.generated.remove(&from) {
-                self.history.generated.insert(to, generated);
-            }
+        for (from, to) in &moves {
+            self.move_file(from, &parked(to))?;
+        }
+        for (_, to) in &moves {
+            self.move_file(&parked(to), to)?;
+        }
+        Ok(())
+    }
+
+    /// Stages the move of a file if it exists, together with the record of what was generated for it.
+    fn move_file(&mut self, from: &str, to: &str) -> Result<(), SiteError> {
+        if self.files.has(from) {
+            self.files.rename(from, to)?;
+        }
+        if let Some(generated) = self.history.generated.remove(from) {
+            self.history.generated.insert(to.to_owned(), generated);
         }
         Ok(())
     }

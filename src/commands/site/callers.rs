@@ -1,4 +1,11 @@
 //! Keeps the site's admins and readers in the action policies of rules.yaml, however that file is laid out.
+//!
+//! An action policy tells a Choria server who may call what. Its lines have fields separated by tabs: `allow`
+//! or `deny`, callers such as `choria=ann`, actions, facts and classes. They are edited as text, so the rest
+//! of the file stays as the operator wrote it.
+//!
+//! The *operators* are listed in the site's description: *admins* may call everything, and *readers* only the
+//! actions in `READING`. rules.yaml has the policies that servers get when they are provisioned.
 
 use regex::{Captures, Regex};
 
@@ -6,20 +13,25 @@ use super::Description;
 
 /// The actions of Choria's agent `rpcutil` that change nothing and show no configuration.
 const READING: &str = "ping inventory get_fact get_facts agent_inventory collective_info daemon_stats";
-/// No login has this name.
+/// Stands in a line that has lost all its callers and can't be removed. No login has this name.
 const NOBODY: &str = "choria=nobody";
 /// The start of a policy's line. Tabs are escaped in a quoted string, and not in a block.
+///
+/// `rest` is all that is matched after the callers. `anywhere` only matches if facts and classes are `*`, and
+/// `end` is the line break or the closing quote after them.
 const LINE: &str = concat!(
     r"(?m)(?<indent>^ +)?(?<verb>allow|deny)(?<tab>(?:\\t|\t)+)(?<callers>[^\t\r\n\\]+)",
     r"(?<rest>(?:\\t|\t)+(?<actions>[^\t\r\n\\]+)(?<anywhere>(?:(?:\\t|\t)+\*){1,2}(?<end>\\n|\r?\n|\x22))?)",
 );
 
+/// The caller IDs of these operators, sorted.
 fn ids(site: &Description, names: &[String]) -> Vec<String> {
     let mut ids: Vec<_> = names.iter().map(|name| format!("choria={}", site.caller(name))).collect();
     ids.sort();
     ids
 }
 
+/// The line that lets the readers read; empty without readers.
 fn readers_line(site: &Description, indent: &str, tab: &str, end: &str) -> String {
     if site.readers.is_empty() {
         return String::new();
@@ -27,12 +39,14 @@ fn readers_line(site: &Description, indent: &str, tab: &str, end: &str) -> Strin
     format!("{indent}allow{tab}{}{tab}{READING}{tab}*{tab}*{end}", ids(site, &site.readers).join(" "))
 }
 
-/// For a string in double quotes.
+/// The policy of a new site, escaped for a string in double quotes.
 pub(super) fn default_policy(site: &Description) -> String {
     let readers = readers_line(site, "", r"\t", r"\n");
     format!(r"policy default deny\n{readers}allow\t{}\t*\t*\t*\n", ids(site, &site.admins).join(" "))
 }
 
+/// Returns the rules with the operators of `after` instead of those of `before`.
+///
 /// A line that names all admins, or all readers, also gets the new ones. Who has lost a role is taken out of
 /// every line that allows something. The first readers get a line wherever the admins may do everything.
 /// A renamed operator keeps all lines.
@@ -42,10 +56,10 @@ pub(super) fn update(
     after: &Description,
     renames: &[(String, String)],
 ) -> String {
-    let (Ok(line), Ok(caller)) = (Regex::new(LINE), Regex::new("choria=([A-Za-z0-9._-]+)")) else {
-        return rules.to_owned();
-    };
+    let Ok(line) = Regex::new(LINE) else { return rules.to_owned() };
+    let Ok(caller) = Regex::new("choria=([A-Za-z0-9._-]+)") else { return rules.to_owned() };
 
+    // Renames also apply to `before`, so that they don't look like a removal and an addition.
     let mut rules = rules.to_owned();
     let mut before = before.clone();
     for (old, new) in renames {
@@ -55,13 +69,17 @@ pub(super) fn update(
         };
         rules = caller.replace_all(&rules, rename).into_owned();
 
-        let names = before.admins.iter_mut().chain(&mut before.readers);
-        names.filter(|name| name.as_str() == old.as_str()).for_each(|name| name.clone_from(new));
+        for name in before.admins.iter_mut().chain(&mut before.readers) {
+            if name.as_str() == old.as_str() {
+                name.clone_from(new);
+            }
+        }
     }
 
     line.replace_all(&rules, |found: &Captures<'_>| update_line(found, &before, after)).into_owned()
 }
 
+/// Returns what replaces one match of [`LINE`].
 fn update_line(line: &Captures<'_>, before: &Description, after: &Description) -> String {
     let part = |name| line.name(name).map_or("", |found| found.as_str());
     let [indent, verb, tab, rest, end] = ["indent", "verb", "tab", "rest", "end"].map(part);
@@ -69,31 +87,34 @@ fn update_line(line: &Captures<'_>, before: &Description, after: &Description) -
     let names_all =
         |group: &[String]| !group.is_empty() && ids(before, group).iter().all(|id| named.contains(id));
 
-    // What one reader was allowed besides reading is not for the next one.
+    // A line that allows more than reading may be a personal grant to the only reader, so new readers don't
+    // inherit it. They do inherit what is denied.
     let is_for_readers = names_all(&before.readers) && (part("actions") == READING || verb == "deny");
     let is_for_admins = names_all(&before.admins);
 
-    let mut callers = named.clone();
-    let mut added = Vec::new();
+    // The line gets the present members of the groups that it is for, followed by its other callers.
+    let mut callers = Vec::new();
+    let mut others = named.clone();
     for (old, new, is_for_group) in
         [(&before.admins, &after.admins, is_for_admins), (&before.readers, &after.readers, is_for_readers)]
     {
         let old = ids(before, old);
         let new = ids(after, new);
         if is_for_group {
-            callers.retain(|id| !old.contains(id) && !new.contains(id));
-            added.extend(new);
+            others.retain(|id| !old.contains(id) && !new.contains(id));
+            callers.extend(new);
         } else if verb == "allow" {
-            callers.retain(|id| !old.contains(id) || new.contains(id));
+            others.retain(|id| !old.contains(id) || new.contains(id));
         }
     }
-    added.append(&mut callers);
+    callers.append(&mut others);
 
+    // A line without callers can only be removed if the match includes its line break.
     let is_whole_line = !end.is_empty() && end != "\"";
-    if added.is_empty() && is_whole_line {
+    if callers.is_empty() && is_whole_line {
         return String::new();
     }
-    let callers = if added.is_empty() { NOBODY.to_owned() } else { added.join(" ") };
+    let callers = if callers.is_empty() { NOBODY.to_owned() } else { callers.join(" ") };
 
     let allows_all = verb == "allow" && part("actions") == "*" && !part("anywhere").is_empty();
     let readers = if is_for_admins && allows_all && before.readers.is_empty() {
@@ -106,6 +127,7 @@ fn update_line(line: &Captures<'_>, before: &Description, after: &Description) -
 
 /// What [`update`] could not do in these rules.
 pub(super) fn advice(rules: &str, before: &Description, after: &Description) -> Vec<String> {
+    // `choria=ann` must not be found in `choria=anna`.
     let is_named = |id: &String| {
         let continues = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
         rules.split(id.as_str()).skip(1).any(|rest| !rest.starts_with(continues))
@@ -121,9 +143,9 @@ pub(super) fn advice(rules: &str, before: &Description, after: &Description) -> 
     for id in old.iter().filter(|id| !new.contains(id) && is_named(id)) {
         advice.push(format!("rules.yaml still names {id}. Remove it yourself."));
     }
-    if !after.readers.is_empty()
-        && [r"allow\t*", "allow\t*", "default allow"].iter().any(|all| rules.contains(all))
-    {
+
+    let admits_everybody = [r"allow\t*", "allow\t*", "default allow"].iter().any(|all| rules.contains(all));
+    if admits_everybody && !after.readers.is_empty() {
         advice.push("A policy in rules.yaml admits every caller, and so it also admits readers.".to_owned());
     }
     advice

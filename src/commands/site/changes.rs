@@ -1,22 +1,31 @@
-//! Numbers the versions of `provisioner/`, so that `site install` knows what has happened since the installed one.
+//! Numbers the versions of `provisioner/`, so that `site install` knows what has happened since the installed
+//! one.
+//!
+//! The log is a hidden file that is copied with the folder. With it, `site install` refuses files that are
+//! older than the installed ones, and repeats the renames of operators in rules that were edited there.
+//!
+//! `provisioner/` has the daemon's generated configuration and keys, and `site install` copies it to where
+//! the daemon runs. *Operators* are the admins and readers whom the policies in its rules.yaml name.
 
 use serde::{Deserialize, Serialize};
 
 use super::{Files, SiteError, state};
 
-/// In `provisioner/`, and where that is installed.
+/// The name of the log in `provisioner/`, and in the folder where that is installed.
 pub(super) const CHANGES: &str = ".changes.json";
 
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct ChangeLog {
+    /// How often the folder has changed.
     pub count: u64,
     /// The old and the new name of each operator that was ever renamed, in order.
     pub renames: Vec<(String, String)>,
 }
 
-/// Counts the staged changes, if they concern the provisioner.
+/// Adds the next version of the log to the files that are about to be written, if one is in `provisioner/`.
 pub(super) fn record(files: &mut Files, renames: &[(String, String)]) -> Result<(), SiteError> {
-    if !files.changes()?.iter().any(|change| change.name.starts_with("provisioner/")) {
+    let concerns_provisioner = files.changes()?.iter().any(|change| change.name.starts_with("provisioner/"));
+    if !concerns_provisioner {
         return Ok(());
     }
 

@@ -1,4 +1,7 @@
-//! `quartermaster site`: shows and changes the description.
+//! `quartermaster site`: shows and changes site.yaml, the description of a network that `init` has made.
+//!
+//! A subcommand only edits the description in memory. [`Site::commit`] then checks it and makes the files
+//! match it.
 
 use std::path::PathBuf;
 
@@ -97,6 +100,8 @@ pub fn run(args: &SiteArgs, out: &mut Out) -> Exit {
             names.iter().try_for_each(|name| replace(&mut site.description, *kind, Some(name), None))
         }),
         SiteCommand::Rename { kind, old, new } => change(args, |site| {
+            // The description alone would show a removal and an addition. Noting the rename lets this person
+            // keep their lines in the access policies of servers.
             if matches!(kind, MemberKind::Admin | MemberKind::Reader) {
                 site.renames.push((old.to_ascii_lowercase(), new.clone()));
             }
@@ -106,6 +111,7 @@ pub fn run(args: &SiteArgs, out: &mut Out) -> Exit {
     finish(result, out)
 }
 
+/// Opens the site, edits it and commits it. Returns the report for the user.
 fn change(args: &SiteArgs, edit: impl FnOnce(&mut Site) -> Result<(), String>) -> Result<String, SiteError> {
     let mut site = Site::open(&args.folder)?;
     site.is_forced = args.force;
@@ -118,7 +124,11 @@ fn show(args: &FolderArgs) -> Result<String, SiteError> {
     let site = Site::open(&FolderArgs { dry_run: true, ..args.clone() })?;
 
     let mut parts = vec![site.description.text(), renew::expiry_table(&site)?];
-    parts.extend(rotation::summary(&site)?.map(|line| line + "\n"));
+    if let Some(line) = rotation::summary(&site)? {
+        parts.push(line + "\n");
+    }
+
+    // In a dry run, this only reports the files that don't match.
     parts.push(site.commit()?.to_string());
     Ok(parts.join("\n"))
 }
@@ -130,7 +140,7 @@ fn set(description: &mut Description, setting: &str) -> Result<(), String> {
     description.set(&key.trim().replace('-', "_"), value).map_err(|error| error.to_string())
 }
 
-/// Adds, removes or renames a member.
+/// Adds a member (only `new`), removes one (only `old`), or renames one (both).
 fn replace(
     site: &mut Description,
     kind: MemberKind,
@@ -147,18 +157,25 @@ fn replace(
 
     let Some(old) = old else {
         // Adding a member again changes nothing, so an interrupted command can be repeated.
-        let new = new.filter(|new| !list.contains(new));
-        list.extend(new);
+        if let Some(new) = new
+            && !list.contains(&new)
+        {
+            list.push(new);
+        }
         return Ok(());
     };
+
     let place = list.iter().position(|name| name.eq_ignore_ascii_case(old)).ok_or_else(|| unknown(old))?;
     list.splice(place..=place, new);
     Ok(())
 }
 
+/// Like [`replace`]. The old address of a renamed broker is kept as a former one, because servers still use
+/// it.
 fn replace_broker(site: &mut Description, old: Option<&str>, new: Option<&str>) -> Result<(), String> {
     let old = old.map(|name| find_broker(site, name)).transpose()?;
     let new = match (new, &old) {
+        // A new name without a port keeps the old port.
         (Some(name), Some(old)) if host(name).is_ok() => Some(ServerAddress::new(host(name)?, old.port())),
         (name, _) => name.map(address).transpose()?,
     };
@@ -168,8 +185,13 @@ fn replace_broker(site: &mut Description, old: Option<&str>, new: Option<&str>) 
             if !site.brokers.contains(&old) {
                 return Err(format!("{} is a former name; use the broker's present one", old.host()));
             }
-            let addresses = site.brokers.iter_mut().chain(site.former_brokers.values_mut());
-            addresses.filter(|address| **address == old).for_each(|address| address.clone_from(new));
+
+            // `former_brokers` maps each former address to the present one, so those follow the rename too.
+            for address in site.brokers.iter_mut().chain(site.former_brokers.values_mut()) {
+                if *address == old {
+                    address.clone_from(new);
+                }
+            }
             site.former_brokers.insert(old, new.clone());
         }
         (Some(old), None) => {
@@ -180,11 +202,14 @@ fn replace_broker(site: &mut Description, old: Option<&str>, new: Option<&str>) 
         (None, _) => {}
     }
 
-    site.former_brokers.retain(|former, _| Some(former) != new.as_ref());
+    // An address that is in use again is no longer a former one.
+    if let Some(new) = &new {
+        site.former_brokers.remove(new);
+    }
     Ok(())
 }
 
-/// The port may be left out if the host has only one broker.
+/// Finds a present or former address. The port may be left out if the host has only one broker.
 fn find_broker(site: &Description, name: &str) -> Result<ServerAddress, String> {
     let mut known = site.brokers.iter().chain(site.former_brokers.keys());
     let on_host: Vec<_> = known.clone().filter(|broker| broker.host().eq_ignore_ascii_case(name)).collect();

@@ -1,4 +1,10 @@
-//! site.yaml: what a site consists of. It has no secrets.
+//! site.yaml, the *description*: the brokers, instances and operators of a site, and how they are set up.
+//!
+//! All generated files follow from it and from the keys; it has no secrets itself. Values from the file and
+//! from the command line both go through [`Description::set`], so they get the same checks.
+//!
+//! A *site* is the folder that `init` writes for a Choria network. Its *operators* are the admins, who may do
+//! everything, and the readers, who may only query.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -19,34 +25,50 @@ pub(crate) const DESCRIPTION: &str = "site.yaml";
 /// As `broker_folder`: the brokers run from the site's own folder.
 pub(super) const HERE: &str = "here";
 pub(super) const FIRST_ADMIN: &str = "admin";
-/// Left out of a list by mistake, operators would lose their logins.
+/// The keys that the file must have. If a forgotten list got its default, operators would lose their logins.
 const REQUIRED: [&str; 4] = ["names", "brokers", "admins", "readers"];
-/// The provisioner's own callers, and the one that stands for no caller in a policy.
+/// Names that no operator may have: those of the provisioner's own logins, and the one that stands for no
+/// caller in a server's access policy.
 const RESERVED: [&str; 4] = ["quartermaster", "provisioner", "provisioner_signer", "nobody"];
+const MAX_OPERATOR_NAME: usize = 48;
+/// In seconds.
 const DAY: u64 = 24 * 3600;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(clippy::struct_excessive_bools, reason = "each is a key of the file")]
 pub(crate) struct Description {
+    /// The network uses certificates instead of tokens.
     pub certificates: bool,
-    /// Its brokers are not ours.
+    /// The site has joined an existing network, so it doesn't make the files of the brokers.
     pub joined: bool,
+    /// The address of the Vault that signs the certificates of servers.
     pub vault: Option<String>,
+    /// Patterns for the names of the servers that may join.
     pub names: Vec<String>,
+    /// Each name is bound to one machine, and new machines need an invitation.
     pub admission: bool,
+    /// How long the logins of provisioner, brokers and operators are valid.
     pub validity: Duration,
     pub brokers: Vec<ServerAddress>,
-    /// The broker to which each former address leads now.
+    /// The present address of each renamed broker, by its former one, which servers may still use.
     pub former_brokers: BTreeMap<ServerAddress, ServerAddress>,
+    /// The domain whose SRV records name the brokers for servers in provisioning mode.
     pub srv_domain: Option<String>,
+    /// Where brokers have their files, if not in the default place.
     pub broker_folder: Option<String>,
+    /// Where JetStream has its data, if not in the default place.
     pub broker_data: Option<String>,
     /// The machines that run Quartermaster.
     pub instances: Vec<String>,
+    /// The instances share their records in JetStream.
     pub cluster: bool,
+    /// The instances run as the packaged service.
     pub service: bool,
+    /// The instances run as the pods of the Helm chart.
     pub kubernetes: bool,
+    /// Where instances have their files, if not in the default place.
     pub provisioner_folder: Option<String>,
+    /// The address of the web page.
     pub listen: SocketAddr,
     pub admins: Vec<String>,
     pub readers: Vec<String>,
@@ -90,7 +112,7 @@ impl Description {
         !self.certificates
     }
 
-    /// Each key with its value, and the comment that begins its group.
+    /// The comment, key and value of each line. Only the first key of a group has a comment.
     fn entries(&self) -> [(&'static str, &'static str, Value); 19] {
         let brokers: Vec<_> = self.brokers.iter().map(written).collect();
         let former: BTreeMap<_, _> =
@@ -123,6 +145,7 @@ impl Description {
         ]
     }
 
+    /// The text of site.yaml.
     pub(super) fn text(&self) -> String {
         let mut lines =
             vec!["# After a change, run `quartermaster site apply`. See docs/site.md.".to_owned()];
@@ -135,14 +158,16 @@ impl Description {
         lines.join("\n") + "\n"
     }
 
-    /// The error names the line.
+    /// Reads the text of site.yaml. The error is a message for users, with the line if there is one.
     pub(super) fn parse(text: &str) -> Result<Self, String> {
         let document = yaml::parse(text).map_err(|error| format!("line {}: {error}", error.place.line))?;
         if let Some(second) = document.second {
             return Err(format!("line {}: a second document begins; keep only one", second.line));
         }
+
         let mut root = document.root;
         if let Some(root) = &mut root {
+            // YAML would otherwise change values such as `1.10` and `no`, which may be names here.
             root.keep_as_written(text);
         }
         let Some(YamlValue::Map(entries)) = root.map(|root| root.value) else {
@@ -249,9 +274,8 @@ impl Description {
         if has_peers && self.brokers.len() == 2 {
             return refuse("brokers", "list one broker or three; of two, JetStream needs both");
         }
-        if has_peers
-            && self.brokers.iter().any(|broker| broker.port().checked_add(PEER_PORT_OFFSET).is_none())
-        {
+        let lacks_peer_port = |broker: &ServerAddress| broker.port().checked_add(PEER_PORT_OFFSET).is_none();
+        if has_peers && self.brokers.iter().any(lacks_peer_port) {
             let why = format!("the port is too high; brokers reach each other {PEER_PORT_OFFSET} above it");
             return refuse("brokers", &why);
         }
@@ -266,6 +290,7 @@ impl Description {
     }
 }
 
+/// The first item that equals an earlier one.
 fn repeated<'a, T: Ord + 'a>(items: impl IntoIterator<Item = &'a T>) -> Option<&'a T> {
     let mut seen = BTreeSet::new();
     items.into_iter().find(|item| !seen.insert(*item))
@@ -307,11 +332,12 @@ fn boolean(value: &str) -> Result<bool, String> {
     }
 }
 
-/// `HOST:PORT`.
+/// An address as site.yaml has it: `HOST:PORT`.
 pub(super) fn written(address: &ServerAddress) -> String {
     address.to_string().trim_start_matches("nats://").to_owned()
 }
 
+/// Parses the address of a broker, which must not contain a login.
 pub(super) fn address(text: &str) -> Result<ServerAddress, String> {
     let help = "write a host name or an address, and optionally a port";
     if text.contains('@') {
@@ -319,14 +345,17 @@ pub(super) fn address(text: &str) -> Result<ServerAddress, String> {
     }
 
     let address = ServerAddress::parse(text).map_err(|error| error.to_string())?;
-    Ok(ServerAddress::new(host(address.host()).map_err(|_| help)?, address.port()))
+    let name = host(address.host()).map_err(|_| help)?;
+    Ok(ServerAddress::new(name, address.port()))
 }
 
+/// Parses `FORMER=PRESENT`, two addresses of one broker.
 fn renaming(text: &str) -> Result<(ServerAddress, ServerAddress), String> {
     let (old, new) = text.split_once('=').ok_or("write the present address for each former one")?;
     Ok((address(old)?, address(new)?))
 }
 
+/// Checks a host name or an IP address, and returns it in lower case.
 pub(super) fn host(text: &str) -> Result<String, String> {
     if text.parse::<IpAddr>().is_err() && Identity::parse(text).is_err() {
         return Err(format!("{text:?} is not a host name"));
@@ -343,10 +372,12 @@ fn pattern(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
-/// A name has no dots, because Choria lets `NAME.privileged.mcollective` act as any other caller.
+/// Checks the name of an admin or reader. It has no dots, because Choria lets `NAME.privileged.mcollective`
+/// act as any other caller.
 pub(super) fn operator(text: &str) -> Result<String, String> {
     let is_plain = text.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || "-_".contains(c));
-    if !is_plain || !text.starts_with(|c: char| c.is_ascii_lowercase()) || text.len() > 48 {
+    let begins_with_letter = text.starts_with(|c: char| c.is_ascii_lowercase());
+    if !is_plain || !begins_with_letter || text.len() > MAX_OPERATOR_NAME {
         return Err(format!(
             "{text:?} is not a valid name; begin with a letter, and use up to 48 small letters, digits, - and _"
         ));

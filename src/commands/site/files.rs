@@ -1,14 +1,17 @@
-//! The files of a site, with changes that stay in memory until all of them are written.
+//! The files of a site, the folder of `init`, with changes that stay in memory until all of them are written.
+//!
+//! Commands *stage* new contents and removals in [`Files`], and read them back as if they were on disk. A
+//! commit first records the whole change in one file and then replaces the others, so after a crash the next
+//! command can finish it.
 
 use std::collections::BTreeMap;
-use std::fs::{self, DirBuilder, File, Permissions, TryLockError};
-use std::io::{self, ErrorKind, Write as _};
-use std::os::unix::fs::{
-    DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, chown, fchown,
-};
+use std::fs::{self, File, TryLockError};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use quartermaster_runtime::cli::out::say;
+use quartermaster_runtime::durable::{self, FileAccess};
 use quartermaster_runtime::file::{DATA_FILE, read_any_text};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
@@ -19,11 +22,13 @@ use super::state::{self, SecretText};
 
 /// Exists while a change is being written.
 const PENDING: &str = ".site/pending.json";
+/// The permission bit that lets the group read a file.
+pub(super) const GROUP_READ: u32 = 0o040;
 
 #[derive(Clone, Serialize, Deserialize)]
 struct Content {
     text: SecretText,
-    /// For a new file.
+    /// The permissions if the file is new. An existing file keeps its own.
     mode: u32,
 }
 
@@ -32,6 +37,7 @@ pub(super) struct FileChange {
     pub name: String,
     /// The digest of the file that it replaces.
     before: Option<String>,
+    /// `None` removes the file.
     after: Option<Content>,
 }
 
@@ -51,7 +57,7 @@ struct PendingChange {
     report: String,
 }
 
-/// Names are relative, with slashes.
+/// A site's folder with the staged changes on top. Names are relative to it, with slashes.
 pub(crate) struct Files {
     dir: PathBuf,
     /// `None` removes a file.
@@ -62,11 +68,12 @@ pub(crate) struct Files {
 }
 
 impl Files {
+    /// The files of a site that doesn't exist yet.
     pub(super) fn new(dir: &Path) -> Self {
         Self { dir: dir.to_owned(), staged: BTreeMap::new(), is_new: true, _lock: None }
     }
 
-    /// For reading only.
+    /// Opens an existing folder for reading, without locking it.
     pub(super) fn view(dir: &Path) -> Self {
         Self { is_new: false, ..Self::new(dir) }
     }
@@ -98,13 +105,18 @@ impl Files {
     }
 
     pub(crate) fn has(&self, name: &str) -> bool {
-        self.staged.get(name).map_or_else(|| !self.is_new && self.path(name).is_file(), Option::is_some)
+        match self.staged.get(name) {
+            Some(content) => content.is_some(),
+            None => !self.is_new && self.path(name).is_file(),
+        }
     }
 
+    /// Whether the removal of this file is staged.
     pub(super) fn is_removed(&self, name: &str) -> bool {
         self.staged.get(name).is_some_and(Option::is_none)
     }
 
+    /// The text that the file will have after a commit. `None` if it won't exist.
     pub(crate) fn get(&self, name: &str) -> Result<Option<Zeroizing<String>>, SiteError> {
         match self.staged.get(name) {
             Some(staged) => Ok(staged.as_ref().map(|content| content.text.0.clone())),
@@ -113,6 +125,7 @@ impl Files {
         }
     }
 
+    /// Like [`Self::get`], for a file that must exist.
     pub(crate) fn read(&self, name: &str) -> Result<Zeroizing<String>, SiteError> {
         self.get(name)?.ok_or_else(|| unusable(&self.path(name), "it does not exist; put it back"))
     }
@@ -126,14 +139,15 @@ impl Files {
 
     /// The names of the folders in a folder on disk, sorted.
     pub(super) fn folders(&self, name: &str) -> Vec<String> {
-        let entries = fs::read_dir(self.path(name)).into_iter().flatten().flatten();
-        let folders = entries.filter(|entry| entry.path().is_dir());
+        let Ok(entries) = fs::read_dir(self.path(name)) else { return Vec::new() };
+
+        let folders = entries.flatten().filter(|entry| entry.path().is_dir());
         let mut names: Vec<_> = folders.filter_map(|entry| entry.file_name().into_string().ok()).collect();
         names.sort();
         names
     }
 
-    /// A file that exists keeps its owner and mode.
+    /// Stages a file. One that exists keeps its owner and mode.
     pub(crate) fn put(&mut self, name: impl Into<String>, text: impl Into<Zeroizing<String>>, mode: u32) {
         self.staged.insert(name.into(), Some(Content { text: SecretText(text.into()), mode }));
     }
@@ -162,7 +176,7 @@ impl Files {
         Ok(())
     }
 
-    /// Those of the files that were put.
+    /// The names of the staged files, without those that are removed.
     pub(crate) fn names(&self) -> impl Iterator<Item = &str> {
         self.staged.iter().filter(|(_, content)| content.is_some()).map(|(name, _)| name.as_str())
     }
@@ -180,7 +194,8 @@ impl Files {
         Ok(changes)
     }
 
-    /// Records the changes, then makes them. After a crash, the next command finishes them and shows `report`.
+    /// Records the changes, then makes them. After a crash, the next command finishes them and shows
+    /// `report`.
     pub(super) fn commit(&self, report: &str) -> Result<(), SiteError> {
         let pending = PendingChange { files: self.changes()?, report: report.to_owned() };
         if pending.files.is_empty() {
@@ -192,22 +207,30 @@ impl Files {
     }
 
     fn finish(&self, pending: &PendingChange) -> Result<(), SiteError> {
-        let written = pending.files.iter().try_for_each(|change| self.apply(change));
-        written.and_then(|()| self.delete(PENDING)).map_err(|error| SiteError::Interrupted(Box::new(error)))
+        let interrupted = |error: SiteError| SiteError::Interrupted(Box::new(error));
+
+        for change in &pending.files {
+            self.apply(change).map_err(interrupted)?;
+        }
+        self.delete(PENDING).map_err(interrupted)
     }
 
+    /// Makes one change, unless it was made before an interruption. An edit since the record is saved first.
     fn apply(&self, FileChange { name, before, after }: &FileChange) -> Result<(), SiteError> {
         let found = self.on_disk(name)?;
         if found.as_ref() == after.as_ref().map(|content| &content.text.0) {
             return Ok(());
         }
 
-        if let Some(edited) = found.filter(|text| Some(digest(text.as_bytes())) != *before) {
+        if let Some(edited) = found
+            && Some(digest(edited.as_bytes())) != *before
+        {
             self.write(&format!("{name}.edited"), &edited, 0o600)?;
             say(&format!(
                 "warning: {name} was edited during the change; that version is now {name}.edited\n"
             ));
         }
+
         match after {
             Some(content) => self.write(name, &content.text.0, content.mode),
             None => self.delete(name),
@@ -223,7 +246,7 @@ impl Files {
             replace(
                 &path,
                 text.as_bytes(),
-                Access { mode, user: Some(nearest.uid()), group: Some(nearest.gid()) },
+                FileAccess { mode, user: Some(nearest.uid()), group: Some(nearest.gid()) },
             )
         };
         write().map_err(unwritable(&path))
@@ -231,7 +254,7 @@ impl Files {
 
     fn delete(&self, name: &str) -> Result<(), SiteError> {
         let path = self.path(name);
-        fs::remove_file(&path).and_then(|()| sync_parent(&path)).map_err(unwritable(&path))?;
+        durable::remove(&path).map_err(unwritable(&path))?;
 
         // This only removes empty folders.
         for folder in path.ancestors().skip(1).take_while(|folder| *folder != self.dir) {
@@ -242,23 +265,28 @@ impl Files {
 
     /// Writes all files or none, and replaces nothing. `group` may read those of the provisioner.
     pub(super) fn create(&self, group: Option<u32>) -> Result<(), SiteError> {
-        // In this order the state comes last, and an error names a file that the user knows.
+        // In reverse order the hidden `.site/` comes last, so an error names a file that the user knows.
         let files = self.staged.iter().rev().filter_map(|(name, content)| Some((name, content.as_ref()?)));
         let mut paths = files.clone().map(|(name, _)| self.path(name));
         if let Some(path) = paths.find(|path| path.symlink_metadata().is_ok()) {
             return Err(SiteError::Exists(path));
         }
         fs::create_dir_all(&self.dir).map_err(unwritable(&self.dir))?;
+        durable::sync_parent(&self.dir).map_err(unwritable(&self.dir))?;
 
         let mut created = Vec::new();
         for (name, content) in files {
             let path = self.path(name);
             let group = if name.starts_with("provisioner/") { group } else { None };
-            let access = Access { mode: content.mode | group.map_or(0, |_| 0o040), user: None, group };
-            let folder_access = Access { mode: group.map_or(0o700, |_| 0o750), ..access };
+            let (mode, folder_mode) = match group {
+                Some(_) => (content.mode | GROUP_READ, 0o750),
+                None => (content.mode, 0o700),
+            };
+            let access = FileAccess { mode, user: None, group };
+            let folder_access = FileAccess { mode: folder_mode, ..access };
 
-            let written = create_parents(&path, folder_access, &mut created)
-                .and_then(|()| create_file(&path, content.text.0.as_bytes(), access));
+            let written = durable::create_parents(&path, folder_access, &mut created)
+                .and_then(|()| durable::create(&path, content.text.0.as_bytes(), access));
             if let Err(source) = written {
                 for path in created.iter().rev() {
                     drop(fs::remove_file(path).or_else(|_| fs::remove_dir(path)));
@@ -271,53 +299,12 @@ impl Files {
     }
 }
 
-/// Who may use a file. The owners are set as far as this user may do that.
-#[derive(Clone, Copy)]
-pub(super) struct Access {
-    pub mode: u32,
-    pub user: Option<u32>,
-    pub group: Option<u32>,
-}
-
 /// Replaces a file in one step. A symbolic link is followed.
-pub(super) fn replace(path: &Path, bytes: &[u8], access: Access) -> io::Result<()> {
+pub(super) fn replace(path: &Path, bytes: &[u8], access: FileAccess) -> io::Result<()> {
     let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
-    create_parents(&path, Access { mode: 0o700, ..access }, &mut Vec::new())?;
+    durable::create_parents(&path, FileAccess { mode: 0o700, ..access }, &mut Vec::new())?;
 
-    // With a fixed name, the next attempt removes what a crash has left.
-    let temporary = path.with_file_name(format!(".{}.new", path.file_name().unwrap_or_default().display()));
-    drop(fs::remove_file(&temporary));
-    create_file(&temporary, bytes, access)?;
-
-    fs::rename(&temporary, &path)?;
-    sync_parent(&path)
-}
-
-fn create_file(path: &Path, bytes: &[u8], access: Access) -> io::Result<()> {
-    let mut file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
-    drop(fchown(&file, access.user, access.group));
-
-    file.write_all(bytes)
-        .and_then(|()| file.set_permissions(Permissions::from_mode(access.mode)))
-        .and_then(|()| file.sync_all())
-        .inspect_err(|_| drop(fs::remove_file(path)))
-}
-
-pub(super) fn create_parents(path: &Path, access: Access, created: &mut Vec<PathBuf>) -> io::Result<()> {
-    let missing: Vec<_> = path.ancestors().skip(1).take_while(|folder| !folder.exists()).collect();
-    for folder in missing.into_iter().rev() {
-        DirBuilder::new().mode(0o700).create(folder)?;
-        created.push(folder.to_owned());
-
-        drop(chown(folder, access.user, access.group));
-        fs::set_permissions(folder, Permissions::from_mode(access.mode))?;
-        sync_parent(folder)?;
-    }
-    Ok(())
-}
-
-fn sync_parent(path: &Path) -> io::Result<()> {
-    path.parent().map_or(Ok(()), |folder| File::open(folder)?.sync_all())
+    durable::replace_as_sole_writer(&path, bytes, access)
 }
 
 pub(super) fn digest(bytes: &[u8]) -> String {

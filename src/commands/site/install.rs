@@ -1,19 +1,26 @@
-//! `site install`: puts the provisioner's files where they are used, and keeps the edits that were made there.
+//! `site install`: puts the provisioner's files where they are used, and keeps the edits that were made
+//! there.
 //!
-//! It needs only `provisioner/`, so it also runs on machines without the site. Each step can be repeated.
+//! The destination records each file as it came from the site the last time. That version is the *base* of a
+//! three-way merge between the installed file and the site's new one. The command needs only `provisioner/`,
+//! so it also runs on machines without the site, and each step can be repeated.
+//!
+//! The *site* is the folder of `init`, in which the files are generated. The *state* is the running daemon's
+//! own folder, with the *journal*, its database of servers.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use quartermaster_runtime::durable::{self, FileAccess};
 use quartermaster_runtime::file::{SMALL_FILE, decode_any, read_bytes};
 use zeroize::Zeroizing;
 
 use super::changes::{CHANGES, ChangeLog};
-use super::files::{Access, create_parents, digest, read, replace, unreadable, unusable, unwritable};
+use super::files::{GROUP_READ, digest, read, replace, unreadable, unusable, unwritable};
 use super::layout::{SERVICE_FOLDER, SERVICE_STATE};
-use super::merge::{Conflicts, join, settings, yaml};
+use super::merge::{Conflicts, Side, join, settings, yaml};
 use super::state::{self, SecretText};
 use super::{Description, Files, FolderArgs, SiteError, callers};
 use crate::app::operators::{OperatorRole, read_operators};
@@ -26,6 +33,9 @@ const SERVICE_ACCOUNT: &str = "quartermaster";
 const JOURNAL: &str = "journal.redb";
 /// Marks a version of which only the digest is kept.
 const DIGEST: &str = "sha256:";
+/// Permission bits of a file.
+const OWNER_EXECUTE: u32 = 0o100;
+const WORLD_READ: u32 = 0o004;
 
 /// The text or digest of each file.
 type Versions = BTreeMap<String, SecretText>;
@@ -58,7 +68,9 @@ fn login_key(text: &str) -> Option<&Path> {
 pub(crate) fn destination(folder: &Path) -> Option<PathBuf> {
     let login = read(&folder.join("choria.cfg")).ok()?;
     let home = login_folder(&login)?;
-    (home.canonicalize().ok() != folder.canonicalize().ok()).then(|| home.to_owned())
+
+    let is_used_in_place = home.canonicalize().ok() == folder.canonicalize().ok();
+    if is_used_in_place { None } else { Some(home.to_owned()) }
 }
 
 /// The provisioner.yaml of a site if its key is usable on this machine, otherwise the login of an admin.
@@ -68,6 +80,7 @@ pub(crate) fn control_file(configuration: PathBuf) -> PathBuf {
         return configuration;
     }
 
+    // The configuration is SITE/provisioner/provisioner.yaml.
     let site = Files::view(configuration.ancestors().nth(2).unwrap_or(&configuration));
     let others = site.folders("clients").into_iter().map(|name| format!("clients/{name}"));
     let admin = std::iter::once("client".to_owned()).chain(others).find(|folder| {
@@ -85,6 +98,7 @@ pub(super) fn service_group() -> Option<u32> {
     uzers::get_group_by_name(SERVICE_ACCOUNT).map(|group| group.gid())
 }
 
+/// Runs the command, and returns the text for the user. Conflicts are found before anything is installed.
 pub(super) fn install(
     args: &InstallArgs,
     options: &FolderArgs,
@@ -92,7 +106,10 @@ pub(super) fn install(
 ) -> Result<String, SiteError> {
     let absolute = |path: &Path| std::path::absolute(path).map_err(unreadable(path));
     let source = absolute(&args.source.clone().unwrap_or_else(|| options.dir.join("provisioner")))?;
-    let _site = args.source.is_none().then(|| Files::lock(&options.dir, options.dry_run)).transpose()?;
+    let _site_lock = match args.source {
+        Some(_) => None,
+        None => Some(Files::lock(&options.dir, options.dry_run)?),
+    };
 
     let configuration = yaml::values(&read(&source.join("provisioner.yaml"))?).map_err(|error| {
         unusable(&source.join("provisioner.yaml"), format!("line {}: {error}", error.place.line))
@@ -111,18 +128,20 @@ pub(super) fn install(
 
     let state_dir = absolute(args.state.as_deref().unwrap_or(Path::new(state_dir)))?;
     let state = StateMove::prepare(source.join("state"), state_dir)?;
-    let copy = Installation::prepare(&source, &target, options, is_forced)?;
+    let installation = Installation::prepare(&source, &target, options, is_forced)?;
 
     let mut lines: Vec<_> =
-        copy.writes.iter().map(|(path, ..)| format!("  written  {}", path.display())).collect();
-    lines.extend(
-        state.iter().map(|state| format!("  moved    {} to {}", state.from.display(), state.to.display())),
-    );
+        installation.writes.iter().map(|write| format!("  written  {}", write.path.display())).collect();
+    if let Some(state) = &state {
+        lines.push(format!("  moved    {} to {}", state.from.display(), state.to.display()));
+    }
 
     if !options.dry_run {
         // The state goes first, so that the service never starts with these files and without it.
-        state.map_or(Ok(()), |state| state.run(group))?;
-        copy.run(&target, group)?;
+        if let Some(state) = state {
+            state.run(group)?;
+        }
+        installation.run(&target, group)?;
     }
 
     if lines.is_empty() {
@@ -132,15 +151,22 @@ pub(super) fn install(
     Ok(format!("{heading}:\n{}", join(lines)))
 }
 
-#[derive(Default)]
+/// All that has to be written to the destination.
 struct Installation {
-    /// Each with its content, and whether it is a program.
-    writes: Vec<(PathBuf, Bytes, bool)>,
+    writes: Vec<FileToInstall>,
+    /// The site's files, as the bases for the next installation.
     versions: Versions,
     log: ChangeLog,
 }
 
+struct FileToInstall {
+    path: PathBuf,
+    bytes: Bytes,
+    is_program: bool,
+}
+
 impl Installation {
+    /// Merges the files in `source` with those in `target`, in memory.
     fn prepare(
         source: &Path,
         target: &Path,
@@ -149,9 +175,17 @@ impl Installation {
     ) -> Result<Self, SiteError> {
         let installed: Option<Versions> = state::load(&Files::view(target), INSTALLED)?;
         let origin: Versions = state::load(&Files::view(source), ORIGIN)?.unwrap_or_default();
-        let is_of_this_site = content(&target.join("admin.token"))? == content(&source.join("admin.token"))?;
-        let mut earlier = installed.or(is_of_this_site.then_some(origin)).unwrap_or_default();
 
+        // The token never changes, so it identifies a site. Files that were copied from this site by hand
+        // have no record, so `origin` stands in as their base.
+        let is_of_this_site = content(&target.join("admin.token"))? == content(&source.join("admin.token"))?;
+        let mut bases = match installed {
+            Some(installed) => installed,
+            None if is_of_this_site => origin,
+            None => Versions::new(),
+        };
+
+        // The log counts the site's changes of these files, so a lower count reveals an outdated copy.
         let log: ChangeLog = state::load(&Files::view(source), CHANGES)?.unwrap_or_default();
         let installed_log: ChangeLog = state::load(&Files::view(target), CHANGES)?.unwrap_or_default();
         if is_of_this_site && log.count < installed_log.count && !is_forced {
@@ -159,29 +193,25 @@ impl Installation {
                        Use the site's present files, or add --force";
             return Err(unusable(source, why));
         }
+        // The log lists every rename of an admin or reader. Only those since the last installation are new.
         let renames = log.renames.get(installed_log.renames.len()..).unwrap_or_default();
 
         let mut conflicts = Conflicts::new(&options.conflicts);
-        let mut installation = Self::default();
+        let mut writes = Vec::new();
+        let mut versions = Versions::new();
 
         for name in list(source, &|name| name == "state" || name.starts_with('.'))? {
             let path = target.join(&name);
             let new = content(&source.join(&name))?.unwrap_or_default();
             let found = content(&path)?;
-            let base = earlier.remove(&name);
+            let base = bases.remove(&name);
 
             let result = match &found {
                 Some(found) if *found != new && is_credential(&name) => {
-                    let is_replaced =
-                        base.is_some_and(|base| base.0.starts_with(DIGEST) && base != version(&name, found));
-                    if is_replaced {
-                        let why =
-                            "it was replaced here; to go on using it, copy it to the site's provisioner/";
-                        conflicts.add(&path.display().to_string(), why).choose(found, &new).clone()
-                    } else {
-                        new.clone()
-                    }
+                    let winner = credential_winner(&name, &path, base.as_ref(), found, &mut conflicts);
+                    winner.choose(found, &new).clone()
                 }
+                // The package's placeholder has no edits to keep, so it falls through and is replaced.
                 Some(found) if *found != new && !is_of_package(&name, found) => {
                     let mut file = InstalledFile { name: &name, path: &path, base, found: found.clone() };
                     if name == "rules.yaml" {
@@ -193,37 +223,28 @@ impl Installation {
             };
 
             if found.as_ref() != Some(&result) {
-                let is_program = source.join(&name).metadata().is_ok_and(|meta| meta.mode() & 0o100 != 0);
-                installation.writes.push((path, result, is_program));
+                let is_program =
+                    source.join(&name).metadata().is_ok_and(|meta| meta.mode() & OWNER_EXECUTE != 0);
+                writes.push(FileToInstall { path, bytes: result, is_program });
             }
-            installation.versions.insert(name.clone(), version(&name, &new));
+            versions.insert(name.clone(), version(&name, &new));
         }
+
         conflicts.refuse()?;
-        Ok(Self { log, ..installation })
+        Ok(Self { writes, versions, log })
     }
 
     fn run(&self, target: &Path, group: Option<u32>) -> Result<(), SiteError> {
-        // New files are for those who may read the installed configuration, or else for the folder's owner.
-        let of = |meta: fs::Metadata| Access {
-            mode: meta.mode() & 0o777,
-            user: Some(meta.uid()),
-            group: Some(meta.gid()),
-        };
-        let usual = match (target.join("admin.token").metadata(), target.metadata()) {
-            (Ok(meta), _) => of(meta),
-            _ if group.is_some() => Access { mode: 0o640, user: None, group },
-            (_, Ok(meta)) => Access { mode: 0o600, ..of(meta) },
-            _ => Access { mode: 0o600, user: None, group: None },
-        };
-        let mask = if usual.mode & 0o040 == 0 { 0o700 } else { 0o750 };
-        let access = |mode: u32| Access { mode: mode & mask, ..usual };
+        let usual = usual_access(target, group);
+        let mask = if usual.mode & GROUP_READ == 0 { 0o700 } else { 0o750 };
+        let access = |mode: u32| FileAccess { mode: mode & mask, ..usual };
 
-        for (path, bytes, is_program) in &self.writes {
-            // A file that everybody may read, such as a placeholder, may get secrets now.
-            let existing = path.metadata().ok().map(of).filter(|found| found.mode & 0o004 == 0);
+        for FileToInstall { path, bytes, is_program } in &self.writes {
+            // A file keeps its permissions unless everybody may read it: a placeholder may get secrets now.
+            let existing = access_of(path).filter(|found| found.mode & WORLD_READ == 0);
             let wanted = existing.unwrap_or_else(|| access(if *is_program { 0o750 } else { 0o640 }));
 
-            create_parents(path, access(0o750), &mut Vec::new()).map_err(unwritable(path))?;
+            durable::create_parents(path, access(0o750), &mut Vec::new()).map_err(unwritable(path))?;
             replace(path, bytes, wanted).map_err(unwritable(path))?;
         }
 
@@ -236,6 +257,46 @@ impl Installation {
     }
 }
 
+/// New files are for those who may read the installed token, or else for the service's group, or else for the
+/// folder's owner.
+fn usual_access(target: &Path, group: Option<u32>) -> FileAccess {
+    if let Some(access) = access_of(&target.join("admin.token")) {
+        return access;
+    }
+    if group.is_some() {
+        return FileAccess { mode: 0o640, user: None, group };
+    }
+
+    match access_of(target) {
+        Some(folder) => FileAccess { mode: 0o600, ..folder },
+        None => FileAccess { mode: 0o600, user: None, group: None },
+    }
+}
+
+/// The permissions and owners of an existing file or folder.
+fn access_of(path: &Path) -> Option<FileAccess> {
+    let meta = path.metadata().ok()?;
+    Some(FileAccess { mode: meta.mode() & 0o777, user: Some(meta.uid()), group: Some(meta.gid()) })
+}
+
+/// A key, token or certificate can't be merged. The site's one wins, unless somebody has replaced the
+/// installed one, which is a conflict.
+fn credential_winner(
+    name: &str,
+    path: &Path,
+    base: Option<&SecretText>,
+    found: &[u8],
+    conflicts: &mut Conflicts<'_>,
+) -> Side {
+    let is_replaced = base.is_some_and(|base| base.0.starts_with(DIGEST) && *base != version(name, found));
+    if !is_replaced {
+        return Side::New;
+    }
+
+    let why = "it was replaced here; to go on using it, copy it to the site's provisioner/";
+    conflicts.add(&path.display().to_string(), why)
+}
+
 /// A file in the destination that differs from the site's.
 struct InstalledFile<'a> {
     name: &'a str,
@@ -246,7 +307,9 @@ struct InstalledFile<'a> {
 }
 
 impl InstalledFile<'_> {
-    /// A removed admin must also leave the policies that exist only here.
+    /// Applies the changes of admins and readers to an edited rules.yaml, because a removed admin must also
+    /// leave the access policies that exist only here. The base gets the same changes, so that the merge
+    /// doesn't take them for local edits.
     fn follow_operators(&mut self, before: &Description, after: &Description, renames: &[(String, String)]) {
         let is_edited = self.base != Some(version(self.name, &self.found));
         if !is_edited || before == after {
@@ -260,36 +323,46 @@ impl InstalledFile<'_> {
         }
     }
 
+    /// Returns the content that the file is to have, given the site's `new` one.
     fn merge(self, new: &Bytes, conflicts: &mut Conflicts<'_>) -> Bytes {
         let Self { name, path, base, found } = self;
         let shown = path.display().to_string();
 
-        if base == Some(version(name, new)) {
+        let is_unchanged_in_site = base == Some(version(name, new));
+        if is_unchanged_in_site {
             return found;
         }
-        // No change of a site replaces this file.
+
+        // A site never changes its token, so a different one is a conflict even if nobody has edited it.
         if name == "admin.token" {
             let why =
                 "it differs, so the keys beside it may be those of another network; they would be replaced";
             return conflicts.add(&shown, why).choose(found, new.clone());
         }
-        if base == Some(version(name, &found)) {
+
+        let is_unedited = base == Some(version(name, &found));
+        if is_unedited {
             return new.clone();
         }
 
-        if let (Some(SecretText(base)), Ok(found), Ok(new)) =
-            (&base, str::from_utf8(&found), str::from_utf8(new))
+        // Both sides have changed. They can only be merged if all three versions are known as text.
+        if let Some(SecretText(base)) = &base
             && !base.starts_with(DIGEST)
+            && let Ok(found) = str::from_utf8(&found)
+            && let Ok(new) = str::from_utf8(new)
         {
             return conflicts.merge(&shown, base, found, new).as_bytes().to_vec().into();
         }
+
         let why = "it differs from the site's file; your choice applies to the whole file";
         conflicts.add(&shown, why).choose(found, new.clone())
     }
 }
 
-/// As much of a description as tells the callers that the provisioner's files in this folder know.
+/// A description with just the operators that the provisioner's files in this folder know, and the kind of
+/// network. That is all that `callers::update` needs.
 fn operators(folder: &Path) -> Description {
+    // Only a network with certificates has this file.
     let mut description =
         Description { certificates: folder.join("image.public").exists(), ..Description::default() };
 
@@ -303,7 +376,7 @@ fn operators(folder: &Path) -> Description {
     description
 }
 
-/// The site makes these, and nobody edits them.
+/// Whether this is a file that the site makes and nobody edits: a key, a login or the list of operators.
 fn is_credential(name: &str) -> bool {
     let Some((stem, ending)) = name.rsplit_once('.') else { return false };
     let is_login =
@@ -320,6 +393,7 @@ fn is_of_package(name: &str, bytes: &[u8]) -> bool {
         && str::from_utf8(bytes).is_ok_and(|text| text.lines().all(sets_nothing))
 }
 
+/// What is recorded of a file: its text, or only its digest if it is large, binary or a credential.
 fn version(name: &str, bytes: &[u8]) -> SecretText {
     let is_small = u64::try_from(bytes.len()).is_ok_and(|size| size <= SMALL_FILE);
     match str::from_utf8(bytes) {
@@ -328,6 +402,7 @@ fn version(name: &str, bytes: &[u8]) -> SecretText {
     }
 }
 
+/// The move of an instance's journal and other state, from the site's folder to where it is used from now on.
 struct StateMove {
     from: PathBuf,
     to: PathBuf,
@@ -363,7 +438,10 @@ impl StateMove {
     }
 
     fn run(&self, group: Option<u32>) -> Result<(), SiteError> {
-        let user = group.and_then(|_| uzers::get_user_by_name(SERVICE_ACCOUNT)).map(|user| user.uid());
+        let user = match group {
+            Some(_) => uzers::get_user_by_name(SERVICE_ACCOUNT).map(|user| user.uid()),
+            None => None,
+        };
 
         // The journal comes last, because it is useless without its key.
         let mut names = list(&self.from, &|name| name == "lock")?;
@@ -371,17 +449,20 @@ impl StateMove {
         for name in names {
             let bytes = content(&self.from.join(&name))?.unwrap_or_default();
             let path = self.to.join(name);
-            replace(&path, &bytes, Access { mode: 0o600, user, group }).map_err(unwritable(&path))?;
+            replace(&path, &bytes, FileAccess { mode: 0o600, user, group }).map_err(unwritable(&path))?;
         }
+
         fs::remove_dir_all(&self.from).map_err(unwritable(&self.from))
     }
 }
 
+/// Reads a whole file. `None` if it doesn't exist.
 fn content(path: &Path) -> Result<Option<Bytes>, SiteError> {
-    match path.metadata() {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        found => found.and_then(|meta| read_bytes(path, meta.len())).map(Some).map_err(unreadable(path)),
-    }
+    let metadata = match path.metadata() {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+        result => result.map_err(unreadable(path))?,
+    };
+    read_bytes(path, metadata.len()).map(Some).map_err(unreadable(path))
 }
 
 /// The files below a folder. `is_skipped` only sees the names at the top.

@@ -1,4 +1,7 @@
 //! Creates and loads the keys of a network.
+//!
+//! A *seed* is a private Ed25519 key in hexadecimal, and the *issuer* is the key that signs a network's
+//! tokens. The signing code has no clock and no source of randomness, so it gets both from here, as *terms*.
 
 use std::path::Path;
 use std::time::Duration;
@@ -27,7 +30,7 @@ pub(crate) fn password() -> Result<Zeroizing<String>, SiteError> {
     Ok(Zeroizing::new(hex::encode(random::<24>()?.as_slice())))
 }
 
-/// The key for the commands of an operator.
+/// Creates the key with which an operator's commands are encrypted.
 pub(super) fn control_key() -> Result<Zeroizing<String>, SiteError> {
     Ok(Zeroizing::new(hex::encode(random::<32>()?.as_slice())))
 }
@@ -43,6 +46,7 @@ fn seconds(validity: Duration) -> i64 {
     i64::try_from(validity.as_secs()).unwrap_or(i64::MAX)
 }
 
+/// The terms of a token that is valid from now. Without `validity`, it never expires.
 pub(crate) fn token_terms(validity: Option<Duration>) -> Result<TokenTerms, SiteError> {
     Ok(TokenTerms { now: clock::now(), seconds: validity.map(seconds), random: *random()? })
 }
@@ -55,23 +59,32 @@ pub(crate) fn load_issuer(file: &Path) -> Result<SigningKey, SiteError> {
     parse_seed(&read(file)?, file)
 }
 
+/// Parses a seed that was read from `file`.
 pub(super) fn parse_seed(text: &str, file: &Path) -> Result<SigningKey, SiteError> {
     let key = SigningKey::from_text(text).ok().filter(|key| key.ed25519_public().is_some());
     let key = key.ok_or_else(|| unusable(file, "an issuer's seed has 64 hexadecimal digits"))?;
-    // A public key has the same form.
+
+    // A public key has the same form as a seed, so only the name of the file can tell them apart.
     if file.extension().is_some_and(|ending| ending == "public") {
         return Err(unusable(file, "this is the issuer's public key; use its seed"));
     }
     Ok(key)
 }
 
-/// Returns the CA and the text of its key.
+/// Returns the CA and the text of its key. By default, the key is in the `.key` file beside the certificate,
+/// or else in the same file.
 pub(crate) fn load_authority(
     file: &Path,
     key: Option<&Path>,
 ) -> Result<(Authority, Zeroizing<String>), SiteError> {
     let beside = file.with_extension("key");
-    let key = read(key.unwrap_or(if beside.exists() { &beside } else { file }))?;
+    let key_file = match key {
+        Some(given) => given,
+        None if beside.exists() => beside.as_path(),
+        None => file,
+    };
+
+    let key = read(key_file)?;
     let authority =
         Authority::from_pem(&read(file)?, &key).map_err(|error| unusable(file, causes(&error)))?;
     Ok((authority, key))

@@ -1,5 +1,12 @@
 //! Where the files of a site are written, and where they are used.
+//!
+//! Files are written below the site's folder, and often copied to another machine. Their *home* is the
+//! absolute path at which they are used, and so the one that the generated configurations contain.
+//!
+//! A *site* is what `init` generates for a Choria network, and its description is site.yaml. It has `joined`
+//! if the network existed before; then the brokers are not its own, and share one folder of additions.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use quartermaster_actors::link::ServerAddress;
@@ -18,6 +25,7 @@ pub(super) const BROKER_DATA: &str = "/var/lib/choria/broker";
 pub(super) struct SiteOperator {
     pub name: String,
     pub role: OperatorRole,
+    /// The folder with the operator's login, relative to the site.
     pub folder: String,
 }
 
@@ -37,6 +45,7 @@ impl SiteOperator {
 
 /// `dir` is always the site's folder.
 impl Description {
+    /// Whether the provisioner runs as the packaged service or from the Helm chart, which have fixed paths.
     pub(super) const fn is_packaged(&self) -> bool {
         self.service || self.kubernetes
     }
@@ -62,7 +71,7 @@ impl Description {
         format!("broker/{}", self.short_name(broker))
     }
 
-    /// Its host, with the port if that is needed to tell it from the others.
+    /// The broker's host, with the port if that is needed to tell it from the others.
     pub(super) fn short_name(&self, broker: &ServerAddress) -> String {
         match self.brokers.iter().filter(|other| other.host() == broker.host()).count() {
             1 => broker.host().to_owned(),
@@ -73,28 +82,32 @@ impl Description {
     /// Where the files of this broker are used.
     pub(crate) fn broker_home(&self, dir: &Path, broker: &ServerAddress) -> String {
         match self.broker_folder.as_deref() {
+            // Only a single broker beside a provisioner that is started by hand runs from the site's folder.
             None if self.is_packaged() || self.joined || self.brokers.len() > 1 => BROKER_FOLDER.to_owned(),
             None | Some(HERE) => dir.join(self.folder_of(broker)).display().to_string(),
             Some(folder) => folder.to_owned(),
         }
     }
 
-    /// Where JetStream keeps its data, after it has begun with empty storage so many times.
+    /// Where JetStream keeps its data. Each of the `resets` to empty storage takes a new, numbered folder, so
+    /// the old data stays on disk.
     pub(super) fn broker_store(&self, dir: &Path, broker: &ServerAddress, resets: u32) -> String {
         let home = self.broker_home(dir, broker);
         let folder = match &self.broker_data {
             Some(folder) => folder.clone(),
+            // Data doesn't belong in /etc.
             None if home.starts_with("/etc/") => BROKER_DATA.to_owned(),
             None => format!("{home}/streams"),
         };
         if resets == 0 { folder } else { format!("{folder}-{}", resets.saturating_add(1)) }
     }
 
+    /// Whether two brokers on one host would use the same folder for their data.
     pub(super) fn has_colliding_brokers(&self, dir: &Path) -> bool {
-        let mut stores = std::collections::BTreeSet::new();
-        self.own_brokers()
-            .iter()
-            .any(|broker| !stores.insert((broker.host(), self.broker_store(dir, broker, 0))))
+        let brokers = self.own_brokers();
+        let stores: BTreeSet<_> =
+            brokers.iter().map(|broker| (broker.host(), self.broker_store(dir, broker, 0))).collect();
+        stores.len() < brokers.len()
     }
 
     /// The brokers whose files the site has.
@@ -102,7 +115,8 @@ impl Description {
         if self.joined { &[] } else { &self.brokers }
     }
 
-    /// The host of a broker, followed by its former ones.
+    /// The host of a broker, followed by those that it had before it was renamed, which servers may still
+    /// use.
     pub(super) fn hosts_of(&self, broker: &ServerAddress) -> Vec<String> {
         let mut hosts = vec![broker.host().to_owned()];
         for (old, new) in &self.former_brokers {

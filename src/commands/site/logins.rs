@@ -1,4 +1,11 @@
 //! Makes the keys, tokens and certificates that a site lacks.
+//!
+//! A *login* is a private key with its token or certificate. Unlike configurations, logins are not generated
+//! each time: a missing one has usually been moved to where it is used. This file also signs
+//! provisioning.jwt, the token in the image of servers. All files are only staged.
+//!
+//! A *site* is the folder of `init`; `applied` is its description before this change. In a network with
+//! tokens, the *issuer* is the key that signs them. It is in `offline/`, which is usually kept elsewhere.
 
 use quartermaster_actors::link::ServerAddress;
 use quartermaster_proto::choria::authority::{Authority, CertificateUse};
@@ -36,14 +43,18 @@ pub(crate) struct Login {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LoginKind {
     Broker,
+    /// The login with which instances reach servers in provisioning mode.
     Provisioner,
+    /// The login with which instances reach running servers, in a network with tokens.
     Fleet,
+    /// The key that signs the tokens or certificates of servers.
     Signer,
     Admin,
     Reader,
 }
 
 impl Description {
+    /// All logins that a site with this description has.
     pub(super) fn logins(&self) -> Vec<Login> {
         let mut logins = Vec::new();
         let mut add = |stem: &str, name: &str, kind| {
@@ -78,6 +89,7 @@ impl Site {
         self.description.logins()
     }
 
+    /// Makes the logins that are new in the description, were removed by this change, or were asked for.
     pub(super) fn update_logins(&mut self) -> Result<(), SiteError> {
         let known = self.applied.logins();
         let endings = if self.description.uses_tokens() { ["jwt", "seed"] } else { ["pem", "key"] };
@@ -86,17 +98,22 @@ impl Site {
             if known.contains(login) && !self.lacks(&login.stem, endings) {
                 continue;
             }
-            match login.kind {
-                _ if self.description.uses_tokens() => self.make_token(login)?,
-                LoginKind::Signer => {
-                    self.trusted_authority()?;
-                    self.make_signer(&login.stem)?;
-                }
-                _ => self.make_certificate(login)?,
+
+            if self.description.uses_tokens() {
+                self.make_token(login)?;
+            } else if login.kind == LoginKind::Signer {
+                // This refuses the CA of another network.
+                self.trusted_authority()?;
+                self.make_signer(&login.stem)?;
+            } else {
+                self.make_certificate(login)?;
             }
         }
+
         let brokers = self.description.own_brokers().to_vec();
-        brokers.iter().try_for_each(|broker| self.update_broker_login(broker))?;
+        for broker in &brokers {
+            self.update_broker_login(broker)?;
+        }
 
         if self.lacks("provisioner/admin", ["token"]) {
             self.files.secret("provisioner/admin.token", keys::password()?);
@@ -105,7 +122,8 @@ impl Site {
         self.update_image_token()
     }
 
-    /// Whether one of these files is missing and has to be made.
+    /// Whether one of these files has to be made: this change has removed it, or it is missing and the
+    /// operator has asked for it.
     fn lacks<const N: usize>(&self, stem: &str, endings: [&str; N]) -> bool {
         let mut names = endings.iter().map(|ending| format!("{stem}.{ending}"));
         names.any(|name| self.files.is_removed(&name) || self.is_wanted(&name))
@@ -116,7 +134,7 @@ impl Site {
         let (authority, _) = self.authority()?;
         let roots = blocks(self.shared.trusted.as_deref().unwrap_or_default(), CERTIFICATE);
 
-        // Signing reports an expired CA.
+        // An expired CA leads to no root either. It passes here, because signing reports the real cause.
         let now = clock::now().seconds();
         if now < authority.expires() && !leads_to(&blocks(&authority.chain(), CERTIFICATE), &roots, now) {
             let file = self.args.ca.clone().unwrap_or_else(|| self.files.path("offline/ca.pem"));
@@ -137,13 +155,15 @@ impl Site {
         let (authority, own_key) = self.authority()?;
         let (chain, key) = if authority.may_delegate() {
             let key = KeyPair::generate()?;
-            // `--renew` can't reach into Vault.
-            let terms =
-                certificate_terms(if uses_vault { ROOT_VALIDITY } else { self.description.validity })?;
+            // `--renew` can't reach into Vault, so a signer there is valid for as long as a root.
+            let validity = if uses_vault { ROOT_VALIDITY } else { self.description.validity };
+            let terms = certificate_terms(validity)?;
             (authority.delegate(SIGNER_NAME, &key, terms)?, Zeroizing::new(key.serialize_pem()))
         } else {
+            // The CA allows no CA below it, so it signs for servers itself.
             (authority.chain(), own_key)
         };
+        self.check_signer(&chain)?;
 
         if uses_vault {
             self.files.secret("vault/bundle.pem", [key.as_str(), &chain].concat());
@@ -165,12 +185,14 @@ impl Site {
         let issuer = self.issuer()?;
         let key = keys::seed(&login.stem, &mut self.files)?;
 
-        let mut token =
-            role.token(&login.name, &key, &issuer, token_terms(Some(self.description.validity))?)?;
+        let terms = token_terms(Some(self.description.validity))?;
+        let mut token = role.token(&login.name, &key, &issuer, terms)?;
+
+        // A reader's token is that of an admin with fewer permissions.
         if login.kind == LoginKind::Reader {
             let claims =
                 parse_client(&token).map_err(|error| unusable(&self.files.path(&name), causes(&error)))?;
-            // Any request to a server needs the first. The server's policy decides which ones it answers.
+            // Any request to a server needs `fleet_management`. Its policy decides which ones it answers.
             let permissions = ClientPermissions {
                 fleet_management: true,
                 events_viewer: true,
@@ -178,6 +200,7 @@ impl Site {
             };
             token = sign_claims(&ClientClaims { permissions, ..claims }, &issuer)?;
         }
+
         self.files.secret(name, token);
         Ok(())
     }
@@ -188,34 +211,30 @@ impl Site {
         let key = KeyPair::generate_rsa_for(&PKCS_RSA_SHA256, RsaKeySize::_2048)?;
         let terms = certificate_terms(self.description.validity)?;
 
-        self.files.public(format!("{stem}.pem"), authority.issue(name, CertificateUse::Client, &key, terms)?);
+        let certificate = authority.issue(name, CertificateUse::Client, &key, terms)?;
+        self.add_certificate(stem, certificate)?;
         self.files.secret(format!("{stem}.key"), key.serialize_pem());
         Ok(())
     }
 
+    /// A broker needs a certificate for all of its host names, and in a network with tokens also a token.
     fn update_broker_login(&mut self, broker: &ServerAddress) -> Result<(), SiteError> {
         let stem = format!("{}/broker", self.description.folder_of(broker));
         let validity = self.description.validity;
         let hosts = self.description.hosts_of(broker);
         let hosts_before = self.predecessor(broker).map(|old| self.applied.hosts_of(old));
+        let is_new = hosts_before.is_none();
+        let has_other_hosts = hosts_before.as_ref() != Some(&hosts);
 
-        if hosts_before.as_ref() != Some(&hosts) || self.lacks(&stem, ["pem", "key"]) {
-            let key_file = format!("{stem}.key");
-            let key = if let Some(text) = self.files.get(&key_file)? {
-                KeyPair::from_pem(&text)
-                    .map_err(|error| unusable(&self.files.path(&key_file), causes(&error)))?
-            } else {
-                let key = KeyPair::generate()?;
-                self.files.secret(key_file, key.serialize_pem());
-                key
-            };
+        if has_other_hosts || self.lacks(&stem, ["pem", "key"]) {
+            let key = self.load_or_make_key(&format!("{stem}.key"))?;
             let terms = certificate_terms(validity)?;
             let certificate =
                 self.trusted_authority()?.issue_to_broker(broker.host(), &hosts, &key, terms)?;
-            self.files.public(format!("{stem}.pem"), certificate);
+            self.add_certificate(&stem, certificate)?;
         }
 
-        if self.description.uses_tokens() && (hosts_before.is_none() || self.lacks(&stem, ["jwt", "seed"])) {
+        if self.description.uses_tokens() && (is_new || self.lacks(&stem, ["jwt", "seed"])) {
             let issuer = self.issuer()?;
             let key = keys::seed(&stem, &mut self.files)?;
             let token = broker_token(&self.member_name(broker), &key, &issuer, token_terms(Some(validity))?)?;
@@ -224,7 +243,20 @@ impl Site {
         Ok(())
     }
 
-    /// Adds the subjects of operators' commands to the tokens that lack them, as soon as the issuer's key is here.
+    fn load_or_make_key(&mut self, file: &str) -> Result<KeyPair, SiteError> {
+        if let Some(text) = self.files.get(file)? {
+            return KeyPair::from_pem(&text)
+                .map_err(|error| unusable(&self.files.path(file), causes(&error)));
+        }
+
+        let key = KeyPair::generate()?;
+        self.files.secret(file, key.serialize_pem());
+        Ok(key)
+    }
+
+    /// Adds the subjects of operators' commands to the tokens that lack them, as soon as the issuer's key is
+    /// here. Admins and readers send commands such as `status` on these subjects, and instances answer with
+    /// the login `fleet`. Certificates list no subjects, so they need nothing.
     fn allow_commands(&mut self) -> Result<(), SiteError> {
         if !self.description.uses_tokens() {
             self.history.serves_operators = true;
@@ -233,12 +265,13 @@ impl Site {
 
         let issuer = self.issuer().ok();
         for login in self.logins() {
-            let [sends, receives] = match login.kind {
-                LoginKind::Fleet => [REPLIES, REQUESTS],
-                LoginKind::Admin | LoginKind::Reader => [REQUESTS, REPLIES],
+            let (sends, receives) = match login.kind {
+                LoginKind::Fleet => (REPLIES, REQUESTS),
+                LoginKind::Admin | LoginKind::Reader => (REQUESTS, REPLIES),
                 _ => continue,
-            }
-            .map(|prefix| format!("{prefix}.>"));
+            };
+            let sends = format!("{sends}.>");
+            let receives = format!("{receives}.>");
 
             let name = format!("{}.jwt", login.stem);
             let token = self.files.get(&name)?.unwrap_or_default();
@@ -252,7 +285,10 @@ impl Site {
                 claims.sub_subjects.push(receives);
                 self.files.secret(name, sign_claims(&claims, issuer)?);
             }
-            self.history.serves_operators |= login.kind == LoginKind::Fleet;
+
+            if login.kind == LoginKind::Fleet {
+                self.history.serves_operators = true;
+            }
         }
 
         if !self.history.serves_operators {
@@ -263,13 +299,17 @@ impl Site {
         Ok(())
     }
 
+    /// Whether provisioning.jwt has to name other brokers or another SRV domain than before.
     fn has_other_targets(&self) -> bool {
         let has_other_brokers = self.applied.brokers != self.description.brokers;
         self.applied.srv_domain != self.description.srv_domain
             || (has_other_brokers && self.description.srv_domain.is_none())
     }
 
+    /// Signs provisioning.jwt again if the change affects it. Its claim `cht` is the provisioning token. That
+    /// is the secret which the provisioner must present to servers.
     fn update_image_token(&mut self) -> Result<(), SiteError> {
+        // The operator makes provisioning.jwt, so this can only remind them.
         if self.shared.has_foreign_image {
             if self.has_other_targets() {
                 self.notes.push("Make a provisioning.jwt with the new brokers for your images.".to_owned());
@@ -279,14 +319,16 @@ impl Site {
 
         let claims = self.files.get(IMAGE_TOKEN)?.and_then(|text| parse_provisioning(text.trim()).ok());
         let has_token = claims.as_ref().is_some_and(|claims| claims.cht == *self.shared.token);
-        if claims.is_some() && !has_token && self.shared.token == self.applied_token {
+        let is_token_replaced = self.shared.token != self.applied_token;
+        // The token differs although this command has not replaced it, so it was edited by hand.
+        if claims.is_some() && !has_token && !is_token_replaced {
             let note = "Warning: `token` in provisioner.yaml is not that of the provisioning.jwt which servers have. \
                         Unless `previous_token` has theirs, they can't be renewed. Set it back, and use \
                         `quartermaster rotate token`.";
             self.notes.push(note.to_owned());
         }
 
-        let needs_token = self.shared.token != self.applied_token && !has_token;
+        let needs_token = is_token_replaced && !has_token;
         if needs_token || self.has_other_targets() || self.lacks("image/provisioning", ["jwt"]) {
             self.make_image_token()?;
         }
@@ -305,10 +347,11 @@ impl Site {
             extensions: None,
             facts: FACTS_FILES,
         };
+
         // It never expires, because a server with an expired one can't be renewed.
         let mut new = image.claims(token_terms(None)?);
         if let Some(domain) = &self.description.srv_domain {
-            // Choria refuses a token with both.
+            // Choria refuses a token with both the URLs of brokers (`chu`) and an SRV domain (`chsrv`).
             new.chu.clear();
             new.chsrv.clone_from(domain);
         }
@@ -329,6 +372,7 @@ impl Site {
         Ok(())
     }
 
+    /// The key that signs provisioning.jwt: the issuer, or a separate key in a network with certificates.
     fn image_signer(&self) -> Result<SigningKey, SiteError> {
         const SEED: &str = "offline/image.seed";
         if self.description.uses_tokens() {
@@ -344,7 +388,8 @@ impl Site {
     }
 }
 
-/// Only such a client token may be signed again, so that a changed one gains no permissions.
+/// Whether the issuer itself has signed this client token. Only such a token may be signed again, so that a
+/// changed one gains no permissions.
 pub(super) fn has_signed(issuer: &SigningKey, token: &str) -> bool {
     let public = issuer.ed25519_public();
     let key = VerifyKey::Ed25519(public.unwrap_or_default());

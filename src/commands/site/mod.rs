@@ -1,8 +1,11 @@
 //! A site: the folder of `init`, whose files follow from its description and its keys.
 //!
-//! [`Site::open`] reads the folder, a command changes the site in memory, and [`Site::commit`] makes the files
-//! match it. Keys and logins are made once (`logins`). All other files are generated each time (`texts`), and
-//! merged with the operator's edits (`merge`). `files` writes all changes or none.
+//! [`Site::open`] reads the folder, a command changes the site in memory, and [`Site::commit`] makes the
+//! files match it. Keys and logins are made once (`logins`). All other files are generated each time
+//! (`texts`), and merged with the operator's edits (`merge`). `files` writes all changes or none.
+//!
+//! The *description* is site.yaml, which lists the brokers, provisioners and operators of a Choria network. A
+//! *login* is a key with its token or certificate.
 
 mod adopt;
 mod brokers;
@@ -23,12 +26,14 @@ pub(crate) mod rotation;
 mod state;
 mod texts;
 mod update;
+mod verify;
 
 use std::path::{Path, PathBuf};
 
 use quartermaster_proto::choria::authority::{Authority, AuthorityError};
 use quartermaster_proto::choria::chain::IssueError;
 use quartermaster_proto::choria::sign::SigningKey;
+use quartermaster_proto::choria::trust::ChainRefusal;
 use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::exit::Exit;
 use quartermaster_runtime::text::causes;
@@ -54,7 +59,7 @@ pub(crate) enum SiteError {
     /// The change would do harm, or needs a decision.
     #[error("{0}")]
     Refused(String),
-    /// A line for each.
+    /// The change conflicts with the operator's edits. There is a line for each conflict.
     #[error("nothing was written, because the change conflicts with your edits")]
     Conflicts(Vec<String>),
     #[error("cannot read {}", path.display())]
@@ -80,6 +85,8 @@ pub(crate) enum SiteError {
     Key(#[from] rcgen::Error),
     #[error(transparent)]
     Certificate(#[from] AuthorityError),
+    #[error("nothing was written, because Choria would refuse {file}")]
+    Unaccepted { file: String, source: ChainRefusal },
     #[error(transparent)]
     Token(#[from] IssueError),
     #[error("the system did not provide random bytes")]
@@ -165,31 +172,37 @@ impl FolderArgs {
     }
 }
 
-/// Reads a file that is usually kept elsewhere.
+/// Reads a file of `offline/`, which is usually kept on another machine. `alternative` ends the error
+/// message.
 fn offline(files: &Files, name: &str, alternative: &str) -> Result<Zeroizing<String>, SiteError> {
     files.get(name)?.ok_or_else(|| SiteError::Usage(format!("{name} is not here: put it back{alternative}")))
 }
 
+/// A site in memory: what its folder has, and the change that a command is making.
 pub(crate) struct Site {
-    /// Absolute.
+    /// The absolute path of the folder.
     pub dir: PathBuf,
+    /// The description that the files will follow after the commit.
     pub description: Description,
+    /// The secrets and public keys on which the files have to agree.
     pub shared: Shared,
     pub files: Files,
     /// The description that the files on disk follow.
     applied: Description,
-    /// The provisioning token that they have.
+    /// The provisioning token, the secret shared with new servers, that the files on disk have.
     applied_token: Zeroizing<String>,
+    /// What earlier changes have left for this one, such as the generated texts without edits.
     history: History,
     args: FolderArgs,
-    /// Missing files below these paths are made. Others are assumed to have been moved to where they are used.
+    /// Missing files below these paths are made. Others are assumed to have been moved to where they are
+    /// used.
     missing: Vec<PathBuf>,
     /// The old and the new name of each operator that this change renames.
     renames: Vec<(String, String)>,
     /// Accept a change that can lock servers out, or lose state.
     is_forced: bool,
-    /// For the end of the report.
-    notes: Vec<String>,
+    /// Paragraphs for the end of the report.
+    pub notes: Vec<String>,
 }
 
 impl Site {
@@ -205,6 +218,7 @@ impl Site {
             shared: Shared::default(),
             history: History::default(),
             args: args.clone(),
+            // Every file is below the empty path, so all of them are made.
             missing: vec![PathBuf::new()],
             renames: Vec::new(),
             is_forced: false,
@@ -212,13 +226,17 @@ impl Site {
         })
     }
 
-    /// Locks the folder and reads it. One without a description is adopted with the next commit.
+    /// Locks the folder and reads it. If an earlier release wrote it without a description, one is worked out
+    /// from its files (`adopt`), and written with the next commit.
     pub(crate) fn open(args: &FolderArgs) -> Result<Self, SiteError> {
         let mut site = Self::new(args, Description::default())?;
-        if let Some(why) = [STATE, INITIALISED_FILE].iter().find_map(|name| how_to_read(&site.dir.join(name)))
-        {
-            return Err(unusable(&site.dir, why));
+        // If permissions keep this user out, say how to get access before anything else fails.
+        for name in [STATE, INITIALISED_FILE] {
+            if let Some(why) = how_to_read(&site.dir.join(name)) {
+                return Err(unusable(&site.dir, why));
+            }
         }
+
         site.files = Files::lock(&site.dir, args.dry_run)?;
         site.missing.clear();
 
@@ -226,6 +244,7 @@ impl Site {
             site.applied = stored.description(&site.files)?;
             site.shared = stored.shared;
             site.history = stored.history;
+            // Instances use the secrets in provisioner.yaml, so an edit there goes before the stored ones.
             adopt::follow_edited_secrets(&mut site)?;
         } else {
             adopt::adopt(&mut site)?;
@@ -253,6 +272,7 @@ impl Site {
         let report = Report::new(&self, &edited)?;
 
         if !self.args.dry_run {
+            // From this log, `site install` recognises outdated files, and learns of renamed operators.
             changes::record(&mut self.files, &self.renames)?;
             self.files.commit(&report.to_string())?;
         }
@@ -261,7 +281,7 @@ impl Site {
 
     /// Whether this file is missing and was asked for.
     fn is_wanted(&self, name: &str) -> bool {
-        // Naming its folder is not enough to replace the signer.
+        // The signer signs the credentials of all servers, so naming its folder is not enough to replace it.
         let is_signer = name.starts_with("provisioner/signer.");
         let covers = |path: &PathBuf| {
             Path::new(name).starts_with(path) && !(is_signer && path == Path::new("provisioner"))
@@ -269,6 +289,7 @@ impl Site {
         self.missing.iter().any(covers) && !self.files.has(name)
     }
 
+    /// Loads the key that signs the network's tokens, and refuses that of another network.
     pub(crate) fn issuer(&self) -> Result<SigningKey, SiteError> {
         let key = self.args.load_issuer(&self.files)?;
         if self.shared.issuer.is_some() && key.ed25519_public() != self.shared.issuer {

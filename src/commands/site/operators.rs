@@ -1,53 +1,80 @@
-//! Follows a change of the admins and readers.
+//! Follows a change of a site's *operators*, its admins and readers.
+//!
+//! Each has a Choria login, a *control key* that encrypts commands to the instances, and lines in the action
+//! policies of servers. A login can't be revoked, so a removal takes effect through the other two.
+//!
+//! A *site* is the folder of `init`, and `applied` is its description before the change. Files are only
+//! *staged*, that is, changed in memory. Instances, the running provisioners, give servers the policies in
+//! rules.yaml.
 
+use super::layout::SiteOperator;
 use super::state::SecretText;
 use super::{Site, SiteError, callers, keys};
 
 pub(super) const RULES: &str = "provisioner/rules.yaml";
 
 impl Site {
+    /// Stages what follows from the operators that were added, removed, renamed or given another role.
     pub(super) fn update_operators(&mut self) -> Result<(), SiteError> {
         let before = self.applied.operators();
         let after = self.description.operators();
 
         for old in before.iter().filter(|old| !after.contains(old)) {
-            for ending in ["jwt", "seed", "pem", "key"] {
-                self.files.remove(&format!("{}.{ending}", old.stem()));
-            }
-            if after.iter().all(|new| new.name != old.name) {
+            let has_other_role = after.iter().any(|new| new.name == old.name);
+            if !has_other_role {
                 self.history.control_keys.remove(&old.name);
                 self.history.removed_operators.insert(old.name.clone());
             }
-            self.notes.push(format!(
-                "Choria can't revoke a login: brokers accept the old one of {} until it expires. \
-                 See docs/site.md#admins-and-readers.",
-                old.name
-            ));
+            self.remove_login(old);
         }
 
         for operator in &after {
-            let name = &operator.name;
-            if self.history.removed_operators.remove(name) && !self.is_forced {
-                return Err(SiteError::Refused(format!(
-                    "nothing was written, because servers would also obey the login that {name} had before it was \
-                     removed. Choose another name, or add --force if that login has expired or is in safe hands"
-                )));
-            }
-
-            let ending = if self.description.uses_tokens() { "seed" } else { "key" };
-            let is_lost = self.is_wanted(&format!("{}.{ending}", operator.stem()));
-            if is_lost || !self.history.control_keys.contains_key(name) {
-                self.history.control_keys.insert(name.clone(), SecretText(keys::control_key()?));
-            }
+            self.admit_operator(operator)?;
         }
 
         if before == after { Ok(()) } else { self.update_policies() }
     }
 
-    /// Most sites write their own rules, so the callers are changed wherever they are, and not by a merge.
+    fn remove_login(&mut self, old: &SiteOperator) {
+        for ending in ["jwt", "seed", "pem", "key"] {
+            self.files.remove(&format!("{}.{ending}", old.stem()));
+        }
+
+        self.notes.push(format!(
+            "Choria can't revoke a login: brokers accept the old one of {} until it expires. \
+             See docs/site.md#admins-and-readers.",
+            old.name
+        ));
+    }
+
+    /// Refuses the name of a removed operator, and makes a control key if the operator needs one.
+    fn admit_operator(&mut self, operator: &SiteOperator) -> Result<(), SiteError> {
+        let name = &operator.name;
+        let was_removed = self.history.removed_operators.remove(name);
+        if was_removed && !self.is_forced {
+            return Err(SiteError::Refused(format!(
+                "nothing was written, because servers would also obey the login that {name} had before it was \
+                 removed. Choose another name, or add --force if that login has expired or is in safe hands"
+            )));
+        }
+
+        // The control key lies beside the login, so it is replaced when that has been lost. The user says so
+        // with `site apply --missing`, which `is_wanted` reflects.
+        let ending = if self.description.uses_tokens() { "seed" } else { "key" };
+        let is_lost = self.is_wanted(&format!("{}.{ending}", operator.stem()));
+        if is_lost || !self.history.control_keys.contains_key(name) {
+            self.history.control_keys.insert(name.clone(), SecretText(keys::control_key()?));
+        }
+        Ok(())
+    }
+
+    /// Changes the *callers* in rules.yaml, the names that its action policies allow. Most sites write their
+    /// own rules, into which a newly generated file can't be merged, so the names are changed in place.
     fn update_policies(&mut self) -> Result<(), SiteError> {
         self.require_editable(RULES)?;
 
+        // Edits are found by comparing the file with the text that was generated last. That text changes too,
+        // so that this doesn't look like an edit by the operator.
         if let Some(generated) = self.history.generated.get_mut(RULES) {
             generated.0 =
                 callers::update(&generated.0, &self.applied, &self.description, &self.renames).into();

@@ -1,5 +1,10 @@
-//! `init --renew`: new tokens and certificates for the keys in a site's folder. It needs no description, and also
-//! works on a part of the folder.
+//! `init --renew`: new tokens and certificates for the keys in a site's folder.
+//!
+//! The keys stay the same, and only what the given issuer or CA has signed before is signed again. It needs
+//! no description (site.yaml), and also works on a part of the folder.
+//!
+//! A *site* is the folder that `init` wrote, and a *login* is a key with its token or certificate. The
+//! *issuer* is the key that signs the tokens of a network.
 
 use std::path::Path;
 use std::time::Duration;
@@ -21,14 +26,18 @@ use super::logins::has_signed;
 use super::merge::{join, settings};
 use super::rotation::has_moved_signer;
 use super::state::StoredSite;
+use super::verify::require_accepted;
 use super::{Description, Files, FolderArgs, LoginKind, Site, SiteError};
 use crate::account::how_to_read;
 
+/// Renews all logins in the folder, and returns the text for the user.
 pub(crate) fn renew(args: &FolderArgs, validity: Duration) -> Result<String, SiteError> {
     let dir = args.absolute_dir()?;
+    // `how_to_read` only returns advice if permissions keep this user from reading the file.
     if let Some(why) = how_to_read(&dir.join("provisioner/choria.cfg")) {
         return Err(unusable(&args.dir, why));
     }
+
     let mut files = Files::lock(&dir, false)?;
     let description = match StoredSite::read(&files)? {
         Some(stored) => stored.description(&files)?,
@@ -40,6 +49,7 @@ pub(crate) fn renew(args: &FolderArgs, validity: Duration) -> Result<String, Sit
     if found.is_empty() {
         return Err(unusable(&args.dir, "it has no logins of `init`; name their folder with --dir"));
     }
+
     let mut skipped = Vec::new();
     for name in missing {
         let why = how_to_read(&files.path(&name));
@@ -53,12 +63,14 @@ pub(crate) fn renew(args: &FolderArgs, validity: Duration) -> Result<String, Sit
     for name in found {
         let file = files.path(&name);
         if file.extension().is_some_and(|ending| ending == "jwt") {
-            let renewed = token(&file, &args.load_issuer(&files)?, validity)?;
+            let renewed = renew_token(&file, &args.load_issuer(&files)?, validity)?;
             files.secret(name, renewed);
             continue;
         }
 
         let (authority, _) = args.load_authority(&files)?;
+        // The signer is the intermediate CA for servers. While the root is being replaced, the signer moves
+        // to the other root before `authority` does.
         if name == "provisioner/signer.pem" && has_moved_signer(&files, &authority)? {
             skipped.push(format!("{name}: it belongs to the other root until the rotation's phase `switch`"));
             continue;
@@ -69,39 +81,55 @@ pub(crate) fn renew(args: &FolderArgs, validity: Duration) -> Result<String, Sit
         if left < validity {
             note = format!(", but the certificates end with their CA in {}", rounded(left));
         }
-        match certificate(&file, &authority, validity)? {
-            Some(renewed) => files.public(name, renewed),
+
+        match renew_certificate(&file, &authority, validity)? {
+            Some(renewed) => {
+                let roots = files.get("provisioner/ca.pem")?.unwrap_or_else(|| authority.anchor().into());
+                require_accepted(&name, &renewed, &roots)?;
+                files.public(name, renewed);
+            }
             None => skipped.push(format!("{name}: it is your CA itself, which expires in {}", rounded(left))),
         }
     }
 
-    skipped.extend(description.vault.is_some().then(|| "the CA and the token in Vault".to_owned()));
-    skipped.extend(
-        description.joined.then(|| "the logins of the brokers, which `init` did not make".to_owned()),
-    );
-
-    let mut report = vec![format!("Renewed for {}{note}:", rounded(validity))];
-    report.extend(files.names().map(|name| format!("  {name}")));
-    if !skipped.is_empty() {
-        report.push(format!("\nNot renewed:\n  {}", skipped.join("\n  ")));
+    if description.vault.is_some() {
+        skipped.push("the CA and the token in Vault".to_owned());
     }
-    report.push("\nCopy the renewed files to where they are used; `quartermaster site install` does that for a service.".to_owned());
-    report.push("Quartermaster reads them by itself; restart the brokers one by one.".to_owned());
+    // A site that has joined an existing network uses that network's brokers.
+    if description.joined {
+        skipped.push("the logins of the brokers, which `init` did not make".to_owned());
+    }
 
-    let report = join(report);
+    let report = report(&files, validity, &note, &skipped);
+    // This counts the change, so that `site install` can refuse an older copy of the files.
     super::changes::record(&mut files, &[])?;
     files.commit(&report)?;
     Ok(report)
 }
 
-/// As much of a description as tells which logins a folder should have.
+/// Lists the staged files and what was skipped. `note` continues the heading.
+fn report(files: &Files, validity: Duration, note: &str, skipped: &[String]) -> String {
+    let mut report = vec![format!("Renewed for {}{note}:", rounded(validity))];
+    report.extend(files.names().map(|name| format!("  {name}")));
+    if !skipped.is_empty() {
+        report.push(format!("\nNot renewed:\n  {}", skipped.join("\n  ")));
+    }
+
+    report.push("\nCopy the renewed files to where they are used; `quartermaster site install` does that for a service.".to_owned());
+    report.push("Quartermaster reads them by itself; restart the brokers one by one.".to_owned());
+    join(report)
+}
+
+/// Guesses from the files of a folder without a description which logins it should have.
 fn guess(files: &Files) -> Result<Description, SiteError> {
+    let uses_vault = files.has("vault/setup.sh") || files.has("provisioner/vault.token");
     let mut description = Description {
         certificates: ["provisioner/provisioner.pem", "client/admin.pem", "broker/ca.pem"]
             .iter()
             .any(|name| files.has(name)),
         joined: files.has("broker/additions.conf"),
-        vault: (files.has("vault/setup.sh") || files.has("provisioner/vault.token")).then(String::new),
+        // Vault's address doesn't matter here.
+        vault: uses_vault.then(String::new),
         ..Description::default()
     };
 
@@ -109,6 +137,7 @@ fn guess(files: &Files) -> Result<Description, SiteError> {
         .get("provisioner/choria.cfg")?
         .or(files.get("client/client.conf").ok().flatten())
         .unwrap_or_default();
+
     let brokers = settings::value(&login, "plugin.choria.middleware_hosts").unwrap_or_default();
     // Without a valid list, only the brokers in the folder are known.
     drop(description.set("brokers", brokers));
@@ -142,51 +171,73 @@ pub(super) fn expiry_table(site: &Site) -> Result<String, SiteError> {
     let mut lines =
         vec!["Logins are valid until these times; `quartermaster init --renew` extends them:".to_owned()];
     for name in login_files(&site.applied, &site.files) {
-        let end = site.files.get(&name)?.map(|text| {
-            let client = parse_client(text.trim()).ok().and_then(|claims| claims.standard.exp);
-            let end = client.or_else(|| parse_server(text.trim()).ok()?.standard.exp);
-            end.or_else(|| expiry_dates(&text).min()).map_or_else(|| "unknown".to_owned(), clock::rfc3339)
-        });
-        lines.push(format!("  {:<22}{name}", end.as_deref().unwrap_or("not in this folder")));
+        let end = match site.files.get(&name)? {
+            Some(text) => expiry(&text).map_or_else(|| "unknown".to_owned(), clock::rfc3339),
+            None => "not in this folder".to_owned(),
+        };
+        lines.push(format!("  {end:<22}{name}"));
     }
     Ok(join(lines))
 }
 
+/// When a client's token, a broker's token or a chain of certificates expires, in Unix seconds.
+fn expiry(text: &str) -> Option<i64> {
+    let of_client = parse_client(text.trim()).ok().and_then(|claims| claims.standard.exp);
+    let of_token = of_client.or_else(|| parse_server(text.trim()).ok()?.standard.exp);
+    of_token.or_else(|| expiry_dates(text).min())
+}
+
 /// Only what this issuer has signed is signed again, so a changed token gains no permissions.
-fn token(file: &Path, issuer: &SigningKey, validity: Duration) -> Result<String, SiteError> {
-    let (text, public) = (read(file)?, issuer.ed25519_public());
-    let (jwt, key) = (text.trim(), VerifyKey::Ed25519(public.unwrap_or_default()));
+fn renew_token(file: &Path, issuer: &SigningKey, validity: Duration) -> Result<String, SiteError> {
+    let text = read(file)?;
+    let jwt = text.trim();
     let terms = token_terms(Some(validity))?;
     let foreign = || unusable(file, "it was not signed by this issuer; move it away to renew the others");
+
     if let Ok(claims) = parse_client(jwt) {
         if !has_signed(issuer, jwt) {
             return Err(foreign());
         }
         return Ok(renew_client_token(claims, issuer, terms)?);
     }
+
+    // Otherwise it is a broker's token. It may have expired, so it is verified as of the time of its signing.
+    let key = VerifyKey::Ed25519(issuer.ed25519_public().unwrap_or_default());
     let signed_at = parse_server(jwt).ok().and_then(|claims| claims.standard.iat).ok_or_else(foreign)?;
     let claims = verify_server(jwt, &key, WallClock::from_seconds(signed_at)).map_err(|_| foreign())?;
-    let own = keys::load_issuer(&file.with_extension("seed"))?;
-    if claims.standard.is_chained() || claims.standard.public_key != own.ed25519_public().map(hex::encode) {
+
+    let broker_key = keys::load_issuer(&file.with_extension("seed"))?;
+    let is_for_this_key = claims.standard.public_key == broker_key.ed25519_public().map(hex::encode);
+    // A chained token was signed by a key below the issuer, and not by the issuer itself.
+    if claims.standard.is_chained() || !is_for_this_key {
         return Err(foreign());
     }
-    Ok(broker_token(&claims.identity, &own, issuer, terms)?)
+    Ok(broker_token(&claims.identity, &broker_key, issuer, terms)?)
 }
 
 /// Only what this authority has signed itself is signed again. `None` for its own certificate.
-fn certificate(file: &Path, authority: &Authority, validity: Duration) -> Result<Option<String>, SiteError> {
-    let (old, own) = (blocks(&read(file)?, CERTIFICATE), blocks(&authority.chain(), CERTIFICATE));
-    let [old, own] = [&old, &own].map(|chain| chain.get(..1).unwrap_or_default());
-    if old == own {
-        // The authority allows none below it, and signs for servers itself.
+fn renew_certificate(
+    file: &Path,
+    authority: &Authority,
+    validity: Duration,
+) -> Result<Option<String>, SiteError> {
+    // Only the first certificate of each chain counts, because the signature has to be a direct one.
+    let old_chain = blocks(&read(file)?, CERTIFICATE);
+    let old = old_chain.get(..1).unwrap_or_default();
+    let signer_chain = blocks(&authority.chain(), CERTIFICATE);
+    let signer = signer_chain.get(..1).unwrap_or_default();
+    if old == signer {
+        // A CA that allows no intermediate below it signs for servers itself, so signer.pem is its own
+        // certificate.
         return Ok(None);
     }
-    let facts = old
-        .first()
-        .and_then(|der| CertificateFacts::of(der))
-        .filter(|_| leads_to(old, own, clock::now().seconds()));
-    let facts = facts
-        .ok_or_else(|| unusable(file, "it was not signed by this CA; move it away to renew the others"))?;
+
+    let foreign = || unusable(file, "it was not signed by this CA; move it away to renew the others");
+    let facts = old.first().and_then(|der| CertificateFacts::of(der)).ok_or_else(foreign)?;
+    if !leads_to(old, signer, clock::now().seconds()) {
+        return Err(foreign());
+    }
+
     let terms = certificate_terms(validity)?;
     if facts.is_authority {
         let key_file = file.with_extension("key");

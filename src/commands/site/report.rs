@@ -1,4 +1,16 @@
 //! Tells the operator which files differ, where they go, and what to restart in which order.
+//!
+//! A change of a site only writes to its folder; the operator has to bring it to the running network. The
+//! steps for that follow from the staged files and from the descriptions before and after the change. The
+//! commands in them are only printed, never run.
+//!
+//! The *site* is the folder of `init`, and has `joined` if its brokers existed before and are managed by
+//! others. An *instance* is a running provisioner. Its *state* is the folder with its records of servers,
+//! which the instances of a cluster also share in JetStream.
+//!
+//! A *description* is the content of site.yaml. The *home* of a broker or an instance is the folder in which
+//! it uses its files; if that is within the site, nothing has to be copied. Machine images contain
+//! provisioning.jwt, which tells new servers where the brokers are.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -32,15 +44,23 @@ const READ_AGAIN: [&str; 9] = [
 
 pub(crate) struct Report {
     is_dry_run: bool,
-    /// A line for each.
+    /// A line for each file that differs.
     files: Vec<String>,
-    /// Each is a sentence, followed by commands.
-    steps: Vec<(String, Vec<String>)>,
+    steps: Vec<OperatorStep>,
     notes: Vec<String>,
 }
 
+/// One numbered thing that the operator has to do.
+struct OperatorStep {
+    sentence: String,
+    /// The shell commands for it, if there are any.
+    commands: Vec<String>,
+}
+
 impl Report {
+    /// `edited` names the files in which edits of the operator were kept.
     pub(super) fn new(site: &Site, edited: &BTreeSet<String>) -> Result<Self, SiteError> {
+        // Hidden files are the site's own records.
         let mut differences = site.files.changes()?;
         differences.retain(|change| !change.name.split('/').any(|part| part.starts_with('.')));
 
@@ -78,35 +98,44 @@ impl fmt::Display for Report {
         } else {
             writeln!(f, "These files differ now:")?;
         }
-        self.files.iter().try_for_each(|line| writeln!(f, "  {line}"))?;
+        for line in &self.files {
+            writeln!(f, "  {line}")?;
+        }
 
         if !self.steps.is_empty() {
             writeln!(f, "\nNext, in this order:")?;
         } else if !self.is_empty() {
             writeln!(f, "\nNothing has to be copied or restarted.")?;
         }
-        for (number, (sentence, commands)) in (1..).zip(&self.steps) {
+        for (number, OperatorStep { sentence, commands }) in (1..).zip(&self.steps) {
             writeln!(f, "  {number}. {sentence}")?;
-            commands.iter().try_for_each(|command| writeln!(f, "       {command}"))?;
+            for command in commands {
+                writeln!(f, "       {command}")?;
+            }
         }
 
-        self.notes.iter().try_for_each(|note| writeln!(f, "\n{note}"))
+        for note in &self.notes {
+            writeln!(f, "\n{note}")?;
+        }
+        Ok(())
     }
 }
 
+/// Collects the steps of a report, in the order in which they have to be taken.
 struct Steps<'a> {
     site: &'a Site,
+    /// The names of the files that differ.
     changed: Vec<&'a str>,
-    list: Vec<(String, Vec<String>)>,
+    list: Vec<OperatorStep>,
 }
 
 impl Steps<'_> {
-    fn say(&mut self, sentence: impl Into<String>) {
-        self.run(sentence, Vec::new());
+    fn add(&mut self, sentence: impl Into<String>) {
+        self.add_commands(sentence, Vec::new());
     }
 
-    fn run(&mut self, sentence: impl Into<String>, commands: Vec<String>) {
-        self.list.push((sentence.into(), commands));
+    fn add_commands(&mut self, sentence: impl Into<String>, commands: Vec<String>) {
+        self.list.push(OperatorStep { sentence: sentence.into(), commands });
     }
 
     /// The changed files directly in a folder.
@@ -115,13 +144,16 @@ impl Steps<'_> {
         split.filter(|(parent, _)| *parent == folder).map(|(_, file)| file).collect()
     }
 
+    /// What has to be ready before anything restarts: DNS, the firewall and Vault.
     fn prepare(&mut self) {
         let Site { applied: before, description: after, .. } = self.site;
 
+        // `former_brokers` keeps all renamings, so only those that this change adds need a step.
         for (old, new) in after.former_brokers.iter().filter(|(old, new)| old.host() != new.host()) {
             if before.former_brokers.get(old) != Some(new) {
-                let [old, new] = [old, new].map(ServerAddress::host);
-                self.say(format!(
+                let old = old.host();
+                let new = new.host();
+                self.add(format!(
                     "Let both {new} and {old} lead to that broker. Servers need the old name for as long as it is in \
                      their provisioning.jwt."
                 ));
@@ -129,22 +161,23 @@ impl Steps<'_> {
         }
 
         let has_other_brokers = before.brokers != after.brokers;
-        if after.srv_domain.is_some() && (has_other_brokers || before.srv_domain != after.srv_domain) {
-            self.run("Publish these records in DNS:", srv_records(self.site));
+        let has_other_domain = before.srv_domain != after.srv_domain;
+        if after.srv_domain.is_some() && (has_other_brokers || has_other_domain) {
+            self.add_commands("Publish these records in DNS:", srv_records(self.site));
         }
-        if let Some(old) = before.srv_domain.as_ref().filter(|old| after.srv_domain.as_ref() != Some(old)) {
-            self.say(format!(
+        if has_other_domain && let Some(old) = &before.srv_domain {
+            self.add(format!(
                 "Keep the SRV records of {old} for as long as a provisioning.jwt names that domain."
             ));
         }
         if has_other_brokers && let Some(warning) = peer_warning(self.site) {
-            self.say(warning);
+            self.add(warning);
         }
 
         if after.vault.is_some() && before.names != after.names {
             let command =
                 format!("vault patch {PKI}/roles/server allowed_domains={}", quoted(&after.names.join(",")));
-            self.run("Let Vault sign the new names:", vec![command]);
+            self.add_commands("Let Vault sign the new names:", vec![command]);
         }
     }
 
@@ -154,13 +187,14 @@ impl Steps<'_> {
 
         let has_new_broker = after.brokers.iter().any(|broker| site.predecessor(broker).is_none());
         if after.joined && (has_new_broker || !self.changed_in("broker").is_empty()) {
-            self.say("Give each broker the lines of broker/additions.conf and the files that they name, and restart it.");
+            self.add("Give each broker the lines of broker/additions.conf and the files that they name, and restart it.");
         }
 
+        // JetStream has to start afresh when a single broker becomes a cluster, or when a broker leaves.
         let is_reset = site.resets_storage();
         if is_reset {
             let old: Vec<_> = before.brokers.iter().map(written).collect();
-            self.say(format!(
+            self.add(format!(
                 "Stop {}, but leave Quartermaster running. JetStream begins with empty storage, and Quartermaster \
                  writes its records back. Back up streams of your own first; the old data stays on disk.",
                 old.join(", ")
@@ -172,7 +206,9 @@ impl Steps<'_> {
             if self.changed_in(&after.folder_of(broker)).is_empty() {
                 continue;
             }
+
             let name = written(broker);
+            // The predecessor is the same broker before the change. After a reset, all start like new ones.
             let old = if is_reset { None } else { site.predecessor(broker) };
             let store = after.broker_store(dir, broker, resets);
 
@@ -183,53 +219,75 @@ impl Steps<'_> {
                 }
                 Some(_) => format!("Restart the broker {name}, and wait until it is back:"),
             };
-            self.run(sentence, broker_commands(site, broker));
+            self.add_commands(sentence, broker_commands(site, broker));
         }
 
         if is_reset {
             let sentence = "Wait until this reports no problem with the broker or JetStream:";
-            self.run(sentence, vec!["quartermaster status".to_owned()]);
+            self.add_commands(sentence, vec!["quartermaster status".to_owned()]);
         }
     }
 
     fn instances(&mut self) {
+        if self.site.description.kubernetes {
+            self.pods();
+        } else {
+            self.state_move();
+            self.machines();
+        }
+    }
+
+    /// The move to Kubernetes, or new files for the pods there.
+    fn pods(&mut self) {
+        let Site { applied: before, dir, .. } = self.site;
+
+        if !before.kubernetes {
+            let home = before.provisioner_home(dir);
+            if !Path::new(&home).starts_with(dir) {
+                self.add(format!("Repeat in provisioner/ all edits that you have made only in {home}."));
+            }
+            self.add_commands(
+                "Install the chart as docs/kubernetes.md says:",
+                vec![CREATE_SECRET.to_owned()],
+            );
+            self.add(
+                "Compare `quartermaster hosts` and `quartermaster removed` with --instance for a pod and for an old \
+                 instance. Stop the old ones only when they agree, and keep their state.",
+            );
+        } else if !self.changed_in("provisioner").is_empty() {
+            let replace = format!("{CREATE_SECRET} --dry-run=client -o yaml | kubectl replace -f -");
+            let restart = "kubectl rollout restart statefulset quartermaster".to_owned();
+            self.add_commands("Replace the secret, and restart the pods:", vec![replace, restart]);
+        }
+    }
+
+    /// The move of an instance's state, if its machine or its folder changes.
+    fn state_move(&mut self) {
+        let Site { applied: before, description: after, dir, .. } = self.site;
+        let old_state = before.state_dir(dir);
+        let state = after.state_dir(dir);
+
+        // New members of a cluster get the records from JetStream, but a single instance has the only copy.
+        let changes_machine = before.instances.iter().all(|old| !after.instances.contains(old));
+        if changes_machine && !before.cluster {
+            self.add(format!(
+                "Stop Quartermaster, and move {old_state} to {state} on its first new machine."
+            ));
+        } else if old_state != state && Path::new(&old_state).starts_with(dir) {
+            self.add(format!("Stop Quartermaster. `site install` moves its state to {state}."));
+        } else if old_state != state {
+            self.add(format!("Stop Quartermaster, and move {old_state} to {state}."));
+        }
+    }
+
+    /// The instances that get new files, those that start, and those that stop.
+    fn machines(&mut self) {
         let site = self.site;
         let Site { applied: before, description: after, dir, .. } = site;
 
         let changed = self.changed_in("provisioner");
         let has_changed = !changed.is_empty();
         let needs_restart = changed.iter().any(|file| !READ_AGAIN.contains(file));
-
-        if after.kubernetes {
-            if !before.kubernetes {
-                let home = before.provisioner_home(dir);
-                if !Path::new(&home).starts_with(dir) {
-                    self.say(format!("Repeat in provisioner/ all edits that you have made only in {home}."));
-                }
-                self.run("Install the chart as docs/kubernetes.md says:", vec![CREATE_SECRET.to_owned()]);
-                self.say(
-                    "Compare `quartermaster hosts` and `quartermaster removed` with --instance for a pod and for an old \
-                     instance. Stop the old ones only when they agree, and keep their state.",
-                );
-            } else if has_changed {
-                let replace = format!("{CREATE_SECRET} --dry-run=client -o yaml | kubectl replace -f -");
-                let restart = "kubectl rollout restart statefulset quartermaster".to_owned();
-                self.run("Replace the secret, and restart the pods:", vec![replace, restart]);
-            }
-            return;
-        }
-
-        let [old_state, state] = [before, after].map(|description| description.state_dir(dir));
-        let changes_machine = before.instances.iter().all(|old| !after.instances.contains(old));
-        if changes_machine && !before.cluster {
-            self.say(format!(
-                "Stop Quartermaster, and move {old_state} to {state} on its first new machine."
-            ));
-        } else if old_state != state && Path::new(&old_state).starts_with(dir) {
-            self.say(format!("Stop Quartermaster. `site install` moves its state to {state}."));
-        } else if old_state != state {
-            self.say(format!("Stop Quartermaster, and move {old_state} to {state}."));
-        }
 
         // An instance that ran alone has to share its records before another one starts.
         let (old, new): (Vec<_>, Vec<_>) =
@@ -243,15 +301,15 @@ impl Steps<'_> {
                 } else {
                     format!("Quartermaster on {name} reads its new files without a restart.")
                 };
-                self.run(sentence, instance_commands(site, name, needs_restart));
+                self.add_commands(sentence, instance_commands(site, name, needs_restart));
             }
         }
         for name in new {
-            self.run(format!("Start Quartermaster on {name}:"), instance_commands(site, name, true));
+            self.add_commands(format!("Start Quartermaster on {name}:"), instance_commands(site, name, true));
         }
 
         for name in before.instances.iter().filter(|name| !after.instances.contains(name)) {
-            self.say(format!(
+            self.add(format!(
                 "Stop Quartermaster on {name} for good, and delete {} there, which has the signer's key.",
                 before.provisioner_home(dir)
             ));
@@ -267,32 +325,32 @@ impl Steps<'_> {
                 "quartermaster reprovision --outdated --wait --why \"the site has changed\"",
             ];
             let sentence = "Bring the change to running servers. If `diff` calls some unknown, write '*' for --outdated:";
-            self.run(sentence, commands.map(str::to_owned).to_vec());
+            self.add_commands(sentence, commands.map(str::to_owned).to_vec());
         }
 
         for operator in after.operators() {
             if !self.changed_in(&operator.folder).is_empty() {
-                self.say(format!("Give {}/ to {}.", operator.folder, operator.name));
+                self.add(format!("Give {}/ to {}.", operator.folder, operator.name));
             }
         }
 
         if self.changed.contains(&IMAGE_TOKEN) {
-            self.say(format!("Put {IMAGE_TOKEN} into your images, in /etc/choria."));
+            self.add(format!("Put {IMAGE_TOKEN} into your images, in /etc/choria."));
         }
         if self.changed_in("image").iter().any(|file| *file != "provisioning.jwt") {
-            self.say(
+            self.add(
                 "The scripts and units in image/ are optional; see docs/admission.md and docs/rescue.md.",
             );
         }
         if after.admission && !before.admission {
-            self.say(
+            self.add(
                 "New servers need an invitation and the script for evidence now; see docs/admission.md.",
             );
         }
     }
 }
 
-/// Delivers the files of a broker, and starts or restarts it.
+/// The commands that deliver the files of a broker, and start or restart it.
 pub(crate) fn broker_commands(site: &Site, broker: &ServerAddress) -> Vec<String> {
     let folder = site.description.folder_of(broker);
     let home = site.description.broker_home(&site.dir, broker);
@@ -314,6 +372,7 @@ pub(crate) fn broker_commands(site: &Site, broker: &ServerAddress) -> Vec<String
     commands
 }
 
+/// The commands that install the provisioner's files on a machine, and with `restarts` also (re)start it.
 fn instance_commands(site: &Site, machine: &str, restarts: bool) -> Vec<String> {
     let home = site.description.provisioner_home(&site.dir);
     let is_local = machine == this_machine();
@@ -347,25 +406,29 @@ pub(crate) fn srv_records(site: &Site) -> Vec<String> {
     site.description.brokers.iter().map(record).collect()
 }
 
+/// The warning about the unprotected ports between brokers, if the site has a cluster of them.
 pub(crate) fn peer_warning(site: &Site) -> Option<String> {
     let brokers = site.description.own_brokers();
+    if brokers.len() < 2 {
+        return None;
+    }
+
     let ports: BTreeSet<_> =
         brokers.iter().map(|broker| broker.port().saturating_add(PEER_PORT_OFFSET)).collect();
     let ports = ports.iter().map(u16::to_string).collect::<Vec<_>>().join(", ");
-
-    (brokers.len() > 1).then(|| {
-        format!(
-            "Brokers reach each other on port {ports} without a login or TLS. Close it to all other machines."
-        )
-    })
+    Some(format!(
+        "Brokers reach each other on port {ports} without a login or TLS. Close it to all other machines."
+    ))
 }
 
 /// A target of scp.
 fn remote(host: &str, path: &str) -> String {
-    quoted(&if host.contains(':') { format!("[{host}]:{path}") } else { format!("{host}:{path}") })
+    let is_ipv6 = host.contains(':');
+    let target = if is_ipv6 { format!("[{host}]:{path}") } else { format!("{host}:{path}") };
+    quoted(&target)
 }
 
-/// One word for a shell.
+/// Quotes a word for a shell, if it needs that.
 pub(crate) fn quoted(word: &str) -> String {
     let is_plain = word.chars().all(|c| c.is_ascii_alphanumeric() || "/._-:,".contains(c));
     if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', "'\\''")) }

@@ -1,4 +1,12 @@
 //! What a site keeps besides its description: the shared secrets, and what earlier changes have left behind.
+//!
+//! It is stored as JSON in the site's hidden folder. [`encode`] and [`load`] wrap it with the version of the
+//! format, and are also used for other records of a site.
+//!
+//! A *site* is the folder in which `init` and `site` generate the files of a Choria network, and its
+//! *description* is site.yaml.
+//!
+//! In names, *image* stands for provisioning.jwt, which is part of the images from which servers start.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,14 +24,15 @@ const FORMAT: u32 = 1;
 /// What the configuration files have to agree on.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Shared {
-    /// The issuer's public key.
+    /// The public key of the issuer, which signs the network's tokens. `None` in a network with certificates.
     pub issuer: Option<[u8; 32]>,
-    /// The provisioning token.
+    /// The provisioning token: the secret in provisioning.jwt, the file with which new servers log in.
     #[serde(with = "secret")]
     pub token: Zeroizing<String>,
-    /// That of the brokers' user `provisioner`.
+    /// The password of the brokers' user `provisioner`.
     #[serde(with = "secret")]
     pub password: Zeroizing<String>,
+    /// The password of the brokers' system account.
     #[serde(with = "secret")]
     pub system_password: Zeroizing<String>,
     /// The roots in every `ca.pem`. `None` if the brokers are not verified.
@@ -34,31 +43,36 @@ pub(crate) struct Shared {
     pub has_foreign_image: bool,
     /// The settings with which servers join a mesh.
     pub mesh: BTreeMap<String, String>,
-    /// The files with the facts of servers, separated by colons. `None` if the rules were adopted.
+    /// The files with the facts of servers, separated by colons. `None` in a folder of an earlier release.
     pub facts: Option<String>,
 }
 
+/// What the next change has to know about earlier ones.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(super) struct History {
-    /// Each generated file without the operator's edits.
+    /// Each generated file without the operator's edits, by name. It is the base of the next merge.
     pub generated: BTreeMap<String, SecretText>,
-    /// The name of each broker in its cluster, by address. JetStream would take another name for another broker.
+    /// The name of each broker in its cluster, by address. It outlives a change of the address, because
+    /// JetStream would treat a new name as a new broker.
     pub members: BTreeMap<String, String>,
     /// Every list of brokers that a server may still have, in provisioning.jwt or in its configuration.
     pub broker_lists: BTreeSet<Vec<String>>,
-    /// How often the brokers have begun with empty storage.
+    /// How often the brokers have begun with empty storage. It is part of the name of JetStream's folder, so
+    /// raising it gives them a new one.
     pub storage_resets: u32,
-    /// The login `fleet` may receive the commands of operators.
+    /// The provisioner's login for running servers (`fleet`) may receive the commands of admins and readers.
     pub serves_operators: bool,
     /// The key for the commands of each operator.
     pub control_keys: BTreeMap<String, SecretText>,
-    /// Their logins can't be revoked, so their names are not used again.
+    /// The logins of removed operators can't be revoked, so their names are not used again.
     pub removed_operators: BTreeSet<String>,
-    /// A rotation doesn't wait for them, although the cluster misses them for a day.
+    /// Provisioners that have left the description. A key rotation doesn't wait for them, although the
+    /// cluster misses them for a day.
     #[serde(default)]
     pub removed_instances: BTreeSet<String>,
 }
 
+/// A text that can be stored, and is wiped from memory when it is dropped.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SecretText(#[serde(with = "secret")] pub Zeroizing<String>);
 
@@ -99,6 +113,7 @@ pub(super) fn load<T: DeserializeOwned>(files: &Files, name: &str) -> Result<Opt
         unusable(&files.path(name), format!("line {} is damaged; restore it from a backup", error.line()))
     };
 
+    // The version is read first, so that a newer format isn't reported as damage.
     let header: Versioned<Option<serde::de::IgnoredAny>> = serde_json::from_str(&text).map_err(damaged)?;
     if header.format > FORMAT {
         return Err(unusable(
@@ -111,6 +126,7 @@ pub(super) fn load<T: DeserializeOwned>(files: &Files, name: &str) -> Result<Opt
     Ok(Some(stored.content))
 }
 
+/// Serialises a `Zeroizing<String>` as a plain string.
 mod secret {
     use serde::{Deserialize as _, Deserializer, Serializer};
     use zeroize::Zeroizing;

@@ -1,4 +1,11 @@
-//! The files that are generated from a site's description.
+//! The configurations and scripts that are generated from a site's description.
+//!
+//! They are generated anew for every change, without regard to the operator's edits, which `update` merges
+//! in afterwards. The logins that they refer to are made in `logins`.
+//!
+//! A *site* is the folder of `init`, and its description is site.yaml. Its network uses certificates, or
+//! tokens that the *issuer* signs. *Operators* are its admins and readers. The *image* is what new servers
+//! boot from, and image.public verifies the provisioning.jwt with which they first log in.
 
 use quartermaster_actors::link::ServerAddress;
 use quartermaster_proto::choria::network::BrokerFile;
@@ -16,6 +23,7 @@ pub(super) const PKI: &str = "choria-pki";
 /// Where the probes of the Helm chart expect the web page.
 const POD_ADDRESS: &str = "0.0.0.0:8322";
 
+/// The modes of new files.
 const SECRET: u32 = 0o600;
 const PUBLIC: u32 = 0o644;
 const PROGRAM: u32 = 0o755;
@@ -42,12 +50,14 @@ pub(super) struct GeneratedFile {
     pub mode: u32,
 }
 
+/// Generates the files of the provisioner, the operators, the brokers, Vault and the image of servers.
 pub(super) fn generate(site: &Site) -> Result<Vec<GeneratedFile>, SiteError> {
     let Site { description, shared, history, .. } = site;
     let mut files = Vec::new();
     let mut add = |folder: &str, name: &str, text: String, mode| {
         files.push(GeneratedFile { name: format!("{folder}/{name}"), text: text.into(), mode });
     };
+    // The folders that get a ca.pem.
     let mut with_roots = vec!["provisioner".to_owned()];
 
     add("provisioner", "provisioner.yaml", provisioner(site)?, SECRET);
@@ -56,6 +66,7 @@ pub(super) fn generate(site: &Site) -> Result<Vec<GeneratedFile>, SiteError> {
     if description.certificates {
         add("provisioner", "image.public", shared.image_key.clone(), PUBLIC);
     }
+    // The files for operators' commands are useless until the provisioner's login may receive such commands.
     if history.serves_operators {
         add("provisioner", "operators.json", operator_list(site), SECRET);
     }
@@ -81,6 +92,8 @@ pub(super) fn generate(site: &Site) -> Result<Vec<GeneratedFile>, SiteError> {
             with_roots.push(folder);
         }
     }
+    // The brokers of a network that existed before `init` only get additional settings. If its
+    // provisioning.jwt existed too (`has_foreign_image`), they know its key already.
     if description.joined {
         let needs_key = description.certificates && !shared.has_foreign_image;
         add("broker", "additions.conf", broker_additions(site, needs_key), SECRET);
@@ -103,6 +116,7 @@ pub(super) fn generate(site: &Site) -> Result<Vec<GeneratedFile>, SiteError> {
     Ok(files)
 }
 
+/// provisioner.yaml, the configuration of the instances.
 fn provisioner(site: &Site) -> Result<String, SiteError> {
     let Site { description, shared, .. } = site;
     let folder = description.provisioner_home(&site.dir);
@@ -112,7 +126,10 @@ fn provisioner(site: &Site) -> Result<String, SiteError> {
         "# `quartermaster check --print-default` explains every key. This file contains secrets.".to_owned(),
         "strict: true\nchoria_cfg: choria.cfg\nrules: rules.yaml".to_owned(),
     ];
-    text.extend(site.history.serves_operators.then(|| "operators: operators.json".to_owned()));
+    if site.history.serves_operators {
+        text.push("operators: operators.json".to_owned());
+    }
+
     text.push(format!("\ntoken: {}", json!(*shared.token)));
     text.extend(rotation::provisioner_lines(site)?);
     text.push(format!("broker_provisioning_password: {}\n", json!(*shared.password)));
@@ -141,24 +158,28 @@ fn provisioner(site: &Site) -> Result<String, SiteError> {
     }
 
     text.push("renewal: {enabled: true}\nduplicates: wait\n".to_owned());
-    text.extend(description.cluster.then(|| "cluster: {mode: shared, connection: fleet}\n".to_owned()));
-    text.extend(
-        description.admission.then(|| "admission: {new: invited, machine_keys: required}\n".to_owned()),
-    );
+    if description.cluster {
+        text.push("cluster: {mode: shared, connection: fleet}\n".to_owned());
+    }
+    if description.admission {
+        text.push("admission: {new: invited, machine_keys: required}\n".to_owned());
+    }
 
     let listen = if description.kubernetes { POD_ADDRESS.to_owned() } else { description.listen.to_string() };
     text.push(format!("listen: \"{listen}\"\nweb:\n  admin_token_file: {}", path("admin.token")));
 
-    text.push(if description.kubernetes {
+    let state_and_log = if description.kubernetes {
         format!("state_dir: {SERVICE_STATE}\nlogfile: stdout")
     } else if description.service {
         "logfile: /var/log/quartermaster/quartermaster.log".to_owned()
     } else {
         format!("state_dir: {}\nlogfile: stderr", path("state"))
-    });
+    };
+    text.push(state_and_log);
     Ok(join(text))
 }
 
+/// operators.json, from which instances know the role and the control key of each operator.
 fn operator_list(site: &Site) -> String {
     let mut list = Map::new();
     for SiteOperator { name, role, .. } in site.description.operators() {
@@ -169,6 +190,7 @@ fn operator_list(site: &Site) -> String {
     format!("{:#}\n", Value::from(list))
 }
 
+/// The name of Choria's security provider for this kind of network.
 const fn provider(site: &Site) -> &'static str {
     if site.description.uses_tokens() { "choria" } else { "file" }
 }
@@ -191,8 +213,13 @@ fn login_files(site: &Site, folder: &str, login: &str) -> Vec<String> {
     text
 }
 
+/// The settings with which a Choria client finds the brokers and logs in, as `name` if that is given.
 fn login(site: &Site, name: Option<&str>, folder: &str, login: &str) -> Vec<String> {
-    let mut text = Vec::from_iter(name.map(|name| format!("identity = {}", site.description.caller(name))));
+    let mut text = Vec::new();
+    if let Some(name) = name {
+        text.push(format!("identity = {}", site.description.caller(name)));
+    }
+
     text.extend([
         format!("plugin.choria.middleware_hosts = {}", site.description.urls()),
         "plugin.choria.use_srv = false".to_owned(),
@@ -202,12 +229,14 @@ fn login(site: &Site, name: Option<&str>, folder: &str, login: &str) -> Vec<Stri
     text
 }
 
+/// choria.cfg, the login of the instances.
 fn provisioner_login(site: &Site) -> String {
     // The instances of a cluster share this file, and are named after their machines.
-    let name = (!site.description.cluster).then_some("quartermaster");
+    let name = if site.description.cluster { None } else { Some("quartermaster") };
     join(login(site, name, &site.description.provisioner_home(&site.dir), "provisioner"))
 }
 
+/// client.conf, the login of an operator.
 fn client_login(site: &Site, operator: &SiteOperator) -> String {
     let folder = site.dir.join(&operator.folder).display().to_string();
     let mut text = login(site, Some(&operator.name), &folder, operator.login());
@@ -220,7 +249,8 @@ fn client_login(site: &Site, operator: &SiteOperator) -> String {
     join(text)
 }
 
-/// Choria has no paths that are relative to a configuration, but it reads choria.conf in the working directory.
+/// Choria has no paths that are relative to a configuration, but it reads choria.conf in the working
+/// directory.
 fn client_project(site: &Site, operator: &SiteOperator) -> String {
     let comment =
         "# In this folder, Choria reads this after client.conf, so the login works wherever the folder is.\n";
@@ -231,13 +261,16 @@ fn client_script(site: &Site, operator: &SiteOperator) -> String {
     format!(
         r#"#!/bin/sh
 # Runs `choria` in this folder, with its login. Don't put the folder into the PATH.
-cd "$(dirname "$0")" || exit
+set -e
+folder=$(dirname "$0")
+cd "$folder"
 MCOLLECTIVE_CERTNAME={} exec choria "$@" --config client.conf
 "#,
         site.description.caller(&operator.name)
     )
 }
 
+/// rules.yaml, which admits the site's names and lets its operators call the servers.
 fn rules(site: &Site) -> String {
     let mut settings = Vec::new();
     if let Some(facts) = &site.shared.facts {
@@ -270,6 +303,7 @@ rules:
     )
 }
 
+/// broker.conf of the broker at this address.
 fn broker(site: &Site, address: &ServerAddress) -> String {
     let Site { description, shared, dir, .. } = site;
     let is_local =
@@ -305,22 +339,46 @@ fn vault_setup(site: &Site) -> String {
     format!(
         r#"#!/bin/sh
 # Gives Vault the CA for servers, and writes the provisioner's token. Log in to Vault first. For OpenBao, set VAULT=bao.
+# It only changes the mount and the policy {PKI}. Run it again after a failure, or for a new token.
 set -eu
-cd "$(dirname "$0")"
+trap '[ $? = 0 ] || echo "setup.sh failed. Correct the cause above, and run it again." >&2' EXIT
+folder=$(dirname "$0")
+cd "$folder"
 vault=${{VAULT:-vault}}
 export VAULT_ADDR={address}
-"$vault" secrets enable -path={PKI} -max-lease-ttl=8760h pki
-"$vault" write {PKI}/config/ca pem_bundle=@bundle.pem >/dev/null
-"$vault" write {PKI}/roles/server allowed_domains={names} allow_glob_domains=true allow_bare_domains=true \
-  allow_wildcard_certificates=false allow_localhost=false allow_ip_sans=false server_flag=false \
-  use_csr_common_name=false use_csr_sans=false max_ttl=8760h >/dev/null
-echo 'path "{PKI}/sign/server" {{ capabilities = ["update"] }}' | "$vault" policy write {PKI} -
-# Quartermaster renews the token while it signs certificates; it ends after a year without any.
-"$vault" write sys/auth/token/tune max_lease_ttl=8760h >/dev/null
-token=$("$vault" token create -orphan -period=8760h -policy={PKI} -field=token)
-cp -p ../provisioner/admin.token ../provisioner/vault.token
-printf '%s\n' "$token" > ../provisioner/vault.token
-rm bundle.pem
+
+if [ -e bundle.pem ]; then
+  # The description tells the mount of an interrupted run from somebody else's, which Vault refuses to replace.
+  checksum=$(cksum < bundle.pem)
+  description="Quartermaster ($checksum)"
+  mounts=$("$vault" secrets list)
+  case $mounts in
+    *"$description"*) ;;
+    *) "$vault" secrets enable -path={PKI} -description="$description" -max-lease-ttl=8760h pki ;;
+  esac
+  "$vault" write {PKI}/config/ca pem_bundle=@bundle.pem >/dev/null
+  "$vault" write {PKI}/roles/server allowed_domains={names} allow_glob_domains=true allow_bare_domains=true \
+    allow_wildcard_certificates=false allow_localhost=false allow_ip_sans=false server_flag=false \
+    use_csr_common_name=false use_csr_sans=false max_ttl=8760h >/dev/null
+else
+  "$vault" read {PKI}/roles/server >/dev/null
+fi
+
+"$vault" policy write {PKI} - <<'POLICY'
+path "{PKI}/sign/server" {{ capabilities = ["update"] }}
+path "{PKI}/roles/server" {{ capabilities = ["read"] }}
+path "auth/token/lookup-self" {{ capabilities = ["read"] }}
+path "auth/token/renew-self" {{ capabilities = ["update"] }}
+POLICY
+
+# Quartermaster renews the token while it runs. Vault shortens the period to its own limit.
+token=$("$vault" token create -orphan -period=768h -policy={PKI} -field=token)
+: "${{token:?Vault returned none}}"
+# The copy gives the file its owner and mode.
+cp -p ../provisioner/admin.token ../provisioner/vault.token.new
+printf '%s\n' "$token" > ../provisioner/vault.token.new
+mv -f ../provisioner/vault.token.new ../provisioner/vault.token
+rm -f bundle.pem
 "#,
         address = quoted(site.description.vault.as_deref().unwrap_or_default()),
         names = quoted(&site.description.names.join(",")),

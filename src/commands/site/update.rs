@@ -1,4 +1,15 @@
 //! Works out, in memory, the files that follow from a site's description.
+//!
+//! This is the core of `init`, `site` and `rotate`. It compares the description that the files follow
+//! (`applied`) with the new one, refuses harmful changes, and stages the logins, the generated files and the
+//! site's own records. Nothing is written here, so an error leaves the folder as it was.
+//!
+//! A *site* is the folder with the files of a Choria network, and its *description* is site.yaml. An
+//! *instance* is a running provisioner. Its *state* is what it knows about servers, such as their *bindings*:
+//! which machine owns each name. With `cluster`, instances share that in JetStream.
+//!
+//! With `service`, instances run as the packaged service, from a copy of `provisioner/` that `site install`
+//! makes. A `joined` site belongs to an existing network, and doesn't make the files of its brokers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,18 +21,23 @@ use super::{DESCRIPTION, Description, Site, SiteError, texts};
 use crate::config::INITIALISED_FILE;
 
 impl Site {
-    /// Returns the generated files that have edits of the operator.
+    /// Stages all files. Returns the names of the generated files that have edits of the operator.
     pub(super) fn update(&mut self) -> Result<BTreeSet<String>, SiteError> {
-        self.description.cluster |= self.description.kubernetes || self.description.instances.len() > 1;
+        if self.description.kubernetes || self.description.instances.len() > 1 {
+            self.description.cluster = true;
+        }
+
         self.description.check().map_err(|error| SiteError::Usage(error.to_string()))?;
         self.check_change()
             .map_err(|why| SiteError::Refused(format!("nothing was written, because {why}")))?;
 
-        // An adopted service was installed from the files as they are now.
+        // A service from an earlier release has no record of its first files yet. It was installed from the
+        // files as they are now, so record them before they change.
         if self.applied.service {
             self.record_origin();
         }
 
+        // A key rotation must not wait for instances that have left.
         let removed = &mut self.history.removed_instances;
         removed.extend(self.applied.instances.iter().cloned());
         removed.retain(|name| !self.description.instances.contains(name));
@@ -31,6 +47,7 @@ impl Site {
         self.update_logins()?;
         let merged = self.update_generated()?;
 
+        // A new service starts with the files that were just generated. An existing record stays as it is.
         if self.description.service {
             self.record_origin();
         }
@@ -38,6 +55,7 @@ impl Site {
         Ok(merged)
     }
 
+    /// Refuses changes that can't work, and without `--force` those that lose data. The error says why.
     fn check_change(&self) -> Result<(), &'static str> {
         let Self { applied: before, description: after, .. } = self;
 
@@ -50,6 +68,7 @@ impl Site {
         if self.shared.has_foreign_image && after.srv_domain.is_some() {
             return Err("`srv_domain` has no effect on a provisioning.jwt that you make yourself");
         }
+
         if self.is_forced {
             return Ok(());
         }
@@ -60,14 +79,18 @@ impl Site {
                         first run `quartermaster site set broker_folder=here broker_data=`",
             );
         }
+
         if before.cluster && !after.cluster {
             return Err(
                 "a cluster keeps the records of servers in JetStream, and they would be lost. A single \
                         instance works with `cluster: true` too. To start without them, add --force",
             );
         }
+
+        // The state of an installed instance is outside of this folder, so it has to be assumed.
         let may_have_state = before.service || before.provisioner_folder.is_some() || self.has_local_state();
-        if after.kubernetes && !before.kubernetes && !before.cluster && may_have_state {
+        let moves_to_kubernetes = after.kubernetes && !before.kubernetes;
+        if moves_to_kubernetes && !before.cluster && may_have_state {
             return Err("the pods would start without the records and bindings of servers. First run \
                         `quartermaster site set cluster=true` and restart the instance, which copies them to \
                         JetStream. To start without them, add --force");
@@ -85,7 +108,8 @@ impl Site {
         Ok(values.is_none_or(|values| values.get("rules").is_some_and(|file| file == "rules.yaml")))
     }
 
-    /// Refuses to change a configuration of the provisioner that is elsewhere. A new one would lack its edits.
+    /// Refuses to change a configuration of the provisioner that is elsewhere. A new one would lack its
+    /// edits. The user can still ask for a new one with `--missing` (`is_wanted`).
     pub(super) fn require_editable(&self, name: &str) -> Result<(), SiteError> {
         let is_needed = [INITIALISED_FILE, "provisioner/choria.cfg"].contains(&name)
             || (name == RULES && self.uses_rules()?);
@@ -97,6 +121,8 @@ impl Site {
         Ok(())
     }
 
+    /// Generates the configurations and merges the operator's edits in. Returns the names of those with
+    /// edits.
     fn update_generated(&mut self) -> Result<BTreeSet<String>, SiteError> {
         let files = texts::generate(self)?;
         let mut earlier = std::mem::take(&mut self.history.generated);
@@ -104,10 +130,12 @@ impl Site {
         let mut merged = BTreeSet::new();
 
         for file in files {
+            // The text that was generated last time is the base of a three-way merge.
             let base = earlier.remove(&file.name).map(|text| text.0);
             let is_unchanged = base.as_ref() == Some(&file.text);
 
             match self.files.get(&file.name)? {
+                // The file has probably been moved to where it is used, and is still right there.
                 None if is_unchanged && !self.is_wanted(&file.name) => {}
                 None => {
                     self.require_editable(&file.name)?;
@@ -124,9 +152,11 @@ impl Site {
             self.history.generated.insert(file.name, SecretText(file.text));
         }
 
+        // What is left was generated before, and is no longer needed.
         for name in earlier.keys() {
             self.files.remove(name);
         }
+
         conflicts.refuse()?;
         Ok(merged)
     }
@@ -144,6 +174,7 @@ impl Site {
         }
     }
 
+    /// Stages site.yaml and the site's stored state.
     fn save(&mut self) -> Result<(), SiteError> {
         let applied = self.description.text();
 

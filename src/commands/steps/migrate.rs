@@ -1,7 +1,15 @@
-//! Reads records of earlier formats.
+//! Reads the records of runs (`record.rs`) that have an earlier format. Each line is a JSON object, whose
+//! member `t` is its kind.
 //!
-//! A record is only ever appended to, so its old lines stay on the disk as they are and are converted while they are read. A line
-//! `format` separates them from the lines that this version adds.
+//! A record is only ever appended to, so its old lines stay on the disk as they are and are converted while
+//! they are read. A line `format` separates them from the lines that this version adds.
+//!
+//! A *run* is one `apply`. Its record notes each call to a provider program, the result, and the calls that
+//! would undo it.
+//!
+//! `began` has the run's variables. `sent` precedes a call, and `ok` or `failed` follows it; a failure is
+//! `clean` if it certainly had no effect. `undoing` starts the rollback, whose lines have the `index` of the
+//! call among those that undo one step.
 
 use quartermaster_kit::provider::{Members, Value};
 
@@ -10,24 +18,28 @@ use super::record::SEALED;
 /// What format 1 has in place of a secret that it didn't encrypt.
 const MASKED: &str = "***";
 
-/// The format of a record whose first line doesn't state it.
+/// The format of a record whose first line doesn't state it. Only format 1 calls that line `run`.
 pub fn format_of(first: &Members) -> u64 {
     if first.get("t").and_then(Value::as_str) == Some("run") { 1 } else { 2 }
 }
 
-/// Converts a line to the current format. Returns `None` for a line that is only informative. What isn't valid in its own format
-/// is passed on, so that the reader reports it.
+/// Converts a line to the current format. Returns `None` for a line that is only informative. What isn't
+/// valid in its own format is passed on, so that the reader reports it.
 pub fn line(format: u64, mut line: Members) -> Option<Members> {
     if format > 1 {
         return Some(line);
     }
-    // Each conversion accepts its own result: versions that wrote format 2 without stating it also appended to these records.
+
+    // Some releases appended lines of format 2 to a record of format 1 without a line `format`. So each
+    // conversion must leave a line unchanged that is already in the new form.
     match line.get("t").and_then(Value::as_str).unwrap_or_default() {
         "unknown" | "outputs" => return None,
         "run" => {
             line.insert("t".to_owned(), "began".into());
             if let Some(Value::Object(variables)) = line.get_mut("vars") {
-                variables.values_mut().for_each(lose_masked);
+                for value in variables.values_mut() {
+                    lose_masked(value);
+                }
             }
         }
         "sent" => {
@@ -36,7 +48,9 @@ pub fn line(format: u64, mut line: Members) -> Option<Members> {
         }
         "ok" => {
             or_default(&mut line, "ms", 0_u64);
-            line.get_mut("outputs").into_iter().for_each(lose_masked);
+            if let Some(outputs) = line.get_mut("outputs") {
+                lose_masked(outputs);
+            }
             list_undo(&mut line);
         }
         "failed" => {
@@ -57,6 +71,7 @@ pub fn line(format: u64, mut line: Members) -> Option<Members> {
         }
         _ => {}
     }
+
     Some(line)
 }
 
@@ -70,7 +85,7 @@ fn or_default(line: &mut Members, name: &str, value: impl Into<Value>) {
     line.entry(name.to_owned()).or_insert_with(|| value.into());
 }
 
-/// Format 1 has a list only for several calls, and no member for none.
+/// Makes `undo` a list. Format 1 has a list only for several calls, and no member for none.
 fn list_undo(line: &mut Members) {
     let calls = match line.remove("undo") {
         None | Some(Value::Null) => Vec::new(),
@@ -81,6 +96,7 @@ fn list_undo(line: &mut Members) {
 }
 
 /// Marks a value as lost if a part of it was masked, so that the mask is never used in place of the secret.
+/// `SEALED` holds an encrypted value, and null there reads as one that can't be decrypted.
 fn lose_masked(value: &mut Value) {
     if value.to_json().contains(MASKED) {
         *value = Value::object([(SEALED, Value::Null)]);

@@ -1,8 +1,12 @@
-//! `quartermaster steps`: runs the provider steps of a configuration without the fleet (docs/plan-apply-undo.md).
+//! `quartermaster steps`: runs the provider steps of a configuration without a broker (docs/steps.md).
 //!
-//! There is one function for each of `plan`, `apply` and `undo`. They check the steps like `quartermaster check` and run them like
-//! a cycle of a server. `session.rs` starts the providers, `output.rs` shows what happens, and `record.rs` is the file that `undo.rs`
-//! needs.
+//! There is one function for each of `plan`, `apply` and `undo`. They check the steps like
+//! `quartermaster check` and run them like the daemon. `session.rs` starts the providers, `output.rs` shows
+//! what happens, and `record.rs` is the file that `undo.rs` needs.
+//!
+//! A *step* calls an action of a *provider*, a program that acts on another system such as DNS. It can refer
+//! to the server's data, and to the reply of the *helper*, the program that decides the server's
+//! configuration.
 
 pub(crate) mod key;
 mod migrate;
@@ -26,7 +30,7 @@ use quartermaster_kit::provider::{
 };
 use quartermaster_providers::provider::{ProviderCall, ProviderReply, ProviderRequest};
 use quartermaster_providers::steps::{
-    Ledger, LedgerRecord, PartialValue, StepSpec, StepTemplate, StepsOutcome, helper_secrets,
+    Ledger, LedgerRecord, StepSpec, StepTemplate, StepsOutcome, helper_secrets,
 };
 use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::config::Faults;
@@ -42,7 +46,7 @@ use self::session::{RunProviders, Schemas, StepsSession};
 use self::undo::{UndoOptions, undo};
 use crate::app::steps::site;
 use crate::app::trace::{TraceError, TraceFile};
-use crate::commands::check::steps::{PlannedSteps, complain, plan};
+use crate::commands::check::steps::{PlannedStep, PlannedSteps, complain, plan};
 use crate::commands::check::{Style, render};
 use crate::commands::provider::{explained, json_object};
 use crate::config::{Config, load_steps};
@@ -61,7 +65,8 @@ pub enum StepsCommand {
 /// The steps and the values that they refer to.
 #[derive(Debug, Clone, clap::Args)]
 pub struct InputArgs {
-    /// YAML file with `providers` and `steps`: the configuration of a provisioner, or one with only these keys
+    /// YAML file with `providers` and `steps`: the configuration of a provisioner, or one with only these
+    /// keys
     #[arg(value_name = "FILE")]
     pub file: PathBuf,
     /// A sample server, to which the steps refer as `server`: JSON like the input of a helper
@@ -114,7 +119,8 @@ pub struct UndoArgs {
     /// The file with the providers, if it was moved
     #[arg(long, value_name = "FILE")]
     pub file: Option<PathBuf>,
-    /// You have checked every step and undo whose outcome is unknown: such steps count as not done, such undos are repeated
+    /// You have checked every step and undo whose outcome is unknown: such steps count as not done, such
+    /// undos are repeated
     #[arg(long)]
     pub decided: bool,
     /// Continue even if the schema of a provider has changed
@@ -180,34 +186,44 @@ fn show_plan(args: &PlanArgs, out: &mut Out) -> Result<Exit, StepsError> {
     let (sample, secrets) = sample(&args.input)?;
     let (config, mut faults) = load(&args.input.file)?;
     let planned = plan(&config, &sample, &mut faults);
-    usable(&faults)?;
+    report_faults(&faults)?;
+
     let text = if args.json { format!("{}\n", to_json(&planned.steps)) } else { to_text(&planned.steps) };
     out.escaped(&secrets.mask(&text));
     Ok(Exit::Success)
 }
 
 async fn apply(args: &ApplyArgs) -> Result<Exit, StepsError> {
-    let Interrupts { first: stop, second: stop_undo, .. } = Interrupts::listen()?;
+    let interrupts = Interrupts::listen()?;
     let (sample, secrets) = sample(&args.input)?;
     let (config, mut faults) = load(&args.input.file)?;
     let planned = plan(&config, &sample, &mut faults);
-    usable(&faults)?;
+    report_faults(&faults)?;
+
+    // The daemon configures the server between these two lists. Here there is none, so they run as one.
     let SiteSteps { before, after } = site(&config)?;
     let specs: Vec<StepSpec> = before.iter().chain(after.iter()).cloned().collect();
     refuse_unknown_values(&specs, &sample)?;
+
     let trace = args.output.trace_wire.as_deref().map(TraceFile::create).transpose()?;
     let names = specs.iter().map(|spec| spec.provider.clone()).collect();
     let run = run_id();
     let providers = RunProviders::new(&config, &names, &run, &secrets, trace.as_ref());
+
+    // An early return only leaves this block, so the providers are always closed.
     let applied = async {
         let schemas = tokio::select! {
             schemas = providers.start(&config, &secrets) => schemas,
-            () = stop.cancelled() => return Err(StepsError::Input("interrupted before the first step".to_owned())),
+            () = interrupts.first.cancelled() => {
+                return Err(StepsError::Input("interrupted before the first step".to_owned()));
+            }
         };
+        // A provider without a schema has failed to start, and its error was printed.
         if schemas.len() < names.len() {
             return Err(StepsError::Faults);
         }
         validate(&planned, &providers, &schemas, &mut faults).await?;
+
         let header = RunHeader::new(run, &config.yaml_file, &schemas);
         let path = args.record_dir.join(format!("steps_{}.jsonl", header.run));
         let record = RunRecord::create(&path, &header, key::read_or_create(None)?, secrets.clone())?;
@@ -215,32 +231,52 @@ async fn apply(args: &ApplyArgs) -> Result<Exit, StepsError> {
             RunOutput { json: args.output.json, secrets: secrets.clone(), view: Arc::new(StepsView) };
         let path = record.path.display().to_string();
         output.note("record", vec![("path", path.as_str().into())], &format!("record {path}"));
+
+        // The ledger is the state of the steps in memory, and the record is its log on disk.
         let ledger = Ledger::of(&[LedgerRecord::Began { run: header.run, scope: None }]);
         let session = StepsSession::new(&providers, schemas, record, ledger, output);
-        let ended = session.unless_broken(session.context(&stop).run(&specs, sample).await)?;
-        let (status, why) = match ended {
-            StepsOutcome::AllDone => ("succeeded", None),
-            StepsOutcome::Failed { step, error, .. } if !stop.is_cancelled() => {
-                ("failed", Some(format!("step {step}: {error}")))
-            }
-            StepsOutcome::Failed { .. } | StepsOutcome::Stopped => {
-                ("interrupted", Some("a signal stopped the run".to_owned()))
-            }
-        };
-        if let Some(why) = why.as_deref().filter(|_| !args.keep) {
-            session.undo(why, &stop_undo).await?;
-        } else {
-            session.show_unknown();
-        }
-        session.end(status, why.as_deref(), None)?;
-        Ok(if why.is_none() { Exit::Success } else { Exit::Failure })
+        let outcome = session.context(&interrupts.first).run(&specs, sample).await;
+        // There is no outcome if the steps have stopped because the record could not be written.
+        let outcome = session.unless_broken(outcome)?;
+        finish_run(&session, outcome, args, &interrupts).await
     };
+
     let exit = applied.await;
     providers.close().await;
     exit
 }
 
-/// SIGINT and SIGTERM.
+/// Undoes a run that didn't succeed, unless `--keep` is given, and records how it ended.
+async fn finish_run(
+    session: &StepsSession,
+    outcome: StepsOutcome,
+    args: &ApplyArgs,
+    interrupts: &Interrupts,
+) -> Result<Exit, StepsError> {
+    let (status, why) = match outcome {
+        StepsOutcome::AllDone => ("succeeded", None),
+        StepsOutcome::Failed { step, error, .. } if !interrupts.first.is_cancelled() => {
+            ("failed", Some(format!("step {step}: {error}")))
+        }
+        StepsOutcome::Failed { .. } | StepsOutcome::Stopped => {
+            ("interrupted", Some("a signal stopped the run".to_owned()))
+        }
+    };
+
+    if !args.keep
+        && let Some(why) = &why
+    {
+        session.undo(why, &interrupts.second).await?;
+    } else {
+        // Nothing is undone, so tell the user which steps may or may not have taken effect.
+        session.show_unknown();
+    }
+
+    session.end(status, why.as_deref(), None)?;
+    Ok(if why.is_none() { Exit::Success } else { Exit::Failure })
+}
+
+/// SIGINT and SIGTERM. The first signal stops a run, and the second one stops the undo that follows.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Interrupts {
     /// Cancelled by the first signal.
@@ -256,6 +292,7 @@ impl Interrupts {
         let mut signals = Signals::listen()?;
         let interrupts = Self::default();
         let Self { first, second, name } = interrupts.clone();
+
         actix_rt::spawn(async move {
             for token in [first, second] {
                 let signal = signals.next().await;
@@ -274,6 +311,7 @@ fn load(file: &Path) -> Result<(Config, Faults), StepsError> {
         print(&loaded.faults);
         return Err(StepsError::Faults);
     };
+
     let mut faults = loaded.faults;
     if config.steps.is_empty() && faults.may_start() {
         faults.error(
@@ -291,7 +329,7 @@ fn print(faults: &Faults) {
 }
 
 /// Prints all errors and warnings. Fails if there are errors.
-fn usable(faults: &Faults) -> Result<(), StepsError> {
+fn report_faults(faults: &Faults) -> Result<(), StepsError> {
     print(faults);
     if faults.may_start() { Ok(()) } else { Err(StepsError::Faults) }
 }
@@ -301,12 +339,14 @@ fn sample(args: &InputArgs) -> Result<(Members, RunSecrets), StepsError> {
     let mut sample = Members::new();
     if let Some(file) = &args.server {
         let mut input = read(file)?;
+        // Steps refer to `machine` directly, and not as a member of `server`.
         sample.extend(input.remove_entry("machine"));
         sample.insert("server".to_owned(), server(input, file)?);
     }
     if let Some(file) = &args.helper {
         sample.insert("helper".to_owned(), read(file)?.into());
     }
+
     let secrets = RunSecrets::default();
     secrets.add(helper_secrets(&sample));
     Ok((sample, secrets))
@@ -321,8 +361,8 @@ fn object(text: &str, file: &Path) -> Result<Members, StepsError> {
     json_object(text).map_err(|why| StepsError::Json { file: file.to_owned(), why })
 }
 
-/// Converts the input of a helper to the values of `server`. The inventory is JSON in a string there; `facts` and `version` are
-/// parts of it, but can also be given directly.
+/// Converts the input of a helper to the values of `server`. The inventory is JSON in a string there; `facts`
+/// and `version` are parts of it, but can also be given directly.
 fn server(mut input: Members, file: &Path) -> Result<Value, StepsError> {
     if let Some(Value::String(text)) = input.get("inventory") {
         let inventory = object(text, file)?;
@@ -335,7 +375,7 @@ fn server(mut input: Members, file: &Path) -> Result<Value, StepsError> {
     Ok(input.into())
 }
 
-/// All values must be known before the first step runs.
+/// Fails if a step refers to a value that wasn't given, so that a run doesn't stop halfway for lack of it.
 fn refuse_unknown_values(specs: &[StepSpec], sample: &Members) -> Result<(), StepsError> {
     let templates = specs.iter().flat_map(|spec| std::iter::once(&spec.attrs).chain(&spec.when));
     for reference in templates.flat_map(StepTemplate::references) {
@@ -343,7 +383,12 @@ fn refuse_unknown_values(specs: &[StepSpec], sample: &Members) -> Result<(), Ste
             && root != "steps"
             && !sample.contains_key(root)
         {
-            return Err(StepsError::Input(format!("the steps refer to `{reference}`: add --{root} FILE")));
+            let remedy = if root == "machine" {
+                "use --server FILE with a file that has the member `machine`".to_owned()
+            } else {
+                format!("add --{root} FILE")
+            };
+            return Err(StepsError::Input(format!("the steps refer to `{reference}`: {remedy}")));
         }
     }
     Ok(())
@@ -364,17 +409,13 @@ async fn validate(
         if !extensions.is_some_and(|extensions| extensions.has(Extension::Validate)) {
             continue;
         }
-        let known = |value: &PartialValue| value.known().cloned().unwrap_or_default();
-        let attrs = step.attrs.iter().map(|(name, value)| (name.clone(), known(value))).collect();
-        let unknown = step.attrs.iter().filter(|(_, value)| value.known().is_none());
-        let unknown = unknown.map(|(name, _)| ValuePath::of(name)).collect();
-        let action = Execute { action: step.config.action.clone(), attrs, ..Execute::default() };
-        let call = ProviderCall::new(ProviderRequest::Validate(action, unknown));
-        let diagnostics = match handle.call(call, None).await {
+
+        let diagnostics = match handle.call(validation_call(step), None).await {
             Ok(ProviderReply::Diagnosed(diagnostics)) => diagnostics,
             Ok(_) => continue,
             Err(error) => return Err(StepsError::Input(explained(&error))),
         };
+
         for diagnostic in diagnostics {
             let message = format!("{} (says the provider `{provider}`)", diagnostic.message);
             if diagnostic.severity == DiagnosticSeverity::Error {
@@ -385,7 +426,23 @@ async fn validate(
             }
         }
     }
-    if faults.list().len() > reported { usable(faults) } else { Ok(()) }
+
+    if faults.list().len() > reported { report_faults(faults) } else { Ok(()) }
+}
+
+/// The call that validates a step. Attributes that aren't known yet are sent as null, and listed.
+fn validation_call(step: &PlannedStep<'_>) -> ProviderCall {
+    let mut attrs = Members::new();
+    let mut unknown = Vec::new();
+    for (name, value) in &step.attrs {
+        if value.known().is_none() {
+            unknown.push(ValuePath::of(name));
+        }
+        attrs.insert(name.clone(), value.known().cloned().unwrap_or_default());
+    }
+
+    let action = Execute { action: step.config.action.clone(), attrs, ..Execute::default() };
+    ProviderCall::new(ProviderRequest::Validate(action, unknown))
 }
 
 /// The start time and a random number, so that run ids sort by time.

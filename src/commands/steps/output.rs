@@ -1,4 +1,12 @@
-//! What `quartermaster steps` shows, as text or JSON: the plan before any step runs, and what happens during a run.
+//! What `quartermaster steps` shows, as text or JSON: the plan before any step runs, and what happens during
+//! a run.
+//!
+//! A run reports [`RunEvent`]s to its [`RunOutput`], which masks secrets and prints. The wording comes from a
+//! [`RunView`], because the commands for HCL scenarios print other lines for the same events.
+//!
+//! A *step* calls an action of a *provider* program, which may return an *undo*, the call that reverses it.
+//! Each change of a step's state is a *record* in the run's file, and the *ledger* is the sum of these
+//! records.
 
 use std::fmt::{Debug, Write as _};
 use std::sync::Arc;
@@ -29,11 +37,13 @@ pub fn to_text(steps: &[PlannedStep<'_>]) -> String {
         if step.runs == Some(false) {
             continue;
         }
+
         let width = step.attrs.keys().map(|name| name.chars().count()).max().unwrap_or_default();
         for (name, value) in &step.attrs {
             let (_, value) = shown(step, name, value);
             let _ = writeln!(out, "   {name:width$} = {}", value.to_json());
         }
+
         let undo = match (config.undo, step.action.returns_undo) {
             (UndoRequest::Never, _) => "never undone",
             (_, Some(true)) => "undone as the provider specifies",
@@ -60,7 +70,8 @@ pub fn to_json(steps: &[PlannedStep<'_>]) -> String {
     Value::object([("steps", steps.collect())]).to_json()
 }
 
-/// A known value, or the expression for one that isn't known yet.
+/// What the plan shows for an attribute, with its label in JSON: a mask, the value, or the expression if the
+/// value isn't known yet.
 fn shown(step: &PlannedStep<'_>, name: &str, value: &PartialValue) -> (&'static str, Value) {
     match value {
         _ if step.action.attrs.get(name).is_some_and(|attr| attr.sensitive) => ("sensitive", "***".into()),
@@ -150,7 +161,9 @@ impl RunOutput {
 
     /// Shows the steps that can't be undone, because their providers returned no undo.
     pub(crate) fn show_permanent(&self, ledger: &Ledger) {
-        ledger.permanent().for_each(|entry| self.show(RunEvent::Permanent(entry)));
+        for entry in ledger.permanent() {
+            self.show(RunEvent::Permanent(entry));
+        }
     }
 
     /// Shows a line. With `--json`, shows `json` instead.
@@ -161,6 +174,7 @@ impl RunOutput {
             let masked = self.secrets.mask(text);
             masked.lines().map(|line| printable(line.as_bytes())).collect::<Vec<_>>().join("\n")
         };
+
         // A writer can't be shared between threads, so each line gets a new one.
         Out::stdout().text(&format!("{line}\n"));
     }
@@ -172,14 +186,17 @@ impl RunOutput {
     }
 
     fn progress(&self, step: &str, progress: Progress) {
-        let (done, total) = (progress.done.map(Value::from), progress.total.map(Value::from));
+        let done = progress.done.map(Value::from);
+        let total = progress.total.map(Value::from);
         let message = progress.message.unwrap_or_default();
+
         let count = match (&done, &total) {
             (Some(done), Some(total)) => format!(" {} of {}", done.to_json(), total.to_json()),
             (Some(done), None) => format!(" {}", done.to_json()),
             _ => String::new(),
         };
         let text = format!("progress {step}:{count} {message}");
+
         let members = vec![
             ("step", step.into()),
             ("done", done.unwrap_or_default()),

@@ -1,4 +1,12 @@
-//! The record of a run: one JSON object per line, each on disk before the run continues (docs/plan-apply-undo.md).
+//! The record of a run: one JSON object per line, each on disk before the run continues (docs/steps.md).
+//!
+//! `apply` writes it, and `undo` continues it. The first line is the [`RunHeader`]. Most others are a
+//! [`LedgerRecord`], whose kind is in the member `t`; replaying them gives the [`Ledger`], the state of all
+//! steps. Secrets are encrypted in place, and are *lost* if the key is missing.
+//!
+//! A *run* executes *steps*, which are calls to provider programs, from YAML or from an HCL *scenario*. The
+//! outcome of a call is *unknown* if it was sent and no result was recorded.
+//! An *undo* is the call that reverses a step. Its provider returns it, and it may contain secrets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, OpenOptions};
@@ -14,13 +22,15 @@ use quartermaster_kit::provider::{Limits, Mask, Members, Value};
 use quartermaster_providers::provider::schema_digest;
 use quartermaster_providers::steps::{Ledger, LedgerRecord};
 use quartermaster_runtime::clock::rfc3339;
+use quartermaster_runtime::durable;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 use super::migrate;
 use super::session::Schemas;
 
-/// The format that is written. It is in the first line, or in a line `format` if a record of an earlier format was continued.
+/// The format that is written. It is in the first line, or in a line `format` if a record of an earlier
+/// format was continued.
 pub const FORMAT: u64 = 2;
 /// Maximum size of a record, in bytes.
 const MAX_BYTES: u64 = 1 << 30;
@@ -52,7 +62,7 @@ pub enum RecordError {
     )]
     Newer { path: PathBuf, format: u64 },
     #[error(
-        "the record {} is damaged in {}, so no step is undone: restore it from a copy or repair it (docs/plan-apply-undo.md)",
+        "the record {} is damaged in {}, so no step is undone: restore it from a copy or repair it (docs/steps.md)",
         path.display(),
         listed(lines)
     )]
@@ -65,6 +75,15 @@ fn listed(lines: &[usize]) -> String {
     let numbers: Vec<String> = lines.iter().take(MAX_LISTED).map(ToString::to_string).collect();
     let more = if lines.len() > MAX_LISTED { ", …" } else { "" };
     format!("{} {}{more}", if lines.len() == 1 { "line" } else { "lines" }, numbers.join(", "))
+}
+
+/// What takes the place of a secret in a line.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum SecretHandling {
+    /// For values that an undo may need.
+    Encrypt,
+    /// For values that are only informative.
+    Mask,
 }
 
 /// The secrets of a run, which are masked in everything that is shown. Clones share them.
@@ -90,7 +109,8 @@ impl RunSecrets {
 /// The first line of a record.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunHeader {
-    /// The start time and eight random hexadecimal digits. The keys of all calls begin with it.
+    /// The start time and eight random hexadecimal digits. The keys that identify calls to providers begin
+    /// with it. It is skipped here because `LedgerRecord::Began` writes it into the same line.
     #[serde(skip_serializing)]
     pub run: String,
     /// The absolute path of the configuration.
@@ -134,6 +154,7 @@ impl RunHeader {
     }
 }
 
+/// An existing record, with the state that its lines describe.
 #[derive(Debug)]
 pub struct OpenedRecord {
     pub record: RunRecord,
@@ -144,7 +165,8 @@ pub struct OpenedRecord {
 }
 
 impl OpenedRecord {
-    /// Records an operator's decision about all unknown outcomes.
+    /// Records an operator's decision about all unknown outcomes. Such steps then count as not executed, and
+    /// such undo calls are sent again.
     pub fn decide(&mut self) -> Result<(), RecordError> {
         self.record.write(&LedgerRecord::Decided)?;
         self.apply(LedgerRecord::Decided);
@@ -154,30 +176,81 @@ impl OpenedRecord {
     fn apply(&mut self, record: LedgerRecord) {
         self.ledger.apply(&record);
         match record {
+            // `undo: None` means that the undo is lost; a step without one has an empty list. A `clean`
+            // failure had no effect, and needs none.
             LedgerRecord::Ok { undo: None, .. } | LedgerRecord::Failed { clean: false, undo: None, .. } => {
                 self.lost.push(record);
             }
             // A decision is about unknown outcomes. These steps are known to be done, and wait for the key.
-            LedgerRecord::Decided => self.lost.iter().for_each(|lost| self.ledger.apply(lost)),
+            // The ledger would drop them too, so their results are applied again.
+            LedgerRecord::Decided => {
+                for lost in &self.lost {
+                    self.ledger.apply(lost);
+                }
+            }
             _ => {}
         }
     }
 
-    /// Applies a line in the current format. Returns `None` if it can't be read.
-    fn apply_line(&mut self, line: Members) -> Option<()> {
-        if line.get("t")?.as_str()? == "end" {
-            return Some(());
+    /// Applies all lines after the first, which has this format. Returns the format of the last line.
+    fn apply_lines<'t>(
+        &mut self,
+        lines: impl Iterator<Item = &'t [u8]>,
+        mut format: u64,
+    ) -> Result<u64, RecordError> {
+        let path = self.record.path.clone();
+        let mut unreadable = Vec::new();
+
+        for (number, line) in (2..).zip(lines) {
+            if line.trim_ascii().is_empty() {
+                continue;
+            }
+
+            let line = members(line).unwrap_or_default();
+            if line.get("t").and_then(Value::as_str) == Some("format") {
+                format = checked_format(&line, &path)?.ok_or_else(|| RecordError::Invalid(path.clone()))?;
+                continue;
+            }
+
+            // `None` is a line of an earlier format that is only informative.
+            let Some(line) = migrate::line(format, line) else { continue };
+            let is_applied = self.apply_line(line);
+            if !is_applied {
+                unreadable.push(number);
+            }
         }
-        let record = self.record.read(line)?;
+
+        if unreadable.is_empty() {
+            Ok(format)
+        } else {
+            Err(RecordError::Unreadable { path, lines: unreadable })
+        }
+    }
+
+    /// Applies a line in the current format. Returns false if it can't be read.
+    fn apply_line(&mut self, line: Members) -> bool {
+        let Some(kind) = line.get("t").and_then(Value::as_str) else { return false };
+        if kind == "end" {
+            return true;
+        }
+
+        let Some(record) = self.record.read(line) else { return false };
+        // A second beginning, or a result of a step that never began, shows that the file is damaged.
         let is_out_of_place = match &record {
             LedgerRecord::Began { .. } => true,
             LedgerRecord::Ok { step, .. } => self.ledger.entry(step).is_none(),
             _ => false,
         };
-        (!is_out_of_place).then(|| self.apply(record))
+        if is_out_of_place {
+            return false;
+        }
+
+        self.apply(record);
+        true
     }
 }
 
+/// The file of a record, which is locked while this exists.
 #[derive(Debug)]
 pub struct RunRecord {
     pub path: PathBuf,
@@ -201,18 +274,27 @@ impl RunRecord {
         let file = OpenOptions::new().append(true).create_new(true).mode(0o600).open(path).map_err(fail)?;
         lock(&file, path)?;
         let record = Self { file: Some(file), key, run: header.run.clone(), secrets, path: path.to_owned() };
-        let began = LedgerRecord::Began { run: header.run.clone(), scope: None };
-        let RecordedVariables { values, masked, .. } = &header.variables;
-        let variables = header.scenario.as_ref().map(|_| {
-            let masked = masked.iter().map(|name| Value::from(name.as_str())).collect();
-            Value::object([("vars", record.cover_each(values, true)), ("masked", masked)]).to_json()
-        });
-        let header = serde_json::to_string(header).unwrap_or_default();
-        let more = joined(&[&format_member(), &header, &variables.unwrap_or_default()]);
-        record.append(&record.line(&began, &more, true))?;
-        let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        File::open(folder).and_then(|folder| folder.sync_all()).map_err(fail)?;
+
+        record.append(&record.first_line(header))?;
+        durable::sync_parent(path).map_err(fail)?;
         Ok(record)
+    }
+
+    /// The line `began`, with the format, the header and the variables of a scenario.
+    fn first_line(&self, header: &RunHeader) -> String {
+        let variables = if header.scenario.is_some() {
+            let RecordedVariables { values, masked, .. } = &header.variables;
+            let values = self.cover_each(values, SecretHandling::Encrypt);
+            let masked = masked.iter().map(|name| Value::from(name.as_str())).collect();
+            Value::object([("vars", values), ("masked", masked)]).to_json()
+        } else {
+            String::new()
+        };
+
+        let began = LedgerRecord::Began { run: header.run.clone(), scope: None };
+        let header = serde_json::to_string(header).unwrap_or_default();
+        let more = joined(&[&format_member(), &header, &variables]);
+        self.line(&began, &more, SecretHandling::Encrypt)
     }
 
     /// A record that writes nothing.
@@ -220,8 +302,8 @@ impl RunRecord {
         Self { path: PathBuf::new(), file: None, key: None, run: String::new(), secrets }
     }
 
-    /// Opens a record to continue it. Removes an incomplete last line, which a crash may have left. Returns `None` if there is no
-    /// complete line, so that no step has run. After an error, the file is unchanged.
+    /// Opens a record to continue it. Removes an incomplete last line, which a crash may have left. Returns
+    /// `None` if there is no complete line, so that no step has run. After an error, the file is unchanged.
     pub fn open(
         path: &Path,
         key: Option<Seal>,
@@ -229,43 +311,40 @@ impl RunRecord {
     ) -> Result<Option<OpenedRecord>, RecordError> {
         let fail = |what| move |source| RecordError::File { path: path.to_owned(), what, source };
         let invalid = || RecordError::Invalid(path.to_owned());
+
         let mut file = OpenOptions::new().read(true).write(true).open(path).map_err(fail("opened"))?;
         lock(&file, path)?;
         if file.metadata().map_err(fail("read"))?.len() > MAX_BYTES {
             return Err(fail("read")(io::Error::other(format!("it is larger than {} GiB", MAX_BYTES >> 30))));
         }
+
         let mut text = Vec::new();
         (&file).take(MAX_BYTES).read_to_end(&mut text).map_err(fail("read"))?;
         let Some(end) = text.iter().rposition(|byte| *byte == b'\n') else {
+            // A crash may have cut off the first line. Anything that begins differently is another file.
             let is_cut_off = text.iter().zip(b"{\"t\":\"").all(|(found, expected)| found == expected);
             return if is_cut_off { Ok(None) } else { Err(invalid()) };
         };
         text.truncate(end + 1);
+
         let mut lines = text.split_inclusive(|byte| *byte == b'\n');
         let first = lines.next().and_then(members).ok_or_else(invalid)?;
-        let mut format = checked_format(&first, path)?.unwrap_or_else(|| migrate::format_of(&first));
+        let format = checked_format(&first, path)?.unwrap_or_else(|| migrate::format_of(&first));
         let run = first.get("run").and_then(Value::as_str).ok_or_else(invalid)?.to_owned();
         let ledger = Ledger::of(&[LedgerRecord::Began { run: run.clone(), scope: None }]);
         let record = Self { path: path.to_owned(), file: None, key, run, secrets };
+
         let first = migrate::line(format, first);
         let header = first.and_then(|first| record.header(&first)).ok_or_else(invalid)?;
         let mut opened = OpenedRecord { record, header, ledger, lost: Vec::new() };
-        let mut unreadable = Vec::new();
-        for (number, line) in (2..).zip(lines).filter(|(_, line)| !line.trim_ascii().is_empty()) {
-            let line = members(line).unwrap_or_default();
-            if line.get("t").and_then(Value::as_str) == Some("format") {
-                format = checked_format(&line, path)?.ok_or_else(invalid)?;
-            } else if migrate::line(format, line).is_some_and(|line| opened.apply_line(line).is_none()) {
-                unreadable.push(number);
-            }
-        }
-        if !unreadable.is_empty() {
-            return Err(RecordError::Unreadable { path: path.to_owned(), lines: unreadable });
-        }
+        let format = opened.apply_lines(lines, format)?;
+
+        // Every line was understood, so the file may be changed now.
         let whole = u64::try_from(text.len()).unwrap_or(u64::MAX);
         file.set_len(whole).map_err(fail("written"))?;
         file.seek(SeekFrom::Start(whole)).map_err(fail("written"))?;
         opened.record.file = Some(file);
+
         if format < FORMAT {
             opened.record.append(&joined(&["{\"t\":\"format\"}", &format_member(), &now()]))?;
         }
@@ -276,13 +355,20 @@ impl RunRecord {
     fn header(&self, line: &Members) -> Option<RunHeader> {
         let mut header: RunHeader = serde_json::from_str(&Value::from(line.clone()).to_json()).ok()?;
         let RecordedVariables { values, masked, lost } = &mut header.variables;
-        for (name, value) in line.get("vars").map_or(Some(&Members::new()), Value::as_object)? {
+
+        let no_variables = Members::new();
+        let variables = match line.get("vars") {
+            Some(variables) => variables.as_object()?,
+            None => &no_variables,
+        };
+        for (name, value) in variables {
             if let Some(value) = self.uncover(value) {
                 values.insert(name.clone(), value);
             } else {
                 lost.insert(name.clone());
             }
         }
+
         let names = line.get("masked").and_then(Value::as_list).unwrap_or_default();
         masked.extend(names.iter().filter_map(Value::as_str).map(str::to_owned));
         Some(header)
@@ -290,7 +376,7 @@ impl RunRecord {
 
     /// Writes a record to the disk.
     pub fn write(&self, record: &LedgerRecord) -> Result<(), RecordError> {
-        self.append(&self.line(record, "{}", true))
+        self.append(&self.line(record, "{}", SecretHandling::Encrypt))
     }
 
     /// Writes how the run ended, with the outputs of a scenario. Only informative. Returns the line.
@@ -301,8 +387,9 @@ impl RunRecord {
         outputs: Option<Members>,
     ) -> Result<String, RecordError> {
         let why = why.map(|why| ("why", why.into()));
-        let outputs = outputs.map(|outputs| ("outputs", self.cover_each(&outputs, false)));
+        let outputs = outputs.map(|outputs| ("outputs", self.cover_each(&outputs, SecretHandling::Mask)));
         let line: Value = [("status", status.into())].into_iter().chain(why).chain(outputs).collect();
+
         let line = joined(&["{\"t\":\"end\"}", &line.to_json(), &now()]);
         self.append(&line)?;
         Ok(line)
@@ -314,32 +401,39 @@ impl RunRecord {
         synced.map_err(|source| RecordError::File { path: self.path.clone(), what: "written", source })
     }
 
-    /// The record as one JSON object with these additional members. Secrets are encrypted, or masked if the line is only shown.
-    pub fn line(&self, record: &LedgerRecord, more: &str, encrypt: bool) -> String {
-        let (open, values) = record.split();
+    /// The line of a record as it may be shown, with secrets masked.
+    pub(super) fn masked_line(&self, record: &LedgerRecord) -> String {
+        self.line(record, "{}", SecretHandling::Mask)
+    }
+
+    /// The record as one JSON object, with the members of the JSON object `more` added.
+    fn line(&self, record: &LedgerRecord, more: &str, handling: SecretHandling) -> String {
+        let (public, values) = record.split();
         let values = values.and_then(|values| members(values.as_bytes()));
-        let values = values.map(|values| self.cover_each(&values, encrypt).to_json()).unwrap_or_default();
-        joined(&[&open, &values, more, &now()])
+        let values = values.map(|values| self.cover_each(&values, handling).to_json()).unwrap_or_default();
+        joined(&[&public, &values, more, &now()])
     }
 
     /// Like [`Self::cover`] for each member. The names stay readable.
-    fn cover_each(&self, members: &Members, encrypt: bool) -> Value {
-        members.iter().map(|(name, part)| (name.clone(), self.cover(part, encrypt))).collect()
+    fn cover_each(&self, members: &Members, handling: SecretHandling) -> Value {
+        members.iter().map(|(name, part)| (name.clone(), self.cover(part, handling))).collect()
     }
 
-    /// Replaces the parts of a value that contain secrets.
-    fn cover(&self, value: &Value, encrypt: bool) -> Value {
+    /// Encrypts or masks the parts of a value that contain secrets.
+    fn cover(&self, value: &Value, handling: SecretHandling) -> Value {
         match value {
-            Value::List(items) => items.iter().map(|item| self.cover(item, encrypt)).collect(),
+            Value::List(items) => items.iter().map(|item| self.cover(item, handling)).collect(),
             // If a name contains a secret, the whole object is encrypted.
             Value::Object(members) if members.keys().all(|name| self.secrets.mask(name) == *name) => {
-                self.cover_each(members, encrypt)
+                self.cover_each(members, handling)
             }
             part => {
                 let masked = self.secrets.mask_value(part);
-                if !encrypt || masked == *part {
+                let has_secret = masked != *part;
+                if !has_secret || handling == SecretHandling::Mask {
                     return masked;
                 }
+
                 let text = Zeroizing::new(part.to_json());
                 let sealed = self.key.as_ref().and_then(|key| key.close(&self.run, &text));
                 // Without a key, the value is lost.
@@ -351,28 +445,30 @@ impl RunRecord {
 
     /// Reads a line. Values that can't be decrypted are left out, so that the record says that they are lost.
     fn read(&self, line: Members) -> Option<LedgerRecord> {
-        let (values, open): (Members, Members) =
+        let (values, public): (Members, Members) =
             line.into_iter().partition(|(name, _)| VALUES.contains(&name.as_str()));
         let values = values.into_iter().filter_map(|(name, value)| Some((name, self.uncover(&value)?)));
         let values = Value::Object(values.collect());
+
         let record =
-            LedgerRecord::join(&Value::Object(open).to_json(), Some(&Zeroizing::new(values.to_json())))?;
+            LedgerRecord::join(&Value::Object(public).to_json(), Some(&Zeroizing::new(values.to_json())))?;
+
+        // An undo that is readable but wasn't understood is damage, and must not pass for a lost one.
         let has_no_undo =
             matches!(record, LedgerRecord::Ok { undo: None, .. } | LedgerRecord::Failed { undo: None, .. });
         let is_undo_invalid = has_no_undo && values.get("undo").is_some();
         (!is_undo_invalid).then_some(record)
     }
 
+    /// Decrypts all encrypted parts of a value. Returns `None` if one of them is lost.
     fn uncover(&self, value: &Value) -> Option<Value> {
         match value {
             Value::List(items) => items.iter().map(|item| self.uncover(item)).collect(),
             Value::Object(members) => {
-                if let (1, Some(sealed)) = (members.len(), members.get(SEALED)) {
-                    let bytes = STANDARD.decode(sealed.as_str()?).ok()?;
-                    let value =
-                        Value::from_json(&self.key.as_ref()?.open(&self.run, &bytes)?, &LIMITS).ok()?;
-                    self.secrets.add([&value]);
-                    return Some(value);
+                if members.len() == 1
+                    && let Some(sealed) = members.get(SEALED)
+                {
+                    return self.decrypt(sealed);
                 }
                 let each = members.iter().map(|(name, part)| Some((name.clone(), self.uncover(part)?)));
                 each.collect::<Option<Members>>().map(Value::Object)
@@ -380,8 +476,19 @@ impl RunRecord {
             plain => Some(plain.clone()),
         }
     }
+
+    /// Decrypts one value, and masks it from now on.
+    fn decrypt(&self, sealed: &Value) -> Option<Value> {
+        let bytes = STANDARD.decode(sealed.as_str()?).ok()?;
+        let text = self.key.as_ref()?.open(&self.run, &bytes)?;
+        let value = Value::from_json(&text, &LIMITS).ok()?;
+
+        self.secrets.add([&value]);
+        Some(value)
+    }
 }
 
+/// Parses a line as a JSON object.
 fn members(line: &[u8]) -> Option<Members> {
     match Value::from_json(std::str::from_utf8(line).ok()?, &LIMITS) {
         Ok(Value::Object(members)) => Some(members),
@@ -391,11 +498,11 @@ fn members(line: &[u8]) -> Option<Members> {
 
 /// The format that a line states, if it states one.
 fn checked_format(line: &Members, path: &Path) -> Result<Option<u64>, RecordError> {
-    match line.get("format").map(Value::as_u64) {
-        None => Ok(None),
-        Some(Some(format @ 1..=FORMAT)) => Ok(Some(format)),
-        Some(Some(format @ 1..)) => Err(RecordError::Newer { path: path.to_owned(), format }),
-        Some(_) => Err(RecordError::Invalid(path.to_owned())),
+    let Some(stated) = line.get("format") else { return Ok(None) };
+    match stated.as_u64() {
+        None | Some(0) => Err(RecordError::Invalid(path.to_owned())),
+        Some(format) if format > FORMAT => Err(RecordError::Newer { path: path.to_owned(), format }),
+        Some(format) => Ok(Some(format)),
     }
 }
 
@@ -403,7 +510,7 @@ fn format_member() -> String {
     format!("{{\"format\":{FORMAT}}}")
 }
 
-/// Joins the members of JSON objects, so that the first ones come first.
+/// Joins the texts of JSON objects into one object, and keeps the order of their members.
 fn joined(objects: &[&str]) -> String {
     let members = objects.iter().filter_map(|object| object.strip_prefix('{')?.strip_suffix('}'));
     let members: Vec<&str> = members.filter(|members| !members.is_empty()).collect();

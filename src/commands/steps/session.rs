@@ -1,4 +1,11 @@
-//! The providers of a run, and what happens with each record of its steps.
+//! Connects the code that runs steps in the daemon to the commands `apply` and `undo`.
+//!
+//! [`RunProviders`] owns the processes of the providers. [`StepsSession`] sends the calls of steps to them,
+//! writes each change of state to the record of the run, and shows it with secrets masked.
+//!
+//! A *step* calls an action of a *provider* program, which may return an *undo*, the call that reverses it.
+//! The *record* is the run's file. The *ledger* is the same state in memory, and the *log* is the shared
+//! handle to it. A call's *key* identifies it across attempts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -29,17 +36,22 @@ use crate::config::Config;
 const UNDO_TRIES: u32 = 3;
 /// How often the progress of a step is shown.
 const PROGRESS_EVERY: Duration = Duration::from_secs(1);
+/// Only the owner of a [`StepLog`] may write to it. The steps run as this owner.
+const STEPS_OWNER: u64 = 0;
+/// Giving the log to this owner stops the steps.
+const NO_OWNER: u64 = u64::MAX;
 
 /// The schemas of providers by name.
 pub type Schemas = BTreeMap<String, Arc<Schema>>;
 
-/// Ends the action of an undo call whose attributes could not all be evaluated. Without them, the call could remove something
-/// else, so it is recorded but never sent.
+/// Appended to the action's name in an undo call whose attributes could not all be evaluated. Without them,
+/// the call could remove something else, so it is recorded but never sent.
 pub(crate) const INCOMPLETE: &str = " (incomplete)";
 
-/// Replaces the undo that a provider returns for a step.
+/// Replaces the undo that a provider returns for a step, for HCL scenarios that declare their own.
 pub trait UndoOverride: std::fmt::Debug + Send + Sync {
-    /// The undo of a step that has returned these outputs; `None` keeps the provider's. `ledger` has the earlier steps.
+    /// The undo of a step that has returned these outputs; `None` keeps the provider's. `ledger` has the
+    /// earlier steps.
     fn undo(&self, step: &str, outputs: &Members, ledger: &Ledger) -> Option<Invocation>;
 }
 
@@ -56,34 +68,30 @@ impl RunProviders {
         secrets: &RunSecrets,
         trace: Option<&TraceFile>,
     ) -> Self {
-        let used = config.providers.values().filter(|provider| names.contains(&provider.name));
-        let each = used.map(|provider| {
+        let mut handles = Vec::new();
+        for provider in config.providers.values().filter(|provider| names.contains(&provider.name)) {
             let mut settings = provider.with_environment();
             run.clone_into(&mut settings.run);
-            let (name, masked) = (provider.name.clone(), secrets.clone());
-            let log = Arc::new(move |event: ProviderEvent| match event {
-                // Other providers' secrets may be among its attributes.
-                ProviderEvent::Log(_, line) if !matches!(line.level, Level::Trace | Level::Debug) => {
-                    say(&format!("{}\n", masked.mask(&line.text)));
-                }
-                ProviderEvent::Log(process, line) => {
-                    ProviderEvent::Log(process, LogLine { text: masked.mask(&line.text), ..line }).log(&name);
-                }
-                event => event.log(&name),
-            });
+
+            let name = provider.name.clone();
+            let log_secrets = secrets.clone();
+            let log = Arc::new(move |event: ProviderEvent| log_event(event, &name, &log_secrets));
             let mut parts = ProviderParts::new(settings, log, Orphans::unadopted());
             if let Some(trace) = trace {
-                let masked = secrets.clone();
-                parts = parts.traced(trace.sink(&provider.name, move |frame| masked.mask(frame)));
+                let secrets = secrets.clone();
+                parts = parts.traced(trace.sink(&provider.name, move |frame| secrets.mask(frame)));
             }
-            providers::start_provider(parts)
-        });
-        Self(each.collect())
+
+            handles.push(providers::start_provider(parts));
+        }
+        Self(handles)
     }
 
-    /// Starts and configures all providers. Prints the errors of those that fail, and returns the schemas of the others.
+    /// Starts and configures all providers. Prints the errors of those that fail, and returns the schemas of
+    /// the others.
     pub async fn start(&self, config: &Config, secrets: &RunSecrets) -> Schemas {
         let started = join_all(self.0.iter().map(|(handle, _)| handle.start())).await;
+
         let mut schemas = Schemas::new();
         for ((handle, _), started) in self.0.iter().zip(started) {
             match started {
@@ -108,6 +116,20 @@ impl RunProviders {
         for (_, arbiter) in self.0 {
             arbiter.stop();
         }
+    }
+}
+
+/// Prints a provider's log lines above the debug level, and passes everything else to our log. The lines are
+/// masked with all secrets of the run, because its attributes may contain those of other providers.
+fn log_event(event: ProviderEvent, provider: &str, secrets: &RunSecrets) {
+    match event {
+        ProviderEvent::Log(_, line) if !matches!(line.level, Level::Trace | Level::Debug) => {
+            say(&format!("{}\n", secrets.mask(&line.text)));
+        }
+        ProviderEvent::Log(process, line) => {
+            ProviderEvent::Log(process, LogLine { text: secrets.mask(&line.text), ..line }).log(provider);
+        }
+        event => event.log(provider),
     }
 }
 
@@ -145,40 +167,41 @@ impl StepsSession {
 
     /// What the steps need to run. After `stop`, the running call is cancelled and no further step starts.
     pub fn context(&self, stop: &CancellationToken) -> StepContext {
-        let (session, stopped, output) = (self.clone(), stop.clone(), self.output.clone());
+        let session = self.clone();
+        let stopped = stop.clone();
+        let output = self.output.clone();
         let secrets = self.output.secrets.clone();
-        let record = Arc::clone(&self.record);
+        let run_record = Arc::clone(&self.record);
+
         StepContext {
             port: Arc::new(CancellablePort { session: self.clone(), stop: stop.clone() }),
             log: self.log.clone(),
-            owner: 0,
+            owner: STEPS_OWNER,
             write: Arc::new(move |record| {
                 session.write(&record);
                 Box::pin(std::future::ready(()))
             }),
             stops: Arc::new(move || stopped.is_cancelled()),
-            told: Arc::new(move |told, ledger| {
-                output.show(RunEvent::Recorded {
-                    record: told,
-                    ledger,
-                    json: &record.line(told, "{}", false),
-                });
+            told: Arc::new(move |record, ledger| {
+                output.show(RunEvent::Recorded { record, ledger, json: &run_record.masked_line(record) });
             }),
             mask: Arc::new(move |text| secrets.mask(text)),
             wall_ms: quartermaster_runtime::clock::unix_ms,
         }
     }
 
-    /// Writes a record. If that fails, the steps lose their log and stop.
+    /// Appends an entry to the run's file, after learning the secrets in it. If that fails, the steps lose
+    /// their log and stop, because a step that isn't recorded could not be undone later.
     fn write(&self, record: &LedgerRecord) {
         self.log.look(|ledger| self.find_secrets(record, ledger));
         if let Err(error) = self.record.write(record) {
             *self.broken.lock().unwrap_or_else(PoisonError::into_inner) = Some(error);
-            self.log.give_to(u64::MAX);
+            self.log.give_to(NO_OWNER);
         }
     }
 
-    /// Returns the result of the steps, or why the record could not be written.
+    /// Returns the result of the steps. They have none if they lost their log; then returns why the record
+    /// could not be written.
     pub(crate) fn unless_broken<T>(&self, result: Option<T>) -> Result<T, RecordError> {
         let broken = self.broken.lock().unwrap_or_else(PoisonError::into_inner).take();
         let lost = || RecordError::Busy(self.record.path.clone());
@@ -189,24 +212,28 @@ impl StepsSession {
     fn find_secrets(&self, record: &LedgerRecord, ledger: &Ledger) {
         let Some(entry) = record.step().and_then(|step| ledger.entry(step)) else { return };
         let Some(schema) = self.schemas.get(&entry.provider) else { return };
+
         let secrets = &self.output.secrets;
-        let sensitive = |action: &str, attrs: &Members| {
+        let mask_attrs = |action: &str, attrs: &Members| {
             let action = schema.actions.get(action);
             secrets.add(action.into_iter().flat_map(|action| action.attrs.sensitive(attrs)));
         };
-        let undos = |undo: &Option<Vec<Invocation>>| {
-            undo.iter().flatten().for_each(|call| sensitive(&call.action, &call.attrs));
+        let mask_undo = |undo: &Option<Vec<Invocation>>| {
+            for call in undo.iter().flatten() {
+                mask_attrs(&call.action, &call.attrs);
+            }
         };
+
         match record {
-            LedgerRecord::Sent { attrs: Some(attrs), .. } => sensitive(&entry.action, attrs),
+            LedgerRecord::Sent { attrs: Some(attrs), .. } => mask_attrs(&entry.action, attrs),
             LedgerRecord::Ok { outputs, undo, .. } => {
                 let declared = schema.actions.get(&entry.action).and_then(|action| action.outputs.as_ref());
                 if declared.is_some_and(|declared| declared.sensitive) {
                     secrets.add(outputs.iter().flat_map(Members::values));
                 }
-                undos(undo);
+                mask_undo(undo);
             }
-            LedgerRecord::Failed { undo, .. } => undos(undo),
+            LedgerRecord::Failed { undo, .. } => mask_undo(undo),
             _ => {}
         }
     }
@@ -214,17 +241,21 @@ impl StepsSession {
     /// Undoes all steps and shows what remains.
     pub async fn undo(&self, why: &str, stop: &CancellationToken) -> Result<UndoResult, RecordError> {
         let result = self.unless_broken(self.context(stop).undo(why, UNDO_TRIES).await)?;
+
+        // Permanent steps have no undo. Those that are left have one that failed, or an unknown outcome.
         self.log.look(|ledger| self.output.show_permanent(ledger));
-        result.left.iter().for_each(|left| self.output.show(RunEvent::Left(left)));
+        for step in &result.left {
+            self.output.show(RunEvent::Left(step));
+        }
         Ok(result)
     }
 
     /// Shows the steps whose outcome is unknown, for a run that is not undone.
     pub fn show_unknown(&self) {
-        let left = self.log.look(Ledger::left);
-        left.iter()
-            .filter(|left| left.asks_operator())
-            .for_each(|left| self.output.show(RunEvent::Left(left)));
+        let unresolved = self.log.look(Ledger::left);
+        for step in unresolved.iter().filter(|step| step.asks_operator()) {
+            self.output.show(RunEvent::Left(step));
+        }
     }
 
     /// Records and shows how the run ended.
@@ -255,25 +286,35 @@ struct CancellablePort {
 }
 
 impl StepPort for CancellablePort {
+    fn is_builtin(&self, provider: &str) -> bool {
+        self.session.providers.is_builtin(provider)
+    }
+
     fn execute(&self, call: StepCall) -> Boxed<Result<Executed, CallError>> {
         if call.is_undo && call.action.ends_with(INCOMPLETE) {
             let why = "its attributes could not be evaluated; undo the step by hand";
             return Box::pin(std::future::ready(Err(CallError::refused(ErrorCode::InvalidRequest, why))));
         }
-        let (session, step, key) = (self.session.clone(), call.step.clone(), call.key.clone());
+
+        let session = self.session.clone();
+        let step = call.step.clone();
+        let key = call.key.clone();
         let (sender, mut reports) = mpsc::channel(1);
         let cancelled = self.stop.clone().cancelled_owned();
         let mut answer = self.session.providers.execute_until(call, Some(sender), cancelled);
+
         Box::pin(async move {
-            let mut every = tokio::time::interval(PROGRESS_EVERY);
+            // Progress is shown at each tick, and once more when the call ends.
+            let mut ticks = tokio::time::interval(PROGRESS_EVERY);
             loop {
                 let answer = tokio::select! {
                     answer = &mut answer => Some(answer),
-                    _ = every.tick() => None,
+                    _ = ticks.tick() => None,
                 };
                 if let Ok(progress) = reports.try_recv() {
                     session.output.show(RunEvent::Progress { step: &step, progress });
                 }
+
                 let Some(mut answer) = answer else { continue };
                 match &mut answer {
                     Ok(done) => session.override_undo(&key, done),
@@ -284,6 +325,7 @@ impl StepPort for CancellablePort {
         })
     }
 
+    /// Asks the provider what became of a call whose outcome is unknown.
     fn lookup(&self, provider: String, key: String) -> Boxed<Result<LookupResult, CallError>> {
         let session = self.session.clone();
         Box::pin(async move {

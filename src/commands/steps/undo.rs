@@ -1,4 +1,10 @@
-//! Undoes a run from its record.
+//! Undoes a run of `apply` from its record, for both YAML steps and HCL scenarios.
+//!
+//! The record has the calls that undo each step. The file of the run is read again for the settings of the
+//! providers. A step is *left* while it isn't undone; progress is recorded, so the command can be repeated.
+//!
+//! A *step* is a call to a *provider*, a program that acts on another system. The *record* is the log that
+//! `apply` wrote, and the *ledger* is the state of the steps that follows from it.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -39,48 +45,66 @@ pub async fn undo(args: &UndoArgs, options: UndoOptions) -> Result<Exit, StepsEr
     let stop = Interrupts::listen()?.first;
     let secrets = RunSecrets::default();
     let output = RunOutput { json: args.output.json, secrets: secrets.clone(), view: options.view };
+
     let key = key::read(options.key.as_deref())?;
     let Some(mut opened) = RunRecord::open(&args.record, key, secrets.clone())? else {
         output.show(RunEvent::NothingToUndo("no step has run: nothing to undo"));
         return Ok(Exit::Success);
     };
+    // The operator has checked the calls that were sent without a recorded result. Such steps now count as
+    // not executed, and such undo calls are sent again.
     if args.decided {
         opened.decide()?;
     }
+
     let OpenedRecord { record, header, ledger, .. } = opened;
     let left = ledger.left();
     if left.is_empty() {
+        // Steps for which the provider returned no undo stay in effect, but don't count as left.
         output.show_permanent(&ledger);
         output.show(RunEvent::NothingToUndo("nothing left to undo"));
         return Ok(Exit::Success);
     }
+
+    // A lost undo can't be decrypted, so its provider would have nothing to do.
     let needed = left.into_iter().filter(|left| left.why != UnresolvedReason::Lost).map(|left| left.provider);
     let needed: BTreeSet<String> = needed.collect();
     let file = args.file.as_deref().unwrap_or_else(|| Path::new(&header.file));
     let (config, undo_override) = if scenario::is_scenario(file, &header, args.file.is_some()) {
+        // A scenario can have teardowns: its own undo calls, which replace those of the providers.
         let (config, teardowns) =
             scenario::load_for_undo(file, &header, &ledger, &needed, &options.variables, &output).await?;
         (config, Some(teardowns))
     } else {
         (load_providers(file, &needed)?, None)
     };
+
     let trace = args.output.trace_wire.as_deref().map(TraceFile::create).transpose()?;
     let providers = RunProviders::new(&config, &needed, &header.run, &secrets, trace.as_ref());
+
+    // An early return only leaves this block, so the providers are always closed.
     let undone = async {
         // The steps of a provider that can't be started are shown as not undone.
         let schemas = providers.start(&config, &secrets).await;
-        refuse_changes(&header, &schemas, args.accept_changes)?;
+        if !args.accept_changes {
+            refuse_changes(&header, &schemas)?;
+        }
+
         let mut session = StepsSession::new(&providers, schemas, record, ledger, output);
         session.undo_override = undo_override;
         let UndoResult { left, stopped, .. } = session.undo("requested", &stop).await?;
-        let (status, why) = match (left.is_empty(), stopped) {
-            (true, _) => ("undone", None),
-            (false, true) => ("interrupted", None),
-            (false, false) => ("not everything was undone", advice(&left)),
+
+        let (status, why) = if left.is_empty() {
+            ("undone", None)
+        } else if stopped {
+            ("interrupted", None)
+        } else {
+            ("not everything was undone", advice(&left))
         };
         session.end(status, why, None)?;
         Ok(if left.is_empty() { Exit::Success } else { Exit::Failure })
     };
+
     let exit = undone.await;
     providers.close().await;
     exit
@@ -91,8 +115,9 @@ fn advice(left: &[UnresolvedStep]) -> Option<&'static str> {
     if left.iter().any(|left| left.why == UnresolvedReason::Lost) {
         return Some("restore the record.key of the run, or undo the steps that are left by hand");
     }
-    let asks = left.iter().any(UnresolvedStep::asks_operator);
-    asks.then_some("check the steps that are left, then use --decided")
+
+    let needs_decision = left.iter().any(UnresolvedStep::asks_operator);
+    needs_decision.then_some("check the steps that are left, then use --decided")
 }
 
 /// Loads a YAML file that must have these providers.
@@ -101,17 +126,17 @@ fn load_providers(file: &Path, needed: &BTreeSet<String>) -> Result<Config, Step
     let Some(name) = needed.iter().find(|name| !config.providers.contains_key(*name)) else {
         return Ok(config);
     };
+
     print(&faults);
     let why = format!("{} has no usable provider `{name}`, which is needed to undo a step", file.display());
     Err(StepsError::Input(why))
 }
 
 /// Checks that the providers still have the recorded schemas. Otherwise, an undo could do something else.
-fn refuse_changes(header: &RunHeader, schemas: &Schemas, accepted: bool) -> Result<(), StepsError> {
+fn refuse_changes(header: &RunHeader, schemas: &Schemas) -> Result<(), StepsError> {
     for (name, schema) in schemas {
         if let Some(RecordedProvider { version, schema_sha256 }) = header.providers.get(name)
             && !has_schema_digest(schema, schema_sha256)
-            && !accepted
         {
             return Err(StepsError::Input(format!(
                 "the schema of the provider `{name}` has changed (version {}, then {version}): check the changes, then use \

@@ -1,4 +1,10 @@
 //! Finds the files that make up choria.cfg, and parses their lines.
+//!
+//! Settings come from the main file, then from the folder `plugin.d` beside it, and then from the *project
+//! files*: each `choria.conf` in the working directory or above it. A later value replaces an earlier one.
+//!
+//! The quirks are those of Choria and of the Choria Provisioner, which Quartermaster replaces, so that an
+//! existing file means the same here.
 
 use std::path::{Path, PathBuf};
 
@@ -11,22 +17,26 @@ use crate::account::how_to_read;
 use crate::config::SECRET_KEYS;
 use crate::machine::SystemContext;
 
-/// The default path: the first existing file in the home directory, then in the system's folders. If there is none, one that
-/// the user may not look for, or else one that doesn't exist.
+/// The default path: the first existing file in the home directory, then in the system's folders. If there is
+/// none, it prefers a system file that the user has no permission to reach: that may exist, and its error
+/// says how to get access.
 pub(crate) fn default_path(system: &SystemContext<'_>) -> PathBuf {
     let home = system.home().map(PathBuf::from);
-    let users = home.iter().flat_map(|home| [home.join(".choriarc"), home.join(".mcollective")]);
-    let systems = ["/etc/choria/client.conf", "/usr/local/etc/choria/client.conf"].map(PathBuf::from);
-    let last = PathBuf::from("/etc/puppetlabs/mcollective/client.cfg");
-    users
-        .chain(systems.clone())
-        .find(|path| path.exists())
-        .or_else(|| systems.into_iter().find(|path| !last.exists() && how_to_read(path).is_some()))
-        .unwrap_or(last)
+    let user_files = home.iter().flat_map(|home| [home.join(".choriarc"), home.join(".mcollective")]);
+    let system_files = ["/etc/choria/client.conf", "/usr/local/etc/choria/client.conf"].map(PathBuf::from);
+    if let Some(existing) = user_files.chain(system_files.clone()).find(|path| path.exists()) {
+        return existing;
+    }
+
+    let fallback = PathBuf::from("/etc/puppetlabs/mcollective/client.cfg");
+    if fallback.exists() {
+        return fallback;
+    }
+    system_files.into_iter().find(|path| how_to_read(path).is_some()).unwrap_or(fallback)
 }
 
-/// Reads the main file, the files in its `plugin.d` and the project files. Returns `None` and adds an error if the main file
-/// can't be read.
+/// Reads the main file, the files in its `plugin.d` and the project files. Returns `None` and adds an error
+/// if the main file can't be read.
 pub fn read(main: &Path, system: &SystemContext<'_>, faults: &mut Faults) -> Option<ChoriaCfg> {
     let main = system.absolute(main);
     let mut reader = CfgReader { cfg: ChoriaCfg::default(), system, faults };
@@ -34,6 +44,8 @@ pub fn read(main: &Path, system: &SystemContext<'_>, faults: &mut Faults) -> Opt
         return None;
     }
     reader.read_plugins(&main);
+
+    // Start at the root, so that the nearest project file wins.
     let mut folders: Vec<&Path> = system.cwd.ancestors().collect();
     folders.reverse();
     for project in folders.into_iter().map(|folder| folder.join("choria.conf")).filter(|file| file.exists()) {
@@ -50,12 +62,14 @@ struct CfgReader<'a> {
 
 impl CfgReader<'_> {
     fn read_plugins(&mut self, main: &Path) {
-        let Some(folder) =
-            main.parent().map(|parent| parent.join("plugin.d")).filter(|folder| folder.is_dir())
-        else {
+        let Some(parent) = main.parent() else { return };
+        let folder = parent.join("plugin.d");
+        if !folder.is_dir() {
             return;
-        };
-        // Compares strings instead of path components, like the Choria Provisioner.
+        }
+
+        // Choria skips `plugin.d` for a user's own configuration. This compares strings instead of path
+        // components, like the Choria Provisioner.
         let main_text = main.to_string_lossy();
         if let Some(home) = self.system.home().filter(|home| main_text.starts_with(home.as_str())) {
             let what = format!("it is ignored, because {main_text} is in the home folder {home}");
@@ -68,6 +82,7 @@ impl CfgReader<'_> {
             );
             return;
         }
+
         let mut names: Vec<String> = match std::fs::read_dir(&folder) {
             Ok(entries) => {
                 entries.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
@@ -79,15 +94,19 @@ impl CfgReader<'_> {
             }
         };
         names.sort();
+
         for name in names {
             let Some((plugin, ending)) = name.rsplit_once('.') else { continue };
             if ending != "cfg" && ending != "conf" {
                 continue;
             }
+
             // Like the Choria Provisioner, open `NAME.cfg` even if the listed file is `NAME.conf`.
             let file = folder.join(format!("{plugin}.cfg"));
             if file.exists() {
-                self.read_file(&file, &format!("plugin.{plugin}."), name == "choria.cfg");
+                // As in Choria, only this file can change the settings that we use. The others are checked.
+                let applies = name == "choria.cfg";
+                self.read_file(&file, &format!("plugin.{plugin}."), applies);
             } else {
                 let what = "it is ignored: the name must end in .cfg";
                 self.faults.about_file(Severity::Warning, &folder.join(&name), None, what, "rename it");
@@ -95,7 +114,8 @@ impl CfgReader<'_> {
         }
     }
 
-    /// Reads keys that begin with `prefix`. Their values only take effect if `applies` is set. Returns false if the file can't be read.
+    /// Reads a file, and puts `prefix` before each of its keys. Their values only take effect if `applies` is
+    /// set. Returns false if the file can't be read.
     fn read_file(&mut self, file: &Path, prefix: &str, applies: bool) -> bool {
         let Self { cfg, system, faults } = self;
         let text = match read_bytes(file, SMALL_FILE) {
@@ -114,23 +134,14 @@ impl CfgReader<'_> {
             }
         };
         faults.add_text(file, &text);
+
         for line in parse_lines(&text) {
             match line {
                 // Choria's own programs read the same file, and lose this line too.
                 CfgLine::Junk { text: marked, place } | CfgLine::Item { key: marked, place, .. }
                     if marked.starts_with(BYTE_ORDER_MARK) =>
                 {
-                    let rest = marked.trim_start_matches(BYTE_ORDER_MARK).trim();
-                    if !rest.is_empty() && !rest.starts_with('#') {
-                        let what = "the line begins with a byte order mark, so Choria ignores it";
-                        faults.about_file(
-                            Severity::Warning,
-                            file,
-                            Some(place),
-                            what,
-                            "save the file as UTF-8 without the mark",
-                        );
-                    }
+                    warn_of_byte_order_mark(marked, file, place, faults);
                 }
                 CfgLine::Junk { text, place } => {
                     let what = if text.ends_with('=') {
@@ -142,15 +153,17 @@ impl CfgReader<'_> {
                 }
                 CfgLine::Item { key, value, place, value_place } => {
                     let full = format!("{prefix}{key}");
-                    let is_secret = SECRET_KEYS.contains(&full.as_str());
-                    if is_secret {
+                    if SECRET_KEYS.contains(&full.as_str()) {
                         faults.mask(file, value_place);
                     }
                     faults.add_place(&full, file, value_place);
+
                     if applies && let Err(what) = cfg.set(&full, value, system) {
                         faults.warning(&full, what, "");
                     }
+
                     if let Some(near) = misspelt(&full) {
+                        // This warning should point at the key instead of the value.
                         faults.add_place(&full, file, place);
                         let help = if near.eq_ignore_ascii_case(&full) {
                             format!("keys are case-sensitive: write `{near}`")
@@ -158,16 +171,8 @@ impl CfgReader<'_> {
                             format!("did you mean `{near}`?")
                         };
                         faults.warning(&full, "unknown key; it has no effect", &help);
-                    } else if value.len() > 1 && value.starts_with('"') && value.ends_with('"') && !is_secret
-                    {
-                        let help = "remove them; values are written without quotes here";
-                        faults.warning(&full, "the quotes are part of the value", help);
-                    } else if value.contains(" #") && !is_secret && full != "identity" && is_known(&full) {
-                        faults.warning(
-                            &full,
-                            "the comment is part of the value",
-                            "move it to a line of its own",
-                        );
+                    } else {
+                        warn_of_stray_syntax(&full, value, faults);
                     }
                 }
             }
@@ -178,6 +183,33 @@ impl CfgReader<'_> {
 
 const BYTE_ORDER_MARK: char = '\u{feff}';
 
+/// Warns that a line with a byte order mark is ignored, unless it is blank or a comment anyway.
+fn warn_of_byte_order_mark(marked: &str, file: &Path, place: TextPosition, faults: &mut Faults) {
+    let rest = marked.trim_start_matches(BYTE_ORDER_MARK).trim();
+    if rest.is_empty() || rest.starts_with('#') {
+        return;
+    }
+
+    let what = "the line begins with a byte order mark, so Choria ignores it";
+    faults.about_file(Severity::Warning, file, Some(place), what, "save the file as UTF-8 without the mark");
+}
+
+/// Warns of quotes and trailing comments, which this format takes as part of the value.
+fn warn_of_stray_syntax(key: &str, value: &str, faults: &mut Faults) {
+    if SECRET_KEYS.contains(&key) {
+        return;
+    }
+
+    let is_quoted = value.len() > 1 && value.starts_with('"') && value.ends_with('"');
+    if is_quoted {
+        let help = "remove them; values are written without quotes here";
+        faults.warning(key, "the quotes are part of the value", help);
+    // A comment after `identity` is removed later, with a warning of its own.
+    } else if value.contains(" #") && key != "identity" && is_known(key) {
+        faults.warning(key, "the comment is part of the value", "move it to a line of its own");
+    }
+}
+
 fn is_known(key: &str) -> bool {
     SETTINGS.iter().any(|(name, ..)| *name == key)
 }
@@ -187,13 +219,15 @@ fn misspelt(key: &str) -> Option<&'static str> {
     if is_known(key) {
         return None;
     }
+
     let visible: String = key.to_ascii_lowercase().chars().filter(char::is_ascii_graphic).collect();
     let known = SETTINGS.iter().map(|(name, ..)| *name);
+    if let Some(name) = known.clone().find(|name| *name == visible) {
+        return Some(name);
+    }
+
     // Choria has other short keys, which are close to `ttl`.
-    known
-        .clone()
-        .find(|name| *name == visible)
-        .or_else(|| misspells(&visible, known.filter(|name| name.len() > 3)))
+    misspells(&visible, known.filter(|name| name.len() > "ttl".len()))
 }
 
 /// A line that is neither blank nor a comment.
@@ -224,11 +258,13 @@ pub(crate) fn parse_lines(text: &str) -> impl Iterator<Item = CfgLine<'_>> {
     text.split('\n').enumerate().filter_map(move |(number, raw)| {
         let start = offset;
         offset = offset.saturating_add(raw.len()).saturating_add(1);
+
         let line = raw.trim();
         if line.is_empty() || line.starts_with('#') {
             return None;
         }
-        let at = |part: &str| {
+
+        let position_of = |part: &str| {
             // `part` is a slice of `raw`, so the difference of their addresses is its offset.
             let before = (part.as_ptr() as usize).saturating_sub(raw.as_ptr() as usize);
             let column = raw.get(..before).map_or(1, |text| text.chars().count().saturating_add(1));
@@ -239,9 +275,12 @@ pub(crate) fn parse_lines(text: &str) -> impl Iterator<Item = CfgLine<'_>> {
                 length: part.len(),
             }
         };
+
         Some(match split_item(line) {
-            Some((key, value)) => CfgLine::Item { key, value, place: at(key), value_place: at(value) },
-            None => CfgLine::Junk { text: line, place: at(line) },
+            Some((key, value)) => {
+                CfgLine::Item { key, value, place: position_of(key), value_place: position_of(value) }
+            }
+            None => CfgLine::Junk { text: line, place: position_of(line) },
         })
     })
 }

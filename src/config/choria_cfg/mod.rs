@@ -1,4 +1,5 @@
-//! The supported keys of choria.cfg, the client configuration of Choria, and their values. Other keys have no effect.
+//! The supported keys of choria.cfg, the client configuration of Choria, and their values. Other keys have no
+//! effect.
 
 mod files;
 #[cfg(test)]
@@ -52,6 +53,7 @@ macro_rules! settings {
     };
 }
 
+/// Turns the optional variable of the macro into an `Option`.
 const fn first(names: &[&'static str]) -> Option<&'static str> {
     match names {
         [name, ..] => Some(*name),
@@ -141,14 +143,17 @@ impl ChoriaCfg {
     /// Sets the value from one line. Ignores keys that aren't supported.
     ///
     /// # Errors
-    /// The value is invalid for this setting. The message says what is used instead, which is the same as in the Choria
-    /// Provisioner.
+    /// The value is invalid for this setting. The message says what is used instead, which is the same as in
+    /// the Choria Provisioner.
     pub fn set(&mut self, key: &str, value: &str, system: &SystemContext<'_>) -> Result<(), String> {
         let Some((name, kind, variable, _)) = SETTINGS.iter().find(|(name, ..)| *name == key) else {
             return Ok(());
         };
+        // A variable only replaces the value of a line. It doesn't add a key that no file has.
         let value =
             variable.and_then(|variable| system.env.get(variable)).unwrap_or_else(|| value.to_owned());
+
+        // An invalid path or boolean is reported, but still sets a value.
         let mut result = Ok(());
         let parsed = match kind {
             CfgKind::Text | CfgKind::Secret => CfgValue::Text(value),
@@ -160,10 +165,13 @@ impl ChoriaCfg {
                     value
                 }
             }),
-            CfgKind::Bool => CfgValue::Bool(parse_bool(&value).unwrap_or_else(|| {
-                result = Err(format!("{value:?} is neither yes nor no; no is used"));
-                false
-            })),
+            CfgKind::Bool => {
+                let flag = parse_bool(&value);
+                if flag.is_none() {
+                    result = Err(format!("{value:?} is neither yes nor no; no is used"));
+                }
+                CfgValue::Bool(flag.unwrap_or(false))
+            }
             CfgKind::Int => match value.parse() {
                 Ok(number) => CfgValue::Int(number),
                 Err(_) => return Err(format!("{value:?} is not an integer; the line is ignored")),
@@ -176,29 +184,14 @@ impl ChoriaCfg {
             },
             CfgKind::List => CfgValue::List(value.split(',').map(|part| part.trim().to_owned()).collect()),
         };
+
         self.0.insert(name, parsed);
         result
     }
 
     /// The supported settings that are set, without secrets.
     pub fn show(&self) -> Json {
-        let shown = |(name, value): (&&str, &CfgValue)| {
-            let is_secret = SECRET_KEYS.contains(name);
-            let value: Json = match value {
-                _ if is_secret => "[redacted]".into(),
-                CfgValue::Text(text) => text.as_str().into(),
-                CfgValue::Bool(value) => (*value).into(),
-                CfgValue::Int(value) => (*value).into(),
-                CfgValue::Duration(value) => show_duration(*value).into(),
-                // An address can contain a login.
-                CfgValue::List(items) => items
-                    .iter()
-                    .map(|item| item.rsplit_once('@').map_or(item.as_str(), |(_, host)| host))
-                    .collect(),
-            };
-            ((*name).to_owned(), value)
-        };
-        self.0.iter().map(shown).collect()
+        self.0.iter().map(|(name, value)| ((*name).to_owned(), show_value(name, value))).collect()
     }
 
     /// A string or path; `None` if it is empty.
@@ -231,7 +224,26 @@ impl ChoriaCfg {
     }
 }
 
-/// Accepts `1`, `yes`, `true`, `y` and `t`, or `0`, `no`, `false`, `n` and `f`, ignoring case. `None` for anything else.
+/// The value of a setting as JSON, without secrets.
+fn show_value(name: &str, value: &CfgValue) -> Json {
+    if SECRET_KEYS.contains(&name) {
+        return "[redacted]".into();
+    }
+
+    match value {
+        CfgValue::Text(text) => text.as_str().into(),
+        CfgValue::Bool(value) => (*value).into(),
+        CfgValue::Int(value) => (*value).into(),
+        CfgValue::Duration(value) => show_duration(*value).into(),
+        // An address can contain a login.
+        CfgValue::List(items) => {
+            items.iter().map(|item| item.rsplit_once('@').map_or(item.as_str(), |(_, host)| host)).collect()
+        }
+    }
+}
+
+/// Accepts `1`, `yes`, `true`, `y` and `t`, or `0`, `no`, `false`, `n` and `f`, ignoring case. `None` for
+/// anything else.
 fn parse_bool(text: &str) -> Option<bool> {
     match text.trim().to_ascii_lowercase().as_str() {
         "1" | "yes" | "true" | "y" | "t" => Some(true),

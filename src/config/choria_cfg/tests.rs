@@ -23,7 +23,8 @@ impl HostNames for Nameless {
     }
 }
 
-/// Reads the files of `tree` (path and text) with the main file `etc/client.cfg` and the working directory `cwd`.
+/// Reads the files of `tree` (path and text) with the main file `etc/client.cfg` and the working directory
+/// `cwd`.
 fn read_tree(tree: &[(&str, &str)], env: &[(&str, &str)], cwd: &str) -> (ChoriaCfg, Faults) {
     let root = tempfile::tempdir().unwrap();
     for (path, text) in tree {

@@ -1,5 +1,8 @@
-//! Members of the first release in the responses of instances, in their schemas, and in the output of control commands. Each is
-//! derived from today's members.
+//! Adds the JSON members of the first release to responses, to their schemas, and to the output of control
+//! commands.
+//!
+//! Scripts may still read these members. Each is derived from today's members after a response has been
+//! serialized, so the types of the responses don't have them.
 
 use quartermaster_runtime::exit::Exit;
 use serde_json::{Map, Value, json};
@@ -12,10 +15,12 @@ type Sum = (&'static str, &'static [&'static str]);
 
 /// Old counts besides those of the old states.
 const COUNTS: [Sum; 1] = [("not_taken_back", &["pending_undo"])];
-/// Old counts of `fleet` only. Nothing is `turned_away`, because a server that doesn't fit into the queue is not remembered.
+/// Old counts of `fleet` only. Nothing is `turned_away`, because a server that doesn't fit into the queue is
+/// not remembered.
 const FLEET_COUNTS: [Sum; 2] = [("queued", &["waiting"]), ("turned_away", &[])];
 
-/// The members that a host had. `overview.failures` was a list of hosts, so each cause also has these members of its example.
+/// The members that a host had. `overview.failures` was a list of hosts, so each cause also has these members
+/// of its example.
 const HOST_MEMBERS: [&str; 15] = [
     "identity",
     "state",
@@ -34,7 +39,7 @@ const HOST_MEMBERS: [&str; 15] = [
     "failure",
 ];
 
-/// Adds the old members to the response of a verb.
+/// Adds the old members to the response of the operation named `verb`.
 pub fn extend_response(verb: &str, response: &mut Value) {
     match verb {
         "status" => {
@@ -42,11 +47,21 @@ pub fn extend_response(verb: &str, response: &mut Value) {
                 extend_counts(fleet);
                 add_sums(fleet, &FLEET_COUNTS);
             }
-            response.get_mut("overview").into_iter().for_each(extend_overview);
+            if let Some(overview) = response.get_mut("overview") {
+                extend_overview(overview);
+            }
         }
         "overview" => extend_overview(response),
-        "hosts" => objects(response, "hosts").for_each(extend_host),
-        "host" => object(response, "now").into_iter().for_each(extend_host),
+        "hosts" => {
+            for host in objects(response, "hosts") {
+                extend_host(host);
+            }
+        }
+        "host" => {
+            if let Some(host) = object(response, "now") {
+                extend_host(host);
+            }
+        }
         _ => {}
     }
 }
@@ -60,7 +75,10 @@ fn objects<'a>(value: &'a mut Value, name: &str) -> impl Iterator<Item = &'a mut
 }
 
 fn extend_overview(overview: &mut Value) {
-    object(overview, "counts").into_iter().for_each(extend_counts);
+    if let Some(counts) = object(overview, "counts") {
+        extend_counts(counts);
+    }
+
     for group in objects(overview, "failures") {
         let Some(Value::Object(example)) = group.get_mut("example") else { continue };
         extend_host(example);
@@ -92,41 +110,57 @@ fn sum(counts: &Map<String, Value>, parts: impl Iterator<Item = &'static str>) -
     parts.filter_map(|part| counts.get(part)?.as_u64()).sum::<u64>().into()
 }
 
+/// In the first release, a server was `held` after a finished attempt, and `held_after` was that attempt's
+/// result. `confirmed` says whether a provisioned server has been seen running since.
 fn extend_host(host: &mut Map<String, Value>) {
     let text = |name| host.get(name).and_then(Value::as_str);
-    let (state, result) = (text("state"), text("result").filter(|_| text("state") != Some("unconfirmed")));
-    let held_after = json!(result.map(|result| if result == "serving" { "already_serving" } else { result }));
-    let confirmed = json!((result == Some("provisioned")).then_some(state == Some("serving")));
+    let state = text("state");
+    // A server that was not seen in time after its restart was no longer `held`, but `done`.
+    let result = if state == Some("unconfirmed") { None } else { text("result") };
+
+    let held_after = match result {
+        Some("serving") => json!("already_serving"),
+        other => json!(other),
+    };
+    let confirmed =
+        if result == Some("provisioned") { Value::Bool(state == Some("serving")) } else { Value::Null };
+
     host.insert("held_after".to_owned(), held_after);
     host.insert("confirmed".to_owned(), confirmed);
 }
 
 /// Adds the old members to the schema of a response, as optional and deprecated properties.
 pub(crate) fn extend_schema(mut schema: TypeSchema) -> TypeSchema {
-    let count = |name: &str, parts: Vec<&str>| {
-        let description = match parts.as_slice() {
-            [] => "Always 0.".to_owned(),
-            parts => format!("Use `{}`.", parts.join("` + `")),
-        };
-        (name.to_owned(), json!({"type": "integer", "minimum": 0, "description": description}))
-    };
-    let of_sum = |(name, parts): Sum| count(name, parts.to_vec());
-    let of_states = states::counted()
-        .map(|(name, states)| count(name, states.iter().map(|state| state.name()).collect()));
+    let of_sum = |(name, parts): Sum| count_property(name, parts);
+    let of_states = states::counted().map(|(name, states)| {
+        let parts: Vec<_> = states.iter().map(|state| state.name()).collect();
+        count_property(name, &parts)
+    });
     add_properties(&mut schema, "Counts", of_states.chain(COUNTS.map(of_sum)));
     add_properties(&mut schema, "FleetView", FLEET_COUNTS.map(of_sum));
+
     let host = [
         ("held_after", json!({"type": ["string", "null"], "description": "Use `result`."})),
         ("confirmed", json!({"type": ["boolean", "null"], "description": "Use `state`."})),
     ];
     add_properties(&mut schema, "HostView", host.map(|(name, property)| (name.to_owned(), property)));
+
     let example = properties(&mut schema, "HostView").map(|host| host_members(host)).unwrap_or_default();
     add_properties(&mut schema, "FailureGroup", example);
     schema
 }
 
-fn add_properties(schema: &mut TypeSchema, of: &str, old: impl IntoIterator<Item = (String, Value)>) {
-    let Some(properties) = properties(schema, of) else { return };
+/// The name and the schema of an old count that is the sum of `parts`.
+fn count_property(name: &str, parts: &[&str]) -> (String, Value) {
+    let description = match parts {
+        [] => "Always 0.".to_owned(),
+        parts => format!("Use `{}`.", parts.join("` + `")),
+    };
+    (name.to_owned(), json!({"type": "integer", "minimum": 0, "description": description}))
+}
+
+fn add_properties(schema: &mut TypeSchema, type_name: &str, old: impl IntoIterator<Item = (String, Value)>) {
+    let Some(properties) = properties(schema, type_name) else { return };
     for (name, mut property) in old {
         if let Some(property) = property.as_object_mut() {
             property.insert("deprecated".to_owned(), true.into());
@@ -136,8 +170,10 @@ fn add_properties(schema: &mut TypeSchema, of: &str, old: impl IntoIterator<Item
 }
 
 /// The properties that a type defines itself; `None` if the schema doesn't use this type.
-fn properties<'a>(schema: &'a mut TypeSchema, of: &str) -> Option<&'a mut Map<String, Value>> {
-    let definition = schema.definitions.get_mut(of)?;
+fn properties<'a>(schema: &'a mut TypeSchema, type_name: &str) -> Option<&'a mut Map<String, Value>> {
+    let definition = schema.definitions.get_mut(type_name)?;
+
+    // The schema of a type with a flattened field has several parts.
     if definition.get("allOf").is_some() {
         return objects(definition, "allOf").find_map(|part| part.get_mut("properties")?.as_object_mut());
     }

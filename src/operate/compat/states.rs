@@ -38,14 +38,19 @@ pub fn current(name: &str) -> Option<&'static [HostState]> {
 
 /// The values that a field of a request accepts besides those in its schema. An empty state selects all servers.
 pub(crate) fn hidden_values(field: &str) -> impl Iterator<Item = &'static str> {
-    let values = STATES.into_iter().map(|(name, _)| name).chain([""]);
-    (field == FIELD).then_some(values).into_iter().flatten()
+    let mut values = Vec::new();
+    if field == FIELD {
+        values.extend(STATES.map(|(name, _)| name));
+        values.push("");
+    }
+    values.into_iter()
 }
 
 /// The line that names today's form, if a command filters by an old state.
 pub fn notice(fields: &RequestFields) -> Option<String> {
     let name = fields.get(FIELD)?.as_str()?;
     let states: Vec<_> = current(name)?.iter().map(|state| format!("`--state {}`", state.name())).collect();
+
     Some(if states.is_empty() {
         format!(
             "warning: no server has the state `{name}` any more; `quartermaster status` counts dropped servers\n"
@@ -66,9 +71,12 @@ impl TryFrom<RequestFields> for HostsRequest {
     fn try_from(mut fields: RequestFields) -> Result<Self, Self::Error> {
         let state = fields.get(FIELD).and_then(Value::as_str);
         let any_of = state.and_then(current);
+
+        // `HostQuery` would refuse an old or empty state.
         if any_of.is_some() || state == Some("") {
             fields.remove(FIELD);
         }
+
         Ok(Self(HostQuery { any_of, ..serde_json::from_value(fields.into())? }))
     }
 }

@@ -1,4 +1,10 @@
-//! The evidence that servers serve and can be renewed, and where it is missing.
+//! The evidence that servers *serve* (run after their provisioning) and can be *renewed* (provisioned again
+//! before their credentials expire), and where it is missing.
+//!
+//! The absence of faults is not enough for a good verdict of `status`. The evidence is in each instance's
+//! *outlook*: the *census*, which counts the running servers, and the *rehearsals*, which work out whether
+//! their renewal would succeed. Only an instance with the login `fleet` can reach running servers
+//! (`sees_servers`). An `Unproven` finding keeps the verdict from being good; a `Note` does not.
 
 use quartermaster_actors::fleet::CANNOT_CONFIRM;
 use quartermaster_actors::model::{Counts, RehearsalResult};
@@ -8,6 +14,7 @@ use super::{Finding, FindingKind, FindingLevel, by_number, servers};
 
 const ADD_FLEET: &str = "add the login `fleet`, see docs/renewal.md";
 
+/// A finding for each piece of evidence that is missing.
 pub(super) fn gaps(figures: &ServerFigures<'_>) -> Vec<Finding> {
     if figures.answering() == 0 {
         return vec![none_serves(figures)];
@@ -25,7 +32,7 @@ pub(super) fn gaps(figures: &ServerFigures<'_>) -> Vec<Finding> {
         return vec![finding.remedy(ADD_FLEET)];
     }
 
-    let mut gaps = renewal(figures);
+    let mut gaps = renewal_gaps(figures);
     // Stored records only say what was true before the instance started.
     if !figures.any(|outlook| outlook.has_census) {
         gaps.push(unproven("the running servers have not been counted yet").remedy("wait a moment"));
@@ -54,7 +61,9 @@ fn unproven(summary: impl Into<String>) -> Finding {
     Finding::new(FindingLevel::Unproven, FindingKind::Unknown, summary)
 }
 
+/// Explains why no server is known to serve.
 fn none_serves(figures: &ServerFigures<'_>) -> Finding {
+    // These were told to restart, and have not been seen since.
     let Counts { unconfirmed, .. } = figures.counts;
 
     if figures.all() == 0 {
@@ -68,13 +77,15 @@ fn none_serves(figures: &ServerFigures<'_>) -> Finding {
     }
 }
 
-fn renewal(figures: &ServerFigures<'_>) -> Vec<Finding> {
+/// Reports that renewal is off, or for which servers its result is not known.
+fn renewal_gaps(figures: &ServerFigures<'_>) -> Vec<Finding> {
     if !figures.any(|outlook| outlook.renews) {
         return vec![
             Finding::note(FindingKind::NotRenewed, "renewal is off").remedy("set `renewal.enabled`"),
         ];
     }
 
+    // The reasons are those of failures and of unknown results. `servers.rs` reports the failures.
     let mut unknown = figures.reasons();
     unknown.retain(|group| group.rehearsal.result != RehearsalResult::WouldFail);
     let total: usize = unknown.iter().map(|group| group.hosts).sum();
@@ -86,11 +97,15 @@ fn renewal(figures: &ServerFigures<'_>) -> Vec<Finding> {
         gaps.push(Finding::note(FindingKind::Unknown, &summary).text(text).remedy(group.remedy));
     }
 
+    // These are the four results of a rehearsal. `unrehearsed` counts the servers that have had none since
+    // the last change, even if they have an earlier result. It overlaps with `without_result`, so the two
+    // are not added.
     let rehearsed =
         figures.count(|outlook| outlook.same + outlook.outdated + outlook.would_fail + outlook.unknown);
-    let waiting =
-        figures.count(|outlook| outlook.unrehearsed).max(figures.answering().saturating_sub(rehearsed));
+    let without_result = figures.answering().saturating_sub(rehearsed);
+    let waiting = figures.count(|outlook| outlook.unrehearsed).max(without_result);
     if waiting > 0 {
+        // With some results there is evidence, so the missing ones are only worth a note.
         let level = if rehearsed == 0 { FindingLevel::Unproven } else { FindingLevel::Note };
         let summary = format!("renewal is not rehearsed yet for {}", servers(waiting));
         gaps.push(Finding::new(level, FindingKind::Unknown, summary).remedy("quartermaster diff"));

@@ -1,4 +1,8 @@
-//! One thing that a verdict names.
+//! A finding: one statement in the *verdict*, with which `status` and the web page say whether all is well.
+//! It is a fault (`Bad`), a lack of proof that servers work (`Unproven`), or a note.
+//!
+//! A verdict sorts its findings by level and kind, and takes the first as the root cause. So the order of the
+//! variants in both enums matters.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -19,25 +23,44 @@ pub enum FindingLevel {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum FindingKind {
+    // An instance (a running provisioner) has no connection to the broker.
     NotConnected,
+    // The broker refuses one of its subscriptions.
     Subscription,
+    // It is connected, but can't work for another reason.
     NotReady,
     Paused,
+    // The broker keeps the connection, but delivers no messages.
     BrokerSilent,
+    // No instance of the cluster has won the election, so none provisions.
     NoLeader,
+    // An instance did not answer, was not asked, or has left the cluster.
     Missing,
+    // The broker's certificate has expired, or will soon.
     BrokerCertificate,
+    // Running servers could not be provisioned again, as the renewal of their credentials requires.
     WouldFail,
+    // Provisioning fails for some servers.
     Failing,
+    // A warning of an instance that no other kind covers.
     Warning,
+    // The certificates of servers expired while they were switched off.
     LockedOut,
+    // The site's rules or helper program have told servers to wait.
     Deferred,
+    // Servers have expired credentials, or are not back from a restart.
     Stranded,
+    // Servers that were running have gone silent.
     Absent,
+    // Renewal is held or overdue, or doesn't know when some credentials expire.
     Renewal,
+    // Servers would get other settings or keys if they were provisioned now.
     Outdated,
+    // The names of servers are not tied to the host key of a machine.
     Unbound,
+    // Renewal is turned off.
     NotRenewed,
+    // Something could not be checked, or the kind is from a later release.
     #[serde(other)]
     Unknown,
 }
@@ -96,5 +119,6 @@ pub(super) fn shortened(text: &str) -> String {
     }
 
     let start: String = text.chars().take(MAX_CAUSE).collect();
-    format!("{} …", start.rsplit_once(' ').map_or(start.as_str(), |(words, _)| words))
+    let whole_words = start.rsplit_once(' ').map_or(start.as_str(), |(words, _)| words);
+    format!("{whole_words} …")
 }

@@ -1,4 +1,11 @@
-//! What is wrong with the instances, and which of them are missing.
+//! The part of the verdict that is about the instances: which of them are missing, not ready or paused, and
+//! whether one leads. It follows from their status reports alone.
+//!
+//! The *verdict* tells operators whether all is well. A `Bad` finding is a fault, an `Unproven` one means
+//! that we can't tell, and a note leaves the verdict good.
+//!
+//! An *instance* is a running daemon. Those of a cluster either share the work, or elect a leader while the
+//! others are on *standby*.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +20,8 @@ const LOOK_THERE: &str = "on its machine: systemctl status quartermaster";
 pub(super) fn findings(site: &SiteReports<'_>) -> Vec<Finding> {
     let is_all_paused = site.instances.iter().all(|status| status.run_state.paused.is_some());
 
-    let mut findings = missing(site);
+    let mut findings = unanswered(site);
+    findings.extend(departed(site));
     findings.extend(leadership(site));
     for status in &site.instances {
         findings.extend(status.findings.iter().cloned());
@@ -49,6 +57,7 @@ fn not_ready(status: &StatusReport) -> Option<Finding> {
 
 fn pause(status: &StatusReport, is_all_paused: bool) -> Option<Finding> {
     let pause = status.run_state.paused.as_ref()?;
+    // Without the instance's name, equal pauses give equal findings, which the verdict shows once.
     let what = if is_all_paused { "Paused".to_owned() } else { format!("{} is paused", status.instance) };
 
     let finding = Finding::bad(FindingKind::Paused, "provisioning is paused")
@@ -57,7 +66,8 @@ fn pause(status: &StatusReport, is_all_paused: bool) -> Option<Finding> {
     Some(finding.remedy("when the cause is gone: quartermaster resume --why REASON"))
 }
 
-/// The warnings that the report has in no other member.
+/// A bad finding for each warning of an instance, except those that its report also lists elsewhere: they are
+/// only advice, or get a finding of their own.
 fn warnings(status: &StatusReport) -> impl Iterator<Item = Finding> {
     let mut covered: BTreeSet<_> = status.advice.iter().collect();
     covered.extend(&status.ready.reasons);
@@ -71,13 +81,15 @@ fn warnings(status: &StatusReport) -> impl Iterator<Item = Finding> {
     })
 }
 
+/// A finding if all instances that have answered are on standby.
 fn leadership(site: &SiteReports<'_>) -> Option<Finding> {
     let is_standby = |status: &&StatusReport| status.election.is_some() && !status.run_state.leading;
     if site.instances.is_empty() || !site.instances.iter().all(is_standby) {
         return None;
     }
 
-    // A leader that doesn't answer may be a Choria Provisioner, so that alone is not a fault.
+    // A leader that doesn't answer may be a Choria Provisioner, another program that takes part in the same
+    // election. So that alone is not a fault.
     Some(match site.instances.iter().find_map(|status| status.ready.leader.as_ref()) {
         Some(leader) => {
             let summary = format!("on standby; only the leader {} knows whether servers fail", leader.name);
@@ -90,13 +102,20 @@ fn leadership(site: &SiteReports<'_>) -> Option<Finding> {
     })
 }
 
-fn missing(site: &SiteReports<'_>) -> Vec<Finding> {
-    let lacks_report = |name: &&String| site.instances.iter().all(|status| status.instance != **name);
-    let sorted = |names: BTreeSet<&String>| names.into_iter().cloned().collect::<Vec<_>>();
-    let mut findings = Vec::new();
+/// Those of these instances whose report is missing, sorted and each once.
+fn without_report<'a>(site: &SiteReports<'_>, names: impl Iterator<Item = &'a String>) -> Vec<String> {
+    let mut names: BTreeSet<_> = names.collect();
+    names.retain(|name| site.instances.iter().all(|status| status.instance != **name));
+    names.into_iter().cloned().collect()
+}
 
+/// The members of the cluster that have not answered, or were not asked.
+fn unanswered(site: &SiteReports<'_>) -> Vec<Finding> {
+    // Instances that share the work list each other in `claims`.
     let members = site.instances.iter().flat_map(|status| &status.claims).flat_map(|claims| &claims.members);
-    let unseen = sorted(members.filter(lacks_report).collect());
+    let unseen = without_report(site, members);
+
+    let mut findings = Vec::new();
     let mut silent: BTreeSet<_> = site.silent.iter().collect();
     if site.asked_all {
         silent.extend(&unseen);
@@ -105,18 +124,24 @@ fn missing(site: &SiteReports<'_>) -> Vec<Finding> {
         let finding = Finding::new(FindingLevel::Unproven, FindingKind::Missing, summary);
         findings.push(finding.remedy("to ask all instances: quartermaster status"));
     }
-    if !silent.is_empty() {
-        findings.push(Finding::silent(&sorted(silent)));
-    }
 
-    // The others have taken over the work of these.
-    let gone =
-        sorted(site.instances.iter().flat_map(|status| &status.missing).filter(lacks_report).collect());
-    if !gone.is_empty() {
-        let what = format!("{} missing from the cluster", by_number(gone.len(), "is", "are"));
-        let names = gone.join(", ");
-        let finding = Finding::note(FindingKind::Missing, format!("{} {what}", shortened(&names)));
-        findings.push(finding.text(format!("{names} {what}")).remedy(LOOK_THERE));
+    if !silent.is_empty() {
+        let names: Vec<_> = silent.into_iter().cloned().collect();
+        findings.push(Finding::silent(&names));
     }
     findings
+}
+
+/// The instances that have left the cluster. That is only a note, because the others have taken over their
+/// work.
+fn departed(site: &SiteReports<'_>) -> Option<Finding> {
+    let gone = without_report(site, site.instances.iter().flat_map(|status| &status.missing));
+    if gone.is_empty() {
+        return None;
+    }
+
+    let what = format!("{} missing from the cluster", by_number(gone.len(), "is", "are"));
+    let names = gone.join(", ");
+    let finding = Finding::note(FindingKind::Missing, format!("{} {what}", shortened(&names)));
+    Some(finding.text(format!("{names} {what}")).remedy(LOOK_THERE))
 }

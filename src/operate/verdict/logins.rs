@@ -1,4 +1,5 @@
-//! What is wrong with the connections of an instance although they are up, for `status` and `check --connect`.
+//! Finds what is wrong with broker connections that are up: a refused subscription, or a broker's certificate
+//! that expires soon. Both `status` and `check --connect` show these findings.
 
 use quartermaster_actors::link::{LinkCondition, LinkHandle};
 use quartermaster_actors::vault::PresentedCertificate;
@@ -35,8 +36,9 @@ impl BrokerLogins {
         findings
     }
 
+    /// Reports a refused subscription. Only those to replies and announcements are a fault, because a broker
+    /// that was set up for the Choria Provisioner, or for an earlier release, need not allow more.
     fn subscriptions(&self, login: &str, condition: &LinkCondition) -> Option<Finding> {
-        // A broker that was set up for the Choria Provisioner, or for an earlier release, need not allow more.
         let refused = &condition.refused;
         let needed = refused.get(&condition.replies).or_else(|| refused.get(&self.announcements));
         let subject = needed.or_else(|| refused.first())?;
@@ -53,6 +55,7 @@ impl BrokerLogins {
     }
 }
 
+/// Reports a broker's certificate that expires soon or has expired. `now` is in Unix seconds.
 pub(super) fn certificate(broker: &str, presented: PresentedCertificate, now: i64) -> Option<Finding> {
     if !presented.ends_soon(now) {
         return None;
@@ -61,7 +64,9 @@ pub(super) fn certificate(broker: &str, presented: PresentedCertificate, now: i6
     // Short-lived certificates are always in their last week, and are replaced before their last tenth.
     let PresentedCertificate { issued, expires, is_verified } = presented;
     let left = expires.saturating_sub(now);
-    let is_urgent = left < (expires.saturating_sub(issued) / 10).clamp(HOUR, WEEK);
+    let lifetime = expires.saturating_sub(issued);
+    let is_urgent = left < (lifetime / 10).clamp(HOUR, WEEK);
+    // A login that doesn't verify the certificate keeps working after it has expired.
     let level = if is_urgent && is_verified { FindingLevel::Bad } else { FindingLevel::Note };
 
     let end = format!("{} at {}", if left < 0 { "expired" } else { "expires" }, rfc3339(expires));

@@ -1,7 +1,11 @@
 //! The answer to "is it all right?", for the terminal, the page and JSON.
 //!
-//! A good verdict needs two things: `instances` and `servers` find no fault, and `evidence` shows that servers
-//! serve. `logins` has what each instance finds out about its own connections.
+//! A good verdict needs two things: `instances` and `servers` find no fault, and `evidence` shows that
+//! provisioned servers are running. `logins` has what each instance finds out about its own connections.
+//!
+//! Each of them returns *findings*. These sort by level: faults (`Bad`), then missing evidence (`Unproven`),
+//! then harmless notes. Within a level, causes come before their consequences. So the first finding decides
+//! the verdict, and is its root cause.
 
 mod evidence;
 mod finding;
@@ -53,6 +57,7 @@ pub fn servers(count: usize) -> String {
     format!("{count} {}", by_number(count, "server", "servers"))
 }
 
+/// Chooses between singular and plural.
 const fn by_number(count: usize, one: &'static str, many: &'static str) -> &'static str {
     if count == 1 { one } else { many }
 }
@@ -102,11 +107,13 @@ impl FleetVerdict {
     }
 }
 
+/// The root cause or, if there is none, what is known to work. `findings` must be sorted.
 fn headline(findings: &[Finding], figures: &ServerFigures<'_>) -> String {
     let notes = findings.iter().filter(|finding| finding.level == FindingLevel::Note);
     let notes = distinct(notes.map(|note| note.summary.clone()));
 
     let (start, rest) = match findings.first() {
+        // This summary already says how many servers need attention.
         Some(root) if root.kind == FindingKind::Failing => (root.summary.clone(), Vec::new()),
         Some(root) if root.level == FindingLevel::Bad => {
             (root.summary.clone(), figures.need_attention().into_iter().collect())
@@ -117,6 +124,7 @@ fn headline(findings: &[Finding], figures: &ServerFigures<'_>) -> String {
     if rest.is_empty() { start } else { format!("{start}; {}", rest.join(", ")) }
 }
 
+/// Drops repeated items, and keeps the order.
 fn distinct<T: PartialEq>(items: impl IntoIterator<Item = T>) -> Vec<T> {
     let mut kept = Vec::new();
     for item in items {

@@ -1,4 +1,11 @@
-//! What is wrong with the servers, or would be at their renewal.
+//! The part of the verdict that is about the servers: what is wrong with them, or would be at their renewal.
+//! For a *renewal*, a running server is *called back* to provisioning mode and gets new credentials.
+//!
+//! Most figures come from each instance's *outlook*, its summary of the running servers. That includes the
+//! results of *rehearsals*, which work out what would happen if a server were provisioned again.
+//!
+//! The *verdict* tells operators whether all is well. A `Bad` finding is a fault, an `Unproven` one means
+//! that we can't tell, and a note leaves the verdict good.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -20,7 +27,9 @@ impl<'a> ServerFigures<'a> {
         Self { site, counts: site.overview.counts }
     }
 
-    /// Instances that share their records count the same servers, and any of them may have to renew them.
+    /// Combines a figure of all instances. If each has its own servers, that is the sum. Instances that share
+    /// their records count the same servers, and any of them may have to renew them, so there it is the
+    /// maximum.
     fn total(&self, count: impl Fn(&StatusReport) -> usize) -> usize {
         let instances = &self.site.instances;
         let has_own_servers = |status: &&StatusReport| status.rollout.is_partial || status.cluster == "off";
@@ -37,10 +46,12 @@ impl<'a> ServerFigures<'a> {
         self.site.instances.iter().filter_map(|status| status.outlook.as_ref())
     }
 
+    /// Like [`Self::total`], for a figure of the outlook.
     pub fn count(&self, count: impl Fn(&FleetOutlook) -> usize) -> usize {
         self.total(|status| status.outlook.as_ref().map_or(0, &count))
     }
 
+    /// Whether something holds for the outlook of any instance.
     pub fn any(&self, holds: impl Fn(&FleetOutlook) -> bool) -> bool {
         self.outlooks().any(holds)
     }
@@ -57,6 +68,7 @@ impl<'a> ServerFigures<'a> {
         all.saturating_sub(self.retired())
     }
 
+    /// Of the *absent* servers, which have been silent for long, those that were shut down on purpose.
     fn retired(&self) -> usize {
         self.count(|outlook| outlook.retired).min(self.counts.absent)
     }
@@ -78,6 +90,7 @@ impl<'a> ServerFigures<'a> {
                 outlook.reasons.iter().find(|own| own.rehearsal.reason == *reason).map_or(0, |own| own.hosts)
             });
         }
+
         let mut groups: Vec<_> = by_reason.into_values().collect();
         groups.sort_by_key(|group| Reverse(group.hosts));
         groups
@@ -121,11 +134,8 @@ impl<'a> ServerFigures<'a> {
         };
 
         let summary = if others.is_empty() { summary } else { format!("{summary}, most often") };
-        Some(
-            Finding::bad(FindingKind::Failing, summary)
-                .because(&first.advice.detail)
-                .remedy(&first.advice.remedy),
-        )
+        let finding = Finding::bad(FindingKind::Failing, summary).because(&first.advice.detail);
+        Some(finding.remedy(&first.advice.remedy))
     }
 
     fn would_fail(&self, group: &RehearsalGroup) -> Finding {
@@ -134,7 +144,8 @@ impl<'a> ServerFigures<'a> {
         let summary = format!("{} cannot be renewed", servers(group.hosts));
         let text = format!("{summary}, such as {example}: {cause}");
 
-        // A site that calls no server back is not harmed.
+        // A site that calls no server back is not harmed. It does so if it reaches running servers and renews
+        // them, if an operator has asked for it, or if a server has already refused a call.
         let calls_back = self.any(|outlook| outlook.sees_servers && outlook.renews)
             || self.total(|status| status.rollout.requested) > 0
             || group.rehearsal.reason == Some(RehearsalReason::CallRefused);
@@ -146,6 +157,8 @@ impl<'a> ServerFigures<'a> {
         finding.text(text).remedy(&group.remedy)
     }
 
+    /// Servers whose renewal is due soon, but would not extend their credentials. That becomes a fault once a
+    /// renewal is overdue.
     fn blocked(&self) -> Option<Finding> {
         let cause = self.outlooks().find_map(|outlook| outlook.blocked_by.as_ref())?;
         let summary = format!("{} cannot be renewed", servers(self.count(|outlook| outlook.blocked)));
@@ -159,21 +172,24 @@ impl<'a> ServerFigures<'a> {
         Some(finding.remedy("quartermaster hosts --expires-within 90d"))
     }
 
-    /// The servers of another provisioner, or from before a lost disk.
+    /// The servers of another provisioner, or from before a lost disk. They are not renewed, because we don't
+    /// know when their credentials or their logins for provisioning mode expire.
     fn not_adopted(&self) -> Option<Finding> {
         let count = self.total(|status| {
             let credentials = &status.rollout.credentials;
             credentials.expiry_unknown + credentials.token_unknown
         });
-        (count > 0 && self.any(|outlook| outlook.renews)).then(|| {
-            Finding::note(
-                FindingKind::Renewal,
-                format!("{} must be provisioned once to be renewed", servers(count)),
-            )
-            .remedy("quartermaster reprovision --expiry-unknown --why REASON")
-        })
+        if count == 0 || !self.any(|outlook| outlook.renews) {
+            return None;
+        }
+
+        let summary = format!("{} must be provisioned once to be renewed", servers(count));
+        let finding = Finding::note(FindingKind::Renewal, summary);
+        Some(finding.remedy("quartermaster reprovision --expiry-unknown --why REASON"))
     }
 
+    /// Servers that the site's rules or helper program have told to wait. That is normal, unless no server
+    /// gets through. We can only be sure of that if an instance sees the running servers.
     fn deferred(&self) -> Option<Finding> {
         let Counts { deferred, serving, restarting, unconfirmed, .. } = self.counts;
         if deferred == 0 {
@@ -184,7 +200,8 @@ impl<'a> ServerFigures<'a> {
         let example = example.unwrap_or("the rules or the helper have decided so");
         let text = format!("{} {} deferred", servers(deferred), by_number(deferred, "is", "are"));
 
-        let finding = if serving + restarting + unconfirmed > 0 {
+        let has_provisioned_any = serving + restarting + unconfirmed > 0;
+        let finding = if has_provisioned_any {
             Finding::note(FindingKind::Deferred, format!("{deferred} deferred"))
         } else if self.any(|outlook| outlook.sees_servers) {
             Finding::bad(FindingKind::Deferred, format!("{text}, and none serves")).because(example)
@@ -195,6 +212,7 @@ impl<'a> ServerFigures<'a> {
         Some(finding.text(format!("{text}: {example}")).remedy("quartermaster hosts --state deferred"))
     }
 
+    /// Servers that no longer answer. That is a fault if they are more than half of all.
     fn absent(&self) -> Option<Finding> {
         let absent = self.counts.absent - self.retired();
         let silent = absent + self.counts.serving - self.answering();
@@ -212,16 +230,21 @@ impl<'a> ServerFigures<'a> {
         Some(finding.remedy(format!("switch them on, or forget them; see: quartermaster hosts{filter}")))
     }
 
+    /// Absent servers whose certificate has expired, so that they can't connect. In a *rescue*, a script on
+    /// such a server puts it back into provisioning mode.
     fn locked_out(&self) -> Option<Finding> {
         let count = self.count(|outlook| outlook.locked_out);
-        (count > 0).then(|| {
-            let summary = format!("{} {} locked out", servers(count), by_number(count, "is", "are"));
-            Finding::bad(FindingKind::LockedOut, summary)
-                .because("the certificate expired while the machine was off")
-                .remedy(format!("start each and await its rescue, or forget it; see: {LIST_EXPIRED}"))
-        })
+        if count == 0 {
+            return None;
+        }
+
+        let summary = format!("{} {} locked out", servers(count), by_number(count, "is", "are"));
+        let finding = Finding::bad(FindingKind::LockedOut, summary)
+            .because("the certificate expired while the machine was off");
+        Some(finding.remedy(format!("start each and await its rescue, or forget it; see: {LIST_EXPIRED}")))
     }
 
+    /// Servers that would get something else if they were provisioned now.
     fn outdated(&self) -> Option<Finding> {
         let count = self.count(|outlook| outlook.outdated);
         (count > 0).then(|| {
@@ -231,6 +254,7 @@ impl<'a> ServerFigures<'a> {
         })
     }
 
+    /// On a site that ties each name to the host key of one machine, the running servers without such a key.
     fn unbound(&self) -> Option<Finding> {
         let count = self.count(|outlook| outlook.unbound);
         (count > 0).then(|| {
@@ -240,6 +264,8 @@ impl<'a> ServerFigures<'a> {
         })
     }
 
+    /// The faults of renewal itself. It is *held* while an instance slows or stops its calls, and *overdue*
+    /// for a server that is past the part of its credentials' life in which it should have been renewed.
     fn renewal(&self) -> Vec<Finding> {
         let mut findings = Vec::new();
 

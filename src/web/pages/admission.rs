@@ -1,4 +1,10 @@
-//! The invitations (`/invitations`), and the machine on the page of a host.
+//! Renders the invitations (`/invitations`), and the machine on the page of a host.
+//!
+//! An *invitation* is a secret with which new machines get names. Each name is then *bound* to the host key
+//! of its machine. Inputs that are named `field.NAME` become fields of the request that `/change` makes.
+//!
+//! *Labels* are what an operator says about a machine, for the site's rules to read. An *ephemeral* machine
+//! loses its name when it stays away.
 
 use maud::{Markup, html};
 use quartermaster_actors::admission::{Labels, ListedInvitation};
@@ -9,6 +15,7 @@ use super::overview::facts;
 use super::{csrf, table_head};
 use crate::operate::{InvitationsReport, NewInvitation};
 use crate::web::access::Visitor;
+use crate::web::sessions::LoginSession;
 
 fn labels(labels: &Labels) -> String {
     labels.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(" ")
@@ -17,17 +24,28 @@ fn labels(labels: &Labels) -> String {
 /// A choice between the absence and the presence of a request's flag.
 pub(super) fn flag(name: &str, label: &str, [off, on]: [&str; 2]) -> Markup {
     html! {
-        label { (label) " " select name={ "field." (name) } { option value="" { (off) } option value="true" { (on) } } }
+        label {
+            (label) " "
+            select name={ "field." (name) } {
+                option value="" { (off) }
+                option value="true" { (on) }
+            }
+        }
     }
 }
 
+/// The key that owns a name, and that of a *pending* machine, which asks for the name and was not let in.
 pub(super) fn machine(machine: &BindingView) -> Markup {
-    let known = [
-        ("machine key", Some(machine.key.clone().unwrap_or_else(|| "the name is not bound".to_owned()))),
-        ("key of the pending machine", machine.pending_key.clone()),
-        ("labels", Some(labels(&machine.labels)).filter(|labels| !labels.is_empty())),
-    ];
-    facts(&known.into_iter().filter_map(|(name, value)| Some((name, value?))).collect::<Vec<_>>())
+    let key = machine.key.as_deref().unwrap_or("the name is not bound");
+
+    let mut rows = vec![("machine key", key.to_owned())];
+    if let Some(pending_key) = &machine.pending_key {
+        rows.push(("key of the pending machine", pending_key.clone()));
+    }
+    if !machine.labels.is_empty() {
+        rows.push(("labels", labels(&machine.labels)));
+    }
+    facts(&rows)
 }
 
 /// `created` is shown only this once, because its secret is not stored.
@@ -36,50 +54,87 @@ pub(in crate::web) fn invitations(
     visitor: &Visitor,
     created: Option<&NewInvitation>,
 ) -> Markup {
-    let list = html! {
-        table.hosts {
-            (table_head(&["ID", "Names", "Machines", "Labels", "Valid"]))
-            tbody { @for ListedInvitation { invitation, ephemeral, .. } in &report.invitations { tr {
-                th scope="row" { code { (Text(&invitation.id)) } }
-                td { (Text(&invitation.name)) }
-                td.whole { (invitation.used) " of " (invitation.uses) " used" @if *ephemeral { ", ephemeral" } }
-                td.why { (Text(&labels(&invitation.labels))) }
-                td {
-                    "until " (clock(invitation.expires))
-                    @if visitor.admin().is_some() {
-                        " " button.small name="field.id" value=(Text(&invitation.id)) { "Cancel" span.unseen { " " (Text(&invitation.id)) } }
-                    }
-                }
-            } } }
-        }
-    };
+    let list = invitation_table(&report.invitations, visitor.admin().is_some());
+
     html! {
         h1 { "Invitations" }
         p { a href="/removed" { "Removed machines" } }
         @if let Some(file) = created.and_then(|created| created.file.as_ref()) {
-            p.notice.good role="status" { "Give this to its machines as /etc/choria/invitation.json. It is a secret, and is not shown again." }
+            p.notice.good role="status" {
+                "Give this to its machines as /etc/choria/invitation.json. "
+                "It is a secret, and is not shown again."
+            }
             pre id="invitation" { (Text(file)) }
         }
-        @if let Some(session) = visitor.admin() {
-            form.filter action="/change" method="post" {
-                (csrf(session))
-                label { "Names " input name="field.name" required maxlength="255" placeholder="web*.example.net" spellcheck="false"; }
-                label { "Machines " input name="field.uses" type="number" min="1" placeholder="1, unless ephemeral"; }
-                label { "Valid for " input name="field.valid_for" value="1h" maxlength="40" required; }
-                label { "Labels " input name="field.labels" placeholder="role=web site=london" spellcheck="false"; }
-                (flag("ephemeral", "Names are kept", ["for good", "while in use (ephemeral)"]))
-                button.primary name="do" value="invite" { "Create invitation" }
-            }
-        }
+        @if let Some(session) = visitor.admin() { (invite_form(session)) }
+
         section aria-label="Valid invitations" {
             @if report.invitations.is_empty() {
                 p.calm { "No invitation is valid." }
             } @else if let Some(session) = visitor.admin() {
-                form action="/change" method="post" { (csrf(session)) input type="hidden" name="do" value="uninvite"; (list) button.danger name="field.all" value="true" { "Cancel all" } }
+                form action="/change" method="post" {
+                    (csrf(session))
+                    input type="hidden" name="do" value="uninvite";
+                    (list)
+                    button.danger name="field.all" value="true" { "Cancel all" }
+                }
             } @else {
                 (list)
             }
-            @if report.total > report.invitations.len() { p.calm { (count(report.total)) " are valid; these expire last." } }
+            @if report.total > report.invitations.len() {
+                p.calm { (count(report.total)) " are valid; these expire last." }
+            }
+        }
+    }
+}
+
+fn invite_form(session: &LoginSession) -> Markup {
+    html! {
+        form.filter action="/change" method="post" {
+            (csrf(session))
+            label {
+                "Names "
+                input name="field.name" required maxlength="255" placeholder="web*.example.net"
+                    spellcheck="false";
+            }
+            label {
+                "Machines "
+                input name="field.uses" type="number" min="1" placeholder="1, unless ephemeral";
+            }
+            label { "Valid for " input name="field.valid_for" value="1h" maxlength="40" required; }
+            label {
+                "Labels "
+                input name="field.labels" placeholder="role=web site=london" spellcheck="false";
+            }
+            (flag("ephemeral", "Names are kept", ["for good", "while in use (ephemeral)"]))
+            button.primary name="do" value="invite" { "Create invitation" }
+        }
+    }
+}
+
+/// For an admin, each row has a button. The caller adds the form around them.
+fn invitation_table(invitations: &[ListedInvitation], admin: bool) -> Markup {
+    html! {
+        table.hosts {
+            (table_head(&["ID", "Names", "Machines", "Labels", "Valid"]))
+            tbody { @for ListedInvitation { invitation, ephemeral, .. } in invitations { tr {
+                th scope="row" { code { (Text(&invitation.id)) } }
+                td { (Text(&invitation.name)) }
+                td.whole {
+                    (invitation.used) " of " (invitation.uses) " used"
+                    @if *ephemeral { ", ephemeral" }
+                }
+                td.why { (Text(&labels(&invitation.labels))) }
+                td {
+                    "until " (clock(invitation.expires))
+                    @if admin {
+                        " "
+                        button.small name="field.id" value=(Text(&invitation.id)) {
+                            "Cancel" span.unseen { " " (Text(&invitation.id)) }
+                        }
+                    }
+                }
+            } } }
         }
     }
 }

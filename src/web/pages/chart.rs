@@ -1,5 +1,8 @@
-//! Graphics in SVG, without inline styles, so that the content security policy needn't allow them: the chart of provisioning rates,
-//! with the same numbers as a table, and bars.
+//! Draws the chart of provisioning rates, with the same numbers as a table, and bars.
+//!
+//! All are SVG without inline styles, so that the content security policy needn't allow those. In their
+//! paths, `M` moves to a point, and `H` and `V` draw a horizontal and a vertical line. The y axis points
+//! down.
 
 use std::fmt::Write as _;
 
@@ -19,7 +22,10 @@ pub(super) fn ranges(shown: Range) -> Markup {
     html! {
         nav.ranges aria-label="Time shown" {
             @for range in Range::ALL {
-                a href={ "/?range=" (range.name) "#rate-title" } aria-current=(range == shown) { (range.label) } " "
+                a href={ "/?range=" (range.name) "#rate-title" } aria-current=(range == shown) {
+                    (range.label)
+                }
+                " "
             }
         }
     }
@@ -30,46 +36,28 @@ pub(in crate::web) fn chart(range: Range, rates: &[Rate]) -> Markup {
     let Some(last) = rates.last() else {
         return html! { p.calm { "The chart begins after a minute." } };
     };
-    let most = rates.iter().map(|rate| rate.provisioned.max(rate.failed)).max().unwrap_or_default();
-    let top = top_of_axis(most);
-    // Each rate is the average since the previous point, so draw it as a horizontal line.
-    let line = |of: fn(&Rate) -> u64| {
-        let mut path = String::new();
-        for rate in rates {
-            let ago = u64::try_from(last.unix.saturating_sub(rate.unix)).unwrap_or_default();
-            let x = |ago: u64| WIDTH.saturating_sub(ago.saturating_mul(WIDTH) / range.seconds);
-            let y = HEIGHT.saturating_sub(of(rate).saturating_mul(HEIGHT) / top);
-            // Writing to a string can't fail.
-            let _ = match path.as_str() {
-                "" => write!(path, "M{} {y}H{}", x(ago + range.step), x(ago)),
-                _ => write!(path, "V{y}H{}", x(ago)),
-            };
-        }
-        path
-    };
-    let parts = range.sections;
-    let mut grid = format!("M0 0H{WIDTH}M0 {}H{WIDTH}M0 {HEIGHT}H{WIDTH}", HEIGHT / 2);
-    let mut times = Vec::new();
-    for part in 0..=parts {
-        let _ = write!(grid, "M{} 0V{HEIGHT}", WIDTH * part / parts);
-        let ago = i64::try_from(range.seconds * (parts - part) / parts).unwrap_or_default();
-        times.push(time_of_day(last.unix.saturating_sub(ago)));
-    }
+
+    let peak = rates.iter().map(|rate| rate.provisioned.max(rate.failed)).max().unwrap_or_default();
+    let top = top_of_axis(peak);
+    let axes = ChartAxes { range, end: last.unix, top };
     let label = format!(
         "Rates of the last {}, at most {} servers a minute. The table below has the numbers.",
         range.label,
-        grouped(most)
+        grouped(peak)
     );
+
     html! {
         div.chart {
             div.unit { "servers a minute" }
-            div.values aria-hidden="true" { span { (grouped(top)) } span { (grouped(top / 2)) } span { "0" } }
-            svg viewBox="0 0 1000 100" preserveAspectRatio="none" role="img" aria-label=(label) {
-                path.grid d=(grid) {}
-                path.provisioned d=(line(|rate| rate.provisioned)) {}
-                path.failed d=(line(|rate| rate.failed)) {}
+            div.values aria-hidden="true" {
+                span { (grouped(top)) } span { (grouped(top / 2)) } span { "0" }
             }
-            div.times aria-hidden="true" { @for time in times { span { (time) } } }
+            svg viewBox="0 0 1000 100" preserveAspectRatio="none" role="img" aria-label=(label) {
+                path.grid d=(axes.grid()) {}
+                path.provisioned d=(axes.line(rates, |rate| rate.provisioned)) {}
+                path.failed d=(axes.line(rates, |rate| rate.failed)) {}
+            }
+            div.times aria-hidden="true" { @for time in axes.time_labels() { span { (time) } } }
             div.unit { "time, UTC" }
         }
         details data-key="rates" {
@@ -90,35 +78,98 @@ pub(in crate::web) fn chart(range: Range, rates: &[Rate]) -> Markup {
     }
 }
 
-/// The smallest round, even number that is at least `most`.
-fn top_of_axis(most: u64) -> u64 {
+/// Maps times and rates to the plot area.
+struct ChartAxes {
+    range: Range,
+    /// The time at the right edge, in Unix seconds.
+    end: i64,
+    /// The rate at the upper edge.
+    top: u64,
+}
+
+impl ChartAxes {
+    fn x(&self, seconds_ago: u64) -> u64 {
+        WIDTH.saturating_sub(seconds_ago.saturating_mul(WIDTH) / self.range.seconds)
+    }
+
+    fn y(&self, rate: u64) -> u64 {
+        HEIGHT.saturating_sub(rate.saturating_mul(HEIGHT) / self.top)
+    }
+
+    /// The path of one series. Each rate is the average since the previous point, so it is drawn as a step.
+    fn line(&self, rates: &[Rate], value: fn(&Rate) -> u64) -> String {
+        let mut path = String::new();
+        for rate in rates {
+            let ago = u64::try_from(self.end.saturating_sub(rate.unix)).unwrap_or_default();
+            let x = self.x(ago);
+            let y = self.y(value(rate));
+
+            // Writing to a string can't fail.
+            if path.is_empty() {
+                let _ = write!(path, "M{} {y}H{x}", self.x(ago + self.range.step));
+            } else {
+                let _ = write!(path, "V{y}H{x}");
+            }
+        }
+        path
+    }
+
+    /// The path of three horizontal lines, and of a vertical one at each time label.
+    fn grid(&self) -> String {
+        let sections = self.range.sections;
+
+        let mut path = format!("M0 0H{WIDTH}M0 {}H{WIDTH}M0 {HEIGHT}H{WIDTH}", HEIGHT / 2);
+        for index in 0..=sections {
+            let _ = write!(path, "M{} 0V{HEIGHT}", WIDTH * index / sections);
+        }
+        path
+    }
+
+    /// The labels of the time axis, from left to right.
+    fn time_labels(&self) -> Vec<String> {
+        let sections = self.range.sections;
+
+        let mut labels = Vec::new();
+        for index in 0..=sections {
+            let ago = i64::try_from(self.range.seconds * (sections - index) / sections).unwrap_or_default();
+            labels.push(time_of_day(self.end.saturating_sub(ago)));
+        }
+        labels
+    }
+}
+
+/// The smallest round, even number that is at least `peak`.
+fn top_of_axis(peak: u64) -> u64 {
     let powers = std::iter::successors(Some(1_u64), |power| power.checked_mul(10));
     let round = powers.flat_map(|power| [2, 4, 6, 10].map(|step| power.saturating_mul(step)));
-    round.into_iter().find(|top| *top >= most).unwrap_or(u64::MAX)
+    round.into_iter().find(|top| *top >= peak).unwrap_or(u64::MAX)
 }
 
 /// Width of the bar in SVG units.
 const BAR: usize = 1000;
+/// Minimum width of a section of the bar.
+const MIN_SECTION: usize = BAR / 100;
 
-/// A bar with a section for each state, whose width is proportional to the count. Every section that isn't empty is visible.
+/// A bar with a section for each state, whose width is proportional to the count. Every section that isn't
+/// empty is visible.
 pub(in crate::web) fn bar(counts: &[(&'static str, usize)]) -> Markup {
     let total = counts.iter().fold(0_usize, |sum, (_, count)| sum.saturating_add(*count));
-    let least = BAR / 100;
     let shown: Vec<_> = counts.iter().filter(|(_, count)| *count > 0).collect();
     // The width that remains after every section has its minimum.
-    let spare = BAR.saturating_sub(least.saturating_mul(shown.len()));
+    let spare = BAR.saturating_sub(MIN_SECTION.saturating_mul(shown.len()));
+
+    let mut sections = Vec::new();
     let mut x = 0_usize;
-    let mut section = |count| {
-        let width = share(count, total, spare).saturating_add(least);
+    for (state, count) in shown {
+        let width = share(*count, total, spare).saturating_add(MIN_SECTION);
+        sections.push(html! { rect class=(state) x=(x) y="0" width=(width) height="10" {} });
         x = x.saturating_add(width);
-        (x.saturating_sub(width), width)
-    };
+    }
+
+    let label = format!("{total} servers by state");
     html! {
-        svg.bar viewBox="0 0 1000 10" preserveAspectRatio="none" role="img" aria-label={ (total) " servers by state" } {
-            @for (state, count) in shown {
-                @let (x, width) = section(*count);
-                rect class=(state) x=(x) y="0" width=(width) height="10" {}
-            }
+        svg.bar viewBox="0 0 1000 10" preserveAspectRatio="none" role="img" aria-label=(label) {
+            @for section in sections { (section) }
         }
     }
 }
@@ -127,14 +178,17 @@ pub(in crate::web) fn bar(counts: &[(&'static str, usize)]) -> Markup {
 pub(in crate::web) fn share_of_bar(part: u64, whole: u64) -> Markup {
     let width = part.min(whole).saturating_mul(100).checked_div(whole).unwrap_or_default().max(1);
     html! {
-        svg.share viewBox="0 0 100 8" preserveAspectRatio="none" aria-hidden="true" { rect x="0" y="0" width=(width) height="8" {} }
+        svg.share viewBox="0 0 100 8" preserveAspectRatio="none" aria-hidden="true" {
+            rect x="0" y="0" width=(width) height="8" {}
+        }
     }
 }
 
-fn share(count: usize, total: usize, of: usize) -> usize {
+/// `count / total` of `width`, without overflow.
+fn share(count: usize, total: usize, width: usize) -> usize {
     let wide = |number: usize| u128::try_from(number).unwrap_or(u128::MAX);
-    let share = wide(count).saturating_mul(wide(of)).checked_div(wide(total)).unwrap_or_default();
-    usize::try_from(share).unwrap_or(of)
+    let share = wide(count).saturating_mul(wide(width)).checked_div(wide(total)).unwrap_or_default();
+    usize::try_from(share).unwrap_or(width)
 }
 
 #[cfg(test)]

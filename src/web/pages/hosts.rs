@@ -1,4 +1,10 @@
-//! The list of hosts (`/hosts`), and one host with its history (`/hosts/NAME`).
+//! Renders the list of hosts (`/hosts`), and one host with its history (`/hosts/NAME`).
+//!
+//! Each page has a fixed frame with its forms, and *parts*, which are sent again when they change. By its
+//! `data-key`, the page's script keeps a `details` element open or closed across such updates.
+//!
+//! The history lists the attempts to provision the host; `cycle` numbers all attempts of an instance. The
+//! *helper* is the site's program that decides what a host gets.
 
 use std::collections::BTreeMap;
 
@@ -15,6 +21,7 @@ use super::verdict::runbook;
 use super::{buttons, csrf, part, retry_all, table_head};
 use crate::operate::{ButtonPlace, HostReport, HostsReport};
 use crate::web::access::Visitor;
+use crate::web::sessions::LoginSession;
 
 /// The page with its filters. `failures` contains the causes to choose from.
 pub(in crate::web) fn hosts(
@@ -23,28 +30,36 @@ pub(in crate::web) fn hosts(
     parts: &[Part],
     visitor: &Visitor,
 ) -> Markup {
-    let states = HostState::ALL.map(|state| (state.name(), state_label(state).0));
+    let states = HostState::ALL.map(|state| (state.name(), state_label(state)));
     let state = search.state.map_or("", HostState::name);
     let cause = search.cause.as_deref().unwrap_or_default();
+    let text = search.text.as_deref().unwrap_or_default();
+
+    // The chosen cause stays in the list, even if no server has it any more.
     let mut causes: Vec<_> =
         failures.iter().map(|group| (&*group.advice.reason, &*group.advice.reason)).collect();
     if !cause.is_empty() && !causes.iter().any(|(known, _)| *known == cause) {
         causes.push((cause, cause));
     }
+
     html! {
         h1 { "Servers" }
         form.filter action="/hosts" method="get" {
             label {
                 "Part of the name "
-                input id="text" type="search" name="q" value=(Text(search.text.as_deref().unwrap_or_default())) maxlength="255"
+                input id="text" type="search" name="q" value=(Text(text)) maxlength="255"
                     autocomplete="off" spellcheck="false" autocapitalize="none";
             }
             (choice("state", "State", &states, state))
             @if !causes.is_empty() { (choice("cause", "Cause of failure", &causes, cause)) }
-            @if let Some(time) = &search.expires_within { (choice("expires", "Expires within", &[(time, time)], time)) }
+            @if let Some(time) = &search.expires_within {
+                (choice("expires", "Expires within", &[(time, time)], time))
+            }
             button { "Show" }
         }
-        @if let Some((session, cause)) = visitor.admin().zip(search.cause.as_ref()) { (retry_all(session, cause)) }
+        @if let (Some(session), Some(cause)) = (visitor.admin(), &search.cause) {
+            (retry_all(session, cause))
+        }
         section id="list" aria-label="Found" { (part(parts, "list")) }
     }
 }
@@ -56,7 +71,9 @@ fn choice(name: &str, label: &str, values: &[(&str, &str)], chosen: &str) -> Mar
             (label) " "
             select name=(name) {
                 option value="" { "any" }
-                @for (value, text) in values { option value=(Text(value)) selected[*value == chosen] { (Text(text)) } }
+                @for (value, text) in values {
+                    option value=(Text(value)) selected[*value == chosen] { (Text(text)) }
+                }
             }
         }
     }
@@ -68,12 +85,8 @@ pub(in crate::web) fn list(search: &HostQuery, found: &HostsReport) -> Vec<Part>
     if found.hosts.is_empty() {
         return vec![("list", html! { p.calm { "No server fits. " a href="/hosts" { "Show all" } } })];
     }
-    let HostQuery { state, cause, text, expires_within, after, .. } = search;
-    let [text, state, cause] = [text.as_deref(), state.map(HostState::name), cause.as_deref()]
-        .map(|value| in_url(value.unwrap_or_default()));
-    let expires =
-        expires_within.as_deref().map(|time| format!("&expires={}", in_url(time))).unwrap_or_default();
-    let first_page = format!("/hosts?q={text}&state={state}&cause={cause}{expires}");
+
+    let first_page = first_page_url(search);
     let html = html! {
         p.found { b { (count(found.total)) } @if found.total == 1 { " server" } @else { " servers" } }
         table.hosts {
@@ -82,7 +95,7 @@ pub(in crate::web) fn list(search: &HostQuery, found: &HostsReport) -> Vec<Part>
                 @for host in &found.hosts {
                     tr {
                         th scope="row" { (host_link(host.identity.as_str())) }
-                        td.state { span.dot.(host.state.name()) {} (state_label(host.state).0) }
+                        td.state { span.dot.(host.state.name()) {} (state_label(host.state)) }
                         td.time { (span(host.in_state_ms / 1000)) }
                         td.why { (activity(host)) }
                         td.time { (span(host.last_seen_ms / 1000)) " ago" }
@@ -91,14 +104,29 @@ pub(in crate::web) fn list(search: &HostQuery, found: &HostsReport) -> Vec<Part>
             }
         }
         p.paging {
-            @if after.is_some() { a href=(first_page) { "First page" } " " }
-            @if let Some(next) = &found.next { a rel="next" href={ (first_page) "&after=" (in_url(next.as_str())) } { "Next page" } }
+            @if search.after.is_some() { a href=(first_page) { "First page" } " " }
+            @if let Some(next) = &found.next {
+                a rel="next" href={ (first_page) "&after=" (in_url(next.as_str())) } { "Next page" }
+            }
         }
     };
     vec![("list", html)]
 }
 
-/// Describes in one line what a host is doing.
+fn first_page_url(search: &HostQuery) -> String {
+    let text = in_url(search.text.as_deref().unwrap_or_default());
+    let state = in_url(search.state.map_or("", HostState::name));
+    let cause = in_url(search.cause.as_deref().unwrap_or_default());
+    let expires = match search.expires_within.as_deref() {
+        Some(time) => format!("&expires={}", in_url(time)),
+        None => String::new(),
+    };
+
+    format!("/hosts?q={text}&state={state}&cause={cause}{expires}")
+}
+
+/// Describes in one line what a host is doing. It is *stranded* if its credentials have expired, or if it has
+/// not come back into service after a change.
 pub(super) fn activity(host: &HostView) -> Markup {
     let has_text = host.step.is_some() || host.failure.is_some() || host.note.is_some();
     html! {
@@ -109,7 +137,8 @@ pub(super) fn activity(host: &HostView) -> Markup {
         }
         @if let Some(failure) = &host.failure {
             @if host.step.is_some() { " · before: " }
-            span.cause { (Text(&failure.advice.reason)) } " " (Text(&failure.advice.detail)) " · " span.whole { "next try: " (next_try(host)) }
+            span.cause { (Text(&failure.advice.reason)) } " " (Text(&failure.advice.detail))
+            " · " span.whole { "next try: " (next_try(host)) }
         }
         @if let Some(note) = &host.note { (Text(note)) }
         @if let Some(credential) = &host.credential {
@@ -121,53 +150,68 @@ pub(super) fn activity(host: &HostView) -> Markup {
     }
 }
 
+/// The page of one host. `done` is the message after a change.
 pub(in crate::web) fn host(
     report: &HostReport,
     parts: &[Part],
     visitor: &Visitor,
     done: Option<&str>,
 ) -> Markup {
-    let machine = report.now.as_ref().and_then(|host| host.machine.as_ref());
-    let is_pending = report.now.as_ref().is_some_and(|host| host.accept_command().is_some());
-    let is_here = |place| match place {
-        ButtonPlace::Host { .. } => true,
-        ButtonPlace::NotServing { .. } => {
-            report.now.as_ref().is_some_and(|host| host.state != HostState::Serving)
-        }
-        ButtonPlace::Pending { .. } => is_pending,
-        ButtonPlace::Bound { .. } => machine.is_some(),
-        ButtonPlace::Running | ButtonPlace::Paused | ButtonPlace::Invitations => false,
-    };
     html! {
         h1.host { (Text(&report.host)) }
         @if let Some(done) = done { p.notice.good role="status" { (Text(done)) } }
         div id="now" { (part(parts, "now")) }
-        @if let Some(session) = visitor.admin().filter(|_| report.now.is_some()) {
-            form.controls action="/change" method="post" {
-                (csrf(session))
-                // The key that this page showed when it was loaded, whatever machine is pending by now.
-                @if is_pending {
-                    @match machine.and_then(|machine| machine.pending_key.as_ref()) {
-                        Some(key) => {
-                            input type="hidden" name="accept.key" value=(Text(key));
-                            p { "Accept gives the name to the machine " code { (Text(key)) } "." }
-                        }
-                        None => {
-                            input type="hidden" name="field.without_key" value="true";
-                            p { "Accept gives the name to the next machine that claims it within an hour." }
-                        }
-                    }
-                    @if report.removed { p.notice.bad { "This may be a machine that was removed. Accept lets it back in." } }
-                    label { "Labels " input name="field.labels" placeholder="unchanged" spellcheck="false"; }
-                }
-                @if machine.is_some() { (super::removed::revoke_choice()) }
-                (buttons(is_here, Some(&report.host)))
-            }
+        @if let (Some(session), Some(host)) = (visitor.admin(), &report.now) {
+            (host_controls(report, host, session))
         }
         section aria-labelledby="history-title" {
             h2 id="history-title" { "History, newest first" }
             div id="history" { (part(parts, "history")) }
         }
+    }
+}
+
+/// The form with the buttons that apply to a host in its current state.
+fn host_controls(report: &HostReport, host: &HostView, session: &LoginSession) -> Markup {
+    // `host.machine` is only set on sites that bind each name to the host key of one machine. A *pending*
+    // machine asks for the name and was not let in. It can't be accepted if the name has an owner and it has
+    // shown no key, as an impostor would.
+    let is_pending = host.accept_command().is_some();
+    let is_here = |place| match place {
+        ButtonPlace::Host { .. } => true,
+        ButtonPlace::NotServing { .. } => host.state != HostState::Serving,
+        ButtonPlace::Pending { .. } => is_pending,
+        ButtonPlace::Bound { .. } => host.machine.is_some(),
+        ButtonPlace::Running | ButtonPlace::Paused | ButtonPlace::Invitations => false,
+    };
+
+    html! {
+        form.controls action="/change" method="post" {
+            (csrf(session))
+            @if is_pending { (accept_inputs(host, report.removed)) }
+            @if host.machine.is_some() { (super::removed::revoke_choice()) }
+            (buttons(is_here, Some(&report.host)))
+        }
+    }
+}
+
+/// The inputs for accepting a pending machine. They have the key that the page showed when it was loaded, so
+/// that the operator doesn't accept another machine that is pending by now.
+fn accept_inputs(host: &HostView, may_be_removed: bool) -> Markup {
+    let pending_key = host.machine.as_ref().and_then(|machine| machine.pending_key.as_ref());
+
+    html! {
+        @if let Some(key) = pending_key {
+            input type="hidden" name="accept.key" value=(Text(key));
+            p { "Accept gives the name to the machine " code { (Text(key)) } "." }
+        } @else {
+            input type="hidden" name="field.without_key" value="true";
+            p { "Accept gives the name to the next machine that claims it within an hour." }
+        }
+        @if may_be_removed {
+            p.notice.bad { "This may be a machine that was removed. Accept lets it back in." }
+        }
+        label { "Labels " input name="field.labels" placeholder="unchanged" spellcheck="false"; }
     }
 }
 
@@ -180,12 +224,16 @@ pub(in crate::web) fn host_parts(report: &HostReport) -> Vec<Part> {
         @if let Some(rehearsal) = &report.rehearsal { (super::outdated::of_host(rehearsal, &report.host)) }
         @if let Some(known) = &report.details { (details(known)) }
     };
+
     // Expand the last finished attempt as well as the running one, because it explains why there is another.
     let is_open = |attempt: &AttemptRecord| newest.is_none_or(|newest| attempt.cycle >= newest.cycle);
     let history = html! {
-        @for attempt in report.running.iter().chain(report.history.iter().rev()) { (one_attempt(attempt, is_open(attempt), report.came_back_before(attempt))) }
+        @for attempt in report.running.iter().chain(report.history.iter().rev()) {
+            (one_attempt(attempt, is_open(attempt), report.came_back_before(attempt)))
+        }
         @if report.running.is_none() && newest.is_none() { p.calm { "No attempt yet." } }
     };
+
     vec![("now", now), ("history", history)]
 }
 
@@ -203,11 +251,13 @@ fn current_state(host: &HostView, newest: Option<&AttemptRecord>, details: Optio
         ("first seen", format!("{} ago", span(host.first_seen_ms / 1000))),
         ("last seen", format!("{} ago", span(host.last_seen_ms / 1000))),
     ]);
+
     // Usually the newest attempt already shows the error.
     let is_shown = |error: &String| newest.is_some_and(|newest| newest.error.as_ref() == Some(error));
     html! {
         p.now {
-            span.dot.(host.state.name()) {} b { (state_label(host.state).0) } " for " (span(host.in_state_ms / 1000)) " "
+            span.dot.(host.state.name()) {} b { (state_label(host.state)) }
+            " for " (span(host.in_state_ms / 1000)) " "
             span.doing { (activity(&HostView { failure: None, ..host.clone() })) }
         }
         @if let Some(FailureView { advice, .. }) = &host.failure {
@@ -227,16 +277,27 @@ fn current_state(host: &HostView, newest: Option<&AttemptRecord>, details: Optio
 
 fn one_attempt(attempt: &AttemptRecord, open: bool, came_back: bool) -> Markup {
     let AttemptRecord { cycle, ending, .. } = attempt;
-    let [cause, error] = [&attempt.cause, &attempt.error].map(|text| text.as_deref().unwrap_or_default());
+    let cause = attempt.cause.as_deref().unwrap_or_default();
+    let error = attempt.error.as_deref().unwrap_or_default();
+
     html! {
         details.attempt data-key=(cycle) open[open] {
             summary {
-                "Attempt " (attempt.attempt) " " span.badge.small.(ending.colour()) { (ending.name().replace('_', " ")) } " "
-                span.when { (clock(attempt.began_ms.div_euclid(1000))) " · " (short_span(attempt.took_ms)) " · cycle " (cycle) @if came_back { " · after it came back to provisioning mode" } }
+                "Attempt " (attempt.attempt) " "
+                span.badge.small.(ending.colour()) { (ending.name().replace('_', " ")) } " "
+                span.when {
+                    (clock(attempt.began_ms.div_euclid(1000))) " · " (short_span(attempt.took_ms))
+                    " · cycle " (cycle)
+                    @if came_back { " · after it came back to provisioning mode" }
+                }
             }
-            @if !cause.is_empty() || !error.is_empty() { p.why { span.cause { (Text(cause)) } " " (Text(error)) } }
+            @if !cause.is_empty() || !error.is_empty() {
+                p.why { span.cause { (Text(cause)) } " " (Text(error)) }
+            }
             @if !attempt.steps.is_empty() { (steps(attempt)) }
-            @if let Some(helper) = &attempt.helper { (helper_output(helper, &cycle.to_string(), error, open)) }
+            @if let Some(helper) = &attempt.helper {
+                (helper_output(helper, &cycle.to_string(), error, open))
+            }
         }
     }
 }
@@ -269,17 +330,29 @@ fn steps(attempt: &AttemptRecord) -> Markup {
 
 /// Version and facts, and what the server was sent.
 fn details(details: &ServerDetails) -> Markup {
-    let list = |values: &BTreeMap<String, String>| {
-        html! { table.pairs { tbody { @for (name, value) in values { tr { th scope="row" { (Text(name)) } td.why { (Text(value)) } } } } } }
-    };
     html! {
         @if let Some(at) = details.sent_at {
-            details.attempt data-key="sent" { summary { "What was sent " span.when { (clock(at)) } } (list(&details.sent)) }
+            details.attempt data-key="sent" {
+                summary { "What was sent " span.when { (clock(at)) } }
+                (value_table(&details.sent))
+            }
         }
         details.attempt data-key="facts" {
             summary { "Facts " span.when { (clock(details.at)) " · " (count(details.facts.len())) } }
-            (list(&details.facts))
+            (value_table(&details.facts))
             @if details.more_facts > 0 { p.calm { (count(details.more_facts)) " more are not kept." } }
+        }
+    }
+}
+
+fn value_table(values: &BTreeMap<String, String>) -> Markup {
+    html! {
+        table.pairs {
+            tbody {
+                @for (name, value) in values {
+                    tr { th scope="row" { (Text(name)) } td.why { (Text(value)) } }
+                }
+            }
         }
     }
 }
@@ -311,6 +384,7 @@ pub(super) fn helper_output(helper: &HelperRecord, key: &str, error: &str, open:
     let Some(last) = stderr.last() else {
         return html! { p.said { (ending) ", silent on stderr" } };
     };
+
     html! {
         details data-key={ "said-" (Text(key)) } open[open] {
             summary {

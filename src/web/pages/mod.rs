@@ -1,4 +1,8 @@
-//! Renders web pages. This file has what all of them share (header, navigation, footer and forms), the login page and messages.
+//! Renders web pages. This file has what all of them share (header, navigation, footer and forms), the login
+//! page and messages.
+//!
+//! A page consists of a fixed frame and of *parts*: elements whose content is sent again when it changes.
+//! Pages are written with `maud`, and `Text` escapes what comes from outside.
 
 mod admission;
 mod chart;
@@ -6,7 +10,11 @@ mod hosts;
 mod outdated;
 mod overview;
 mod removed;
+mod runbook;
 mod verdict;
+
+use maud::{Markup, html};
+use quartermaster_runtime::page::{Text, clock, document};
 
 pub(super) use self::admission::invitations;
 pub(super) use self::chart::chart;
@@ -15,11 +23,7 @@ pub(super) use self::outdated::outdated;
 pub(crate) use self::overview::{PageData, Part, host_link};
 pub(super) use self::overview::{overview, parts, slowest_step, title};
 pub(super) use self::removed::removed;
-pub(super) use self::verdict::runbooks;
-use maud::Markup;
-use maud::html;
-use quartermaster_runtime::page::{Text, clock, document};
-
+pub(super) use self::runbook::runbooks;
 use crate::operate::{Button, ButtonPlace, VERBS};
 use crate::web::access::Visitor;
 use crate::web::sessions::LoginSession;
@@ -30,16 +34,20 @@ pub(super) enum PageKind {
     Fleet,
     Hosts,
     Host,
-    /// It has no live updates.
     Invitations,
-    /// It has no live updates.
     Outdated,
-    /// It has no live updates.
     Removed,
-    /// Any other page. It has no live updates.
     Other,
 }
 
+impl PageKind {
+    /// Whether the page gets updates while it is open.
+    const fn is_live(self) -> bool {
+        matches!(self, Self::Fleet | Self::Hosts | Self::Host)
+    }
+}
+
+/// What surrounds the content of every page.
 pub(super) struct Shell<'a> {
     /// The current page in the navigation.
     pub place: PageKind,
@@ -58,6 +66,8 @@ impl Shell<'_> {
             (Some(data), "") => title(data),
             (_, title) => html! { (Text(title)) " · Quartermaster" },
         };
+
+        // For an admin, the notices can contain buttons, so they need a form around them.
         let body = html! {
             header {
                 a.brand href="/" { img src="/icon.svg" alt="" width="22" height="22"; "Quartermaster" }
@@ -72,21 +82,14 @@ impl Shell<'_> {
             main id="main" tabindex="-1" { (content) }
             (self.footer())
         };
-        document(
-            &title,
-            if matches!(
-                self.place,
-                PageKind::Other | PageKind::Invitations | PageKind::Outdated | PageKind::Removed
-            ) {
-                "still"
-            } else {
-                "live"
-            },
-            &body,
-        )
+
+        let kind = if self.place.is_live() { "live" } else { "still" };
+        document(&title, kind, &body)
     }
 
     fn header(&self, data: &PageData, parts: &[Part]) -> Markup {
+        // The value of `aria-current`: a link leads to this page, to the section that it belongs to, or
+        // elsewhere.
         let current = |place| match self.place {
             own if own == place => "page",
             PageKind::Host if place == PageKind::Hosts => "true",
@@ -94,8 +97,13 @@ impl Shell<'_> {
             _ => "false",
         };
         let site = &data.status.site;
+
         html! {
-            span class="where" { (Text(&data.status.instance)) @if !site.is_empty() { " · " (Text(site)) } } " "
+            span class="where" {
+                (Text(&data.status.instance))
+                @if !site.is_empty() { " · " (Text(site)) }
+            }
+            " "
             span id="state" { (part(parts, "state")) } " "
             span id="live" class="live" hidden {}
             nav aria-label="Pages" {
@@ -110,8 +118,8 @@ impl Shell<'_> {
             @if self.place != PageKind::Hosts {
                 form.search role="search" action="/hosts" method="get" {
                     label.unseen for="find" { "Part of a server's name" }
-                    input id="find" type="search" name="q" maxlength="255" placeholder="Server" autocomplete="off"
-                        spellcheck="false" autocapitalize="none";
+                    input id="find" type="search" name="q" maxlength="255" placeholder="Server"
+                        autocomplete="off" spellcheck="false" autocapitalize="none";
                     " " button { "Find" }
                 }
             }
@@ -154,20 +162,23 @@ pub(super) fn csrf(session: &LoginSession) -> Markup {
     html! { input type="hidden" name="csrf" value=(Text(&session.csrf)); }
 }
 
-/// The buttons for this place, with a field for the reason if one of them needs it. For a host, `host` is its name.
+/// The buttons for this place, with a field for the reason if one of them needs it. Each runs one of the
+/// `VERBS`, the operations such as `pause`. For a host, `host` is its name.
 fn buttons(is_here: impl Fn(ButtonPlace) -> bool, host: Option<&str>) -> Markup {
     let offered = VERBS.iter().filter_map(|verb| Some((verb.name, verb.button?)));
     let mut offered: Vec<_> = offered.filter(|(_, button)| is_here(button.place)).collect();
 
-    // Enter presses the first button of a form. That is the one that the field asks about, or a disabled one if
-    // it asks about several.
+    // Enter presses the first button of a form. That is the one that the field asks about, or a disabled one
+    // if it asks about several.
     offered.sort_by_key(|(_, button)| !button.needs_reason);
     let need_reason: Vec<_> =
         offered.iter().filter(|(_, button)| button.needs_reason).map(|(verb, _)| *verb).collect();
+
     html! {
         @if need_reason.len() > 1 { button disabled hidden {} }
         @if !need_reason.is_empty() { (reason_field(&format!("why {}?", need_reason.join(" or ")))) }
         @for (verb, Button { class, label, .. }) in &offered {
+            // `/change` expects `do=VERB`, or `VERB=HOST` for a change to a host.
             @let (name, value) = host.map_or(("do", *verb), |host| (*verb, host));
             button class=(class) name=(name) value=(Text(value)) { (label) } " "
         }
@@ -197,20 +208,24 @@ pub(super) fn part(parts: &[Part], id: &str) -> Markup {
 }
 
 /// The login form, with the error of the previous attempt.
-pub(super) fn login(wrong: Option<&str>, who: &str) -> Markup {
+pub(super) fn login(error: Option<&str>, who: &str) -> Markup {
     html! {
         div.login {
             h1 { "Log in" }
-            @if let Some(wrong) = wrong { p.notice.bad role="alert" { (Text(wrong)) } }
+            @if let Some(error) = error { p.notice.bad role="alert" { (Text(error)) } }
             form action="/login" method="post" {
                 label for="who" { "Your name, for the log and the audit" }
-                input id="who" name="who" value=(Text(who)) required maxlength="80" autocomplete="username" spellcheck="false"
-                    autocapitalize="none";
+                input id="who" name="who" value=(Text(who)) required maxlength="80" autocomplete="username"
+                    spellcheck="false" autocapitalize="none";
                 label for="token" { "Token" }
-                input id="token" name="token" type="password" required maxlength="1024" autocomplete="current-password";
+                input id="token" name="token" type="password" required maxlength="1024"
+                    autocomplete="current-password";
                 button.primary { "Log in" }
             }
-            p.calm { "The token is in the file that " code { "web.admin_token_file" } " or " code { "web.read_token_file" } " names." }
+            p.calm {
+                "The token is in the file that " code { "web.admin_token_file" }
+                " or " code { "web.read_token_file" } " names."
+            }
         }
     }
 }

@@ -1,4 +1,7 @@
-//! What servers would get if they were called back (`/outdated`), and the same on the page of a host.
+//! Renders the results of rehearsals: for all servers (`/outdated`), and on the page of a host.
+//!
+//! A *rehearsal* works out what a running server would get if it were *called back*, that is, provisioned
+//! again.
 
 use maud::{Markup, html};
 use quartermaster_actors::model::{Rehearsal, RehearsalGroup, RehearsalResult};
@@ -46,7 +49,10 @@ pub(in crate::web) fn outdated(
     html! {
         h1 { "Out of date" }
         @if unrehearsed > 0 {
-            p.notice role="status" { "Not yet rehearsed since the last change: " (count(unrehearsed)) ". Reload the page in a moment." }
+            p.notice role="status" {
+                "Not yet rehearsed since the last change: " (count(unrehearsed))
+                ". Reload the page in a moment."
+            }
         }
         section aria-label="Servers by what they would get" {
             @if groups.is_empty() {
@@ -54,19 +60,33 @@ pub(in crate::web) fn outdated(
             } @else {
                 table.hosts {
                     (table_head(&["Result", "Servers", "If they were called back now", "Names"]))
-                    tbody { @for group in &groups { tr {
-                        th scope="row" { (label(group.rehearsal.result)) }
-                        td.whole { (count(group.hosts)) }
-                        td.why { (findings(&group.rehearsal, &group.remedy)) }
-                        td {
-                            @for name in &group.names { div { a href={ "/hosts/" (in_url(name)) } { (Text(name)) } } }
-                            @if group.hosts > group.names.len() { "…" }
-                        }
-                    } } }
+                    tbody { @for group in &groups { (group_row(group)) } }
                 }
             }
-            @if is_cut || is_partial { p.calm { "This is a part of the fleet. " code { "quartermaster diff" } " shows all of it." } }
-            @if has_outdated { p.calm { "To bring them up to date: " code { "quartermaster reprovision --outdated --wait --why REASON" } } }
+            @if is_cut || is_partial {
+                p.calm { "This is a part of the fleet. " code { "quartermaster diff" } " shows all of it." }
+            }
+            @if has_outdated {
+                p.calm {
+                    "To bring them up to date: "
+                    code { "quartermaster reprovision --outdated --wait --why REASON" }
+                }
+            }
+        }
+    }
+}
+
+/// The row for servers with the same result.
+fn group_row(group: &RehearsalGroup) -> Markup {
+    html! {
+        tr {
+            th scope="row" { (label(group.rehearsal.result)) }
+            td.whole { (count(group.hosts)) }
+            td.why { (findings(&group.rehearsal, &group.remedy)) }
+            td {
+                @for name in &group.names { div { a href={ "/hosts/" (in_url(name)) } { (Text(name)) } } }
+                @if group.hosts > group.names.len() { "…" }
+            }
         }
     }
 }

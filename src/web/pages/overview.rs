@@ -1,4 +1,7 @@
-//! `/`: the overview of the fleet, and the live parts that all viewers share. The same functions render the first view and all updates.
+//! Renders the overview of the fleet (`/`), and the live parts that all viewers share.
+//!
+//! A *part* is the content of one HTML element, which is sent again when it changes. The same functions
+//! render the first view and all updates.
 
 use maud::Markup;
 use maud::html;
@@ -14,6 +17,7 @@ use crate::operate::{ButtonPlace, StatusReport, retry_summary};
 use crate::web::access::Visitor;
 use crate::web::rate::{Range, Rate};
 
+/// The frame of the page, filled with its parts. `retried` is the result of a retry that was just requested.
 pub(in crate::web) fn overview(
     parts: &[Part],
     visitor: &Visitor,
@@ -23,7 +27,9 @@ pub(in crate::web) fn overview(
     let failures = html! { div id="failures" { (part(parts, "failures")) } };
     html! {
         h1.unseen { "Fleet" }
-        @if let Some(retried) = retried { p.notice.good role="status" { (upper_first(&retry_summary(retried))) "." } }
+        @if let Some(retried) = retried {
+            p.notice.good role="status" { (upper_first(&retry_summary(retried))) "." }
+        }
         section aria-labelledby="failing" {
             h2 id="failing" { "Failures by cause" }
             @if let Some(session) = visitor.admin() {
@@ -56,7 +62,8 @@ pub(in crate::web) fn overview(
 
 pub(super) fn upper_first(text: &str) -> String {
     let mut chars = text.chars();
-    chars.next().map(|first| first.to_ascii_uppercase()).into_iter().chain(chars).collect()
+    let Some(first) = chars.next() else { return String::new() };
+    format!("{}{}", first.to_ascii_uppercase(), chars.as_str())
 }
 
 /// All data for the live parts, collected at one time.
@@ -77,8 +84,8 @@ pub(crate) struct PageData {
 /// The ID of an HTML element and its content.
 pub(crate) type Part = (&'static str, Markup);
 
-/// Renders all shared parts. With `admin`, they contain buttons, but never a CSRF token, because they are the same for all
-/// sessions.
+/// Renders all shared parts. With `admin`, they contain buttons, but never a CSRF token, because they are the
+/// same for all sessions.
 pub(in crate::web) fn parts(data: &PageData, admin: bool) -> Vec<Part> {
     vec![
         ("state", state(data)),
@@ -97,10 +104,16 @@ pub(in crate::web) fn title(data: &PageData) -> Markup {
     let (_, state) = badge(&data.status);
     let rate = grouped(data.rate.provisioned);
     let verdict = verdict(data);
-    html! { (state) " · " @if verdict.is_bad { (Text(&verdict.headline)) " · " } (rate) "/min · " (Text(&data.status.instance)) }
+
+    html! {
+        (state) " · "
+        @if verdict.is_bad { (Text(&verdict.headline)) " · " }
+        (rate) "/min · " (Text(&data.status.instance))
+    }
 }
 
-/// CSS class and label for the state of the instance.
+/// CSS class and label for the state of the instance. The first that applies wins. An instance that is
+/// *draining* finishes its work and exits.
 fn badge(status: &StatusReport) -> (&'static str, &'static str) {
     match status.ready.role.as_str() {
         "draining" => ("busy", "Draining"),
@@ -113,14 +126,19 @@ fn badge(status: &StatusReport) -> (&'static str, &'static str) {
     }
 }
 
+/// The badge in the header, and the instance's role in its cluster.
 fn state(data: &PageData) -> Markup {
     let (class, word) = badge(&data.status);
+    // The verdict is about all servers and instances. If it finds a fault, the badge must not look good.
     let class = if class == "good" && verdict(data).is_bad { "warn" } else { class };
+
     html! {
         span.badge.(class) { (word) } " "
         span.told {
             @match (data.status.cluster.as_str(), &data.status.ready.leader) {
-                ("election", Some(leader)) if leader.own => { "this instance leads for " (span(leader.for_seconds)) }
+                ("election", Some(leader)) if leader.own => {
+                    "this instance leads for " (span(leader.for_seconds))
+                }
                 ("election", Some(leader)) => { "leader: " (Text(&leader.name)) }
                 ("election", None) if data.status.run_state.leading => { "this instance leads" }
                 ("election", None) => { "no leader is known" }
@@ -143,48 +161,73 @@ fn rate(rate: Rate) -> Markup {
     }
 }
 
-/// The label of a state and its explanation.
-pub(super) const fn state_label(state: HostState) -> (&'static str, &'static str) {
+pub(super) const fn state_label(state: HostState) -> &'static str {
     match state {
-        HostState::Waiting => ("Waiting", "in the queue"),
-        HostState::Provisioning => ("Provisioning", "being configured"),
-        HostState::Restarting => ("Restarting", "configured, not seen since"),
-        HostState::Serving => ("Serving", "seen as a server"),
-        HostState::Unconfirmed => ("Unconfirmed", "not seen in time"),
-        HostState::Retrying => ("Retrying", "failed, will be retried"),
-        HostState::Deferred => ("Deferred", "by the helper or the rules"),
-        HostState::Absent => ("Absent", "silent for long"),
-        HostState::Pending => ("Pending", "not admitted under its name"),
-        HostState::Failed => ("Failed", "failed for too long"),
+        HostState::Waiting => "Waiting",
+        HostState::Provisioning => "Provisioning",
+        HostState::Restarting => "Restarting",
+        HostState::Serving => "Serving",
+        HostState::Unconfirmed => "Unconfirmed",
+        HostState::Retrying => "Retrying",
+        HostState::Deferred => "Deferred",
+        HostState::Absent => "Absent",
+        HostState::Pending => "Pending",
+        HostState::Failed => "Failed",
+    }
+}
+
+const fn state_meaning(state: HostState) -> &'static str {
+    match state {
+        HostState::Waiting => "in the queue",
+        HostState::Provisioning => "being configured",
+        HostState::Restarting => "configured, not seen since",
+        HostState::Serving => "seen as a server",
+        HostState::Unconfirmed => "not seen in time",
+        HostState::Retrying => "failed, will be retried",
+        HostState::Deferred => "by the helper or the rules",
+        HostState::Absent => "silent for long",
+        HostState::Pending => "not admitted under its name",
+        HostState::Failed => "failed for too long",
     }
 }
 
 /// The number of hosts in each state, with the one that takes longest.
 fn states(data: &PageData) -> Markup {
     let fleet = &data.status.fleet;
+    // Servers only wait to be let in on a site that checks which machine may have which name.
+    let can_occur = |state: &HostState| *state != HostState::Pending || data.status.rollout.has_admission;
+
     html! {
         (bar(&HostState::ALL.map(|state| (state.name(), fleet.counts.of(state)))))
         ul.states {
-            @for state in HostState::ALL.into_iter().filter(|state| *state != HostState::Pending || data.status.rollout.has_admission) {
-                @let ((label, meaning), number) = (state_label(state), fleet.counts.of(state));
+            @for state in HostState::ALL.into_iter().filter(can_occur) {
+                @let number = fleet.counts.of(state);
                 li class=(if number > 0 { state.name() } else { "none" }) {
-                    a href={ "/hosts?state=" (state.name()) } { span.dot.(state.name()) {} (label) } " "
+                    a href={ "/hosts?state=" (state.name()) } {
+                        span.dot.(state.name()) {} (state_label(state))
+                    }
+                    " "
                     b { (count(number)) } " "
-                    span.meaning { (meaning) (longest(state, &data.overview)) }
+                    span.meaning { (state_meaning(state)) (longest(state, &data.overview)) }
                 }
             }
         }
-        @if fleet.counts.unconfirmed > 0 && !fleet.sees_restarts { p.calm { "Unconfirmed servers: " (CANNOT_CONFIRM) "." } }
+        @if fleet.counts.unconfirmed > 0 && !fleet.sees_restarts {
+            p.calm { "Unconfirmed servers: " (CANNOT_CONFIRM) "." }
+        }
         @if fleet.turned_away_total > 0 {
             p.calm {
                 (grouped(fleet.turned_away_total))
-                " discovered servers were dropped because too many were waiting; the next discovery will find them again."
+                " discovered servers were dropped because too many were waiting; "
+                "the next discovery will find them again."
             }
         }
     }
 }
 
-/// The limit of staging, and when credentials expire.
+/// The limit of staging, and when credentials expire. *Staging* limits how many servers may have got a
+/// *revision*, one version of the rules and the configuration, without having been seen running since.
+/// Servers are *called back* to be provisioned again.
 fn rollout(view: &RolloutView) -> Markup {
     let credentials = &view.credentials;
     let figures = [
@@ -199,20 +242,33 @@ fn rollout(view: &RolloutView) -> Markup {
         ("signing token expires", credentials.signer_expires.map(clock)),
         ("CA expires", credentials.ca_expires.map(clock)),
     ];
-    let figures =
-        facts(&figures.into_iter().filter_map(|(name, value)| Some((name, value?))).collect::<Vec<_>>());
-    // Week 0 has the stranded servers.
+    let known: Vec<_> = figures.into_iter().filter_map(|(name, value)| Some((name, value?))).collect();
+
+    html! { (facts(&known)) (expiry_by_week(view)) }
+}
+
+/// A bar for each week in which the credentials of servers expire.
+fn expiry_by_week(view: &RolloutView) -> Markup {
+    let credentials = &view.credentials;
+    // Week 0 has the stranded servers: their credentials have expired, or they have not come back into
+    // service after a change.
     let weeks = std::iter::once(&credentials.stranded).chain(&credentials.by_week);
-    let most = weeks.clone().max().copied().unwrap_or(0);
+    let peak = weeks.clone().max().copied().unwrap_or(0);
+
     html! {
-        (figures)
-        @if most > 0 {
+        @if peak > 0 {
             p.calm { "When the credentials of servers expire" }
             ul.weeks {
                 @for (week, hosts) in weeks.enumerate().filter(|(_, hosts)| **hosts > 0) {
                     li {
-                        a href={ "/hosts?expires=" (week) "w" } { @if week == 0 { "Stranded" } @else if week == 1 { "Within a week" } @else { "Within " (week) " weeks" } } " "
-                        b { (count(*hosts)) } (share_of_bar(*hosts as u64, most as u64))
+                        a href={ "/hosts?expires=" (week) "w" } {
+                            @match week {
+                                0 => "Stranded",
+                                1 => "Within a week",
+                                _ => { "Within " (week) " weeks" }
+                            }
+                        }
+                        " " b { (count(*hosts)) } (share_of_bar(*hosts as u64, peak as u64))
                     }
                 }
             }
@@ -253,6 +309,7 @@ fn controls(status: &StatusReport, admin: bool) -> Markup {
 fn process(data: &PageData) -> Markup {
     let link = &data.status.link;
     let since = span(link.since_seconds);
+    let last_error = link.last_error.as_deref().filter(|error| !error.is_empty());
     let numbers = [
         ("requests", link.requests),
         ("replies", link.replies),
@@ -263,20 +320,34 @@ fn process(data: &PageData) -> Markup {
         ("logins", link.connects),
         ("refused logins", link.refused_logins),
     ];
+
     html! {
         h2 id="broker" { "Broker" }
         @if let Some(server) = &link.server {
             p { span.dot.good {} code { (Text(server)) } " for " (since) }
         } @else {
-            p.bad { span.dot.bad {} "not connected for " (since) ": " (Text(link.last_error.as_deref().unwrap_or_default())) }
+            p.bad {
+                span.dot.bad {} "not connected for " (since) ": "
+                (Text(last_error.unwrap_or("still connecting")))
+            }
         }
         (facts(&numbers.map(|(name, number)| (name, grouped(number)))))
-        details data-key="actors" open[data.status.actors.iter().any(|actor| actor.state != "running")] {
+        (actors(&data.status))
+    }
+}
+
+/// The list of actors. It is folded while all of them run.
+fn actors(status: &StatusReport) -> Markup {
+    let is_any_down = status.actors.iter().any(|actor| actor.state != "running");
+
+    html! {
+        details data-key="actors" open[is_any_down] {
             summary id="actors" { "Internal parts, for bug reports" }
             ul.actors {
-                @for actor in &data.status.actors {
+                @for actor in &status.actors {
                     li {
-                        span.dot.(if actor.state == "running" { "good" } else { "bad" }) {} (Text(&actor.name)) " "
+                        span.dot.(if actor.state == "running" { "good" } else { "bad" }) {}
+                        (Text(&actor.name)) " "
                         span.meaning {
                             (Text(&actor.state))
                             @if actor.lives > 1 { ", life " (actor.lives) ": " (Text(&actor.last_decision)) }

@@ -1,6 +1,10 @@
-//! The removed machines (`/removed`), with a form that removes servers by a pattern.
+//! Renders the removed machines (`/removed`), with a form that removes servers by a pattern.
+//!
+//! A *removed* machine has lost its name and is kept out. If its host key is also *revoked*, that holds for
+//! all names.
 
 use maud::{Markup, html};
+use quartermaster_actors::admission::RemovedMachine;
 use quartermaster_runtime::page::{Text, clock, count};
 
 use super::admission::flag;
@@ -19,6 +23,7 @@ fn names(selected: &ForgetPreview) -> Markup {
     }
 }
 
+/// What a removal has done, or what its preview has found.
 fn result(change: &ChangeReport) -> Markup {
     html! {
         @if let Some(selected) = &change.would_remove {
@@ -34,7 +39,9 @@ fn result(change: &ChangeReport) -> Markup {
                 (names(removed))
             }
         }
-        @if let Some(warning) = &change.warning { p.notice.bad role="alert" { "Warning: " (Text(warning)) } }
+        @if let Some(warning) = &change.warning {
+            p.notice.bad role="alert" { "Warning: " (Text(warning)) }
+        }
     }
 }
 
@@ -44,7 +51,12 @@ pub(in crate::web) fn removed(
     visitor: &Visitor,
     change: Option<&ChangeReport>,
 ) -> Markup {
-    let previewed = change.filter(|change| change.would_remove.is_some()).and_then(|it| it.host.as_deref());
+    // After a preview, the form keeps its pattern, so that the visitor can go on to remove the same servers.
+    let previewed = match change {
+        Some(change) if change.would_remove.is_some() => change.host.as_deref(),
+        _ => None,
+    };
+
     html! {
         h1 { "Removed machines" }
         @if let Some(change) = change { (result(change)) }
@@ -69,16 +81,26 @@ pub(in crate::web) fn removed(
             } @else {
                 table.hosts {
                     (table_head(&["Name", "State", "Host key", "Reason", "Credentials"]))
-                    tbody { @for machine in &report.machines { tr {
-                        th scope="row" { (Text(&machine.name)) }
-                        td { @if machine.revoked { "revoked " } @else { "removed " } (clock(machine.at)) }
-                        td.why { (Text(machine.key.as_deref().unwrap_or("key unknown"))) }
-                        td.why { (Text(&machine.by)) ": " (Text(&machine.why)) }
-                        td { @if let Some(at) = machine.expires { "valid until " (clock(at)) } @else { "expiry unknown" } }
-                    } } }
+                    tbody { @for machine in &report.machines { (machine_row(machine)) } }
                 }
             }
-            @if report.total > report.machines.len() { p.calm { (count(report.total)) " are removed; these are the latest." } }
+            @if report.total > report.machines.len() {
+                p.calm { (count(report.total)) " are removed; these are the latest." }
+            }
+        }
+    }
+}
+
+fn machine_row(machine: &RemovedMachine) -> Markup {
+    html! {
+        tr {
+            th scope="row" { (Text(&machine.name)) }
+            td { @if machine.revoked { "revoked " } @else { "removed " } (clock(machine.at)) }
+            td.why { (Text(machine.key.as_deref().unwrap_or("key unknown"))) }
+            td.why { (Text(&machine.by)) ": " (Text(&machine.why)) }
+            td {
+                @if let Some(at) = machine.expires { "valid until " (clock(at)) } @else { "expiry unknown" }
+            }
         }
     }
 }

@@ -1,8 +1,12 @@
-//! The banner at the top of every page, and the table of what needs attention.
+//! Renders the banner at the top of every page, and the table of what needs attention.
+//!
+//! The banner shows the *verdict*, which says whether all is right with the site. Its *findings* are sorted,
+//! with the root cause first. Its *mark* is `Bad`, `Unproven` (no fault is known, but neither that servers
+//! work) or `Good`, in ascending order. A finding that is only a note is never a root cause.
 
 use maud::{Markup, html};
 use quartermaster_actors::fleet::Problem;
-use quartermaster_actors::model::{FailureReason, RehearsalReason};
+use quartermaster_actors::model::FailureReason;
 use quartermaster_runtime::cli::screen::Mark;
 use quartermaster_runtime::page::{Text, count, in_url, remedy, span, with_code};
 
@@ -10,13 +14,17 @@ use super::overview::{PageData, host_link, upper_first};
 use crate::operate::{Finding, FindingKind, FindingLevel, FleetVerdict, SiteReports};
 
 pub(super) fn verdict(data: &PageData) -> FleetVerdict {
+    // The overview, which lists the problems, is an earlier one if it didn't arrive in time. So the counts
+    // are taken from the status.
     let mut overview = data.overview.clone();
     overview.counts = data.status.fleet.counts;
+
     FleetVerdict::new(SiteReports {
         instances: data.others.iter().chain([&data.status]).collect(),
         overview: &overview,
         silent: Vec::new(),
-        // Older figures may be from before an instance joined.
+        // If all instances were asked, one that is missing from the figures is a fault. That doesn't hold for
+        // older figures, which may be from before it joined.
         asked_all: data.asked_all && data.overview_is_fresh,
     })
 }
@@ -24,6 +32,7 @@ pub(super) fn verdict(data: &PageData) -> FleetVerdict {
 /// The verdict with its root cause. All other messages are folded.
 pub(super) fn banner(data: &PageData, admin: bool) -> Markup {
     let verdict = verdict(data);
+    // Old figures can't prove that all is well.
     let mark = if data.overview_is_fresh { verdict.mark() } else { verdict.mark().min(Mark::Unproven) };
     let class = match mark {
         Mark::Good => "good",
@@ -35,12 +44,16 @@ pub(super) fn banner(data: &PageData, admin: bool) -> Markup {
     let mut findings = findings.iter().peekable();
     let root = findings.next_if(|finding| finding.level != FindingLevel::Note);
     let more = findings.len() + advice.len();
+
     html! {
         div.verdict.(class) {
             p.headline { (mark.sign()) " " (Text(&upper_first(&headline))) }
             @if let Some(root) = root { (root_cause(root, data, admin)) }
             @if !data.overview_is_fresh {
-                p { strong { "Older figures:" } " the current ones are not available, so what needs attention may have changed" }
+                p {
+                    strong { "Older figures:" }
+                    " the current ones are not available, so what needs attention may have changed"
+                }
             }
         }
         @if more > 0 {
@@ -60,14 +73,21 @@ pub(super) fn banner(data: &PageData, admin: bool) -> Markup {
 }
 
 fn root_cause(root: &Finding, data: &PageData, admin: bool) -> Markup {
-    if let (FindingKind::Failing, Some(first)) = (root.kind, data.overview.problems.first()) {
+    if root.kind == FindingKind::Failing
+        && let Some(first) = data.overview.problems.first()
+    {
         return html! {
-            p.frequent { "The most frequent cause is " b { (Text(&first.advice.reason)) } ", as for " (host_link(first.example.as_str())) ": " (Text(&first.advice.detail)) }
+            p.frequent {
+                "The most frequent cause is " b { (Text(&first.advice.reason)) }
+                ", as for " (host_link(first.example.as_str())) ": " (Text(&first.advice.detail))
+            }
             p.frequent { "What to do: " (remedy(&first.advice.remedy)) " " (retry_button(first, admin)) }
         };
     }
 
     let is_pause = root.kind == FindingKind::Paused;
+    // After an automatic pause, these are the latest servers that did not come back from their restart.
+    // The button only resumes this instance, so it is not offered for the pause of another one.
     let not_serving = &data.status.rollout.not_serving;
     html! {
         @if root.text != root.summary { p { (with_code(&root.text)) } }
@@ -87,11 +107,15 @@ pub(super) fn runbook(reason: &str) -> Markup {
     html! { a href={ "/runbook#" (in_url(reason)) } { "Runbook" span.unseen { " for " (Text(reason)) } } }
 }
 
+/// There is none for unconfirmed servers, which have not been seen since their restart: a retry only reaches
+/// servers that wait to be provisioned.
 fn retry_button(problem: &Problem, admin: bool) -> Markup {
     let reason = &problem.advice.reason;
     html! {
         @if admin && reason != FailureReason::Unconfirmed.name() {
-            button.small name="cause" value=(Text(reason)) { "Retry all" span.unseen { " with cause " (Text(reason)) } }
+            button.small name="cause" value=(Text(reason)) {
+                "Retry all" span.unseen { " with cause " (Text(reason)) }
+            }
         }
     }
 }
@@ -101,6 +125,7 @@ pub(super) fn problems(problems: &[Problem], admin: bool) -> Markup {
     if problems.is_empty() {
         return html! { p.calm { "No server is failing." } };
     }
+
     html! {
         table.failures {
             (super::table_head(&["Cause", "Servers", "First", "For example", "What to do"]))
@@ -114,34 +139,14 @@ pub(super) fn problems(problems: &[Problem], admin: bool) -> Markup {
                     td.why.remedy {
                         (remedy(&advice.remedy))
                         div.actions {
-                            a href={ "/hosts?cause=" (in_url(&advice.reason)) } { "See all" span.unseen { " with cause " (Text(&advice.reason)) } }
+                            a href={ "/hosts?cause=" (in_url(&advice.reason)) } {
+                                "See all" span.unseen { " with cause " (Text(&advice.reason)) }
+                            }
                             " " (runbook(&advice.reason)) " " (retry_button(problem, admin))
                         }
                     }
                 }
             } }
-        }
-    }
-}
-
-/// `/runbook`: the sections of the manual about the reasons, for a browser on any machine.
-pub(in crate::web) fn runbooks() -> Markup {
-    let manual = include_str!("../../../docs/reasons.md");
-    let failures = FailureReason::ALL.map(FailureReason::name);
-    let rehearsals = RehearsalReason::ALL.map(RehearsalReason::name);
-    let section = |reason: &str| {
-        let (_, rest) = manual.split_once(&format!("\n## {reason}\n"))?;
-        rest.split("\n#").next()
-    };
-    html! {
-        h1 { "Runbook" }
-        @for reason in failures.into_iter().chain(rehearsals) {
-            section id=(reason) {
-                h2 { (reason) }
-                @for paragraph in section(reason).unwrap_or_default().trim().split("\n\n") {
-                    p { (with_code(&paragraph.replace('\n', " "))) }
-                }
-            }
         }
     }
 }

@@ -17,7 +17,7 @@ fn bearer(token: &str) -> String {
 
 #[actix_web::test]
 async fn without_an_admin_token_nothing_can_be_changed() {
-    let site = Site::open().await;
+    let site = TestServer::open().await;
     let answer = site.send("POST", "/api/v1/pause", &[("Authorization", &bearer(ADMIN))], ORDER).await;
     assert_eq!((answer.status, answer.json()["code"].as_str()), (403, Some("no_admin_token")));
     let answer = site.form("/login", &[], &format!("who=kim&token={ADMIN}")).await;
@@ -30,7 +30,7 @@ async fn without_an_admin_token_nothing_can_be_changed() {
 
 #[actix_web::test]
 async fn a_program_with_the_admin_token_changes_in_its_own_name() {
-    let site = Site::open_for_admins().await;
+    let site = TestServer::open_for_admins().await;
     let answer = site.send("POST", "/api/v1/pause", &[("Authorization", &bearer(ADMIN))], ORDER).await;
     assert_eq!((answer.status, answer.json()["verb"].as_str()), (200, Some("pause")));
     let path = "/api/v1/hosts/node-000.example.net/retry";
@@ -43,7 +43,7 @@ async fn a_program_with_the_admin_token_changes_in_its_own_name() {
 
 #[actix_web::test]
 async fn a_program_without_the_right_token_changes_nothing() {
-    let site = Site::open_with(tokens(true, true), None).await;
+    let site = TestServer::open_with(tokens(true, true), None).await;
     let cookie = site.login(ADMIN).await;
     let cases: [(Headers<'_>, u16, &str); 7] = [
         (&[], 401, "no_token"),
@@ -67,7 +67,7 @@ async fn a_program_without_the_right_token_changes_nothing() {
 
 #[actix_web::test]
 async fn a_change_that_says_nothing_or_too_much_is_refused() {
-    let site = Site::open_for_admins().await;
+    let site = TestServer::open_for_admins().await;
     let admin = bearer(ADMIN);
     let long = format!("{{\"who\": \"kim\", \"why\": \"{}\"}}", "x".repeat(20_000));
     for (body, status) in
@@ -83,7 +83,7 @@ async fn a_change_that_says_nothing_or_too_much_is_refused() {
 
 #[actix_web::test]
 async fn an_operator_logs_in_changes_and_logs_out() {
-    let site = Site::open_for_admins().await;
+    let site = TestServer::open_for_admins().await;
     let anonymous = site.get("/").await;
     assert!(anonymous.body.contains("href=\"/login\"") && !anonymous.body.contains("name=\"csrf\""));
     let login = site.form("/login", &[], &format!("who=+kim%0A+&token={ADMIN}")).await;
@@ -123,7 +123,7 @@ async fn an_operator_logs_in_changes_and_logs_out() {
 
 #[actix_web::test]
 async fn a_form_that_another_site_makes_a_browser_send_changes_nothing() {
-    let site = Site::open_for_admins().await;
+    let site = TestServer::open_for_admins().await;
     let cookie = site.login(ADMIN).await;
     let csrf = site.send("GET", "/", &[("Cookie", &cookie)], "").await.csrf();
     let good = format!("csrf={csrf}&do=pause&why=x");
@@ -156,7 +156,7 @@ async fn a_form_that_another_site_makes_a_browser_send_changes_nothing() {
 
 #[actix_web::test]
 async fn a_name_that_a_stranger_made_point_here_gets_nothing_but_what_monitors_get() {
-    let site = Site::open_for_admins().await;
+    let site = TestServer::open_for_admins().await;
     let rebound = [("Host", "evil.example:9090")];
     for path in [
         "/",
@@ -183,7 +183,7 @@ async fn a_name_that_a_stranger_made_point_here_gets_nothing_but_what_monitors_g
 
 #[actix_web::test]
 async fn with_a_read_token_nobody_looks_without_one_but_monitors() {
-    let site = Site::open_with(tokens(true, true), None).await;
+    let site = TestServer::open_with(tokens(true, true), None).await;
     for path in ["/", "/hosts", "/hosts/web-3.example.net"] {
         let answer = site.get(path).await;
         assert_eq!((answer.status, answer.header("location")), (303, Some("/login")), "{path}");
@@ -208,7 +208,7 @@ async fn with_a_read_token_nobody_looks_without_one_but_monitors() {
 
 #[actix_web::test]
 async fn a_password_meant_for_a_proxy_is_no_wrong_token() {
-    for site in [Site::open().await, Site::open_for_admins().await] {
+    for site in [TestServer::open().await, TestServer::open_for_admins().await] {
         for path in ["/", "/api/v1/status"] {
             let answer = site.send("GET", path, &[("Authorization", "Basic a2ltOng=")], "").await;
             assert_eq!(answer.status, 200, "{path}");
@@ -219,7 +219,7 @@ async fn a_password_meant_for_a_proxy_is_no_wrong_token() {
 
 #[actix_web::test]
 async fn a_second_login_ends_the_session_before_it() {
-    let site = Site::open_for_admins().await;
+    let site = TestServer::open_for_admins().await;
     let before = site.login(ADMIN).await;
     let fields = format!("who=kim&token={ADMIN}");
     let cookie = site.form("/login", &[("Cookie", &before)], &fields).await.cookie();
@@ -230,7 +230,7 @@ async fn a_second_login_ends_the_session_before_it() {
 
 #[actix_web::test]
 async fn wrong_tokens_are_answered_late_and_never_lock_out_the_right_one() {
-    let site = Site::open_for_admins().await;
+    let site = TestServer::open_for_admins().await;
     let began = Instant::now();
     let guesses = (0..20).map(|_| site.form("/login", &[], "who=kim&token=guess"));
     for answer in join_all(guesses).await {
@@ -245,7 +245,7 @@ async fn wrong_tokens_are_answered_late_and_never_lock_out_the_right_one() {
 
 #[actix_web::test]
 async fn a_refused_name_is_told_with_the_key_that_allows_it() {
-    let site = Site::open().await;
+    let site = TestServer::open().await;
     let answer = site.send("GET", "/api/v1/status", &[("Host", "prov.example.org")], "").await;
     assert!(answer.status == 421 && answer.body.contains("`web.names`"), "{answer:?}");
     site.close().await;
@@ -260,7 +260,7 @@ async fn a_token_that_was_replaced_ends_its_sessions_and_a_lost_one_lets_nobody_
         read.lock().unwrap().map(secrecy::SecretString::from).ok_or(crate::web::TokenFileError::NoFile)
     });
     let access = crate::web::AccessSettings { admin: Some(source), ..tokens(false, false) };
-    let site = Site::open_with(access, None).await;
+    let site = TestServer::open_with(access, None).await;
     let cookie = site.login(ADMIN).await;
     *token.lock().unwrap() = Some("another-token-of-the-test");
     assert!(!site.send("GET", "/", &[("Cookie", &cookie)], "").await.body.contains("value=\"pause\""));

@@ -11,7 +11,7 @@ const HARMFUL: [&str; 7] =
 
 #[actix_web::test]
 async fn what_hosts_and_helpers_say_stays_text_on_every_page() {
-    let site = Site::open_for_admins().await;
+    let site = TestServer::open_for_admins().await;
     let cookie = site.login(ADMIN).await;
     let host = format!("/hosts/{FIRST_NAME}");
     let search = format!("/hosts?q={0}&state={0}&after={0}", in_url("\"><script>alert(1)</script>"));
@@ -28,7 +28,7 @@ async fn what_hosts_and_helpers_say_stays_text_on_every_page() {
 
 #[actix_web::test]
 async fn every_page_keeps_to_its_own_origin_and_has_nothing_in_line() {
-    let site = Site::open_for_admins().await;
+    let site = TestServer::open_for_admins().await;
     let cookie = site.login(ADMIN).await;
     for path in [
         "/",
@@ -75,7 +75,7 @@ async fn every_page_keeps_to_its_own_origin_and_has_nothing_in_line() {
 
 #[actix_web::test]
 async fn the_fleet_is_told_at_a_glance() {
-    let site = Site::open().await;
+    let site = TestServer::open().await;
     let page = site.get("/").await.body;
     for words in [
         "Working",
@@ -104,7 +104,7 @@ async fn the_fleet_is_told_at_a_glance() {
 
 #[actix_web::test]
 async fn a_pause_and_a_lost_broker_are_seen_first() {
-    let site = Site::open().await;
+    let site = TestServer::open().await;
     site.run_state.send_replace(paused());
     *site.link.lock().unwrap() = connecting("connection refused", false);
     let page = site.get("/").await.body;
@@ -124,7 +124,7 @@ async fn a_pause_and_a_lost_broker_are_seen_first() {
 
 #[actix_web::test]
 async fn hosts_are_found_by_name_and_state_page_by_page() {
-    let site = Site::open().await;
+    let site = TestServer::open().await;
     let all = site.get("/hosts").await.body;
     assert!(all.contains("<b>253</b> servers") && all.matches("<tr><th scope=\"row\">").count() == 100);
     let next = all.split("rel=\"next\" href=\"").nth(1).unwrap().split('"').next().unwrap();
@@ -143,7 +143,7 @@ async fn hosts_are_found_by_name_and_state_page_by_page() {
 
 #[actix_web::test]
 async fn a_host_tells_its_whole_history() {
-    let site = Site::open().await;
+    let site = TestServer::open().await;
     let page = site.get("/hosts/web-3.example.net").await.body;
     for words in [
         "<b>Failed</b> for 1 min",
@@ -165,7 +165,7 @@ async fn a_host_tells_its_whole_history() {
 
 #[actix_web::test]
 async fn what_was_not_done_is_said_on_a_page() {
-    let site = Site::open_for_admins().await;
+    let site = TestServer::open_for_admins().await;
     let cookie = site.login(ADMIN).await;
     let csrf = site.send("GET", "/", &[("Cookie", &cookie)], "").await.csrf();
     let pause = site.form("/change", &[("Cookie", &cookie)], &format!("csrf={csrf}&do=pause&why=+")).await;
@@ -179,7 +179,7 @@ async fn what_was_not_done_is_said_on_a_page() {
 
 #[actix_web::test]
 async fn a_warning_for_the_operator_is_on_every_page() {
-    let site = Site::open().await;
+    let site = TestServer::open().await;
     for page in ["/", "/hosts", "/hosts/web-3.example.net"] {
         let page = site.get(page).await.body;
         assert!(page.contains(&format!("<strong>Warning:</strong> {WARNING}</p>")), "{page}");
@@ -189,7 +189,7 @@ async fn a_warning_for_the_operator_is_on_every_page() {
 
 #[actix_web::test]
 async fn a_host_is_forgotten_by_a_button_that_wants_a_reason() {
-    let site = Site::open_for_admins().await;
+    let site = TestServer::open_for_admins().await;
     let cookie = site.login(ADMIN).await;
     let cookie = [("Cookie", cookie.as_str())];
     let page = site.send("GET", "/hosts/web-3.example.net", &cookie, "").await;

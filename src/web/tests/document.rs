@@ -21,7 +21,7 @@ fn documented(document: &Value) -> BTreeSet<(String, String)> {
     all
 }
 
-async fn document(site: &Site) -> Value {
+async fn document(site: &TestServer) -> Value {
     let answer = site.get("/api/v1/openapi.json").await;
     assert_eq!((answer.status, answer.header("content-type")), (200, Some("application/json")));
     answer.json()
@@ -29,7 +29,7 @@ async fn document(site: &Site) -> Value {
 
 #[actix_web::test]
 async fn the_document_names_every_route_and_no_other() {
-    let site = Site::open().await;
+    let site = TestServer::open().await;
     let document = document(&site).await;
     assert!(document["openapi"].as_str().unwrap().starts_with("3.1"), "{}", document["openapi"]);
     let served: BTreeSet<_> =
@@ -50,7 +50,7 @@ async fn the_document_names_every_route_and_no_other() {
 
 #[actix_web::test]
 async fn every_operation_says_what_it_is_and_what_it_needs() {
-    let site = Site::open().await;
+    let site = TestServer::open().await;
     let document = document(&site).await;
     for (method, path) in documented(&document) {
         let operation = &document["paths"][&path][method.to_lowercase()];
@@ -67,6 +67,24 @@ async fn every_operation_says_what_it_is_and_what_it_needs() {
         assert_eq!(named, path.contains("{name}"), "{path}");
     }
     assert_eq!(document["components"]["securitySchemes"]["admin"]["scheme"], "bearer");
+    site.close().await;
+}
+
+#[actix_web::test]
+async fn bodies_have_the_choices_that_paths_leave_open() {
+    let site = TestServer::open().await;
+    let document = document(&site).await;
+    for (route, field, is_listed) in [
+        ("/reprovision", "names", true),
+        ("/reprovision", "cancel", true),
+        ("/uninvite", "all", true),
+        ("/invitations/{id}/uninvite", "all", false),
+        ("/hosts/{name}/retry", "cause", false),
+    ] {
+        let body = &document["paths"][format!("/api/v1{route}")]["post"]["requestBody"];
+        let fields = body["content"]["application/json"]["schema"]["properties"].as_object().unwrap();
+        assert_eq!(fields.contains_key(field), is_listed, "{route}: {field}");
+    }
     site.close().await;
 }
 
@@ -96,7 +114,7 @@ const fn change(
 
 #[actix_web::test]
 async fn every_answer_is_what_the_document_says() {
-    let site = Site::open_with(tokens(true, true), None).await;
+    let site = TestServer::open_with(tokens(true, true), None).await;
     let document = document(&site).await;
     let (host, retry) = ("/api/v1/hosts/{name}", "/api/v1/hosts/{name}/retry");
     let (cause, helper) = ("/api/v1/failures/{cause}/retry", "/api/v1/failures/helper/retry");
@@ -143,7 +161,7 @@ async fn every_answer_is_what_the_document_says() {
 
 #[actix_web::test]
 async fn a_part_that_does_not_answer_is_a_documented_503() {
-    let site = Site::open().await;
+    let site = TestServer::open().await;
     let document = document(&site).await;
     *site.desk.is_silent.lock().unwrap() = true;
     let answer = site.get("/api/v1/overview").await;

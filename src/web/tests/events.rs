@@ -14,12 +14,12 @@ struct Events {
 }
 
 impl Events {
-    fn open(site: &Site, more: &str) -> Self {
+    fn open(site: &TestServer, more: &str) -> Self {
         Self::of(site, "/", more)
     }
 
     /// Opens the event stream of this page.
-    fn of(site: &Site, page: &str, more: &str) -> Self {
+    fn of(site: &TestServer, page: &str, more: &str) -> Self {
         let mut stream = TcpStream::connect(site.address).unwrap();
         stream.set_read_timeout(Some(SOON)).unwrap();
         let host = site.address;
@@ -49,7 +49,7 @@ impl Events {
 
 #[actix_web::test]
 async fn the_first_event_has_every_part_and_a_pause_is_told_at_once() {
-    let site = Site::open().await;
+    let site = TestServer::open().await;
     let events = Events::open(&site, "");
     let (events, first) = tokio::task::spawn_blocking(move || {
         let mut events = events;
@@ -83,7 +83,7 @@ async fn the_first_event_has_every_part_and_a_pause_is_told_at_once() {
 
 #[actix_web::test]
 async fn buttons_are_for_admins_and_no_event_holds_the_token_of_a_form() {
-    let site = Site::open_for_admins().await;
+    let site = TestServer::open_for_admins().await;
     let cookie = site.login(ADMIN).await;
     let csrf = site.send("GET", "/", &[("Cookie", &cookie)], "").await.csrf();
     let mut admin = Events::open(&site, &format!("Cookie: {cookie}\r\n"));
@@ -100,7 +100,7 @@ async fn buttons_are_for_admins_and_no_event_holds_the_token_of_a_form() {
 
 #[actix_web::test]
 async fn every_page_is_told_what_it_shows_and_no_more() {
-    let site = Site::open().await;
+    let site = TestServer::open().await;
     for (page, ids, words) in [
         ("/hosts?cause=helper", ["list", "notices", "state"].as_slice(), "<b>2</b> servers"),
         ("/hosts/web-3.example.net", &["history", "notices", "now", "state"], "<b>Failed</b> for 1 min"),
@@ -119,7 +119,7 @@ async fn every_page_is_told_what_it_shows_and_no_more() {
 
 #[actix_web::test]
 async fn no_more_than_so_many_look_and_whoever_leaves_makes_room() {
-    let site = Site::open().await;
+    let site = TestServer::open().await;
     let address = site.address;
     let mut open: Vec<_> = (0..MAX_VIEWERS).map(|_| Events::open(&site, "")).collect();
     let open = tokio::task::spawn_blocking(move || {
@@ -154,7 +154,7 @@ async fn no_more_than_so_many_look_and_whoever_leaves_makes_room() {
 
 #[actix_web::test]
 async fn an_overview_that_is_not_told_is_said_to_be_old() {
-    let site = Site::open().await;
+    let site = TestServer::open().await;
     assert!(!site.get("/").await.body.contains("Older figures"));
     *site.desk.is_silent.lock().unwrap() = true;
     let mut events = Events::open(&site, "");

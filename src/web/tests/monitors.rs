@@ -13,7 +13,7 @@ use crate::web::{BoundWeb, WebError};
 
 #[actix_web::test]
 async fn metrics_are_served_as_prometheus_text() {
-    let site = Site::open().await;
+    let site = TestServer::open().await;
     let answer = site.get("/metrics").await;
     assert_eq!(answer.status, 200);
     assert!(
@@ -27,7 +27,7 @@ async fn metrics_are_served_as_prometheus_text() {
 
 #[actix_web::test]
 async fn metrics_without_their_keeper_are_a_clear_503_and_the_other_pages_answer() {
-    let site = Site::open().await;
+    let site = TestServer::open().await;
     site.metrics.slot().clear();
     let answer = site.get("/metrics").await;
     assert_eq!(
@@ -40,11 +40,12 @@ async fn metrics_without_their_keeper_are_a_clear_503_and_the_other_pages_answer
 
 #[actix_web::test]
 async fn a_scrape_that_comes_before_the_keeper_is_up_waits_for_it() {
-    let site = Site::open().await;
+    let site = TestServer::open().await;
     let keeper = site.metrics.slot().addr().unwrap();
     site.metrics.slot().clear();
     let comes_up = async {
-        // Gives the request time to arrive first. If it came later, this test would pass without testing anything.
+        // Gives the request time to arrive first. If it came later, this test would pass without testing
+        // anything.
         tokio::time::sleep(Duration::from_millis(300)).await;
         site.metrics.slot().set(keeper);
     };
@@ -55,7 +56,7 @@ async fn a_scrape_that_comes_before_the_keeper_is_up_waits_for_it() {
 
 #[actix_web::test]
 async fn a_scrape_of_a_hanging_keeper_ends_and_holds_up_no_other_page() {
-    let site = Site::open().await;
+    let site = TestServer::open().await;
     site.metrics.slot().try_send(Force(Ending::Hang)).unwrap();
     let (scrape, status) = tokio::join!(site.get("/metrics"), site.get("/api/v1/status"));
     assert_eq!((scrape.status, status.status), (503, 200));
@@ -65,7 +66,7 @@ async fn a_scrape_of_a_hanging_keeper_ends_and_holds_up_no_other_page() {
 
 #[actix_web::test]
 async fn a_live_process_is_healthy() {
-    let site = Site::open().await;
+    let site = TestServer::open().await;
     let answer = site.get("/healthz").await;
     assert_eq!(answer.status, 200);
     assert_eq!(answer.json(), serde_json::json!({"live": true, "reasons": []}));
@@ -74,7 +75,7 @@ async fn a_live_process_is_healthy() {
 
 #[actix_web::test]
 async fn readiness_is_told_with_the_role_and_every_reason() {
-    let site = Site::open().await;
+    let site = TestServer::open().await;
     let working = RunState::working;
     let none: &[&str] = &[];
     let draining = "draining: no new servers are started";
@@ -99,7 +100,7 @@ async fn readiness_is_told_with_the_role_and_every_reason() {
 
 #[actix_web::test]
 async fn the_status_holds_run_state_link_fleet_and_actors() {
-    let site = Site::open().await;
+    let site = TestServer::open().await;
     site.run_state.send_replace(paused());
     let status = site.get("/api/v1/status").await.json();
     assert_eq!(status["run_state"]["paused"]["who"], "kim");
@@ -116,7 +117,7 @@ async fn the_status_holds_run_state_link_fleet_and_actors() {
 
 #[actix_web::test]
 async fn the_page_links_what_monitors_ask_for() {
-    let site = Site::open().await;
+    let site = TestServer::open().await;
     let index = site.get("/").await;
     assert_eq!(index.status, 200);
     for page in ["/metrics", "/healthz", "/readyz", "/api/v1/status", "/api/v1/openapi.json"] {
@@ -128,7 +129,7 @@ async fn the_page_links_what_monitors_ask_for() {
 
 #[actix_web::test]
 async fn head_answers_as_get_without_a_body() {
-    let site = Site::open().await;
+    let site = TestServer::open().await;
     for page in ["/", "/metrics", "/healthz", "/readyz", "/api/v1/status"] {
         let head = site.ask("HEAD", page).await;
         assert_eq!((head.status, head.body.as_str()), (200, ""), "{page}");
@@ -138,7 +139,7 @@ async fn head_answers_as_get_without_a_body() {
 
 #[actix_web::test]
 async fn a_page_that_is_not_there_is_a_404() {
-    let site = Site::open().await;
+    let site = TestServer::open().await;
     for path in ["/nothing", "/metrics/", "/api/v1/../../etc/passwd", "//", "/%00", "/api"] {
         assert_eq!(site.get(path).await.status, 404, "{path}");
     }
@@ -147,7 +148,7 @@ async fn a_page_that_is_not_there_is_a_404() {
 
 #[actix_web::test]
 async fn a_wrong_method_is_a_405_that_names_the_right_ones() {
-    let site = Site::open().await;
+    let site = TestServer::open().await;
     for method in ["POST", "PUT", "DELETE", "OPTIONS", "PATCH"] {
         let answer = site.ask(method, "/metrics").await;
         assert_eq!(answer.status, 405, "{method}");
@@ -158,7 +159,7 @@ async fn a_wrong_method_is_a_405_that_names_the_right_ones() {
 
 #[actix_web::test]
 async fn nonsense_on_the_wire_is_answered_or_dropped_and_the_next_request_works() {
-    let site = Site::open().await;
+    let site = TestServer::open().await;
     let nonsense = site.raw("\u{1}\u{2}\u{3} nonsense\r\n\r\n".to_owned()).await;
     assert_eq!(nonsense.status, 400);
     let huge = format!("GET / HTTP/1.1\r\nX: {}\r\n\r\n", "x".repeat(300_000));

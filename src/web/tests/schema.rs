@@ -1,5 +1,5 @@
-//! A minimal JSON Schema validator for comparing responses with the OpenAPI document. Unknown properties and unsupported keywords
-//! are errors.
+//! A minimal JSON Schema validator for comparing responses with the OpenAPI document. Unknown properties and
+//! unsupported keywords are errors.
 
 use serde_json::Value;
 

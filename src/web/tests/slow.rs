@@ -9,7 +9,7 @@ use super::support::*;
 use super::tls;
 
 /// Opens more connections than the listener allows, and sends an incomplete request on each.
-fn crowd(site: &Site, begun: &str) -> Vec<TcpStream> {
+fn crowd(site: &TestServer, begun: &str) -> Vec<TcpStream> {
     let open = |_| {
         let mut stream = TcpStream::connect(site.address).unwrap();
         stream.set_read_timeout(Some(SOON)).unwrap();
@@ -29,7 +29,7 @@ async fn is_closed(mut stream: TcpStream) -> bool {
 
 #[actix_web::test]
 async fn monitors_are_answered_while_more_slow_requests_are_open_than_there_is_room_for() {
-    let site = Site::open_for_admins().await;
+    let site = TestServer::open_for_admins().await;
     let body = "POST /login HTTP/1.1\r\nHost: localhost\r\nContent-Length: 100\r\n\
                 Content-Type: application/x-www-form-urlencoded\r\n\r\nwho=k";
     for begun in ["", "GET /metrics HTTP/1.1\r\nHost: local", body] {

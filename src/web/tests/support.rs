@@ -31,7 +31,7 @@ pub const ADMIN: &str = "admin-token-of-the-test";
 pub(crate) const READER: &str = "read-token-of-the-test";
 pub const WARNING: &str = "everybody can control this instance";
 
-pub struct Site {
+pub struct TestServer {
     pub address: SocketAddr,
     pub run_state: Arc<watch::Sender<RunState>>,
     pub link: Arc<Mutex<LinkState>>,
@@ -189,7 +189,7 @@ pub fn tokens(admin: bool, read: bool) -> AccessSettings {
     }
 }
 
-impl Site {
+impl TestServer {
     pub async fn open() -> Self {
         Self::open_with(tokens(false, false), None).await
     }

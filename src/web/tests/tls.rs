@@ -12,7 +12,7 @@ use super::support::*;
 use crate::web::AccessSettings;
 
 /// Starts a listener with a certificate for `localhost` and returns both.
-pub(crate) async fn open_with_tls() -> (Site, CertificateDer<'static>) {
+pub(crate) async fn open_with_tls() -> (TestServer, CertificateDer<'static>) {
     let issued = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
     let certificate = issued.cert.der().clone();
     let key = PrivateKeyDer::try_from(issued.signing_key.serialize_der()).unwrap();
@@ -23,11 +23,12 @@ pub(crate) async fn open_with_tls() -> (Site, CertificateDer<'static>) {
         .with_single_cert(vec![certificate.clone()], key)
         .unwrap();
     let access = AccessSettings { tls: true, ..tokens(true, false) };
-    (Site::open_with(access, Some(server)).await, certificate)
+    (TestServer::open_with(access, Some(server)).await, certificate)
 }
 
-/// Sends a request over TLS, consisting of this request line and these headers, and returns the whole response.
-pub async fn ask(site: &Site, trusted: CertificateDer<'static>, line: &str, rest: &str) -> String {
+/// Sends a request over TLS, consisting of this request line and these headers, and returns the whole
+/// response.
+pub async fn ask(site: &TestServer, trusted: CertificateDer<'static>, line: &str, rest: &str) -> String {
     let mut roots = RootCertStore::empty();
     roots.add(trusted).unwrap();
     let client = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))

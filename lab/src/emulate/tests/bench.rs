@@ -20,7 +20,8 @@ use crate::emulate::server::{EmulatedServer, ServerAction};
 pub const NAME: &str = "web1.example.net";
 pub const NOW: i64 = 1_795_976_740;
 
-pub struct Bench {
+/// Sends requests to one emulated server, without a broker.
+pub struct ServerDriver {
     pub server: EmulatedServer,
     pub generation: Generation,
     pub now: WallClock,
@@ -31,7 +32,7 @@ pub struct Bench {
     pub actions: Vec<ServerAction>,
 }
 
-impl Bench {
+impl ServerDriver {
     pub fn new(generation: Generation, upgradable: bool, faults: &str) -> Self {
         Self::seeded(1, generation, upgradable, faults)
     }

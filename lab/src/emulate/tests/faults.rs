@@ -7,14 +7,14 @@ use quartermaster_proto::choria::envelope::open_reply;
 use quartermaster_proto::choria::{Generation, discovery, rpc};
 use serde_json::json;
 
-use super::bench::{Bench, NAME, NOW, plain_config};
+use super::bench::{NAME, NOW, ServerDriver, plain_config};
 use crate::emulate::Malformation;
 use crate::emulate::record::{FleetEvent, ServerPhase};
 use crate::emulate::server::ServerAction;
 
 #[test]
 fn silence_answers_discovery_alone() {
-    let mut bench = Bench::faulty("silence=all");
+    let mut bench = ServerDriver::faulty("silence=all");
     assert_eq!(bench.provision("jwt", json!({})), None);
     let request = bench.request("discovery", discovery::PING);
     assert_eq!(bench.send(&request).len(), 1);
@@ -23,7 +23,7 @@ fn silence_answers_discovery_alone() {
 #[test]
 fn two_replies_differ_and_duplicates_do_not() {
     for (fault, same) in [("two_replies=all", false), ("duplicate=all", true)] {
-        let mut bench = Bench::faulty(fault);
+        let mut bench = ServerDriver::faulty(fault);
         let payload = rpc::encode_request("choria_provision", "jwt", r#"{"token":"s3cret"}"#).unwrap();
         let request = bench.request("choria_provision", &payload);
         let frames = bench.send(&request);
@@ -35,7 +35,7 @@ fn two_replies_differ_and_duplicates_do_not() {
 
 #[test]
 fn an_aborted_configure_works_the_next_time() {
-    let mut bench = Bench::faulty("abort_configure=all");
+    let mut bench = ServerDriver::faulty("abort_configure=all");
     let data = json!({"config": plain_config().to_string()});
     bench.refused(
         "configure",
@@ -47,7 +47,7 @@ fn an_aborted_configure_works_the_next_time() {
 
 #[test]
 fn a_lost_reply_is_work_done() {
-    let mut bench = Bench::faulty("lose_reply/configure=all");
+    let mut bench = ServerDriver::faulty("lose_reply/configure=all");
     assert_eq!(bench.provision("configure", json!({"config": plain_config().to_string()})), None);
     assert_eq!(bench.server.record().configures, 1);
     bench.configure(&plain_config());
@@ -55,7 +55,7 @@ fn a_lost_reply_is_work_done() {
 
 #[test]
 fn a_relapse_comes_back_once() {
-    let mut bench = Bench::faulty("relapse=all");
+    let mut bench = ServerDriver::faulty("relapse=all");
     for phase in [ServerPhase::Provisioning, ServerPhase::Provisioned] {
         bench.configure(&plain_config());
         assert!(bench.noted(FleetEvent::Configured(false)));
@@ -68,7 +68,7 @@ fn a_relapse_comes_back_once() {
 
 #[test]
 fn a_lock_held_by_a_stranger_ends() {
-    let mut bench = Bench::faulty("lock:2m=all");
+    let mut bench = ServerDriver::faulty("lock:2m=all");
     bench.refused("jwt", json!({}), "Could not obtain provisioning lock");
     bench.now = bench.now.plus_seconds(121);
     bench.done("jwt", json!({}));
@@ -82,8 +82,8 @@ fn every_malformation_changes_a_reply() {
         let agent = if action == "inventory" { "rpcutil" } else { "choria_provision" };
         let data = json!({"token": "s3cret", "nonce": "n", "cn": NAME}).to_string();
         let payload = rpc::encode_request(agent, action, &data).unwrap();
-        let mut honest = Bench::v1();
-        let mut hostile = Bench::faulty(&format!("{name}=all"));
+        let mut honest = ServerDriver::v1();
+        let mut hostile = ServerDriver::faulty(&format!("{name}=all"));
         let good = {
             let request = honest.request(agent, &payload);
             honest.send(&request)
@@ -93,7 +93,8 @@ fn every_malformation_changes_a_reply() {
             hostile.send(&request)
         };
         assert_eq!((good.len(), bad.len()), (1, 1), "{name}");
-        // Certificate requests always differ because of their key. It only matters that the reply isn't the valid one.
+        // Certificate requests always differ because of their key. It only matters that the reply isn't the
+        // valid one.
         assert_ne!(good, bad, "{name}");
         assert_eq!(honest.server.record().replies, 1);
     }
@@ -101,7 +102,7 @@ fn every_malformation_changes_a_reply() {
 
 /// Sends one request to a server with this malformation and returns the reply frame.
 fn malformed(name: &str) -> Vec<u8> {
-    let mut bench = Bench::faulty(&format!("{name}=all"));
+    let mut bench = ServerDriver::faulty(&format!("{name}=all"));
     let payload = rpc::encode_request("choria_provision", "jwt", r#"{"token":"s3cret"}"#).unwrap();
     let request = bench.request("choria_provision", &payload);
     bench.send(&request).remove(0)
@@ -135,7 +136,7 @@ fn broken_payloads_do_not_decode() {
 
 #[test]
 fn a_server_that_vanishes_for_a_time_comes_back_once_as_its_disk_says() {
-    let mut bench = Bench::faulty("vanish:5s/configure=all");
+    let mut bench = ServerDriver::faulty("vanish:5s/configure=all");
     bench.done("jwt", json!({}));
     let data = json!({"config": plain_config().to_string()});
     assert_eq!(bench.provision("configure", data), None);
@@ -155,7 +156,7 @@ fn a_server_that_vanishes_for_a_time_comes_back_once_as_its_disk_says() {
 
 #[test]
 fn one_that_announces_itself_and_is_gone_for_a_time_announces_itself_again() {
-    let mut bench = Bench::faulty("vanish:5s=all");
+    let mut bench = ServerDriver::faulty("vanish:5s=all");
     assert_eq!(bench.server.record().phase, ServerPhase::Off);
     bench.wake(5);
     assert_eq!(bench.published(), ["startup.provision_mode_server"]);
@@ -164,7 +165,7 @@ fn one_that_announces_itself_and_is_gone_for_a_time_announces_itself_again() {
 
 #[test]
 fn a_power_cut_keeps_the_disk_and_forgets_the_lock() {
-    let mut bench = Bench::v1();
+    let mut bench = ServerDriver::v1();
     bench.configure(&plain_config());
     let cut = bench.server.cut_power(Some(Duration::from_secs(3)), bench.now);
     assert!(cut.contains(&ServerAction::Note(FleetEvent::PowerCut)) && cut.contains(&ServerAction::Leave));
@@ -173,7 +174,7 @@ fn a_power_cut_keeps_the_disk_and_forgets_the_lock() {
     assert_eq!(bench.server.record().phase, ServerPhase::Provisioned, "it was configured, so it serves");
     assert_eq!(bench.server.record().restarts, 0);
 
-    let mut bench = Bench::v1();
+    let mut bench = ServerDriver::v1();
     bench.done("jwt", json!({}));
     bench.caller = "choria=stranger";
     bench.refused("jwt", json!({}), "Could not obtain provisioning lock");
@@ -185,7 +186,7 @@ fn a_power_cut_keeps_the_disk_and_forgets_the_lock() {
 #[test]
 fn a_power_cut_for_good_is_the_end() {
     for off_before in [false, true] {
-        let mut bench = Bench::v1();
+        let mut bench = ServerDriver::v1();
         if off_before {
             bench.server.cut_power(Some(Duration::from_secs(3)), bench.now);
         }
@@ -197,10 +198,10 @@ fn a_power_cut_for_good_is_the_end() {
 
 #[test]
 fn the_record_tells_lost_replies_from_those_that_went_out() {
-    let ids = |bench: &Bench| -> Vec<bool> {
+    let ids = |bench: &ServerDriver| -> Vec<bool> {
         bench.server.record().configured.iter().map(|one| one.reply_lost).collect()
     };
-    let mut lossy = Bench::faulty("lose_reply:2/configure=all");
+    let mut lossy = ServerDriver::faulty("lose_reply:2/configure=all");
     let data = json!({"config": plain_config().to_string()});
     assert_eq!(lossy.provision("configure", data.clone()), None);
     assert!(lossy.noted(FleetEvent::ReplyLost));
@@ -209,7 +210,7 @@ fn the_record_tells_lost_replies_from_those_that_went_out() {
     assert_eq!((ids(&lossy), lossy.server.record().lost_replies), (vec![true, true, false], 2));
     assert_eq!(lossy.server.record().repetitions().count(), 0, "each followed a lost reply");
 
-    let mut again = Bench::v1();
+    let mut again = ServerDriver::v1();
     again.configure(&plain_config());
     again.configure(&plain_config());
     let record = again.server.record();
@@ -217,7 +218,7 @@ fn the_record_tells_lost_replies_from_those_that_went_out() {
     assert_ne!(earlier.request, later.request);
     assert_eq!(record.duplicate_configures(), 1);
 
-    let mut relapsing = Bench::faulty("relapse=all");
+    let mut relapsing = ServerDriver::faulty("relapse=all");
     for _ in 0..2 {
         relapsing.configure(&plain_config());
         relapsing.done("restart", json!({"splay": 1}));
@@ -228,11 +229,11 @@ fn the_record_tells_lost_replies_from_those_that_went_out() {
 
 #[test]
 fn a_clock_that_is_off_shows_in_events_and_in_what_counts_as_in_time() {
-    let bench = Bench::faulty("clock:-30s=all");
+    let bench = ServerDriver::faulty("clock:-30s=all");
     let Some(ServerAction::Publish { payload, .. }) = bench.actions.last() else { panic!("no event") };
     assert_eq!(quartermaster_proto::choria::event::decode(payload).unwrap().timestamp, NOW - 30);
     for (offset, answers) in [("30", true), ("-30", true), ("59", true), ("60", false), ("-60", false)] {
-        let mut bench = Bench::faulty(&format!("clock:{offset}=all"));
+        let mut bench = ServerDriver::faulty(&format!("clock:{offset}=all"));
         assert_eq!(bench.call("rpcutil", "ping", &json!({})).is_some(), answers, "{offset} s off");
     }
 }

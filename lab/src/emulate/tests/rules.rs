@@ -9,13 +9,13 @@ use quartermaster_proto::choria::filter::Filter;
 use quartermaster_proto::choria::{Generation, Identity, discovery, event, pem, rpc};
 use serde_json::{Value, json};
 
-use super::bench::{Bench, NAME, plain_config};
+use super::bench::{NAME, ServerDriver, plain_config};
 use crate::emulate::record::{FleetEvent, ServerPhase};
 use crate::emulate::server::ServerAction;
 
 #[test]
 fn a_start_is_announced_as_a_cloud_event_with_a_version() {
-    let bench = Bench::v1();
+    let bench = ServerDriver::v1();
     assert_eq!(bench.published(), ["startup.provision_mode_server"]);
     let Some(ServerAction::Publish { payload, .. }) = bench.actions.last() else { panic!("no event") };
     assert!(payload.starts_with(br#"{"specversion":"1.0","id":""#));
@@ -27,7 +27,7 @@ fn a_start_is_announced_as_a_cloud_event_with_a_version() {
 #[test]
 fn discovery_answers_pong_and_only_to_ping() {
     for generation in [Generation::V1, Generation::V2] {
-        let mut bench = Bench::new(generation, false, "");
+        let mut bench = ServerDriver::new(generation, false, "");
         let mut request = bench.request("discovery", discovery::PING);
         request.filter = Filter::for_agent("choria_provision");
         let frames = bench.send(&request);
@@ -49,7 +49,7 @@ fn invalid_requests_are_dropped_without_a_word() {
         ("from the future", |request| request.time = request.time.plus_seconds(60)),
     ];
     for (what, change) in cases {
-        let mut bench = Bench::v1();
+        let mut bench = ServerDriver::v1();
         let payload = rpc::encode_request("rpcutil", "ping", "{}").unwrap();
         let mut request = bench.request("rpcutil", &payload);
         assert_eq!(bench.send(&request).len(), 1);
@@ -61,14 +61,14 @@ fn invalid_requests_are_dropped_without_a_word() {
 
 #[test]
 fn the_other_generation_is_ignored() {
-    let mut bench = Bench::new(Generation::V2, false, "");
+    let mut bench = ServerDriver::new(Generation::V2, false, "");
     bench.generation = Generation::V1;
     assert_eq!(bench.call("rpcutil", "ping", &json!({})), None);
 }
 
 #[test]
 fn inventory_has_the_nine_keys_in_order() {
-    let mut bench = Bench::v1();
+    let mut bench = ServerDriver::v1();
     let payload = rpc::encode_request("rpcutil", "inventory", "{}").unwrap();
     let request = bench.request("rpcutil", &payload);
     let frames = bench.send(&request);
@@ -86,7 +86,7 @@ fn inventory_has_the_nine_keys_in_order() {
 
 #[test]
 fn unknown_actions_and_bad_arguments_have_their_codes() {
-    let mut bench = Bench::v1();
+    let mut bench = ServerDriver::v1();
     assert_eq!(
         bench.call("rpcutil", "explode", &json!({})).unwrap(),
         (2, "Unknown action explode for agent rpcutil".to_owned(), json!({}))
@@ -103,7 +103,7 @@ fn unknown_actions_and_bad_arguments_have_their_codes() {
 
 #[test]
 fn an_undecodable_payload_has_code_four() {
-    let mut bench = Bench::v1();
+    let mut bench = ServerDriver::v1();
     let request = bench.request("rpcutil", b"no json");
     let frames = bench.send(&request);
     let reply: Value = serde_json::from_slice(&open_reply(&frames[0]).unwrap().reply.payload).unwrap();
@@ -114,13 +114,13 @@ fn an_undecodable_payload_has_code_four() {
 #[test]
 fn a_wrong_token_is_refused() {
     for action in ["jwt", "gen25519", "gencsr", "configure", "restart", "shutdown", "release_update"] {
-        Bench::v1().refused(action, json!({"token": "wrong"}), "Incorrect provision token supplied");
+        ServerDriver::v1().refused(action, json!({"token": "wrong"}), "Incorrect provision token supplied");
     }
 }
 
 #[test]
 fn the_lock_keeps_others_out_for_two_minutes_even_with_a_wrong_token() {
-    let mut bench = Bench::v1();
+    let mut bench = ServerDriver::v1();
     bench.refused("jwt", json!({"token": "wrong"}), "Incorrect provision token supplied");
     bench.caller = "choria=other";
     bench.refused("jwt", json!({}), "Could not obtain provisioning lock");
@@ -133,7 +133,7 @@ fn the_lock_keeps_others_out_for_two_minutes_even_with_a_wrong_token() {
 
 #[test]
 fn the_owner_extends_the_lock_with_each_call() {
-    let mut bench = Bench::v1();
+    let mut bench = ServerDriver::v1();
     bench.done("jwt", json!({}));
     bench.now = bench.now.plus_seconds(100);
     bench.done("jwt", json!({}));
@@ -144,7 +144,7 @@ fn the_owner_extends_the_lock_with_each_call() {
 
 #[test]
 fn restart_and_shutdown_need_no_lock() {
-    let mut bench = Bench::v1();
+    let mut bench = ServerDriver::v1();
     bench.done("jwt", json!({}));
     bench.caller = "choria=other";
     bench.done("shutdown", json!({}));
@@ -152,7 +152,7 @@ fn restart_and_shutdown_need_no_lock() {
 
 #[test]
 fn jwt_gives_the_token_and_a_fresh_key_each_time() {
-    let mut bench = Bench::v1();
+    let mut bench = ServerDriver::v1();
     let first = bench.done("jwt", json!({}));
     let second = bench.done("jwt", json!({}));
     assert_eq!(first["jwt"], second["jwt"]);
@@ -163,7 +163,7 @@ fn jwt_gives_the_token_and_a_fresh_key_each_time() {
 #[test]
 fn gen25519_signs_the_nonce_with_a_fresh_key() {
     use ed25519_dalek::{Signature, VerifyingKey};
-    let mut bench = Bench::v1();
+    let mut bench = ServerDriver::v1();
     let mut keys = Vec::new();
     for nonce in ["aa8e4ffe2376421cb8d843293f6c8197", "another"] {
         let outputs = bench.done("gen25519", json!({ "nonce": nonce }));
@@ -182,7 +182,7 @@ fn gen25519_signs_the_nonce_with_a_fresh_key() {
 
 #[test]
 fn gencsr_answers_a_request_that_proves_possession() {
-    let mut bench = Bench::v1();
+    let mut bench = ServerDriver::v1();
     let outputs = bench.done("gencsr", json!({"cn": NAME}));
     assert_eq!(outputs["ssldir"], "/etc/choria/ssl");
     assert!(outputs["public_key"].as_str().unwrap().starts_with("-----BEGIN PUBLIC KEY-----\nMIIBCgKCAQEA"));
@@ -213,19 +213,19 @@ fn configure_refuses_what_real_servers_refuse() {
         ),
     ];
     for (data, expected) in cases {
-        Bench::v1().refused("configure", data, expected);
+        ServerDriver::v1().refused("configure", data, expected);
     }
 }
 
 #[test]
 fn a_key_without_certificate_is_ignored() {
-    let mut bench = Bench::v1();
+    let mut bench = ServerDriver::v1();
     bench.done("configure", json!({"config": plain_config().to_string(), "key": "x", "ecdh_public": "y"}));
 }
 
 #[test]
 fn configure_announces_before_it_replies_and_counts_lines() {
-    let mut bench = Bench::v1();
+    let mut bench = ServerDriver::v1();
     let outputs = bench.configure(&plain_config());
     assert_eq!(outputs, json!({"message": "Wrote 4 lines to /etc/choria/server.cfg"}));
     assert_eq!(bench.published(), ["provisioned.provision_mode_server", "reply"]);
@@ -248,7 +248,7 @@ fn a_private_key_is_decrypted_with_the_latest_pair() {
         json!({"config": plain_config().to_string(), "certificate": certificate, "ca": certificate,
                "ssldir": "/etc/choria/ssl", "key": key, "ecdh_public": own.public_hex()})
     };
-    let mut bench = Bench::v1();
+    let mut bench = ServerDriver::v1();
     let old = bench.done("jwt", json!({}));
     let new = bench.done("jwt", json!({}));
     let (code, text, _) = bench.provision("configure", data(seal(&old["ecdh_public"]))).unwrap();
@@ -260,7 +260,7 @@ fn a_private_key_is_decrypted_with_the_latest_pair() {
 
 #[test]
 fn restart_needs_a_configuration_that_ends_provisioning() {
-    let mut bench = Bench::v1();
+    let mut bench = ServerDriver::v1();
     bench.refused(
         "restart",
         json!({"splay": 1}),
@@ -277,7 +277,7 @@ fn restart_needs_a_configuration_that_ends_provisioning() {
 
 #[test]
 fn splay_one_is_two_seconds_and_none_is_up_to_eleven() {
-    let mut bench = Bench::v1();
+    let mut bench = ServerDriver::v1();
     bench.configure(&plain_config());
     let outputs = bench.done("restart", json!({"splay": 1}));
     assert_eq!(outputs["message"], "Restarting Choria Server after 2s");
@@ -285,7 +285,7 @@ fn splay_one_is_two_seconds_and_none_is_up_to_eleven() {
     assert!(bench.published().contains(&"shutdown.provision_mode_server"));
     let delays: std::collections::BTreeSet<u64> = (0..200)
         .map(|seed| {
-            let mut bench = Bench::seeded(seed, Generation::V1, false, "");
+            let mut bench = ServerDriver::seeded(seed, Generation::V1, false, "");
             bench.configure(&plain_config());
             bench.done("restart", json!({}));
             bench.delay().unwrap().as_secs()
@@ -296,7 +296,7 @@ fn splay_one_is_two_seconds_and_none_is_up_to_eleven() {
 
 #[test]
 fn a_restarting_server_still_answers_discovery_but_no_action() {
-    let mut bench = Bench::v1();
+    let mut bench = ServerDriver::v1();
     bench.configure(&plain_config());
     bench.done("restart", json!({"splay": 1}));
     assert_eq!(bench.provision("jwt", json!({})), None);
@@ -307,7 +307,7 @@ fn a_restarting_server_still_answers_discovery_but_no_action() {
 
 #[test]
 fn a_configured_server_comes_back_as_a_server() {
-    let mut bench = Bench::v1();
+    let mut bench = ServerDriver::v1();
     bench.configure(&plain_config());
     bench.done("restart", json!({"splay": 1}));
     bench.wake(2);
@@ -323,7 +323,7 @@ fn a_configured_server_comes_back_as_a_server() {
 
 #[test]
 fn a_provisioned_server_answers_in_its_collectives_and_can_be_called_back() {
-    let mut bench = Bench::v1();
+    let mut bench = ServerDriver::v1();
     bench.configure(&plain_config());
     bench.done("restart", json!({}));
     bench.wake(12);
@@ -349,7 +349,7 @@ fn a_server_with_only_dead_brokers_stays_away_until_it_is_reset() {
         ("nats://a.invalid:4222, b.invalid", ServerPhase::Vanished),
         ("a.invalid:4222,b.example.net:4222", ServerPhase::Provisioned),
     ] {
-        let (mut bench, mut config) = (Bench::v1(), plain_config());
+        let (mut bench, mut config) = (ServerDriver::v1(), plain_config());
         config["plugin.choria.middleware_hosts"] = json!(brokers);
         bench.configure(&config);
         bench.done("restart", json!({}));
@@ -362,7 +362,7 @@ fn a_server_with_only_dead_brokers_stays_away_until_it_is_reset() {
 
 #[test]
 fn a_configuration_that_does_not_end_provisioning_brings_it_back_as_a_node() {
-    let mut bench = Bench::v1();
+    let mut bench = ServerDriver::v1();
     bench.configure(&json!({"loglevel": "info"}));
     bench.done("restart", json!({"splay": 1}));
     bench.wake(2);
@@ -373,7 +373,7 @@ fn a_configuration_that_does_not_end_provisioning_brings_it_back_as_a_node() {
 
 #[test]
 fn an_issuer_server_without_credentials_provisions_again() {
-    let mut bench = Bench::new(Generation::V2, false, "");
+    let mut bench = ServerDriver::new(Generation::V2, false, "");
     bench
         .configure(&json!({"plugin.choria.server.provision": "false", "plugin.security.provider": "choria"}));
     bench.done("restart", json!({"splay": 1}));
@@ -383,7 +383,7 @@ fn an_issuer_server_without_credentials_provisions_again() {
 
 #[test]
 fn a_server_token_of_somebody_else_is_complained_about() {
-    let mut bench = Bench::v1();
+    let mut bench = ServerDriver::v1();
     bench.done("gen25519", json!({"nonce": "n"}));
     bench.done("configure", json!({"config": plain_config().to_string(), "server_jwt": "a.b.c"}));
     assert!(bench.noted(FleetEvent::Complaint));
@@ -394,7 +394,7 @@ fn a_server_token_of_somebody_else_is_complained_about() {
 
 #[test]
 fn an_upgrade_restarts_the_server_with_the_new_version() {
-    let mut bench = Bench::v1();
+    let mut bench = ServerDriver::v1();
     let outputs = bench.done("release_update", json!({"repository": "http://r", "version": "0.30.0"}));
     assert_eq!(outputs["message"], "Restarting Choria Server after 2s");
     assert_eq!(
@@ -410,7 +410,7 @@ fn an_upgrade_restarts_the_server_with_the_new_version() {
 
 #[test]
 fn an_upgrade_needs_the_claim() {
-    let mut bench = Bench::new(Generation::V1, false, "");
+    let mut bench = ServerDriver::new(Generation::V1, false, "");
     bench.refused(
         "release_update",
         json!({"token": "wrong"}),
@@ -420,7 +420,7 @@ fn an_upgrade_needs_the_claim() {
 
 #[test]
 fn shutdown_is_for_good() {
-    let mut bench = Bench::v1();
+    let mut bench = ServerDriver::v1();
     let outputs = bench.done("shutdown", json!({}));
     assert!(outputs["message"].as_str().unwrap().starts_with("Shutting Choria Server down after "));
     assert!(bench.delay().unwrap() < Duration::from_secs(10));
@@ -431,7 +431,7 @@ fn shutdown_is_for_good() {
 
 #[test]
 fn reprovision_is_refused_in_provisioning_mode() {
-    Bench::v1().refused(
+    ServerDriver::v1().refused(
         "reprovision",
         json!({}),
         "Server is already in provisioning mode, cannot enable provisioning mode again",

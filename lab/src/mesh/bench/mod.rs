@@ -1,5 +1,9 @@
-//! `quartermaster-lab bench-node`: measures broker, vault, engine and client of one machine with many modules, each in its own
-//! process. `bench-mesh` measures many machines.
+//! `quartermaster-lab bench-node`: measures broker, vault, engine and client of one machine with many
+//! modules, each in its own process. `bench-mesh` measures many machines.
+//!
+//! A *module* is a set of file templates. The machine's *client* fills them with config values from the
+//! broker and secrets from the *vault*, and its *engine* writes the files. The client then reports the module
+//! as *applied*.
 
 mod machines;
 mod setup;
@@ -86,6 +90,7 @@ async fn measure(bench: &BenchMesh, changes: u32, idle: Duration) -> Result<Node
     figures.first_start = began.elapsed();
     client.stop(CHANGE_LIMIT).await;
 
+    // The second start finds all files in place.
     let began = Instant::now();
     let mut client = bench.start_client()?;
     all_applied(bench, &mut client).await?;
@@ -123,7 +128,8 @@ async fn all_applied(bench: &BenchMesh, client: &mut ChildProcess) -> Result<(),
     }
 }
 
-/// Changes config values one after the other, each of another module. Returns the times until their files changed.
+/// Changes config values one after the other, each of another module. Returns the times until their files
+/// changed.
 async fn change_all(
     bench: &BenchMesh,
     client: &ChildProcess,
@@ -200,6 +206,7 @@ async fn bus_bytes(port: u16) -> Result<u64, StageError> {
 async fn answers(bench: &BenchMesh) -> Result<f64, StageError> {
     let bus = bench.connect_as_client().await?;
     let client = VaultClient::new(bus, machine_key(&bench.client_state())?);
+    // The registry says where each kind of value comes from. Its default entry tells how to reach the vault.
     let vault = RegistryEntry::defaults(None).into_iter().find_map(|entry| match entry.source {
         ValueSource::Vault(source) => Some(source),
         ValueSource::Bucket(_) | ValueSource::Plan => None,

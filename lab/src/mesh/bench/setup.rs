@@ -1,4 +1,8 @@
 //! Sets up what is measured: a mesh with one machine, whose programs run in a temporary directory.
+//!
+//! A *module* is a set of file templates, and a signed *assignment* gives it to a machine. The machine's
+//! *client* fills the templates with config values from the broker and secrets from the *vault*, and its
+//! *engine* writes the files. The *registry* tells the client where each kind of value comes from.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -37,7 +41,9 @@ pub(super) struct BenchMesh {
     mesh: LocalMesh,
     /// Port of the broker's monitoring page.
     pub(super) monitor: u16,
+    /// A connection with the login that writes assignments and the registry.
     pub(super) controller: Bus,
+    /// A connection with the login that writes config values.
     pub(super) configurer: Bus,
     pub(super) programs: Programs,
     /// Deleted on drop.
@@ -54,7 +60,8 @@ pub(super) fn secret(number: u32) -> String {
 }
 
 impl BenchMesh {
-    /// Starts broker, vault and engine, and creates buckets, registry, assignments, config values and secrets.
+    /// Starts broker, vault and engine, and creates buckets, registry, assignments, config values and
+    /// secrets.
     pub(super) async fn start(size: BenchSize, nats: &Path) -> Result<Self, StageError> {
         let temporary = tempfile::tempdir().map_err(StageError::setup("a temporary directory"))?;
         let dir = temporary.path();
@@ -70,6 +77,7 @@ impl BenchMesh {
         let mesh = LocalMesh::open(program, dir, port)?;
         let controller = mesh.connect(&Account::Controller).await?;
         let configurer = mesh.connect(&Account::Config).await?;
+        // Create the buckets with one replica, and then the registry with its default entries.
         prepare(&controller, 1).await?;
         let signer = keys.signer()?;
         register(&controller, &signer, None, true).await?;
@@ -108,6 +116,7 @@ impl BenchMesh {
         ChildProcess::start("client", command, &self.mesh.dir, false)
     }
 
+    /// Registers the machine's public key, so that the vault answers it, and stores a secret for each module.
     async fn fill_vault(&self) -> Result<(), StageError> {
         let (socket, modules) = (self.mesh.dir.join("vault").join("admin.sock"), self.size.modules);
         let key = machine_key(&self.client_state())?.public().to_string();
@@ -129,8 +138,8 @@ impl BenchMesh {
         stored.unwrap_or_else(|error| Err(error.into())).map_err(StageError::setup("the vault's values"))
     }
 
-    /// Assigns all modules. A module's first file contains its secret and its own config value; its other files share one
-    /// template.
+    /// Assigns all modules. A module's first file contains its secret and its own config value; its other
+    /// files share one template.
     async fn assign_all(&self, signer: &SigningNkey) -> Result<(), StageError> {
         let filler =
             "# a line as long as lines of configuration are, so that a file has a usual size\n".repeat(12);
@@ -159,6 +168,8 @@ impl BenchMesh {
                     path.display()
                 );
             }
+            // `owned` files are written as a whole. `placement` has values that are part of the assignment,
+            // here that of `${dir:data}`.
             let value = format!(
                 r#"{{"node":"{NODE}","module":"{name}","provisioning":{{"templates":{{"reference":"file:{}","digest":"{digest}"}},"files":[{files}],"placement":{{"dir":{{"data":"/srv"}}}},"secrets":[{{"name":"pw"}}]}}}}"#,
                 archive.display()
@@ -169,6 +180,7 @@ impl BenchMesh {
     }
 }
 
+/// The broker login of the machine's client.
 fn client_account() -> Account {
     Account::Provisioner { node: NODE.to_owned() }
 }

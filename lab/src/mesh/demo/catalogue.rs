@@ -1,4 +1,8 @@
 //! The demo's modules: a web app, its database on another machine, and a collector of shell snippets.
+//!
+//! A *module* describes files by templates, whose `${KIND:NAME}` each machine fills in; a *catalogue* is a
+//! folder of modules. `owner-at-runtime` says how much of a file the mesh keeps up to date: all of it
+//! (`owned`), only the template's keys (`managed`), or nothing once it exists (`seed`).
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -38,11 +42,13 @@ impl Catalogue {
         self.file(machine, path).to_string_lossy().into_owned()
     }
 
-    /// The three modules, providers first.
+    /// The three modules. The database comes before the web app that uses it.
     pub(super) fn modules(&self) -> [DemoModule; 3] {
         [self.db(), self.web(), self.shell()]
     }
 
+    /// Offers the service `sql`. `${consumers:sql}` lists the modules that use it, with their passwords.
+    /// `placement` has values for this one machine.
     fn db(&self) -> DemoModule {
         let declared = json!({
             "files": [
@@ -59,6 +65,8 @@ impl Catalogue {
         DemoModule { name: "db", machine: DB, declared, templates }
     }
 
+    /// Uses the service `sql` (`provisions`), with a password that both sides get (`pair`). `${bound:sql:…}`
+    /// is what the database answers: the user and the address. `items` adds a snippet for the collector.
     fn web(&self) -> DemoModule {
         let mut conf = json!({
             "path": self.path(WEB, "etc/web/web.conf"), "template": "web.conf", "owner-at-runtime": "owned", "format": "ini",
@@ -93,6 +101,8 @@ impl Catalogue {
         DemoModule { name: "web", machine: WEB, declared, templates }
     }
 
+    /// The collector. A *collection* joins the `items` of all modules on a machine, each below a comment with
+    /// its module's name.
     fn shell(&self) -> DemoModule {
         let declared = json!({
             "files": [

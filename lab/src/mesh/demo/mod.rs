@@ -1,5 +1,9 @@
-//! `quartermaster-lab demo-node`: runs a mesh of two machines on this one and shows how they join, a rotated secret and a reverted
-//! manual edit. Ten more machines show how a bad secret is stopped.
+//! `quartermaster-lab demo-node`: runs a mesh of two machines on this one and shows how they join, a rotated
+//! secret and a reverted manual edit. Ten more machines show how a bad secret is stopped.
+//!
+//! A *mesh* keeps files on machines up to date. On each machine, an unprivileged *client* fills the templates
+//! of *modules*, and an *engine* writes the files and restarts services. `serve` lets machines join, and the
+//! `vault` stores the secrets. This file starts them all; `steps.rs` has what is shown.
 
 mod catalogue;
 mod reports;
@@ -98,7 +102,8 @@ async fn show(nats: &Path, dir: &Path, programs: &mut Programs) -> Result<DemoRe
     for name in ["serve", "vault"] {
         programs.push(cli.start(name, name).await?);
     }
-    // For `bind`, which answers in place of the database's helper.
+    // A real database would have a program that tells the web app its user and address. The demo does that
+    // with the command `bind`, which needs that program's login.
     cli.mesh(&["machine", "add", DB, "--provider", "db"]).await?;
     let mesh = LocalMesh::open(program, dir, port)?;
     let bus = mesh.connect(&Account::Controller).await?;
@@ -115,6 +120,7 @@ async fn show(nats: &Path, dir: &Path, programs: &mut Programs) -> Result<DemoRe
         ));
     }
 
+    // Without systemd, a script that logs each call stands in for the restart of the web app.
     let unit = system.manager.and_then(WebAppUnit::start);
     let on_change = match &unit {
         Some(unit) => json!({"restart": unit.name}),
@@ -130,8 +136,8 @@ async fn show(nats: &Path, dir: &Path, programs: &mut Programs) -> Result<DemoRe
     Ok(demo.results)
 }
 
-/// Copies the program into `dir` and lets all users enter it: the clients run as another user, who may have no access to the place where
-/// the program was built. Returns the path of the copy.
+/// Copies the program into `dir` and lets all users enter it: the clients run as another user, who may have
+/// no access to the place where the program was built. Returns the path of the copy.
 fn share(dir: &Path, program: &Path) -> io::Result<PathBuf> {
     umask(Mode::WGRP | Mode::WOTH);
     fs::set_permissions(dir, Permissions::from_mode(0o711))?;

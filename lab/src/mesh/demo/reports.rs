@@ -1,4 +1,7 @@
-//! Collects and shows the reports of the machines' clients.
+//! Collects and shows the reports of the demo's machines, so that its steps can wait for them.
+//!
+//! A report is about one *module*, a set of files that are filled from templates. The module is *waiting* if
+//! values are missing. It is *applied* once its files are written and the programs that use them notified.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,7 +16,7 @@ use tokio::time::Instant;
 use crate::mesh::cli::ProgressLog;
 use crate::stage::StageError;
 
-/// How often files are checked while waiting for a report.
+/// How often a condition is checked without a new report, because it may also depend on files.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
 pub(super) struct ReportLog {
@@ -67,7 +70,8 @@ impl ReportLog {
         self.latest(module).is_some_and(|report| matches!(report.outcome, Outcome::Applied { .. }))
     }
 
-    /// Kind and name of what the module's latest report says is missing. Values that were not loaded yet are ignored.
+    /// Kind and name of what the module's latest report says is missing. Values that the machine has not
+    /// loaded yet are ignored, because they may exist.
     pub(super) fn waits_for(&self, module: &str) -> Vec<(&str, &str)> {
         match self.latest(module).map(|report| &report.outcome) {
             Some(Outcome::Waiting { waiting }) => {
@@ -102,6 +106,7 @@ impl ReportLog {
         let mut files: BTreeMap<String, (Action, String)> = BTreeMap::new();
         for file in self.reports.iter().filter(|report| report.module == module).flat_map(files_of) {
             let entry = files.entry(file.path.clone()).or_insert((file.action, String::new()));
+            // `Kept` is no change either: it is reported for an existing file that is only written once.
             if !matches!(file.action, Action::Unchanged | Action::Kept) {
                 entry.0 = file.action;
             }

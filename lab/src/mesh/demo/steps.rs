@@ -1,4 +1,9 @@
 //! The steps of the demo. It ends at the first step that fails.
+//!
+//! The demo assigns three *modules*, sets of file templates, to two machines. Each machine's client writes
+//! the files once it has all their values, and reports the module as *applied*. The web app is a *consumer*
+//! of the database: both get the same generated password (`pair`), and the web app also needs the database's
+//! *binding*, its answer with user and address, whose values have the kind `bound`.
 #![expect(clippy::disallowed_types, reason = "compares the times of files")]
 
 use std::io;
@@ -67,6 +72,7 @@ impl Demo {
         }
         let from = self.reports.count();
         let invocation = self.unit.as_ref().and_then(WebAppUnit::invocation);
+        // The edit is only noticed by the check once a minute, so other steps run before `put_back` waits.
         self.edit();
         let old = self.rotate(&mut secrets).await?;
         if old.is_none() {
@@ -145,7 +151,7 @@ impl Demo {
         pair
     }
 
-    /// Sets the missing values. The last one is the database's binding, which a helper would set.
+    /// Sets the missing values. The last is the binding, which a program beside a real database would set.
     async fn give(&self, secrets: &DemoSecrets) -> Result<(), StageError> {
         self.cli.mesh(&["config", "set", WEB, "web", "title", "Our \"forge\""]).await?;
         self.cli.mesh(&["config", "set", WEB, "web", "workers", "4"]).await?;
@@ -231,7 +237,8 @@ impl Demo {
         files.into_iter().map(|(machine, path)| stamp(self.catalogue.file(machine, path))).collect()
     }
 
-    /// Gives a group of ten more machines a password with which their app fails.
+    /// Gives a group of ten more machines a password with which their app fails. The change goes to two
+    /// machines at a time, so it must be rolled back before it reaches more.
     async fn stop_bad_secret(&mut self) -> Result<(), StageError> {
         let policy = json!({"max_parallel": 2, "min_healthy_time": "2s"});
         write_app(&self.cli.dir, "${secret:password}", policy).map_err(StageError::setup("a module"))?;
@@ -245,6 +252,7 @@ impl Demo {
         self.record("ten more machines joined and got their group's module", have_joined, "");
         let began = SystemTime::now();
         self.cli.line("vault set own/app/password < bad").await?;
+        // The command fails if the change is rolled back, which is what should happen here.
         let Err(StageError::Ended { log, .. }) = self.cli.line("rollout status app --watch").await else {
             self.record("a bad secret was rolled back", false, "");
             return Ok(());
@@ -262,6 +270,7 @@ impl Demo {
         Ok(())
     }
 
+    /// Waits until the client has reverted the edit. Only the reports from the index `from` on count.
     async fn put_back(&mut self, from: usize) {
         self.cli.log.say("all files are checked every minute; waiting for the next check");
         let path = self.catalogue.file(WEB, "etc/profile.d/mesh.sh");
@@ -277,6 +286,7 @@ impl Demo {
     }
 
     /// Checks that the web app was notified once: the command writes a line, systemd restarts the unit.
+    /// `before` is the unit's invocation ID before the rotation, which changes with each start.
     async fn was_restarted_once(&mut self, from: usize, before: Option<&str>) {
         self.reports.until(SOON, |reports| reports.programs_notified("web", from) > 0).await;
         let (note, is_confirmed) = if let Some(unit) = &self.unit {
@@ -297,6 +307,7 @@ impl Demo {
             let state = self.cli.dir.join(module.machine).join("client");
             let root = self.catalogue.file(module.machine, "").to_string_lossy().into_owned();
             for (path, (action, digest)) in self.reports.files(module.name) {
+                // Only files without secrets have a plain SHA-256 digest.
                 let on_disk =
                     self.cli.digest(Path::new(&path), &state, digest.starts_with("sha256:")).await?;
                 self.results.files.push(DemoFile {
@@ -331,8 +342,9 @@ impl Demo {
     }
 }
 
-/// Searches all files below a directory: buckets, streams, logs, state, audit logs and the machines' files. `wanted` are secrets with the
-/// files that may contain them. Returns the number of files, and the first one that contains a secret but shouldn't.
+/// Searches all files below a directory: buckets, streams, logs, state, audit logs and the machines' files.
+/// `wanted` are secrets with the files that may contain them. Returns the number of files, and the first one
+/// that contains a secret but shouldn't. The demo's copy of the program `quartermaster-mesh` is skipped.
 fn search(folder: &Path, wanted: &[(&[u8], Vec<PathBuf>)]) -> io::Result<(usize, Option<PathBuf>)> {
     let (mut files, mut leak) = (0, None);
     let mut folders = vec![folder.to_owned()];

@@ -1,4 +1,8 @@
 //! Root rights and systemd, which the demo uses if they are available.
+//!
+//! Each machine of the demo has a *client*, which talks to the network and should be unprivileged, and an
+//! *engine*, which writes files and restarts services. Only root can run them as different users, and only
+//! with systemd is there a real service to restart.
 
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
@@ -57,7 +61,8 @@ impl LocalSystem {
     }
 }
 
-/// The account that runs the clients: the one created by the package, else `nobody`. `accounts` is the content of `/etc/passwd`.
+/// The account that runs the clients: the one created by the package, else `nobody`. `accounts` is the
+/// content of `/etc/passwd`.
 fn client_user(accounts: &str) -> Option<ClientUser> {
     let find = |wanted: &str| {
         accounts.lines().find_map(|line| {

@@ -1,4 +1,15 @@
 //! The test cases: those for every provider, and those for the protocol extensions that it declares.
+//!
+//! Each case starts a fresh process. Most of them ask for an action that doesn't exist, so they change
+//! nothing. Orchard is the program from which the protocol comes; it tolerates less than Quartermaster, so
+//! what would break it has a verdict of its own.
+//!
+//! A *provider* is a program that executes actions for a *host* such as Quartermaster, over JSON lines. With
+//! its result it can return an *undo*, the call that reverses the action. `setup.hello` has the extensions
+//! that both sides support, and is `None` for a provider that declares none.
+//!
+//! `Odd` is a minor deviation, and `Bad` a violation of the protocol that doesn't affect Orchard.
+//! `setup.described()` starts a process and reads its schema; `setup.ready()` also configures it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,24 +23,26 @@ use quartermaster_providers::provider::Probed;
 use quartermaster_runtime::child::{Launch, Orphans};
 use tokio::time::Instant;
 
-use super::process::{LIMITS, TestedProcess};
+use super::process::{LIMITS, TestedExit, TestedProcess};
 use super::{CaseResult, CheckReport, CheckSetup, Verdict};
 
 /// Timeout for the provider to exit.
-const END: Duration = Duration::from_secs(5);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// An action that no provider has.
 const NO_SUCH_ACTION: &str = "x_no_such_action";
 
+/// Gets the schema by `describe`, and compares it with `probed`, which the argument `schema` has printed.
 pub async fn describe(
     launch: &Launch,
     orphans: &Orphans,
-    limit: Duration,
+    timeout: Duration,
     probed: Option<&Probed>,
 ) -> Result<(Arc<Schema>, Verdict), Verdict> {
     let mut process = TestedProcess::start(launch, orphans).await?;
-    let body = process.ask(Call::Describe, limit).await.map_err(Verdict::StopsOrchard)?;
+    let body = process.ask(Call::Describe, timeout).await.map_err(Verdict::StopsOrchard)?;
     let read = body.describe().map_err(|error| refused(&error, error.to_string()))?;
     process.check_lines()?;
+
     let differences = probed.map(|probed| probed.schema.differences(&read.value)).unwrap_or_default();
     let mut odd: Vec<String> =
         differences.iter().map(|what| format!("differs from the output of `schema`: {what}")).collect();
@@ -37,9 +50,11 @@ pub async fn describe(
     Ok((Arc::new(read.value), tolerated(&read.warnings, odd)))
 }
 
-/// The verdict on an unusable schema. Errors that only concern our protocol extensions (`x_…`) don't affect Orchard.
+/// The verdict on an unusable schema. Errors that only concern our protocol extensions (`x_…`) don't affect
+/// Orchard.
 pub fn refused(error: &ProviderError, why: String) -> Verdict {
     let is_ours = |fault: &str| {
+        // Each line of the detail begins with the dotted path of a member and a colon.
         let place = fault.split(':').next().unwrap_or_default();
         place.split('.').any(|member| member.starts_with("x_"))
     };
@@ -55,7 +70,10 @@ pub(crate) fn tolerated(warnings: &[Warning], remarks: Vec<String>) -> Verdict {
             all.push(text);
         }
     }
-    if warnings.iter().any(|warning| matches!(warning, Warning::OldForm(form) if form.fails_check())) {
+
+    let stops_orchard =
+        warnings.iter().any(|warning| matches!(warning, Warning::OldForm(form) if form.fails_check()));
+    if stops_orchard {
         Verdict::StopsOrchard(all.join("; "))
     } else if all.is_empty() {
         Verdict::Good
@@ -64,19 +82,21 @@ pub(crate) fn tolerated(warnings: &[Warning], remarks: Vec<String>) -> Verdict {
     }
 }
 
+/// Runs all cases from `configure` on. If the provider can't be configured, the others are left out.
 pub async fn run(setup: &CheckSetup, report: &mut CheckReport) {
-    let ready = setup.ready().await.map(drop).map_err(Verdict::StopsOrchard);
-    let is_ready = ready.is_ok();
-    let verdict = if let Err(verdict) = ready { Err(verdict) } else { without_config(setup).await };
-    report.add("configure", "accepts its configuration", verdict);
-    if !is_ready {
+    let expected = "accepts its configuration";
+    if let Err(error) = setup.ready().await {
+        report.add("configure", expected, Err(Verdict::StopsOrchard(error)));
         return;
     }
+    report.add("configure", expected, without_config(setup).await);
+
     let expected = "answers an unknown method with `unknown_method` and continues";
     report.add("unknown method", expected, unknown_method(setup).await);
     let expected = "answers an unknown action with `unknown_action` and continues";
     report.add("unknown action", expected, unknown_action(setup).await);
     report.add("not configured", "refuses actions before it is configured", unconfigured(setup).await);
+
     let expected = "reads a request sent in pieces, and two requests sent at once";
     report.add("pieces", expected, pieces(setup).await);
     report.add("large request", "reads a request of 1 MiB", text(setup, &"a".repeat(1024 * 1024)).await);
@@ -85,10 +105,12 @@ pub async fn run(setup: &CheckSetup, report: &mut CheckReport) {
     report.add("undo request", "accepts a request for an undo", undo_request(setup).await);
     let separators = "a\u{2028}b\u{2029}c\u{85}d\u{c}e\u{1f600}\"\\\n";
     report.add("text", "accepts Unicode line separators in strings", text(setup, separators).await);
+
     for (action, attrs) in &setup.tries {
         let expected = "executes the action, returns the declared outputs, and undoes it";
         report.add("try", expected, attempt(setup, action, attrs).await);
     }
+
     report.add("shutdown", "responds, and exits with status 0 within 5 seconds", shutdown(setup).await);
     report.add("end of input", "exits within 5 seconds when its input ends", end_of_input(setup).await);
     run_extensions(setup, report).await;
@@ -105,19 +127,23 @@ fn execute(action: &str, attrs: Members) -> Call {
 
 /// Checks that the provider still responds, then returns `verdict`.
 async fn still_answers(setup: &CheckSetup, process: &mut TestedProcess, verdict: Verdict) -> CaseResult {
-    let answer = process.ask(harmless_call(), setup.limit).await;
+    let answer = process.ask(harmless_call(), setup.timeout).await;
     let answer = answer.map_err(|error| format!("afterwards: {error}"))?;
+
     if let Some(id) = process.surplus().first() {
         return Err(Verdict::StopsOrchard(format!("it answered {id}, which was not requested")));
     }
+    // Orchard takes the next line for the response, so a stray line would confuse it.
     process.check_lines()?;
+
     match answer {
         Body::Error(_) => Ok(verdict),
         Body::Result(_) => Err(Verdict::Bad(format!("it reported success for `{NO_SUCH_ACTION}`"))),
     }
 }
 
-fn code(body: Body, expected: &ErrorCode) -> CaseResult {
+/// The verdict on a response that should be an error with this code.
+fn judge_error_code(body: Body, expected: &ErrorCode) -> CaseResult {
     match body {
         Body::Error(error) if error.code == *expected => Ok(Verdict::Good),
         Body::Error(error) => {
@@ -133,14 +159,15 @@ fn raw_request(process: &mut TestedProcess, method: &str, params: &str) -> (Call
     (id, format!("{{\"id\":{id},\"method\":\"{method}\",\"params\":{params}}}\n").into_bytes())
 }
 
-/// Orchard leaves out an empty `config`.
+/// Orchard leaves out an empty `config`, so a provider without settings or extensions must accept that.
 async fn without_config(setup: &CheckSetup) -> CaseResult {
     if !setup.config.is_empty() || setup.hello.is_some() {
         return Ok(Verdict::Good);
     }
+
     let mut process = setup.described().await?;
     let (id, frame) = raw_request(&mut process, "configure", "{}");
-    let body = process.exchange(&[&frame], id, setup.limit).await;
+    let body = process.exchange(&[&frame], id, setup.timeout).await;
     let result = body.and_then(|body| body.configure().map_err(|error| error.to_string()));
     result.map_err(|error| Verdict::StopsOrchard(format!("without the empty member `config`: {error}")))?;
     Ok(Verdict::Good)
@@ -149,40 +176,44 @@ async fn without_config(setup: &CheckSetup) -> CaseResult {
 async fn unknown_method(setup: &CheckSetup) -> CaseResult {
     let mut process = setup.ready().await?;
     let (id, frame) = raw_request(&mut process, "x/no_such_method", "{}");
-    let body = process.exchange(&[&frame], id, setup.limit).await?;
-    let odd = code(body, &ErrorCode::UnknownMethod)?;
-    still_answers(setup, &mut process, odd).await
+    let body = process.exchange(&[&frame], id, setup.timeout).await?;
+    let verdict = judge_error_code(body, &ErrorCode::UnknownMethod)?;
+    still_answers(setup, &mut process, verdict).await
 }
 
 async fn unknown_action(setup: &CheckSetup) -> CaseResult {
     let mut process = setup.ready().await?;
-    let body = process.ask(harmless_call(), setup.limit).await?;
-    let odd = code(body, &ErrorCode::UnknownAction)?;
-    still_answers(setup, &mut process, odd).await
+    let body = process.ask(harmless_call(), setup.timeout).await?;
+    let verdict = judge_error_code(body, &ErrorCode::UnknownAction)?;
+    still_answers(setup, &mut process, verdict).await
 }
 
 async fn unconfigured(setup: &CheckSetup) -> CaseResult {
     let mut process = setup.described().await?;
-    match process.ask(harmless_call(), setup.limit).await? {
+    match process.ask(harmless_call(), setup.timeout).await? {
         Body::Error(_) => Ok(Verdict::Good),
         Body::Result(_) => Err(Verdict::Bad("it reported success".to_owned())),
     }
 }
 
+/// Sends a request byte by byte, and then two in one write if the provider takes concurrent calls.
 async fn pieces(setup: &CheckSetup) -> CaseResult {
     let mut process = setup.ready().await?;
     let (id, frame) = process.frame(harmless_call())?;
     let bytes: Vec<&[u8]> = frame.chunks(1).collect();
-    process.exchange(&bytes, id, setup.limit).await?;
-    if setup.hello.as_ref().is_none_or(|hello| hello.max_in_flight < 2) {
+    process.exchange(&bytes, id, setup.timeout).await?;
+
+    let is_sequential = setup.hello.as_ref().is_none_or(|hello| hello.max_in_flight < 2);
+    if is_sequential {
         return still_answers(setup, &mut process, Verdict::Good).await;
     }
+
     let (first, mut both) = process.frame(harmless_call())?;
     let (second, frame) = process.frame(harmless_call())?;
     both.extend_from_slice(&frame);
-    process.exchange(&[&both], first, setup.limit).await?;
+    process.exchange(&[&both], first, setup.timeout).await?;
     process
-        .exchange(&[], second, setup.limit)
+        .exchange(&[], second, setup.timeout)
         .await
         .map_err(|error| format!("the second of two in one write: {error}"))?;
     still_answers(setup, &mut process, Verdict::Good).await
@@ -192,7 +223,7 @@ async fn pieces(setup: &CheckSetup) -> CaseResult {
 async fn text(setup: &CheckSetup, value: &str) -> CaseResult {
     let mut process = setup.ready().await?;
     let attrs = Members::from([("x".to_owned(), Value::from(value))]);
-    process.ask(execute(NO_SUCH_ACTION, attrs), setup.limit).await?;
+    process.ask(execute(NO_SUCH_ACTION, attrs), setup.timeout).await?;
     still_answers(setup, &mut process, Verdict::Good).await
 }
 
@@ -201,7 +232,8 @@ async fn large_id(setup: &CheckSetup) -> CaseResult {
     // 2^53 + 1, which a 64-bit float can't represent.
     let id = CallId(9_007_199_254_740_993);
     let frame = encode(&Request { id, call: harmless_call() }, &LIMITS).map_err(|error| error.to_string())?;
-    match process.exchange(&[&frame], id, setup.limit).await {
+
+    match process.exchange(&[&frame], id, setup.timeout).await {
         Ok(_) => still_answers(setup, &mut process, Verdict::Good).await,
         Err(error) => match process.surplus().first() {
             Some(other) => Err(Verdict::Bad(format!("it answered the request {id} with the id {other}"))),
@@ -214,7 +246,7 @@ async fn more_members(setup: &CheckSetup) -> CaseResult {
     let mut process = setup.ready().await?;
     let params = format!("{{\"action\":\"{NO_SUCH_ACTION}\",\"attrs\":{{}},\"x_later\":{{\"a\":[1]}}}}");
     let (id, frame) = raw_request(&mut process, "execute", &params);
-    match process.exchange(&[&frame], id, setup.limit).await? {
+    match process.exchange(&[&frame], id, setup.timeout).await? {
         Body::Error(error) if error.code == ErrorCode::InvalidRequest => {
             Err(Verdict::Bad(format!("it refuses them: {}", error.message)))
         }
@@ -230,58 +262,69 @@ async fn ask_with_undo(
     warnings: &mut Vec<Warning>,
 ) -> Result<Body, String> {
     let call = Call::Execute(call);
-    let body = process.ask(call.clone(), setup.limit).await?;
+    let body = process.ask(call.clone(), setup.timeout).await?;
     if !matches!(&body, Body::Error(error) if error.wants_boolean_undo()) {
         return Ok(body);
     }
+
     warnings.push(OldForm::BooleanUndo.into());
     let id = process.next_id();
     let frame =
         encode_with_boolean_undo(&Request { id, call }, &LIMITS).map_err(|error| error.to_string())?;
-    process.exchange(&[&frame], id, setup.limit).await
+    process.exchange(&[&frame], id, setup.timeout).await
 }
 
 async fn undo_request(setup: &CheckSetup) -> CaseResult {
     const HINT: &str = "it needs `compat.undo: boolean` or `compat.undo: never`";
     let is_refusal =
         |body: &Body| matches!(body, Body::Error(error) if error.code == ErrorCode::InvalidRequest);
+
+    // Try without `undo` first, to tell whether that member is the cause of a refusal.
     let mut process = setup.ready().await?;
-    let is_always_refused = is_refusal(&process.ask(harmless_call(), setup.limit).await?);
+    let is_always_refused = is_refusal(&process.ask(harmless_call(), setup.timeout).await?);
+
     let call = Execute { action: NO_SUCH_ACTION.to_owned(), undo: UndoRequest::Auto, ..Execute::default() };
     let mut warnings = Vec::new();
     let body = ask_with_undo(setup, &mut process, call, &mut warnings).await;
     let body = body.map_err(|error| Verdict::StopsOrchard(format!("{error}; {HINT}")))?;
+
     if is_refusal(&body) && !is_always_refused {
         return Err(Verdict::StopsOrchard(format!("it refuses the member `undo`; {HINT}")));
     }
     still_answers(setup, &mut process, tolerated(&warnings, Vec::new())).await
 }
 
-/// Executes an action and its undo, once for each way to request an undo.
+/// Executes an action that the user has named with `--try`, and its undo. `Always` goes first, because with
+/// `Auto` a provider may leave the effect in place.
 async fn attempt(setup: &CheckSetup, action: &str, attrs: &Members) -> CaseResult {
     let declared = setup.schema.actions.get(action).ok_or_else(|| format!("`{action}` is not declared"))?;
     let attrs = declared.attrs.check(attrs).map_err(|errors| {
         format!("the attributes of `{action}` do not match the schema: {}", ValidationError::join(&errors))
     })?;
     let attrs = declared.attrs.write(attrs);
+
     let mut process = setup.ready().await?;
-    let (mut warnings, mut odd) = (Vec::new(), Vec::new());
+    let mut warnings = Vec::new();
+    let mut odd = Vec::new();
     for undo in [UndoRequest::Always, UndoRequest::Auto] {
         let call = Execute { action: action.to_owned(), attrs: attrs.clone(), undo, context: None };
         let body =
             ask_with_undo(setup, &mut process, call, &mut warnings).await.map_err(Verdict::StopsOrchard)?;
         let done = body.execute().map_err(|error| {
             let why = format!("`{action}`: {error}");
+            // A host code means that the response was invalid, and not that the provider reported a failure.
             if error.host_code().is_some() { Verdict::StopsOrchard(why) } else { Verdict::Bad(why) }
         })?;
         process.check_lines()?;
         warnings.extend(done.warnings);
+
         declared.read_outputs(&done.value.outputs).map_err(|complaints| {
             Verdict::StopsOrchard(format!(
                 "the outputs do not match the schema: {}",
                 ValidationError::join(&complaints)
             ))
         })?;
+
         let Some(undo) = done.value.undo else {
             if declared.returns_undo == Some(true) {
                 odd.push("it declares that it returns an undo, but returned none".to_owned());
@@ -289,33 +332,47 @@ async fn attempt(setup: &CheckSetup, action: &str, attrs: &Members) -> CaseResul
             // Don't execute it again, because it couldn't be undone.
             break;
         };
-        for mut undo in undo.into_calls() {
-            if let Some(warning) = setup.schema.read_undo(&mut undo) {
-                return Err(Verdict::StopsOrchard(warning.to_string()));
-            }
-            let Invocation { action: back, attrs } = setup.schema.write_undo(undo);
-            let answer = process.ask(execute(&back, attrs), setup.limit).await?;
-            if let Err(error) = answer.execute()
-                && !error.code.is_undone()
-            {
-                return Err(Verdict::Bad(format!("the undo `{back}`: {error}")));
-            }
+        for call in undo.into_calls() {
+            execute_undo(setup, &mut process, call).await?;
         }
     }
+
     Ok(tolerated(&warnings, odd))
+}
+
+/// Checks an undo that the provider has returned against its schema, and executes it.
+async fn execute_undo(
+    setup: &CheckSetup,
+    process: &mut TestedProcess,
+    mut undo: Invocation,
+) -> Result<(), Verdict> {
+    if let Some(warning) = setup.schema.read_undo(&mut undo) {
+        return Err(Verdict::StopsOrchard(warning.to_string()));
+    }
+
+    let Invocation { action: back, attrs } = setup.schema.write_undo(undo);
+    let answer = process.ask(execute(&back, attrs), setup.timeout).await?;
+    // `not_found` counts as undone, because nothing is left to remove.
+    if let Err(error) = answer.execute()
+        && !error.code.is_undone()
+    {
+        return Err(Verdict::Bad(format!("the undo `{back}`: {error}")));
+    }
+    Ok(())
 }
 
 async fn shutdown(setup: &CheckSetup) -> CaseResult {
     let mut process = setup.ready().await?;
-    process.ask(Call::Shutdown, END).await?.shutdown().map_err(|error| error.to_string())?;
-    match process.end(END).await?.as_str() {
-        "exited with status 0" => Ok(Verdict::Good),
-        other => Ok(Verdict::Odd(format!("it {other}"))),
+    process.ask(Call::Shutdown, EXIT_TIMEOUT).await?.shutdown().map_err(|error| error.to_string())?;
+
+    match process.end(EXIT_TIMEOUT).await? {
+        TestedExit::Success => Ok(Verdict::Good),
+        TestedExit::Other(other) => Ok(Verdict::Odd(format!("it {other}"))),
     }
 }
 
 async fn end_of_input(setup: &CheckSetup) -> CaseResult {
-    setup.ready().await?.end(END).await?;
+    setup.ready().await?.end(EXIT_TIMEOUT).await?;
     Ok(Verdict::Good)
 }
 
@@ -323,14 +380,19 @@ async fn end_of_input(setup: &CheckSetup) -> CaseResult {
 async fn run_extensions(setup: &CheckSetup, report: &mut CheckReport) {
     let has = |extension| setup.hello.as_ref().is_some_and(|hello| hello.has(extension));
     let skipped = || -> CaseResult { Ok(Verdict::Skipped("not declared".to_owned())) };
+
     let result = if has(Extension::MaxInFlight) { in_flight(setup).await } else { skipped() };
     report.add("in flight", "handles as many calls at a time as it declares", result);
+
     let result = if has(Extension::Ping) { ping(setup).await } else { skipped() };
     report.add("ping", "answers pings", result);
+
     let result = if has(Extension::Cancel) { cancel(setup).await } else { skipped() };
     report.add("cancel", "ignores the cancellation of an unknown call, and does not answer it", result);
+
     let result = if has(Extension::Lookup) { lookup(setup).await } else { skipped() };
     report.add("lookup", "returns `absent` for an unknown key", result);
+
     let result = if has(Extension::Validate) { validate(setup).await } else { skipped() };
     report.add("validate", "validates attributes without executing the action", result);
 }
@@ -338,14 +400,17 @@ async fn run_extensions(setup: &CheckSetup, report: &mut CheckReport) {
 async fn in_flight(setup: &CheckSetup) -> CaseResult {
     let many = setup.hello.as_ref().map_or(1, |hello| hello.max_in_flight);
     let mut process = setup.ready().await?;
-    let (mut ids, mut frames) = (Vec::new(), Vec::new());
+
+    let mut ids = Vec::new();
+    let mut frames = Vec::new();
     for _ in 0..many {
         let (id, frame) = process.frame(harmless_call())?;
         ids.push(id);
         frames.extend_from_slice(&frame);
     }
     process.write(&frames).await?;
-    let deadline = Instant::now() + setup.limit;
+
+    let deadline = Instant::now() + setup.timeout;
     for id in ids {
         process.answer(id, deadline).await.map_err(|error| format!("with {many} open: {error}"))?;
     }
@@ -354,14 +419,15 @@ async fn in_flight(setup: &CheckSetup) -> CaseResult {
 
 async fn ping(setup: &CheckSetup) -> CaseResult {
     let mut process = setup.ready().await?;
-    process.ask(Call::Ping, setup.limit).await?.ping().map_err(|error| error.to_string())?;
+    process.ask(Call::Ping, setup.timeout).await?.ping().map_err(|error| error.to_string())?;
     still_answers(setup, &mut process, Verdict::Good).await
 }
 
 async fn cancel(setup: &CheckSetup) -> CaseResult {
     let mut process = setup.ready().await?;
     let (id, frame) = process.frame(harmless_call())?;
-    process.exchange(&[&frame], id, setup.limit).await?;
+    process.exchange(&[&frame], id, setup.timeout).await?;
+
     let late = Cancel { id, reason: "cancelled".to_owned(), grace_ms: 10_000 };
     let frame = encode_cancel(&late, &LIMITS).map_err(|error| error.to_string())?;
     process.write(&frame).await?;
@@ -371,7 +437,7 @@ async fn cancel(setup: &CheckSetup) -> CaseResult {
 async fn lookup(setup: &CheckSetup) -> CaseResult {
     let mut process = setup.ready().await?;
     let key = "quartermaster-check/never".to_owned();
-    let reply = process.ask(Call::Lookup { key }, setup.limit).await?;
+    let reply = process.ask(Call::Lookup { key }, setup.timeout).await?;
     match reply.lookup().map_err(|error| error.to_string())?.value {
         LookupResult::Absent => still_answers(setup, &mut process, Verdict::Good).await,
         _ => Err(Verdict::Bad("it reported a known key".to_owned())),
@@ -382,6 +448,6 @@ async fn validate(setup: &CheckSetup) -> CaseResult {
     let mut process = setup.ready().await?;
     let Some(action) = setup.schema.actions.keys().next() else { return Ok(Verdict::Good) };
     let call = Validate { action: action.clone(), ..Validate::default() };
-    process.ask(Call::Validate(call), setup.limit).await?.validate().map_err(|error| error.to_string())?;
+    process.ask(Call::Validate(call), setup.timeout).await?.validate().map_err(|error| error.to_string())?;
     still_answers(setup, &mut process, Verdict::Good).await
 }

@@ -1,5 +1,11 @@
-//! `provider check`: tests whether a program conforms to the provider protocol. Prepares the test cases, runs them, and shows the
-//! results as a table or JSON.
+//! `provider check`: tests whether a program conforms to the provider protocol. Prepares the test cases, runs
+//! them, and shows the results as a table or JSON.
+//!
+//! The protocol comes from Orchard, another program that runs providers. Quartermaster tolerates more, so the
+//! report marks what would break Orchard. The cases are in `cases.rs`.
+//!
+//! A *provider* executes actions, such as creating a DNS record, for a *host* that talks to it in JSON lines.
+//! Its *schema* declares its settings, its actions and the optional extensions of the protocol that it has.
 
 mod cases;
 mod process;
@@ -55,16 +61,18 @@ pub struct CheckSetup {
     pub orphans: Orphans,
     pub schema: Arc<Schema>,
     pub config: Members,
+    /// The agreed protocol extensions; `None` if the provider declares none.
     pub hello: Option<HostHello>,
-    pub limit: Duration,
-    pub tries: Vec<(String, Members)>,
+    /// The timeout of each response.
+    pub timeout: Duration,
+    pub tries: Tries,
 }
 
 impl CheckSetup {
     /// Starts the provider and calls `describe`.
     pub async fn described(&self) -> Result<TestedProcess, String> {
         let mut process = TestedProcess::start(&self.launch, &self.orphans).await?;
-        let reply = process.ask(Call::Describe, self.limit).await?;
+        let reply = process.ask(Call::Describe, self.timeout).await?;
         reply.describe().map_err(|error| format!("describe: {error}"))?;
         Ok(process)
     }
@@ -74,7 +82,7 @@ impl CheckSetup {
         let mut process = self.described().await?;
         let config = self.schema.config.write(self.config.clone());
         let call = Call::Configure(Configure { config, host: self.hello.clone() });
-        let body = process.ask(call, self.limit).await.map_err(|error| format!("configure: {error}"))?;
+        let body = process.ask(call, self.timeout).await.map_err(|error| format!("configure: {error}"))?;
         body.configure().map_err(|error| format!("configure: {error}"))?;
         Ok(process)
     }
@@ -83,48 +91,69 @@ impl CheckSetup {
 pub async fn run(args: &ProviderCheckArgs, out: &mut Out) -> CommandResult {
     let (config, tries) = match json_arguments(args) {
         Ok(parsed) => parsed,
-        Err((error, exit)) => {
+        Err(error) => {
             say(&format!("{error}\n"));
-            return Ok(exit);
+            return Ok(error.exit());
         }
     };
+
     let mut settings = settings(&args.program);
-    let limit = args.timeout.max(Duration::from_secs(1));
-    settings.timeouts.schema = limit;
+    let timeout = args.timeout.max(Duration::from_secs(1));
+    settings.timeouts.schema = timeout;
     if !settings.program().is_file() {
-        let closed = crate::account::how_to_read(settings.program());
-        return Err(closed.unwrap_or_else(|| format!("{} is not a file", args.program.display())));
+        let advice = crate::account::how_to_read(settings.program());
+        return Err(advice.unwrap_or_else(|| format!("{} is not a file", args.program.display())));
     }
-    let report = check(settings, config, tries, limit).await;
+
+    let report = check(settings, config, tries, timeout).await;
     out.escaped(&if args.json { report.json() } else { report.text() });
     Ok(report.exit())
 }
 
+/// The actions of `--try`, each with its attributes.
 type Tries = Vec<(String, Members)>;
 
-fn json_arguments(args: &ProviderCheckArgs) -> Result<(Members, Tries), (String, Exit)> {
+#[derive(Debug, thiserror::Error)]
+enum JsonArgumentError {
+    #[error("cannot read {file}: {error}")]
+    Read { file: String, error: std::io::Error },
+    #[error("{option} must be a JSON object, or @ and the name of a file with one: {why}")]
+    NotAnObject { option: &'static str, why: String },
+}
+
+impl JsonArgumentError {
+    const fn exit(&self) -> Exit {
+        match self {
+            Self::Read { .. } => Exit::Failure,
+            Self::NotAnObject { .. } => Exit::Usage,
+        }
+    }
+}
+
+/// Parses `--config` and `--try`.
+fn json_arguments(args: &ProviderCheckArgs) -> Result<(Members, Tries), JsonArgumentError> {
     let config = members("--config", &args.config)?;
     let mut tries = Vec::new();
-    for one in &args.tries {
-        let (action, attrs) = one.split_once('=').unwrap_or((one, "{}"));
+    for argument in &args.tries {
+        let (action, attrs) = argument.split_once('=').unwrap_or((argument, "{}"));
         tries.push((action.to_owned(), members("--try", attrs)?));
     }
     Ok((config, tries))
 }
 
 /// Parses the value of an option: a JSON object, or `@` and the name of a file with one.
-fn members(option: &str, given: &str) -> Result<Members, (String, Exit)> {
+fn members(option: &'static str, given: &str) -> Result<Members, JsonArgumentError> {
     let text = match given.strip_prefix('@') {
         Some(file) => read_text(file, DATA_FILE)
-            .map_err(|error| (format!("cannot read {file}: {error}"), Exit::Failure))?,
+            .map_err(|error| JsonArgumentError::Read { file: file.to_owned(), error })?,
         None => given.to_owned().into(),
     };
-    json_object(&text).map_err(|why| {
-        (format!("{option} must be a JSON object, or @ and the name of a file with one: {why}"), Exit::Usage)
-    })
+
+    json_object(&text).map_err(|why| JsonArgumentError::NotAnObject { option, why })
 }
 
-async fn check(settings: ProviderSettings, config: Members, tries: Tries, limit: Duration) -> CheckReport {
+/// Runs all cases. It ends early without a schema, a valid configuration or an agreement on extensions.
+async fn check(settings: ProviderSettings, config: Members, tries: Tries, timeout: Duration) -> CheckReport {
     let mut report =
         CheckReport { program: settings.program().display().to_string(), ..CheckReport::default() };
     let orphans = Orphans::unadopted();
@@ -136,11 +165,13 @@ async fn check(settings: ProviderSettings, config: Members, tries: Tries, limit:
         Err(error) => Err(cases::refused(&error.error, explained(error))),
     };
     report.add("schema", "prints its schema with the argument `schema`, and exits", printed);
+
     let expected = "answers `describe` in time, with the same schema";
-    let described = cases::describe(&launch, &orphans, limit, probed.as_ref().ok()).await;
+    let described = cases::describe(&launch, &orphans, timeout, probed.as_ref().ok()).await;
     report.add("describe", expected, described.clone().map(|(_, verdict)| verdict));
     let Ok((schema, _)) = described else { return report };
     report.provider = Some(format!("{} {}", schema.name, schema.version).trim().to_owned());
+
     let config = match schema.config.check(&config) {
         Ok(config) => config,
         Err(complaints) => {
@@ -149,6 +180,7 @@ async fn check(settings: ProviderSettings, config: Members, tries: Tries, limit:
             return report;
         }
     };
+
     let offer = HostOffer::new(MAX_IN_FLIGHT, LIMITS.max_bytes);
     let hello = match schema.extensions.as_ref().map(|declared| offer.agree(declared)).transpose() {
         Ok(hello) => hello,
@@ -158,7 +190,8 @@ async fn check(settings: ProviderSettings, config: Members, tries: Tries, limit:
             return report;
         }
     };
-    let setup = CheckSetup { launch, orphans, schema, config, hello, limit, tries };
+
+    let setup = CheckSetup { launch, orphans, schema, config, hello, timeout, tries };
     cases::run(&setup, &mut report).await;
     report
 }
@@ -234,11 +267,13 @@ impl CheckReport {
             };
             table.add_row([*case, *expected, found.as_str()]);
         }
+
         let bad = self.count(Verdict::is_bad);
         let stops = self.count(|verdict| matches!(verdict, Verdict::StopsOrchard(_)));
         let odd = self.count(|verdict| matches!(verdict, Verdict::Odd(_)));
         let skipped = self.count(|verdict| matches!(verdict, Verdict::Skipped(_)));
         let good = self.count(|verdict| *verdict == Verdict::Good);
+
         let who = self.provider.as_deref().unwrap_or("not a provider");
         format!(
             "{} ({who})\n{table}\n{good} good, {odd} odd, {bad} bad ({stops} would break Orchard), {skipped} not tried\n",

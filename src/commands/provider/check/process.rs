@@ -1,4 +1,9 @@
 //! A running process of the program under test, with control over every byte that is written.
+//!
+//! The program is a *provider*: it answers requests in *frames*, lines of JSON, from the *host* that has
+//! started it. `provider check` uses this in place of the real host, in order to send unusual requests and to
+//! notice output that the host would tolerate. Orchard, from which the protocol comes, is a stricter host.
+//! Errors are texts for the report, in which "it" is the provider.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,13 +24,16 @@ pub const LIMITS: Limits = Limits::PROVIDER;
 /// Size of a read from a pipe, in bytes.
 const CHUNK: usize = 64 * 1024;
 /// Number of bytes kept from the end of standard error.
-const KEPT: usize = 2 * 1024;
+const STDERR_TAIL: usize = 2 * 1024;
+const START_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub struct TestedProcess {
     leader: GroupLeader,
     stdin: Option<ChildStdin>,
     output: ProcessOutput,
+    /// The ID of the next request.
     next: i64,
+    /// While this exists, the process and its children are not cleaned up as orphans.
     _mark: RunMark,
 }
 
@@ -35,10 +43,18 @@ struct ProcessOutput {
     stderr: Option<ChildStderr>,
     lines: Lines,
     replies: BTreeMap<CallId, Body>,
+    /// Tolerated deviations from the protocol.
     remarks: Vec<String>,
     /// The first line that Orchard would take for an invalid response.
     wrong_line: Option<&'static str>,
     last_stderr: Vec<u8>,
+}
+
+/// How the process has ended.
+pub enum TestedExit {
+    Success,
+    /// With a description, such as "exited with status 3".
+    Other(String),
 }
 
 /// Why there is no response.
@@ -52,10 +68,11 @@ enum Unanswered {
 impl TestedProcess {
     pub async fn start(launch: &Launch, orphans: &Orphans) -> Result<Self, String> {
         let mark = orphans.begin();
-        let deadline = Instant::now() + Duration::from_secs(5);
+        let deadline = Instant::now() + START_TIMEOUT;
         let (leader, Pipes { stdin, stdout, stderr }) = GroupLeader::start(launch, &mark, deadline)
             .await
             .map_err(|error| format!("it could not be started: {error}"))?;
+
         Ok(Self {
             leader,
             stdin: Some(stdin),
@@ -87,14 +104,19 @@ impl TestedProcess {
     }
 
     /// Sends a request and waits for the response.
-    pub async fn ask(&mut self, call: Call, limit: Duration) -> Result<Body, String> {
+    pub async fn ask(&mut self, call: Call, timeout: Duration) -> Result<Body, String> {
         let (id, frame) = self.frame(call)?;
-        self.exchange(&[&frame], id, limit).await
+        self.exchange(&[&frame], id, timeout).await
     }
 
     /// Sends these pieces, each with its own write, and waits for the response with this ID.
-    pub async fn exchange(&mut self, pieces: &[&[u8]], id: CallId, limit: Duration) -> Result<Body, String> {
-        let deadline = Instant::now() + limit;
+    pub async fn exchange(
+        &mut self,
+        pieces: &[&[u8]],
+        id: CallId,
+        timeout: Duration,
+    ) -> Result<Body, String> {
+        let deadline = Instant::now() + timeout;
         let mut stdin = self.stdin.take();
         let writing = async {
             for piece in pieces {
@@ -107,9 +129,11 @@ impl TestedProcess {
             }
             Ok(())
         };
+
         // Write and read concurrently, because either pipe may be full.
         let (written, answer) = tokio::join!(timeout_at(deadline, writing), self.response(id, deadline));
         self.stdin = stdin;
+
         match (answer, written) {
             (Ok(body), _) => Ok(body),
             // Prefer the most specific error: invalid output, then a failed write, then silence.
@@ -133,8 +157,8 @@ impl TestedProcess {
             if let Some(body) = self.output.replies.remove(&id) {
                 return Ok(body);
             }
-            let more = timeout_at(deadline, self.output.read()).await;
-            match more {
+
+            match timeout_at(deadline, self.output.read()).await {
                 Ok(Ok(true)) => {}
                 Ok(Ok(false)) => return Err(Unanswered::Silent("it ended without a response")),
                 Ok(Err(error)) => return Err(Unanswered::Wrong(error)),
@@ -158,9 +182,13 @@ impl TestedProcess {
         }
     }
 
-    /// Fails if the process wrote a line that would confuse Orchard, which takes the next line for the response.
+    /// Fails if the process wrote a line that would confuse Orchard, which takes the next line for the
+    /// response.
     pub fn check_lines(&self) -> Result<(), Verdict> {
-        self.output.wrong_line.map_or(Ok(()), |what| Err(Verdict::StopsOrchard(format!("it wrote {what}"))))
+        match self.output.wrong_line {
+            Some(what) => Err(Verdict::StopsOrchard(format!("it wrote {what}"))),
+            None => Ok(()),
+        }
     }
 
     pub(crate) fn remarks(&self) -> &[String] {
@@ -168,20 +196,23 @@ impl TestedProcess {
     }
 
     /// Closes the input, waits until the process exits, and returns how it ended.
-    pub async fn end(mut self, limit: Duration) -> Result<String, String> {
+    pub async fn end(mut self, timeout: Duration) -> Result<TestedExit, String> {
         self.stdin = None;
-        let deadline = Instant::now() + limit;
+        let deadline = Instant::now() + timeout;
+
         loop {
             tokio::select! {
-                ended = self.leader.exited() => {
-                    return match ended {
-                        Ok(_) => Ok(self.leader.how_it_ended()),
+                succeeded = self.leader.exited() => {
+                    return match succeeded {
+                        Ok(true) => Ok(TestedExit::Success),
+                        Ok(false) => Ok(TestedExit::Other(self.leader.how_it_ended())),
                         Err(error) => Err(format!("could not wait for its end: {error}")),
                     };
                 }
-                heard = self.output.read(), if self.output.is_open() => { heard?; }
+                // Keep reading, so that a full pipe doesn't block its exit.
+                read = self.output.read(), if self.output.is_open() => { read?; }
                 () = sleep_until(deadline) => {
-                    return Err(self.with_stderr(&format!("it did not end within {}", rounded(limit))));
+                    return Err(self.with_stderr(&format!("it did not end within {}", rounded(timeout))));
                 }
             }
         }
@@ -207,6 +238,7 @@ impl ProcessOutput {
         if !self.is_open() {
             return Ok(false);
         }
+
         let mut out = vec![0; CHUNK];
         let mut err = vec![0; CHUNK];
         tokio::select! {
@@ -218,7 +250,7 @@ impl ProcessOutput {
             }
             read = read_some(&mut self.stderr, &mut err) => {
                 self.last_stderr.extend_from_slice(err.get(..read).unwrap_or_default());
-                let surplus = self.last_stderr.len().saturating_sub(KEPT);
+                let surplus = self.last_stderr.len().saturating_sub(STDERR_TAIL);
                 self.last_stderr.drain(..surplus);
                 if read == 0 {
                     self.stderr = None;
@@ -228,6 +260,7 @@ impl ProcessOutput {
         Ok(self.is_open())
     }
 
+    /// Decodes the lines that these bytes complete, and stores the responses among them.
     fn add_stdout(&mut self, bytes: &[u8]) -> Result<(), String> {
         self.lines.push(bytes);
         while let Some(line) = self.lines.next_line() {
@@ -235,6 +268,7 @@ impl ProcessOutput {
             let decoded = decode(&line, &LIMITS)
                 .map_err(|error| format!("{error}: {}", excerpt(&line, &Mask::default())))?;
             self.remarks.extend(decoded.warnings.iter().map(ToString::to_string));
+
             let wrong = match decoded.value {
                 _ if line.starts_with("\u{feff}".as_bytes()) => Some("a byte-order mark"),
                 Frame::Blank => Some("a blank line"),
@@ -242,9 +276,10 @@ impl ProcessOutput {
                 Frame::Reply(_) | Frame::Progress(_) => None,
             };
             self.wrong_line = self.wrong_line.or(wrong);
-            if let Frame::Reply(Reply { id, body }) = decoded.value
-                && self.replies.insert(id, body).is_some()
-            {
+
+            let Frame::Reply(Reply { id, body }) = decoded.value else { continue };
+            let earlier = self.replies.insert(id, body);
+            if earlier.is_some() {
                 return Err(format!("call {id} was answered twice"));
             }
         }

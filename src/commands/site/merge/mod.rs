@@ -1,6 +1,8 @@
 //! Three-way merges: applies what has changed between two generated texts to the operator's edited copy.
 //!
-//! Configurations are merged by key, because a merge by line takes changes of adjacent keys for a conflict.
+//! `base` is what was generated the last time, `edited` is the file on disk, and `new` is what is generated
+//! now. Configurations are merged by key, because a merge by line takes changes of adjacent keys for a
+//! conflict.
 
 pub(super) mod settings;
 pub(super) mod yaml;
@@ -37,7 +39,7 @@ impl Side {
 
 pub(super) struct Merged {
     pub text: String,
-    /// A description of each, without secrets.
+    /// A description of each conflict, without secrets.
     pub conflicts: Vec<String>,
 }
 
@@ -58,22 +60,29 @@ impl<'a> Conflicts<'a> {
         Self { args, lines: Vec::new() }
     }
 
+    /// The side that `--keep` or `--overwrite` chooses for this file.
     fn winner(&self, name: &str) -> Option<Side> {
         let is_named = |file: &PathBuf| Path::new(name).ends_with(file) || file.ends_with(name);
         if self.args.keep.iter().any(is_named) {
-            return Some(Side::Edited);
+            Some(Side::Edited)
+        } else if self.args.overwrite.iter().any(is_named) {
+            Some(Side::New)
+        } else {
+            None
         }
-        self.args.overwrite.iter().any(is_named).then_some(Side::New)
     }
 
-    /// Notes a conflict, unless it has a winner.
+    /// Notes a conflict, unless the command line resolves it. Returns the side to go on with.
     pub(super) fn add(&mut self, name: &str, conflict: &str) -> Side {
-        self.winner(name).unwrap_or_else(|| {
-            self.lines.push(format!("  {name}: {conflict}"));
-            Side::Edited
-        })
+        if let Some(winner) = self.winner(name) {
+            return winner;
+        }
+
+        self.lines.push(format!("  {name}: {conflict}"));
+        Side::Edited
     }
 
+    /// Merges one file, and notes its conflicts.
     pub(super) fn merge(&mut self, name: &str, base: &str, edited: &str, new: &str) -> Zeroizing<String> {
         let merged = merge(name, base, edited, new, self.winner(name).unwrap_or(Side::Edited));
         for conflict in &merged.conflicts {
@@ -82,6 +91,7 @@ impl<'a> Conflicts<'a> {
         Zeroizing::new(merged.text)
     }
 
+    /// Fails if any conflict was noted.
     pub(super) fn refuse(self) -> Result<(), SiteError> {
         if self.lines.is_empty() {
             return Ok(());
@@ -90,7 +100,7 @@ impl<'a> Conflicts<'a> {
     }
 }
 
-/// `name` tells the format.
+/// Merges the three versions of a file. The ending of `name` tells the format.
 pub(super) fn merge(name: &str, base: &str, edited: &str, new: &str, winner: Side) -> Merged {
     if base == new || edited == new {
         return Merged::clean(edited);
@@ -99,8 +109,10 @@ pub(super) fn merge(name: &str, base: &str, edited: &str, new: &str, winner: Sid
         return Merged::clean(new);
     }
 
+    // The merge works on Unix line breaks, and the result gets those of the operator's file.
     let has_crlf = edited.contains("\r\n");
     let [base, edited, new] = [base, edited, new].map(|text| Zeroizing::new(join(text.lines())));
+
     let mut merged = match name.rsplit('.').next() {
         Some("yaml" | "yml") => yaml::merge(&base, &edited, &new, winner),
         Some("cfg" | "conf") => settings::merge(&base, &edited, &new, winner),
@@ -117,6 +129,7 @@ pub(super) fn merge(name: &str, base: &str, edited: &str, new: &str, winner: Sid
     merged
 }
 
+/// The result for a file that can't be merged: the winner's text, and one conflict.
 fn whole_file(text: &str, why: &str) -> Merged {
     Merged { text: text.to_owned(), conflicts: vec![format!("{why}; your choice applies to the whole file")] }
 }
@@ -125,7 +138,8 @@ fn whole_file(text: &str, why: &str) -> Merged {
 fn certificates(base: &str, edited: &str, new: &str) -> Merged {
     let generated = [blocks(base, CERTIFICATE), blocks(new, CERTIFICATE)].concat();
     let added = blocks(edited, CERTIFICATE).into_iter().filter(|der| !generated.contains(der));
-    Merged::clean(new.to_owned() + &added.map(|der| armour(&der)).collect::<String>())
+    let added: String = added.map(|der| armour(&der)).collect();
+    Merged::clean(new.to_owned() + &added)
 }
 
 /// Describes the conflict of one key.
@@ -133,8 +147,10 @@ fn conflict(key: &str, edited: Option<&str>, new: Option<&str>) -> String {
     let show = |value: Option<&str>| {
         let Some(value) = value else { return "not set".to_owned() };
         let may_be_secret = ["token", "pass", "secret", "login"].iter().any(|word| key.contains(word));
-        // Maps can have anything in them.
-        if (may_be_secret && !value.starts_with('/')) || value.contains('{') {
+        let is_path = value.starts_with('/');
+        // A map can contain a secret, whatever its own key is.
+        let has_map = value.contains('{');
+        if (may_be_secret && !is_path) || has_map {
             return "another value".to_owned();
         }
         value.to_owned()
@@ -142,7 +158,7 @@ fn conflict(key: &str, edited: Option<&str>, new: Option<&str>) -> String {
     format!("`{key}` is {} after your edit, and {} after the change", show(edited), show(new))
 }
 
-/// Ends each line.
+/// Joins lines, with a line break after each.
 pub(super) fn join<T: AsRef<str>>(lines: impl IntoIterator<Item = T>) -> String {
     lines.into_iter().fold(String::new(), |text, line| text + line.as_ref() + "\n")
 }

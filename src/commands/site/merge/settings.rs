@@ -1,13 +1,20 @@
-//! Merges Choria's `key = value` files.
+//! The three-way merge of Choria's `key = value` files.
+//!
+//! Each key that differs between the previous generated text (`base`) and the `new` one is changed in the
+//! operator's `edited` copy. If the operator has given it a third value, that is a conflict.
 
 use super::{Merged, Side, conflict, join};
 
+/// The key and the value in a line. `None` for comments and other lines.
 fn setting(line: &str) -> Option<(&str, &str)> {
     let (key, value) = line.trim().split_once('=')?;
-    (!key.starts_with('#')).then(|| (key.trim(), value.trim()))
+    if key.starts_with('#') {
+        return None;
+    }
+    Some((key.trim(), value.trim()))
 }
 
-/// The last line with a key counts, as in Choria.
+/// The value of a key. If several lines set it, the last one counts, as in Choria.
 pub(in crate::commands::site) fn value<'a>(text: &'a str, key: &str) -> Option<&'a str> {
     text.lines().rev().filter_map(setting).find(|(found, _)| *found == key).map(|(_, value)| value)
 }
@@ -31,6 +38,7 @@ pub(super) fn merge(base: &str, edited: &str, new: &str, winner: Side) -> Merged
             }
         }
 
+        // One line replaces all that set the key, at the place of the first.
         let has_key = |line: &String| setting(line).is_some_and(|(found, _)| found == key);
         let place = lines.iter().position(has_key).unwrap_or(lines.len());
         lines.retain(|line| !has_key(line));
@@ -38,5 +46,6 @@ pub(super) fn merge(base: &str, edited: &str, new: &str, winner: Side) -> Merged
             lines.insert(place, format!("{key} = {value}"));
         }
     }
+
     Merged { text: join(lines), conflicts }
 }

@@ -1,4 +1,8 @@
-//! Merges the values of YAML files, and rewrites only the keys that change.
+//! The three-way merge of YAML files, which keeps the operator's comments and layout.
+//!
+//! [`ValueMerge`] first works out the values that the result must have, from the previous generated text
+//! (`base`), the operator's `edited` copy and the `new` text. Then several ways to edit the copy are tried,
+//! and the first whose result has exactly these values is used.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -8,6 +12,7 @@ use serde_json::{Map, Value};
 
 use super::{Merged, Side, conflict, join, whole_file};
 
+/// Parses YAML into JSON values. An empty document is an empty map.
 pub(in crate::commands::site) fn values(text: &str) -> Result<Value, YamlError> {
     Ok(yaml::parse(text)?.root.as_ref().map_or_else(|| Map::new().into(), value_of))
 }
@@ -26,10 +31,11 @@ fn value_of(node: &YamlNode) -> Value {
     }
 }
 
-/// A value on one line.
+/// Writes a value on one line, in YAML's flow style.
 pub(in crate::commands::site) fn flow(value: &Value) -> String {
     match value {
         Value::String(text) => {
+            // Without quotes, a string such as `true` or `1` would be read as another type.
             let is_plain = text.chars().all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c));
             if is_plain && values(text).is_ok_and(|read| read == *value) {
                 text.clone()
@@ -62,8 +68,8 @@ pub(super) fn merge(base: &str, edited: &str, new: &str, winner: Side) -> Merged
     let mut merge = ValueMerge { winner, conflicts: Vec::new() };
     let wanted = merge.value("", versions.each_ref().map(Some)).unwrap_or_default();
 
-    // The first two also bring new comments along. Each result is read again, because an anchor can carry a change
-    // to other keys.
+    // The merges by line are preferred, because they also bring new comments along. Each result is read
+    // again, because an anchor can carry a change to other keys.
     let candidates =
         [diffy::merge(base, edited, new).ok(), replace_lines(base, edited, new), rewrite(edited, &wanted)];
     match candidates.into_iter().flatten().find(|text| has_values(text, &wanted)) {
@@ -79,23 +85,30 @@ fn has_values(text: &str, wanted: &Value) -> bool {
 
 fn repeats_key(node: &YamlNode) -> bool {
     let YamlValue::Map(entries) = &node.value else { return false };
-    let mut seen = BTreeSet::new();
-    entries.iter().any(|(key, node)| !seen.insert(&key.text) || repeats_key(node))
+
+    let keys: BTreeSet<_> = entries.iter().map(|(key, _)| &key.text).collect();
+    keys.len() < entries.len() || entries.iter().any(|(_, node)| repeats_key(node))
 }
 
 /// For a change that adds and removes no line: replaces each changed line, wherever it is now.
 fn replace_lines(base: &str, edited: &str, new: &str) -> Option<String> {
+    if base.lines().count() != new.lines().count() {
+        return None;
+    }
+
     let replacement =
         |line| base.lines().zip(new.lines()).find(|(old, _)| *old == line).map_or(line, |(_, new)| new);
-    (base.lines().count() == new.lines().count()).then(|| join(edited.lines().map(replacement)))
+    Some(join(edited.lines().map(replacement)))
 }
 
+/// Merges parsed values, and collects the conflicts.
 struct ValueMerge {
     winner: Side,
     conflicts: Vec<String>,
 }
 
 impl ValueMerge {
+    /// Merges the base, edited and new value at `path`. `None` stands for a key that is not set.
     fn value(&mut self, path: &str, versions: [Option<&Value>; 3]) -> Option<Value> {
         let [base, edited, new] = versions;
         if base == new || edited == new {
@@ -138,8 +151,13 @@ impl ValueMerge {
             let is_same_item =
                 |item: &&mut Value| members.iter().all(|(key, value)| item.get(key) == Some(value));
 
+            // The item must be recognisable: exactly one may have all the members that were generated.
             let mut items = merged.iter_mut().filter(is_same_item);
-            let (Some(item), None) = (items.next(), items.next()) else { return None };
+            let item = items.next()?;
+            if items.next().is_some() {
+                return None;
+            }
+
             *item = self.value(path, [Some(base), Some(&*item), Some(new)])?;
         }
         Some(merged.into())
@@ -150,19 +168,26 @@ impl ValueMerge {
 fn rewrite(text: &str, wanted: &Value) -> Option<String> {
     let root = yaml::parse(text).ok()?.root?;
     let mut editor = Editor { lines: text.lines().collect(), edits: Vec::new() };
-    if !editor.block(&root, wanted) {
+
+    let is_edited_in_place = editor.block(&root, wanted);
+    if !is_edited_in_place {
+        // The layout is lost, but the comments are kept at the top.
         let comments = editor.lines.iter().filter_map(|line| comment(line)).map(str::to_owned);
-        return Some(join(comments.chain(wanted.as_object()?.iter().map(|(key, value)| entry(key, value)))));
+        let entries = wanted.as_object()?.iter().map(|(key, value)| entry(key, value));
+        return Some(join(comments.chain(entries)));
     }
 
+    // From the bottom up, an edit doesn't shift the lines of those that remain.
     let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
     for (range, new) in editor.edits.into_iter().rev() {
+        // `splice` would panic on a range outside of the text.
         lines.get(range.clone())?;
         lines.splice(range, new);
     }
     Some(join(lines))
 }
 
+/// Collects the replacements of lines that give a text the wanted values.
 struct Editor<'a> {
     lines: Vec<&'a str>,
     /// Lines and what replaces them, from top to bottom.
@@ -175,10 +200,7 @@ impl Editor<'_> {
         let earlier = self.edits.len();
         let is_done = match (&node.value, wanted) {
             (YamlValue::Map(entries), Value::Object(wanted)) => self.map(entries, wanted),
-            (YamlValue::List(items), Value::Array(wanted)) if items.len() == wanted.len() => items
-                .iter()
-                .zip(wanted)
-                .all(|(item, wanted)| value_of(item) == *wanted || self.block(item, wanted)),
+            (YamlValue::List(items), Value::Array(wanted)) => self.list(items, wanted),
             _ => false,
         };
 
@@ -188,8 +210,27 @@ impl Editor<'_> {
         is_done
     }
 
+    /// Returns true if the node has the wanted value already, or could be edited to have it.
+    fn keep_or_edit(&mut self, node: &YamlNode, wanted: &Value) -> bool {
+        if value_of(node) == *wanted {
+            return true;
+        }
+        self.block(node, wanted)
+    }
+
+    /// Edits a list item by item. Returns false if its length changes, or if an item can't be edited.
+    fn list(&mut self, items: &[YamlNode], wanted: &[Value]) -> bool {
+        if items.len() != wanted.len() {
+            return false;
+        }
+        items.iter().zip(wanted).all(|(item, wanted)| self.keep_or_edit(item, wanted))
+    }
+
+    /// Edits a map entry by entry. Returns false if it is not an indented block, or would become empty.
     fn map(&mut self, entries: &[(YamlKey, YamlNode)], wanted: &Map<String, Value>) -> bool {
-        let (Some((first, _)), Some((last, _))) = (entries.first(), entries.last()) else { return false };
+        let Some((first, _)) = entries.first() else { return false };
+        let Some((last, _)) = entries.last() else { return false };
+
         let mut above = self.lines.iter().take(first.place.line.saturating_sub(1)).rev();
         let is_in_braces =
             above.find(|line| has_content(line)).is_some_and(|line| line.trim_end().ends_with('{'));
@@ -201,15 +242,21 @@ impl Editor<'_> {
 
         for (key, node) in entries {
             let value = wanted.get(&key.text);
-            if !value.is_some_and(|value| value_of(node) == *value || self.block(node, value)) {
+            let is_done = match value {
+                Some(value) => self.keep_or_edit(node, value),
+                None => false,
+            };
+            if !is_done {
                 self.replace(key, value);
             }
         }
 
+        // New keys follow the last entry, with its indentation.
         let indent = self.prefix(last).replace('-', " ");
         let added = wanted.iter().filter(|(name, _)| entries.iter().all(|(key, _)| key.text != **name));
+        let lines = added.map(|(key, value)| indent.clone() + &entry(key, value)).collect();
         let end = self.extent(last).end;
-        self.edits.push((end..end, added.map(|(key, value)| indent.clone() + &entry(key, value)).collect()));
+        self.edits.push((end..end, lines));
         true
     }
 
@@ -221,7 +268,9 @@ impl Editor<'_> {
         let comments =
             self.lines.get(extent.clone()).unwrap_or_default().iter().filter_map(|line| comment(line));
         let mut lines: Vec<_> = comments.map(|comment| prefix.replace('-', " ") + comment).collect();
-        lines.extend(value.map(|value| prefix + &entry(&key.text, value)));
+        if let Some(value) = value {
+            lines.push(prefix + &entry(&key.text, value));
+        }
         self.edits.push((extent, lines));
     }
 
@@ -237,21 +286,27 @@ impl Editor<'_> {
         let continues = |line: &str| {
             let content = line.trim_start();
             let indent = line.len() - content.len();
-            indent > depth
-                || (indent == depth && (content.starts_with("- ") || content.starts_with([']', '}'])))
+            // The items of a list and a closing bracket need not be indented more than their key.
+            let may_align_with_key = content.starts_with("- ") || content.starts_with([']', '}']);
+            indent > depth || (indent == depth && may_align_with_key)
         };
 
         let below = self.lines.iter().enumerate().skip(key.place.line).filter(|(_, line)| has_content(line));
         let last = below.take_while(|(_, line)| continues(line)).last();
-        key.place.line.saturating_sub(1)..last.map_or(key.place.line, |(index, _)| index + 1)
+
+        let start = key.place.line.saturating_sub(1);
+        let end = last.map_or(key.place.line, |(index, _)| index + 1);
+        start..end
     }
 }
 
+/// Whether the line is neither blank nor a comment.
 fn has_content(line: &str) -> bool {
     line.trim_start().chars().next().is_some_and(|first| first != '#')
 }
 
-/// The end of a line without which it means the same.
+/// The comment at the end of a line. A `#` can also be part of a value, so the comment begins at the first
+/// one where cutting the line doesn't change its meaning.
 fn comment(line: &str) -> Option<&str> {
     let meaning = values(line).ok();
     let mut splits = line.match_indices('#').filter_map(|(at, _)| line.split_at_checked(at));

@@ -1,4 +1,11 @@
-//! What has to be observed in the running network before a phase may end.
+//! What has to be observed in the running network before a phase of a key rotation may end.
+//!
+//! The goal is read from the site's folder, which has the keys of the phase already. `quartermaster rotate`
+//! compares it with what brokers, instances and servers really use.
+//!
+//! A signer is replaced in one phase. The token, the secret in the servers' provisioning.jwt, takes `Switch`
+//! (both are accepted) and `Retire`. A CA takes `Trust` (both roots are trusted), `Reissue` (servers get new
+//! certificates), `Switch` (brokers and instances, the running provisioners, do) and `Retire`.
 
 use std::collections::BTreeSet;
 
@@ -14,16 +21,20 @@ use crate::commands::site::{Site, SiteError};
 /// Roots are PEM, and the other keys are fingerprints. What is `None` doesn't matter in this phase.
 #[derive(Default)]
 pub(crate) struct PhaseGoal {
+    /// The key that the network moves to: the new one, or in a rollback the old one.
     pub side: KeySide,
-    /// The goal doesn't hold for these, unless they still answer.
+    /// Instances that have left the site. The goal doesn't hold for them, unless they still answer.
     pub removed_instances: BTreeSet<String>,
+    /// The key that must sign the credentials of servers.
     pub signer: Option<String>,
+    /// The provisioning token that must be in use.
     pub token: Option<String>,
-    /// It matters whenever `token` does.
+    /// The second token that instances accept. If `token` is set, `None` means that they must accept no
+    /// other.
     pub previous_token: Option<String>,
-    /// It must be trusted.
+    /// The root CA that must be trusted.
     pub root: Option<String>,
-    /// It must not be trusted.
+    /// The root CA that must no longer be trusted.
     pub retired_root: Option<String>,
     /// The signer of the instances' own certificate.
     pub login_signer: Option<String>,
@@ -33,7 +44,8 @@ pub(crate) struct PhaseGoal {
     pub brokers_present: bool,
     /// The goal also holds for servers.
     pub moves_servers: bool,
-    /// What a server showed until then says nothing about its disk now. Unix seconds.
+    /// Servers must have been provisioned after this time, in Unix seconds. The provisioning.jwt that they
+    /// showed earlier may have been replaced since.
     pub provisioned_after: Option<i64>,
 }
 
@@ -57,12 +69,14 @@ impl Rotation {
                     material::previous_token(site, self)?.map(|token| token_fingerprint(&token));
                 goal.moves_servers = true;
 
-                // A server may have got the new file without having shown it.
+                // Servers only show their provisioning.jwt while they are provisioned. Any of them may have
+                // got the new file since, so a rollback has to see all of them again.
                 if self.is_rollback && self.phase == Phase::Switch {
                     goal.provisioned_after = Some(self.since);
                 }
             }
             KeyKind::Ca => {
+                // In a network with tokens, the CA only certifies brokers, so nothing changes for servers.
                 let uses_certificates = !site.description.uses_tokens();
                 goal.root = Some(material::root(site, key_set)?);
                 goal.brokers_verify = uses_certificates;
@@ -84,12 +98,13 @@ impl Rotation {
     }
 }
 
-/// The signer in the site's folder.
+/// The fingerprint of the signer in the site's folder.
 fn signer(site: &Site) -> Result<String, SiteError> {
     let found = if site.description.uses_tokens() {
         let claims = parse_client(site.files.read("provisioner/signer.jwt")?.trim()).ok();
         claims.and_then(|claims| claims.standard.public_key).as_deref().map(key_fingerprint)
     } else {
+        // A signer is recognised by the certificates that it signs, so this signs one as a sample.
         let chain = site.files.read("provisioner/signer.pem")?;
         let authority = Authority::from_pem(&chain, &site.files.read("provisioner/signer.key")?)?;
         let terms = certificate_terms(site.description.validity)?;
@@ -98,6 +113,7 @@ fn signer(site: &Site) -> Result<String, SiteError> {
     found.ok_or_else(|| unusable(&site.dir.join("provisioner"), "its signer names no key"))
 }
 
+/// The fingerprint of the key that has signed this certificate of the site.
 fn signer_of(site: &Site, certificate: &str) -> Result<String, SiteError> {
     signer_fingerprint(&site.files.read(certificate)?)
         .ok_or_else(|| unusable(&site.dir.join(certificate), "it contains no PEM certificate"))

@@ -1,4 +1,12 @@
 //! Makes the new key of a rotation, keeps it beside the old one, and puts those of each phase in place.
+//!
+//! While a rotation lasts, the site keeps a copy of both *sides*, the old key and the new one. Each phase
+//! copies from the side that the rotation moves to, so a rollback uses the same code. The *signer* is the key
+//! that signs the credentials of servers. All changes are only staged.
+//!
+//! The *site* is the folder of `init`, and the *token* is the secret in the servers' provisioning.jwt. A CA
+//! moves in the phases `Trust` (both roots are trusted), `Reissue` (the signer changes), `Switch` (the site's
+//! own certificates, its *logins*, change) and `Retire` (the other root is dropped).
 
 use quartermaster_proto::choria::authority::Authority;
 use quartermaster_proto::choria::certificate::{CERTIFICATE, armour, blocks, expiry_dates, leads_to};
@@ -9,6 +17,7 @@ use zeroize::Zeroizing;
 
 use super::{KeyKind, KeySide, Phase, Rotation};
 use crate::commands::site::keys::{ROOT_NAME, ROOT_VALIDITY, SIGNER_NAME, certificate_terms, password};
+use crate::commands::site::verify::require_accepted;
 use crate::commands::site::{Files, LoginKind, Site, SiteError, offline};
 
 /// Where a file is kept while the rotation lasts.
@@ -16,7 +25,7 @@ fn kept(key_set: KeySide, name: &str) -> String {
     format!(".site/rotation-{key_set}-{name}")
 }
 
-/// The key of a root never leaves `offline/`.
+/// The key of a root never leaves `offline/`, the folder that the operator keeps off this machine.
 fn root_key_file(key_set: KeySide) -> String {
     format!("offline/ca-{key_set}.key")
 }
@@ -32,7 +41,7 @@ fn copy(site: &mut Site, from: &str, to: String) -> Result<(), SiteError> {
     Ok(())
 }
 
-/// In PEM.
+/// The root certificate of this side, in PEM.
 pub(super) fn root(site: &Site, key_set: KeySide) -> Result<String, SiteError> {
     Ok(site.files.read(&kept(key_set, "ca.pem"))?.to_string())
 }
@@ -58,6 +67,7 @@ pub(crate) fn has_moved_signer(files: &Files, authority: &Authority) -> Result<b
     Ok(!leads_to(&chain, &blocks(&authority.chain(), CERTIFICATE), clock::now().seconds()))
 }
 
+/// Makes the new key, and keeps copies of both sides. Nothing uses the new one yet.
 pub(super) fn create(site: &mut Site, kind: KeyKind) -> Result<(), SiteError> {
     if let Some(why) = why_not_ours(site, kind)? {
         return Err(SiteError::Refused(format!(
@@ -76,6 +86,7 @@ pub(super) fn create(site: &mut Site, kind: KeyKind) -> Result<(), SiteError> {
     }
 }
 
+/// Why the site can't replace this key by itself. `None` if it can.
 fn why_not_ours(site: &Site, kind: KeyKind) -> Result<Option<&'static str>, SiteError> {
     let description = &site.description;
     Ok(match kind {
@@ -98,6 +109,7 @@ fn keep_signer(site: &mut Site) -> Result<(), SiteError> {
 
 fn create_signer(site: &mut Site) -> Result<(), SiteError> {
     if site.description.certificates {
+        // This refuses the CA of another network.
         site.trusted_authority()?;
     }
 
@@ -127,6 +139,7 @@ fn create_root(site: &mut Site) -> Result<(), SiteError> {
         keep_signer(site)?;
         let key = KeyPair::generate()?;
         let chain = authority.delegate(SIGNER_NAME, &key, certificate_terms(site.description.validity)?)?;
+        require_accepted("the new signer", &chain, &authority.anchor())?;
         site.files.secret(kept(KeySide::New, "signer.pem"), chain);
         site.files.secret(kept(KeySide::New, "signer.key"), key.serialize_pem());
     }
@@ -141,7 +154,7 @@ fn require_no_other_ca(site: &Site) -> Result<(), SiteError> {
     Ok(())
 }
 
-/// An expired signer would strand every server that is called back.
+/// Refuses a rollback to an expired signer: servers that return for new credentials would get none.
 pub(super) fn require_valid_old_signer(site: &Site) -> Result<(), SiteError> {
     let [_, credential] = signer_files(site);
     let Some(text) = site.files.get(&kept(KeySide::Old, credential))? else { return Ok(()) };
@@ -172,6 +185,7 @@ pub(super) fn install(site: &mut Site, rotation: &mut Rotation) -> Result<(), Si
             if rotation.phase >= Phase::Reissue && site.description.certificates {
                 install_signer(site, key_set)?;
             }
+            // `rotation.logins` is the side that has signed them, so they are replaced only once.
             if rotation.phase >= Phase::Switch && rotation.logins != key_set {
                 install_authority(site, key_set)?;
                 discard_certificates(site);
@@ -185,8 +199,10 @@ pub(super) fn install(site: &mut Site, rotation: &mut Rotation) -> Result<(), Si
 fn install_signer(site: &mut Site, key_set: KeySide) -> Result<(), SiteError> {
     let [key, credential] = signer_files(site);
 
-    // `init --renew` may have given it a later end since it was installed.
-    if site.files.get(&format!("provisioner/{key}"))? == Some(site.files.read(&kept(key_set, key))?) {
+    // If the key is in place, its credential stays too: `init --renew` may have extended that meanwhile.
+    let installed = site.files.get(&format!("provisioner/{key}"))?;
+    let wanted = site.files.read(&kept(key_set, key))?;
+    if installed == Some(wanted) {
         return Ok(());
     }
 
@@ -196,7 +212,7 @@ fn install_signer(site: &mut Site, key_set: KeySide) -> Result<(), SiteError> {
     Ok(())
 }
 
-/// Further roots of the site stay.
+/// Adds the target's root to the trusted ones, and in the last phase removes the other. Further roots stay.
 fn install_roots(site: &mut Site, rotation: &Rotation) -> Result<(), SiteError> {
     let key_set = rotation.target();
     let mut roots = blocks(site.shared.trusted.as_deref().unwrap_or_default(), CERTIFICATE);
@@ -215,7 +231,8 @@ fn install_roots(site: &mut Site, rotation: &Rotation) -> Result<(), SiteError> 
     Ok(())
 }
 
-/// A copy of offline/ from before the rotation still has the old key as ca.key.
+/// Finds the private key of this side's root. A copy of offline/ from before the rotation still has the old
+/// key as ca.key, so that file is tried too.
 fn root_key(site: &Site, key_set: KeySide) -> Result<Zeroizing<String>, SiteError> {
     let root = root(site, key_set)?;
     let file = root_key_file(key_set);
@@ -243,8 +260,10 @@ fn install_authority(site: &mut Site, key_set: KeySide) -> Result<(), SiteError>
     Ok(())
 }
 
-/// The commit makes them again. They get new keys, because the old ones may have leaked too.
+/// Removes the logins with certificates, so that the commit makes them again. They get new keys, because the
+/// old ones may have leaked too.
 fn discard_certificates(site: &mut Site) {
+    // The keys that encrypt the commands of operators lie beside their logins, and are made again too.
     if site.description.certificates {
         site.history.control_keys.clear();
     }

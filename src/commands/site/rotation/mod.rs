@@ -1,7 +1,8 @@
 //! The state of a key rotation, and the order of its phases. See docs/rotation.md.
 //!
-//! The state is committed together with the files of its phase (`material.rs`), so the two always agree. A rollback
-//! takes the same phases towards the old key. `quartermaster rotate` decides when a phase has reached its goal.
+//! The state is committed together with the files of its phase (`material.rs`), so the two always agree. A
+//! rollback takes the same phases towards the old key. `quartermaster rotate` decides when a phase has
+//! reached its goal.
 
 mod goal;
 mod material;
@@ -20,14 +21,18 @@ use super::{Site, SiteError};
 
 const STATE_FILE: &str = ".site/rotation.json";
 const FORMAT: u32 = 1;
-/// It keeps the state small enough to be read. Further servers need `--force` again in the next phase.
+/// The maximum size of `left_behind`, which keeps the state small enough to be read. Further servers need
+/// `--force` again in the next phase.
 const MAX_LEFT_BEHIND: usize = 2000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum KeyKind {
+    /// The key that signs the tokens or certificates of servers.
     Signer,
+    /// The root CA, with all keys below it.
     Ca,
+    /// The secret in provisioning.jwt.
     Token,
 }
 
@@ -41,13 +46,17 @@ impl fmt::Display for KeyKind {
     }
 }
 
-/// In their order. Old and new key are both valid until `Retire`.
+/// The phases in their order; a rotation skips those it doesn't need. Both keys are valid until `Retire`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Phase {
+    /// The new CA becomes trusted beside the old one.
     Trust,
+    /// Servers get credentials from the new signer.
     Reissue,
+    /// The site's own certificates come from the new CA, or servers get the new provisioning.jwt.
     Switch,
+    /// The old key is no longer accepted.
     Retire,
 }
 
@@ -85,7 +94,7 @@ pub(crate) struct Rotation {
     pub is_rollback: bool,
     /// When the phase began, in Unix seconds.
     since: i64,
-    /// The root that has signed the logins in the folder.
+    /// Which of the two root CAs has signed the certificates in the site's folder at present.
     logins: KeySide,
     /// The servers that `--force` has passed over. Later phases don't wait for them.
     pub left_behind: BTreeSet<String>,
@@ -115,7 +124,9 @@ impl StoredState {
     fn write(site: &mut Site, rotation: Option<&Rotation>) -> Result<(), SiteError> {
         let mut state = Self::read(site)?;
         state.format = FORMAT;
-        state.has_rotated_token |= rotation.is_some_and(|rotation| rotation.kind == KeyKind::Token);
+        if rotation.is_some_and(|rotation| rotation.kind == KeyKind::Token) {
+            state.has_rotated_token = true;
+        }
         state.rotation = rotation.cloned();
 
         site.files.secret(STATE_FILE, format!("{:#}\n", json!(state)));
@@ -123,13 +134,15 @@ impl StoredState {
     }
 }
 
-/// The functions that take `&mut Site` only stage their changes, and the caller commits them.
+/// The functions that take `&mut Site` only change its files in memory (*stage* them), and the caller writes
+/// them to the site, the folder of `init`.
 impl Rotation {
-    /// The one that is under way.
+    /// The rotation that is under way, if there is one.
     pub fn of(site: &Site) -> Result<Option<Self>, SiteError> {
         Ok(StoredState::read(site)?.rotation)
     }
 
+    /// Makes the new key, and enters the first phase.
     pub fn begin(site: &mut Site, kind: KeyKind) -> Result<Self, SiteError> {
         material::create(site, kind)?;
 
@@ -138,8 +151,15 @@ impl Rotation {
             KeyKind::Ca => Phase::Trust,
             KeyKind::Token => Phase::Switch,
         };
-        Self { kind, phase, is_rollback: false, since: 0, logins: KeySide::Old, left_behind: BTreeSet::new() }
-            .enter(site)
+        let rotation = Self {
+            kind,
+            phase,
+            is_rollback: false,
+            since: 0,
+            logins: KeySide::Old,
+            left_behind: BTreeSet::new(),
+        };
+        rotation.enter(site)
     }
 
     /// Returns the next phase, or `None` if the rotation ends.
@@ -149,12 +169,14 @@ impl Rotation {
         left_behind: impl Iterator<Item = String>,
     ) -> Result<Option<Self>, SiteError> {
         let phase = match (self.kind, self.phase) {
+            // A signer's rotation has only the phase `Reissue`, because the root above it stays trusted.
             (KeyKind::Signer, _) | (_, Phase::Retire) => {
                 material::discard(site, self)?;
                 StoredState::write(site, None)?;
                 return Ok(None);
             }
-            // With tokens, servers have nothing from the CA.
+            // If servers log in with tokens instead of certificates, the CA has signed nothing of theirs to
+            // reissue.
             (_, Phase::Trust) if !site.description.uses_tokens() => Phase::Reissue,
             (_, Phase::Trust | Phase::Reissue) => Phase::Switch,
             (_, Phase::Switch) => Phase::Retire,
@@ -164,11 +186,14 @@ impl Rotation {
         Self { phase, left_behind, ..*self }.enter(site).map(Some)
     }
 
+    /// Turns the rotation round, and enters the phase from which the network can safely return to the old
+    /// key.
     pub fn roll_back(&self, site: &mut Site) -> Result<Self, SiteError> {
         let phase = match (self.kind, self.phase) {
             (KeyKind::Signer, _) => Phase::Reissue,
             // Some may have dropped the old root, and must trust it again before anything uses it.
             (KeyKind::Ca, Phase::Retire) => Phase::Trust,
+            // Both keys are accepted in `Switch`, and its files include those of the earlier phases.
             (KeyKind::Ca | KeyKind::Token, _) => Phase::Switch,
         };
 
@@ -181,6 +206,7 @@ impl Rotation {
         if self.is_rollback { KeySide::Old } else { KeySide::New }
     }
 
+    /// Stages the files and the state of this phase.
     fn enter(mut self, site: &mut Site) -> Result<Self, SiteError> {
         self.since = clock::now().seconds();
         material::install(site, &mut self)?;
@@ -217,6 +243,7 @@ pub(super) fn provisioner_lines(site: &Site) -> Result<Vec<String>, SiteError> {
     {
         lines.push(format!("previous_token: {}", json!(*token)));
     }
+    // This stays after the rotation, because brokers still let the retired provisioning.jwt log in.
     if state.has_rotated_token {
         lines.push("jwt_verify_token: true".to_owned());
     }

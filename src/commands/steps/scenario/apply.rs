@@ -1,4 +1,11 @@
 //! `quartermaster apply`: runs the actions of a scenario as steps, one after the other.
+//!
+//! A *scenario* is an HCL file of provider actions. An action's attributes may refer to the outputs of
+//! earlier ones, so each is evaluated only when its turn comes. The code of `quartermaster steps` then
+//! executes and records it.
+//!
+//! A *provider* is a program that acts on another system, and can return an *undo* for each action. The
+//! *record* is the file from which a run is undone later, and the *ledger* is the same state in memory.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -30,16 +37,23 @@ const INTERRUPTED: &str = "interrupted";
 
 pub async fn apply(args: &ApplyArgs) -> Result<Exit, StepsError> {
     let interrupts = Interrupts::listen()?;
-    let (secrets, view) = (RunSecrets::default(), Arc::new(ScenarioView::default()));
+    let secrets = RunSecrets::default();
+    let view = Arc::new(ScenarioView::default());
     let output = RunOutput { json: args.output.json, secrets: secrets.clone(), view: view.clone() };
+
     let mut loaded = Loaded::from_args(&args.input, &secrets).await?;
     let plan = check(&mut loaded, &secrets)?;
+
     let trace = args.output.trace_wire.as_deref().map(TraceFile::create).transpose()?;
-    let (run, names) = (run_id(), loaded.schemas.keys().cloned().collect());
+    let run = run_id();
+    let names = loaded.schemas.keys().cloned().collect();
     let providers = RunProviders::new(&loaded.config, &names, &run, &secrets, trace.as_ref());
+
+    // An early return only leaves this block, so the providers are always closed.
     let applied = async {
         let ready = async {
-            if providers.start(&loaded.config, &secrets).await.len() < names.len() {
+            let started = providers.start(&loaded.config, &secrets).await;
+            if started.len() < names.len() {
                 return Err(StepsError::Faults);
             }
             validate(&plan, &loaded, &providers, &secrets).await
@@ -49,16 +63,19 @@ pub async fn apply(args: &ApplyArgs) -> Result<Exit, StepsError> {
             return Ok(Exit::Failure);
         };
         ready?;
+
         let record = create_record(args, &loaded, &run, &output)?;
         let ledger = Ledger::of(&[LedgerRecord::Began { run: run.clone(), scope: None }]);
         let mut session =
             StepsSession::new(&providers, loaded.schemas.clone(), record, ledger, output.clone());
         session.undo_override = Some(Arc::new(Teardowns::new(&loaded, &output)));
-        let (context, values) = (session.context(&interrupts.first), loaded.values.clone());
-        ScenarioRun { args, loaded: &loaded, session, context, view: &view, values }
-            .run(&plan, &interrupts)
-            .await
+
+        let context = session.context(&interrupts.first);
+        let values = loaded.values.clone();
+        let scenario_run = ScenarioRun { args, loaded: &loaded, session, context, view: &view, values };
+        scenario_run.run(&plan, &interrupts).await
     };
+
     let exit = applied.await;
     providers.close().await;
     exit
@@ -73,18 +90,21 @@ fn create_record(
     if args.no_record {
         return Ok(RunRecord::discarded(output.secrets.clone()));
     }
+
     let mut header = RunHeader::new(run.to_owned(), &loaded.file, &loaded.schemas);
     header.scenario = Some(loaded.scenario.name.clone());
     for (name, variable) in &loaded.variables {
         if variable.is_secret {
             header.variables.masked.insert(name.clone());
-        } else {
-            header.variables.values.extend(variable.value.known().map(|value| (name.clone(), value.clone())));
+        } else if let Some(value) = variable.value.known() {
+            header.variables.values.insert(name.clone(), value.clone());
         }
     }
+
     let path = args.record_dir.join(format!("quartermaster_{}_run_{run}.jsonl", loaded.scenario.name));
     let key = key::read_or_create(args.record_key.as_deref())?;
     let record = RunRecord::create(&path, &header, key, output.secrets.clone())?;
+
     let path = path.display().to_string();
     emit(output, "record", &[("path", path.as_str().into())], &format!("record {path}"));
     Ok(record)
@@ -103,23 +123,42 @@ struct ScenarioRun<'a> {
 
 impl ScenarioRun<'_> {
     async fn run(mut self, plan: &Plan, interrupts: &Interrupts) -> Result<Exit, StepsError> {
-        let (mut done, mut skipped, mut has_failed) = (BTreeSet::new(), Vec::new(), false);
+        let mut done = BTreeSet::new();
+        let mut skipped = Vec::new();
+        let mut has_failed = false;
+
         for planned in &plan.actions {
             let is_stopped = interrupts.first.is_cancelled()
                 || (has_failed && self.args.on_failure != OnFailure::Continue);
-            if is_stopped || !planned.after.iter().all(|step| done.contains(step)) {
+            let is_ready = planned.after.iter().all(|step| done.contains(step));
+            if is_stopped || !is_ready {
                 skipped.push(planned.action.step.clone());
-            } else if self.action(planned).await? {
+                continue;
+            }
+
+            let succeeded = self.run_action(planned).await?;
+            if succeeded {
                 done.insert(&planned.action.step);
             } else {
                 has_failed = true;
             }
         }
+
         if done.len() == plan.actions.len() {
             let (outputs, is_complete) = self.outputs();
             self.session.end("succeeded", None, Some(outputs))?;
             return Ok(if is_complete { Exit::Success } else { Exit::Failure });
         }
+
+        self.finish_incomplete(skipped, interrupts).await
+    }
+
+    /// Ends a run that has failed or was interrupted, and undoes it if the options say so.
+    async fn finish_incomplete(
+        &self,
+        skipped: Vec<String>,
+        interrupts: &Interrupts,
+    ) -> Result<Exit, StepsError> {
         let signal = interrupts.name.get().copied();
         if let Some(signal) = signal {
             emit(
@@ -132,6 +171,8 @@ impl ScenarioRun<'_> {
         for step in skipped {
             self.write(LedgerRecord::Skipped { step, why: None }).await?;
         }
+
+        // The next signal stops the undo. That is the second one if a signal has ended the run.
         match (signal, self.args.on_interrupt, self.args.on_failure) {
             (Some(signal), OnInterrupt::Undo, _) => {
                 self.session.undo(&format!("interrupted by {signal}"), &interrupts.second).await?;
@@ -141,19 +182,24 @@ impl ScenarioRun<'_> {
             }
             _ => {}
         }
+
         self.session.end(if signal.is_some() { INTERRUPTED } else { "failed" }, None, None)?;
         Ok(Exit::Failure)
     }
 
+    /// Adds an entry to the record. If that fails, `unless_broken` supplies the error of the file.
     async fn write(&self, record: LedgerRecord) -> Result<(), StepsError> {
-        Ok(self.session.unless_broken(self.context.write(record).await.then_some(()))?)
+        let is_written = self.context.write(record).await;
+        Ok(self.session.unless_broken(is_written.then_some(()))?)
     }
 
     /// Translates an action to a step and runs it. Returns true if it is done.
-    async fn action(&mut self, planned: &PlannedAction) -> Result<bool, StepsError> {
+    async fn run_action(&mut self, planned: &PlannedAction) -> Result<bool, StepsError> {
         let PlannedAction { action, provider, schema, .. } = planned;
-        let (output, step) = (&self.session.output, &action.step);
+        let output = &self.session.output;
+        let step = &action.step;
         self.view.begin(output, step);
+
         let mut faults = LineFaults::default();
         let attrs = self.values.attributes(
             &action.attrs,
@@ -168,6 +214,8 @@ impl ScenarioRun<'_> {
             self.view.failed(output, step, &error);
             return Ok(false);
         }
+
+        // A teardown, the scenario's own call to reverse the action, replaces the provider's undo.
         let needs_undo = !self.args.no_record && action.teardown.is_none();
         let spec = StepSpec {
             name: step.clone(),
@@ -182,42 +230,53 @@ impl ScenarioRun<'_> {
             ignore_failure: false,
         };
         let outcome = self.session.unless_broken(self.context.run(&[spec], Members::new()).await)?;
-        match (self.session.log.look(|ledger| ledger.entry(step).map(|entry| entry.state.clone())), outcome) {
-            (Some(EntryState::Done(outputs, _)), _) => {
+
+        let state = self.session.log.look(|ledger| ledger.entry(step).map(|entry| entry.state.clone()));
+        match state {
+            Some(EntryState::Done(outputs, _)) => {
                 self.values.insert_outputs(format!("action.{step}"), schema.outputs.as_ref(), outputs);
                 return Ok(true);
             }
-            (Some(EntryState::Failed { error, .. }), _) => self.view.failed(output, step, &error),
-            (Some(EntryState::Sent), outcome) => {
+            Some(EntryState::Failed { error, .. }) => self.view.failed(output, step, &error),
+            // The call was sent and no result was recorded, so it may or may not have taken effect.
+            Some(EntryState::Sent) => {
                 let why = match outcome {
                     StepsOutcome::Failed { error, .. } => error,
                     _ => "the run was stopped before its outcome was known".to_owned(),
                 };
                 emit_step(output, "unknown", step, &[("why", why.as_str().into())], &format!(": {why}"));
             }
-            (None, _) => self.view.failed(output, step, "it was cancelled before it was sent"),
+            None => self.view.failed(output, step, "it was cancelled before it was sent"),
         }
         Ok(false)
     }
 
     /// Shows the outputs. Returns those that aren't secret, and whether all could be evaluated.
     fn outputs(&self) -> (Members, bool) {
-        let (mut public, mut faults, output) = (Members::new(), LineFaults::default(), &self.session.output);
+        let output = &self.session.output;
+        let mut public = Members::new();
+        let mut faults = LineFaults::default();
+
         for declared in &self.loaded.scenario.outputs {
             let Some(evaluated) = self.values.evaluate(&declared.value, &mut faults) else { continue };
             let name = declared.name.as_str();
-            let value = evaluated.value.known().filter(|_| !evaluated.is_secret && !declared.sensitive);
+            let is_secret = evaluated.is_secret || declared.sensitive;
+            let value = if is_secret { None } else { evaluated.value.known() };
+
             let mut members = vec![("name", name.into()), ("sensitive", value.is_none().into())];
-            members.extend(value.map(|value| ("value", value.clone())));
-            emit(
-                output,
-                "output",
-                &members,
-                &format!("{name} = {}", value.map_or_else(|| SENSITIVE.to_owned(), Value::to_json)),
-            );
-            public.extend(value.map(|value| (name.to_owned(), value.clone())));
+            if let Some(value) = value {
+                members.push(("value", value.clone()));
+                public.insert(name.to_owned(), value.clone());
+            }
+
+            let text = value.map_or_else(|| SENSITIVE.to_owned(), Value::to_json);
+            emit(output, "output", &members, &format!("{name} = {text}"));
         }
-        let errors = faults.summary().inspect(|errors| output.show(RunEvent::Warning(errors)));
+
+        let errors = faults.summary();
+        if let Some(errors) = &errors {
+            output.show(RunEvent::Warning(errors));
+        }
         (public, errors.is_none())
     }
 }
@@ -233,18 +292,24 @@ async fn validate(
     for PlannedAction { action, provider, attrs, .. } in &plan.actions {
         let extensions = loaded.schemas.get(provider).and_then(|schema| schema.extensions.as_ref());
         let can_validate = extensions.is_some_and(|extensions| extensions.has(Extension::Validate));
-        let Some(handle) = providers.get(provider).filter(|_| can_validate) else { continue };
+        if !can_validate {
+            continue;
+        }
+        let Some(handle) = providers.get(provider) else { continue };
+
         let mut unknown = Vec::new();
-        let attrs = attrs
-            .iter()
-            .map(|(name, attr)| (name.clone(), with_nulls(&attr.value, Path::of(name), &mut unknown)));
-        let execute = Execute { action: action.kind.clone(), attrs: attrs.collect(), ..Execute::default() };
-        let diagnostics =
-            match handle.call(ProviderCall::new(ProviderRequest::Validate(execute, unknown)), None).await {
-                Ok(ProviderReply::Diagnosed(diagnostics)) => diagnostics,
-                Ok(_) => continue,
-                Err(error) => return Err(StepsError::Input(secrets.mask(&explained(&error)))),
-            };
+        let mut execute = Execute { action: action.kind.clone(), ..Execute::default() };
+        for (name, attr) in attrs {
+            execute.attrs.insert(name.clone(), with_nulls(&attr.value, Path::of(name), &mut unknown));
+        }
+
+        let call = ProviderCall::new(ProviderRequest::Validate(execute, unknown));
+        let diagnostics = match handle.call(call, None).await {
+            Ok(ProviderReply::Diagnosed(diagnostics)) => diagnostics,
+            Ok(_) => continue,
+            Err(error) => return Err(StepsError::Input(secrets.mask(&explained(&error)))),
+        };
+
         for diagnostic in diagnostics {
             let line = line_of(&diagnostic.path.0, &action.attrs).unwrap_or(action.line);
             let complaint = ValidationError { path: diagnostic.path, message: diagnostic.message };
@@ -256,10 +321,12 @@ async fn validate(
             }
         }
     }
+
     faults.report(&loaded.file, secrets)
 }
 
-/// The value at `path`, with null for each part that isn't known yet. Adds the paths of those parts to `unknown`.
+/// The value at `path`, with null for each part that isn't known yet. Adds the paths of those parts to
+/// `unknown`.
 fn with_nulls(value: &PartialValue, path: Path, unknown: &mut Vec<Path>) -> Value {
     let below = |segment| Path([path.0.as_slice(), &[segment]].concat());
     match value {

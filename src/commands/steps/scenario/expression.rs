@@ -1,4 +1,8 @@
 //! Parses HCL, and translates its expressions to the templates of steps.
+//!
+//! Scenarios, the HCL files of actions that `apply` runs, have no evaluator of their own: an expression
+//! becomes a [`StepTemplate`], the expression tree of the YAML configuration's steps. A function that meets
+//! something unsupported adds an error with its line to the [`LineFaults`], and returns `None`.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -20,7 +24,8 @@ const MAX_DEPTH: usize = 64;
 /// The parser's whole numbers have 64 bits.
 const MAX_DIGITS: usize = 19;
 
-/// An expression whose references begin with the whole name of a value: `var.NAME`, `action.TYPE.NAME` or `self`.
+/// An expression whose references begin with the whole name of a value: `var.NAME`, `action.TYPE.NAME` or
+/// `self`.
 #[derive(Clone)]
 pub struct Expression {
     pub line: usize,
@@ -65,13 +70,13 @@ impl<'t> Source<'t> {
 
     /// Parses the text as a file. The parser limits the nesting.
     pub fn parse(&self, faults: &mut LineFaults) -> Option<Body> {
-        self.text.parse().map_or_else(
-            |error: hcl_edit::parser::Error| {
+        match self.text.parse::<Body>() {
+            Ok(body) => Some(body),
+            Err(error) => {
                 let help = syntax_help(error.line());
                 faults.reject(error.location().line(), format!("invalid HCL: {}{help}", error.message()))
-            },
-            Some,
-        )
+            }
+        }
     }
 
     /// The line on which a part of the text begins.
@@ -80,7 +85,9 @@ impl<'t> Source<'t> {
     }
 
     fn line_or(&self, part: &impl Span, default: usize) -> usize {
-        part.span().map_or(default, |span| self.line_ends.partition_point(|end| *end < span.start) + 1)
+        let Some(span) = part.span() else { return default };
+        let lines_before = self.line_ends.partition_point(|end| *end < span.start);
+        lines_before + 1
     }
 
     /// A part as it is written.
@@ -112,6 +119,7 @@ fn syntax_help(line: &str) -> &'static str {
     }
 }
 
+/// Walks one expression, and collects its references.
 struct Translator<'a> {
     source: &'a Source<'a>,
     faults: &'a mut LineFaults,
@@ -123,19 +131,29 @@ struct Translator<'a> {
 
 impl Translator<'_> {
     fn unsupported<T>(&mut self, what: &str) -> Option<T> {
-        self.faults.reject(self.line, format!("{what} is not supported; docs/scenarios.md lists what is"))
+        self.faults.reject(
+            self.line,
+            format!(
+                "{what} is not supported; docs/reference/earlier-releases.md#hcl-scenarios lists what is"
+            ),
+        )
     }
 
+    /// Translates a nested expression, and keeps track of its line and depth.
     fn expression(&mut self, hcl: &Hcl) -> Option<StepTemplate> {
-        let outer = (self.line, self.depth);
-        (self.line, self.depth) = (self.source.line_or(hcl, self.line), self.depth + 1);
+        let outer_line = self.line;
+        self.line = self.source.line_or(hcl, outer_line);
+        self.depth += 1;
+
         let template = if self.depth > MAX_DEPTH {
             self.faults
                 .reject(self.line, format!("the expression has more than {MAX_DEPTH} levels: simplify it"))
         } else {
             self.translate(hcl)
         };
-        (self.line, self.depth) = outer;
+
+        self.depth -= 1;
+        self.line = outer_line;
         template
     }
 
@@ -173,7 +191,9 @@ impl Translator<'_> {
                     (UnaryOperator::Not, inner) => Some(StepTemplate::Not(Box::new(inner))),
                     (UnaryOperator::Neg, StepTemplate::Literal(Value::Number(number))) => {
                         let text = number.as_str();
-                        self.number(&text.strip_prefix('-').map_or_else(|| format!("-{text}"), str::to_owned))
+                        let negated =
+                            text.strip_prefix('-').map_or_else(|| format!("-{text}"), str::to_owned);
+                        self.number(&negated)
                     }
                     (UnaryOperator::Neg, _) => self.unsupported("the operator `-`"),
                 }
@@ -213,19 +233,29 @@ impl Translator<'_> {
             };
             members.push([name, self.expression(value.expr())?]);
         }
-        let named = members.iter().map(|[name, value]| match name {
-            StepTemplate::Literal(Value::String(name)) => Some((name.as_str().to_owned(), value.clone())),
-            _ => None,
-        });
-        // Evaluation reports a repeated name.
-        let named = named.collect::<Option<BTreeMap<_, _>>>().filter(|named| named.len() == members.len());
-        Some(named.map_or(StepTemplate::ComputedObject(members), StepTemplate::Object))
+
+        let mut by_name = BTreeMap::new();
+        for [name, value] in &members {
+            if let StepTemplate::Literal(Value::String(name)) = name {
+                by_name.insert(name.as_str().to_owned(), value.clone());
+            }
+        }
+
+        // Computed names are only known at evaluation, which also reports a repeated name.
+        let has_distinct_literal_names = by_name.len() == members.len();
+        if has_distinct_literal_names {
+            Some(StepTemplate::Object(by_name))
+        } else {
+            Some(StepTemplate::ComputedObject(members))
+        }
     }
 
+    /// Translates a path such as `var.hosts[0].name`.
     fn traversal(&mut self, traversal: &Traversal) -> Option<StepTemplate> {
         let Hcl::Variable(root) = &traversal.expr else {
             return self.unsupported("access to a part of a value that is not a reference");
         };
+
         let index = |index: u64| Segment::Index(usize::try_from(index).unwrap_or(usize::MAX));
         let mut path = vec![Segment::Key(root.value().as_str().to_owned())];
         for operator in &traversal.operators {
@@ -243,9 +273,12 @@ impl Translator<'_> {
                 }
             });
         }
+
         Some(self.reference(path))
     }
 
+    /// Notes a reference. A leading `var.NAME` or `action.TYPE.NAME` becomes one segment, because values are
+    /// stored under these whole names.
     fn reference(&mut self, path: Vec<Segment>) -> StepTemplate {
         let joined = match path.as_slice() {
             [Segment::Key(root), Segment::Key(name), rest @ ..] if root == "var" => {
@@ -258,6 +291,7 @@ impl Translator<'_> {
         };
         let joined = joined.map(|(name, rest)| [&[Segment::Key(name)], rest].concat());
         let reference = StepReference { path: joined.unwrap_or(path) };
+
         self.references.push((self.line, reference.clone()));
         StepTemplate::Reference(reference)
     }
@@ -289,13 +323,18 @@ impl Translator<'_> {
             Some(Element::Interpolation(interpolation)) => interpolation.strip,
             _ => Strip::None,
         };
+
         let mut parts = Vec::new();
         for (at, element) in elements.iter().enumerate() {
             parts.push(match element {
                 Element::Literal(text) => {
-                    let text = text.value().as_str();
-                    let text = if strip(at.checked_sub(1)).strip_end() { text.trim_start() } else { text };
-                    let text = if strip(at.checked_add(1)).strip_start() { text.trim_end() } else { text };
+                    let mut text = text.value().as_str();
+                    if strip(at.checked_sub(1)).strip_end() {
+                        text = text.trim_start();
+                    }
+                    if strip(at.checked_add(1)).strip_start() {
+                        text = text.trim_end();
+                    }
                     StepTemplate::Literal(text.into())
                 }
                 Element::Interpolation(interpolation) => self.expression(&interpolation.expr)?,
@@ -305,9 +344,11 @@ impl Translator<'_> {
                 }
             });
         }
-        Some(match parts.len() {
-            0 | 1 => parts.pop().unwrap_or_else(|| StepTemplate::Literal("".into())),
-            _ => StepTemplate::Text(parts),
-        })
+
+        match parts.len() {
+            0 => Some(StepTemplate::Literal("".into())),
+            1 => parts.pop(),
+            _ => Some(StepTemplate::Text(parts)),
+        }
     }
 }

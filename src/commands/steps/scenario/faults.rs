@@ -1,4 +1,4 @@
-//! The errors and warnings about a file, which are collected so that all of them can be shown at once.
+//! The errors and warnings about an HCL file, which are collected so that all of them can be shown at once.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -9,7 +9,7 @@ use quartermaster_runtime::cli::out::say;
 use crate::commands::steps::StepsError;
 use crate::commands::steps::record::RunSecrets;
 
-/// Each has a line, from 1, and a text that contains no values, which may be secret.
+/// Faults in the order of their lines, which count from 1. Their texts quote no values, which may be secret.
 #[derive(Debug, Default)]
 pub struct LineFaults {
     pub errors: BTreeSet<(usize, String)>,
@@ -33,9 +33,13 @@ impl LineFaults {
 
     /// All errors in one line; `None` if there are none.
     pub fn summary(&self) -> Option<String> {
-        let each: Vec<String> =
+        if self.errors.is_empty() {
+            return None;
+        }
+
+        let texts: Vec<String> =
             self.errors.iter().map(|(line, what)| format!("line {line}: {what}")).collect();
-        (!each.is_empty()).then(|| each.join("; "))
+        Some(texts.join("; "))
     }
 
     /// Prints and removes all errors and warnings. Fails if there were errors.
@@ -46,6 +50,7 @@ impl LineFaults {
                 secrets.mask(what).lines().map(|line| printable(line.as_bytes())).collect();
             say(&format!("{}:{line}: {}\n", file.display(), lines.join("\n")));
         }
+
         if errors.is_empty() { Ok(()) } else { Err(StepsError::Faults) }
     }
 }

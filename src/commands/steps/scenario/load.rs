@@ -1,10 +1,16 @@
 //! Loads a scenario with the values of its variables and the configurations and schemas of its providers.
+//!
+//! This lies between `read.rs`, which parses the HCL, and `check.rs`, which checks the actions. The providers
+//! are converted to a [`Config`], so that they are checked and started like those of a YAML file.
+//!
+//! A *scenario* is an HCL file of actions. *Providers* are the programs that execute them, and each declares
+//! its settings and actions in a *schema*.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use futures::future::join_all;
-use quartermaster_kit::provider::Value;
+use quartermaster_kit::provider::{Members, Value};
 use quartermaster_runtime::config::Severity;
 use zeroize::Zeroizing;
 
@@ -12,7 +18,7 @@ use super::ScenarioArgs;
 use super::document::Scenario;
 use super::faults::LineFaults;
 use super::read::read;
-use super::values::{EvaluatedAttrs, Values, known_members};
+use super::values::{EvaluatedAttrs, Values, known_members, mask_secrets};
 use crate::commands::provider::{cached_schema, explained};
 use crate::commands::steps::StepsError;
 use crate::commands::steps::record::RunSecrets;
@@ -22,6 +28,8 @@ use crate::config::{Config, load_providers};
 /// Maximum size of a scenario or a file of variables.
 pub const MAX_BYTES: usize = 16 << 20;
 /// The settings of a provider whose default is different in a scenario: the section, the key and the value.
+/// As in the earlier releases for which scenarios were written, providers inherit the environment and get
+/// values in the old encoding.
 const DEFAULTS: [(&str, &str, &str); 2] = [("env", "mode", "inherit"), ("compat", "values", "legacy")];
 
 /// A scenario whose providers can be started, unless there are errors in `faults`.
@@ -55,11 +63,12 @@ impl Loaded {
         mut faults: LineFaults,
         secrets: &RunSecrets,
     ) -> Result<Self, StepsError> {
-        known_members(&variables, secrets);
+        mask_secrets(&variables, secrets);
         let mut values = Values::default();
         for (name, variable) in &variables {
             values.insert(format!("var.{name}"), variable.clone());
         }
+
         let file = std::path::absolute(file).map_err(|source| StepsError::Read(file.to_owned(), source))?;
         let config = settings(&scenario, &file, &mut faults);
         let schemas = match &config {
@@ -70,15 +79,18 @@ impl Loaded {
             faults.report(&file, secrets)?;
             return Err(StepsError::Faults);
         };
+
         for (name, provider) in &scenario.providers {
-            let Some((settings, schema)) = config.providers.get_mut(name).zip(schemas.get(name)) else {
-                continue;
-            };
+            let Some(settings) = config.providers.get_mut(name) else { continue };
+            let Some(schema) = schemas.get(name) else { continue };
+
             let line = provider.config_line.unwrap_or(provider.line);
             let attrs =
                 values.attributes(&provider.config, &schema.config, line, folder_of(&file), &mut faults);
             settings.config.0 = known_members(&attrs, secrets);
         }
+
+        // Set last, because the configuration of a provider must not refer to actions.
         values.has_actions = true;
         Ok(Self { scenario, file, variables, values, config, schemas, faults })
     }
@@ -98,13 +110,15 @@ pub(crate) fn read_scenario(file: &Path, name: Option<&str>) -> Result<Scenario,
     let mut faults = LineFaults::default();
     let scenario = read(&read_text(file)?, name, &mut faults);
     let reported = faults.report(file, &RunSecrets::default());
+
     if scenario.is_none() && is_yaml(file) {
         return Err(StepsError::Input(format!(
             "{} is not an HCL file: use `quartermaster steps` for YAML",
             file.display()
         )));
     }
-    reported.and(scenario.ok_or(StepsError::Faults))
+    reported?;
+    scenario.ok_or(StepsError::Faults)
 }
 
 /// Reads a text file, which may contain secrets.
@@ -113,18 +127,16 @@ pub(crate) fn read_text(file: &Path) -> Result<Zeroizing<String>, StepsError> {
         .map_err(|source| StepsError::Read(file.to_owned(), source))
 }
 
-/// Reads `required_providers` like the section `providers` of a configuration. Returns `None` if it has errors.
+/// Reads `required_providers` like the section `providers` of a configuration. Returns `None` if it has
+/// errors.
 fn settings(scenario: &Scenario, file: &Path, faults: &mut LineFaults) -> Option<Config> {
-    let entries = scenario.providers.iter().map(|(name, provider)| {
-        let mut settings = provider.settings.clone();
-        for (section, key, value) in DEFAULTS {
-            if let Value::Object(section) = settings.entry(section.to_owned()).or_insert_with(Value::empty) {
-                section.entry(key.to_owned()).or_insert_with(|| value.into());
-            }
-        }
-        (name.as_str(), settings.into())
-    });
+    let entries = scenario
+        .providers
+        .iter()
+        .map(|(name, provider)| (name.as_str(), with_defaults(provider.settings.clone())));
     let loaded = load_providers(&Zeroizing::new(Value::object(entries).to_json()), file);
+
+    // Report each fault at the line of its provider in the HCL file.
     for fault in loaded.faults.list() {
         let key = fault.key.as_deref().unwrap_or_default();
         let key = key.strip_prefix("providers.").unwrap_or(key);
@@ -137,7 +149,19 @@ fn settings(scenario: &Scenario, file: &Path, faults: &mut LineFaults) -> Option
             Severity::Warning => faults.warning(line, what),
         }
     }
-    loaded.config.filter(|_| loaded.faults.may_start())
+
+    if loaded.faults.may_start() { loaded.config } else { None }
+}
+
+/// Adds those [`DEFAULTS`] that a provider's settings don't have.
+fn with_defaults(mut settings: Members) -> Value {
+    for (section, key, value) in DEFAULTS {
+        let section = settings.entry(section.to_owned()).or_insert_with(Value::empty);
+        if let Value::Object(section) = section {
+            section.entry(key.to_owned()).or_insert_with(|| value.into());
+        }
+    }
+    settings.into()
 }
 
 /// Asks all providers for their schemas. Returns `None` if one of them fails.
@@ -146,6 +170,7 @@ async fn schemas(scenario: &Scenario, config: &Config, faults: &mut LineFaults) 
         let settings = provider.with_environment();
         (name, provider, cached_schema(&settings, provider.is_probed_by_describe()).await)
     });
+
     let mut schemas = BTreeMap::new();
     for (name, provider, answer) in join_all(asked).await {
         let line = scenario.providers.get(name).map_or(1, |provider| provider.line);
@@ -168,5 +193,6 @@ async fn schemas(scenario: &Scenario, config: &Config, faults: &mut LineFaults) 
             }
         }
     }
+
     (schemas.len() == config.providers.len()).then_some(schemas)
 }

@@ -1,8 +1,12 @@
-//! `quartermaster plan`, `apply` and `undo`, for scenarios in HCL files (docs/scenarios.md).
+//! `quartermaster plan`, `apply` and `undo`, for scenarios in HCL files
+//! (docs/reference/earlier-releases.md#hcl-scenarios).
 //!
-//! `read.rs` turns a file into a `Scenario`, `load.rs` adds its variables and providers, and `check.rs` checks and
-//! orders its actions. `apply.rs` translates each action to a step when its turn comes. The steps are executed, recorded and undone
-//! by the code of `quartermaster steps`.
+//! `read.rs` turns a file into a `Scenario`, `load.rs` adds its variables and providers, and `check.rs`
+//! checks and orders its actions. `apply.rs` translates each action to a step when its turn comes. The steps
+//! are executed, recorded and undone by the code of `quartermaster steps`.
+//!
+//! A *scenario* lists actions for *providers*, programs that act on other systems such as DNS. It is the
+//! older form of the *steps* in a YAML configuration, so these commands are hidden.
 
 mod apply;
 mod check;
@@ -76,7 +80,8 @@ pub struct PlanArgs {
 pub struct ApplyArgs {
     #[command(flatten)]
     input: ScenarioArgs,
-    /// If an action fails: start no other, continue with those that do not depend on it, or undo the finished ones
+    /// If an action fails: start no other, continue with those that do not depend on it, or undo the finished
+    /// ones
     #[arg(long, value_enum, default_value_t = OnFailure::Stop)]
     on_failure: OnFailure,
     /// What happens to the finished actions after SIGINT or SIGTERM
@@ -129,6 +134,7 @@ pub fn run(command: &ScenarioCommand) -> Exit {
             "note: `quartermaster {name}` is an old form; for YAML steps, use `quartermaster steps {name}`\n"
         ));
     };
+
     steps::exit(actix_rt::System::new().block_on(async {
         match command {
             ScenarioCommand::Plan(args) => {
@@ -141,16 +147,20 @@ pub fn run(command: &ScenarioCommand) -> Exit {
             }
             ScenarioCommand::Undo(args) => {
                 note("undo");
-                let (key, variables) = (args.record_key.clone(), args.variables.clone());
-                undo(&args.undo, UndoOptions { key, variables, view: Arc::new(ScenarioView::default()) })
-                    .await
+                let options = UndoOptions {
+                    key: args.record_key.clone(),
+                    variables: args.variables.clone(),
+                    view: Arc::new(ScenarioView::default()),
+                };
+                undo(&args.undo, options).await
             }
         }
     }))
 }
 
-/// Whether the providers of a run are in a scenario. With `is_replaced`, the file isn't the recorded one, and may be a YAML file
-/// to which the scenario was converted.
+/// Whether the providers of a run are in a scenario. With `is_replaced`, the file isn't the recorded one, and
+/// may be a YAML file to which the scenario was converted.
 pub(crate) fn is_scenario(file: &Path, header: &RunHeader, is_replaced: bool) -> bool {
-    header.scenario.is_some() && !(is_replaced && load::is_yaml(file))
+    let is_converted = is_replaced && load::is_yaml(file);
+    header.scenario.is_some() && !is_converted
 }

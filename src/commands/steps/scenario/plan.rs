@@ -1,4 +1,9 @@
-//! `quartermaster plan`: shows what a scenario would do, as text or JSON.
+//! `quartermaster plan`: shows what an HCL scenario would do, as text or JSON.
+//!
+//! Nothing is executed, so a value that depends on the output of an action is shown by its type.
+//!
+//! A *scenario* lists actions for provider programs. An action is undone by its *teardown*, a call that the
+//! scenario names, or else by the call that its provider returns.
 
 use std::fmt::Write as _;
 
@@ -19,6 +24,7 @@ pub async fn plan(args: &PlanArgs) -> Result<Exit, StepsError> {
     let secrets = RunSecrets::default();
     let mut loaded = Loaded::from_args(&args.input, &secrets).await?;
     let plan = check(&mut loaded, &secrets)?;
+
     let name = &loaded.scenario.name;
     let text = if args.json {
         to_json(name, &plan, &secrets).to_json() + "\n"
@@ -32,6 +38,7 @@ pub async fn plan(args: &PlanArgs) -> Result<Exit, StepsError> {
 fn to_text(name: &str, plan: &Plan) -> String {
     let count = plan.actions.len();
     let mut out = format!("scenario {name}: {count} action{}\n", if count == 1 { "" } else { "s" });
+
     for (number, PlannedAction { action, provider, schema, after, attrs }) in (1..).zip(&plan.actions) {
         let after = if after.is_empty() {
             String::new()
@@ -40,10 +47,12 @@ fn to_text(name: &str, plan: &Plan) -> String {
         };
         // Writing to a string can't fail.
         let _ = writeln!(out, "\n{number}. action.{} ({provider}){after}", action.step);
+
         let width = attrs.keys().map(|name| name.chars().count()).max().unwrap_or_default();
         for (name, attr) in attrs {
             let _ = writeln!(out, "   {name:width$} = {}", value_text(attr));
         }
+
         let _ = match (&action.teardown, schema.returns_undo) {
             (Some(teardown), _) => writeln!(out, "   undone by {}", teardown.kind),
             (None, Some(true)) => writeln!(out, "   undone as the provider specifies"),
@@ -51,6 +60,7 @@ fn to_text(name: &str, plan: &Plan) -> String {
             (None, None) => writeln!(out, "   undone if the provider specifies how"),
         };
     }
+
     if !plan.outputs.is_empty() {
         out.push_str("\noutputs\n");
     }
@@ -82,25 +92,33 @@ fn partial_text(value: &PartialValue) -> String {
 }
 
 fn to_json(name: &str, plan: &Plan, secrets: &RunSecrets) -> Value {
-    let shown = |evaluated: &Evaluated| {
-        Value::object([match &evaluated.value {
-            _ if evaluated.is_secret => ("sensitive", true.into()),
-            PartialValue::Known(value) => ("value", secrets.mask_value(value)),
-            unknown => ("unknown", secrets.mask(&unknown.ty().to_string()).into()),
-        }])
-    };
-    let steps = plan.actions.iter().map(|PlannedAction { action, provider, after, attrs, .. }| {
-        let members = [
-            ("step", action.step.as_str().into()),
-            ("provider", provider.as_str().into()),
-            ("action", action.kind.as_str().into()),
-            ("line", u64::try_from(action.line).unwrap_or(u64::MAX).into()),
-            ("after", after.iter().map(|step| Value::from(step.as_str())).collect()),
-            ("attrs", attrs.iter().map(|(name, attr)| (name, shown(attr))).collect()),
-        ];
-        let teardown = action.teardown.as_ref().map(|teardown| ("teardown", teardown.kind.as_str().into()));
-        Value::object(members.into_iter().chain(teardown))
-    });
-    let outputs = plan.outputs.iter().map(|(name, output)| (name, shown(output))).collect();
-    Value::object([("scenario", name.into()), ("steps", steps.collect()), ("outputs", outputs)])
+    let steps = plan.actions.iter().map(|planned| action_json(planned, secrets)).collect();
+    let outputs = plan.outputs.iter().map(|(name, output)| (name, value_json(output, secrets))).collect();
+    Value::object([("scenario", name.into()), ("steps", steps), ("outputs", outputs)])
+}
+
+fn action_json(planned: &PlannedAction, secrets: &RunSecrets) -> Value {
+    let PlannedAction { action, provider, after, attrs, .. } = planned;
+    let members = [
+        ("step", action.step.as_str().into()),
+        ("provider", provider.as_str().into()),
+        ("action", action.kind.as_str().into()),
+        ("line", u64::try_from(action.line).unwrap_or(u64::MAX).into()),
+        ("after", after.iter().map(|step| Value::from(step.as_str())).collect()),
+        ("attrs", attrs.iter().map(|(name, attr)| (name, value_json(attr, secrets))).collect()),
+    ];
+    let teardown = action.teardown.as_ref().map(|teardown| ("teardown", teardown.kind.as_str().into()));
+    Value::object(members.into_iter().chain(teardown))
+}
+
+/// An object with one member: `sensitive`, `value`, or `unknown` with the type.
+fn value_json(evaluated: &Evaluated, secrets: &RunSecrets) -> Value {
+    if evaluated.is_secret {
+        return Value::object([("sensitive", true.into())]);
+    }
+
+    match &evaluated.value {
+        PartialValue::Known(value) => Value::object([("value", secrets.mask_value(value))]),
+        unknown => Value::object([("unknown", secrets.mask(&unknown.ty().to_string()).into())]),
+    }
 }

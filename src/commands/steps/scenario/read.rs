@@ -1,4 +1,9 @@
-//! Reads the blocks of a scenario. Whatever isn't supported is refused with its name and line.
+//! Reads the blocks of an HCL file into a [`Scenario`]; `read_action.rs` has the part for actions.
+//!
+//! Whatever isn't supported is refused with its name and line. Reading continues after an error, so that one
+//! run shows all of them: a method that returns `None` has added its reason to the [`LineFaults`].
+//!
+//! A *scenario* lists actions, the *providers* (programs) that execute them, input variables and outputs.
 
 use std::collections::BTreeSet;
 
@@ -18,6 +23,7 @@ pub fn read(text: &str, name: Option<&str>, faults: &mut LineFaults) -> Option<S
     for attribute in reader.attributes(&body, &["scenario"]) {
         reader.unknown(attribute, "outside of a scenario", "");
     }
+
     let block = reader.choose(&body, name)?;
     reader.scenario(block)
 }
@@ -28,11 +34,13 @@ pub struct Reader<'a> {
 }
 
 impl Reader<'_> {
+    /// Finds the `scenario` block with this name, or the only one.
     fn choose<'b>(&mut self, body: &'b Body, name: Option<&str>) -> Option<&'b Block> {
         let label = |block: &'b Block| block.labels.first().map_or("", BlockLabel::as_str);
         let names = body.get_blocks("scenario").map(label).collect::<Vec<_>>().join(", ");
         let mut found =
             body.get_blocks("scenario").filter(|block| name.is_none_or(|name| label(block) == name));
+
         let (line, what) = match (found.next(), found.next(), name) {
             (Some(only), None, _) => return Some(only),
             (_, Some(second), None) => (
@@ -53,18 +61,27 @@ impl Reader<'_> {
     fn scenario(&mut self, block: &Block) -> Option<Scenario> {
         let [name] = self.labels(block, "one name")?;
         let mut scenario = Scenario { name, ..Scenario::default() };
+
         let body = &block.body;
         for attribute in
             self.attributes(body, &["required_providers", "provider", "variable", "action", "output"])
         {
+            // Both attributes are checked, but not used.
             match attribute.key.as_str() {
                 "description" => drop(self.text(attribute)),
                 "tags" => drop(self.expression(attribute)),
                 _ => self.unknown(attribute, "in a scenario", "description, tags"),
             }
         }
-        body.get_blocks("required_providers").for_each(|block| self.required(block, &mut scenario));
-        body.get_blocks("provider").for_each(|block| self.provider(block, &mut scenario));
+
+        // A `provider` block needs its entry of `required_providers`, wherever that is in the file.
+        for block in body.get_blocks("required_providers") {
+            self.required_providers(block, &mut scenario);
+        }
+        for block in body.get_blocks("provider") {
+            self.provider(block, &mut scenario);
+        }
+
         let mut names = BTreeSet::new();
         for block in body.blocks() {
             let kind = block.ident.as_str();
@@ -74,18 +91,22 @@ impl Reader<'_> {
                 "output" => scenario.outputs.extend(self.output(block)),
                 _ => continue,
             }
+
             let name = block.labels.iter().map(BlockLabel::as_str).collect::<Vec<_>>().join(".");
-            if !names.insert((kind, name.clone())) {
+            let is_new = names.insert((kind, name.clone()));
+            if !is_new {
                 self.faults.error(self.source.line(block), repeated(kind, &name));
             }
         }
+
         Some(scenario)
     }
 
-    fn required(&mut self, block: &Block, scenario: &mut Scenario) {
+    fn required_providers(&mut self, block: &Block, scenario: &mut Scenario) {
         self.labels::<0>(block, "no name");
         for attribute in self.attributes(&block.body, &[]) {
-            let (line, name) = (self.source.line(attribute), attribute.key.as_str());
+            let line = self.source.line(attribute);
+            let name = attribute.key.as_str();
             let Some(value) = self.constant(attribute) else { continue };
             let Value::Object(settings) = value else {
                 self.faults.error(line, format!("the provider `{name}` needs {{ source = \"exec:PATH\" }}"));
@@ -97,16 +118,21 @@ impl Reader<'_> {
                     format!("`config` is not supported here: write a block `provider \"{name}\"`"),
                 );
             }
+
             let provider = Provider { line, settings, config: Attributes::new(), config_line: None };
-            if scenario.providers.insert(name.to_owned(), provider).is_some() {
+            let earlier = scenario.providers.insert(name.to_owned(), provider);
+            if earlier.is_some() {
                 self.faults.error(line, repeated("provider", name));
             }
         }
     }
 
+    /// Reads a `provider` block, which has the configuration of a required provider.
     fn provider(&mut self, block: &Block, scenario: &mut Scenario) {
         let Some([name]) = self.labels(block, "one name") else { return };
-        let (line, config) = (self.source.line(block), self.expressions(&block.body));
+        let line = self.source.line(block);
+        let config = self.expressions(&block.body);
+
         match scenario.providers.get_mut(&name) {
             None => self.faults.error(line, not_required(&name)),
             Some(Provider { config_line: Some(first), .. }) => {
@@ -115,7 +141,10 @@ impl Reader<'_> {
                     format!("the provider `{name}` is already configured in line {first}: merge the blocks"),
                 );
             }
-            Some(provider) => (provider.config, provider.config_line) = (config, Some(line)),
+            Some(provider) => {
+                provider.config = config;
+                provider.config_line = Some(line);
+            }
         }
     }
 
@@ -123,6 +152,7 @@ impl Reader<'_> {
         let [name] = self.labels(block, "one name")?;
         let mut variable =
             Variable { line: self.source.line(block), ty: Type::Any, default: None, sensitive: false };
+
         for attribute in self.attributes(&block.body, &[]) {
             match attribute.key.as_str() {
                 "type" => match self.source.text_of(&attribute.value).trim().parse() {
@@ -142,7 +172,9 @@ impl Reader<'_> {
 
     fn output(&mut self, block: &Block) -> Option<Output> {
         let [name] = self.labels(block, "one name")?;
-        let (mut value, mut sensitive) = (None, false);
+
+        let mut value = None;
+        let mut sensitive = false;
         for attribute in self.attributes(&block.body, &[]) {
             match attribute.key.as_str() {
                 "value" => value = self.expression(attribute),
@@ -151,6 +183,7 @@ impl Reader<'_> {
                 _ => self.unknown(attribute, "in an output", "value, description, sensitive"),
             }
         }
+
         if !block.body.has_attribute("value") {
             self.faults.error(
                 self.source.line(block),
@@ -182,10 +215,13 @@ impl Reader<'_> {
 
     /// All attributes of a body without blocks.
     pub fn expressions(&mut self, body: &Body) -> Attributes {
-        let attributes = self.attributes(body, &[]).into_iter();
-        attributes
-            .filter_map(|attribute| Some((attribute.key.as_str().to_owned(), self.expression(attribute)?)))
-            .collect()
+        let mut expressions = Attributes::new();
+        for attribute in self.attributes(body, &[]) {
+            if let Some(expression) = self.expression(attribute) {
+                expressions.insert(attribute.key.as_str().to_owned(), expression);
+            }
+        }
+        expressions
     }
 
     pub fn expression(&mut self, attribute: &Attribute) -> Option<Expression> {
@@ -204,12 +240,12 @@ impl Reader<'_> {
         expected: &str,
         convert: impl FnOnce(&Value) -> Option<T>,
     ) -> Option<T> {
-        convert(&self.constant(attribute)?).or_else(|| {
-            self.faults.reject(
-                self.source.line(attribute),
-                format!("`{}` must be {expected}", attribute.key.as_str()),
-            )
-        })
+        let converted = convert(&self.constant(attribute)?);
+        if converted.is_none() {
+            let what = format!("`{}` must be {expected}", attribute.key.as_str());
+            self.faults.error(self.source.line(attribute), what);
+        }
+        converted
     }
 
     fn text(&mut self, attribute: &Attribute) -> Option<String> {
@@ -230,13 +266,17 @@ impl Reader<'_> {
             );
             return self.faults.reject(line, what);
         }
-        let labels = labels.try_into().ok();
-        labels.or_else(|| {
-            self.faults.reject(line, format!("the block `{}` needs {expected}", block.ident.as_str()))
-        })
+
+        if labels.len() != N {
+            return self
+                .faults
+                .reject(line, format!("the block `{}` needs {expected}", block.ident.as_str()));
+        }
+        labels.try_into().ok()
     }
 }
 
+/// The end of a message about something unsupported: what may be used in its place.
 fn known(names: &str) -> String {
     if names.is_empty() { ": remove it".to_owned() } else { format!("; known: {names}") }
 }

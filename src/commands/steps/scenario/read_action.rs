@@ -1,4 +1,10 @@
-//! Reads the `action` blocks of a scenario.
+//! Reads the `action "TYPE" "NAME"` blocks of an HCL scenario.
+//!
+//! `provider`, `depends_on` and the block `lifecycle` say how the action is run: its timeout, its retries,
+//! and the *teardown* that undoes it. All other attributes are for the provider. Errors are collected in the
+//! [`Reader`].
+//!
+//! The *provider* is the program that executes the action, and an action's *step* is its name, `TYPE.NAME`.
 
 use std::time::Duration;
 
@@ -8,7 +14,7 @@ use quartermaster_providers::steps::{StepRetry, StepTemplate};
 use quartermaster_runtime::duration::parse_duration;
 
 use super::document::{Action, Attributes, Teardown};
-use super::expression::name_of;
+use super::expression::{Expression, name_of};
 use super::read::Reader;
 
 const MAX_ATTEMPTS: u32 = 100;
@@ -28,13 +34,19 @@ impl Reader<'_> {
             attempts: 1,
             retry: StepRetry::DEFAULT,
         };
+
         for attribute in self.attributes(&block.body, &["lifecycle"]) {
             match attribute.key.as_str() {
                 "provider" => action.provider = self.provider_name(attribute),
                 "depends_on" => action.depends_on = self.depends_on(attribute).unwrap_or_default(),
-                name => action.attrs.extend(self.expression(attribute).map(|value| (name.to_owned(), value))),
+                name => {
+                    if let Some(value) = self.expression(attribute) {
+                        action.attrs.insert(name.to_owned(), value);
+                    }
+                }
             }
         }
+
         if let Some(lifecycle) = self.single(&block.body, "lifecycle") {
             self.lifecycle(&lifecycle.body, &mut action);
         }
@@ -60,21 +72,21 @@ impl Reader<'_> {
             StepTemplate::Literal(Value::String(name)) => name,
             _ => "",
         };
+
         if !is_name(name) {
             return self.faults.reject(value.line, "`provider` must be a name from `required_providers`");
         }
         Some((value.line, name.to_owned()))
     }
 
+    /// The line and the step of each item of `depends_on`.
     fn depends_on(&mut self, attribute: &Attribute) -> Option<Vec<(usize, String)>> {
         let value = self.expression(attribute)?;
-        let is_whole = |item: &StepTemplate| matches!(item, StepTemplate::Reference(reference) if reference.path.len() == 1);
-        let is_list = matches!(&value.template, StepTemplate::List(items) if items.iter().all(is_whole));
-        let steps = value.names().map(|(line, name)| Some((line, name.strip_prefix("action.")?.to_owned())));
-        let steps = steps.collect::<Option<_>>().filter(|_| is_list);
-        steps.or_else(|| {
-            self.faults.reject(value.line, "`depends_on` must be a list of actions: [action.TYPE.NAME]")
-        })
+        let steps = listed_steps(&value);
+        if steps.is_none() {
+            self.faults.error(value.line, "`depends_on` must be a list of actions: [action.TYPE.NAME]");
+        }
+        steps
     }
 
     fn lifecycle(&mut self, body: &Body, action: &mut Action) {
@@ -84,14 +96,21 @@ impl Reader<'_> {
                 _ => self.unknown(attribute, "in `lifecycle`", "timeout"),
             }
         }
-        body.get_blocks("retry").for_each(|block| self.retry(&block.body, action));
+
+        for block in body.get_blocks("retry") {
+            self.retry(&block.body, action);
+        }
+
         if let Some(block) = self.single(body, "teardown") {
-            let label = block
-                .is_labeled()
-                .then(|| self.labels(block, "at most one name, that of an action"))
-                .flatten();
+            // Without a label, the teardown is an action of the same type.
+            let label = if block.is_labeled() {
+                self.labels::<1>(block, "at most one name, that of an action")
+            } else {
+                None
+            };
             let kind = label.map_or_else(|| action.kind.clone(), |[kind]| kind);
-            let (line, attrs) = (self.source.line(block), self.expressions(&block.body));
+            let line = self.source.line(block);
+            let attrs = self.expressions(&block.body);
             action.teardown = Some(Teardown { line, kind, attrs });
         }
     }
@@ -101,29 +120,15 @@ impl Reader<'_> {
         for attribute in self.attributes(body, &[]) {
             match attribute.key.as_str() {
                 "attempts" => {
-                    let attempts = self.converted(
-                        attribute,
-                        &format!("a whole number from 1 to {MAX_ATTEMPTS}"),
-                        |value| {
-                            u32::try_from(value.as_u64()?)
-                                .ok()
-                                .filter(|attempts| (1..=MAX_ATTEMPTS).contains(attempts))
-                        },
-                    );
-                    action.attempts = attempts.unwrap_or(1);
+                    let expected = format!("a whole number from 1 to {MAX_ATTEMPTS}");
+                    action.attempts = self.converted(attribute, &expected, to_attempts).unwrap_or(1);
                 }
                 "codes" => {
-                    retry.codes = self.converted(
-                        attribute,
-                        "a list such as [\"unavailable\", \"rate_limited\"]",
-                        |value| {
-                            value
-                                .as_list()?
-                                .iter()
-                                .map(|code| code.as_str().map(ErrorCode::from_wire))
-                                .collect()
-                        },
-                    );
+                    let expected = "a list such as [\"unavailable\", \"rate_limited\"]";
+                    retry.codes = self.converted(attribute, expected, |value| {
+                        let codes = value.as_list()?;
+                        codes.iter().map(|code| code.as_str().map(ErrorCode::from_wire)).collect()
+                    });
                 }
                 "base" => retry.base = self.duration(attribute).unwrap_or(retry.base),
                 "max" => retry.max = self.duration(attribute).unwrap_or(retry.max),
@@ -135,4 +140,25 @@ impl Reader<'_> {
     fn duration(&mut self, attribute: &Attribute) -> Option<Duration> {
         self.converted(attribute, "a duration such as \"30s\"", |value| parse_duration(value.as_str()?).ok())
     }
+}
+
+/// The steps in a list such as `[action.TYPE.NAME]`, with their lines. `None` for any other expression.
+fn listed_steps(list: &Expression) -> Option<Vec<(usize, String)>> {
+    let StepTemplate::List(items) = &list.template else { return None };
+    if !items.iter().all(is_whole_reference) {
+        return None;
+    }
+
+    list.names().map(|(line, name)| Some((line, name.strip_prefix("action.")?.to_owned()))).collect()
+}
+
+/// Whether this refers to a value itself, and not to a part of it. A whole name such as `action.TYPE.NAME` is
+/// one segment of the path.
+fn is_whole_reference(template: &StepTemplate) -> bool {
+    matches!(template, StepTemplate::Reference(reference) if reference.path.len() == 1)
+}
+
+fn to_attempts(value: &Value) -> Option<u32> {
+    let attempts = u32::try_from(value.as_u64()?).ok()?;
+    (1..=MAX_ATTEMPTS).contains(&attempts).then_some(attempts)
 }

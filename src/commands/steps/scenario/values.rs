@@ -1,4 +1,11 @@
 //! The values to which expressions refer, and the evaluation of attributes against their declarations.
+//!
+//! The same code serves the plan of an HCL scenario and its run. In a plan, only the types of the actions'
+//! outputs are known, so every result is a [`PartialValue`]. A result is secret if anything that it refers to
+//! is.
+//!
+//! A *scenario* lists actions for provider programs, which declare the attributes and outputs of each. In a
+//! `teardown`, the call that undoes an action, `self` stands for the outputs of that action.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -23,9 +30,14 @@ pub struct Evaluated {
 
 pub type EvaluatedAttrs = BTreeMap<String, Evaluated>;
 
+/// Masks the known values of the secret attributes from now on.
+pub(super) fn mask_secrets(attrs: &EvaluatedAttrs, secrets: &RunSecrets) {
+    secrets.add(attrs.values().filter(|attr| attr.is_secret).filter_map(|attr| attr.value.known()));
+}
+
 /// The attributes whose values are known. The secret ones are masked from now on.
 pub(crate) fn known_members(attrs: &EvaluatedAttrs, secrets: &RunSecrets) -> Members {
-    secrets.add(attrs.values().filter(|attr| attr.is_secret).filter_map(|attr| attr.value.known()));
+    mask_secrets(attrs, secrets);
     attrs.iter().filter_map(|(name, attr)| Some((name.clone(), attr.value.known()?.clone()))).collect()
 }
 
@@ -66,19 +78,22 @@ impl Values {
         declared: Option<&AttrSchema>,
         outputs: Option<Members>,
     ) {
+        let value = match (outputs, declared) {
+            (Some(outputs), _) => PartialValue::Known(outputs.into()),
+            (None, Some(declared)) => PartialValue::Unknown(declared.ty.clone()),
+            (None, None) => {
+                self.without_outputs.insert(name);
+                return;
+            }
+        };
+
         let is_secret = declared.is_some_and(|declared| declared.sensitive);
-        let known = outputs.map(|outputs| PartialValue::Known(outputs.into()));
-        if let Some(value) =
-            known.or_else(|| declared.map(|declared| PartialValue::Unknown(declared.ty.clone())))
-        {
-            self.insert(name, Evaluated { value, is_secret });
-        } else {
-            self.without_outputs.insert(name);
-        }
+        self.insert(name, Evaluated { value, is_secret });
     }
 
+    /// Evaluates an expression. Returns `None` after adding its errors to `faults`.
     pub fn evaluate(&self, expression: &Expression, faults: &mut LineFaults) -> Option<Evaluated> {
-        // Also in the branch of a condition that isn't taken.
+        // Check every reference first, because evaluation skips the branch of a condition that isn't taken.
         let mut is_complete = true;
         for (line, reference) in &expression.references {
             if !self.scope.roots.contains_key(name_of(reference)) {
@@ -86,8 +101,12 @@ impl Values {
                 is_complete = false;
             }
         }
+        if !is_complete {
+            return None;
+        }
+
         let is_secret = expression.names().any(|(_, name)| self.secret.contains(name));
-        match is_complete.then(|| expression.template.evaluate(&self.scope))? {
+        match expression.template.evaluate(&self.scope) {
             Ok(value) => Some(Evaluated { value, is_secret }),
             Err(errors) => {
                 for error in errors {
@@ -122,6 +141,7 @@ impl Values {
                 );
             }
         };
+
         let known = self.scope.roots.keys().filter_map(|known| known.strip_prefix(root)?.strip_prefix('.'));
         match near(rest, known) {
             Some(nearest) => format!("there is no {kind} `{rest}`; did you mean `{nearest}`?"),
@@ -129,8 +149,8 @@ impl Values {
         }
     }
 
-    /// Evaluates the attributes of the block in this line, converts them to their declared types, and adds the defaults. Relative
-    /// paths begin at `folder`. The result is incomplete if there are errors.
+    /// Evaluates the attributes of the block in this line, converts them to their declared types, and adds
+    /// the defaults. Relative paths begin at `folder`. The result is incomplete if there are errors.
     pub fn attributes(
         &self,
         given: &Attributes,
@@ -141,31 +161,32 @@ impl Values {
     ) -> EvaluatedAttrs {
         let mut evaluated = EvaluatedAttrs::new();
         let mut known = Members::new();
-        // The declarations of the attributes that are known or not given. Of the others, only the type can be checked.
+        // The declarations of the attributes that are known or not given. Of the others, only the type can be
+        // checked.
         let mut checkable = declared.clone();
+
         for (name, expression) in given {
             let attr = declared.get(name);
             if let Some(why) = attr.and_then(|attr| attr.deprecated.as_ref()) {
                 faults.warning(expression.line, format!("`{name}` is deprecated: {why}"));
             }
+
             let Some(mut found) = self.evaluate(expression, faults) else {
                 checkable.remove(name);
                 continue;
             };
-            if let (None, Some(attr)) = (found.value.known(), attr) {
+            if found.value.known().is_none()
+                && let Some(attr) = attr
+            {
                 checkable.remove(name);
-                for mut error in found.value.check(&attr.ty).err().unwrap_or_default() {
-                    error.path.0.insert(0, Segment::Key(name.clone()));
-                    faults.error(expression.line, error.to_string());
-                }
-                if matches!(found.value, PartialValue::Unknown(_)) && attr.ty != Type::Any {
-                    found.value = PartialValue::Unknown(attr.ty.clone());
-                }
+                check_type(name, &mut found.value, &attr.ty, expression.line, faults);
             } else {
+                // An undeclared attribute goes here even if its value is unknown, so that `check` reports it.
                 known.insert(name.clone(), found.value.known().cloned().unwrap_or_default());
             }
             evaluated.insert(name.clone(), found);
         }
+
         absolute_paths(declared, &mut known, folder);
         match checkable.check(&known) {
             Ok(checked) => {
@@ -180,10 +201,26 @@ impl Values {
                 }
             }
         }
+
         for (name, found) in &mut evaluated {
             found.is_secret |= declared.get(name).is_some_and(|attr| attr.sensitive);
         }
         evaluated
+    }
+}
+
+/// Checks an attribute that isn't fully known against its declared type. A wholly unknown one takes that
+/// type.
+fn check_type(name: &str, value: &mut PartialValue, ty: &Type, line: usize, faults: &mut LineFaults) {
+    if let Err(errors) = value.check(ty) {
+        for mut error in errors {
+            error.path.0.insert(0, Segment::Key(name.to_owned()));
+            faults.error(line, error.to_string());
+        }
+    }
+
+    if matches!(value, PartialValue::Unknown(_)) && *ty != Type::Any {
+        *value = PartialValue::Unknown(ty.clone());
     }
 }
 

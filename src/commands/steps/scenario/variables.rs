@@ -1,5 +1,10 @@
-//! The values of variables. `--var` takes precedence over `--var-file`, then come the environment, the record of a run, and the
-//! default.
+//! Finds the values of an HCL scenario's variables, and checks them against their types.
+//!
+//! `--var` takes precedence over `--var-file`. Then come the environment, for an undo the record of the run,
+//! and the default.
+//!
+//! A *scenario* is a file of actions that `apply` runs. The *record* is the log of that run, and has the
+//! values of all variables that are not sensitive.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -10,7 +15,7 @@ use secrecy::{ExposeSecret as _, SecretString};
 use zeroize::Zeroizing;
 
 use super::document::{Scenario, Variable};
-use super::expression::Source;
+use super::expression::{Expression, Source};
 use super::faults::LineFaults;
 use super::load::{MAX_BYTES, read_text};
 use super::read::Reader;
@@ -27,13 +32,21 @@ pub struct VariableArgs {
     /// The value of a variable. Other users can see command lines, so put secrets in a file or in QM_VAR_NAME
     #[arg(long, value_name = "NAME=VALUE")]
     var: Vec<SecretString>,
-    /// A file with `name = value` lines, or a JSON object if its name ends in .json. Later files take precedence
+    /// A file with `name = value` lines, or a JSON object if its name ends in .json. Later files take
+    /// precedence
     #[arg(long, value_name = "FILE")]
     var_file: Vec<PathBuf>,
 }
 
-/// The values that were given by name, each with where it was given.
-type Given = BTreeMap<String, (String, Value)>;
+/// A value whose type isn't checked yet.
+struct GivenValue {
+    /// Where it was given, for messages.
+    from: String,
+    value: Value,
+}
+
+/// The given values by the names of their variables.
+type Given = BTreeMap<String, GivenValue>;
 
 /// What an undo knows and needs.
 #[derive(Debug, Clone, Copy)]
@@ -44,87 +57,108 @@ pub struct Resumed<'a> {
 }
 
 impl VariableArgs {
-    /// The values of the variables by name. Missing values and invalid defaults are added to `faults`; of those variables, only
-    /// the type is known.
+    /// The values of the variables by name. Missing values and invalid defaults are added to `faults`; of
+    /// those variables, only the type is known.
     pub(super) fn resolve(
         &self,
         scenario: &Scenario,
         resumed: Option<Resumed<'_>>,
         faults: &mut LineFaults,
     ) -> Result<EvaluatedAttrs, StepsError> {
-        let recorded = resumed.iter().flat_map(|resumed| &resumed.recorded.values);
-        let mut given: Given =
-            recorded.map(|(name, value)| (name.clone(), ("the record".to_owned(), value.clone()))).collect();
+        let mut given = Given::new();
+        if let Some(resumed) = resumed {
+            for (name, value) in &resumed.recorded.values {
+                given
+                    .insert(name.clone(), GivenValue { from: "the record".to_owned(), value: value.clone() });
+            }
+        }
         given.extend(self.given(scenario)?);
-        let (mut values, mut errors) = (EvaluatedAttrs::new(), Vec::new());
-        let is_needed = |name: &String| resumed.is_none_or(|resumed| resumed.needed.contains(name));
-        for (name, variable) in scenario.variables.iter().filter(|(name, _)| is_needed(name)) {
+
+        let mut values = EvaluatedAttrs::new();
+        let mut errors = Vec::new();
+        for (name, variable) in &scenario.variables {
+            let is_needed = resumed.is_none_or(|resumed| resumed.needed.contains(name));
+            if !is_needed {
+                continue;
+            }
+
+            // A recorded value that can't be decrypted may have differed from the default.
             let is_lost = resumed.is_some_and(|resumed| resumed.recorded.lost.contains(name));
             let value = match (given.remove(name), &variable.default) {
-                (Some((from, value)), _) => validate(&variable.ty, &value).map_or_else(
-                    |found| {
+                (Some(GivenValue { from, value }), _) => match validate(&variable.ty, &value) {
+                    Ok(value) => Some(value),
+                    Err(found) => {
                         let why = ValidationError::join(&found);
                         errors
                             .push(format!("{from}: the variable `{name}` is of type {}: {why}", variable.ty));
                         None
-                    },
-                    Some,
-                ),
+                    }
+                },
                 (None, _) if is_lost => missing(name, variable, "cannot be read from the record", faults),
                 (None, None) => missing(name, variable, "has no value and no default", faults),
-                (None, Some(default)) => constant(default, faults).and_then(|value| {
-                    let invalid = |found: Vec<_>| {
-                        faults.reject(
-                            default.line,
-                            format!("the default of `{name}`: {}", ValidationError::join(&found)),
-                        )
-                    };
-                    validate(&variable.ty, &value).map_or_else(invalid, Some)
-                }),
+                (None, Some(default)) => default_value(name, &variable.ty, default, faults),
             };
+
             let value = value.map_or_else(|| PartialValue::Unknown(variable.ty.clone()), PartialValue::Known);
             values.insert(name.clone(), Evaluated { value, is_secret: variable.sensitive });
         }
+
         if errors.is_empty() { Ok(values) } else { Err(StepsError::Usage(errors.join("\n"))) }
     }
 
     /// The values from the environment, the files and the command line.
     fn given(&self, scenario: &Scenario) -> Result<Given, StepsError> {
-        let declared = |from: &str, name: &str| {
-            scenario.variables.get(name).ok_or_else(|| {
-                let known: Vec<&str> = scenario.variables.keys().map(String::as_str).collect();
-                let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
-                StepsError::Usage(format!(
-                    "{from}: there is no variable `{}`; known: {known}",
-                    name.escape_debug()
-                ))
-            })
-        };
         let mut given = Given::new();
         for (name, variable) in &scenario.variables {
             let from = format!("{PREFIX}{name}");
             let Some(text) = std::env::var_os(&from) else { continue };
             let text =
                 text.into_string().map_err(|_| StepsError::Usage(format!("{from} is not valid UTF-8")))?;
-            given.insert(name.clone(), (from, from_text(&variable.ty, &Zeroizing::new(text))));
+            let value = from_text(&variable.ty, &Zeroizing::new(text));
+            given.insert(name.clone(), GivenValue { from, value });
         }
+
         for file in &self.var_file {
-            for (from, name, value) in from_file(file)? {
-                declared(&from, &name)?;
-                given.insert(name, (from, value));
+            for (name, value) in from_file(file)? {
+                declared(scenario, &value.from, &name)?;
+                given.insert(name, value);
             }
         }
+
         for argument in &self.var {
             let Some((name, text)) = argument.expose_secret().split_once('=') else {
                 return Err(StepsError::Usage("--var needs NAME=VALUE".to_owned()));
             };
-            let value = from_text(&declared("--var", name)?.ty, text);
-            given.insert(name.to_owned(), ("--var".to_owned(), value));
+            let variable = declared(scenario, "--var", name)?;
+            let value = from_text(&variable.ty, text);
+            given.insert(name.to_owned(), GivenValue { from: "--var".to_owned(), value });
         }
+
         Ok(given)
     }
 }
 
+/// The declaration of a variable for which `from` has a value.
+fn declared<'s>(scenario: &'s Scenario, from: &str, name: &str) -> Result<&'s Variable, StepsError> {
+    if let Some(variable) = scenario.variables.get(name) {
+        return Ok(variable);
+    }
+
+    let known: Vec<&str> = scenario.variables.keys().map(String::as_str).collect();
+    let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
+    Err(StepsError::Usage(format!("{from}: there is no variable `{}`; known: {known}", name.escape_debug())))
+}
+
+fn default_value(name: &str, ty: &Type, default: &Expression, faults: &mut LineFaults) -> Option<Value> {
+    let value = constant(default, faults)?;
+    match validate(ty, &value) {
+        Ok(value) => Some(value),
+        Err(errors) => faults
+            .reject(default.line, format!("the default of `{name}`: {}", ValidationError::join(&errors))),
+    }
+}
+
+/// Reports a variable without a value, and returns `None`.
 fn missing(name: &str, variable: &Variable, why: &str, faults: &mut LineFaults) -> Option<Value> {
     let options = if variable.sensitive { "--var-file" } else { "--var or --var-file" };
     faults.reject(variable.line, format!("the variable `{name}` {why}: set {PREFIX}{name}, or use {options}"))
@@ -137,38 +171,55 @@ fn from_text(ty: &Type, text: &str) -> Value {
         Type::Any => text.trim_start().starts_with(['[', '{', '"']),
         _ => true,
     };
-    let evaluate = || {
-        // What isn't an expression is a string, which the check of its type then accepts or reports.
-        let unreported = &mut LineFaults::default();
-        constant(&Source::new(text).expression(&text.parse().ok()?, unreported)?, unreported)
-    };
-    is_expression.then(evaluate).flatten().unwrap_or_else(|| text.into())
+    if is_expression && let Some(value) = parse_constant(text) {
+        return value;
+    }
+
+    // What isn't an expression is a string, which the check of its type then accepts or reports.
+    text.into()
 }
 
-/// Reads a file of variables. Returns the position, the name and the value of each.
-fn from_file(file: &Path) -> Result<Vec<(String, String, Value)>, StepsError> {
-    let (text, shown) = (read_text(file)?, file.display());
-    if file.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("json")) {
-        let why = match Value::from_json(&text, &LIMITS) {
-            Ok(Value::Object(members)) => {
-                return Ok(members
-                    .into_iter()
-                    .map(|(name, value)| (shown.to_string(), name, value))
-                    .collect());
-            }
-            Ok(other) => format!("it is {}", other.kind()),
-            Err(error) => error.to_string(),
-        };
-        return Err(StepsError::Usage(format!("{shown} must contain a JSON object: {why}")));
-    }
+/// Evaluates `text` as an HCL expression without references. Errors are not reported.
+fn parse_constant(text: &str) -> Option<Value> {
+    let mut unreported = LineFaults::default();
+    let expression = Source::new(text).expression(&text.parse().ok()?, &mut unreported)?;
+    constant(&expression, &mut unreported)
+}
+
+/// Reads a file of variables. Returns the name and the value of each.
+fn from_file(file: &Path) -> Result<Vec<(String, GivenValue)>, StepsError> {
+    let text = read_text(file)?;
+    let is_json = file.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("json"));
+    if is_json { from_json(&text, file) } else { from_hcl(&text, file) }
+}
+
+fn from_json(text: &str, file: &Path) -> Result<Vec<(String, GivenValue)>, StepsError> {
+    let shown = file.display();
+    let invalid = |why: String| StepsError::Usage(format!("{shown} must contain a JSON object: {why}"));
+    let members = match Value::from_json(text, &LIMITS) {
+        Ok(Value::Object(members)) => members,
+        Ok(other) => return Err(invalid(format!("it is {}", other.kind()))),
+        Err(error) => return Err(invalid(error.to_string())),
+    };
+
+    let values =
+        members.into_iter().map(|(name, value)| (name, GivenValue { from: shown.to_string(), value }));
+    Ok(values.collect())
+}
+
+fn from_hcl(text: &str, file: &Path) -> Result<Vec<(String, GivenValue)>, StepsError> {
+    let shown = file.display();
     let mut faults = LineFaults::default();
-    let mut reader = Reader { source: Source::new(&text), faults: &mut faults };
+    let mut reader = Reader { source: Source::new(text), faults: &mut faults };
     let body = reader.source.parse(reader.faults).unwrap_or_default();
-    let values = reader.attributes(&body, &[]).into_iter().filter_map(|attribute| {
+
+    let mut values = Vec::new();
+    for attribute in reader.attributes(&body, &[]) {
+        let Some(value) = reader.constant(attribute) else { continue };
         let from = format!("{shown}:{}", reader.source.line(attribute));
-        Some((from, attribute.key.as_str().to_owned(), reader.constant(attribute)?))
-    });
-    let values = values.collect();
+        values.push((attribute.key.as_str().to_owned(), GivenValue { from, value }));
+    }
+
     let invalid = |_| StepsError::Usage(format!("{shown} must contain lines such as `name = \"value\"`"));
     faults.report(file, &RunSecrets::default()).map_err(invalid)?;
     Ok(values)

@@ -1,4 +1,10 @@
 //! The lines that `quartermaster apply` and `undo` print, as text or as JSON objects that begin with `event`.
+//!
+//! These commands for HCL scenarios get the same [`RunEvent`]s as `quartermaster steps`, but keep their own
+//! wording and JSON members, on which scripts rely.
+//!
+//! Each action of a scenario runs as a *step*, a call to a provider program. A *record* is a change of a
+//! step's state that was written to the run's file, and the *ledger* is the resulting state of all steps.
 
 use std::fmt::Write as _;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -14,18 +20,21 @@ use crate::commands::steps::undo::NOTHING_TO_UNDO;
 
 /// Shown in place of a secret value.
 pub(crate) const SENSITIVE: &str = "(sensitive)";
-/// Each line has a status of `steps undo`, a tab, and the value that scripts expect from `undo --json` in its place.
+/// Each line has a status of `steps undo`, a tab, and the value that scripts expect from `undo --json` in its
+/// place.
 const UNDO_STATUSES: &str = include_str!("undo_statuses.tsv");
 
 #[derive(Debug, Default)]
 pub struct ScenarioView(Mutex<CurrentCall>);
 
-/// Only one call is in progress at a time.
+/// What later lines need to know about the call in progress. There is only one at a time.
 #[derive(Debug, Default)]
 struct CurrentCall {
+    /// When an undo was sent.
     began: Option<Instant>,
     /// The recorded error of its last attempt.
     failure: Option<String>,
+    /// The last error, with the details and the standard error that the record lacks.
     error: Option<CallError>,
 }
 
@@ -42,12 +51,9 @@ pub(crate) fn emit(output: &RunOutput, event: &str, members: &[(&str, Value)], t
 /// Shows an event about a step. Its text is the label, the action and `rest`.
 pub(crate) fn emit_step(output: &RunOutput, event: &str, step: &str, members: &[(&str, Value)], rest: &str) {
     let label = if event == "undo_failed" { "not undone" } else { event };
-    emit(
-        output,
-        event,
-        &[&[("step", step.into())], members].concat(),
-        &format!("{label} action.{step}{rest}"),
-    );
+    let mut all = vec![("step", Value::from(step))];
+    all.extend_from_slice(members);
+    emit(output, event, &all, &format!("{label} action.{step}{rest}"));
 }
 
 impl ScenarioView {
@@ -67,14 +73,20 @@ impl ScenarioView {
         let call = self.call().error.take();
         let detail = call.as_ref().and_then(|call| call.error.detail.as_ref());
         let error = detail.map_or_else(|| error.to_owned(), |detail| format!("{error}: {detail}"));
-        let stderr = call
-            .map(|call| call.stderr.iter().map(|line| Value::from(line.as_str())).collect::<Vec<_>>())
-            .unwrap_or_default();
-        let lines = stderr.iter().filter_map(Value::as_str);
-        let rest = lines.fold(format!(": {error}"), |text, line| text + "\n  stderr: " + line);
+        let lines = call.map(|call| call.stderr).unwrap_or_default();
+
+        let mut rest = format!(": {error}");
+        for line in &lines {
+            rest.push_str("\n  stderr: ");
+            rest.push_str(line);
+        }
+
+        let stderr: Vec<Value> = lines.iter().map(|line| Value::from(line.as_str())).collect();
         emit_step(output, "failed", step, &[("error", error.into()), ("stderr", stderr.into())], &rest);
     }
 
+    /// Shows a record that was written. A failed attempt is held back until it is known whether another
+    /// follows.
     fn recorded(&self, output: &RunOutput, record: &LedgerRecord, ledger: &Ledger) {
         let mut call = self.call();
         match record {
@@ -87,6 +99,7 @@ impl ScenarioView {
             LedgerRecord::Ok { step, ms, .. } => {
                 emit_step(output, "ok", step, &[("ms", (*ms).into())], &format!(" ({ms}ms)"));
             }
+            // A step that is skipped with a reason had invalid attributes, and `apply` shows it as failed.
             LedgerRecord::Skipped { step, why: None } => emit_step(output, "skipped", step, &[], ""),
             LedgerRecord::Undoing { why } => {
                 call.failure = None;
@@ -120,18 +133,7 @@ impl RunView for ScenarioView {
     fn show(&self, event: RunEvent<'_>, output: &RunOutput) {
         match event {
             RunEvent::Recorded { record, ledger, .. } => self.recorded(output, record, ledger),
-            RunEvent::Progress { step, progress: Progress { done, total, message, .. } } => {
-                let members = [
-                    ("done", done.map(Value::from)),
-                    ("total", total.map(Value::from)),
-                    ("message", message.map(Value::from)),
-                ];
-                let members: Vec<_> =
-                    members.into_iter().filter_map(|(name, value)| Some((name, value?))).collect();
-                if output.json {
-                    emit_step(output, "progress", step, &members, "");
-                }
-            }
+            RunEvent::Progress { step, progress } => show_progress(output, step, progress),
             RunEvent::CallFailed(error) => self.call().error = Some(error.clone()),
             RunEvent::Permanent(StepEntry { step, provider, .. }) => {
                 warn(
@@ -145,22 +147,41 @@ impl RunView for ScenarioView {
             }
             RunEvent::NothingToUndo(why) => end(output, NOTHING_TO_UNDO, why),
             RunEvent::End { status, why, .. } => {
-                why.inspect(|why| warn(output, why));
+                if let Some(why) = why {
+                    warn(output, why);
+                }
                 end(output, status, status);
             }
         }
     }
 }
 
+/// Progress is only shown as JSON, with the members that the provider has sent.
+fn show_progress(output: &RunOutput, step: &str, progress: Progress) {
+    if !output.json {
+        return;
+    }
+
+    let members = [
+        ("done", progress.done.map(Value::from)),
+        ("total", progress.total.map(Value::from)),
+        ("message", progress.message.map(Value::from)),
+    ];
+    let members: Vec<_> = members.into_iter().filter_map(|(name, value)| Some((name, value?))).collect();
+    emit_step(output, "progress", step, &members, "");
+}
+
 fn warn(output: &RunOutput, what: &str) {
     emit(output, "warning", &[("what", what.into())], &format!("warning: {what}"));
 }
 
+/// Shows the last line of a command.
 pub fn end(output: &RunOutput, status: &str, text: &str) {
     let expected = UNDO_STATUSES.lines().find_map(|line| line.strip_prefix(status)?.strip_prefix('\t'));
     emit(output, "end", &[("status", expected.unwrap_or(status).into())], text);
 }
 
+/// The action of a step's undo call with this index.
 fn undo_action(entry: &StepEntry, index: usize) -> Option<&str> {
     match &entry.state {
         EntryState::Done(_, undos) | EntryState::Failed { undo: undos, .. } => {

@@ -1,6 +1,13 @@
 //! `quartermaster-lab figures`: the figures of docs/performance.md, in one run.
+//!
+//! Each row provisions emulated servers, by default with the configuration of `quartermaster init`. With it,
+//! the provisioner starts with a few servers at a time, and speeds up as its login `fleet` sees them running
+//! (*staging*). A `proven` run provisions other servers first, so that it measures full speed.
+
+mod builds;
 
 use std::io::Write as _;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use quartermaster_runtime::exit::Exit;
@@ -11,6 +18,8 @@ use super::{BenchPrograms, BenchRun, BenchSetting, Children, RunFigures, Staging
 use crate::program;
 use crate::stage::{NatsServerArg, ProgressView, StageError, block_on, until_interrupted, work_dir};
 
+/// What decides a server's configuration, the built-in rules or a program. Each pair is the value for
+/// `BenchSetting::helper` and the name in the table.
 const HELPERS: [(&str, &str); 3] =
     [("rules", "rules"), ("python", "Python helper"), ("exec", "shell helper")];
 
@@ -20,6 +29,17 @@ pub struct FiguresArgs {
     /// Also measure the Choria Provisioner; {config} and {choria_config} are replaced by its files
     #[arg(long, value_name = "CMD")]
     against: Option<String>,
+    /// Also measure this older `quartermaster`, in the tables certificates, instances and memory
+    #[arg(long, value_name = "PROGRAM", value_parser = existing_program)]
+    older: Option<PathBuf>,
+    /// The tables to measure
+    #[arg(
+        long,
+        value_name = "TABLE,...",
+        value_delimiter = ',',
+        default_value = "init,fleets,certificates,instances,memory"
+    )]
+    tables: Vec<FigureTable>,
     /// The smallest fleet. The others have 10 and 50 times as many servers
     #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u16).range(1..=1000))]
     servers: u16,
@@ -30,6 +50,39 @@ pub struct FiguresArgs {
     nats_server: NatsServerArg,
 }
 
+#[derive(Debug, Clone, Copy, clap::ValueEnum)]
+enum FigureTable {
+    Init,
+    Fleets,
+    Certificates,
+    Instances,
+    Memory,
+}
+
+impl FiguresArgs {
+    /// The smallest fleet with the settings of `init`.
+    fn setting(&self, helper: &str) -> BenchSetting {
+        BenchSetting {
+            servers: self.servers.into(),
+            connections: 1,
+            instances: 1,
+            brokers: 1,
+            workers: 4,
+            helper: helper.to_owned(),
+            network: "init".to_owned(),
+            staging: StagingMode::Fleet,
+            timeout: Duration::from_mins(10),
+            ..BenchSetting::default()
+        }
+    }
+}
+
+/// The absolute path, because the program is started in another directory.
+fn existing_program(path: &str) -> Result<PathBuf, String> {
+    let program = std::path::absolute(path).ok().filter(|program| program.is_file());
+    program.ok_or_else(|| "it is not a file; give the path of the program `quartermaster`".to_owned())
+}
+
 /// Measures, and prints Markdown.
 pub fn run(args: &FiguresArgs) -> Exit {
     match words("--against", args.against.as_deref(), &["{config}", "{choria_config}"]) {
@@ -37,6 +90,7 @@ pub fn run(args: &FiguresArgs) -> Exit {
             let [provisioner, lab] =
                 ["quartermaster", "quartermaster-lab"].map(|name| program(name).map_err(StageError::Program));
             let programs = BenchPrograms {
+                has_init: false,
                 provisioner: provisioner?,
                 lab: lab?,
                 nats_server: args.nats_server.find().await?,
@@ -65,23 +119,28 @@ struct Tables {
 
 impl Tables {
     async fn print(&mut self, args: &FiguresArgs, against: Option<&[String]>) -> Result<(), StageError> {
-        let (versions, servers) = (Versions::of(&self.programs, None), usize::from(args.servers));
-        print(&format!("{}\n{}, {}\n", MachineInfo::here().line(), versions.quartermaster, versions.broker));
-        let new = |helper: &str| BenchSetting {
-            servers,
-            connections: 1,
-            instances: 1,
-            brokers: 1,
-            workers: 4,
-            helper: helper.to_owned(),
-            network: "init".to_owned(),
-            staging: StagingMode::Fleet,
-            timeout: Duration::from_mins(10),
-            ..BenchSetting::default()
-        };
+        let versions = Versions::of(&self.programs, None);
+        print(&format!("{}\n{}, {}", MachineInfo::here().line(), versions.quartermaster, versions.broker));
+
+        for table in &args.tables {
+            print("");
+            match table {
+                FigureTable::Init => self.print_init(args, against).await?,
+                FigureTable::Fleets => self.print_fleets(args).await?,
+                FigureTable::Certificates => self.print_certificates(args, against).await?,
+                FigureTable::Instances => self.print_instances(args).await?,
+                FigureTable::Memory => self.print_memory(args).await?,
+            }
+        }
+        Ok(())
+    }
+
+    async fn print_init(&mut self, args: &FiguresArgs, against: Option<&[String]>) -> Result<(), StageError> {
+        let servers = args.servers;
         print(&format!(
             "| {servers} servers | seconds until all serve | servers a minute | processor time | peak memory |\n|---|---|---|---|---|"
         ));
+        // The time until all serve includes the slow start. The other columns are from the run at full speed.
         let row = |name: &str, first: &RunFigures, rate: &RunFigures| {
             let (cpu, memory) = (rate.provisioner.cpu_s + rate.helpers_cpu_s, rate.provisioner.peak_rss_mib);
             print(&format!(
@@ -91,16 +150,23 @@ impl Tables {
         };
         for (helper, name) in HELPERS {
             let (first, proven) = (
-                self.measure(&new(helper), None).await?,
-                self.measure(&BenchSetting { proven: true, ..new(helper) }, None).await?,
+                self.measure(&args.setting(helper), None).await?,
+                self.measure(&BenchSetting { proven: true, ..args.setting(helper) }, None).await?,
             );
             row(&format!("Quartermaster, {name}"), &first, &proven);
         }
+        // The Choria Provisioner has neither rules nor staging, so one run for each helper is enough.
         for (helper, name) in HELPERS.into_iter().skip(1).filter(|_| against.is_some()) {
-            let only = self.measure(&new(helper), against).await?;
+            let only = self.measure(&args.setting(helper), against).await?;
             row(&format!("Choria Provisioner, {name}"), &only, &only);
         }
-        let many = BenchSetting { servers: 10 * servers, proven: true, ..new("rules") };
+        Ok(())
+    }
+
+    async fn print_fleets(&mut self, args: &FiguresArgs) -> Result<(), StageError> {
+        let servers = usize::from(args.servers);
+        let many = BenchSetting { servers: 10 * servers, proven: true, ..args.setting("rules") };
+        // Each row has its name, its number of runs and its setting.
         let rows = [
             ("as `init` writes", args.runs, many.clone()),
             (
@@ -108,6 +174,7 @@ impl Tables {
                 args.runs,
                 BenchSetting { staging: StagingMode::Off, ..many.clone() },
             ),
+            // The provisioner also checks each machine's host key, which the machines prove without delay.
             ("with admission", args.runs, BenchSetting { admission: Some(Duration::ZERO), ..many.clone() }),
             (
                 "three instances on three brokers",
@@ -125,7 +192,7 @@ impl Tables {
             }
         }
         print(
-            "\n| servers | settings | runs | servers a minute | processor time for one | peak memory |\n|---|---|---|---|---|---|",
+            "| servers | settings | runs | servers a minute | processor time for one | peak memory |\n|---|---|---|---|---|---|",
         );
         for ((name, count, setting), runs) in rows.iter().zip(&runs) {
             let median = |figure: fn(&RunFigures) -> f64| Spread::of(runs.iter().map(figure)).median;
@@ -139,14 +206,24 @@ impl Tables {
         Ok(())
     }
 
-    /// One run. It is an error unless every server is configured once and comes back.
     async fn measure(
         &mut self,
         setting: &BenchSetting,
         other: Option<&[String]>,
     ) -> Result<RunFigures, StageError> {
+        self.measure_with(&self.programs.clone(), setting, other).await
+    }
+
+    /// One run. It is an error unless every server comes back and, if we measure Quartermaster rather than
+    /// the `other` provisioner, is configured only once.
+    async fn measure_with(
+        &mut self,
+        programs: &BenchPrograms,
+        setting: &BenchSetting,
+        other: Option<&[String]>,
+    ) -> Result<RunFigures, StageError> {
         let ((dir, _temporary), mut view) = (work_dir(None)?, ProgressView::new(setting.servers as u64));
-        let mut run = BenchRun { programs: &self.programs, setting, other, dir: &dir, view: &mut view };
+        let mut run = BenchRun { programs, setting, other, dir: &dir, view: &mut view };
         let setup = run.stage(&mut self.children).await?;
         let figures = run.measure(&setup, &mut self.children).await;
         self.children.stop().await;

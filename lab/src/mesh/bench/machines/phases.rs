@@ -1,0 +1,363 @@
+//! The phases of `bench-mesh`, and the processor time that each program uses in them.
+//!
+//! A *mesh* fills files on machines with values from the broker and secrets from the `vault`. Here all
+//! machines are in the group `@web`, and get *modules* (sets of files); the file of `app` has the value
+//! `title` and a password. A module is *applied* once its files are written. `serve` lets machines join and
+//! runs *rollouts*, which give a change to a few machines at a time; `--now` skips that.
+#![expect(clippy::disallowed_types, reason = "compares the times of files")]
+
+use std::path::Path;
+use std::time::{Duration, Instant, SystemTime};
+
+use rustix::process::Signal;
+use serde_json::Value;
+use tokio::process::Command;
+use tokio::time::sleep;
+
+use super::MeshBenchArgs;
+use super::results::{MeshRun, cell};
+use super::site::{ExpectedFile, INVITATION, SiteSize};
+use crate::mesh::cli::ProgressLog;
+use crate::mesh::fleet::{EmulatedMachines, FleetMesh};
+use crate::stage::{ChildProcess, StageError, Usage};
+
+/// Number of machines in one process, so that it needs no more than about 10,000 open files.
+const PER_PROCESS: usize = 1_000;
+/// Number of modules, of all its machines together, that one process starts with.
+const MODULES_PER_PROCESS: usize = 4_000;
+const PROGRAMS: [&str; 4] = ["broker", "vault", "serve", "machines"];
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// The machines have finished their work when they have stored nothing in the broker for this long.
+const SETTLED: Duration = Duration::from_secs(1);
+/// `status` is repeated, because the kernel counts processor time in steps of 10 ms.
+const STATUS_RUNS: u32 = 3;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub(super) enum MeshPhase {
+    /// All machines join and get their files
+    Join,
+    /// A value changes for all machines
+    Change,
+    /// A value changes for one machine
+    One,
+    /// Nothing changes
+    Idle,
+    /// An operator runs `status`
+    Status,
+    /// A bad secret is rolled out and back
+    Rollback,
+    /// The brokers stand still, and all machines must recover by themselves
+    Stall,
+}
+
+/// Seconds of processor time by program.
+type ProcessorTimes = Vec<(&'static str, f64)>;
+
+pub(super) struct Measurement<'a> {
+    mesh: FleetMesh,
+    size: SiteSize,
+    names: Vec<String>,
+    run: &'a mut MeshRun,
+    log: ProgressLog,
+    /// The phase whose processor time is being counted, and the times at its start.
+    counted: Option<(&'static str, ProcessorTimes)>,
+    /// The machines with a `title` of their own, which a change for the group doesn't reach.
+    singled_out: Vec<String>,
+    changes: u32,
+}
+
+impl<'a> Measurement<'a> {
+    pub fn new(mesh: FleetMesh, size: SiteSize, run: &'a mut MeshRun) -> Self {
+        let names = (1..=size.machines).map(|number| format!("web{number}")).collect();
+        let log = ProgressLog::new();
+        log.say(&format!("{} machines", run.title()));
+        Self { mesh, size, names, run, log, counted: None, singled_out: Vec::new(), changes: 0 }
+    }
+
+    pub async fn run_phases(&mut self, args: &MeshBenchArgs, lab: &Path) -> Result<(), StageError> {
+        self.declare().await?;
+        self.join(lab).await?;
+
+        for phase in &args.phases {
+            match phase {
+                MeshPhase::Join => {}
+                MeshPhase::Change => self.change_all().await?,
+                MeshPhase::One => self.change_one().await?,
+                MeshPhase::Idle => self.idle(args.idle).await,
+                MeshPhase::Status => self.status().await?,
+                MeshPhase::Rollback => self.roll_back().await?,
+                MeshPhase::Stall => self.stall(args.stall).await?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the last figures and stops all programs. Those of an unfinished phase get other names, so that
+    /// they are not compared with complete ones.
+    pub async fn finish(mut self, failure: Option<String>) {
+        let mark = if failure.is_some() { "unfinished " } else { "" };
+        if let Some(why) = &failure {
+            self.log.say(why);
+            self.add("unfinished: machines that have joined", self.machines(&self.names).joined() as f64);
+            self.stop_counting(mark, 1);
+        }
+
+        for name in PROGRAMS {
+            let kib: u64 = self.mesh.programs.usages(name).filter_map(|usage| usage.peak_kib).sum();
+            self.add(&format!("{mark}peak memory of {name}, MiB"), kib as f64 / 1024.0);
+        }
+        self.run.unfinished = failure;
+
+        for name in PROGRAMS.into_iter().rev() {
+            self.mesh.kill(name).await;
+        }
+    }
+
+    /// Writes the modules and their values, and assigns them to the group before any machine has joined.
+    async fn declare(&mut self) -> Result<(), StageError> {
+        self.size.write(&self.mesh.dir.join("declared")).map_err(StageError::setup("the modules"))?;
+
+        // The brokers of a cluster first elect a leader.
+        let began = Instant::now();
+        for line in ["status --fail-on services", "vault list --json"] {
+            while self.mesh.run(line).await.is_err() && began.elapsed() < Duration::from_mins(1) {
+                sleep(2 * LOOK_EVERY).await;
+            }
+        }
+        self.mesh.run("vault set own/app/password < good").await?;
+
+        let began = self.start_counting("assign");
+        self.mesh.run("apply declared --now").await?;
+        self.add("assign to the group, s", began.elapsed().as_secs_f64());
+        self.settle().await;
+        self.stop_counting("", 1);
+        Ok(())
+    }
+
+    /// Starts the machines from `web1`, each process when the earlier ones have their files.
+    async fn join(&mut self, lab: &Path) -> Result<(), StageError> {
+        let token = self.mesh.run(&format!("invite web[1-{}]", self.size.machines)).await?;
+        std::fs::write(self.mesh.dir.join(INVITATION), token).map_err(StageError::setup("the invitation"))?;
+        let sent = self.traffic().await;
+        let began = self.start_counting("join");
+
+        let wave = PER_PROCESS.min(MODULES_PER_PROCESS / self.size.modules);
+        let mut joined = Duration::ZERO;
+        for (first, some) in (1_usize..).step_by(wave).zip(self.names.chunks(wave)) {
+            let pattern = format!("web[{first}-{}]", first + some.len() - 1);
+            let mut command = Command::new(lab);
+            command.args(["bench-mesh", "--run-machines", &pattern]).current_dir(&self.mesh.dir);
+            self.mesh.programs.push(ChildProcess::start("machines", command, &self.mesh.dir, false)?);
+
+            let machines = self.machines(some);
+            until(|| machines.joined() == some.len()).await;
+            joined = began.elapsed();
+            wait_for(machines.folders.iter().flat_map(|folder| self.size.first_files(folder))).await;
+        }
+        self.add("all have joined, s", joined.as_secs_f64());
+        self.add("all have their file, s", began.elapsed().as_secs_f64());
+        let sent = self.traffic().await - sent;
+        self.add("traffic until then, MB", sent / 1e6);
+
+        self.settle().await;
+        self.stop_counting("", 1);
+        // These are JetStream consumers.
+        let consumers = self.mesh.broker_figure("/jsz", "consumers").await;
+        self.add("consumers", consumers);
+        Ok(())
+    }
+
+    async fn change_all(&mut self) -> Result<(), StageError> {
+        self.start_counting("change");
+        let seconds = self.change_group().await?;
+        self.add("config value to all files, without a rollout, s", seconds);
+
+        self.settle().await;
+        self.stop_counting("", 1);
+        Ok(())
+    }
+
+    /// Takes the median of nine changes, each for a single machine.
+    async fn change_one(&mut self) -> Result<(), StageError> {
+        self.singled_out = self.names.iter().cycle().take(9).cloned().collect();
+        let mut times = Vec::new();
+        for name in self.singled_out.clone() {
+            times.push(self.change(&name, std::slice::from_ref(&name)).await?);
+        }
+
+        times.sort_by(f64::total_cmp);
+        self.add("config value to one file, median, ms", times.get(4).map_or(f64::NAN, |time| time * 1e3));
+        Ok(())
+    }
+
+    async fn idle(&mut self, seconds: u32) {
+        let sent = self.traffic().await;
+        let before = self.processor_times();
+        sleep(Duration::from_secs(seconds.into())).await;
+
+        let sent = self.traffic().await - sent;
+        self.add("idle traffic, kB/s", sent / 1e3 / f64::from(seconds));
+        for (name, used) in self.used_since(&before).into_iter().take(PROGRAMS.len()) {
+            self.add(&format!("idle {name}, % of a core"), used * 100.0 / f64::from(seconds));
+        }
+    }
+
+    async fn status(&mut self) -> Result<(), StageError> {
+        let began = self.start_counting("status");
+        let mut fewest = usize::MAX;
+        for _ in 0..STATUS_RUNS {
+            fewest = fewest.min(self.applied_machines().await?);
+        }
+
+        self.add("status, s", (began.elapsed() / STATUS_RUNS).as_secs_f64());
+        self.add("status: machines that are applied", fewest as f64);
+        self.stop_counting("", STATUS_RUNS);
+        Ok(())
+    }
+
+    /// The health check of `app` fails if its file contains `bad`, so the rollout restores the old one.
+    async fn roll_back(&mut self) -> Result<(), StageError> {
+        let machines = self.machines(&self.names);
+        let before = machines.files();
+        let began = SystemTime::now();
+
+        self.mesh.run("vault set own/app/password < bad").await?;
+        until(|| !machines.written_after(began).is_empty()).await;
+        until(|| machines.files() == before).await;
+
+        self.add("bad secret: all are restored, s", began.elapsed().unwrap_or_default().as_secs_f64());
+        self.add("bad secret: machines reached", machines.written_after(began).len() as f64);
+        Ok(())
+    }
+
+    /// `status` only reads, so it doesn't help the machines. The change shows that they follow their values
+    /// again.
+    async fn stall(&mut self, seconds: u32) -> Result<(), StageError> {
+        self.start_counting("stall");
+        self.mesh.programs.signal("broker", Signal::STOP);
+        sleep(Duration::from_secs(seconds.into())).await;
+        self.mesh.programs.signal("broker", Signal::CONT);
+
+        let began = Instant::now();
+        while !self.applied_machines().await.is_ok_and(|applied| applied == self.size.machines) {
+            sleep(Duration::from_secs(3)).await;
+        }
+        self.add("stall: all are applied again, s", began.elapsed().as_secs_f64());
+
+        self.change_group().await?;
+        self.add("stall: all have a later change, s", began.elapsed().as_secs_f64());
+        self.settle().await;
+        self.stop_counting("", 1);
+        Ok(())
+    }
+
+    async fn change_group(&mut self) -> Result<f64, StageError> {
+        let reached: Vec<_> =
+            self.names.iter().filter(|name| !self.singled_out.contains(name)).cloned().collect();
+        self.change("@web", &reached).await
+    }
+
+    /// Returns the seconds from the start of the command until the last of these machines has the new value.
+    async fn change(&mut self, target: &str, names: &[String]) -> Result<f64, StageError> {
+        self.changes += 1;
+        let title = format!("change{}", self.changes);
+        let machines = self.machines(names);
+
+        let began = SystemTime::now();
+        self.mesh.run(&format!("config set {target} app title {title} --now")).await?;
+        wait_for(machines.folders.iter().map(|folder| self.size.app_file(folder, &title))).await;
+
+        let last = machines.written_after(began).pop().and_then(|last| last.duration_since(began).ok());
+        Ok(last.map_or(f64::NAN, |time| time.as_secs_f64()))
+    }
+
+    async fn applied_machines(&self) -> Result<usize, StageError> {
+        let status: Value = serde_json::from_str(&self.mesh.run("status --json").await?).unwrap_or_default();
+        let modules = status.pointer("/modules/applied").and_then(Value::as_u64).unwrap_or_default();
+        Ok(usize::try_from(modules).unwrap_or_default() / self.size.modules)
+    }
+
+    /// Waits for what follows the files, such as the machines' reports, so that it counts for the right
+    /// phase.
+    async fn settle(&self) {
+        let mut last = None;
+        loop {
+            let stored = stored_messages(&self.mesh.broker_page("/jsz?accounts=true&streams=true").await);
+            if last.replace(stored) == Some(stored) {
+                return;
+            }
+            sleep(SETTLED).await;
+        }
+    }
+
+    fn machines(&self, names: &[String]) -> EmulatedMachines {
+        EmulatedMachines::elsewhere(&self.mesh.dir, names)
+    }
+
+    /// Bytes of messages from and to the brokers so far, without the protocol's overhead.
+    async fn traffic(&self) -> f64 {
+        self.mesh.broker_figure("/varz", "in_bytes").await
+            + self.mesh.broker_figure("/varz", "out_bytes").await
+    }
+
+    fn processor_times(&self) -> ProcessorTimes {
+        let of =
+            |name: &str| self.mesh.programs.usages(name).map(|usage| usage.cpu.as_secs_f64()).sum::<f64>();
+        let mut times = PROGRAMS.map(|name| (name, of(name))).to_vec();
+
+        // The operator's commands are the only children that end during a phase.
+        let commands = Usage::of(std::process::id()).unwrap_or_default().children_cpu;
+        times.push(("commands", commands.as_secs_f64()));
+        times.push(("all", times.iter().map(|(_, seconds)| seconds).sum()));
+        times
+    }
+
+    fn used_since(&self, before: &[(&str, f64)]) -> ProcessorTimes {
+        let pairs = self.processor_times().into_iter().zip(before);
+        pairs.map(|((name, now), (_, earlier))| (name, now - earlier)).collect()
+    }
+
+    fn start_counting(&mut self, phase: &'static str) -> Instant {
+        self.counted = Some((phase, self.processor_times()));
+        Instant::now()
+    }
+
+    /// Adds the processor times of the phase, for one of its `repeats`. `mark` is a prefix for their names.
+    fn stop_counting(&mut self, mark: &str, repeats: u32) {
+        let Some((phase, before)) = self.counted.take() else { return };
+        for (name, used) in self.used_since(&before) {
+            self.add(&format!("{mark}{phase}: processor time of {name}, s"), used / f64::from(repeats));
+        }
+    }
+
+    fn add(&mut self, what: &str, measured: f64) {
+        self.log.say(&format!("{what}: {}", cell(Some(measured))));
+        self.run.figures.push((what.to_owned(), measured));
+    }
+}
+
+/// How many messages from and for machines were ever stored, according to a broker's page `/jsz`.
+fn stored_messages(page: &Value) -> u64 {
+    let accounts = page.get("account_details").and_then(Value::as_array).into_iter().flatten();
+    let streams = accounts.filter_map(|account| account.get("stream_detail")?.as_array()).flatten();
+    let is_for_machines = |stream: &&Value| {
+        let name = stream.get("name").and_then(Value::as_str).unwrap_or_default();
+        name.starts_with("KV_mesh-provisioner_") || name.starts_with("KV_mesh-config_")
+    };
+    streams.filter(is_for_machines).filter_map(|stream| stream.pointer("/state/last_seq")?.as_u64()).sum()
+}
+
+/// Waits five times as long as each look takes, to leave the cores to the mesh.
+async fn until(is_done: impl Fn() -> bool) {
+    let mut looked = Instant::now();
+    while !is_done() {
+        sleep((5 * looked.elapsed()).clamp(LOOK_EVERY, Duration::from_secs(2))).await;
+        looked = Instant::now();
+    }
+}
+
+async fn wait_for(files: impl Iterator<Item = ExpectedFile>) {
+    for (path, content) in files {
+        until(|| std::fs::read_to_string(&path).is_ok_and(|found| found == content)).await;
+    }
+}
