@@ -39,7 +39,8 @@ bench: build
 # The tables of docs/performance.md. With the Choria Provisioner beside them: make figures AGAINST=/opt/choria-provisioner
 figures: build
 	@QM_NATS_SERVER="$$(tools/get-nats-server)" && export QM_NATS_SERVER && \
-	  "$(TARGET)/release/quartermaster-lab" figures $(if $(AGAINST),--against '$(AGAINST) --config {config} --choria-config {choria_config}')
+	  "$(TARGET)/release/quartermaster-lab" figures $(if $(AGAINST),--against '$(AGAINST) --config {config} --choria-config {choria_config}') \
+	    $(if $(OLDER),--older '$(OLDER)') $(if $(TABLES),--tables '$(TABLES)')
 
 # What people install, into target/packages: a .deb, an .rpm, a tarball with static programs, and the Helm chart.
 package:

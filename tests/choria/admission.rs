@@ -26,11 +26,12 @@ pub struct Machine {
     _processes: Vec<Process>,
 }
 
-pub struct Site {
+/// The network of `init --admission`, with a running broker and provisioner.
+pub struct AdmissionNetwork {
     pub folder: Folder,
 }
 
-impl Site {
+impl AdmissionNetwork {
     pub fn start(option: &str, admission: &str) -> Self {
         require::programs(&["ssh-keygen"]);
         let (mut folder, commands) = (Folder::new(), five_commands());
@@ -160,7 +161,7 @@ impl Site {
 }
 
 fn new_names(option: &str) {
-    let mut site = Site::start(option, ADMISSION);
+    let mut site = AdmissionNetwork::start(option, ADMISSION);
     site.order("quartermaster invite 'web*.example.net' --label role=web > once.json");
     site.order("quartermaster invite 'web*.example.net' --uses 50 --valid-for 2h > valid.json");
     site.order("quartermaster invite 'web*.example.net' --valid-for 1s > expired.json");
@@ -197,7 +198,7 @@ fn new_names(option: &str) {
 }
 
 fn bound_names(option: &str) {
-    let mut site = Site::start(option, ADMISSION);
+    let mut site = AdmissionNetwork::start(option, ADMISSION);
     site.order("quartermaster invite 'web*.example.net' --uses 50 --label role=web > valid.json");
     let [web1, web2, web3] =
         ["web1", "web2", "web3"].map(|name| site.boot("true", name, Shows::Evidence, Some("valid.json")));
@@ -244,7 +245,7 @@ fn bound_names(option: &str) {
 }
 
 fn known_names(option: &str) {
-    let mut site = Site::start(option, "# no admission");
+    let mut site = AdmissionNetwork::start(option, "# no admission");
     let [web1, web2, web3] = [("web1", Shows::Evidence), ("web2", Shows::Nothing), ("web3", Shows::Evidence)]
         .map(|(name, shows)| site.boot("true", name, shows, None));
     assert_eq!(

@@ -1,10 +1,10 @@
-//! Runs the commands of docs/backup.md with real servers, on one instance and on a cluster.
+//! Runs the commands of docs/production.md with real servers, on one instance and on a cluster.
 use quartermaster_testkit::broker::free_port;
 
-use super::admission::{ADMISSION, CONFIG, Shows, Site};
+use super::admission::{ADMISSION, AdmissionNetwork, CONFIG, Shows};
 use super::first_server::five_commands;
 use super::support::PATIENCE;
-use super::support::folder::{Folder, block, blocks};
+use super::support::folder::{Folder, block};
 use super::support::process::Process;
 
 /// Stands for systemd on the machine of one instance.
@@ -59,8 +59,9 @@ impl Service {
 
 fn restore(option: &str, instances: usize) {
     let [back_up, go_on, replace, end_revived, resume, empty] =
-        <[String; 6]>::try_from(blocks("docs/backup.md")).unwrap();
-    let mut site = Site::start(option, ADMISSION);
+        ["tar -czf", "is done", "tar -xzf", "uninvite", "--expiry-unknown", "stop quartermaster\nfind"]
+            .map(|words| block("production", words));
+    let mut site = AdmissionNetwork::start(option, ADMISSION);
     drop(site.folder.processes.pop());
     if instances > 1 {
         site.folder
@@ -81,7 +82,7 @@ fn restore(option: &str, instances: usize) {
 
     let later = site.boot("true", "web3", Shows::Evidence, Some("old.json"));
     site.serves(&later);
-    site.folder.run(&block("removal", "--revoke"));
+    site.folder.run(&block("admission", "--revoke"));
 
     first.stop();
     for other in &mut others {

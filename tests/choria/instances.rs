@@ -113,6 +113,43 @@ fn shared_certificate_renews() {
     second_renews(&mut folder, "ssl/certificate.pem");
 }
 
+fn replies_stay_apart(options: &str, broker_variables: &str) {
+    quartermaster_testkit::require::programs(&["curl"]);
+    let mut folder = two_instances(options);
+    let commands = five_commands();
+    let port = free_port();
+    folder.run(&format!("echo plugin.choria.stats_port = {port} >> broker/broker.conf"));
+    folder.start(&format!("env {broker_variables} {}", commands[1]));
+    folder.start(&format!("quartermaster run --config {SECOND}"));
+    for index in [3, 2, 4] {
+        folder.follow(&commands[index]);
+    }
+
+    // Two instances with two logins each. Those of the client library don't end with `>`.
+    let subjects = eventually_blocking_within(PATIENCE, "the subscriptions", || {
+        let page = folder.run(&format!("curl -sf --noproxy '*' 'http://127.0.0.1:{port}/connz?subs=1'"));
+        let is_for_replies = |text: &&str| text.contains(".reply.") && text.ends_with('>');
+        let page = serde_json::from_str::<Value>(&page).unwrap().to_string();
+        let subjects: Vec<_> = page.split('"').filter(is_for_replies).map(str::to_owned).collect();
+        (subjects.len() >= 4).then_some(subjects)
+    });
+
+    for subject in &subjects {
+        let covered = subjects.iter().filter(|other| other.starts_with(subject.trim_end_matches('>')));
+        assert_eq!(covered.count(), 1, "{subjects:?}");
+    }
+}
+
+#[test]
+fn shared_certificate_keeps_replies_apart() {
+    replies_stay_apart("--certificates", "");
+}
+
+#[test]
+fn shared_token_keeps_replies_apart_in_fips_mode() {
+    replies_stay_apart("", "GODEBUG=fips140=on");
+}
+
 #[test]
 fn own_certificate_renews() {
     let mut folder = two_instances("--certificates");

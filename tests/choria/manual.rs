@@ -2,6 +2,7 @@
 //! commands get a further option, such as `--json` or `--store`.
 use std::fs;
 use std::os::unix::fs::symlink;
+use std::path::Path;
 
 use quartermaster_testkit::broker::free_port;
 use quartermaster_testkit::require;
@@ -40,7 +41,6 @@ fn a_network_is_checked_and_controlled() {
         ("127.0.0.1:8322", "$LISTEN".to_owned()),
     ]);
     folder.follow(&first[0]);
-    folder.change(CONFIG, "strict: true", "strict: true\nretry: {first: 1s, cap: 1s, give_up_after: 1s}");
     let failing = "\nrules:\n  - {names: ['bad*'], configuration: {a: '${server.facts.missing}'}}\n";
     folder.change("provisioner/rules.yaml", "\nrules:\n", failing);
     folder.follow(&first[1]);
@@ -106,7 +106,7 @@ fn networks_are_created_joined_and_renewed() {
         has(&run(&other, "quartermaster check"), "No problems found");
         has(&run(kind, &block("init", "--renew")), "provisioner/");
     }
-    run("service", &lines("init", "--service")[0]);
+    run("service", &lines("production", "--service")[0]);
     has(&folder.text("service/provisioner/provisioner.yaml"), "/etc/quartermaster/");
 }
 
@@ -123,7 +123,7 @@ fn steps_and_scenarios_are_applied_and_undone() {
     folder.replacements =
         vec![(" /tmp", " .".into()), ("=/tmp/", format!("={own}")), ("\"/tmp/", format!("\"{own}"))];
     folder.replacements.push(("20261130T034154Z_a1a641dc", "*".into()));
-    for (page, words) in [("plan-apply-undo", "steps plan"), ("scenarios", "quartermaster plan")] {
+    for (page, words) in [("steps", "steps plan"), ("reference/earlier-releases", "quartermaster plan")] {
         let commands = lines(page, words);
         has(&folder.run(&commands[0]), "record_create");
         folder.run(&commands[1]);
@@ -131,7 +131,38 @@ fn steps_and_scenarios_are_applied_and_undone() {
         folder.run(&commands[2]);
         assert_eq!(folder.text("records.json").trim(), "{}");
     }
-    has(&folder.run(&block("writing-a-provider", "provider check")), "record_create");
+    has(&folder.run(&block("writing-a-provider", "./dns.py")), "record_create");
+}
+
+#[test]
+fn first_provider_passes_its_check() {
+    require::programs(&["python3"]);
+    let folder = Folder::new();
+    folder.run(&format!("cp '{}/examples/providers/python/provider_kit.py' .", env!("CARGO_MANIFEST_DIR")));
+    fs::write(folder.file("hello.py"), block("writing-a-provider", "import provider_kit")).unwrap();
+
+    has(&folder.run(&block("writing-a-provider", "./hello.py")), " 0 odd, 0 bad");
+}
+
+/// The other examples are checked in `tests/provider`.
+#[test]
+fn example_providers_pass_their_check() {
+    require::programs(&["python3"]);
+    let folder = Folder::new();
+    folder.run(&format!("cp -r '{}/examples' .", env!("CARGO_MANIFEST_DIR")));
+    let built = Path::new(env!("CARGO_BIN_EXE_quartermaster")).with_file_name("examples/provision-provider");
+
+    let helper_options = r#"--config '{"brokers":"nats://broker.example.net:4222"}'"#;
+    let registry_options =
+        r#"--config "{\"file\":\"$PWD/registry.json\"}" --try 'record_create={"name":"www"}'"#;
+    for (program, options) in [
+        ("examples/steps/registry.py", registry_options),
+        ("examples/providers/python/provision.py", helper_options),
+        (built.to_str().unwrap(), helper_options),
+    ] {
+        let report = folder.run(&format!("quartermaster provider check '{program}' --timeout 60 {options}"));
+        has(&report, " 0 odd, 0 bad");
+    }
 }
 
 /// A running mesh with one broker, and the module `forge` of the manual.

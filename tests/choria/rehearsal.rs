@@ -11,11 +11,11 @@ const RULES: &str = "provisioner/rules.yaml";
 const TABLE: &str = "provisioner/hosts.csv";
 
 /// The network of the tutorial, with its rules and table.
-struct Site {
+struct TutorialNetwork {
     folder: Folder,
 }
 
-impl Site {
+impl TutorialNetwork {
     fn start(option: &str, settings: &str) -> Self {
         let mut folder = Folder::new();
         folder.follow(&format!("{} {option}", five_commands()[0]));
@@ -82,7 +82,7 @@ impl Site {
 
 #[test]
 fn diff_predicts_what_servers_get() {
-    let mut site = Site::start("", "");
+    let mut site = TutorialNetwork::start("", "");
     let _machines = site.serve(&["web1", "web2"]);
     assert_eq!(site.exits(0, "diff --exit-code"), "= 2 servers      up to date\n");
     assert!(site.exits(1, "diff wbe1.example.net").contains("wbe1"));
@@ -124,7 +124,7 @@ fn diff_predicts_what_servers_get() {
 
 #[test]
 fn missing_row_keeps_server_in_service() {
-    let mut site = Site::start("", "");
+    let mut site = TutorialNetwork::start("", "");
     let _machines = site.serve(&["web1", "web2"]);
     let before = site.file("web1", "server.cfg");
 
@@ -147,7 +147,7 @@ fn missing_row_keeps_server_in_service() {
 
 #[test]
 fn request_survives_failover_and_reboot() {
-    let mut site = Site::start("", "cluster: {mode: shared, connection: fleet}");
+    let mut site = TutorialNetwork::start("", "cluster: {mode: shared, connection: fleet}");
     drop(site.serve(&["web1"]));
 
     site.folder.change(RULES, "choria=admin ", "choria=ann ");
@@ -166,7 +166,7 @@ fn request_survives_failover_and_reboot() {
 
 #[test]
 fn other_token_is_refused_as_predicted() {
-    let mut site = Site::start("", "");
+    let mut site = TutorialNetwork::start("", "");
     let _machines = site.serve(&["web1"]);
 
     site.stop_instance();
@@ -190,7 +190,7 @@ fn policies_are_read_as_choria_does() {
         ("first", "policy default allow\ndeny\t*\treprovision\t*\t*\nallow\t*\t*\t*\t*\n"),
         ("open", "deny\t*\tshutdown\t*\t*\npolicy default allow\n"),
     ];
-    let mut site = Site::start("", "");
+    let mut site = TutorialNetwork::start("", "");
     let rules = policies.map(|(name, text)| json!({"names": [format!("{name}.*")], "action_policies": {"choria_provision.policy": text}}));
     std::fs::write(site.folder.file(RULES), json!({"rules": rules}).to_string()).unwrap();
     let names = policies.map(|(name, _)| name);
@@ -208,7 +208,7 @@ fn policies_are_read_as_choria_does() {
 
 #[test]
 fn new_signer_and_roots_show() {
-    let mut site = Site::start("--certificates", "");
+    let mut site = TutorialNetwork::start("--certificates", "");
     let _machines = site.serve(&["web1"]);
     site.exits(0, "diff --exit-code");
 
@@ -230,7 +230,7 @@ fn new_signer_and_roots_show() {
 
 #[test]
 fn real_facts_decide() {
-    let mut site = Site::start("", "");
+    let mut site = TutorialNetwork::start("", "");
     site.folder.run(
         r#"mkdir -p servers/web1.example.net; echo '{"rack": "r17"}' > servers/web1.example.net/facts.json"#,
     );
@@ -262,7 +262,7 @@ fn real_facts_decide() {
 
 #[test]
 fn helper_is_never_run() {
-    let mut site = Site::start("", "");
+    let mut site = TutorialNetwork::start("", "");
     let _machines = site.serve(&["web1"]);
 
     site.stop_instance();
@@ -276,7 +276,7 @@ fn helper_is_never_run() {
 
 #[test]
 fn name_alone_shows_a_missing_row() {
-    let mut site = Site::start("", "");
+    let mut site = TutorialNetwork::start("", "");
     let _machines = site.serve(&["web1", "web2"]);
 
     site.stop_instance();

@@ -1,9 +1,9 @@
-//! Follows docs/removal.md with real servers, in both kinds of network.
-use super::admission::{ADMISSION, Machine, Shows, Site, in_both_networks};
+//! Follows docs/admission.md#remove-machines with real servers, in both kinds of network.
+use super::admission::{ADMISSION, AdmissionNetwork, Machine, Shows, in_both_networks};
 use super::support::folder::block;
 use super::support::{PATIENCE, eventually_blocking_within};
 
-impl Site {
+impl AdmissionNetwork {
     /// Its token or certificate; empty if it has none.
     pub fn credential(&self, machine: &Machine) -> String {
         self.folder
@@ -28,18 +28,18 @@ impl Site {
 }
 
 fn theft(option: &str) {
-    let mut site = Site::start(option, ADMISSION);
+    let mut site = AdmissionNetwork::start(option, ADMISSION);
     site.order("quartermaster invite 'web*.example.net' --uses 50 > old.json");
     let stolen = site.boot("true", "web2", Shows::Evidence, Some("old.json"));
     site.serves(&stolen);
     let credential = site.credential(&stolen);
 
-    site.folder.run(&block("removal", "--revoke"));
+    site.folder.run(&block("admission", "--revoke"));
     assert!(site.folder.text("removed.txt").contains(&format!("{}\trevoked", site.key_of(&stolen))));
     site.restart_with(ADMISSION, ADMISSION);
     site.ignores_web2();
 
-    site.folder.run(&block("removal", "quartermaster invite"));
+    site.folder.run(&block("admission", "invite web2"));
     let next = site.boot("next", "web2", Shows::Evidence, Some("invitation.json"));
     assert_eq!(site.serves(&next), site.key_of(&next));
     site.renews(&next);
@@ -53,17 +53,17 @@ fn theft(option: &str) {
     ));
     let renamed = site.boot("false", "rack7-1", Shows::Evidence, Some("new.json"));
     site.is_pending(&renamed, "host key is revoked");
-    assert!(site.folder.run(&block("removal", "--dry-run")).contains("removed 1 server\n  rack7-1"));
+    assert!(site.folder.run(&block("admission", "--dry-run")).contains("removed 1 server\n  rack7-1"));
 }
 
 fn both_in_provisioning_mode(option: &str) {
-    let mut site = Site::start(option, ADMISSION);
+    let mut site = AdmissionNetwork::start(option, ADMISSION);
     let removed = site.boot("false", "web2", Shows::Evidence, None);
     site.is_pending(&removed, "no invitation");
-    site.folder.run(&block("removal", "--revoke"));
+    site.folder.run(&block("admission", "--revoke"));
     site.is_pending(&removed, "host key is revoked");
 
-    site.folder.run(&block("removal", "quartermaster invite"));
+    site.folder.run(&block("admission", "invite web2"));
     let next = site.boot("next", "web2", Shows::Evidence, Some("invitation.json"));
     assert_eq!(site.serves(&next), site.key_of(&next));
     site.folder.logs("Several machines answer as web2");
@@ -73,18 +73,18 @@ fn both_in_provisioning_mode(option: &str) {
 }
 
 fn site_without_admission(option: &str) {
-    let mut site = Site::start(option, "# no admission");
+    let mut site = AdmissionNetwork::start(option, "# no admission");
     let [web1, web2] = ["web1", "web2"].map(|name| site.boot("true", name, Shows::Nothing, None));
     site.serves(&web1);
     site.serves(&web2);
-    let refused = site.folder.attempt(&block("removal", "--revoke"));
+    let refused = site.folder.attempt(&block("admission", "--revoke"));
     assert!(!refused.status.success());
     assert!(String::from_utf8_lossy(&refused.stderr).contains("machine_keys: optional"));
 
-    site.folder.run(&block("removal", "machine_keys"));
+    site.folder.run(&block("admission", "new: anyone"));
     site.restart_with("# no admission", "");
     site.serves(&web1);
-    site.folder.run(&block("removal", "--revoke"));
+    site.folder.run(&block("admission", "--revoke"));
     site.renews(&web1);
     site.ignores_web2();
 

@@ -49,7 +49,7 @@ const TOKENS: [Row; 26] = [
 ];
 
 #[rustfmt::skip]
-const CERTIFICATES: [Row; 15] = [
+const CERTIFICATES: [Row; 17] = [
     ("plain", true, "."),
     ("bundle", true, ".ca = $other + .ca"),
     ("intermediate", true, ".certificate = $below + $intermediate"),
@@ -65,6 +65,8 @@ const CERTIFICATES: [Row; 15] = [
     ("other-key", false, ".certificate = $foreign"),
     ("intermediate-in-ca", false, ".certificate = $below | .ca += $intermediate"),
     ("only-server-auth", false, ".certificate = $serving"),
+    ("ca-for-brokers", false, ".certificate = $wrong_usage"),
+    ("ca-constrained", false, ".certificate = $wrong_name"),
 ];
 
 /// Makes further authorities with OpenSSL.
@@ -72,6 +74,9 @@ const AUTHORITIES: &str = r"
 new='openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2'
 $new -subj /CN=other -keyout other.key -out other.pem
 $new -subj /CN=intermediate -CA ca.pem -CAkey ca.key -addext basicConstraints=critical,CA:TRUE -keyout intermediate.key -out intermediate.pem
+$new -subj /CN=brokers -CA ca.pem -CAkey ca.key -addext extendedKeyUsage=serverAuth -keyout brokers.key -out brokers.pem
+$new -subj /CN=narrow -CA ca.pem -CAkey ca.key -addext 'nameConstraints=permitted;DNS:example.org' -keyout narrow.key -out narrow.pem
+echo subjectAltName=DNS:ca-constrained.example.net > named.ext
 ";
 
 /// Sets the variables of the filters, and prints the certificates of a good reply. `$1` is the helper's input.
@@ -82,6 +87,7 @@ sign() {
 input=$1
 set -- --arg own "$(sign ca client)" --arg below "$(sign intermediate client)
 " --arg serving "$(sign ca server)" --rawfile ca ca.pem --rawfile other other.pem --rawfile intermediate intermediate.pem --rawfile foreign tap.pem
+set -- "$@" --arg wrong_usage "$(sign brokers client; cat brokers.pem)" --arg wrong_name "$(sign narrow named; cat narrow.pem)"
 "#;
 const FUNCTIONS: &str =
     "def set($key; $value): .configuration[$key] = $value; def unset($key): del(.configuration[$key]);";

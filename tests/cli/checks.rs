@@ -1,7 +1,9 @@
 //! Tests `check`, and the messages and exit codes of all commands.
 
 use std::fs;
-use std::os::unix::fs::{PermissionsExt as _, symlink};
+use std::os::unix::fs::symlink;
+
+use quartermaster_testkit::files::set_mode;
 
 use super::site::{BINARY, CFG, FLEET, Site, YAML, code, stderr, stdout};
 
@@ -97,7 +99,7 @@ fn without_chain(token: &str) -> String {
 #[test]
 fn a_helper_that_is_not_executable_is_an_error() {
     let site = Site::new(YAML, CFG);
-    fs::set_permissions(site.path("helper"), fs::Permissions::from_mode(0o644)).unwrap();
+    set_mode(site.path("helper"), 0o644);
     site.checked(1, &["not executable"]);
 }
 
@@ -114,7 +116,7 @@ fn loose_modes_are_warned_about() {
     let site = Site::new(&format!("{YAML}{FLEET}logfile: FOLDER/q.log\n"), CFG);
     site.write("q.log", "", 0o644);
     for name in ["p.yaml", "key.pem"] {
-        fs::set_permissions(site.path(name), fs::Permissions::from_mode(0o644)).unwrap();
+        set_mode(site.path(name), 0o644);
     }
     let output = site.check(&[]);
     code(&output, 0);
@@ -157,7 +159,7 @@ fn tokens_and_certificate_of_the_web_listener_are_tried() {
 fn the_file_modes_that_the_documentation_gives_are_not_warned_about() {
     let site = guarded();
     for name in ["admin", "read", "key.pem", "p.yaml"] {
-        fs::set_permissions(site.path(name), fs::Permissions::from_mode(0o640)).unwrap();
+        set_mode(site.path(name), 0o640);
     }
     assert!(stdout(&site.check(&[])).contains("No problems found"), "{}", stdout(&site.check(&[])));
 }

@@ -1,11 +1,11 @@
 //! Tests the commands that start `quartermaster-mesh` or `quartermaster-lab`.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
+use quartermaster_testkit::files::write_with_mode;
 use tempfile::TempDir;
 
 use crate::site::{BINARY, CFG, Site, YAML, code, stderr, stdout};
@@ -27,8 +27,7 @@ impl Installation {
     fn add(&self, place: &str, mode: u32) {
         let path = self.0.path().join(place);
         let script = format!("#!/bin/sh\nprintf '%s|' $$ {place} \"$QM_OLD_COMMAND\" \"$@\"\nexit 42\n");
-        fs::write(&path, script).unwrap();
-        fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
+        write_with_mode(&path, script, mode);
     }
 
     fn command(&self, line: &str) -> Command {

@@ -4,13 +4,14 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
+use quartermaster_testkit::process::KillOnDrop;
 use quartermaster_testkit::wait::eventually_blocking;
 
-use super::site::{BINARY, CFG, Held, Site, YAML, code, stderr};
+use super::site::{BINARY, CFG, Site, YAML, code, stderr};
 
 /// A running instance that logs to `q.log`. Its broker doesn't exist.
 struct Running {
-    child: Held,
+    child: KillOnDrop,
     log: PathBuf,
 }
 
@@ -19,7 +20,7 @@ impl Running {
         // The umask that removes no permissions.
         let line =
             format!("umask 000; exec '{BINARY}' run --config p.yaml --choria-config choria.cfg --pid p.pid");
-        let child = Held(site.command(Path::new("/bin/sh"), &["-c", &line]).spawn().unwrap());
+        let child = KillOnDrop(site.command(Path::new("/bin/sh"), &["-c", &line]).spawn().unwrap());
         let running = Self { child, log: site.path("q.log") };
         eventually_blocking("the log has lines", || {
             fs::metadata(&running.log).is_ok_and(|log| log.len() > 0)

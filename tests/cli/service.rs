@@ -1,9 +1,10 @@
 //! Tests `check` as root with the permissions of the service's user.
 
+use quartermaster_testkit::files::set_mode;
 use quartermaster_testkit::require;
 use std::fs;
 use std::net::TcpListener;
-use std::os::unix::fs::{PermissionsExt as _, chown};
+use std::os::unix::fs::chown;
 use std::path::{Path, PathBuf};
 
 use super::site::{BINARY, CFG, FLEET, Site, YAML, code, stdout};
@@ -18,20 +19,16 @@ const NOBODY: u32 = 65534;
 fn site(more: &str) -> Site {
     let yaml = format!("{YAML}state_dir: FOLDER/state\nlogfile: FOLDER/log/q.log\n{more}{FLEET}");
     let site = Site::new(&yaml, CFG);
-    mode(site.folder.path(), 0o755);
+    set_mode(site.folder.path(), 0o755);
     for file in ["p.yaml", "choria.cfg", "key.pem", "cert.pem", "ca.pem"] {
         chown(site.path(file), None, Some(NOBODY)).unwrap();
-        mode(&site.path(file), 0o640);
+        set_mode(site.path(file), 0o640);
     }
     for folder in ["state", "log"] {
         fs::create_dir(site.path(folder)).unwrap();
         chown(site.path(folder), Some(NOBODY), Some(NOBODY)).unwrap();
     }
     site
-}
-
-fn mode(path: &Path, mode: u32) {
-    fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
 }
 
 /// The output of `check` with the permissions of `nobody`.
@@ -58,15 +55,15 @@ fn what_the_user_may_not_do_is_told_with_the_key_and_the_remedy() {
     require::root();
     let cases: [(Mistake, &[&str]); 9] = [
         (
-            |site| mode(&site.path("p.yaml"), 0o600),
+            |site| set_mode(site.path("p.yaml"), 0o600),
             &["p.yaml: error: ", "chgrp nogroup ", "p.yaml && chmod 0640"],
         ),
         (
-            |site| mode(&site.path("key.pem"), 0o600),
+            |site| set_mode(site.path("key.pem"), 0o600),
             &["choria.cfg:5:", "`plugin.security.file.key`", "chgrp nogroup "],
         ),
         (
-            |site| mode(&site.path("helper"), 0o700),
+            |site| set_mode(site.path("helper"), 0o700),
             &["p.yaml:1:9: error: `helper`", "not executable for the user `nobody`"],
         ),
         (
@@ -108,7 +105,7 @@ fn a_folder_that_is_closed_to_the_user_is_named() {
     let site = site("");
     let closed = site.path("closed");
     fs::create_dir(&closed).unwrap();
-    mode(&closed, 0o700);
+    set_mode(&closed, 0o700);
     fs::rename(site.path("helper"), closed.join("helper")).unwrap();
     let yaml = fs::read_to_string(site.path("p.yaml")).unwrap();
     fs::write(site.path("p.yaml"), yaml.replace("/helper", "/closed/helper")).unwrap();
@@ -120,7 +117,7 @@ fn a_folder_that_is_closed_to_the_user_is_named() {
 fn the_helper_is_checked_with_the_rights_of_its_own_user() {
     require::root();
     let site = site("helper_user: daemon\n");
-    mode(&site.path("helper"), 0o750);
+    set_mode(site.path("helper"), 0o750);
     let said = checked(&site, 1);
     assert!(said.contains("not executable for the user `daemon`"), "{said}");
     chown(site.path("helper"), None, Some(1)).unwrap();

@@ -1,10 +1,10 @@
 //! A site's directory, and the built program to run in it.
 
-use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Command, Output, Stdio};
 use std::sync::LazyLock;
+
+use quartermaster_testkit::files::write_with_mode;
 
 pub const BINARY: &str = env!("CARGO_BIN_EXE_quartermaster");
 
@@ -45,9 +45,7 @@ impl Site {
     }
 
     pub fn write(&self, name: &str, text: &str, mode: u32) {
-        let path = self.path(name);
-        fs::write(&path, text).unwrap();
-        fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
+        write_with_mode(self.path(name), text, mode);
     }
 
     pub fn path(&self, name: &str) -> PathBuf {
@@ -99,14 +97,4 @@ pub fn code(output: &Output, expected: i32) {
         stdout(output),
         stderr(output)
     );
-}
-
-/// A child process that is killed on drop.
-pub struct Held(pub Child);
-
-impl Drop for Held {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
 }

@@ -4,7 +4,9 @@ use std::io::{Read as _, Write as _};
 use std::path::Path;
 use std::process::{Child, Stdio};
 
-use super::site::{BINARY, CFG, Held, Site, YAML, code};
+use quartermaster_testkit::process::KillOnDrop;
+
+use super::site::{BINARY, CFG, Site, YAML, code};
 
 /// Commands that end by themselves, with their normal exit codes.
 const VERBS: &[(&[&str], i32)] = &[
@@ -31,7 +33,8 @@ fn a_closed_or_held_open_stdin_changes_nothing() {
         // `<&-` closes stdin, which `Command` can't do.
         let closed = format!("exec '{BINARY}' {} <&-", line.join(" "));
         code(&site.command(Path::new("/bin/sh"), &["-c", &closed]).output().unwrap(), *exit);
-        let mut held = Held(site.command(Path::new(BINARY), line).stdin(Stdio::piped()).spawn().unwrap());
+        let mut held =
+            KillOnDrop(site.command(Path::new(BINARY), line).stdin(Stdio::piped()).spawn().unwrap());
         // The output fits into the pipes or is read here. stdin stays open until the process has ended.
         let mut said = Vec::new();
         held.0.stdout.take().unwrap().read_to_end(&mut said).unwrap();
@@ -43,7 +46,7 @@ fn a_closed_or_held_open_stdin_changes_nothing() {
 fn a_closed_stdout_ends_with_the_same_code_and_without_a_panic() {
     let site = Site::new(YAML, CFG);
     for (line, exit) in VERBS {
-        let mut child = Held(site.command(Path::new(BINARY), line).spawn().unwrap());
+        let mut child = KillOnDrop(site.command(Path::new(BINARY), line).spawn().unwrap());
         // The reader closes the pipe before or while the program writes.
         drop(child.0.stdout.take());
         let mut said = String::new();

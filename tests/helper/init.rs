@@ -1,12 +1,12 @@
 //! Tests the provisioner as PID 1 of a container: it passes signals on, reaps orphans, and returns its child's exit status.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
+use quartermaster_testkit::files::write_script;
 use quartermaster_testkit::require;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
@@ -16,8 +16,7 @@ const LIMIT: Duration = Duration::from_mins(1);
 /// Runs `quartermaster helper test` with this helper as PID 1 of a new PID namespace.
 fn as_first(folder: &Path, helper: &str) -> World {
     let script = folder.join("helper");
-    fs::write(&script, format!("#!/bin/sh\n{helper}\n")).unwrap();
-    fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();
+    write_script(&script, helper);
     fs::write(folder.join("c.yaml"), format!("helper: {}\nhelper_timeout: 60s\n", script.display())).unwrap();
     let mut command = Command::new("unshare");
     command

@@ -1,9 +1,13 @@
 //! Tests the sample helpers, `quartermaster helper test`, and the provisioner as PID 1.
 #![cfg(test)]
 
+mod folder;
 mod init;
+mod inserted;
+mod inventories;
 mod provided;
 mod rules;
 mod samples;
+mod scripts;
 mod support;
 mod verb;

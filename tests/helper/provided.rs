@@ -2,94 +2,17 @@
 
 use std::fs;
 use std::io::Write as _;
-use std::os::unix::fs::PermissionsExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
+use quartermaster_testkit::files::write_program;
 use quartermaster_testkit::require;
 use serde_json::{Value, json};
-use tempfile::TempDir;
 
+use super::folder::HelperFolder;
 use super::support::{IDENTITY, recorded, repository};
 
 const SCHEMA: &str = r#"{"name":"site","version":"1","protocol":"1","actions":{"provision":{"attrs":{"identity":{"type":"string"},"inventory":{"type":"string"}},"outputs":{"type":"any"}}}}"#;
-
-const CFG: &str = "identity = prov.example.net\nplugin.choria.middleware_hosts = 127.0.0.1:1\n";
-
-/// A directory with the configuration of such a helper.
-struct Site {
-    folder: TempDir,
-}
-
-impl Site {
-    fn new(helper: &str, more: &str) -> Self {
-        let folder = TempDir::new().unwrap();
-        let yaml = format!(
-            "helper: {helper}\nhelper_protocol: provider\ntoken: t0ken-of-the-site\nchoria_insecure: true\n{more}\n"
-        );
-        fs::write(folder.path().join("choria.cfg"), CFG).unwrap();
-        fs::write(folder.path().join("c.yaml"), yaml.replace("FOLDER", folder.path().to_str().unwrap()))
-            .unwrap();
-        Self { folder }
-    }
-
-    /// A sample, configured like in the guide.
-    fn sample(program: &Path) -> Self {
-        let site = Self::new("unused", "");
-        let yaml = format!(
-            "helper_protocol: provider\ntoken: t0ken-of-the-site\nproviders:\n  helper:\n    source: exec:{}\n    \
-             config: {{ brokers: \"nats://broker.example.net:4222\" }}\n",
-            program.display()
-        );
-        fs::write(site.folder.path().join("c.yaml"), yaml).unwrap();
-        site
-    }
-
-    /// A provider that only prints this schema.
-    fn declaring(schema: &str, more: &str) -> Self {
-        let site = Self::new("FOLDER/provider", more);
-        site.program("provider", &format!("[ \"$1\" = schema ] && echo '{schema}'"));
-        site
-    }
-
-    fn program(&self, name: &str, script: &str) -> PathBuf {
-        let path = self.folder.path().join(name);
-        fs::write(&path, format!("#!/bin/sh\n{script}\n")).unwrap();
-        fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
-        path
-    }
-
-    fn test(&self, arguments: &[&str]) -> (Value, Option<i32>) {
-        let output = Command::new(env!("CARGO_BIN_EXE_quartermaster"))
-            .args(["helper", "test", "--json", "--config"])
-            .arg(self.folder.path().join("c.yaml"))
-            .args(arguments)
-            .env("HELPER_SITE", "london")
-            .stdin(Stdio::null())
-            .output()
-            .unwrap();
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        (serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{said}")), output.status.code())
-    }
-
-    /// The results of `check` for the helper.
-    fn check(&self) -> Vec<String> {
-        let output = Command::new(env!("CARGO_BIN_EXE_quartermaster"))
-            .args(["check", "--json", "--config"])
-            .arg(self.folder.path().join("c.yaml"))
-            .args(["--choria-config"])
-            .arg(self.folder.path().join("choria.cfg"))
-            .stdin(Stdio::null())
-            .output()
-            .unwrap();
-        let report: Value = serde_json::from_slice(&output.stdout).unwrap();
-        let faults = report["faults"].as_array().unwrap().iter();
-        let errors = faults.filter(|fault| fault["severity"] == "error");
-        errors
-            .map(|fault| format!("{} {}", fault["key"].as_str().unwrap_or_default(), fault["what"]))
-            .collect()
-    }
-}
 
 fn built(example: &str) -> PathBuf {
     let binary = PathBuf::from(env!("CARGO_BIN_EXE_quartermaster"));
@@ -100,7 +23,7 @@ fn built(example: &str) -> PathBuf {
 fn the_python_sample_decides() {
     require::programs(&["python3"]);
     let sample = repository().join("examples/providers/python/provision.py");
-    let (report, code) = Site::sample(&sample).test(&["--identity", IDENTITY]);
+    let (report, code) = HelperFolder::sample(&sample).json(&["--identity", IDENTITY]);
     assert_eq!((report["decision"].as_str(), code), (Some("configure"), Some(0)), "{report:#}");
     assert_eq!(report["ended"], "answered");
     assert_eq!(report["stderr"], json!(["[helper] web1.example.net becomes web"]));
@@ -113,7 +36,7 @@ fn the_python_sample_decides() {
         report["stdout"]["configuration"]["plugin.choria.middleware_hosts"],
         "nats://broker.example.net:4222"
     );
-    let (report, _) = Site::sample(&sample).test(&["--identity", "web1.elsewhere.net"]);
+    let (report, _) = HelperFolder::sample(&sample).json(&["--identity", "web1.elsewhere.net"]);
     assert_eq!(report["decision"], "defer", "{report:#}");
 }
 
@@ -122,38 +45,38 @@ fn the_rust_sample_decides() {
     // Built together with all tests of the package, but not with a single one.
     let sample = built("provision-provider");
     assert!(sample.exists(), "the examples are not built: cargo build --examples");
-    let (report, code) = Site::sample(&sample).test(&["--identity", IDENTITY]);
+    let (report, code) = HelperFolder::sample(&sample).json(&["--identity", IDENTITY]);
     assert_eq!((report["decision"].as_str(), code), (Some("configure"), Some(0)), "{report:#}");
 }
 
 #[test]
-fn an_older_helper_is_wrapped_without_being_rewritten() {
+fn wrap_runs_unchanged_helper() {
     let wrap = format!(
         "\"'{}' provider wrap -- FOLDER/old --site 'north sea'\"",
         env!("CARGO_BIN_EXE_quartermaster")
     );
-    let site = Site::new(&wrap, "");
+    let site = HelperFolder::provider(&wrap, "");
     let old = site.program(
         "old",
         "cat > \"$0.got\"; echo \"site $2 in $HELPER_SITE\" >&2; echo '{\"configuration\":{\"plugin.choria.server.provision\":\"false\"}}'",
     );
     let file = repository().join("proto/tests/vectors/v2.helper-input.json");
-    let (report, code) = site.test(&["--server", file.to_str().unwrap()]);
+    let (report, code) = site.json(&["--server", file.to_str().unwrap()]);
     assert_eq!((report["decision"].as_str(), code), (Some("configure"), Some(0)), "{report:#}");
     assert_eq!(report["stderr"], json!(["[helper] site north sea in london"]));
     let got: Value = serde_json::from_slice(&fs::read(old.with_extension("got")).unwrap()).unwrap();
     assert_eq!(got, serde_json::from_slice::<Value>(&recorded("v2")).unwrap());
 
     site.program("old", "echo no such role >&2; exit 3");
-    let (report, code) = site.test(&["--identity", IDENTITY]);
+    let (report, code) = site.json(&["--identity", IDENTITY]);
     assert_eq!((report["ended"].as_str(), code), (Some("not_answered"), Some(1)));
     let error = report["errors"][0].as_str().unwrap();
     assert!(error.contains("exited with status 3; last line on standard error: no such role"), "{error}");
 }
 
 #[test]
-fn a_wrapped_helper_that_is_called_off_ends_with_everything_it_started() {
-    let site = Site::new("unused", "");
+fn cancelled_wrap_kills_its_processes() {
+    let site = HelperFolder::provider("unused", "");
     let old = site.program("old", "cat >/dev/null; echo $$ > \"$0.pid\"; sleep 600 & wait");
     let mut wrap = Command::new(env!("CARGO_BIN_EXE_quartermaster"))
         .args(["provider", "wrap", "--"])
@@ -198,8 +121,8 @@ fn a_wrapped_helper_that_is_called_off_ends_with_everything_it_started() {
 }
 
 #[test]
-fn check_says_why_a_provider_is_no_helper() {
-    assert_eq!(Site::declaring(SCHEMA, "").check(), Vec::<String>::new());
+fn check_explains_unsuitable_providers() {
+    assert_eq!(HelperFolder::declaring(SCHEMA, "").check(), Vec::<String>::new());
     let cases = [
         (
             SCHEMA.replace("\"provision\"", "\"decide\""),
@@ -226,18 +149,18 @@ fn check_says_why_a_provider_is_no_helper() {
         (SCHEMA.replace("\"protocol\":\"1\"", "\"protocol\":\"2\""), "protocol"),
     ];
     for (schema, words) in cases {
-        let faults = Site::declaring(&schema, "").check();
+        let faults = HelperFolder::declaring(&schema, "").check();
         assert!(faults.len() == 1 && faults[0].starts_with("helper "), "{words}: {faults:?}");
         assert!(faults[0].contains(words), "{words}: {faults:?}");
     }
-    let exec = Site::new("FOLDER/old", "");
+    let exec = HelperFolder::provider("FOLDER/old", "");
     exec.program("old", "cat >/dev/null; echo '{}'");
     let faults = exec.check();
     assert!(faults[0].contains("schema"), "{faults:?}");
 }
 
 #[test]
-fn what_goes_wrong_is_told_to_the_author() {
+fn provider_failures_are_explained() {
     require::programs(&["python3"]);
     let cases = [
         (
@@ -249,7 +172,7 @@ fn what_goes_wrong_is_told_to_the_author() {
         ("print('hello', flush=True)", "bad_frame"),
     ];
     for (line, words) in cases {
-        let site = Site::new("FOLDER/provider", "");
+        let site = HelperFolder::provider("FOLDER/provider", "");
         let program = format!(
             "#!/usr/bin/env python3\nimport json, sys\ndef send(frame): print(json.dumps(frame), flush=True)\n\
              for line in sys.stdin:\n    frame = json.loads(line)\n    id, method = frame['id'], frame['method']\n    \
@@ -258,10 +181,9 @@ fn what_goes_wrong_is_told_to_the_author() {
              if method == 'describe': answer({{'schema': json.loads('''{SCHEMA}''')}})\n    \
              elif method == 'execute': {line}\n    else: answer({{}})\n    if method == 'shutdown': break\n"
         );
-        let path = site.folder.path().join("provider");
-        fs::write(&path, program).unwrap();
-        fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
-        let (report, code) = site.test(&["--identity", IDENTITY]);
+        let path = site.path("provider");
+        write_program(&path, program);
+        let (report, code) = site.json(&["--identity", IDENTITY]);
         let error = report["errors"][0].as_str().unwrap_or_default();
         assert!(error.contains(words), "{words}: {report:#}");
         assert_eq!(code, Some(1), "{report:#}");
@@ -269,10 +191,10 @@ fn what_goes_wrong_is_told_to_the_author() {
 }
 
 #[test]
-fn c60_a_line_of_a_hundred_mebibytes_is_refused_for_what_it_is_in_bounded_memory() {
-    let site = Site::new("FOLDER/provider", "helper_timeout: 5m");
+fn huge_line_fails_in_bounded_memory() {
+    let site = HelperFolder::provider("FOLDER/provider", "helper_timeout: 5m");
     // The line waits until the memory is being watched.
-    let go = site.folder.path().join("go").display().to_string();
+    let go = site.path("go").display().to_string();
     site.program(
         "provider",
         &format!(
@@ -285,7 +207,7 @@ fn c60_a_line_of_a_hundred_mebibytes_is_refused_for_what_it_is_in_bounded_memory
     );
     let mut host = Command::new(env!("CARGO_BIN_EXE_quartermaster"))
         .args(["helper", "test", "--json", "--identity", IDENTITY, "--config"])
-        .arg(site.folder.path().join("c.yaml"))
+        .arg(site.path("c.yaml"))
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .spawn()

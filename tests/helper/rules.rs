@@ -15,14 +15,14 @@ use tempfile::TempDir;
 const INIT: &str = "init --broker choria.example.net --names *.example.net";
 
 /// Returns the exit code and all output. No other program is in the `PATH`.
-fn quartermaster(dir: &Path, line: &str) -> (i32, String) {
+pub fn quartermaster(dir: &Path, line: &str) -> (i32, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_quartermaster"));
     let run =
         command.args(line.split(' ')).current_dir(dir).env_clear().stdin(Stdio::null()).output().unwrap();
     (run.status.code().unwrap(), String::from_utf8([run.stdout, run.stderr].concat()).unwrap())
 }
 
-fn initialised(options: &str) -> TempDir {
+pub fn initialised(options: &str) -> TempDir {
     let dir = TempDir::new().unwrap();
     let (code, text) = quartermaster(dir.path(), format!("{INIT} {options}").trim());
     assert!(code == 0 && text.contains("offline/      the keys of the whole network"), "{text}");

@@ -1,71 +1,25 @@
 //! Tests `quartermaster helper test` from a helper author's view.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
-use std::path::PathBuf;
-use std::process::{Command, Output, Stdio};
+use std::process::{Command, Output};
 
+use quartermaster_testkit::files::set_mode;
 use quartermaster_testkit::require;
 use serde_json::Value;
 use tempfile::TempDir;
 
+use super::folder::HelperFolder;
 use super::support::{IDENTITY, recorded, repository};
 
 const GOOD: &str = r#"cat >/dev/null; echo '{"configuration":{"plugin.choria.server.provision":"false","x.password":"hunter2"}}'"#;
-
-/// A directory with a helper script and its configuration.
-struct Site {
-    folder: TempDir,
-}
-
-impl Site {
-    fn new(script: &str, more: &str) -> Self {
-        let folder = TempDir::new().unwrap();
-        let helper = folder.path().join("my helper");
-        fs::write(&helper, format!("#!/bin/sh\n{script}\n")).unwrap();
-        fs::set_permissions(&helper, fs::Permissions::from_mode(0o755)).unwrap();
-        let config =
-            format!("helper: \"'{}' --site 'a b'\"\ntoken: t0ken-of-the-site\n{more}", helper.display());
-        fs::write(folder.path().join("c.yaml"), config).unwrap();
-        Self { folder }
-    }
-
-    /// Makes the files readable for other users.
-    fn open_to_all(&self) {
-        fs::set_permissions(self.folder.path(), fs::Permissions::from_mode(0o755)).unwrap();
-    }
-
-    /// A copy of the program that every user can run, wherever it was built.
-    fn program_for_all(&self) -> PathBuf {
-        let copy = self.folder.path().join("quartermaster");
-        fs::copy(env!("CARGO_BIN_EXE_quartermaster"), &copy).unwrap();
-        fs::set_permissions(&copy, fs::Permissions::from_mode(0o755)).unwrap();
-        copy
-    }
-
-    fn test(&self, arguments: &[&str]) -> Output {
-        Command::new(env!("CARGO_BIN_EXE_quartermaster"))
-            .args(["helper", "test", "--config"])
-            .arg(self.folder.path().join("c.yaml"))
-            .args(arguments)
-            .stdin(Stdio::null())
-            .output()
-            .unwrap()
-    }
-
-    fn json(&self, arguments: &[&str]) -> (Value, Option<i32>) {
-        let output = self.test(&[arguments, &["--json"]].concat());
-        (serde_json::from_slice(&output.stdout).unwrap(), output.status.code())
-    }
-}
 
 fn text(output: &Output) -> String {
     String::from_utf8(output.stdout.clone()).unwrap()
 }
 
 #[test]
-fn a_good_helper_is_shown_whole_without_its_secrets() {
-    let site = Site::new(
+fn report_hides_secrets() {
+    let site = HelperFolder::script(
         &format!("echo \"site: $2\" >&2; {GOOD}"),
         "features:\n  jwt: true\njwt_verify_cert: /absent\n",
     );
@@ -89,7 +43,7 @@ fn a_good_helper_is_shown_whole_without_its_secrets() {
 }
 
 #[test]
-fn certificate_signed_during_the_test_is_valid() {
+fn freshly_signed_certificate_is_valid() {
     require::programs(&["python3", "openssl"]);
     let ca = TempDir::new().unwrap();
     let helpers = repository().join("examples/helpers");
@@ -100,28 +54,28 @@ fn certificate_signed_during_the_test_is_valid() {
         helpers.join("python/x509.py").display(),
         ca.path().display()
     );
-    let site = Site::new(&script, "features: {pki: true}\nhelper_timeout: 1m\n");
+    let site = HelperFolder::script(&script, "features: {pki: true}\nhelper_timeout: 1m\n");
     let (report, code) = site.json(&["--identity", IDENTITY]);
     assert_eq!((report["decision"].as_str(), code), (Some("configure"), Some(0)), "{report:#}");
 }
 
 #[test]
-fn a_recorded_input_reaches_the_helper_byte_for_byte() {
-    let site = Site::new(&format!("tee \"$0.got\" >/dev/null; {GOOD}"), "");
+fn recorded_input_arrives_unchanged() {
+    let site = HelperFolder::script(&format!("tee \"$0.got\" >/dev/null; {GOOD}"), "");
     let file = repository().join("proto/tests/vectors/v1-x509.helper-input.json");
     let (report, code) = site.json(&["--server", file.to_str().unwrap()]);
     assert_eq!((report["decision"].as_str(), code), (Some("configure"), Some(0)), "{report:#}");
-    assert_eq!(fs::read(site.folder.path().join("my helper.got")).unwrap(), recorded("v1-x509"));
+    assert_eq!(fs::read(site.path("my helper.got")).unwrap(), recorded("v1-x509"));
     assert_eq!(report["requests"][0]["arguments"]["ssldir"], "/etc/choria/ssl");
 }
 
 #[test]
-fn the_helper_gets_our_environment_without_our_credentials_unless_the_site_restricts_it() {
+fn environment_is_inherited_without_credentials() {
     for (config, has_password) in [("", true), ("helper_env: [PATH, HELPER_*]\n", false)] {
-        let site = Site::new(&format!("env >&2; {GOOD}"), config);
+        let site = HelperFolder::script(&format!("env >&2; {GOOD}"), config);
         let output = Command::new(env!("CARGO_BIN_EXE_quartermaster"))
             .args(["helper", "test", "--identity", IDENTITY, "--config"])
-            .arg(site.folder.path().join("c.yaml"))
+            .arg(site.path("c.yaml"))
             .env("HELPER_DB", "db1")
             .env("CA_PASSWORD", "of-the-authority")
             .env("MCOLLECTIVE_NATS_PASSWORD", "of-the-broker")
@@ -147,9 +101,9 @@ fn as_nobody() -> [&'static str; 4] {
 }
 
 #[test]
-fn a_helper_of_the_same_user_cannot_read_our_memory() {
+fn helper_cannot_read_provisioner_memory() {
     let switch = as_nobody();
-    let site = Site::new(
+    let site = HelperFolder::script(
         &format!("cat /proc/$PPID/environ /proc/$PPID/mem >&2; grep core /proc/$PPID/limits >&2; {GOOD}"),
         "",
     );
@@ -158,7 +112,7 @@ fn a_helper_of_the_same_user_cannot_read_our_memory() {
         .args(switch)
         .arg(site.program_for_all())
         .args(["helper", "test", "--identity", IDENTITY, "--config"])
-        .arg(site.folder.path().join("c.yaml"))
+        .arg(site.path("c.yaml"))
         .env("MCOLLECTIVE_NATS_PASSWORD", "hunter3")
         .output()
         .unwrap();
@@ -174,15 +128,15 @@ fn a_helper_of_the_same_user_cannot_read_our_memory() {
 }
 
 #[test]
-fn a_helper_may_run_as_another_user() {
+fn helper_runs_as_configured_user() {
     as_nobody();
-    let site = Site::new(
+    let site = HelperFolder::script(
         &format!("id >&2; cat \"$(dirname \"$0\")/c.yaml\" >&2; {GOOD}"),
         "helper_user: nobody:nogroup\n",
     );
     site.open_to_all();
-    let config = site.folder.path().join("c.yaml");
-    fs::set_permissions(&config, fs::Permissions::from_mode(0o600)).unwrap();
+    let config = site.path("c.yaml");
+    set_mode(&config, 0o600);
     let (report, code) = site.json(&["--identity", IDENTITY]);
     let said = report["stderr"].to_string();
     assert_eq!(code, Some(0), "{report:#}");
@@ -198,18 +152,20 @@ fn a_helper_may_run_as_another_user() {
 }
 
 #[test]
-fn capabilities_of_the_service_switch_users_and_reach_no_helper() {
+fn capabilities_reach_no_helper() {
     let [user, group, groups, end] = as_nobody();
     for (config, name) in [("", "nobody"), ("helper_user: daemon\n", "daemon")] {
-        let site =
-            Site::new(&format!("id -un >&2; grep -E 'Cap(Eff|Amb)' /proc/self/status >&2; {GOOD}"), config);
+        let site = HelperFolder::script(
+            &format!("id -un >&2; grep -E 'Cap(Eff|Amb)' /proc/self/status >&2; {GOOD}"),
+            config,
+        );
         site.open_to_all();
         let output = Command::new("setpriv")
             .args([user, group, groups, "--inh-caps=-all,+setuid,+setgid,+kill"])
             .args(["--ambient-caps=-all,+setuid,+setgid,+kill", end])
             .arg(site.program_for_all())
             .args(["helper", "test", "--json", "--identity", IDENTITY, "--config"])
-            .arg(site.folder.path().join("c.yaml"))
+            .arg(site.path("c.yaml"))
             .output()
             .unwrap();
         let report: Value = serde_json::from_slice(&output.stdout).unwrap();
@@ -221,14 +177,14 @@ fn capabilities_of_the_service_switch_users_and_reach_no_helper() {
 
 #[track_caller]
 fn check_failure(script: &str, more: &str, expected: &str) {
-    let (report, exit) = Site::new(script, more).json(&["--identity", IDENTITY]);
+    let (report, exit) = HelperFolder::script(script, more).json(&["--identity", IDENTITY]);
     assert_eq!(exit, Some(1), "{report:#}");
     assert_eq!(report["decision"], "fail");
     assert!(report["errors"][0].as_str().unwrap().contains(expected), "{report:#}");
 }
 
 #[test]
-fn every_way_of_failing_has_its_sentence() {
+fn each_failure_is_explained() {
     check_failure("exit 0", "", "zero bytes received");
     check_failure(
         "echo no database >&2; exit 7",
@@ -247,24 +203,24 @@ fn every_way_of_failing_has_its_sentence() {
 }
 
 #[test]
-fn output_that_is_no_json_is_shown_only_with_the_secrets() {
-    let site = Site::new("echo hunter2", "");
+fn invalid_output_needs_show_secrets() {
+    let site = HelperFolder::script("echo hunter2", "");
     let output = site.test(&["--identity", IDENTITY]);
     assert!(!text(&output).contains("hunter2"), "{}", text(&output));
     assert!(text(&site.test(&["--identity", IDENTITY, "--show-secrets"])).contains("hunter2"));
 }
 
 #[test]
-fn a_failure_and_wrong_usage_are_told_apart() {
-    let site = Site::new("", "");
-    let config = site.folder.path().join("c.yaml");
+fn exit_codes_distinguish_wrong_usage() {
+    let site = HelperFolder::script("", "");
+    let config = site.path("c.yaml");
     fs::write(&config, "helper: /absent/helper\n").unwrap();
     let output = site.test(&["--identity", IDENTITY]);
     assert_eq!(output.status.code(), Some(1), "{output:?}");
     fs::write(&config, "helper: \"'/unbalanced\"\n").unwrap();
     let output = site.test(&["--identity", IDENTITY]);
     assert_eq!(output.status.code(), Some(1), "{output:?}");
-    let site = Site::new(GOOD, "");
+    let site = HelperFolder::script(GOOD, "");
     assert_eq!(site.test(&["--identity", "a b"]).status.code(), Some(2));
     assert_eq!(site.test(&[]).status.code(), Some(2));
     assert_eq!(site.test(&["--identity", "a", "--server", "b"]).status.code(), Some(2));
@@ -273,12 +229,12 @@ fn a_failure_and_wrong_usage_are_told_apart() {
 }
 
 #[test]
-fn what_the_helper_leaves_behind_is_gone_with_it() {
-    let site = Site::new(&format!("(setsid sleep 600 >/dev/null 2>&1 &); {GOOD}"), "");
-    let marker = site.folder.path().to_str().unwrap().to_owned();
+fn leftover_processes_are_killed() {
+    let site = HelperFolder::script(&format!("(setsid sleep 600 >/dev/null 2>&1 &); {GOOD}"), "");
+    let marker = site.dir.path().to_str().unwrap().to_owned();
     let output = Command::new(env!("CARGO_BIN_EXE_quartermaster"))
         .args(["helper", "test", "--identity", IDENTITY, "--config"])
-        .arg(site.folder.path().join("c.yaml"))
+        .arg(site.path("c.yaml"))
         .env("HELPER_MARKER", &marker)
         .output()
         .unwrap();
@@ -295,8 +251,9 @@ fn what_the_helper_leaves_behind_is_gone_with_it() {
 }
 
 #[test]
-fn characters_that_a_terminal_would_obey_are_escaped() {
-    let site = Site::new(r#"cat >/dev/null; printf '%s' '{"defer":true,"msg":"a\u009b2J\u202eb"}'"#, "");
+fn control_characters_are_escaped() {
+    let site =
+        HelperFolder::script(r#"cat >/dev/null; printf '%s' '{"defer":true,"msg":"a\u009b2J\u202eb"}'"#, "");
     for arguments in [&["--identity", IDENTITY][..], &["--identity", IDENTITY, "--json"]] {
         let shown = text(&site.test(arguments));
         assert!(shown.contains(r"a\u009b2J\u202eb") && !shown.contains(['\u{9b}', '\u{202e}']), "{shown}");

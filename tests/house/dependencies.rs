@@ -132,7 +132,8 @@ pub fn outside_world_has_keepers(tree: &Tree) -> Vec<Offence> {
 pub fn programs_start_processes_through_child(tree: &Tree) -> Vec<Offence> {
     let rule = "start a process through `child`, which withholds our credentials";
     // The first two replace this process; the engine's commands get an empty environment.
-    let exceptions = ["src/commands/provider/confined.rs", "src/cli/moved.rs", "mesh/src/engine/program.rs"];
+    let exceptions =
+        ["src/commands/provider/confined.rs", "src/cli/moved.rs", "mesh/src/machine/engine/program.rs"];
     let starts = |file: &str, path: &str| {
         any(path, &["std::process::Command", "tokio::process::Command"]) && !exceptions.contains(&file)
     };
@@ -172,19 +173,57 @@ pub fn one_place_wires(tree: &Tree) -> Vec<Offence> {
     })
 }
 
+pub fn mesh_files_need_no_broker(tree: &Tree) -> Vec<Offence> {
+    let rule = "mesh/src/files works without a broker: pass it the templates and the values";
+    let connected = [
+        "async_nats",
+        "crate::bus",
+        "crate::control",
+        "crate::join",
+        "crate::machine",
+        "crate::operator",
+        "crate::vault",
+    ];
+    names(tree, "mesh/src/files/", rule, |_, path| any(path, &connected))
+}
+
+/// The folders of the mesh that only group parts. Between these parts, imports point one way too.
+const GROUPS: [&str; 3] = ["control", "files", "machine"];
+
+/// The modules from the root of the package down to what `path` names in the module `own`.
+fn resolve<'a>(own: &[&'a str], path: &'a str) -> Vec<&'a str> {
+    if let Some(rest) = path.strip_prefix("crate::") {
+        return rest.split("::").collect();
+    }
+    let up = path.split("::").take_while(|name| *name == "super").count();
+    if up == 0 {
+        return Vec::new();
+    }
+    let parents = own.iter().copied().take(own.len().saturating_sub(up));
+    parents.chain(path.split("::").skip(up)).collect()
+}
+
 pub fn imports_point_one_way(tree: &Tree) -> Vec<Offence> {
     let rule = "the folders of a package import each other in a circle; move what both need below them";
     let mut imports = Vec::new();
     for (file, named) in tree.named("") {
         let Some((package, inside)) = file.split_once("src/") else { continue };
-        let from = inside.split(['/', '.']).next().unwrap_or(inside);
+        let own: Vec<_> = inside.trim_end_matches(".rs").trim_end_matches("/mod").split('/').collect();
+
         for (line, path) in named {
-            let to = path.strip_prefix("crate::").and_then(|rest| rest.split("::").next());
-            imports.extend(
-                to.filter(|to| *to != from).map(|to| ((package, from), (package, to), file, *line, path)),
-            );
+            let (group, from, to) = match (own.as_slice(), resolve(&own, path).as_slice()) {
+                ([from, ..], [to, ..]) if from != to => ("", *from, *to),
+                ([group, from, ..], [_, to, ..])
+                    if package == "mesh/" && GROUPS.contains(group) && from != to =>
+                {
+                    (*group, *from, *to)
+                }
+                _ => continue,
+            };
+            imports.push(((package, group, from), (package, group, to), file, *line, path));
         }
     }
+
     let edges: BTreeSet<_> = imports.iter().map(|(from, to, ..)| (*from, *to)).collect();
     let reaches = |start, goal| {
         let (mut seen, mut open) = (BTreeSet::new(), vec![start]);

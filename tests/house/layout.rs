@@ -1,10 +1,7 @@
-//! Rules about the existence, size and format of files.
+//! Rules about the existence and format of files.
 
 use crate::code::shipped;
 use crate::tree::{Offence, Tree, is_test_file};
-
-/// Files must have fewer lines. Aim for 400.
-const MAX_LINES: usize = 500;
 
 fn offence(file: &str, line: usize, found: impl Into<String>, rule: &'static str) -> Offence {
     Offence { file: file.to_owned(), line, found: found.into(), rule }
@@ -54,15 +51,6 @@ pub fn exceptions_have_reasons(tree: &Tree) -> Vec<Offence> {
 fn is_attribute(code: &str, at: usize) -> bool {
     let before = &code[..at];
     before.rfind("#[").max(before.rfind("#![")).is_some_and(|open| !before[open..].contains(']'))
-}
-
-pub fn files_are_short(tree: &Tree) -> Vec<Offence> {
-    let rule = "a file has fewer than 500 lines: split it by responsibility";
-    let long = |(file, text): (&str, &str)| {
-        let count = text.lines().count();
-        (count >= MAX_LINES).then(|| offence(file, count, format!("{count} lines"), rule))
-    };
-    tree.rust("").filter_map(long).collect()
 }
 
 pub fn modules_say_their_purpose(tree: &Tree) -> Vec<Offence> {

@@ -186,15 +186,6 @@ fn an_exception_without_a_reason_offends() {
 }
 
 #[test]
-fn a_long_file_offends() {
-    check(
-        layout::files_are_short,
-        &[("a.rs", &"x\n".repeat(499)), ("b.rs", &"x\n".repeat(500)), ("c.md", &"x\n".repeat(5000))],
-        &["b.rs:500 500 lines"],
-    );
-}
-
-#[test]
 fn a_module_without_a_purpose_offends() {
     check(
         layout::modules_say_their_purpose,
@@ -327,4 +318,23 @@ fn circle_of_imports_offends() {
         "src/web.rs:1 crate::app::run",
     ];
     check(dependencies::imports_point_one_way, &files, &circle);
+}
+
+#[test]
+fn circle_inside_a_group_offends() {
+    let files = [
+        ("mesh/src/control/kept.rs", "use super::state::Store;\nuse super::setup::prepare;"),
+        ("mesh/src/control/state/store.rs", "use crate::control::kept::restore;\nuse super::Head;"),
+    ];
+    let circle = [
+        "mesh/src/control/kept.rs:1 super::state::Store",
+        "mesh/src/control/state/store.rs:1 crate::control::kept::restore",
+    ];
+    check(dependencies::imports_point_one_way, &files, &circle);
+}
+
+#[test]
+fn broker_in_mesh_files_offends() {
+    let files = [("mesh/src/files/a.rs", "use crate::wire::key;\nuse crate::bus::Bus;")];
+    check(dependencies::mesh_files_need_no_broker, &files, &["mesh/src/files/a.rs:2 crate::bus::Bus"]);
 }

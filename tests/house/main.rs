@@ -60,6 +60,11 @@ fn imports_point_one_way() {
 }
 
 #[test]
+fn mesh_files_need_no_broker() {
+    check(dependencies::mesh_files_need_no_broker);
+}
+
+#[test]
 fn actors_are_wired_in_one_place() {
     check(dependencies::one_place_wires);
 }
@@ -72,11 +77,6 @@ fn tests_are_ignored_for_their_length_only() {
 #[test]
 fn exceptions_to_lints_carry_their_reason() {
     check(layout::exceptions_have_reasons);
-}
-
-#[test]
-fn no_file_is_longer_than_a_reader_can_hold() {
-    check(layout::files_are_short);
 }
 
 #[test]

@@ -1,9 +1,8 @@
 //! Gives the programs inputs that are made to exhaust them, with 300 MiB of memory and 20 s of processor time.
 
-use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 
+use quartermaster_testkit::files::write_with_mode;
 use quartermaster_testkit::require;
 use tempfile::TempDir;
 
@@ -23,8 +22,7 @@ impl Folder {
                 .iter()
                 .chain(files)
         {
-            fs::write(folder.path().join(name), text).unwrap();
-            fs::set_permissions(folder.path().join(name), fs::Permissions::from_mode(0o700)).unwrap();
+            write_with_mode(folder.path().join(name), text, 0o700);
         }
         Self(folder)
     }

@@ -1,9 +1,9 @@
 //! Finds or builds the sample providers, and runs the program to test.
 
-use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
+
+use quartermaster_testkit::files::write_program;
 
 pub fn sample(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/providers").join(name)
@@ -41,7 +41,6 @@ pub fn text(bytes: &[u8]) -> String {
 
 pub fn program(folder: &Path, name: &str, content: &str) -> PathBuf {
     let path = folder.join(name);
-    fs::write(&path, content).unwrap();
-    fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
+    write_program(&path, content);
     path
 }

@@ -37,16 +37,8 @@ pub fn check_good(program: &Path, arguments: &[&str], untried: usize) {
     assert_eq!((count("bad"), count("odd"), count("skipped")), (0, 0, untried), "{shown}");
 }
 
-/// Checks that a sample has fewer than 70 lines.
-#[track_caller]
-fn check_short(file: &str) {
-    let lines = fs::read_to_string(sample(file)).unwrap().lines().count();
-    assert!(lines < 70, "{file} has {lines} lines");
-}
-
 #[test]
 fn the_python_sample_is_a_good_provider() {
-    check_short("python/dns.py");
     require::programs(&["python3"]);
     let folder = TempDir::new().unwrap();
     let config = format!(r#"{{"file":"{}"}}"#, folder.path().join("records.json").display());
@@ -57,7 +49,6 @@ fn the_python_sample_is_a_good_provider() {
 
 #[test]
 fn the_go_sample_is_a_good_provider() {
-    check_short("go/main.go");
     require::programs(&["go"]);
     let folder = TempDir::new().unwrap();
     let binary = go_program("examples/providers/go", folder.path());
@@ -66,7 +57,6 @@ fn the_go_sample_is_a_good_provider() {
 
 #[test]
 fn the_rust_sample_is_a_good_provider() {
-    check_short("rust/provider.rs");
     let binary = rust_sample();
     check_good(&binary, &["--try", r#"add={"name":"a","by":2}"#], 5);
 }

@@ -9,7 +9,8 @@ use super::check_page;
 
 const INTRODUCTION: &str = "# Log lines
 
-The events that the provisioner [logs](../troubleshooting.md#the-log), by level. Words in capitals are placeholders. Control characters in values are escaped, and values are cut at 8 KiB.
+The events that the provisioner [logs](../troubleshooting.md#the-log), by level. Words in capitals are \
+placeholders. Control characters in values are escaped, and values are cut at 8 KiB. \
 The log also has lines about the start and stop of the process, and about each change by an operator.
 ";
 

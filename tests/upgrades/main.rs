@@ -10,6 +10,8 @@ mod records;
 mod runs;
 mod rust;
 mod scenarios;
+#[path = "../provider/steps/folder.rs"]
+mod steps_folder;
 
 use quartermaster_testkit::repository;
 use regex::Regex;

@@ -13,16 +13,16 @@ use quartermaster_testkit::samples;
 use serde_json::{Value, json};
 
 use crate::corpus::differences;
-use crate::interface::Site;
+use crate::interface::CommandFolder;
 
 /// About when the instance was killed, in seconds since 1970.
 const KILLED_AT: i64 = 1_798_493_350;
 
-fn sample() -> Site {
-    Site::in_folder(samples::unpack("0152f7e9", "network"))
+fn sample() -> CommandFolder {
+    CommandFolder::in_folder(samples::unpack("0152f7e9", "network"))
 }
 
-fn seen(site: &Site, name: &str) -> Value {
+fn seen(site: &CommandFolder, name: &str) -> Value {
     let mut output: Value = serde_json::from_str(&site.read(&format!("network/seen/{name}.json"))).unwrap();
     output["answers"][0].take()
 }

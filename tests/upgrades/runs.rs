@@ -3,21 +3,22 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use quartermaster_testkit::process::Ran;
 use quartermaster_testkit::{require, samples};
 
-use crate::scenarios::site::{Ran, Site};
+use crate::steps_folder::StepsFolder;
 
 const RELEASES: [&str; 3] = ["929d29f", "313d80b9", "0152f7e9"];
 const COMMANDS: [&[&str]; 2] = [&["undo"], &["steps", "undo"]];
 const RUNS: [&str; 3] = ["done", "halfway", "killed"];
 
 /// The sample of a release, with its paths changed to the folder in which it is unpacked.
-struct Runs(Site);
+struct Runs(StepsFolder);
 
 impl Runs {
     fn of(release: &str) -> Self {
         require::programs(&["python3"]);
-        let runs = Self(Site { dir: samples::unpack(release, "runs") });
+        let runs = Self(StepsFolder { dir: samples::unpack(release, "runs") });
         for run in RUNS {
             let files =
                 [runs.path(&format!("{run}.hcl")), runs.path(&format!("{run}.yaml")), runs.record(run)];
@@ -153,7 +154,7 @@ fn scenario_sends_what_929d29f_recorded() {
     let runs = Runs::of("929d29f");
     runs.0.run(&["apply", "runs/done.hcl"]).ended(0).says(&["last = \"done-1-2\""]);
     let facts = |record: &Path| -> Vec<String> {
-        let lines = crate::scenarios::site::lines(record);
+        let lines = crate::steps_folder::lines(record);
         let of_steps = lines.iter().filter(|line| line["t"] == "sent" || line["t"] == "ok");
         let header = ["scenario", "file", "vars", "masked"].map(|name| lines[0][name].to_string());
         let steps = of_steps.map(|line| {

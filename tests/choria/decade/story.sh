@@ -42,7 +42,7 @@ service() {
     eventually test ! -e "/proc/$pid/exe"
   done < <(tac /srv/started)
 
-  manual removal 'admission: {'
+  manual admission 'admission: {'
   manual site 'mv broker/streams'
 }
 
@@ -146,9 +146,9 @@ rotate_token() {
 }
 
 backup() {
-  manual backup 'tar -czf'
+  manual production 'tar -czf'
   eventually instances_work 3
-  manual backup 'the backup is done'
+  manual production 'the backup is done'
 }
 
 # The stolen machine keeps running, and is offered every way to new credentials.
@@ -161,7 +161,7 @@ thief_gets_nothing() {
 
 theft() {
   stolen=$(credential web2)
-  manual removal '--revoke --why stolen'
+  manual admission '--revoke --why stolen'
   thief_gets_nothing
 
   power web2 stop
@@ -193,16 +193,16 @@ wrong_port() {
 # All instances and all brokers lose their data. The backup is older than the theft.
 restore() {
   local name
-  for name in choria b c; do on "$name" bash -e -c "$(block backup 'mindepth 1 -delete' | head -3)"; done
+  for name in choria b c; do on "$name" bash -e -c "$(block production 'mindepth 1 -delete' | head -3)"; done
   for name in choria b c; do on "$name" sh -ec 'systemctl stop choria-broker; rm -r /var/lib/choria/*'; done
   for name in choria b c; do on "$name" systemctl start choria-broker; done
   power web2 start
   eventually obey client web{1..5}
 
-  manual backup 'tar -xzf'
+  manual production 'tar -xzf'
   eventually instances_work 1
-  manual backup 'uninvite --all --why restored'
-  manual backup 'resume --why restored'
+  manual production 'uninvite --all --why restored'
+  manual production 'resume --why restored'
   for name in b c; do on "$name" systemctl start quartermaster; done
   eventually instances_work 3
 

@@ -1,5 +1,5 @@
 //! Differential tests: go-choria, Go's resolver and the Choria Provisioner's libraries get the same set-ups and files as
-//! Quartermaster. Each difference is listed in the test and in docs/differences.md or docs/development/compatibility.md.
+//! Quartermaster. Each difference is listed in the test and in docs/operations.md or docs/development/compatibility.md.
 
 mod names;
 mod patterns;
@@ -73,7 +73,7 @@ impl Machine<'_> {
 }
 
 /// Go's answer to each input: `{"value":…}` or `{"error":…}`.
-fn ask_go(what: &str, inputs: &Value) -> Vec<Value> {
+pub fn ask_go(what: &str, inputs: &Value) -> Vec<Value> {
     let mut command = lab().command(Path::new("/"));
     let mut child =
         command.args(["read", what]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();

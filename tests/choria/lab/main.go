@@ -27,7 +27,9 @@ lab ping FILE COLLECTIVE TIME [FACT=X...] ping all servers with the client confi
 lab call FILE COLLECTIVE TIME ACTION DATA the same with another action of rpcutil
 lab connect FILE [--disable-tls] TRIES    connect with the client configuration FILE, print the broker's name or the error
 lab read yaml|regexp                      say how the Choria Provisioner reads each input of the JSON list on stdin
+lab read inserted                         the same for settings, subjects and policies, as servers and brokers read them
 lab expire DIR FILE TIME                  let a token or ca.pem of the network expire after TIME
+lab read seed|chain                       generate CAs from each seed of the JSON list on stdin, or verify each chain
 lab certify DIR INPUT TIME                add a certificate that lasts TIME to the reply on stdin; INPUT is the helper's input
 lab verify DIR NAME                       check NAME's server token and seed, print its claims`
 
@@ -75,12 +77,18 @@ func run(args []string) error {
 		return call(args[0], args[1], args[2], args[3], args[4])
 	case command == "connect" && len(args) >= 2:
 		return connectOnce(args[0], args[1] == "--disable-tls", args[len(args)-1])
+	case command == "read" && args[0] == "inserted":
+		return answerEach(readInserted)
 	case command == "read" && args[0] == "yaml":
 		return answerEach(readYAML)
 	case command == "read" && args[0] == "regexp":
 		return answerEach(matchPattern)
 	case command == "expire" && len(args) == 3:
 		return expire(folder{args[0]}, args[1], args[2])
+	case command == "read" && args[0] == "seed":
+		return answerEach(generateChain)
+	case command == "read" && args[0] == "chain":
+		return answerEach(verifyChain)
 	case command == "certify" && len(args) == 3:
 		return certify(folder{args[0]}, args[1], args[2])
 	case command == "verify" && len(args) == 2:

@@ -1,7 +1,7 @@
 //! Replaces the keys of networks with real brokers and servers.
 mod by_hand;
 mod cluster;
-mod network;
+pub mod network;
 
 use serde_json::json;
 

@@ -36,8 +36,9 @@ fn every_kind_keeps_its_keys() {
         lacks(&folder.run("quartermaster site apply"), "your edits");
 
         let after = snapshot(&folder);
-        let may_change =
-            |line: &&str| [".conf", "choria.cfg", CONFIG, "-evidence"].iter().any(|part| line.contains(part));
+        let may_change = |line: &&str| {
+            [".conf", "choria.cfg", CONFIG, "-evidence", "setup.sh"].iter().any(|part| line.contains(part))
+        };
         before.lines().filter(|line| !may_change(line)).for_each(|line| has(&after, line));
         assert_eq!(folder.run(secrets), secrets_before, "{name}");
         assert_eq!(
@@ -53,6 +54,20 @@ fn every_kind_keeps_its_keys() {
             folder.run("quartermaster check");
         }
     }
+}
+
+#[test]
+fn vault_setup_is_replaced() {
+    let folder = released("vault");
+    has(&folder.text("vault/setup.sh"), "token/tune");
+    folder.run("quartermaster site apply");
+    lacks(&folder.text("vault/setup.sh"), "token/tune");
+
+    let edited = released("vault");
+    has(
+        &edited.run("echo date >> vault/setup.sh; quartermaster site apply"),
+        "raises the limit of all tokens",
+    );
 }
 
 #[test]

@@ -1,10 +1,10 @@
 //! A folder in which commands of the documentation run, with the lab in place of `choria`, `scp` and `ssh`.
 use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
 use quartermaster_testkit::broker::free_port;
+use quartermaster_testkit::files::write_script;
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -62,8 +62,7 @@ impl Folder {
         fs::create_dir(dir.path().join("bin")).unwrap();
         for (name, script) in PROGRAMS {
             let file = dir.path().join("bin").join(name);
-            fs::write(&file, format!("#!/bin/sh\n{script}\n")).unwrap();
-            fs::set_permissions(file, fs::Permissions::from_mode(0o755)).unwrap();
+            write_script(&file, script);
         }
         let mesh = quartermaster_lab::program("quartermaster-mesh").unwrap();
         std::os::unix::fs::symlink(mesh, dir.path().join("bin/quartermaster-mesh")).unwrap();

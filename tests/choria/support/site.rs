@@ -1,8 +1,8 @@
 //! The site's helper: a shell script that records its input and answers as set by the test.
 use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
+use quartermaster_testkit::files::replace_with_mode;
 use serde_json::Value;
 
 /// Uses `answers/IDENTITY`. If it is executable, it gets the path of the recorded input and prints the reply; otherwise it is the
@@ -33,18 +33,22 @@ impl Site {
     pub fn open(folder: &Path) -> Self {
         fs::create_dir(folder.join("received")).expect("a folder for what the helper receives");
         fs::create_dir(folder.join("answers")).expect("a folder for answers");
-        write(&folder.join("helper"), HELPER, 0o755);
+        replace_with_mode(&folder.join("helper"), HELPER, 0o755);
         Self { folder: folder.to_owned() }
     }
 
     /// Sets the helper's answer for a server.
     pub fn answer(&self, server: &str, reply: &Value) {
-        write(&self.folder.join("answers").join(server), &reply.to_string(), 0o644);
+        replace_with_mode(&self.folder.join("answers").join(server), &reply.to_string(), 0o644);
     }
 
     /// Sets a shell script that answers for a server; `$1` is the file with the helper's input.
     pub fn answer_by_script(&self, server: &str, script: &str) {
-        write(&self.folder.join("answers").join(server), &format!("#!/bin/sh\nset -eu\n{script}"), 0o755);
+        replace_with_mode(
+            &self.folder.join("answers").join(server),
+            &format!("#!/bin/sh\nset -eu\n{script}"),
+            0o755,
+        );
     }
 
     /// The helper's inputs for a server, one per call.
@@ -55,12 +59,4 @@ impl Site {
             })
             .collect()
     }
-}
-
-/// Replaces the file atomically, because a helper may be reading it.
-fn write(file: &Path, text: &str, mode: u32) {
-    let fresh = file.with_extension("fresh");
-    fs::write(&fresh, text).expect("a file for the helper");
-    fs::set_permissions(&fresh, fs::Permissions::from_mode(mode)).expect("its mode");
-    fs::rename(&fresh, file).expect("in its place");
 }

@@ -2,14 +2,15 @@
 
 use std::os::unix::fs::PermissionsExt as _;
 
-use super::site::{Site, lines, make, step};
+use super::folder::{StepsFolder, lines};
+use super::setup::{make, step};
 
 #[test]
 fn steps_run_in_order_and_are_recorded() {
     let b = step("b", "make", r#"name: "b-${steps.a.id}""#, "");
     let after = make("c", "").replace("    - ", "  after:\n    - ");
-    let site = Site::new(&[make("a", ""), b, after]);
-    let applied = site.run(&["apply", "steps.yaml"]).ended(0);
+    let site = StepsFolder::with_steps(&[make("a", ""), b, after]);
+    let applied = site.run(&["steps", "apply", "steps.yaml"]).ended(0);
     applied.says(&["run a\n", "ok a (", "ok b (", "ok c (", "succeeded\n"]);
     assert_eq!(site.things(), ["id-a", "id-b-id-a", "id-c"]);
     let record = site.record();
@@ -30,10 +31,10 @@ fn steps_run_in_order_and_are_recorded() {
 }
 
 #[test]
-fn json_shows_the_lines_of_the_record_and_the_progress() {
-    let site = Site::new(&[make("a", ", how: progress")]);
+fn json_shows_record_and_progress() {
+    let site = StepsFolder::with_steps(&[make("a", ", how: progress")]);
     site.says("more", r#"{"x_extensions":{"progress":true}}"#);
-    let applied = site.run(&["apply", "steps.yaml", "--json"]).ended(0);
+    let applied = site.run(&["steps", "apply", "steps.yaml", "--json"]).ended(0);
     let events: Vec<serde_json::Value> =
         applied.out.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     let words: Vec<&str> = events.iter().map(|event| event["t"].as_str().unwrap()).collect();
@@ -43,16 +44,16 @@ fn json_shows_the_lines_of_the_record_and_the_progress() {
         (&"a".into(), &1.into(), &2.into())
     );
     assert_eq!((&events[2]["message"], &events[4]["status"]), (&"half of it".into(), &"succeeded".into()));
-    site.run(&["apply", "steps.yaml"]).ended(0).says(&["progress a: 1 of 2 half of it"]);
+    site.run(&["steps", "apply", "steps.yaml"]).ended(0).says(&["progress a: 1 of 2 half of it"]);
 }
 
 #[test]
-fn a_failure_undoes_all_steps_unless_they_are_kept_or_it_is_ignored() {
+fn failure_undoes_steps_by_default() {
     let steps = |more: &str| {
         [make("a", ""), step("bad", "make", "name: bad, how: \"fail:denied\"", more), make("c", "")]
     };
-    let site = Site::new(&steps(""));
-    let applied = site.run(&["apply", "steps.yaml"]).ended(1);
+    let site = StepsFolder::with_steps(&steps(""));
+    let applied = site.run(&["steps", "apply", "steps.yaml"]).ended(1);
     applied.says(&[
         "failed bad: denied: no",
         "undoing: step bad: denied: no",
@@ -62,41 +63,41 @@ fn a_failure_undoes_all_steps_unless_they_are_kept_or_it_is_ignored() {
     assert!(site.things().is_empty());
     assert_eq!(lines(&site.record()).last().unwrap()["status"], "failed");
     std::fs::remove_file(site.record()).unwrap();
-    site.run(&["apply", "steps.yaml", "--keep"]).ended(1);
+    site.run(&["steps", "apply", "steps.yaml", "--keep"]).ended(1);
     assert_eq!(site.things(), ["id-a"]);
     site.undo().ended(0);
     assert!(site.things().is_empty());
     site.steps(&steps(", on_failure: ignore"));
-    site.run(&["apply", "steps.yaml"]).ended(0).says(&["failed bad", "ok c ("]);
+    site.run(&["steps", "apply", "steps.yaml"]).ended(0).says(&["failed bad", "ok c ("]);
     assert_eq!(site.things(), ["id-a", "id-c"]);
 }
 
 #[test]
-fn a_step_is_retried_only_if_configured_and_if_it_had_no_effect() {
+fn retry_needs_tries_and_no_effect() {
     let once = |more: &str| [step("a", "make", "name: a, how: once", more)];
-    let site = Site::new(&once(""));
-    site.run(&["apply", "steps.yaml"]).ended(1).says(&["unavailable: not now"]);
-    let site = Site::new(&once(", tries: 2"));
-    site.run(&["apply", "steps.yaml"]).ended(0).says(&[
+    let site = StepsFolder::with_steps(&once(""));
+    site.run(&["steps", "apply", "steps.yaml"]).ended(1).says(&["unavailable: not now"]);
+    let site = StepsFolder::with_steps(&once(", tries: 2"));
+    site.run(&["steps", "apply", "steps.yaml"]).ended(0).says(&[
         "failed a: unavailable",
         "run a, attempt 2",
         "ok a (",
     ]);
     assert_eq!(site.words(), ["began", "sent", "failed", "sent", "ok", "end"]);
-    let site = Site::new(&[step("a", "make", "name: a, how: \"fail:busy\"", ", tries: 2")]);
-    site.run(&["apply", "steps.yaml"]).ended(1).says(&["failed a: busy"]);
+    let site = StepsFolder::with_steps(&[step("a", "make", "name: a, how: \"fail:busy\"", ", tries: 2")]);
+    site.run(&["steps", "apply", "steps.yaml"]).ended(1).says(&["failed a: busy"]);
     assert_eq!(site.asked("execute"), 1, "a code of its own may mean that something was done");
 }
 
 #[test]
-fn an_undo_is_requested_unless_the_step_excludes_it() {
+fn undo_is_requested_unless_excluded() {
     let steps = [
         make("a", ""),
         step("b", "make", "name: b", ", undo: never"),
         step("c", "make", "name: c", ", undo: always"),
     ];
-    let site = Site::new(&steps);
-    site.run(&["apply", "steps.yaml"]).ended(0);
+    let site = StepsFolder::with_steps(&steps);
+    site.run(&["steps", "apply", "steps.yaml"]).ended(0);
     let calls = site.calls();
     let undo_of =
         |name: &str| calls.iter().find(|call| call["attrs"]["name"] == name).unwrap()["undo"].clone();
@@ -113,20 +114,20 @@ fn an_undo_is_requested_unless_the_step_excludes_it() {
 #[test]
 fn an_empty_reply_is_a_success() {
     let next = step("b", "make", r#"name: "b${steps.a.id == null}""#, "");
-    let site = Site::new(&[make("a", ", how: \"null\""), next]);
-    let applied = site.run(&["apply", "steps.yaml"]).ended(0);
+    let site = StepsFolder::with_steps(&[make("a", ", how: \"null\""), next]);
+    let applied = site.run(&["steps", "apply", "steps.yaml"]).ended(0);
     applied.says(&["ok a (", "ok b (", "succeeded"]);
     assert!(!applied.out.contains("failed"), "{applied:?}");
     assert_eq!(site.things(), ["id-btrue"]);
 }
 
 #[test]
-fn providers_with_validate_check_all_steps_before_the_first_one_runs() {
+fn validation_precedes_first_step() {
     let second = step("b", "make", "name: \"${steps.a.id}\", size: 5", "");
-    let site = Site::new(&[make("a", ""), second]);
+    let site = StepsFolder::with_steps(&[make("a", ""), second]);
     site.says("more", r#"{"x_extensions":{"validate":true}}"#);
     site.says("diagnostics", r#"[{"severity":"error","path":["size"],"message":"too small"}]"#);
-    site.run(&["apply", "steps.yaml"]).ended(1).says(&[
+    site.run(&["steps", "apply", "steps.yaml"]).ended(1).says(&[
         "steps.yaml:6:",
         "error: `steps.before[1].attrs.size`: too small (says the provider `things`)",
         // The first step has no `size`, so the error is about all its attributes.
@@ -141,5 +142,5 @@ fn providers_with_validate_check_all_steps_before_the_first_one_runs() {
     );
     assert!(site.records().is_empty());
     site.says("diagnostics", r#"[{"severity":"warning","path":[],"message":"odd"}]"#);
-    site.run(&["apply", "steps.yaml"]).ended(0).says(&["warning: `steps.before[0].attrs`: odd"]);
+    site.run(&["steps", "apply", "steps.yaml"]).ended(0).says(&["warning: `steps.before[0].attrs`: odd"]);
 }

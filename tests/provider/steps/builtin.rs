@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use super::site::Site;
+use super::folder::StepsFolder;
 
 const STEPS: &str = r#"providers:
   files: {source: builtin/file, config: {root: "ROOT"}}
@@ -19,8 +19,8 @@ steps:
     - {name: list, provider: files, action: line_add, attrs: {path: list, line: page index}}
 "#;
 
-fn site() -> (Site, String) {
-    let site = Site::new(&[]);
+fn site() -> (StepsFolder, String) {
+    let site = StepsFolder::with_steps(&[]);
     fs::create_dir(site.path("root")).unwrap();
     let steps = STEPS.replace("ROOT", site.path("root").to_str().unwrap());
     site.write("steps.yaml", &steps);
@@ -28,10 +28,10 @@ fn site() -> (Site, String) {
 }
 
 #[test]
-fn builtin_providers_are_planned_applied_and_undone() {
+fn builtins_plan_apply_and_undo() {
     let (site, _) = site();
-    site.run(&["plan", "steps.yaml"]).ended(0).says(&["2. page: files write", "content = \"***\""]);
-    let ran = site.run(&["apply", "steps.yaml", "--debug"]).ended(0);
+    site.run(&["steps", "plan", "steps.yaml"]).ended(0).says(&["2. page: files write", "content = \"***\""]);
+    let ran = site.run(&["steps", "apply", "steps.yaml", "--debug"]).ended(0);
     assert!(ran.err.contains("told"), "what a program says on standard error is logged: {ran:?}");
     assert_eq!(site.read("root/pages/index"), "hello\n");
     assert_eq!(site.read("root/list"), "page index\n");
@@ -45,7 +45,7 @@ fn builtin_providers_are_planned_applied_and_undone() {
 }
 
 #[test]
-fn invalid_attributes_of_a_builtin_are_reported_before_the_first_step() {
+fn invalid_attributes_fail_early() {
     let (site, steps) = site();
     for (from, to, said) in [
         ("content: \"${steps.greeting.stdout}\"", "", &["requires the attribute `content`"][..]),
@@ -54,7 +54,7 @@ fn invalid_attributes_of_a_builtin_are_reported_before_the_first_step() {
         ("config: {root: \"", "config: {root: \"/not/there", &["is not the absolute path of a folder"]),
     ] {
         site.write("steps.yaml", &steps.replace(from, to));
-        site.run(&["apply", "steps.yaml"]).ended(1).says(said);
+        site.run(&["steps", "apply", "steps.yaml"]).ended(1).says(said);
     }
     assert!(fs::read_dir(site.path("root")).unwrap().next().is_none(), "it was not changed");
 }

@@ -1,6 +1,8 @@
 //! Tests the restrictions of providers' processes, which also apply to the processes they start.
 
-use super::site::{Site, lines};
+use quartermaster_testkit::files::set_mode;
+
+use super::folder::{StepsFolder, lines};
 use crate::support::program;
 
 /// A provider that reports its own limits and privileges in its schema's description and its reply.
@@ -37,8 +39,8 @@ while read -r line; do
 done
 "#;
 
-fn site(confine: &str) -> Site {
-    let site = Site::new(&[]);
+fn site(confine: &str) -> StepsFolder {
+    let site = StepsFolder::with_steps(&[]);
     let python = site.read("bin/things").lines().next().unwrap().to_owned();
     program(&site.path("bin"), "telling", &format!("{python}\n{TELLING}"));
     let steps = format!(
@@ -53,12 +55,12 @@ fn site(confine: &str) -> Site {
 #[track_caller]
 fn told(confine: &str) -> serde_json::Value {
     let site = site(confine);
-    site.run(&["apply", "steps.yaml"]).ended(0);
+    site.run(&["steps", "apply", "steps.yaml"]).ended(0);
     lines(&site.record())[2]["outputs"].clone()
 }
 
 #[test]
-fn limits_and_dropped_privileges_apply_before_the_provider_starts() {
+fn confinement_precedes_provider_start() {
     let free = told("");
     assert_eq!(free["rights"], "0", "{free}");
     let told = told("no_new_privileges: true, open_files: 64, memory: 2G, processes: 512");
@@ -68,20 +70,22 @@ fn limits_and_dropped_privileges_apply_before_the_provider_starts() {
 }
 
 #[test]
-fn a_provider_runs_as_the_configured_user_and_group_or_not_at_all() {
+fn configured_user_is_enforced() {
     let confine = "uid: 65534, gid: 65533";
     if rustix::process::getuid().is_root() {
         for (confine, ids) in [(confine, "65534 65533 65533"), ("gid: 65533", "0 65533 65533")] {
             let site = site(confine);
             program(&site.path("bin"), "telling", TELLING_IDS);
             // The other user needs access to the program.
-            let open = std::os::unix::fs::PermissionsExt::from_mode(0o755);
-            std::fs::set_permissions(site.dir.path(), open).unwrap();
-            site.run(&["apply", "steps.yaml"]).ended(0);
+            set_mode(site.dir.path(), 0o755);
+            site.run(&["steps", "apply", "steps.yaml"]).ended(0);
             assert_eq!(lines(&site.record())[2]["outputs"]["ids"], ids, "and no other group");
         }
     } else {
-        site(confine).run(&["apply", "steps.yaml"]).ended(1).says(&["as the configured user or group"]);
+        site(confine)
+            .run(&["steps", "apply", "steps.yaml"])
+            .ended(1)
+            .says(&["as the configured user or group"]);
     }
 }
 
@@ -94,12 +98,12 @@ fn unavailable_limits_are_reported_by_name() {
         ("uid: -1", "between 0 and"),
     ] {
         let site = site(confine);
-        site.run(&["plan", "steps.yaml"]).ended(1).says(&["confine", words]);
+        site.run(&["steps", "plan", "steps.yaml"]).ended(1).says(&["confine", words]);
     }
     let misspelt = site("rights: 1");
-    misspelt.run(&["plan", "steps.yaml"]).ended(0).says(&["confine.rights", "unknown key"]);
+    misspelt.run(&["steps", "plan", "steps.yaml"]).ended(0).says(&["confine.rights", "unknown key"]);
     // Exceeded limits appear as errors of the provider.
     let site = site("memory: 8M");
-    let ran = site.run(&["plan", "steps.yaml"]);
+    let ran = site.run(&["steps", "plan", "steps.yaml"]);
     assert_eq!(ran.code, Some(1), "{ran:?}");
 }

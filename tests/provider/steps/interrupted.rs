@@ -1,24 +1,26 @@
 //! Tests signals: running steps are cancelled, and completed ones are undone.
 
+use quartermaster_testkit::wait::eventually_blocking;
 use rustix::process::Signal;
 
-use super::site::{Site, eventually_blocking, lines, make, step};
+use super::folder::{StepsFolder, lines};
+use super::setup::{make, step};
 
 /// The second step never ends by itself.
-fn slow() -> Site {
-    Site::new(&[make("a", ""), make("b", ", how: stuck"), make("c", "")])
+fn slow() -> StepsFolder {
+    StepsFolder::with_steps(&[make("a", ""), make("b", ", how: stuck"), make("c", "")])
 }
 
-fn begun(site: &Site) {
+fn begun(site: &StepsFolder) {
     eventually_blocking("the second step", || site.calls().iter().any(|call| call["attrs"]["name"] == "b"));
 }
 
 #[test]
-fn a_signal_cancels_the_running_step_and_undoes_the_finished_ones() {
+fn signal_cancels_and_undoes_steps() {
     for signal in [Signal::INT, Signal::TERM] {
         let site = slow();
         site.says("more", r#"{"x_extensions":{"cancel":true}}"#);
-        let running = site.start(&["apply", "steps.yaml"]);
+        let running = site.start(&["steps", "apply", "steps.yaml"]);
         begun(&site);
         running.signal(signal);
         let applied = running.end().ended(1);
@@ -34,7 +36,7 @@ fn a_signal_cancels_the_running_step_and_undoes_the_finished_ones() {
 fn finished_steps_can_be_kept() {
     let site = slow();
     site.says("more", r#"{"x_extensions":{"cancel":true}}"#);
-    let running = site.start(&["apply", "steps.yaml", "--keep"]);
+    let running = site.start(&["steps", "apply", "steps.yaml", "--keep"]);
     begun(&site);
     running.signal(Signal::INT);
     running.end().ended(1);
@@ -44,9 +46,9 @@ fn finished_steps_can_be_kept() {
 }
 
 #[test]
-fn the_step_of_a_provider_that_ignores_cancel_is_unknown() {
+fn ignored_cancel_leaves_outcome_unknown() {
     let site = slow();
-    let running = site.start(&["apply", "steps.yaml"]);
+    let running = site.start(&["steps", "apply", "steps.yaml"]);
     begun(&site);
     running.signal(Signal::TERM);
     let applied = running.end().ended(1);
@@ -55,10 +57,10 @@ fn the_step_of_a_provider_that_ignores_cancel_is_unknown() {
 }
 
 #[test]
-fn a_signal_ends_the_wait_for_the_next_attempt() {
+fn signal_interrupts_backoff() {
     let later = step("a", "make", "name: a, how: once, wait: 600000", ", tries: 2");
-    let site = Site::new(&[later]);
-    let running = site.start(&["apply", "steps.yaml"]);
+    let site = StepsFolder::with_steps(&[later]);
+    let running = site.start(&["steps", "apply", "steps.yaml"]);
     eventually_blocking("the first attempt", || {
         site.records().first().is_some_and(|record| lines(record).len() == 3)
     });
@@ -68,9 +70,9 @@ fn a_signal_ends_the_wait_for_the_next_attempt() {
 }
 
 #[test]
-fn a_record_in_use_is_left_alone() {
+fn record_in_use_is_refused() {
     let site = slow();
-    let running = site.start(&["apply", "steps.yaml"]);
+    let running = site.start(&["steps", "apply", "steps.yaml"]);
     begun(&site);
     site.undo().ended(1).says(&["in use by another `apply` or `undo`"]);
     drop(running);

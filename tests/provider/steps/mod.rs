@@ -2,11 +2,12 @@
 mod applied;
 mod builtin;
 mod confined;
+mod folder;
 mod interrupted;
 mod killed;
 mod planned;
 mod sample;
 mod secret;
-mod site;
+mod setup;
 mod undone;
 mod unknown;

@@ -1,16 +1,17 @@
 //! Tests the output of `plan`, and that it changes nothing.
 
-use super::site::{Site, make, step};
+use super::folder::StepsFolder;
+use super::setup::{make, step};
 
 const SERVER: &str = r#"{"identity":"web1.example.net","inventory":"{\"version\":\"0.29.4\",\"facts\":{\"os\":\"linux\",\"size\":12345678901234567.50}}"}"#;
 
 #[test]
-fn a_plan_shows_order_and_values_and_only_asks_for_schemas() {
+fn plan_shows_steps_without_running() {
     let first = step("first", "make", r#"name: a, size: "${server.facts.size}", file: data/x"#, "");
     let second = step("second", "make", r#"name: "b-${steps.first.id}", size: "${steps.first.size}""#, "");
-    let site = Site::new(&[first, second]);
+    let site = StepsFolder::with_steps(&[first, second]);
     site.write("server.json", SERVER);
-    let plan = site.run(&["plan", "steps.yaml", "--server", "server.json"]).ended(0);
+    let plan = site.run(&["steps", "plan", "steps.yaml", "--server", "server.json"]).ended(0);
     plan.says(&[
         "1. first: things make\n",
         "size = 12345678901234567.50",
@@ -20,7 +21,7 @@ fn a_plan_shows_order_and_values_and_only_asks_for_schemas() {
     ]);
     assert_eq!((site.asked("schema"), site.asked("start"), site.asked("configure")), (1, 0, 0));
     assert!(site.records().is_empty());
-    let json = site.run(&["plan", "steps.yaml", "--json"]).ended(0);
+    let json = site.run(&["steps", "plan", "steps.yaml", "--json"]).ended(0);
     let json: serde_json::Value = serde_json::from_str(&json.out).unwrap();
     assert_eq!(json["steps"][0]["attrs"]["size"]["expression"], "${server.facts.size}");
     assert_eq!(json["steps"][0]["attrs"]["name"]["value"], "a");
@@ -28,8 +29,8 @@ fn a_plan_shows_order_and_values_and_only_asks_for_schemas() {
 }
 
 #[test]
-fn the_configuration_of_a_provisioner_can_be_used_as_it_is() {
-    let site = Site::new(&[make("a", "")]);
+fn provisioner_configuration_is_accepted() {
+    let site = StepsFolder::with_steps(&[make("a", "")]);
     let steps = site.read("steps.yaml");
     site.write(
         "steps.yaml",
@@ -37,15 +38,15 @@ fn the_configuration_of_a_provisioner_can_be_used_as_it_is() {
             "helper: /not/there\ninterval: soon\nstate_dir: /not/there\nfeatures: {{pki: true}}\n{steps}"
         ),
     );
-    site.run(&["plan", "steps.yaml"]).ended(0).says(&["1. a: things make"]);
+    site.run(&["steps", "plan", "steps.yaml"]).ended(0).says(&["1. a: things make"]);
     site.write("steps.yaml", &steps.replace("steps:", "stepz:"));
-    site.run(&["plan", "steps.yaml"]).ended(1).says(&["`stepz`: unknown key", "there are no steps"]);
-    site.run(&["plan", "missing.yaml"]).ended(1).says(&["missing.yaml", "it cannot be read"]);
+    site.run(&["steps", "plan", "steps.yaml"]).ended(1).says(&["`stepz`: unknown key", "there are no steps"]);
+    site.run(&["steps", "plan", "missing.yaml"]).ended(1).says(&["missing.yaml", "it cannot be read"]);
 }
 
 #[test]
-fn the_schema_of_a_pinned_program_is_cached() {
-    let site = Site::new(&[make("a", "")]);
+fn pinned_schema_is_cached() {
+    let site = StepsFolder::with_steps(&[make("a", "")]);
     let digest = {
         use sha2::Digest as _;
         hex::encode(sha2::Sha256::digest(std::fs::read(site.path("bin/things")).unwrap()))
@@ -53,35 +54,35 @@ fn the_schema_of_a_pinned_program_is_cached() {
     let pinned = format!("\"exec:./bin/things\", sha256: \"{digest}\"");
     site.write("steps.yaml", &site.read("steps.yaml").replace("\"exec:./bin/things\"", &pinned));
     for _ in 0..3 {
-        site.run(&["plan", "steps.yaml"]).ended(0);
+        site.run(&["steps", "plan", "steps.yaml"]).ended(0);
     }
     assert_eq!(site.asked("schema"), 1);
     // Another program with the same name is rejected without running it.
     std::fs::write(site.path("bin/things"), "#!/bin/sh\necho '{}'\n").unwrap();
-    site.run(&["plan", "steps.yaml"]).ended(1).says(&["has the checksum"]);
+    site.run(&["steps", "plan", "steps.yaml"]).ended(1).says(&["has the checksum"]);
 }
 
 #[test]
-fn a_program_without_the_schema_subcommand_can_use_describe() {
-    let site = Site::new(&[make("a", "")]);
+fn describe_replaces_schema_subcommand() {
+    let site = StepsFolder::with_steps(&[make("a", "")]);
     site.says("no_schema", "true");
-    site.run(&["plan", "steps.yaml"]).ended(1).says(&["no such subcommand"]);
+    site.run(&["steps", "plan", "steps.yaml"]).ended(1).says(&["no such subcommand"]);
     let described = "\"exec:./bin/things\", compat: {schema_probe: describe}";
     site.write("steps.yaml", &site.read("steps.yaml").replace("\"exec:./bin/things\"", described));
-    site.run(&["plan", "steps.yaml"]).ended(0).says(&["1. a: things make"]);
+    site.run(&["steps", "plan", "steps.yaml"]).ended(0).says(&["1. a: things make"]);
     assert_eq!((site.asked("start"), site.asked("configure")), (1, 0));
 }
 
 #[test]
-fn every_error_is_reported_with_its_line() {
+fn errors_name_their_line() {
     let steps = [
         step("a", "make", "nam: x, kind: c, size: many", ""),
         step("b", "make", r#"name: "${steps.a.idd}", size: [1], tags: "${steps.c.id}""#, ""),
         step("c", "mak", "", ""),
         step("d", "make", r#"name: "${var.none}""#, ", when: \"${server.facts.os}\""),
     ];
-    let site = Site::new(&steps);
-    let plan = site.run(&["plan", "steps.yaml"]).ended(1);
+    let site = StepsFolder::with_steps(&steps);
+    let plan = site.run(&["steps", "plan", "steps.yaml"]).ended(1);
     plan.says(&[
         "steps.yaml:5:7: error: `steps.before[0]`: action \"make\" requires the attribute `name`, string",
         "steps.yaml:5:",
@@ -99,7 +100,7 @@ fn every_error_is_reported_with_its_line() {
 }
 
 #[test]
-fn a_sample_server_decides_conditions_and_is_needed_to_apply() {
+fn sample_server_decides_conditions() {
     let linux = step(
         "linux",
         "make",
@@ -113,27 +114,29 @@ fn a_sample_server_decides_conditions_and_is_needed_to_apply() {
         r#", when: "${server.facts.os != \"linux\"}""#,
     );
     let last = step("last", "make", r#"name: "${steps.other.id == null ? helper.msg : steps.other.id}""#, "");
-    let site = Site::new(&[linux, other, last]);
+    let site = StepsFolder::with_steps(&[linux, other, last]);
     site.write("server.json", SERVER);
-    site.run(&["plan", "steps.yaml"]).ended(0).says(&["1. linux: things make, if \"${server.facts.os"]);
+    site.run(&["steps", "plan", "steps.yaml"])
+        .ended(0)
+        .says(&["1. linux: things make, if \"${server.facts.os"]);
     let server = ["--server", "server.json"];
-    site.run(&[&["plan", "steps.yaml"], &server[..]].concat()).ended(0).says(&[
+    site.run(&[&["steps", "plan", "steps.yaml"], &server[..]].concat()).ended(0).says(&[
         "1. linux: things make\n",
         "name = \"web1.example.net\"",
         "note = \"0.29.4\"",
         "2. other: things make, skipped",
     ]);
-    site.run(&["apply", "steps.yaml"])
+    site.run(&["steps", "apply", "steps.yaml"])
         .ended(1)
         .says(&["the steps refer to `server.identity`: add --server FILE"]);
-    let apply = [&["apply", "steps.yaml"], &server[..]].concat();
+    let apply = [&["steps", "apply", "steps.yaml"], &server[..]].concat();
     site.run(&apply).ended(1).says(&["the steps refer to `helper.msg`: add --helper FILE"]);
     site.write("reply.json", r#"{"msg":"m"}"#);
     site.run(&[&apply[..], &["--helper", "reply.json"]].concat()).ended(0).says(&["skipped other"]);
     assert_eq!(site.things(), ["id-m", "id-web1.example.net"]);
     // What is missing for this server is reported before the first step.
     site.write("server.json", r#"{"identity":"web2","facts":{"os":"bsd"}}"#);
-    site.run(&[&["plan", "steps.yaml"], &server[..]].concat())
+    site.run(&[&["steps", "plan", "steps.yaml"], &server[..]].concat())
         .ended(1)
         .says(&["`steps.before[1].attrs.name`: `server.facts.domain`: it does not exist"]);
     site.write("server.json", "[1]");

@@ -3,7 +3,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::site::{Site, step};
+use super::folder::StepsFolder;
+use super::setup::step;
 use crate::support::text;
 
 const CANARY: &str = "c4n4ry/0f&the=m1ne";
@@ -17,8 +18,8 @@ const WRITTEN: [&str; 5] = [
 ];
 
 /// A site whose steps get a secret from the helper's reply. The last one fails.
-fn site() -> Site {
-    let site = Site::new(&[
+fn site() -> StepsFolder {
+    let site = StepsFolder::with_steps(&[
         step("a", "make", r#"name: a, pin: "${helper.key}", note: "noted ${helper.key}""#, ""),
         step("b", "make", r#"name: b, note: "${helper.key}", how: "fail:denied""#, ""),
     ]);
@@ -41,7 +42,7 @@ fn files(folder: &Path) -> Vec<PathBuf> {
 }
 
 #[track_caller]
-fn nowhere(site: &Site, what: &str, said: &[&str]) {
+fn nowhere(site: &StepsFolder, what: &str, said: &[&str]) {
     for said in said {
         assert!(!WRITTEN.iter().any(|secret| said.contains(secret)), "{what} says it: {said}");
     }
@@ -54,16 +55,17 @@ fn nowhere(site: &Site, what: &str, said: &[&str]) {
 }
 
 #[test]
-fn secrets_appear_in_no_output_record_or_trace() {
+fn secrets_are_hidden_everywhere() {
     let site = site();
     site.says("chatty", "true");
     let helper = ["--helper", "reply.json"];
-    let plan = site.run(&[&["plan", "steps.yaml"], &helper[..]].concat()).ended(0);
+    let plan = site.run(&[&["steps", "plan", "steps.yaml"], &helper[..]].concat()).ended(0);
     plan.says(&["pin  = \"***\"", "note = \"noted ***\""]);
     nowhere(&site, "plan", &[&plan.out, &plan.err]);
     for arguments in [&["--debug"][..], &["--json", "--debug", "--trace-wire", "trace"]] {
-        let applied =
-            site.run(&[&["apply", "steps.yaml", "--keep"], &helper[..], arguments].concat()).ended(1);
+        let applied = site
+            .run(&[&["steps", "apply", "steps.yaml", "--keep"], &helper[..], arguments].concat())
+            .ended(1);
         assert!(applied.out.contains("no: ***") && applied.err.contains("asked for"), "{applied:?}");
         nowhere(&site, "apply", &[&applied.out, &applied.err]);
         // The provider did receive it.
@@ -71,8 +73,9 @@ fn secrets_appear_in_no_output_record_or_trace() {
         // `undo` needs it too. The record contains it, encrypted with this machine's key.
         let record = site.record();
         assert!(fs::read_to_string(&record).unwrap().contains("x_sealed"));
-        let undone =
-            site.run(&["undo", record.to_str().unwrap(), "--trace-wire", "trace", "--debug"]).ended(0);
+        let undone = site
+            .run(&["steps", "undo", record.to_str().unwrap(), "--trace-wire", "trace", "--debug"])
+            .ended(0);
         assert!(site.things().is_empty());
         nowhere(&site, "undo", &[&undone.out, &undone.err]);
         fs::remove_file(record).unwrap();
@@ -81,22 +84,22 @@ fn secrets_appear_in_no_output_record_or_trace() {
 }
 
 #[test]
-fn without_the_key_an_undo_says_that_it_cannot_be_read() {
+fn undo_reports_missing_key() {
     let site = site();
-    site.run(&["apply", "steps.yaml", "--keep", "--helper", "reply.json"]).ended(1);
+    site.run(&["steps", "apply", "steps.yaml", "--keep", "--helper", "reply.json"]).ended(1);
     fs::remove_file(site.path(".local/state/quartermaster/record.key")).unwrap();
     site.undo().ended(1).says(&["the record of how to undo things cannot be read", "restore the record.key"]);
 }
 
 #[test]
-fn sensitive_settings_and_outputs_are_secrets_too() {
+fn sensitive_values_are_masked() {
     let second = step("b", "make", r#"name: b, how: "fail:denied", note: "${steps.a.id} c4n4ry-token""#, "");
-    let site = Site::new(&[step("a", "make", "name: c4n4ry", ""), second]);
+    let site = StepsFolder::with_steps(&[step("a", "make", "name: c4n4ry", ""), second]);
     let steps = site.read("steps.yaml").replace("things\"}", "things\", config: {token: c4n4ry-token}}");
     site.write("steps.yaml", &steps);
     let outputs = r#"{"type":"object({id=string,size=number})","x_sensitive":true}"#;
     site.says("more", &format!(r#"{{"actions":{{"make":{{"outputs":{outputs}}}}}}}"#));
-    site.run(&["apply", "steps.yaml", "--keep"]).ended(1).says(&["failed b: denied: no: *** ***"]);
+    site.run(&["steps", "apply", "steps.yaml", "--keep"]).ended(1).says(&["failed b: denied: no: *** ***"]);
     let record = fs::read_to_string(site.record()).unwrap();
     assert!(!record.contains("id-c4n4ry") && !record.contains("c4n4ry-token"), "{record}");
     site.undo().ended(0);

@@ -1,15 +1,16 @@
 //! Tests what `undo` reverts, and what it reports about the rest.
 
-use super::site::{Site, lines, make, step};
+use super::folder::{StepsFolder, lines};
+use super::setup::{make, step};
 
-fn two() -> Site {
-    Site::new(&[make("a", ""), step("b", "make", r#"name: "b-${steps.a.id}""#, "")])
+fn two() -> StepsFolder {
+    StepsFolder::with_steps(&[make("a", ""), step("b", "make", r#"name: "b-${steps.a.id}""#, "")])
 }
 
 #[test]
-fn a_run_is_undone_newest_first_and_only_once() {
+fn undo_runs_once_newest_first() {
     let site = two();
-    site.run(&["apply", "steps.yaml"]).ended(0);
+    site.run(&["steps", "apply", "steps.yaml"]).ended(0);
     let undone = site.undo().ended(0);
     undone.says(&["undoing: requested", "undo b\n", "undone b\n", "undone a\n", "\nundone\n"]);
     let ids: Vec<_> = site
@@ -27,9 +28,9 @@ fn a_run_is_undone_newest_first_and_only_once() {
 }
 
 #[test]
-fn missing_things_count_as_undone_and_failed_undos_are_retried_next_time() {
+fn undo_accepts_missing_retries_failed() {
     let site = two();
-    site.run(&["apply", "steps.yaml"]).ended(0);
+    site.run(&["steps", "apply", "steps.yaml"]).ended(0);
     site.says("things", r#"{"id-b-id-a":""}"#);
     site.says("undo_fails", "3");
     let undone = site.undo().ended(1);
@@ -45,9 +46,9 @@ fn missing_things_count_as_undone_and_failed_undos_are_retried_next_time() {
 }
 
 #[test]
-fn steps_that_cannot_be_undone_are_listed() {
-    let site = Site::new(&[make("a", ""), step("s", "silent", "", "")]);
-    site.run(&["apply", "steps.yaml"]).ended(0);
+fn irreversible_steps_are_listed() {
+    let site = StepsFolder::with_steps(&[make("a", ""), step("s", "silent", "", "")]);
+    site.run(&["steps", "apply", "steps.yaml"]).ended(0);
     let told = "cannot be undone: s (the provider `things` returned no undo)";
     site.undo().ended(0).says(&["undone a", told, "undone"]);
     site.undo().ended(0).says(&[told, "nothing left to undo"]);
@@ -56,7 +57,7 @@ fn steps_that_cannot_be_undone_are_listed() {
 #[test]
 fn a_failed_undo_is_retried() {
     let site = two();
-    site.run(&["apply", "steps.yaml"]).ended(0);
+    site.run(&["steps", "apply", "steps.yaml"]).ended(0);
     site.says("undo_fails", "1");
     site.undo().ended(0);
     assert!(site.things().is_empty());
@@ -65,18 +66,18 @@ fn a_failed_undo_is_retried() {
 #[test]
 fn a_changed_schema_must_be_accepted() {
     let site = two();
-    site.run(&["apply", "steps.yaml"]).ended(0);
+    site.run(&["steps", "apply", "steps.yaml"]).ended(0);
     site.says("more", r#"{"version":"2.0.0"}"#);
     site.undo().ended(1).says(&["has changed (version 2.0.0, then 1.0.0)"]);
     assert_eq!(site.things().len(), 2);
-    site.run(&["undo", site.record().to_str().unwrap(), "--accept-changes"]).ended(0);
+    site.run(&["steps", "undo", site.record().to_str().unwrap(), "--accept-changes"]).ended(0);
     assert!(site.things().is_empty());
 }
 
 #[test]
-fn a_missing_provider_is_reported_by_name() {
+fn missing_provider_is_named() {
     let site = two();
-    site.run(&["apply", "steps.yaml"]).ended(0);
+    site.run(&["steps", "apply", "steps.yaml"]).ended(0);
     let (record, file) = (site.record(), site.read("steps.yaml"));
     site.write("steps.yaml", &file.replace("things:", "others:"));
     site.undo().ended(1).says(&["steps.yaml has no usable provider `things`"]);
@@ -84,33 +85,33 @@ fn a_missing_provider_is_reported_by_name() {
     site.undo().ended(1).says(&["steps.yaml: error: it cannot be read"]);
     // Only the providers are needed.
     site.write("moved.yaml", file.split("steps:\n").next().unwrap());
-    site.run(&["undo", record.to_str().unwrap(), "--file", "moved.yaml"]).ended(0);
+    site.run(&["steps", "undo", record.to_str().unwrap(), "--file", "moved.yaml"]).ended(0);
     assert!(site.things().is_empty());
 }
 
 #[test]
-fn a_truncated_record_works_and_other_files_are_refused() {
+fn undo_tells_truncated_from_foreign() {
     let site = two();
     site.write("empty.jsonl", "{\"t\":\"ru");
-    site.run(&["undo", "empty.jsonl"]).ended(0).says(&["no step has run"]);
+    site.run(&["steps", "undo", "empty.jsonl"]).ended(0).says(&["no step has run"]);
     site.write("other.jsonl", "{\"a\":1}\n");
-    site.run(&["undo", "other.jsonl"]).ended(1).says(&["other.jsonl is not the record of a run"]);
+    site.run(&["steps", "undo", "other.jsonl"]).ended(1).says(&["other.jsonl is not the record of a run"]);
     std::fs::remove_file(site.path("empty.jsonl")).unwrap();
     std::fs::remove_file(site.path("other.jsonl")).unwrap();
-    site.run(&["apply", "steps.yaml"]).ended(0);
+    site.run(&["steps", "apply", "steps.yaml"]).ended(0);
     // The last line is incomplete, as if the process was killed while writing it.
     let record = site.record();
     let text = std::fs::read_to_string(&record).unwrap();
     std::fs::write(&record, format!("{text}{{\"t\":\"undoi")).unwrap();
     site.undo().ended(0);
     assert_eq!(lines(&record).last().unwrap()["status"], "undone");
-    site.run(&["undo", "missing.jsonl"]).ended(1);
+    site.run(&["steps", "undo", "missing.jsonl"]).ended(1);
 }
 
 #[test]
-fn a_list_of_undo_calls_runs_in_order() {
-    let site = Site::new(&[make("a", "")]);
-    site.run(&["apply", "steps.yaml"]).ended(0);
+fn undo_calls_run_in_order() {
+    let site = StepsFolder::with_steps(&[make("a", "")]);
+    site.run(&["steps", "apply", "steps.yaml"]).ended(0);
     let record = site.record();
     let text = std::fs::read_to_string(&record).unwrap();
     let one = r#""undo":[{"action":"unmake","attrs":{"id":"id-a"}}]"#;

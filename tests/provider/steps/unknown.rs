@@ -1,41 +1,42 @@
 //! Tests steps whose outcome is unknown.
 
-use super::site::{Site, make};
+use super::folder::StepsFolder;
+use super::setup::{make, step};
 
 /// The provider ends after it has done the step, without an answer.
-fn dies() -> Site {
-    Site::new(&[make("a", ", how: die-after")])
+fn dies() -> StepsFolder {
+    StepsFolder::with_steps(&[make("a", ", how: die-after")])
 }
 
 #[test]
-fn an_unknown_outcome_without_lookup_needs_a_decision() {
+fn unknown_outcome_needs_decision() {
     let site = dies();
-    let applied = site.run(&["apply", "steps.yaml"]).ended(1);
+    let applied = site.run(&["steps", "apply", "steps.yaml"]).ended(1);
     applied.says(&["failed: step a: ", "left: step a: the outcome of things make is unknown"]);
     assert_eq!((site.asked("execute"), site.things().len()), (1, 1), "it is not repeated by itself");
     let undone = site.undo().ended(1);
     undone.says(&["left: step a: the outcome of things make is unknown", "--decided"]);
     assert_eq!(site.asked("execute"), 1);
     let record = site.record();
-    site.run(&["undo", record.to_str().unwrap(), "--decided"]).ended(0);
+    site.run(&["steps", "undo", record.to_str().unwrap(), "--decided"]).ended(0);
     site.undo().ended(0).says(&["nothing left"]);
 }
 
 #[test]
-fn an_unknown_outcome_is_looked_up() {
+fn unknown_outcome_is_looked_up() {
     let site = dies();
     site.says("more", r#"{"x_extensions":{"lookup":true,"call_context":true}}"#);
-    site.run(&["apply", "steps.yaml"]).ended(0).says(&["ok a ("]);
+    site.run(&["steps", "apply", "steps.yaml"]).ended(0).says(&["ok a ("]);
     assert_eq!((site.asked("execute"), site.asked("lookup")), (1, 1));
     site.undo().ended(0);
     assert!(site.things().is_empty());
 }
 
 #[test]
-fn an_idempotent_action_with_an_unknown_outcome_is_repeated() {
+fn idempotent_action_is_repeated() {
     let site = dies();
     site.says("more", r#"{"actions":{"make":{"x_idempotent":true}}}"#);
-    site.run(&["apply", "steps.yaml"]).ended(0);
+    site.run(&["steps", "apply", "steps.yaml"]).ended(0);
     assert_eq!(site.asked("execute"), 2);
     assert_eq!(site.words(), ["began", "sent", "sent", "ok", "end"]);
     site.undo().ended(0);
@@ -43,10 +44,10 @@ fn an_idempotent_action_with_an_unknown_outcome_is_repeated() {
 }
 
 #[test]
-fn ignored_step_with_unknown_outcome_is_named() {
+fn ignored_unknown_outcome_is_reported() {
     let site =
-        Site::new(&[super::site::step("a", "make", "name: a, how: die-after", ", on_failure: ignore")]);
-    let applied = site.run(&["apply", "steps.yaml"]).ended(0);
+        StepsFolder::with_steps(&[step("a", "make", "name: a, how: die-after", ", on_failure: ignore")]);
+    let applied = site.run(&["steps", "apply", "steps.yaml"]).ended(0);
     applied.says(&["left: step a: the outcome of things make is unknown", "succeeded"]);
     assert!(!applied.err.contains("will be restarted"), "{applied:?}");
 }

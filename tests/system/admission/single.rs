@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use quartermaster_lab::emulate::{EmulatorSettings, Fleet};
+use quartermaster_testkit::files::{write_private, write_program};
 use serde_json::{Value, json};
 
 use crate::control::site::{Ran, verb};
@@ -47,8 +48,7 @@ pub async fn command(site: &Site, line: &str) -> Ran {
 
 pub async fn start(site: &Site, yaml: &str) -> Process {
     let token = site.path("admin.token");
-    std::fs::write(&token, TOKEN).unwrap();
-    std::fs::set_permissions(&token, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
+    write_private(&token, TOKEN);
     site.yaml(&format!(
         "state_dir: {}\nweb: {{admin_token_file: {}}}\n{yaml}",
         site.path("state").display(),
@@ -124,8 +124,7 @@ async fn helpers_learn_the_machine_only_with_admission_and_never_the_secret() {
         let site = Site::new();
         let helper = site.path("recording.sh");
         let script = format!("#!/bin/sh\ntee \"$0.input\" | {}\n", site.files.helper.display());
-        std::fs::write(&helper, script).unwrap();
-        std::fs::set_permissions(&helper, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+        write_program(&helper, script);
         let process = start(&site, &format!("helper: {}\nloglevel: debug\n{yaml}", helper.display())).await;
         let invited =
             command(&site, "invite web1.example.net --label role=web --label 'site=new york'").await;

@@ -201,6 +201,15 @@ async fn reprovision_fails_during_failover() {
     let accepted = members[1].command(&request).await;
     assert_eq!(accepted.code, Some(0), "{accepted:?}");
 
+    // The leader is later than the command waits for an instance that it hasn't heard of.
+    let [leader, standby] = &mut members[..] else { panic!("there are two instances") };
+    leader.process().signal(Signal::STOP);
+    let (late, ()) = tokio::join!(standby.command(&request), async {
+        tokio::time::sleep(Duration::from_secs(4)).await;
+        leader.process().signal(Signal::CONT);
+    });
+    assert_eq!(late.code, Some(0), "{late:?}");
+
     members[0].kill();
     let refused = members[1].command(&request).await;
     assert_eq!(refused.code, Some(1), "{refused:?}");

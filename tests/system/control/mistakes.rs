@@ -1,9 +1,10 @@
 //! Tests commands with a wrong name, with a mistake in the configuration, and without rights.
 
-use std::fs::{self, Permissions};
-use std::os::unix::fs::PermissionsExt as _;
+use std::fs;
 use std::path::Path;
 use std::process::Command;
+
+use quartermaster_testkit::files::set_mode;
 
 use super::site::{BINARY, Instance, client, verb};
 use crate::support::site::{PATIENCE, Site};
@@ -73,7 +74,7 @@ fn closed_folder_is_not_called_missing() {
     let dir = tempfile::tempdir().unwrap();
     let closed = dir.path().join("provisioner");
     fs::create_dir(&closed).unwrap();
-    fs::set_permissions(&closed, Permissions::from_mode(0o600)).unwrap();
+    set_mode(&closed, 0o600);
 
     for (program, words, expected) in [
         ("quartermaster", "status", "no permission"),

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use async_nats::Client;
 use futures::StreamExt as _;
+pub use quartermaster_testkit::process::Ran;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
@@ -158,25 +159,9 @@ pub fn by(who: &str, why: &str) -> Value {
     json!({"who": who, "why": why})
 }
 
-/// The result of a command.
-#[derive(Debug)]
-pub struct Ran {
-    pub code: Option<i32>,
-    pub out: String,
-    pub err: String,
-}
-
-impl Ran {
-    pub fn json(&self) -> Value {
-        serde_json::from_str(&self.out).unwrap_or_else(|_| panic!("{self:?}"))
-    }
-}
-
 /// Runs a command to its end, without terminal and input.
 pub async fn verb(arguments: &[&str]) -> Ran {
     let mut command = tokio::process::Command::new(BINARY);
     command.args(arguments).env_remove("QUARTERMASTER_SERVER").env("USER", "ann");
-    let run = command.stdin(Stdio::null()).kill_on_drop(true).output().await.unwrap();
-    let text = |bytes: Vec<u8>| String::from_utf8(bytes).unwrap();
-    Ran { code: run.status.code(), out: text(run.stdout), err: text(run.stderr) }
+    Ran::from(command.stdin(Stdio::null()).kill_on_drop(true).output().await.unwrap())
 }

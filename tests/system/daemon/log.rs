@@ -1,70 +1,48 @@
 //! Tests the log of a running provisioner: all lines about a cycle contain its host and attempt, and log rotation of any kind
 //! loses no lines.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use quartermaster_lab::emulate::{
-    EmulatorSettings, FaultPlan, Fleet, Network, NetworkFiles, PrepareSettings, prepare,
-};
+use quartermaster_lab::emulate::{FaultPlan, Fleet, PrepareSettings};
 use quartermaster_testkit::require;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::support::{Broker, BrokerOptions, Daemon, append, eventually, replace};
+use crate::support::site::Site;
+use crate::support::{BrokerOptions, Daemon, append, eventually, replace};
 
-/// A plain network whose helper also writes to stderr.
-struct Site {
-    broker: Broker,
-    files: NetworkFiles,
-    dir: tempfile::TempDir,
+/// The log file, in the site's folder.
+const LOG: &str = "q.log";
+
+/// A site that retries failed servers every second.
+fn retrying_site() -> Site {
+    let site = Site::prepared(BrokerOptions::new().start(), PrepareSettings::default());
+    site.yaml("listen: 127.0.0.1:0");
+    append(&site.files.config, "retry:\n  first: 1s\n  cap: 1s\n");
+    site
 }
 
-impl Site {
-    fn new() -> Self {
-        let broker = BrokerOptions::new().start();
-        let dir = tempfile::tempdir().unwrap();
-        let settings =
-            PrepareSettings { broker: format!("127.0.0.1:{}", broker.port()), ..PrepareSettings::default() };
-        let files = prepare(dir.path(), &settings).unwrap().plain;
-        append(&files.config, "listen: 127.0.0.1:0\nretry:\n  first: 1s\n  cap: 1s\n");
-        Self { broker, files, dir }
-    }
-
-    async fn fleet(&self, servers: usize, faults: &str) -> Fleet {
-        let network = Network::load(&self.files.dir).unwrap();
-        let mut settings = EmulatorSettings::new(network, self.broker.url(), servers);
-        settings.tls = false;
+async fn faulty_servers(site: &Site, count: usize, faults: &str) -> Fleet {
+    site.servers("node", count, |settings| {
         settings.restart_delay = Some(Duration::from_millis(50));
         settings.faults = FaultPlan::parse(faults).unwrap();
-        Fleet::start(settings).await.unwrap()
-    }
-
-    /// Sets the log file.
-    fn log_to(&self, file: &Path) {
-        let text = std::fs::read_to_string(&self.files.config).unwrap();
-        let others: Vec<&str> = text.lines().filter(|line| !line.starts_with("logfile:")).collect();
-        let text = format!("{}\nlogfile: {}\n", others.join("\n"), file.display());
-        std::fs::write(&self.files.config, text).unwrap();
-    }
-
-    fn log(&self) -> PathBuf {
-        self.dir.path().join("q.log")
-    }
+    })
+    .await
 }
 
 /// Log lines about a host before or after its cycle, which have no attempt.
 const BETWEEN_CYCLES: [&str; 4] = ["Adding ", "Forgetting ", "Confirmed ", "was not seen as a server "];
 
 #[actix::test]
-async fn every_line_of_a_cycle_carries_its_host_and_attempt() {
-    let site = Site::new();
+async fn cycle_lines_have_host_and_attempt() {
+    let site = retrying_site();
     replace(&site.files.helper, "printf", "echo a word >&2\nprintf");
     let mut daemon = Daemon::start(&site.files);
     daemon.listens().await;
     // One server replies wrongly and needs a second attempt.
-    let fleet = site.fleet(6, "jwt_alg_none=@node3.example.net").await;
+    let fleet = faulty_servers(&site, 6, "jwt_alg_none=@node3.example.net").await;
     let line_of = |daemon: &Daemon, words: &str| {
         daemon.lines().into_iter().find(|line| line["msg"].as_str().unwrap().contains(words))
     };
@@ -105,13 +83,13 @@ async fn every_line_of_a_cycle_carries_its_host_and_attempt() {
 
 /// A provisioner that continuously writes log lines.
 async fn logging(site: &Site) -> (Daemon, Fleet) {
-    site.log_to(&site.log());
+    site.yaml(&format!("logfile: {}", site.path(LOG).display()));
     let daemon = Daemon::start_with(&site.files, &["--debug"], &[]);
-    eventually("it logs", || std::fs::read_to_string(site.log()).is_ok_and(|log| log.contains("is up")))
+    eventually("it logs", || std::fs::read_to_string(site.path(LOG)).is_ok_and(|log| log.contains("is up")))
         .await;
     // Fails once a second, so there is always something to log.
-    let fleet = site.fleet(3, "jwt_alg_none=1").await;
-    eventually("servers fail", || read(&site.log()).contains("Could not provision")).await;
+    let fleet = faulty_servers(site, 3, "jwt_alg_none=1").await;
+    eventually("servers fail", || read(&site.path(LOG)).contains("Could not provision")).await;
     (daemon, fleet)
 }
 
@@ -134,47 +112,49 @@ async fn ends_well(mut daemon: Daemon, fleet: Fleet) {
 }
 
 #[actix::test]
-async fn a_log_file_that_was_moved_is_opened_anew_on_a_hangup() {
-    let site = Site::new();
+async fn sighup_reopens_moved_log() {
+    let site = retrying_site();
     let (daemon, fleet) = logging(&site).await;
-    let moved = site.dir.path().join("q.log.1");
-    std::fs::rename(site.log(), &moved).unwrap();
+    let moved = site.path("q.log.1");
+    std::fs::rename(site.path(LOG), &moved).unwrap();
     daemon.signal(Signal::HUP);
-    eventually("it says so in the new file", || read(&site.log()).contains("Reopened the log file")).await;
+    eventually("it says so in the new file", || read(&site.path(LOG)).contains("Reopened the log file"))
+        .await;
     let length = read(&moved).len();
-    eventually("work goes on in the new file", || read(&site.log()).contains("Could not provision")).await;
+    eventually("work goes on in the new file", || read(&site.path(LOG)).contains("Could not provision"))
+        .await;
     assert_eq!(read(&moved).len(), length, "and no longer in the old one");
     ends_well(daemon, fleet).await;
     assert_whole(&moved);
-    assert_whole(&site.log());
+    assert_whole(&site.path(LOG));
 }
 
 #[actix::test]
-async fn a_log_file_that_was_moved_is_followed_without_a_signal() {
-    let site = Site::new();
+async fn moved_log_reopens_without_signal() {
+    let site = retrying_site();
     let (daemon, fleet) = logging(&site).await;
-    let moved = site.dir.path().join("q.log.1");
-    std::fs::rename(site.log(), &moved).unwrap();
-    eventually("work goes on in a new file", || read(&site.log()).contains("Could not provision")).await;
+    let moved = site.path("q.log.1");
+    std::fs::rename(site.path(LOG), &moved).unwrap();
+    eventually("work goes on in a new file", || read(&site.path(LOG)).contains("Could not provision")).await;
     ends_well(daemon, fleet).await;
-    assert!(read(&site.log()).contains("stopped"));
+    assert!(read(&site.path(LOG)).contains("stopped"));
     assert_whole(&moved);
-    assert_whole(&site.log());
+    assert_whole(&site.path(LOG));
 }
 
 /// Runs Debian's logrotate with this rotation method.
 fn logrotate(site: &Site, way: &str) {
     let program = require::debian_tool("logrotate", "logrotate", &["libpopt0"]);
-    let rules = site.dir.path().join("rules");
+    let rules = site.path("rules");
     // Without `su`, logrotate refuses a directory that everybody may write to. The owner is the current user.
     let owner = Command::new("sh").args(["-c", "echo $(id -un) $(id -gn)"]).output().unwrap();
     let owner = String::from_utf8(owner.stdout).unwrap();
-    let text = format!("{} {{\n  su {owner}\n  rotate 3\n  {way}\n}}\n", site.log().display());
+    let text = format!("{} {{\n  su {owner}\n  rotate 3\n  {way}\n}}\n", site.path(LOG).display());
     std::fs::write(&rules, text).unwrap();
     let rotated = Command::new(program)
         .arg("--force")
         .arg("--state")
-        .arg(site.dir.path().join("rotate.state"))
+        .arg(site.path("rotate.state"))
         .arg(&rules)
         .output()
         .unwrap();
@@ -182,26 +162,27 @@ fn logrotate(site: &Site, way: &str) {
 }
 
 #[actix::test]
-async fn logrotate_may_copy_and_empty_the_log_file() {
-    let site = Site::new();
+async fn log_survives_logrotate_copytruncate() {
+    let site = retrying_site();
     let (daemon, fleet) = logging(&site).await;
     let () = logrotate(&site, "copytruncate");
-    let copy = site.dir.path().join("q.log.1");
+    let copy = site.path("q.log.1");
     assert!(read(&copy).contains("is up"));
-    eventually("work goes on in the emptied file", || read(&site.log()).contains("Could not provision"))
+    eventually("work goes on in the emptied file", || read(&site.path(LOG)).contains("Could not provision"))
         .await;
-    assert!(!read(&site.log()).contains('\0'), "from its begin, without a hole");
+    assert!(!read(&site.path(LOG)).contains('\0'), "from its begin, without a hole");
     ends_well(daemon, fleet).await;
-    assert_whole(&site.log());
+    assert_whole(&site.path(LOG));
 }
 
 #[actix::test]
-async fn logrotate_may_move_the_log_file_and_make_another() {
-    let site = Site::new();
+async fn log_survives_logrotate_create() {
+    let site = retrying_site();
     let (daemon, fleet) = logging(&site).await;
     let () = logrotate(&site, "create 0640");
-    eventually("work goes on in the new file", || read(&site.log()).contains("Could not provision")).await;
+    eventually("work goes on in the new file", || read(&site.path(LOG)).contains("Could not provision"))
+        .await;
     ends_well(daemon, fleet).await;
-    assert!(read(&site.dir.path().join("q.log.1")).contains("is up"));
-    assert_whole(&site.log());
+    assert!(read(&site.path("q.log.1")).contains("is up"));
+    assert_whole(&site.path(LOG));
 }

@@ -1,9 +1,9 @@
 //! A site with a long-running helper (provider) in Python. The names of the servers determine how it misbehaves.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 
+use quartermaster_testkit::files::write_program;
 use quartermaster_testkit::require;
 
 use crate::support::site::Site;
@@ -81,8 +81,7 @@ impl Provided {
         let this = Self { site };
         let program = this.path("provider");
         fs::create_dir(this.site.path("helper")).unwrap();
-        fs::write(&program, format!("#!{python} -Ss\n{PROGRAM}\n{body}\n")).unwrap();
-        fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
+        write_program(&program, format!("#!{python} -Ss\n{PROGRAM}\n{body}\n"));
         this.site.yaml(&format!("helper: {}\nhelper_protocol: provider", program.display()));
         this.site.yaml("retry:\n  first: 1s\n  cap: 2s");
         this

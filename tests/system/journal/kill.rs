@@ -34,11 +34,12 @@ const STEPS: [Seen; 6] = [
     Seen::Call("restart"),
 ];
 
-struct Bench {
+/// A site whose servers and helper answer slowly enough for a kill to hit a chosen step.
+struct SlowSite {
     site: Site,
 }
 
-impl Bench {
+impl SlowSite {
     fn new() -> Self {
         let site = Site::new();
         site.yaml(&format!("state_dir: {}", site.path("state").display()));
@@ -153,15 +154,15 @@ impl Process {
 }
 
 #[tokio::test]
-async fn killed_before_the_reply_to_every_step_every_server_ends_provisioned() {
-    let bench = Bench::new();
+async fn kill_before_replies_still_provisions() {
+    let bench = SlowSite::new();
     // The request whose reply was lost is sent again with the same decision.
     bench.kill_in_every_step(Duration::ZERO).await;
 }
 
 #[tokio::test]
-async fn killed_after_the_reply_to_every_step_every_server_ends_provisioned_and_none_is_configured_again() {
-    let bench = Bench::new();
+async fn kill_after_replies_configures_once() {
+    let bench = SlowSite::new();
     bench.kill_in_every_step(REPLY + 2 * MARGIN).await;
 }
 
@@ -169,8 +170,8 @@ async fn killed_after_the_reply_to_every_step_every_server_ends_provisioned_and_
 const MOMENTS: [Duration; 2] = [Duration::ZERO, REPLY.saturating_add(MARGIN.saturating_mul(2))];
 
 #[tokio::test]
-async fn killed_around_the_reply_with_a_certificate_request_a_server_is_configured_once() {
-    let bench = Bench::new();
+async fn kill_during_gencsr_configures_once() {
+    let bench = SlowSite::new();
     replace(&bench.site.files.config, "  ed25519: true", "  pki: true");
     // The kill after the reply must come before `configure`.
     bench.site.helper_also("sleep 4");
@@ -186,8 +187,8 @@ async fn killed_around_the_reply_with_a_certificate_request_a_server_is_configur
 }
 
 #[tokio::test]
-async fn killed_around_the_reply_to_a_shutdown_a_server_is_shut_down_and_nobody_is_asked_again() {
-    let bench = Bench::new();
+async fn kill_during_shutdown_keeps_decision() {
+    let bench = SlowSite::new();
     bench.site.helper_also(r#"printf '{"shutdown": true, "msg": "scrapped"}'; exit 0"#);
     let mut process = bench.provisioner().await;
     for (number, after) in MOMENTS.into_iter().enumerate() {
@@ -199,8 +200,8 @@ async fn killed_around_the_reply_to_a_shutdown_a_server_is_shut_down_and_nobody_
 }
 
 #[tokio::test]
-async fn killed_around_the_reply_to_an_update_a_server_is_updated_once_and_then_configured_once() {
-    let bench = Bench::new();
+async fn kill_during_update_updates_once() {
+    let bench = SlowSite::new();
     replace(&bench.site.files.config, "  ed25519: true", "  ed25519: true\n  upgrades: true");
     bench.site.yaml("upgrades_repository: http://repository.example.net");
     replace(&bench.site.files.helper, "\\\"defer\\\": false", "\\\"upgrade\\\": \\\"9.9.9\\\"");
@@ -215,8 +216,8 @@ async fn killed_around_the_reply_to_an_update_a_server_is_updated_once_and_then_
 }
 
 #[tokio::test]
-async fn what_happened_is_told_across_a_kill() {
-    let bench = Bench::new();
+async fn history_survives_kill() {
+    let bench = SlowSite::new();
     let mut process = bench.provisioner().await;
     let (fleet, server) = bench.server(0).await;
     bench.reached(Seen::Call("configure"), &fleet, &server).await;

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use quartermaster_testkit::files::write_program;
 use quartermaster_testkit::require;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -108,6 +109,8 @@ fn instances_are_measured_together() {
         &["--servers", "30", "--runs", "1", "--instances", "3", "--staging", "fleet", "--on-disk"],
         |_, report| {
             check_run(&report["runs"][0], 30);
+            // At least five requests with their replies, and four writes that are acknowledged and watched by three.
+            assert!(report["runs"][0]["deliveries_per_server"].as_f64() >= Some(26.0), "{report}");
             assert_eq!(
                 [&report["setting"]["instances"], &report["runs"][0]["helper_runs"]],
                 [3, 30],
@@ -222,4 +225,25 @@ fn the_settings_of_init_are_measured_with_a_proven_revision() {
         assert_eq!([&run["provisioned"], &run["duplicate_configures"]], [6, 0], "{report}");
         assert!(run["serving_s"].as_f64().unwrap() > run["elapsed_s"].as_f64().unwrap(), "{report}");
     });
+}
+
+#[test]
+fn figures_measure_an_older_build() {
+    let dir = tempfile::tempdir().unwrap();
+    let older = dir.path().join("older");
+    write_program(&older, "#!/bin/sh\necho \"$1\" >> \"$0.calls\"\nexec \"$TODAY\" \"$@\"\n");
+
+    let output = Command::new(quartermaster_lab::program("quartermaster-lab").unwrap())
+        .args(["figures", "--tables", "memory", "--servers", "1", "--runs", "1", "--older", "older"])
+        .env("TODAY", quartermaster_lab::program("quartermaster").unwrap())
+        .env("QM_NATS_SERVER", require::nats_server())
+        .current_dir(dir.path())
+        .output()
+        .unwrap();
+
+    assert!(output.status.success(), "{output:?}");
+    let printed = String::from_utf8(output.stdout).unwrap();
+    let rows: Vec<_> = printed.lines().filter_map(|line| line.split('|').nth(1)).map(str::trim).collect();
+    assert_eq!(rows[2..], ["Quartermaster, settings of `init`", "older build, settings of `init`"]);
+    assert_eq!(std::fs::read_to_string(dir.path().join("older.calls")).unwrap(), "init\nrun\n");
 }

@@ -1,10 +1,10 @@
 //! Tests that `quartermaster-lab demo` stops all processes it started, however it ends.
 
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use quartermaster_testkit::files::write_script;
 use quartermaster_testkit::require;
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -12,8 +12,7 @@ use crate::support::mentions;
 
 fn demo(dir: &Path, provisioner: &str) -> Child {
     let script = dir.join("provisioner.sh");
-    std::fs::write(&script, format!("#!/bin/sh\n{provisioner}\n")).unwrap();
-    std::fs::set_permissions(&script, std::fs::Permissions::from_mode(0o755)).unwrap();
+    write_script(&script, provisioner);
     started(dir, &["--provisioner", script.to_str().unwrap()])
 }
 

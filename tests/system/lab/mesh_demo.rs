@@ -4,6 +4,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use quartermaster_testkit::files::set_mode;
 use quartermaster_testkit::require;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -20,9 +21,8 @@ fn started(dir: &Path) -> Child {
 
 /// A directory that all users may enter, as the demo needs when it runs as root.
 fn folder() -> tempfile::TempDir {
-    use std::os::unix::fs::PermissionsExt as _;
     let dir = tempfile::tempdir().unwrap();
-    std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
+    set_mode(dir.path(), 0o755);
     dir
 }
 

@@ -174,3 +174,30 @@ async fn a_frozen_broker_is_noticed_and_another_one_is_taken() {
     used.thaw();
     eventually("the frozen connection is gone", || used.connections() == 0).await;
 }
+
+#[actix::test]
+async fn reply_subjects_follow_the_broker() {
+    // The caller, by `md5sum` and `sha256sum`.
+    const MD5: &str = "38fa45b65eeefbaf97fc2466933e6f45";
+    const SHA256: &str = "42b452d3523a895e7dc80a378146141ed93af23859cc84fea114b33c03a600f9";
+    let allowing = |digest: &str| {
+        let permissions =
+            format!("{{subscribe: ['*.reply.{digest}.>', '*.node.>', '*.broadcast.>', '_INBOX.>']}}");
+        let user = format!("{{user: a, password: a, permissions: {permissions}}}");
+        BrokerOptions::new().extra(&format!("no_auth_user: a\nauthorization {{users: [{user}]}}"))
+    };
+
+    let mut broker = allowing(SHA256).start();
+    let link = Link::to(&broker);
+    link.ready().await;
+    assert!(link.handle.condition().replies.contains(SHA256));
+    assert!(!link.said().concat().contains(MD5), "{:?}", link.said());
+
+    for digest in [MD5, SHA256] {
+        broker.restart_with(allowing(digest));
+        eventually("the other digest", || link.handle.condition().replies.contains(digest)).await;
+
+        let _host = Host::connect(&broker.url(), HOST, &["pong"]).await;
+        assert_eq!(link.call(HOST).await, "pong");
+    }
+}

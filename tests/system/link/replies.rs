@@ -84,6 +84,29 @@ async fn forged_replies_that_race_the_host_change_nothing() {
 }
 
 #[actix::test]
+async fn links_with_one_login_hear_only_their_replies() {
+    let broker = BrokerOptions::new().start();
+    let link = || {
+        Link::start(TestCredentials::default(), |settings| {
+            settings.servers = at(&[&broker]);
+            settings.inbox = quartermaster_actors::link::Inbox::OwnCalls;
+        })
+    };
+    let caller = link();
+    caller.ready().await;
+    let other = link();
+    other.ready().await;
+    let _host = Host::connect(&broker.url(), HOST, &["pong"]).await;
+
+    assert_eq!(caller.call(HOST).await, "pong");
+    settle(&caller.handle.client().unwrap()).await;
+
+    // Each has its echo. The caller also has the reply, and the message to an inbox of its client.
+    let connections = &broker.monitor("/connz")["connections"];
+    assert_eq!([&connections[0]["out_msgs"], &connections[1]["out_msgs"]], [3, 1], "{connections}");
+}
+
+#[actix::test]
 async fn a_late_reply_is_counted_and_ignored() {
     let broker = BrokerOptions::new().start();
     let link = Link::start(TestCredentials::default(), |settings| {

@@ -319,6 +319,11 @@ impl Machines {
         self.all.iter().filter(|(_, machine)| machine.is_running() && !machine.is_broken())
     }
 
+    /// Whether requests have to wait, because servers that expire sooner go first.
+    pub fn has_backlog(&self) -> bool {
+        self.healthy().any(|(_, machine)| machine.is_overdue())
+    }
+
     pub fn renewals(&self) -> u32 {
         self.all.values().map(|machine| machine.record.resets).sum()
     }

@@ -263,8 +263,7 @@ impl Operator {
     }
 
     fn judge_requests(&mut self, world: &World, tally: &mut Tally, can_renew: bool) {
-        // Servers that expire sooner go first.
-        let has_backlog = world.machines.healthy().any(|(_, machine)| machine.is_overdue());
+        let has_backlog = world.machines.has_backlog();
         self.requested.retain(|name, resets| {
             let machine = &world.machines.all[name];
             if machine.record.resets > *resets {

@@ -57,7 +57,7 @@ impl Month {
         self.expect_outdated(&names).await;
 
         self.operator.order(&self.world, &mut self.tally, &["reprovision", "--outdated"]).await;
-        self.insist(Check::Reprovision, "the outdated servers", |month| {
+        self.insist_on_call(Check::Reprovision, "the outdated servers", |month| {
             let is_left = |name: &&String| month.world.is_outdated(name) || !month.is_confirmed(name);
             names[1..].iter().find(is_left).map(|name| format!("{name} doesn't serve with the new policy"))
         })
@@ -76,12 +76,26 @@ impl Month {
         .await;
 
         self.world.machines.set_power(sleeper, true);
-        self.insist(Check::CatchUp, sleeper, |month| {
+        self.insist_on_call(Check::CatchUp, sleeper, |month| {
             month.world.is_outdated(sleeper).then(|| "it has the old policy".to_owned())
         })
         .await;
         self.world.held_down = None;
         self.world.end_outage(kind);
+    }
+
+    /// Like `insist`, but the time only runs while no overdue server is ahead of the requested ones.
+    async fn insist_on_call(&mut self, check: Check, what: &str, open: impl Fn(&Self) -> Option<String>) {
+        loop {
+            if !self.tick().await {
+                continue;
+            }
+
+            let Some(wrong) = open(self) else { return self.tally.judge(check, what, None) };
+            if !self.world.machines.has_backlog() {
+                self.tally.judge(check, what, Some(wrong));
+            }
+        }
     }
 
     /// Kills this instance together with its disk, so that only shared records can have a request.

@@ -43,6 +43,7 @@ fn the_package_holds_program_units_pages_and_completions() {
         ("usr/bin/quartermaster-lab", 0o755),
         ("usr/bin/quartermaster-mesh", 0o755),
         ("usr/lib/quartermaster/healthcheck", 0o755),
+        ("usr/lib/quartermaster/with-changes", 0o755),
         ("usr/lib/systemd/system/quartermaster.service", 0o644),
         ("usr/lib/systemd/system/quartermaster-engine.service", 0o644),
         ("usr/lib/systemd/system/quartermaster-node.service", 0o644),

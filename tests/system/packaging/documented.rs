@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::shipped::{REPOSITORY, unpacked};
+use super::shipped::{REPOSITORY, run, text_of, unpacked};
 
 /// The anchor of a heading.
 fn anchor(heading: &str) -> String {
@@ -27,6 +27,33 @@ fn every_link_of_the_documentation_leads_somewhere() {
     assert_links_work(&[&installed, &installed.join("reference"), &installed.join("development")]);
 }
 
+/// Messages, help texts and comments name pages too.
+#[test]
+fn pages_named_in_the_source_exist() {
+    let pattern = "docs/[a-z/-]+\\.md(#[a-z0-9_-]+)?";
+    let named =
+        text_of(&run("git", &["-C", REPOSITORY, "grep", "-ohE", pattern, "--", "*src/*", "examples"]));
+
+    let mut broken = Vec::new();
+    for link in named.lines() {
+        let (file, place) = link.split_once('#').unwrap_or((link, ""));
+        if !exists(&Path::new(REPOSITORY).join(file), place) {
+            broken.push(link);
+        }
+    }
+    assert!(broken.is_empty(), "{broken:#?}");
+}
+
+/// Whether the file exists and, unless `place` is empty, has a heading with this anchor.
+fn exists(file: &Path, place: &str) -> bool {
+    if place.is_empty() {
+        return file.exists();
+    }
+
+    let text = std::fs::read_to_string(file).unwrap_or_default();
+    text.lines().any(|line| line.starts_with('#') && anchor(line) == place)
+}
+
 fn assert_links_work(folders: &[&Path]) {
     let link = regex::Regex::new(r"\]\(([^)\s]+)\)").unwrap();
     let files = folders.iter().flat_map(|folder| std::fs::read_dir(folder).unwrap());
@@ -37,13 +64,7 @@ fn assert_links_work(folders: &[&Path]) {
         for found in link.captures_iter(&text).filter(|found| !found[1].contains("://")) {
             let (file, place) = found[1].split_once('#').unwrap_or((&found[1], ""));
             let target = if file.is_empty() { page.clone() } else { page.parent().unwrap().join(file) };
-            let there = match place {
-                "" => target.exists(),
-                place => std::fs::read_to_string(&target).is_ok_and(|text| {
-                    text.lines().any(|line| line.starts_with('#') && anchor(line) == place)
-                }),
-            };
-            if !there {
+            if !exists(&target, place) {
                 broken.push(format!("{}: {}", page.display(), &found[1]));
             }
         }

@@ -9,6 +9,8 @@ mod monitored;
 mod node_notified;
 mod node_service;
 mod notified;
+mod production;
+mod recipes;
 mod released;
 mod service;
 pub mod shipped;

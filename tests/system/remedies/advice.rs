@@ -38,7 +38,7 @@ impl Advice {
     }
 
     pub fn has(&self, words: &str) -> bool {
-        self.0.replace('\n', " ").contains(words)
+        self.0.lines().map(str::trim_start).collect::<Vec<_>>().join(" ").contains(words)
     }
 
     #[track_caller]

@@ -220,10 +220,9 @@ impl Scene {
         command.args(arguments).current_dir(self.site.path("")).stdin(Stdio::null());
         command.env_remove("QUARTERMASTER_SERVER").env_remove("QUARTERMASTER_CREDS");
 
-        let output = command.output().await.unwrap();
-        let [out, err] = [output.stdout, output.stderr].map(|text| String::from_utf8(text).unwrap());
-        println!("$ {line}\n{out}{err}");
-        Ran { code: output.status.code(), out, err }
+        let ran = Ran::from(command.output().await.unwrap());
+        println!("$ {line}\n{}{}", ran.out, ran.err);
+        ran
     }
 
     /// Runs a command that must succeed, and returns what it prints.

@@ -1,8 +1,6 @@
 //! Drills for provider steps. After each, the server must have everything exactly once.
 
-use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
-
+use quartermaster_testkit::files::set_mode;
 use quartermaster_testkit::require;
 use serde_json::{Value, json};
 
@@ -21,7 +19,7 @@ async fn boot_with_faults(scene: &mut Scene, faults: &str) -> Machine {
     let program = scene.path("registry.py");
     if !program.exists() {
         scene.write("registry.py", include_str!("../../../examples/steps/registry.py"));
-        fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
+        set_mode(&program, 0o755);
         replace(&program, r#", "lookup": True"#, "");
         replace(&program, r#"hold("before", action)"#, REFUSE);
         replace(&program, r#"hold("after", action)"#, r#"if "crash" in faults: sys.exit(1)"#);

@@ -37,6 +37,11 @@ fn interruptions() {
 }
 
 #[test]
+fn failing_commands() {
+    passes(&mut model("FailingCommands"));
+}
+
+#[test]
 fn srv_records() {
     let libraries = [
         "libdbus-1-3",

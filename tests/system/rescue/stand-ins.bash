@@ -35,3 +35,19 @@ runuser() { false; }
 timedatectl() { echo "$SYNCHRONIZED"; }
 
 date() { if [[ $* == +%s ]]; then echo "$NOW"; else command date "$@"; fi; }
+
+# Notes each call of a program with the lines that lead to it, and lets those at the place FAIL_AT fail silently.
+if [[ -v FAIL_AT ]]; then
+  is_broken() {
+    local place="$1 ${BASH_LINENO[*]:1}"
+    echo "$place" >>"$MACHINE/calls"
+    [[ $place == "$FAIL_AT" ]]
+  }
+
+  for program in $PROGRAMS sync systemctl; do
+    body=$(declare -f "$program") || body="() { command $program \"\$@\"; }"
+    label=$program
+    [[ $program != systemctl ]] || label+="-\$1"
+    eval "$program() { ! is_broken $label || return 3; ${body#*)}; }"
+  done
+fi

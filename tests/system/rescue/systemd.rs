@@ -12,13 +12,13 @@ const INTERVAL: &str = "plugin.choria.status_update_interval";
 const RESTARTS: &str = "Restart=on-failure\nRestartSec=5s";
 
 /// One machine with broker, provisioner and server. Unless a test starts the timer, it runs each check itself.
-struct Site {
+struct RescueMachine {
     machine: Machine,
     broker: String,
     rules: String,
 }
 
-impl Site {
+impl RescueMachine {
     fn new(init: &str, unit: &str) -> Self {
         let machine = Machine::boot();
         let lab = machine.bring(lab().program());
@@ -127,7 +127,7 @@ impl Site {
 }
 
 fn wrong_port(init: &str, collective: &str) {
-    let site = Site::new(init, "");
+    let site = RescueMachine::new(init, "");
     site.set("plugin.choria.middleware_hosts", &format!("localhost:{}", free_port()));
     site.start();
     site.is_lost(1);
@@ -175,7 +175,7 @@ fn wrong_port_with_certificates() {
 }
 
 fn expiry(init: &str) {
-    let site = Site::new(init, "");
+    let site = RescueMachine::new(init, "");
     site.set("loglevel", "warn");
     site.must(
         "sed -i 's/validity: 90d/validity: 1m/; s/enabled: true/enabled: false/' provisioner/provisioner.yaml",
@@ -213,7 +213,7 @@ fn expired_certificate() {
 
 #[test]
 fn outage_of_its_own_broker() {
-    let site = Site::new("", "");
+    let site = RescueMachine::new("", "");
     let own = format!("127.0.0.1:{}", free_port());
     site.set("plugin.choria.middleware_hosts", &own);
     site.must(&format!(
@@ -233,7 +233,7 @@ fn outage_of_its_own_broker() {
 }
 
 fn crash(unit: &str) {
-    let site = Site::new("", unit);
+    let site = RescueMachine::new("", unit);
     // Choria panics as soon as it has connected.
     site.set(INTERVAL, "0");
     site.start();

@@ -5,7 +5,7 @@ import os
 import subprocess
 import unittest
 
-from model import BROKER, CLOSED, DAY, DOWN, NOW, UP, Broker, Machine
+from model import BROKER, CLOSED, DAY, DOWN, NOW, PROGRAMS, UP, Broker, Machine
 
 NO_STATUS = "plugin.choria.status_file_path=status"
 
@@ -206,6 +206,49 @@ class Interruptions(unittest.TestCase):
         for is_putting_back, reboots in itertools.product([False, True], repeat=2):
             with self.subTest(is_putting_back=is_putting_back, reboots=reboots):
                 self.interrupt_each_step(is_putting_back, reboots)
+
+
+class FailingCommands(unittest.TestCase):
+    def fail_each(self, is_putting_back=False, **case):
+        def check(place):
+            machine = Machine(**case)
+            before = machine.files()
+            if is_putting_back:
+                machine.run()
+                machine.half_provision()
+
+            machine.log = ""
+            machine.variables.update(FAIL_AT=place, PROGRAMS=PROGRAMS)
+            code = machine.run()
+            del machine.variables["FAIL_AT"]
+            return machine, before, code
+
+        healthy, _, code = check("nowhere")
+        places = set((healthy.root / "calls").read_text().splitlines())
+        assert code == 0 and len(places) > 15, healthy.log
+
+        for place in sorted(places - self.tried):
+            # systemd refuses this for a unit that it has unloaded.
+            if place.startswith("systemctl-reset-failed"):
+                continue
+            with self.subTest(place):
+                machine, before, code = check(place)
+                assert code == 1 and ("has failed" in machine.log or "Cannot" in machine.log), (code, machine.log)
+                assert healthy.was_restarted() or not machine.was_restarted()
+
+                if machine.is_in_rescue() or not machine.is_running():
+                    machine.link = "up"
+                    assert machine.run() == 0, machine.log
+                assert machine.files() == before and machine.is_running()
+        self.tried |= places
+
+    def test_each_call(self):
+        self.tried = set()
+        self.fail_each(link="up")
+        self.fail_each(link="down", day=89)
+        self.fail_each(link="down", days=30, day=29)
+        self.fail_each(image={"chsrv": "example.test"})
+        self.fail_each(is_putting_back=True)
 
 
 class SrvRecords(unittest.TestCase):

@@ -287,6 +287,22 @@ async fn missing_jetstream_fails_check_and_readiness() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn check_tries_the_store_over_control() {
+    // Only the broker for provisioning has JetStream.
+    let site = Site::with(BrokerOptions::new().jetstream());
+    let control = BrokerOptions::new().start();
+    let dir = tempfile::tempdir().unwrap();
+    let yaml = format!(
+        "staging: {{shared: true}}\ncluster: {{connection: control}}\ncontrol: {{server: '{}'}}",
+        control.url()
+    );
+
+    let member = members(&site, &dir, 1, &yaml).remove(0);
+    let check = member.command(&["check", "--connect"]).await;
+    assert!(check.code == Some(1) && check.out.contains("no server could be configured"), "{check:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn lost_buckets_are_written_back() {
     let (mut site, dir) = site();
     let mut members = members(&site, &dir, 2, &format!("{SHARED}\n{FLEET_LOGIN}"));

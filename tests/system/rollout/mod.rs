@@ -5,5 +5,6 @@ mod cluster;
 mod duplicates;
 mod running;
 pub mod staging;
+mod traffic;
 mod upgrade;
 mod whole;

@@ -1,9 +1,9 @@
 //! Tests that the page and the HTTP API of every instance show the whole fleet of a cluster.
 
-use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
 use quartermaster_lab::emulate::Fleet;
+use quartermaster_testkit::files::write_private;
 use quartermaster_testkit::wait::eventually_equals;
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -23,8 +23,7 @@ async fn cluster() -> (Vec<Member>, [Fleet; 2], Site, TempDir) {
     let (site, dir) = site();
     let (broken, token) = (site.path("broken"), site.path("admin.token"));
     std::fs::write(&broken, "").unwrap();
-    std::fs::write(&token, TOKEN).unwrap();
-    std::fs::set_permissions(&token, std::fs::Permissions::from_mode(0o600)).unwrap();
+    write_private(&token, TOKEN);
     site.helper_also(&format!("case $identity in db*) [ -e {} ] && exit 3;; esac", broken.display()));
     let yaml = format!(
         "cluster: {{mode: shared, ttl: 10m}}\nretry: {{first: 10m}}\nweb: {{admin_token_file: {}}}\n{FLEET_LOGIN}",

@@ -1,7 +1,7 @@
 //! Tests that neither panics in every actor nor the recovery reveal a secret.
 
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use quartermaster::app::{App, RunOptions};
@@ -10,6 +10,7 @@ use quartermaster_lab::emulate::{EmulatorSettings, Fleet, Network, PrepareSettin
 use quartermaster_runtime::supervise::{Ending, Force};
 use quartermaster_runtime::telemetry::{self, LogConfig, LogFormat, LogLevel, LogTarget};
 use quartermaster_testkit::canaries::Canaries;
+use quartermaster_testkit::process::KillOnDrop;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::run::{POLICY, SETTING, TOKEN, decision, write_helper};
@@ -91,7 +92,7 @@ async fn no_panic_shows_a_secret() {
         .stderr(std::fs::File::create(&log).unwrap())
         .spawn()
         .unwrap();
-    let mut child = Held(child);
+    let mut child = KillOnDrop(child);
     let text = || std::fs::read_to_string(&log).unwrap();
     fleet.wait_until_all_provisioned(PATIENCE).await.unwrap_or_else(|error| panic!("{error}\n{}", text()));
     eventually("every actor has panicked", || text().matches(FORCED).count() >= 12).await;
@@ -99,14 +100,4 @@ async fn no_panic_shows_a_secret() {
     let status = child.0.wait().unwrap();
     assert_eq!(status.code(), Some(0), "{}", text());
     canaries.assert_unseen(&[("the log".to_owned(), text().into_bytes())].into());
-}
-
-/// Killed when the test ends.
-struct Held(Child);
-
-impl Drop for Held {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
 }

@@ -2,9 +2,8 @@
 //! matter what the provider's schema says.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
-use std::path::Path;
 
+use quartermaster_testkit::files::write_program;
 use rustix::process::Signal;
 
 use super::site::Steps;
@@ -32,11 +31,6 @@ fn secretive() -> Steps {
     assert_eq!(yaml.matches("site.secret").count(), 2);
     fs::write(&steps.site.files.config, yaml.replace("loglevel: info", "loglevel: debug")).unwrap();
     steps
-}
-
-fn write_program(path: &Path, text: &str) {
-    fs::write(path, text).unwrap();
-    fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
 }
 
 #[tokio::test]

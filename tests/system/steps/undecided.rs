@@ -2,6 +2,8 @@
 
 use std::fs;
 
+use quartermaster_testkit::files::write_program;
+
 use super::site::Steps;
 use crate::control::site::{Instance, client, verb};
 use crate::support::eventually;
@@ -18,8 +20,7 @@ async fn undecided() -> (Steps, Instance, quartermaster_lab::emulate::Fleet, Str
     let forgetful = text.replace(r#""call_context": True, "lookup": True"#, r#""call_context": True"#);
     assert_ne!(text, forgetful);
     let program = steps.site.path("forgetful.py");
-    fs::write(&program, forgetful).unwrap();
-    fs::set_permissions(&program, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+    write_program(&program, forgetful);
     let config = fs::read_to_string(&steps.site.files.config).unwrap();
     fs::write(&steps.site.files.config, config.replace(example, program.to_str().unwrap())).unwrap();
     steps.hold("after", "record_create");

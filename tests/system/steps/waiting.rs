@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use quartermaster_testkit::files::write_program;
 use rustix::process::Signal;
 
 use super::site::Steps;
@@ -25,8 +26,7 @@ async fn killed_between_two_tries_nothing_is_lost_and_nothing_done_twice() {
     );
     assert_ne!(text, refusing);
     let program = steps.site.path("busy.py");
-    fs::write(&program, refusing).unwrap();
-    fs::set_permissions(&program, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+    write_program(&program, refusing);
     let config = fs::read_to_string(&steps.site.files.config).unwrap();
     let config = config.replace(example, program.to_str().unwrap());
     let config = config.replace("      action: sign\n", "      action: sign\n      tries: 5\n");

@@ -3,7 +3,6 @@
 use std::fs;
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, TcpStream};
-use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -16,6 +15,7 @@ use quartermaster::machine::system_context;
 use quartermaster_actors::fleet;
 use quartermaster_lab::emulate::{EmulatorSettings, Fleet, Network, NetworkFiles, PrepareSettings, prepare};
 use quartermaster_runtime::supervise::{OverseerHandle, OverseerSettings, release_blocked_threads};
+use quartermaster_testkit::files::write_program;
 use rustix::process::{Pid, Resource, Rlimit, Signal, kill_process, kill_process_group, prlimit};
 use serde_json::Value;
 use tempfile::TempDir;
@@ -46,12 +46,13 @@ impl Site {
     }
 
     pub fn at(broker: Broker) -> Self {
+        Self::prepared(broker, PrepareSettings { workers: Some(2), ..PrepareSettings::default() })
+    }
+
+    /// Like [`Self::at`], with these settings for the site's files.
+    pub fn prepared(broker: Broker, mut settings: PrepareSettings) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let settings = PrepareSettings {
-            broker: format!("127.0.0.1:{}", broker.port()),
-            workers: Some(2),
-            ..PrepareSettings::default()
-        };
+        settings.broker = format!("127.0.0.1:{}", broker.port());
         let files = prepare(dir.path(), &settings).unwrap().plain;
         let monitor = free_port();
         let site = Self { broker, files, monitor, dir };
@@ -80,8 +81,7 @@ impl Site {
         let (before, after) = text.split_once("printf").expect("the sample helper answers with printf");
         // Create a new file, because a running program can't be overwritten.
         fs::remove_file(&self.files.helper).unwrap();
-        fs::write(&self.files.helper, format!("{before}{lines}\nprintf{after}")).unwrap();
-        fs::set_permissions(&self.files.helper, fs::Permissions::from_mode(0o755)).unwrap();
+        write_program(&self.files.helper, format!("{before}{lines}\nprintf{after}"));
     }
 
     /// Starts `count` emulated servers named `<prefix>1.example.net` and so on, which restart without delay.

@@ -1,12 +1,12 @@
 //! Tests the web page in a real browser with a running provisioner: live updates, requests only to its own origin, search,
 //! history, and pause, resume and retry for admins. Also on a phone, in dark mode, without scripts and in a terminal.
 
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
 use quartermaster_lab::emulate::{EmulatorSettings, Fleet, Network, NetworkFiles, PrepareSettings, prepare};
+use quartermaster_testkit::files::{write_private, write_program};
 use quartermaster_testkit::require;
 use serde_json::{Value, json};
 
@@ -46,8 +46,7 @@ impl Watched {
         // Use a relative path, because screenshots show it. The process's working directory is this one.
         replace(&files.config, files.helper.to_str().unwrap(), "./helper.sh");
         let token = files.dir.join("admin.token");
-        std::fs::write(&token, TOKEN).unwrap();
-        std::fs::set_permissions(&token, std::fs::Permissions::from_mode(0o600)).unwrap();
+        write_private(&token, TOKEN);
         replace(&files.config, "site: emulated", "site: lab");
         let web = format!(
             "listen: 127.0.0.1:0\nin_flight: 24\nretry:\n  first: 10m\nweb:\n  admin_token_file: {}\n",
@@ -99,8 +98,7 @@ fn picky(helper: &Path, seconds: &str) {
          sleep {seconds}\nprintf '%s' \"$input\" | {}\n",
         kind.display()
     );
-    std::fs::write(helper, script).unwrap();
-    std::fs::set_permissions(helper, std::fs::Permissions::from_mode(0o755)).unwrap();
+    write_program(helper, script);
 }
 
 #[actix::test]
@@ -295,8 +293,7 @@ async fn an_admin_is_obeyed_over_tls() {
     let issued = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
     let key = issued.signing_key.serialize_pem();
     for (name, text) in [("web.pem", issued.cert.pem()), ("web.key", key), ("admin", TOKEN.to_owned())] {
-        std::fs::write(files.dir.join(name), text).unwrap();
-        std::fs::set_permissions(files.dir.join(name), std::fs::Permissions::from_mode(0o600)).unwrap();
+        write_private(files.dir.join(name), text);
     }
     let web = "listen: 127.0.0.1:0\nlisten_tls: {certificate: web.pem, key: web.key}\nweb: {admin_token_file: admin}\n";
     append(&files.config, web);

@@ -30,7 +30,11 @@ async fn the_page_follows_the_machines_and_says_when_it_is_out_of_date() {
     browser.until("#verdict", "all 4 machines have what is declared").await;
 
     drop(last);
-    mesh.run(&format!("assign web1 {}", APP.replacen("app", "other", 1))).await.unwrap();
+    let file =
+        serde_json::json!({"path": "/etc/other.conf", "template": "app.conf", "owner-at-runtime": "owned"});
+    let without_values = serde_json::json!({"files": [file], "secrets": [{"name": "password"}]});
+    std::fs::write(mesh.dir.join("other.json"), without_values.to_string()).unwrap();
+    mesh.run("assign web1 other --module other.json --templates app/templates").await.unwrap();
     browser.until("#verdict", "2 of 4 machines need attention").await;
     browser.until("#findings", "offline last seen").await;
     assert!(browser.complaints().await.is_empty());

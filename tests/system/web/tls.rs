@@ -2,12 +2,12 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quartermaster_lab::emulate::{PrepareSettings, prepare};
+use quartermaster_testkit::files::write_private;
 use rustls::crypto::aws_lc_rs;
 use rustls::pki_types::CertificateDer;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
@@ -18,8 +18,7 @@ use crate::support::{BrokerOptions, Daemon, append};
 /// Writes a new self-signed certificate and its key. Returns the certificate.
 fn issue(folder: &Path) -> CertificateDer<'static> {
     let issued = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
-    std::fs::write(folder.join("web.key"), issued.signing_key.serialize_pem()).unwrap();
-    std::fs::set_permissions(folder.join("web.key"), std::fs::Permissions::from_mode(0o600)).unwrap();
+    write_private(folder.join("web.key"), issued.signing_key.serialize_pem());
     std::fs::write(folder.join("web.pem"), issued.cert.pem()).unwrap();
     issued.cert.der().clone()
 }
@@ -58,8 +57,7 @@ async fn the_listener_shows_its_certificate_renews_it_and_asks_for_the_read_toke
     let files = prepare(dir.path(), &settings).unwrap().plain;
     let first = issue(&files.dir);
     let token = files.dir.join("read.token");
-    std::fs::write(&token, TOKEN).unwrap();
-    std::fs::set_permissions(&token, std::fs::Permissions::from_mode(0o600)).unwrap();
+    write_private(&token, TOKEN);
     append(
         &files.config,
         &format!(

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::interface::Site;
+use crate::interface::CommandFolder;
 
 pub struct Case {
     pub name: String,
@@ -19,7 +19,7 @@ impl Case {
     }
 
     /// Writes all files into a folder with the name of the case. `$BROKER` stands for the site's broker.
-    pub fn write(&self, site: &Site) {
+    pub fn write(&self, site: &CommandFolder) {
         for (path, text) in &self.files {
             site.write(&format!("{}/{path}", self.name), &text.replace("$BROKER", &site.broker.to_string()));
         }

@@ -7,19 +7,19 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 use super::{Case, Corpus, PROVISIONER, portable};
-use crate::interface::{Site, items};
+use crate::interface::{CommandFolder, items};
 
 #[test]
 fn configurations_keep_their_meaning() {
     for corpus in Corpus::of_each_release("configurations") {
-        let site = Site::new();
+        let site = CommandFolder::new();
         site.prepare("");
         site.start_broker("-c net/nats-server.conf --jetstream --store_dir $T/broker");
         corpus.compare(&portable(&site, &corpus.each(|case| settings(&site, case))));
     }
 }
 
-fn settings(site: &Site, case: &Case) -> Value {
+fn settings(site: &CommandFolder, case: &Case) -> Value {
     let name = &case.name;
     site.write(&format!("{name}/choria.cfg"), &site.read("net/plain/choria.cfg"));
     case.write(site);

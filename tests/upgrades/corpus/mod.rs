@@ -18,7 +18,7 @@ use quartermaster_testkit::repository;
 use serde_json::{Value, json};
 
 use self::cases::Case;
-use crate::interface::{Site, members, read, version};
+use crate::interface::{CommandFolder, members, read, version};
 
 /// Without the variable, the name of an instance in a plain network depends on the user who runs the tests.
 const PROVISIONER: &str = "MCOLLECTIVE_CERTNAME=provisioner.example.net quartermaster";
@@ -97,7 +97,7 @@ pub fn differences(place: &str, recorded: &Value, found: &Value) -> Vec<String> 
 }
 
 /// Replaces what differs between runs on a prepared site: its folder, its broker and its issuer's key.
-fn portable(site: &Site, value: &Value) -> Value {
+fn portable(site: &CommandFolder, value: &Value) -> Value {
     let folder = fs::canonicalize(site.path("")).unwrap();
     let text = value
         .to_string()

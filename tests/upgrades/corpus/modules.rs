@@ -3,14 +3,15 @@
 //! A case has `module.json` and `templates/`, and optionally `values.yaml` (one line), `secrets/` and `before/`,
 //! the files that the machine has already. All its files on the machine are in `/etc/NAME`.
 
-use std::fs::{self, File, Permissions};
+use std::fs::{self, File};
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
+use quartermaster_testkit::files::set_mode;
 use serde_json::{Value, json};
 
 use super::{Case, Corpus, differences};
-use crate::interface::{Site, items, poll};
+use crate::interface::{CommandFolder, items, poll};
 
 const MESH: &str = "quartermaster-mesh";
 const ETC: &str = "web1/root/etc";
@@ -23,13 +24,18 @@ fn modules_keep_their_meaning() {
     for corpus in Corpus::of_each_release("modules") {
         let site = start_mesh();
 
-        assign(&site, &corpus.cases);
+        let refused = assign(&site, &corpus.cases);
         let assigned = settled(&corpus, "assigned", || {
             let output = site.run(&format!("{MESH} report --json"));
             let reports: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
             corpus.each(|case| {
                 let report = items(&reports).find(|report| report["module"] == case.name);
-                json!({"state": report.map(|report| &report["state"]), "files": files(&site, case)})
+                let state = if refused.contains(&case.name) {
+                    Some("failed")
+                } else {
+                    report.and_then(|report| report["state"].as_str())
+                };
+                json!({"state": state, "files": files(&site, case)})
             })
         });
 
@@ -44,8 +50,8 @@ fn modules_keep_their_meaning() {
 }
 
 /// Starts a mesh with its own broker and the machine `web1`.
-fn start_mesh() -> Site {
-    let site = Site::new();
+fn start_mesh() -> CommandFolder {
+    let site = CommandFolder::new();
     site.stdout(&format!("{MESH} init --broker {}", site.broker));
     site.start_broker("-c site/nats.conf");
     site.start(&format!("{MESH} serve"));
@@ -59,7 +65,21 @@ fn start_mesh() -> Site {
     site
 }
 
-fn assign(site: &Site, cases: &[Case]) {
+/// Applies the cases that `check` accepts, and returns the names of the others. A case may only be refused if it
+/// failed on the machines of its release.
+fn assign(site: &CommandFolder, cases: &[Case]) -> Vec<String> {
+    write_folder(site, &cases.iter().collect::<Vec<_>>());
+    let checked = String::from_utf8(site.run(&format!("{MESH} check git")).stdout).unwrap();
+    let (refused, accepted): (Vec<_>, Vec<_>) =
+        cases.iter().partition(|case| checked.contains(&format!("fault: modules/{}:", case.name)));
+
+    let options = write_folder(site, &accepted);
+    site.stdout(&format!("{MESH} apply git {options}"));
+    refused.iter().map(|case| case.name.clone()).collect()
+}
+
+/// Returns the options of `apply` for the secrets.
+fn write_folder(site: &CommandFolder, cases: &[&Case]) -> String {
     let mut values = Vec::new();
     let mut secrets = Vec::new();
     for case in cases {
@@ -71,7 +91,7 @@ fn assign(site: &Site, cases: &[Case]) {
         for (file, text) in case.below("before/") {
             let path = format!("{ETC}/{name}/{file}");
             site.write(&path, text);
-            fs::set_permissions(site.path(&path), Permissions::from_mode(0o644)).unwrap();
+            set_mode(site.path(&path), 0o644);
         }
         for (secret, text) in case.below("secrets/") {
             let path = format!("own/{name}/{secret}");
@@ -90,7 +110,7 @@ fn assign(site: &Site, cases: &[Case]) {
     site.write("git/mesh.yaml", &declaration.join("\n"));
 
     let options: Vec<_> = secrets.iter().map(|secret| format!("--secret {secret}={secret}")).collect();
-    site.stdout(&format!("{MESH} apply git {}", options.join(" ")));
+    options.join(" ")
 }
 
 /// Observes all cases until they have the recorded results of this stage, or the time is up.
@@ -116,7 +136,7 @@ fn settled(corpus: &Corpus, stage: &str, observe: impl Fn() -> Value) -> Value {
 }
 
 /// Name, mode and content of the files of a case. The engine may be changing them.
-fn files(site: &Site, case: &Case) -> Value {
+fn files(site: &CommandFolder, case: &Case) -> Value {
     let mut entries: Vec<_> =
         fs::read_dir(site.path(ETC).join(&case.name)).into_iter().flatten().flatten().collect();
     entries.sort_by_key(fs::DirEntry::file_name);

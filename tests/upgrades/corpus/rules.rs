@@ -7,12 +7,12 @@
 use serde_json::{Value, json};
 
 use super::{Case, Corpus, PROVISIONER, portable};
-use crate::interface::{Site, items, members};
+use crate::interface::{CommandFolder, items, members};
 
 #[test]
 fn rules_keep_their_meaning() {
     for corpus in Corpus::of_each_release("rules") {
-        let site = Site::new();
+        let site = CommandFolder::new();
         site.prepare("");
 
         let found = portable(&site, &corpus.each(|case| decisions(&site, case)));
@@ -21,7 +21,7 @@ fn rules_keep_their_meaning() {
     }
 }
 
-fn decisions(site: &Site, case: &Case) -> Value {
+fn decisions(site: &CommandFolder, case: &Case) -> Value {
     case.write(site);
     let network = case.files.get("network").map_or("issuer", |name| name.trim());
     let prepared = site.read(&format!("net/{network}/provisioner.yaml"));

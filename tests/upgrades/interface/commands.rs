@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 use regex::Regex;
 
 use super::facts::{Facts, Part, lists, read};
-use super::site::Site;
+use super::site::CommandFolder;
 
 /// Flags that every command has. They are listed for the program only.
 const GLOBAL: [&str; 4] = ["--help", "--version", "--debug", "--log-format"];
@@ -38,7 +38,7 @@ impl Flag {
 }
 
 /// Records everything in the help of `command` and of its subcommands.
-pub fn note_help(site: &Site, facts: &mut Facts, command: &str) {
+pub fn note_help(site: &CommandFolder, facts: &mut Facts, command: &str) {
     facts.note("commands", command);
     let help = site.stdout(&format!("{command} --help"));
     let (mut section, mut flags) = ("", Vec::new());
@@ -71,13 +71,13 @@ pub fn note_help(site: &Site, facts: &mut Facts, command: &str) {
 }
 
 /// True if the program knows every word of the line. Nothing is run: it stops at `--help`, or at the last flag's missing value.
-pub fn is_accepted(site: &Site, line: &str) -> bool {
+pub fn is_accepted(site: &CommandFolder, line: &str) -> bool {
     let output = site.run(&format!("{line} --help --help"));
     output.status.success() || String::from_utf8_lossy(&output.stderr).contains("a value is required")
 }
 
 fn commands_hold(part: Part, program: &str) {
-    let (site, mut facts) = (Site::new(), Facts::of(part));
+    let (site, mut facts) = (CommandFolder::new(), Facts::of(part));
     note_help(&site, &mut facts, program);
     for hidden in facts.wanted().into_iter().filter(|line| is_accepted(&site, line)) {
         facts.note("commands", hidden);
@@ -102,7 +102,7 @@ fn lab_commands_hold() {
 
 #[test]
 fn unknown_words_are_not_accepted() {
-    let site = Site::new();
+    let site = CommandFolder::new();
     for words in [
         "nothing",
         "--log-format nothing",
@@ -121,7 +121,7 @@ fn unknown_words_are_not_accepted() {
 
 #[test]
 fn documented_commands_are_accepted() {
-    let (site, text) = (Site::new(), read(&lists().join("929d29f/documented.txt")));
+    let (site, text) = (CommandFolder::new(), read(&lists().join("929d29f/documented.txt")));
     let lines = text.lines().filter(|line| !line.starts_with('#'));
     let refused: Vec<&str> = lines.filter(|line| !site.succeeds(&format!("{line} --help"))).collect();
     assert!(refused.is_empty(), "refused:\n{}", refused.join("\n"));

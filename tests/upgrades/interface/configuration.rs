@@ -8,10 +8,10 @@ use serde_json::{Value, json};
 
 use super::facts::{Facts, Part, read};
 use super::json::{items, members};
-use super::site::Site;
+use super::site::CommandFolder;
 
 /// The paths of all keys in the default file, including those in examples.
-fn default_keys(site: &Site) -> BTreeSet<String> {
+fn default_keys(site: &CommandFolder) -> BTreeSet<String> {
     let key = Regex::new(r"^( *)#?(- )?([a-zA-Z0-9_]+):(?: |$)").unwrap();
     let (mut parents, mut paths) = (Vec::<(usize, String)>::new(), BTreeSet::new());
     for found in
@@ -29,7 +29,7 @@ fn default_keys(site: &Site) -> BTreeSet<String> {
 }
 
 /// True unless `check` warns about the key or one of its parents, as it does for unknown keys.
-fn is_known(site: &Site, path: &str) -> bool {
+fn is_known(site: &CommandFolder, path: &str) -> bool {
     let path = path.replace("NAME", "p");
     let document = path.rsplit('.').fold(Value::Null, |inner, name| match name {
         "before" | "after" if !inner.is_null() => json!({name: [inner]}),
@@ -49,7 +49,7 @@ fn is_known(site: &Site, path: &str) -> bool {
 
 #[test]
 fn yaml_keys_hold() {
-    let (site, mut facts) = (Site::new(), Facts::of(Part::YamlKeys));
+    let (site, mut facts) = (CommandFolder::new(), Facts::of(Part::YamlKeys));
     for unknown in ["nothing", "nothing.at_all", "providers.NAME.compat.nothing", "steps.before.nothing"] {
         assert!(!is_known(&site, unknown), "{unknown}");
     }
@@ -63,7 +63,7 @@ fn yaml_keys_hold() {
 }
 
 /// Starts an instance with the network's YAML file, these variables and this choria.cfg. Returns what `config` shows.
-pub fn active_configuration(site: &Site, variables: &str, choria: &str, login: &str) -> Value {
+pub fn active_configuration(site: &CommandFolder, variables: &str, choria: &str, login: &str) -> Value {
     site.write("active.cfg", choria);
     site.start(&format!(
         "{variables} quartermaster run --config net/plain/provisioner.yaml --choria-config active.cfg"
@@ -76,7 +76,7 @@ pub fn active_configuration(site: &Site, variables: &str, choria: &str, login: &
 /// A key is read if `check` objects to its value, or a running instance shows it. Unknown keys are ignored silently.
 #[test]
 fn choria_keys_hold() {
-    let (site, mut facts) = (Site::new(), Facts::of(Part::ChoriaKeys));
+    let (site, mut facts) = (CommandFolder::new(), Facts::of(Part::ChoriaKeys));
     site.prepare("");
     let documented = Regex::new(r"`(plugin\.[a-z]+\.[a-z_.]+[a-z])`").unwrap();
     let reference = read(&repository().join("docs/reference/configuration.md"));
@@ -100,7 +100,7 @@ fn choria_keys_hold() {
 
     // This is a key of the broker's file, which `init` writes.
     let password = "plugin.choria.network.provisioning.client_password";
-    let network = Site::new();
+    let network = CommandFolder::new();
     network.stdout("quartermaster init --broker localhost --names '*.example.net'");
     if network.read("broker/broker.conf").contains(&format!("\n{password} = ")) {
         known.insert(password.to_owned());

@@ -6,7 +6,7 @@ use super::commands::note_help;
 use super::configuration::active_configuration;
 use super::facts::{Facts, Part};
 use super::network::Port;
-use super::site::Site;
+use super::site::CommandFolder;
 
 const SCENARIO: &str = r#"scenario "s" {
   required_providers {
@@ -23,7 +23,7 @@ const SCENARIO: &str = r#"scenario "s" {
 "#;
 
 /// Variables that change what a command does.
-fn read_by_commands(site: &Site) -> Vec<(&'static str, bool)> {
+fn read_by_commands(site: &CommandFolder) -> Vec<(&'static str, bool)> {
     let names = |line: &str, text: &str| {
         let output = site.run(line);
         String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).contains(text)
@@ -79,7 +79,7 @@ fn read_by_commands(site: &Site) -> Vec<(&'static str, bool)> {
 }
 
 /// Variables that replace settings of a running instance.
-fn read_by_instance(site: &Site) -> Vec<(&'static str, bool)> {
+fn read_by_instance(site: &CommandFolder) -> Vec<(&'static str, bool)> {
     site.start_broker("-c net/nats-server.conf --user from-variable --pass s3cret");
     site.write("password", "s3cret");
     let choria = site.read("net/plain/choria.cfg")
@@ -113,7 +113,7 @@ fn process_that_prints_its_size() {
 
 #[test]
 fn variables_hold() {
-    let (site, mut facts) = (Site::new(), Facts::of(Part::Environment));
+    let (site, mut facts) = (CommandFolder::new(), Facts::of(Part::Environment));
     site.prepare("");
     for program in ["quartermaster", "quartermaster-mesh", "quartermaster-lab"] {
         note_help(&site, &mut facts, program);

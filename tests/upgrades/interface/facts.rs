@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use quartermaster_testkit::repository;
 
-use super::site::{Site, poll};
+use super::site::{CommandFolder, poll};
 
 /// The lists of a release, each in a file of this name with the extension `txt`.
 const LISTS: [&str; 9] = [
@@ -184,7 +184,7 @@ pub fn read(path: &Path) -> String {
 
 /// The version of the programs that are tested.
 pub fn version() -> String {
-    Site::new().stdout("quartermaster --version").split_whitespace().last().unwrap().to_owned()
+    CommandFolder::new().stdout("quartermaster --version").split_whitespace().last().unwrap().to_owned()
 }
 
 /// Parses groups that are separated by empty lines. Each starts with its reason, as a comment.

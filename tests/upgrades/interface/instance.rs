@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::facts::{Facts, Part};
 use super::json::{Schemas, items, members, note_output};
 use super::network::Port;
-use super::site::{FILES, Site};
+use super::site::{CommandFolder, FILES};
 
 /// Routes that are not in the OpenAPI document.
 const PAGES: &str = "/ /hosts /hosts/node1.example.net /login /logout /change /events /events/ /events/hosts /app.css /app.js \
@@ -18,7 +18,7 @@ const STATES: &str = "known waiting in_flight held cooling gave_up done provisio
 
 #[test]
 fn instance_holds() {
-    let (site, web, mut facts) = (Site::new(), Port::reserve(), Facts::of(Part::Instance));
+    let (site, web, mut facts) = (CommandFolder::new(), Port::reserve(), Facts::of(Part::Instance));
     let plain = site.prepare(&format!("listen: {web}\nstate_dir: $T/state\n"));
     let control = |arguments: &str| format!("quartermaster {arguments} --server nats://{}", site.broker);
     site.exit_code(&mut facts, "status, unknown flag", "quartermaster status --nothing");
@@ -33,7 +33,7 @@ fn instance_holds() {
     site.wait("four servers are provisioned", || provisioned.is_match(&web.body("/metrics")));
 
     // Some metrics exist only with an election.
-    let (other, other_web) = (Site::new(), Port::reserve());
+    let (other, other_web) = (CommandFolder::new(), Port::reserve());
     other.write("p.yaml", &format!("{plain}listen: {other_web}\nleader_election: true\n"));
     let choria =
         site.read("net/plain/choria.cfg").replace(&site.broker.to_string(), &other.broker.to_string());

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::facts::{Facts, Part};
 use super::json::{items, members, note_output};
 use super::network::Port;
-use super::site::Site;
+use super::site::CommandFolder;
 
 const MESH: &str = "quartermaster-mesh";
 const STORE: &str = "--store $T/store --key-file $T/key";
@@ -24,7 +24,7 @@ const ACCOUNTS: [&str; 7] = [
 
 #[test]
 fn mesh_holds() {
-    let (site, mut facts) = (Site::new(), Facts::of(Part::Mesh));
+    let (site, mut facts) = (CommandFolder::new(), Facts::of(Part::Mesh));
     site.exit_code(&mut facts, "mesh show, no folder", &format!("{MESH} show"));
     let pin = site.json(&format!("{MESH} init"))["pin"].as_str().unwrap().to_owned();
     note_command(&site, &mut facts, "mesh machine add", "web1");
@@ -69,7 +69,7 @@ fn mesh_holds() {
 }
 
 /// Records the JSON of a command. In the lists, the operator's commands start with `mesh`.
-fn note_command(site: &Site, facts: &mut Facts, command: &str, arguments: &str) {
+fn note_command(site: &CommandFolder, facts: &mut Facts, command: &str, arguments: &str) {
     let output = site.json(&format!("{MESH} {} {arguments}", command.trim_start_matches("mesh ")));
     note_output(facts, command, &output);
 }
@@ -88,7 +88,7 @@ fn note_permissions(facts: &mut Facts, account: &str, right: Option<&str>, value
     }
 }
 
-fn create_stores(site: &Site, facts: &mut Facts) {
+fn create_stores(site: &CommandFolder, facts: &mut Facts) {
     let broker = &site.broker;
     site.write(
         "nats.conf",
@@ -107,7 +107,7 @@ fn create_stores(site: &Site, facts: &mut Facts) {
 }
 
 /// Starts vault, engine and client. Returns the command line of the client, and the ports of their metrics.
-fn start_services(site: &Site, pin: &str) -> (String, [Port; 3]) {
+fn start_services(site: &CommandFolder, pin: &str) -> (String, [Port; 3]) {
     let login =
         |account: &str| format!("--server {} --creds $T/site/accounts/{account} --pin {pin}", site.broker);
     fs::create_dir(site.path("files")).unwrap();
@@ -134,7 +134,7 @@ fn start_services(site: &Site, pin: &str) -> (String, [Port; 3]) {
 }
 
 /// Assigns the module `a`, which is applied, and `b`, which waits for a value.
-fn assign_modules(site: &Site, facts: &mut Facts) {
+fn assign_modules(site: &CommandFolder, facts: &mut Facts) {
     for module in ["a", "b"] {
         site.write(&format!("{module}/templates/t"), "${config:c}");
         let file =

@@ -23,4 +23,4 @@ mod tools;
 
 pub use facts::{read, version};
 pub use json::{items, members};
-pub use site::{Site, poll};
+pub use site::{CommandFolder, poll};

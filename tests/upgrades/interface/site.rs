@@ -2,11 +2,11 @@
 
 use std::cell::RefCell;
 use std::fs::{self, File};
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
+use quartermaster_testkit::files::write_with_mode;
 use quartermaster_testkit::require;
 use serde_json::Value;
 use tempfile::TempDir;
@@ -30,7 +30,7 @@ for request in map(json.loads, sys.stdin):
     print(json.dumps({"id": request.get("id"), "result": result}), flush=True)
 "#;
 
-/// The arguments that name the files of [`Site::prepare`].
+/// The arguments that name the files of [`CommandFolder::prepare`].
 pub const FILES: &str = "--config p.yaml --choria-config net/plain/choria.cfg";
 
 fn program(name: &str) -> PathBuf {
@@ -57,14 +57,14 @@ pub fn poll(mut condition: impl FnMut() -> bool) -> bool {
 }
 
 /// Command lines are written as in a shell. They may start with `NAME=value`, and `$T` stands for the folder.
-pub struct Site {
+pub struct CommandFolder {
     folder: TempDir,
     started: RefCell<Vec<Child>>,
     /// The port of the broker. Until one is started, it refuses connections.
     pub broker: Port,
 }
 
-impl Site {
+impl CommandFolder {
     pub fn new() -> Self {
         Self::in_folder(tempfile::tempdir().unwrap())
     }
@@ -85,9 +85,9 @@ impl Site {
     pub fn write(&self, name: &str, text: &str) {
         let path = self.path(name);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
-        fs::write(&path, self.expand(text)).unwrap();
+
         let mode = if text.starts_with("#!") { 0o700 } else { 0o600 };
-        fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
+        write_with_mode(path, self.expand(text), mode);
     }
 
     fn expand(&self, text: &str) -> String {
@@ -182,7 +182,7 @@ impl Site {
     }
 }
 
-impl Drop for Site {
+impl Drop for CommandFolder {
     fn drop(&mut self) {
         for child in self.started.get_mut().iter_mut().rev() {
             let _ = child.kill();

@@ -2,11 +2,11 @@
 
 use super::facts::{Facts, Part};
 use super::json::note_output;
-use super::site::{FILES, Site};
+use super::site::{CommandFolder, FILES};
 
 #[test]
 fn exit_codes_and_json_hold() {
-    let (site, mut facts) = (Site::new(), Facts::of(Part::Tools));
+    let (site, mut facts) = (CommandFolder::new(), Facts::of(Part::Tools));
     let plain = site.prepare("");
     site.write("wrong.yaml", &format!("{plain}workers: many\n"));
     site.write("lacking.yaml", &plain.replace("helper.sh", "none.sh"));

@@ -1,13 +1,13 @@
 //! The example providers of each release. Their folders are unchanged copies of `examples/providers`.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use quartermaster_testkit::files::write_program;
 use quartermaster_testkit::require;
 
-use super::{Site, source};
+use super::{StepsFolder, source};
 
 const RELEASES: [&str; 2] = ["929d29f", "313d80b9"];
 
@@ -21,31 +21,25 @@ fn built(name: &str, release: &str) -> PathBuf {
     program
 }
 
-fn script(site: &Site, name: &str, text: &str) {
-    fs::write(site.path(name), text).unwrap();
-    fs::set_permissions(site.path(name), fs::Permissions::from_mode(0o755)).unwrap();
-}
-
 /// A site whose provider is this program. Its requests are appended to `requests`.
-fn recorded(program: &Path, config: &str, step: &str) -> Site {
-    let site = Site::new();
+fn recorded(program: &Path, config: &str, step: &str) -> StepsFolder {
+    let site = StepsFolder::empty();
     let (program, requests) = (program.display(), site.path("requests"));
     let requests = requests.display();
     let logged = format!(
         "while read -r line; do printf '%s\\n' \"$line\" >>'{requests}'; printf '%s\\n' \"$line\"; done"
     );
-    script(
-        &site,
-        "provider",
-        &format!("#!/bin/sh\n[ $# = 0 ] || exec '{program}' \"$@\"\n{logged} | '{program}'\n"),
+    write_program(
+        site.path("provider"),
+        format!("#!/bin/sh\n[ $# = 0 ] || exec '{program}' \"$@\"\n{logged} | '{program}'\n"),
     );
     site.steps(&format!("source: 'exec:provider', config: {{{config}}}"), step);
     site
 }
 
-fn python_site(release: &str) -> Site {
+fn python_site(release: &str) -> StepsFolder {
     require::programs(&["python3"]);
-    let site = Site::new();
+    let site = StepsFolder::empty();
     for name in ["dns.py", "provision.py", "provider_kit.py"] {
         fs::copy(source(&format!("{release}/python/{name}")), site.path(name)).unwrap();
     }
@@ -72,7 +66,7 @@ fn rust_counter_is_applied_and_undone() {
         let step = "{name: a, provider: p, action: add, attrs: {name: web, by: 2}}";
         let site = recorded(&built("counter", release), "start: 5", step);
         site.apply(0);
-        site.undo();
+        site.undo_steps();
         let requests = site.read("requests");
         let times = |attrs: &str| requests.matches(attrs).count();
         assert_eq!(
@@ -104,7 +98,7 @@ fn python_dns_is_applied_and_undone() {
         site.steps(&settings, "{name: a, provider: p, action: record_create, attrs: {zone: z, name: www}}");
         site.apply(0);
         assert_eq!(site.read("records"), r#"{"www.z": 300}"#);
-        site.undo();
+        site.undo_steps();
         assert_eq!(site.read("records"), "{}");
     }
 }
@@ -124,9 +118,11 @@ provider_kit.run(SCHEMA, {"greet": lambda attrs: {"text": "hello " + attrs["who"
 fn documented_python_provider_passes_check() {
     for release in RELEASES {
         let site = python_site(release);
-        script(&site, "hello.py", HELLO);
-        let said = site
-            .run(&["provider", "check", "./hello.py", "--timeout", "60", "--try", r#"greet={"who":"a"}"#], 0);
+        write_program(site.path("hello.py"), HELLO);
+        let said = site.exits(
+            &["provider", "check", "./hello.py", "--timeout", "60", "--try", r#"greet={"who":"a"}"#],
+            0,
+        );
         assert!(said.contains("0 odd, 0 bad"), "{said}");
     }
 }
@@ -135,7 +131,7 @@ fn documented_python_provider_passes_check() {
 fn go_example_is_applied_and_undone() {
     require::programs(&["go"]);
     for release in RELEASES {
-        let build = Site::new();
+        let build = StepsFolder::empty();
         let output = Command::new("go")
             .args(["build", "-buildvcs=false", "-o", build.path("program").to_str().unwrap(), "."])
             .current_dir(source(&format!("{release}/go")))
@@ -149,7 +145,7 @@ fn go_example_is_applied_and_undone() {
             "{name: a, provider: p, action: reserve, attrs: {role: web}}",
         );
         site.apply(0);
-        site.undo();
+        site.undo_steps();
         let requests = site.read("requests");
         assert_eq!(requests.matches(r#""action":"release""#).count(), 1, "{requests}");
     }

@@ -5,7 +5,7 @@ use std::fs;
 use quartermaster_testkit::require;
 use serde_json::Value;
 
-use super::{Site, source};
+use super::{StepsFolder, source};
 
 /// The second step uses an output of the first one.
 const TWO_STEPS: &str = "{name: a, provider: p, action: make, attrs: {name: a}}, \
@@ -13,9 +13,9 @@ const TWO_STEPS: &str = "{name: a, provider: p, action: make, attrs: {name: a}},
 const MADE: &str = "make {\"name\":\"a\"}\nmake {\"name\":\"b1\"}\n";
 const REMOVED: &str = "remove {\"name\":\"b1\"}\nremove {\"name\":\"a\"}\n";
 
-fn site(form: &str, settings: &str, steps: &str) -> Site {
+fn site(form: &str, settings: &str, steps: &str) -> StepsFolder {
     require::programs(&["python3"]);
-    let site = Site::new();
+    let site = StepsFolder::empty();
     fs::copy(source("forms.py"), site.path("forms.py")).unwrap();
     fs::write(site.path("form"), form).unwrap();
     site.steps(&format!("source: 'exec:forms.py', {settings}"), steps);
@@ -27,7 +27,7 @@ fn site(form: &str, settings: &str, steps: &str) -> Site {
 fn calls(form: &str, settings: &str) -> String {
     let site = site(form, settings, TWO_STEPS);
     site.apply(0);
-    site.undo();
+    site.undo_steps();
     site.read("calls")
 }
 
@@ -73,14 +73,14 @@ fn compat_undo_selects_request() {
 }
 
 #[test]
-fn other_invalid_request_is_not_sent_again() {
+fn other_invalid_requests_are_final() {
     let site = site("error:invalid_request", "", TWO_STEPS);
     site.apply(1);
     assert_eq!(site.read("calls"), "make {\"name\":\"a\"}\n");
 }
 
 #[test]
-fn old_codes_say_whether_something_was_done() {
+fn old_codes_determine_outcome() {
     for (code, is_clean) in [
         ("invalid_attrs", true),
         ("invalid_config", true),
@@ -89,7 +89,7 @@ fn old_codes_say_whether_something_was_done() {
         ("internal", false),
     ] {
         let site = site(&format!("error:{code}"), "", TWO_STEPS);
-        let said = site.run(&["steps", "apply", "steps.yaml", "--json"], 1);
+        let said = site.exits(&["steps", "apply", "steps.yaml", "--json"], 1);
         let mut events = said.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
         let failed = events.find(|event| event["t"] == "failed").unwrap_or_else(|| panic!("{said}"));
         assert_eq!(failed["clean"], is_clean, "{said}");
@@ -116,15 +116,15 @@ fn compat_selects_values() {
     ] {
         let site = site("values", &format!("config: {{folder: data}}, compat: {{{compat}}}"), step);
         site.apply(0);
-        let folder = site.0.path().canonicalize().unwrap();
+        let folder = site.dir.path().canonicalize().unwrap();
         let calls = site.read("calls").replace(folder.to_str().unwrap(), "SITE");
         assert_eq!(calls, format!("configure {{\"folder\":\"SITE/data\"}}\nmake {attrs}\n"), "{compat}");
-        site.undo();
+        site.undo_steps();
     }
 }
 
 #[test]
-fn check_names_old_forms_without_running_an_action() {
+fn check_names_old_forms() {
     for (form, case, verdict, words) in [
         ("boolean", "undo request", "odd", "only accepts `\"undo\":true`"),
         ("no-undo-member", "undo request", "stops_orchard", "compat.undo: never"),
@@ -135,7 +135,7 @@ fn check_names_old_forms_without_running_an_action() {
     ] {
         let site = site(form, "", "");
         let arguments = ["provider", "check", "./forms.py", "--json", "--timeout", "60"];
-        let said = site.run(&arguments, i32::from(verdict != "odd"));
+        let said = site.exits(&arguments, i32::from(verdict != "odd"));
         let report: Value = serde_json::from_str(&said).unwrap();
         let found = report["cases"].as_array().unwrap().iter().find(|found| found["case"] == case).unwrap();
         assert!(found["verdict"] == verdict && found["why"].as_str().unwrap().contains(words), "{said}");

@@ -1,12 +1,12 @@
 //! Lock files of earlier and later releases.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
 
+use quartermaster_testkit::files::write_program;
 use quartermaster_testkit::{require, samples};
 use serde_json::Value;
 
-use super::{Site, run, source};
+use super::{StepsFolder, run, source};
 
 #[test]
 fn stored_lock_files_pass() {
@@ -21,10 +21,9 @@ fn stored_lock_files_pass() {
 /// The releases read paths and defaults differently, so each computed another digest for `schema.json`.
 #[test]
 fn schema_digests_of_both_releases_pass() {
-    let site = Site::new();
-    fs::write(site.path("p"), format!("#!/bin/sh\ncat '{}'\n", source("schema.json").display())).unwrap();
-    fs::set_permissions(site.path("p"), fs::Permissions::from_mode(0o755)).unwrap();
-    site.run(&["provider", "lock", "./p"], 0);
+    let site = StepsFolder::empty();
+    write_program(site.path("p"), format!("#!/bin/sh\ncat '{}'\n", source("schema.json").display()));
+    site.exits(&["provider", "lock", "./p"], 0);
     let mut lock: Value = serde_json::from_str(&site.read("providers.lock.json")).unwrap();
     for (digest, code) in [
         ("5b60bcca21567e55d6f21986cd34a796bab625dbb856fbd0521721d2ee9ee10a", 0),
@@ -33,16 +32,16 @@ fn schema_digests_of_both_releases_pass() {
     ] {
         lock["providers"]["./p"]["schema_sha256"] = digest.into();
         fs::write(site.path("providers.lock.json"), lock.to_string()).unwrap();
-        site.run(&["provider", "lock", "--check", "./p"], code);
+        site.exits(&["provider", "lock", "--check", "./p"], code);
     }
 }
 
 #[test]
 fn newer_lock_file_is_refused_and_kept() {
-    let (site, newer) = (Site::new(), r#"{"form":2,"providers":[]}"#);
+    let (site, newer) = (StepsFolder::empty(), r#"{"form":2,"providers":[]}"#);
     fs::write(site.path("providers.lock.json"), newer).unwrap();
     for arguments in [&["provider", "lock", "./p"][..], &["provider", "lock", "--check", "./p"]] {
-        let said = site.run(arguments, 1);
+        let said = site.exits(arguments, 1);
         assert!(said.contains("its format is 2, but this version only reads format 1"), "{said}");
     }
     assert_eq!(site.read("providers.lock.json"), newer);

@@ -7,13 +7,14 @@ use std::path::Path;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use super::site::{Site, lines};
+use super::setup::events;
+use crate::steps_folder::{StepsFolder, lines};
 
 const APPLY: [&str; 2] = ["apply", "steps.hcl"];
 
 #[test]
 fn example_is_planned_applied_and_undone() {
-    let site = Site::new("");
+    let site = StepsFolder::with_scenario("");
     let file = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/scenarios/web.hcl");
     let records = format!("file={}", site.path("records").display());
     site.run(&["plan", file]).ended(0).says(&[
@@ -28,7 +29,7 @@ fn example_is_planned_applied_and_undone() {
 
 #[test]
 fn documented_scenario_is_applied_and_undone() {
-    let site = Site::new("");
+    let site = StepsFolder::with_scenario("");
     let providers = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/providers");
     let text = include_str!("documented-929d29f.hcl").replace("../providers", providers.to_str().unwrap());
     site.write("steps.hcl", &text.replace("/tmp/records.json", site.path("records").to_str().unwrap()));
@@ -50,7 +51,7 @@ fn documented_scenario_is_applied_and_undone() {
         json!({"event": "output", "name": "address", "sensitive": false, "value": "https://www.example.test/"}),
         json!({"event": "end", "status": "succeeded"}),
     ];
-    assert_eq!(applied.events(), expected);
+    assert_eq!(events(&applied), expected);
     // No provider's configuration refers to `token`, so it needs no value.
     let expected = [
         json!({"event": "undo", "step": "record_create.alias", "action": "record_delete"}),
@@ -59,10 +60,10 @@ fn documented_scenario_is_applied_and_undone() {
         json!({"event": "undone", "step": "record_create.www"}),
         json!({"event": "end", "status": "taken back"}),
     ];
-    assert_eq!(site.undo(&["--json", "--no-color"]).ended(0).events()[1..], expected);
+    assert_eq!(events(&site.undo(&["--json", "--no-color"]).ended(0))[1..], expected);
     assert_eq!(site.read("records"), "{}");
     assert_eq!(
-        site.undo(&["--json"]).ended(0).events(),
+        events(&site.undo(&["--json"]).ended(0)),
         [json!({"event": "end", "status": "nothing is left to take back"})]
     );
 }
@@ -91,7 +92,7 @@ fn failure_stops_continues_or_undoes() {
         (&["--on-failure", "continue"], &["id-other", "id-runs"]),
         (&["--on-failure", "undo"], &[]),
     ] {
-        let site = Site::new(body);
+        let site = StepsFolder::with_scenario(body);
         let applied = site.run(&[&APPLY, arguments].concat()).ended(1);
         applied.says(&[
             "failed action.make.bad: denied: no",
@@ -113,26 +114,28 @@ fn retry_follows_attempts_and_codes() {
         // With the default delays, 30 attempts would take minutes.
         ("fail:busy", "attempts = 30\ncodes = [\"busy\"]\nmax = \"1ms\"", 1, 30, "again action.make.a: busy"),
     ] {
-        let site = Site::new(&format!(
+        let site = StepsFolder::with_scenario(&format!(
             "action \"make\" \"a\" {{\nname = \"a\"\nhow = \"{how}\"\nlifecycle {{\nretry {{\n{retry}\n}}\n}}\n}}"
         ));
         site.run(&APPLY).ended(code).says(&[text]);
-        assert_eq!(site.calls("execute").len(), calls, "{retry}");
+        assert_eq!(site.calls_of("execute").len(), calls, "{retry}");
     }
 }
 
 #[test]
 fn values_reach_providers_as_in_929d29f() {
-    let site = Site::new("action \"silent\" \"a\" {\nfile = \"data/x\"\nsize = null\nmore = { a = 1 }\n}");
+    let site = StepsFolder::with_scenario(
+        "action \"silent\" \"a\" {\nfile = \"data/x\"\nsize = null\nmore = { a = 1 }\n}",
+    );
     let attrs = json!({"file": {"type": "string"}, "size": {"type": "number", "default": 3}, "more": {"type": "map(any)"}});
     site.says("more", &json!({"actions": {"silent": {"attrs": attrs}}}).to_string());
     site.run(&APPLY).ended(0);
-    assert_eq!(site.calls("execute")[0]["attrs"], json!({"file": "data/x", "size": 3, "more": {"a": 1}}));
+    assert_eq!(site.calls_of("execute")[0]["attrs"], json!({"file": "data/x", "size": 3, "more": {"a": 1}}));
 }
 
 #[test]
 fn timeout_ends_an_action() {
-    let site = Site::new(
+    let site = StepsFolder::with_scenario(
         "action \"make\" \"a\" {\nname = \"a\"\nhow = \"stuck\"\nlifecycle { timeout = \"100ms\" }\n}",
     );
     site.run(&APPLY).ended(1).says(&["unknown action.make.a: "]);
@@ -140,7 +143,7 @@ fn timeout_ends_an_action() {
 
 #[test]
 fn progress_is_an_event() {
-    let site = Site::new("action \"make\" \"a\" {\nname = \"a\"\nhow = \"progress\"\n}");
+    let site = StepsFolder::with_scenario("action \"make\" \"a\" {\nname = \"a\"\nhow = \"progress\"\n}");
     site.says("more", r#"{"x_extensions":{"progress":true}}"#);
     site.run(&["apply", "steps.hcl", "--json"])
         .ended(0)
@@ -148,16 +151,16 @@ fn progress_is_an_event() {
 }
 
 #[test]
-fn no_record_writes_nothing_and_asks_for_no_undo() {
-    let site = Site::new("action \"make\" \"a\" { name = \"a\" }");
+fn no_record_skips_record_and_undo() {
+    let site = StepsFolder::with_scenario("action \"make\" \"a\" { name = \"a\" }");
     site.run(&["apply", "steps.hcl", "--no-record"]).ended(0);
-    assert_eq!((site.things().len(), &site.calls("execute")[0]["undo"]), (1, &Value::Null));
+    assert_eq!((site.things().len(), &site.calls_of("execute")[0]["undo"]), (1, &Value::Null));
     assert!(site.records().is_empty() && !site.path(".local").exists());
 }
 
 #[test]
 fn record_key_is_created_and_never_replaced() {
-    let site = Site::new("action \"make\" \"a\" {\nname = \"a\"\npin = \"s3cr3t\"\n}");
+    let site = StepsFolder::with_scenario("action \"make\" \"a\" {\nname = \"a\"\npin = \"s3cr3t\"\n}");
     let scenario = site.read("steps.hcl");
     site.run(&["apply", "steps.hcl", "--record-key", "steps.hcl"])
         .ended(1)
@@ -172,7 +175,7 @@ fn record_key_is_created_and_never_replaced() {
 
 #[test]
 fn providers_validate_before_anything_runs() {
-    let site = Site::new(
+    let site = StepsFolder::with_scenario(
         "action \"make\" \"a\" { name = \"a\" }\naction \"make\" \"b\" {\nname = action.make.a.id\nsize = 5\n}",
     );
     site.says("more", r#"{"x_extensions":{"validate":true}}"#);
@@ -181,9 +184,9 @@ fn providers_validate_before_anything_runs() {
         "steps.hcl:8: action.make.b: `size`: too small",
         "steps.hcl:5: action.make.a: `size`: too small",
     ]);
-    let asked = &site.calls("validate")[1];
+    let asked = &site.calls_of("validate")[1];
     assert_eq!((&asked["attrs"]["name"], &asked["unknown"]), (&Value::Null, &json!([["name"]])));
-    assert_eq!((site.calls("execute").len(), site.records().len()), (0, 0));
+    assert_eq!((site.calls_of("execute").len(), site.records().len()), (0, 0));
     site.says("diagnostics", r#"[{"severity":"warning","path":[],"message":"odd"}]"#);
     site.run(&APPLY).ended(0).says(&["warning: action.make.a: odd"]);
 }
@@ -206,10 +209,10 @@ fn signal_undoes_or_keeps() {
         (Signal::TERM, "SIGTERM", &[][..], &[][..]),
         (Signal::INT, "SIGINT", &["--on-interrupt", "keep"], &["id-a"]),
     ] {
-        let site = Site::new(body);
+        let site = StepsFolder::with_scenario(body);
         site.says("more", r#"{"x_extensions":{"cancel":true}}"#);
         let applied = site
-            .interrupt(&[&APPLY, arguments].concat(), signal, || site.calls("execute").len() == 2)
+            .interrupt(&[&APPLY, arguments].concat(), signal, || site.calls_of("execute").len() == 2)
             .ended(1);
         applied.says(&[
             "failed action.make.b: cancelled: stopped",

@@ -4,5 +4,5 @@
 mod applied;
 mod planned;
 mod refused;
-pub mod site;
+mod setup;
 mod undone;

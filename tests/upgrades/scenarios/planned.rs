@@ -1,8 +1,9 @@
 //! What `plan` shows, and where variables get their values.
 
+use quartermaster_testkit::process::Ran;
 use serde_json::{Value, json};
 
-use super::site::{Ran, Site};
+use crate::steps_folder::StepsFolder;
 
 const TWO: &str = r#"
   variable "size" {
@@ -23,13 +24,13 @@ const TWO: &str = r#"
   }
 "#;
 
-fn plan(site: &Site, more: &[&str]) -> Value {
+fn plan(site: &StepsFolder, more: &[&str]) -> Value {
     serde_json::from_str(&site.run(&[&["plan", "steps.hcl", "--json"], more].concat()).ended(0).out).unwrap()
 }
 
 #[test]
-fn plan_shows_order_and_values_and_starts_nothing() {
-    let site = Site::new(TWO);
+fn plan_shows_actions_without_running() {
+    let site = StepsFolder::with_scenario(TWO);
     let planned = site.run(&["plan", "steps.hcl", "--no-color"]).ended(0);
     planned.says(&[
         "scenario demo: 2 actions",
@@ -44,7 +45,10 @@ fn plan_shows_order_and_values_and_starts_nothing() {
         planned.err.lines().count() == 1 && planned.err.contains("quartermaster steps plan"),
         "{planned:?}"
     );
-    assert_eq!((site.calls("schema").len(), site.calls("start").len(), site.records().len()), (1, 0, 0));
+    assert_eq!(
+        (site.calls_of("schema").len(), site.calls_of("start").len(), site.records().len()),
+        (1, 0, 0)
+    );
     let json = plan(&site, &[]);
     let attrs = json!({"name": {"unknown": "string"}, "size": {"unknown": "number"}, "wait": {"value": 10}});
     let second = json!({"step": "make.second", "provider": "things", "action": "make", "line": 10, "after": ["make.first"], "attrs": attrs});
@@ -54,7 +58,7 @@ fn plan_shows_order_and_values_and_starts_nothing() {
 
 #[test]
 fn variables_have_an_order_of_precedence() {
-    let site = Site::new(
+    let site = StepsFolder::with_scenario(
         r#"
   variable "a" {}
   variable "b" {}
@@ -113,7 +117,7 @@ fn expressions_keep_their_meaning() {
         .enumerate()
         .map(|(at, (text, _))| format!("output \"o{at}\" {{\n value = {text}\n}}\n"))
         .collect();
-    let site = Site::new(&format!("variable \"s\" {{}}\n{}", outputs.concat()));
+    let site = StepsFolder::with_scenario(&format!("variable \"s\" {{}}\n{}", outputs.concat()));
     let server = r#"s={identity = "web1", cores = 4, up = true, none = null, list = ["a", "b"], odd-name = {x = -1.5}}"#;
     let json = plan(&site, &["--var", server]);
     for (at, (text, expected)) in rows.iter().enumerate() {
@@ -123,7 +127,7 @@ fn expressions_keep_their_meaning() {
 
 #[test]
 fn scenario_and_provider_can_be_chosen() {
-    let site = Site::new("");
+    let site = StepsFolder::with_scenario("");
     let scenario = |name: &str, choice: &str| {
         format!(
             "scenario \"{name}\" {{\nrequired_providers {{\none = {{ source = \"exec:bin/things\" }}\ntwo = {{ source = \"exec:bin/things\" }}\n}}\n\
@@ -147,7 +151,7 @@ fn scenario_and_provider_can_be_chosen() {
 
 #[test]
 fn providers_inherit_the_environment_without_variables() {
-    let site = Site::new("");
+    let site = StepsFolder::with_scenario("");
     for (settings, expected) in [("", "inherited-"), (", env = { mode = \"clean\" }", "-")] {
         let scenario = format!(
             "scenario \"s\" {{\nrequired_providers {{ run = {{ source = \"builtin/exec\"{settings} }} }}\n\
@@ -164,7 +168,7 @@ fn providers_inherit_the_environment_without_variables() {
 
 #[test]
 fn old_commands_are_hidden() {
-    let help = Site::new("").run(&["--help"]).ended(0);
+    let help = StepsFolder::with_scenario("").run(&["--help"]).ended(0);
     let commands: Vec<&str> = help.out.lines().filter_map(|line| line.split_whitespace().next()).collect();
     assert!(
         commands.contains(&"steps") && !["plan", "apply", "undo"].iter().any(|old| commands.contains(old)),

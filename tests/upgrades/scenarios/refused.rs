@@ -1,15 +1,15 @@
 //! Errors in scenarios name their file and line.
 
-use super::site::Site;
+use crate::steps_folder::StepsFolder;
 
 /// Each body begins in line 5.
 fn refuses(rows: &[(&str, &str)]) {
-    let site = Site::new("");
+    let site = StepsFolder::with_scenario("");
     for (body, expected) in rows {
         site.scenario(body);
         site.run(&["apply", "steps.hcl"]).ended(1).says(&[&format!("steps.hcl:{expected}")]);
     }
-    assert_eq!((site.calls("start").len(), site.records().len()), (0, 0));
+    assert_eq!((site.calls_of("start").len(), site.records().len()), (0, 0));
 }
 
 /// An action whose `lifecycle` has this in line 8.
@@ -108,13 +108,13 @@ fn nesting_and_size_are_limited() {
         (&value("true ? 1 : ".repeat(many) + "1"), "5: "),
         (&"a { ".repeat(many), "5: "),
     ]);
-    let site = Site::new(&" ".repeat(16 << 20));
+    let site = StepsFolder::with_scenario(&" ".repeat(16 << 20));
     site.run(&["plan", "steps.hcl"]).ended(1).says(&["steps.hcl: it is larger than 16 MiB"]);
 }
 
 #[test]
 fn yaml_is_referred_to_steps() {
-    let site = Site::new("");
+    let site = StepsFolder::with_scenario("");
     site.write("steps.yaml", "steps:\n  before: []\n");
     site.run(&["plan", "steps.yaml"])
         .ended(1)

@@ -2,10 +2,12 @@
 
 use std::fs;
 
+use quartermaster_testkit::process::Ran;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use super::site::{Ran, Site};
+use super::setup::events;
+use crate::steps_folder::StepsFolder;
 
 const APPLY: [&str; 2] = ["apply", "steps.hcl"];
 const LOOKUP: &str = r#"{"x_extensions":{"lookup":true,"call_context":true}}"#;
@@ -29,9 +31,9 @@ fn with_teardown(attrs: &str) -> String {
 
 /// Checks that the teardown has run in place of the provider's undo.
 #[track_caller]
-fn assert_torn_down(site: &Site, value: &str) {
+fn assert_torn_down(site: &StepsFolder, value: &str) {
     let calls: Vec<Value> =
-        site.calls("execute").iter().skip(2).map(|call| json!([call["action"], call["attrs"]])).collect();
+        site.calls_of("execute").iter().skip(2).map(|call| json!([call["action"], call["attrs"]])).collect();
     assert_eq!(
         calls,
         [json!(["silent", {"name": format!("id-b id-a {value}")}]), json!(["unmake", {"id": "id-a"}])]
@@ -40,9 +42,9 @@ fn assert_torn_down(site: &Site, value: &str) {
 
 #[test]
 fn teardown_replaces_the_undo() {
-    let site = Site::new(&with_teardown(""));
+    let site = StepsFolder::with_scenario(&with_teardown(""));
     site.run(&APPLY).ended(0);
-    let asked: Vec<bool> = site.calls("execute").iter().map(|call| !call["undo"].is_null()).collect();
+    let asked: Vec<bool> = site.calls_of("execute").iter().map(|call| !call["undo"].is_null()).collect();
     assert_eq!(asked, [true, false]);
     Ran::of(site.command(&["steps", "undo"]).arg(site.record())).ended(0);
     assert_torn_down(&site, "default");
@@ -50,22 +52,22 @@ fn teardown_replaces_the_undo() {
 
 #[test]
 fn teardown_follows_a_lookup() {
-    let site = Site::new(&with_teardown("how = \"die-after\""));
+    let site = StepsFolder::with_scenario(&with_teardown("how = \"die-after\""));
     site.says("more", LOOKUP);
     site.run(&APPLY).ended(0).says(&["ok action.make.b"]);
-    assert_eq!(site.calls("lookup").len(), 1);
+    assert_eq!(site.calls_of("lookup").len(), 1);
     site.undo(&[]).ended(0);
     assert_torn_down(&site, "default");
 }
 
 #[test]
-fn teardown_of_a_killed_run_uses_recorded_variables() {
-    let site = Site::new(&with_teardown("how = \"stuck\""));
+fn teardown_uses_recorded_variables() {
+    let site = StepsFolder::with_scenario(&with_teardown("how = \"stuck\""));
     site.says("more", LOOKUP);
     site.interrupt(&["apply", "steps.hcl", "--var", "v=given"], Signal::KILL, || {
-        site.calls("execute").len() == 2
+        site.calls_of("execute").len() == 2
     });
-    let key = site.calls("execute")[1]["key"].as_str().unwrap().to_owned();
+    let key = site.calls_of("execute")[1]["key"].as_str().unwrap().to_owned();
     site.says("keys", &json!({key: {"outputs": {"id": "id-b", "size": 3}, "undo": {"action": "unmake", "attrs": {"id": "id-b"}}}}).to_string());
     site.undo(&[]).ended(0);
     assert_torn_down(&site, "given");
@@ -73,20 +75,20 @@ fn teardown_of_a_killed_run_uses_recorded_variables() {
 
 #[test]
 fn incomplete_teardown_is_never_sent() {
-    let site = Site::new(
+    let site = StepsFolder::with_scenario(
         "action \"make\" \"a\" {\nname = \"a\"\nlifecycle {\nteardown \"silent\" { name = \"x${self.gone}\" }\n}\n}",
     );
     site.says("more", r#"{"actions":{"make":{"outputs":{"type":"object({id=string,size=number,gone=optional(string)})"}}}}"#);
     site.run(&APPLY).ended(0).says(&["warning: the teardown of action.make.a, line 8: "]);
     let undone = site.undo(&["--json"]).ended(1);
-    assert_eq!(undone.events().last().unwrap()["status"], "not all was taken back");
-    assert_eq!(site.calls("execute").len(), 1);
+    assert_eq!(events(&undone).last().unwrap()["status"], "not all was taken back");
+    assert_eq!(site.calls_of("execute").len(), 1);
 }
 
 #[test]
 fn sensitive_variable_only_reaches_the_provider() {
     const CANARY: &str = "c4n4ry-0f-the-m1ne";
-    let site = Site::new(
+    let site = StepsFolder::with_scenario(
         r#"
   variable "secret" {
     type      = string
@@ -126,7 +128,7 @@ fn sensitive_variable_only_reaches_the_provider() {
     site.undo(&[]).ended(1).says(&["steps.hcl:6: the variable `secret` has no value"]);
     run(&["undo", site.record().to_str().unwrap(), "--trace-wire", "undo-trace"], 0);
     assert_eq!(site.things().len(), 0);
-    let configs = site.calls("configure");
+    let configs = site.calls_of("configure");
     assert_eq!(
         configs[1]["config"],
         json!({"token": format!("tok-{CANARY}"), "plain": format!("with {CANARY}")})

@@ -1,0 +1,213 @@
+//! Runs the scripts that we ship, and lets each of their commands fail in turn. Those of `quartermaster-rescue`
+//! fail in `tests/system/rescue`.
+
+use std::fs;
+use std::process::{Command, Output};
+
+use quartermaster_proto::choria::Identity;
+use quartermaster_proto::choria::evidence::{AdmissionFacts, EvidenceError, FreshKey};
+use quartermaster_testkit::require;
+use serde_json::value::to_raw_value;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use crate::support::{must, recorded, repository};
+
+const EVIDENCE: &str = "src/commands/init/image/quartermaster-evidence";
+/// The first example of RFC 8032.
+const SEED: &str = "9d61b19deffd5a60ba844af492ec2cc44449c5697b326919703bac031cae7f60";
+const PUBLIC: &str = "d75a980182b10ab7d54bfed3c964073a0ee172f3daa62325af021a68f707511a";
+
+/// Stands for every program. Call number `FAIL_AT` fails, and nothing reaches the real systemd or name servers.
+const STAND_IN: &str = r#"#!/bin/sh
+name=${0##*/}
+read -r count _ <"$HOME/calls"
+count=$((count + 1))
+echo $count >"$HOME/calls"
+if [ $count = "$FAIL_AT" ]; then echo "$name $*" >"$HOME/failed"; echo "out of order" >&2; exit 1; fi
+case $name in system* | choria) exit ;; hostname | uname) echo web1; exit ;; esac
+PATH=$REAL_PATH exec "$name" "$@"
+"#;
+const PROGRAMS: &str = "cat choria dirname hostname jq ln ls mkdir mv openssl readlink rm rmdir sha256sum \
+                        ssh-keygen systemctl systemd-sysusers systemd-tmpfiles uname";
+
+struct Machine(TempDir);
+
+impl Machine {
+    fn with(script: &str) -> Self {
+        let machine = Self(tempfile::tempdir().unwrap());
+        fs::write(machine.0.path().join("script"), script).unwrap();
+        fs::write(machine.0.path().join("stand-in"), STAND_IN).unwrap();
+        machine.shell(&format!(
+            "install -D stand-in bin/any; for name in {PROGRAMS}; do ln -s any bin/$name; done"
+        ));
+        machine
+    }
+
+    fn with_host_keys(kinds: &[&str]) -> Self {
+        require::programs(&["ssh-keygen", "openssl"]);
+        let machine = Self::with(&shipped(EVIDENCE));
+        machine.shell(&format!("printf {SEED} >server.seed"));
+        for kind in kinds {
+            machine.shell(&format!("set {kind}; ssh-keygen -qN '' -f ssh_host_$1_key -t {kind}"));
+        }
+        machine
+    }
+
+    fn shell(&self, line: &str) -> String {
+        must(Command::new("sh").args(["-ec", line]).current_dir(self.0.path()))
+    }
+
+    /// Returns the command that has failed, if the script gets that far.
+    fn run(&self, arguments: &str, fail_at: usize) -> (Output, Option<String>) {
+        let line =
+            format!("rm -f failed; echo 0 >calls; REAL_PATH=$PATH PATH=$HOME/bin /bin/sh script {arguments}");
+        let mut command = Command::new("sh");
+        command.args(["-c", &line]).current_dir(self.0.path());
+        let output = command.env("HOME", self.0.path()).env("FAIL_AT", fail_at.to_string()).output().unwrap();
+        (output, fs::read_to_string(self.0.path().join("failed")).ok())
+    }
+
+    /// Each failure must be shown. The script must fail too, unless the command begins like one of `optional`.
+    fn fail_each(&self, prepare: &str, arguments: &str, optional: &[&str], check: impl Fn()) {
+        for number in 1..50 {
+            self.shell(prepare);
+            let (output, failed) = self.run(arguments, number);
+            check();
+
+            let Some(failed) = failed else {
+                assert!(number > 1 && output.status.success() && output.stderr.is_empty(), "{output:?}");
+                return;
+            };
+            let is_optional = optional.iter().any(|start| failed.starts_with(start));
+            assert!(String::from_utf8_lossy(&output.stderr).contains("out of order"), "{failed}: {output:?}");
+            assert_eq!(output.status.success(), is_optional, "{failed}: {output:?}");
+        }
+        panic!("the script does not end");
+    }
+
+    fn evidence(&self) -> Option<Value> {
+        Some(serde_json::from_slice(&fs::read(self.0.path().join("evidence.json")).ok()?).unwrap())
+    }
+
+    fn sign(&self) -> Value {
+        let (output, _) = self.run(". .", 0);
+        assert!(output.status.success(), "{output:?}");
+        self.evidence().unwrap()
+    }
+
+    fn fingerprint(&self, kind: &str) -> String {
+        self.shell(&format!("ssh-keygen -lf ssh_host_{kind}_key.pub")).split(' ').nth(1).unwrap().to_owned()
+    }
+}
+
+fn shipped(path: &str) -> String {
+    fs::read_to_string(repository().join(path)).unwrap()
+}
+
+fn facts(evidence: &Value) -> AdmissionFacts {
+    AdmissionFacts::take_from(&mut to_raw_value(&json!({"facts": evidence})).unwrap())
+}
+
+fn proven(evidence: &Value) -> Result<Vec<String>, EvidenceError> {
+    let fresh = FreshKey::of_ed25519(&hex::decode(PUBLIC).unwrap().try_into().unwrap());
+    let keys = facts(evidence).verify_all(&Identity::parse("web1").unwrap(), &fresh)?;
+    Ok(keys.iter().map(ToString::to_string).collect())
+}
+
+#[test]
+fn every_host_key_signs() {
+    let machine = Machine::with_host_keys(&["ecdsa", "rsa -b 2048", "ed25519"]);
+    let mut evidence = machine.sign();
+    assert_eq!(proven(&evidence).unwrap(), ["ed25519", "rsa", "ecdsa"].map(|kind| machine.fingerprint(kind)));
+
+    // Signatures of another statement prove nothing beside a good one.
+    machine.run(". . other", 0);
+    let copied = machine.evidence().unwrap()["quartermaster_evidence"]["other_signatures"].take();
+    evidence["quartermaster_evidence"]["other_signatures"] = copied;
+    assert_eq!(proven(&evidence).unwrap(), [machine.fingerprint("ed25519")]);
+}
+
+#[test]
+fn unusable_keys_spoil_no_other() {
+    let machine = Machine::with_host_keys(&["ecdsa", "rsa -b 1024"]);
+    machine.shell("echo damaged >ssh_host_ed25519_key");
+
+    assert!(!machine.run(". .", 0).0.status.success());
+    assert_eq!(proven(&machine.evidence().unwrap()).unwrap(), [machine.fingerprint("ecdsa")]);
+}
+
+#[test]
+fn each_curve_tells_machines_apart() {
+    for kind in ["ecdsa -b 256", "ecdsa -b 384", "ecdsa -b 521"] {
+        let machines = [kind; 2].map(|kind| Machine::with_host_keys(&[kind]));
+        let [first, again, other] = [0, 0, 1].map(|index| {
+            let evidence = machines[index].sign();
+            assert_eq!(proven(&evidence).unwrap(), [machines[index].fingerprint("ecdsa")]);
+            facts(&evidence).claim().unwrap().1
+        });
+        assert!(first == again && first != other, "{kind}");
+    }
+}
+
+#[test]
+fn evidence_fails_loudly() {
+    let machine = Machine::with_host_keys(&["ed25519", "ecdsa"]);
+    let is_valid_or_absent = || assert!(machine.evidence().is_none_or(|evidence| proven(&evidence).is_ok()));
+    machine.fail_each("rm -f evidence.json", ". .", &["hostname"], is_valid_or_absent);
+
+    let der = hex::decode(format!("302e020100300506032b657004220420{SEED}")).unwrap();
+    fs::write(machine.0.path().join("der"), der).unwrap();
+    machine.shell("rm server.seed; mkdir ssl; openssl pkey -inform DER -in der -out ssl/private.pem");
+    machine.fail_each("rm -f evidence.json", ". .", &["hostname"], is_valid_or_absent);
+
+    machine.shell("rm evidence.json; echo damaged >ssl/private.pem");
+    assert!(!machine.run(". .", 0).0.status.success());
+    assert!(!machine.shell("ls").contains("evidence"));
+}
+
+#[test]
+fn packages_fail_loudly() {
+    const EMPTY: &str = "rm -rf usr; mkdir -p usr/sbin run/systemd/system etc/quartermaster";
+    let installed = format!("{EMPTY}; ln -s ../bin/quartermaster usr/sbin/choria-provisioner");
+    let in_folder = |script: &str| {
+        let has_other_paths = ["\"/", "'/", "=/", "\t/", "\n/"].iter().any(|start| script.contains(start));
+        assert!(!has_other_paths, "the script would change files outside of the test's folder");
+        Machine::with(&script.replace(" /", " ./"))
+    };
+
+    for (name, prepare, arguments) in [
+        ("postinstall", EMPTY, "configure"),
+        ("postinstall", EMPTY, "configure 0.1"),
+        ("preremove", &installed, "remove"),
+        ("postremove", EMPTY, "purge"),
+    ] {
+        let machine = in_folder(&shipped(&format!("packaging/{name}")));
+        machine.fail_each(prepare, arguments, &["systemctl try-restart", "rmdir"], || ());
+    }
+
+    for rest in shipped("packaging/logrotate").split("postrotate").skip(1) {
+        in_folder(rest.split_once("endscript").unwrap().0).fail_each(EMPTY, "", &[], || ());
+    }
+}
+
+#[test]
+fn samples_fail_loudly() {
+    require::programs(&["jq", "openssl"]);
+    Machine::with(&shipped("examples/helpers/make-ca.sh")).fail_each(":", "ca", &[], || ());
+
+    let machine = Machine::with(&shipped("examples/helpers/shell/simple.sh"));
+    fs::write(machine.0.path().join("input"), recorded("v2")).unwrap();
+    machine.fail_each(":", "nats://localhost <input", &[], || ());
+}
+
+#[test]
+fn client_fails_loudly() {
+    let machine = Machine::with("");
+    let program = env!("CARGO_BIN_EXE_quartermaster");
+    machine.shell(&format!(
+        "mkdir site; cd site; '{program}' init --certificates --broker localhost --names '*.example.net'
+         cp client/choria ../script"
+    ));
+    machine.fail_each(":", "ping", &[], || ());
+}
