@@ -22,61 +22,60 @@ plugins:
 validation: {links: {anchors: warn}}
 nav:
   - Overview: index.md
-  - 'Get started':
+  - Get started:
       - tutorial.md
       - tutorial-mesh.md
-  - 'Concepts':
       - concepts.md
-  - 'Tasks: set up':
+  - Set up:
       - operations.md
+      - production.md
       - init.md
-      - site.md
-      - rules.md
-      - helpers.md
-      - certificates.md
-      - admission.md
-      - removal.md
-      - backup.md
-      - renewal.md
-      - rescue.md
-      - diff.md
+      - kubernetes.md
       - clusters.md
-      - upgrading.md
-  - 'Tasks: operate':
+      - certificates.md
+  - Decide what servers become:
+      - rules.md
+      - inventories.md
+      - helpers.md
+      - steps.md
+      - writing-a-provider.md
+  - Operate:
       - control.md
       - watching.md
-      - reasons.md
+      - diff.md
+      - admission.md
+      - renewal.md
+  - Maintain:
+      - site.md
+      - rotation.md
+      - upgrading.md
+  - Solve a problem:
       - troubleshooting.md
-      - performance.md
-  - 'Tasks: the mesh':
+      - reasons.md
+      - rescue.md
+  - Manage files with the mesh:
       - mesh.md
       - modules.md
-      - node.md
+      - mesh-changes.md
       - vault.md
+      - node.md
       - mesh-fixed.md
-  - 'Tasks: providers':
-      - steps.md
-      - plan-apply-undo.md
-      - writing-a-provider.md
-  - 'Reference':
+  - Reference:
       - commands.md
       - configuration.md
       - reference/configuration.md
       - reference/metrics.md
       - reference/log.md
-      - differences.md
-      - limits.md
-      - reference/mesh.md
       - reference/modules.md
-      - scenarios.md
+      - templates.md
+      - performance.md
       - reference/earlier-releases.md
-  - 'Development':
+  - Development:
       - development/emulator.md
       - reference/faults.md
       - development/benchmarks.md
       - development/faults.md
       - development/protocols.md
-      - development/provider-protocol.md
       - development/storage.md
       - development/interfaces.md
       - development/provisioner.md
