@@ -74,7 +74,8 @@ struct World {
     is_disconnected: bool,
     clock_jump: i64,
     revision: String,
-    /// What rehearsals find. The cycles of these servers are deferred if that is a failure.
+    /// What rehearsals find. The cycles of these servers are deferred if that is a failure, except for
+    /// `CallerDenied`, which only concerns the call.
     findings: HashMap<Identity, RehearsalReason>,
     changes: Vec<crate::model::PartChange>,
     rehearsals: usize,
@@ -175,7 +176,8 @@ impl SimulatedRollout {
     async fn cycle(self, host: Identity) {
         let (rollout, revision) = (self.rollout(), format!("4f2a{}", self.world().revision));
         let mut outcome = self.world().helper.clone();
-        if self.world().findings.get(&host).is_some_and(|reason| reason.is_failure()) {
+        let finding = self.world().findings.get(&host).copied();
+        if finding.is_some_and(|reason| reason.is_failure() && reason != RehearsalReason::CallerDenied) {
             self.world().waiting.insert(host.clone());
             outcome = Some(CycleOutcome::Deferred { message: String::new() });
         }

@@ -43,6 +43,17 @@ impl SimulatedRollout {
         site
     }
 
+    /// Servers with the same finding, which all expire `life` seconds after the start.
+    fn expiring_together(servers: usize, life: i64, reason: RehearsalReason) -> Self {
+        let site = Self::rehearsing(0);
+        site.finds(reason, 0..servers);
+        for host in (0..servers).map(host) {
+            site.knows(&host, ServerCredential { expires: Some(START + life), ..credential(START) });
+            site.world().serving.insert(host, String::new());
+        }
+        site
+    }
+
     fn finds(&self, reason: RehearsalReason, hosts: std::ops::Range<usize>) {
         self.world().findings.extend(hosts.map(|number| (host(number), reason)));
     }
@@ -97,6 +108,68 @@ fn last_call_needs_a_way_back() {
         sleep(10 * MINUTE).await;
         assert_eq!(site.called(), (0..20).map(host).collect());
         assert_eq!(site.rollout().view().renewal_held, None);
+    });
+}
+
+#[test]
+fn last_calls_begin_in_time_for_all() {
+    simulate(async {
+        // The calls take ten minutes, and 2 % of the life are six.
+        let site = SimulatedRollout::expiring_together(600, 300 * 60, RehearsalReason::WouldDefer);
+        site.world().clock_jump = 275 * 60;
+        sleep(4 * MINUTE).await;
+        assert_eq!(site.called().len(), 0);
+
+        sleep(20 * MINUTE).await;
+        assert_eq!(site.called().len(), 600);
+        assert!(site.most_calls_in_a_minute() <= 60);
+    });
+}
+
+#[test]
+fn backlog_spares_servers_with_time_left() {
+    simulate(async {
+        let site = SimulatedRollout::expiring_together(200, 1000, RehearsalReason::WouldDefer);
+        sleep(Duration::from_secs(890)).await;
+        assert_eq!(site.called().len(), 0);
+
+        sleep(MINUTE).await;
+        assert!(!site.called().is_empty());
+    });
+}
+
+#[test]
+fn denied_servers_are_tried_in_time() {
+    simulate(async {
+        let site = SimulatedRollout::expiring_together(200, 1000, RehearsalReason::CallerDenied);
+        sleep(Duration::from_secs(590)).await;
+        assert_eq!(site.called().len(), 0);
+
+        sleep(Duration::from_secs(409)).await;
+        assert_eq!(site.world().configured.len(), 200);
+    });
+}
+
+#[test]
+fn refused_early_call_is_not_repeated() {
+    simulate(async {
+        let site = SimulatedRollout::expiring_together(200, 1000, RehearsalReason::CallerDenied);
+        site.world().refusing = (0..200).map(host).collect();
+        sleep(Duration::from_secs(890)).await;
+
+        let asked = site.called().len();
+        assert!(asked > 0);
+        assert_eq!(site.world().calls.len(), asked);
+    });
+}
+
+#[test]
+fn early_calls_obey_the_brake() {
+    simulate(async {
+        let site = SimulatedRollout::expiring_together(200, 1000, RehearsalReason::CallerDenied);
+        site.world().helper = Some(CycleOutcome::Deferred { message: String::new() });
+        sleep(Duration::from_secs(890)).await;
+        assert!((1..=5).contains(&site.called().len()));
     });
 }
 
