@@ -44,9 +44,19 @@ impl RolloutState {
         let reason = self.records.rehearsals.get(host).and_then(|found| found.reason);
         match reason {
             Some(reason) if reason.is_failure() && !is_forced => {
-                let is_last_chance = is_due && schedule.is_about_to_expire(&record.credential, now);
                 // A last call is no help if the server would never arrive in provisioning mode.
-                (is_last_chance && !reason.loses_server()).then_some(Urgency::LastCall)
+                if !is_due || reason.loses_server() {
+                    return None;
+                }
+                if schedule.is_about_to_expire(&record.credential, now) {
+                    return Some(Urgency::LastCall);
+                }
+
+                // A server that refuses keeps serving, so it can be asked sooner. If it obeys, its cycle may
+                // fail for another reason, so this is an ordinary call, to which all brakes apply.
+                let is_worth_a_try = reason == RehearsalReason::CallerDenied && record.refusal.is_none();
+                (is_worth_a_try && schedule.is_short_of_time(&record.credential, now))
+                    .then_some(Urgency::Hurried)
             }
             // Its certificate is about to expire, and a new one would probably end no later.
             _ if schedule.is_called_to_wait(&record.credential, now) => Some(Urgency::LastCall),

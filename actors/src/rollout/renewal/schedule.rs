@@ -21,6 +21,8 @@ pub const DAY: i64 = 86_400;
 const MIN_RETRY_DELAY: i64 = 5;
 /// The longest time between two looks at an obstacle. It is short, because looking sends nothing.
 const MAX_OBSTACLE_DELAY: i64 = 300;
+/// How long the lead times are reused, because working them out visits every record.
+const LEAD_TIMES_KEPT: u64 = 30;
 
 /// Why a server is not called back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
@@ -64,6 +66,10 @@ pub struct RenewalSchedule {
     due: BTreeSet<(i64, Identity)>,
     /// The time of the last [`Self::take_due`], by which a clock that was set back is noticed.
     last_checked: i64,
+    /// For each expiry, how long before it the calls must begin so that all servers get their turn.
+    lead_times: BTreeMap<i64, i64>,
+    /// When `lead_times` was worked out.
+    lead_times_at: i64,
     /// The CA that the helper has returned last.
     pub ca: Option<KnownCa>,
     /// Expiry of `jwt_signing_token`.
@@ -138,13 +144,49 @@ impl RenewalSchedule {
     }
 
     /// Whether it is better to wait in provisioning mode than to serve on: in the last 2 % of a credential's
-    /// life. That is extended to the time that a few calls take, but not beyond 10 %.
+    /// life. That is extended to the time that a few calls take, or to the lead time, but not beyond 10 %.
     pub fn is_about_to_expire(&self, credential: &ServerCredential, now: i64) -> bool {
         let Some(expires) = credential.expires else { return false };
         let life = expires.saturating_sub(credential.issued);
-        let last_stretch = (life / 50).max(3 * self.margin).min(life / 10);
+        let last_stretch = (life / 50).max(3 * self.margin).max(self.lead_time(expires)).min(life / 10);
 
         expires.saturating_sub(now) <= last_stretch
+    }
+
+    /// Whether so many servers expire with this one or soon after it that their calls have to begin.
+    pub fn is_short_of_time(&self, credential: &ServerCredential, now: i64) -> bool {
+        credential.expires.is_some_and(|expires| expires.saturating_sub(now) <= self.lead_time(expires))
+    }
+
+    fn lead_time(&self, expires: i64) -> i64 {
+        self.lead_times.get(&expires).copied().unwrap_or(0)
+    }
+
+    /// The milliseconds to allow for this many calls. It is twice what `renewal.rate` needs, because checks
+    /// take time too, and a server that was passed over is only looked at now and then.
+    fn millis_for(&self, calls: usize) -> i64 {
+        let calls = i64::try_from(calls).unwrap_or(i64::MAX);
+        calls.saturating_mul(2 * 60_000) / i64::from(self.settings.rate.max(1))
+    }
+
+    /// Plans backwards from the last expiry, so that only servers that expire close together add up.
+    fn update_lead_times(&mut self, servers: &BTreeMap<Identity, ServerRecord>, now: i64) {
+        // Servers that wait after their last call still count, so that they remain about to expire.
+        let counted = servers.values().filter(|record| is_running(record) || record.called_back);
+        let mut counts = BTreeMap::<i64, usize>::new();
+        for expires in counted.filter_map(|record| record.credential.expires) {
+            *counts.entry(expires).or_default() += 1;
+        }
+
+        self.lead_times.clear();
+        self.lead_times_at = now;
+
+        let mut start_ms = i64::MAX;
+        for (&expires, &count) in counts.range(now..).rev() {
+            let expires_ms = expires.saturating_mul(1000);
+            start_ms = start_ms.min(expires_ms).saturating_sub(self.millis_for(count));
+            self.lead_times.insert(expires, expires_ms.saturating_sub(start_ms) / 1000);
+        }
     }
 
     /// Whether it is about to be locked out: once its certificate has expired, it can't connect, and so can't
@@ -257,6 +299,13 @@ impl RenewalSchedule {
             let credential = &record.credential;
             if !is_running(record) || self.renews(&host, credential).is_none_or(|at| at > now) {
                 continue;
+            }
+
+            // Lead times don't matter while there is time to call the whole fleet.
+            let longest_lead = self.millis_for(servers.len()) / 1000;
+            let is_near = (0..=longest_lead).contains(&expires.saturating_sub(now));
+            if is_near && now.abs_diff(self.lead_times_at) >= LEAD_TIMES_KEPT {
+                self.update_lead_times(servers, now);
             }
 
             let is_possible = self.blocks(credential, false, now).is_none();
