@@ -46,6 +46,49 @@ async fn corrected_results_arrive_with_apply() {
 }
 
 #[tokio::test]
+async fn upgrade_with_equal_files_is_no_drift() {
+    let team = Team::running("").await;
+    let template = "{{ 'on' if config.flag else 'off' }} {{ config.title }}";
+    write_module(&team, r#""jinja":"t""#, template);
+    write_site(&team, "{}", "{flag: 'yes', title: first}");
+    team.ok("apply site").await;
+    let machines = team.machines("web1", "on first").await;
+
+    // An edit counts, even if it changes no file.
+    write_module(&team, JINJA, template);
+    write_site(&team, "{}", "{flag: on, title: first}");
+    team.fails("diff site --exit-code", "new plan").await;
+
+    write_site(&team, "{}", "{flag: yes, title: first}");
+    assert_eq!(team.ok("diff site --exit-code").await, "no changes");
+
+    // `apply` still switches the rules, so a later value gets Ansible's result.
+    assert!(team.ok("apply site").await.contains("new plan"));
+    team.ok("config set web1 app title true").await;
+    Fleet::until(1, async || machines.count("on True")).await;
+
+    // The way back is an edit too.
+    write_site(&team, "{}", "{flag: yes, title: first}");
+    team.ok("apply site").await;
+    write_module(&team, r#""jinja":"t""#, template);
+    team.fails("diff site --exit-code", "new plan").await;
+}
+
+#[tokio::test]
+async fn upgrade_with_other_or_unknown_files_is_a_change() {
+    let team = Team::running("").await;
+    write_site(&team, "{}", "{flag: true}");
+
+    for template in ["{{ config.missing }}", "{{ config.flag }}"] {
+        write_module(&team, r#""jinja":"t""#, template);
+        team.ok("apply site").await;
+
+        write_module(&team, JINJA, template);
+        team.fails("diff site --exit-code", "new plan").await;
+    }
+}
+
+#[tokio::test]
 async fn templates_follow_the_groups() {
     let team = Team::running("").await;
     let template = "{{ inventory_hostname }} {{ group_names | join(',') }}{{ config.nothing }}\

@@ -159,9 +159,9 @@ fn declaration_members_and_secrets_are_kept() {
 
     // The original folder asks for Jinja, which now means Ansible's results. They are the same for this
     // template.
-    let shown = team.json("diff site --prune");
-    let [change] = &shown["changes"].as_array().unwrap()[..] else { panic!("{shown}") };
-    assert_eq!([&change["module"], &change["what"]], ["app", "new plan"]);
+    let shown = team.json("diff site --prune --exit-code");
+    assert_eq!(shown["changes"], json!([]));
+    assert!(shown["warnings"].to_string().contains("run `apply` to switch"), "{shown}");
     assert_eq!(shown["files"], json!([]));
 }
 
