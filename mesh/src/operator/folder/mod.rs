@@ -6,11 +6,13 @@ mod export;
 mod modules;
 mod read;
 mod review;
+mod upgrade;
 
 pub(crate) use diff::{Difference, differences};
 pub(crate) use export::export;
 pub(crate) use modules::Desired;
 pub(crate) use review::{MeshFacts, VaultNames};
+pub(crate) use upgrade::is_same_but_for_upgrade;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
