@@ -211,12 +211,17 @@ impl Draft<'_> {
             return Ok(());
         }
 
-        // If the file had been owned even before the displaced state (`original` is set), going back to that
-        // mode may be a new attempt to share the owned content. Then only a rollback brings the old content
-        // back.
-        let returns_to_old_mode =
-            record.write.as_str() == self.file.write.as_str() && history.original == Original::Intact;
-        if returns_to_old_mode || self.is_rollback {
+        // `record` and `history` are from just before the file last became owned. A rollback always returns
+        // to that state. For other changes, it depends on the modes that the file has had:
+        //
+        // - Managed, owned, managed: the content was another program's, which gets it back.
+        // - Owned, managed, owned, managed: the saved content began as an older version of the module's own,
+        //   so the file continues from what it has now.
+        //
+        // The same holds for seeds. Only the names of the modes are compared, because the format may differ.
+        let returns_to_old_mode = record.write.as_str() == self.file.write.as_str();
+        let is_owned_for_first_time = history.original == Original::Intact;
+        if self.is_rollback || (returns_to_old_mode && is_owned_for_first_time) {
             let (entry, file) = self.store.recall(displaced)?;
             self.previous = Some(entry);
             self.existing = Some(file.attributes);
@@ -324,13 +329,18 @@ impl Draft<'_> {
             return Ok(Wanted { entry, file, note: None });
         };
 
+        // Only a file that went from seed to managed has this hash: the one that its record had as a seed.
         let seed_sha256 = entry.history.seed_sha256.take();
+        let was_seed_before = seed_sha256.is_some();
+
         if !self.was_managed() {
             // The record keeps its old hash, because the requested content is not written.
             entry.record =
                 FileRecord { module: entry.record.module, write: WriteMode::Seed, ..previous.clone() };
-        } else if seed_sha256.is_none() && previous.module == self.module {
-            // The managed part stays until the path is removed.
+        } else if !was_seed_before && previous.module == self.module {
+            // The module turns its managed file into a seed. There is no earlier seed to return to, so the
+            // content stays. The record stays that of a managed file, because it says which keys or block
+            // to take out when the module gives up the path.
             entry.record = previous.clone();
         } else {
             // The file was a seed before, or comes from another module, so the managed part is taken out.

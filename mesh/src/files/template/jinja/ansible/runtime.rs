@@ -172,10 +172,16 @@ fn add_output(environment: &mut Environment<'_>, run: Arc<Mutex<JinjaRun>>, prin
 
     let shared = Arc::clone(printer);
     environment.add_filter("print", move |state: &State<'_, '_>, value: &Value| -> Outcome<String> {
-        // The run may note the output and return a number for it, to check later how the file is read.
-        let text = lock(&run).output(&text_value(&printed(value)?))?;
+        let python_text = text_value(&printed(value)?);
+
+        // A template runs twice. The first run gives the file, and `output` returns the text as it is. In the
+        // second, it saves the text and returns a numbered mark instead. The marks show where values are in
+        // the file, for the check that none of them changes another setting, as a line break could.
+        let text = lock(&run).output(&python_text)?;
         spend(state, text.len())?;
 
+        // If this is all that a macro or block prints, its result is `value` with its type. The value none
+        // doesn't count as output.
         let mut printer = lock(&shared);
         if !value.is_none() {
             printer.has_empty_text |= text.is_empty();
