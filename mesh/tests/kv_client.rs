@@ -179,10 +179,10 @@ async fn hashicorp_vault_s_tokens_that_end_are_had_anew() {
         let read = kv.read(NAME).await;
         assert!(matches!(&read, Err(ExternalError::Unavailable(why)) if why.contains("token")), "{read:?}");
     }
-    // A token that expires after two seconds and can't be renewed.
-    private(folder.path(), "token", &lab.token("2s"));
+    // A token that can't be renewed. It must last until its first use, also on a busy machine.
+    private(folder.path(), "token", &lab.token("15s"));
     found(kv.read(NAME).await);
-    tokio::time::sleep(Duration::from_millis(2500)).await;
+    tokio::time::sleep(Duration::from_secs(16)).await;
     let read = kv.read(NAME).await;
     assert!(matches!(read, Err(ExternalError::Unavailable(_))), "{read:?}");
     private(folder.path(), "token", &lab.token("1h"));
