@@ -42,8 +42,14 @@ impl Reloading {
     }
 
     async fn boot(&mut self) {
-        self.machine = None;
         self.machine = Some(self.team.machines_in("machines", "web1", "").await);
+    }
+
+    /// The engine repeats a reload at its next start unless it has recorded it as done. That happens after
+    /// the script has written its line, and before the module counts as applied.
+    async fn shut_down(&mut self) {
+        self.team.wait_for(Ready::Everything).await;
+        self.machine = None;
     }
 
     /// Writes a revision in which everything is this word.
@@ -114,7 +120,7 @@ async fn returning_machine_waits_for_a_late_value() {
     let old = values.get_last_raw_message_by_subject(&subject).await.unwrap();
 
     // The bucket ends up as if the command had been killed before it wrote `b`.
-    site.machine = None;
+    site.shut_down().await;
     site.write("2");
     site.team.ok(APPLY).await;
     site.team.kill("serve");
@@ -189,7 +195,7 @@ async fn restored_stores_block_nothing() {
     site.loads(&whole("2")).await;
 
     // Neither knows the second revision, and the client forgets its secrets.
-    site.machine = None;
+    site.shut_down().await;
     site.team.kill("vault");
     site.team.kill("broker");
     site.team.sh("rm -r mesh/broker; cp -a backup/broker mesh; cp backup/store mesh/vault");
