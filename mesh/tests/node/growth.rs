@@ -97,8 +97,8 @@ async fn survey_does_not_list_values() {
     // The names alone have 1,000 bytes. A survey of `serve` may come in between, and only adds to the count.
     Fleet::until(true, async || {
         let before = sent().await;
-        fleet.run("status --fail-on any").await;
-        (1..1_000).contains(&(sent().await - before))
+        let has_answered = fleet.run("status").await.starts_with('✓');
+        has_answered && (1..1_000).contains(&(sent().await - before))
     })
     .await;
 }
@@ -133,6 +133,9 @@ async fn large_progress_survives_losses() {
 
     let [_, state] = accounts(&team).await;
     assert_eq!(progress_record(&state).await["machines"].as_object().unwrap().len(), 1);
+
+    // `serve` would record that the machine is gone, and could be killed before its copy has that record.
+    team.kill("serve");
 
     // This operator has no copy, and no worker could find out again that an offline machine is changing.
     team.copy_keys("reader");

@@ -143,6 +143,8 @@ async fn wait_covers_secrets_beside_rollout() {
     team.write("word", "old");
     team.ok("apply site --secret own/app/key=word --secret own/plain/key=word").await;
     let machines = team.machines("web1", "old").await;
+    // That is only the file of `app`, and `plain` must have its secret too.
+    team.wait_for(Ready::Everything).await;
 
     team.write("rules", "deny provisioner.web* own/plain/*\n");
     team.start("vault", "vault --rules rules");

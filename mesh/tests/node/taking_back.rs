@@ -6,7 +6,7 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use crate::support::{Program, Team, eventually};
+use crate::support::{Fleet, Program, Team, eventually};
 
 const APPLY: &str = "apply site --prune --wait";
 
@@ -103,7 +103,10 @@ async fn invalid_file_is_never_live() {
     site.0.ok("apply site").await;
     let report = site.report_with("/etc/main:1: syntax error").await;
     assert!(report.contains("exit status: 3: *** "), "{report}");
-    assert_eq!(site.files(), "packaged");
+    assert_eq!(fs::read_to_string(site.0.at("web1/root/etc/main")).unwrap(), "packaged\n");
+    assert!(!site.0.at("web1/root/etc/a").exists());
+    // The periodic write may be validating the files again.
+    eventually("no temporary file is left", || site.files() == "packaged").await;
 
     site.module("web", &[("a", "one"), ("main", "${secret:pw}")], plan());
     site.0.ok(APPLY).await;
@@ -212,7 +215,14 @@ async fn misspelled_action_ends_with_its_rollback() {
     site.0.sh("sed -i s,commands/reload,commands/relaod,g site/modules/web/module.json");
     site.0.fails(APPLY, "relaod").await;
 
-    assert_eq!(site.0.states().await, ["applied"]);
+    // A slow machine counts as offline. Its first answer decides, because the engine's next retry would
+    // hide an action that the rollback has left pending.
+    Fleet::until(true, async || {
+        let states = site.0.states().await;
+        assert!(states == ["applied"] || states == ["offline"], "{states:?}");
+        states == ["applied"]
+    })
+    .await;
     assert_eq!(site.files(), "one packaged");
 }
 
@@ -230,6 +240,8 @@ async fn rollback_to_waiting_revision_restores_originals() {
     // The same inputs without a rollback leave the files alone.
     site.0.ok("config set web1 web word good --wait").await;
     site.0.ok("config unset web1 web word --now").await;
+    // The stored report may still be that of the first rollback, so the machine itself is asked.
+    Fleet::until(vec!["waiting".to_owned()], async || site.0.states().await).await;
     site.report_with("word").await;
     site.0.fails("config set web1 web word bad --wait", "rolled").await;
     site.reloaded(&["one bad", "packaged", "one good", "one bad", "one good"]).await;
