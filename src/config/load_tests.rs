@@ -473,3 +473,21 @@ fn unused_settings_with_mistakes_are_dropped() {
         "providers: {p: {source: 'exec:/bin/true', sha256: mistyped}, q: {source: 'exec:/bin/true'}}\n";
     assert_eq!(yaml(text).config().providers.values().map(|one| &one.name).collect::<Vec<_>>(), ["q"]);
 }
+
+#[test]
+fn broker_list_hides_passwords_with_separators() {
+    let with_password = |password: &str| {
+        cfg(&FILES.replace("broker.example.net:4222", &format!("a:1, nats://joe:{password}@b:2")))
+    };
+
+    for password in ["hunter/two", "hunter?two", "hunter#two", "12/hunter"] {
+        let Servers::List(list) = with_password(password).config().broker.servers else { panic!() };
+        assert_eq!(list.iter().map(ToString::to_string).collect::<Vec<_>>(), ["nats://a:1", "nats://b:2"]);
+    }
+
+    for password in ["hunter,two", "one,hunter,two", "one@hunter,two"] {
+        let loaded = with_password(password).load();
+        let faults = format!("{:?}", loaded.faults.list());
+        assert!(faults.contains("entry 2 is not") && !faults.contains("hunter"), "{faults}");
+    }
+}

@@ -467,6 +467,25 @@ mod tests {
         );
     }
 
+    #[test]
+    fn lookup_without_responders_needs_an_operator() {
+        use jetstream::context::{RequestError, RequestErrorKind as Kind};
+
+        let spec = BucketSpec {
+            name: "B".to_owned(),
+            description: String::new(),
+            ttl: Duration::ZERO,
+            replicas: None,
+        };
+        let fault = |kind| {
+            let error = GetStreamError::with_source(GetStreamErrorKind::Request, RequestError::new(kind));
+            lookup_fault(&error, &spec, 1)
+        };
+
+        assert!(matches!(fault(Kind::NoResponders), BucketFault::Missing { .. }));
+        assert!(matches!(fault(Kind::TimedOut), BucketFault::Asking(_)));
+    }
+
     fn check_fault(answer: &str, expected: &CasFault) {
         let reply: ApiReply<Ack> = serde_json::from_str(answer).unwrap();
         assert_eq!(&reply.result("B").err().unwrap(), expected);

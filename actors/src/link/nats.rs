@@ -7,6 +7,7 @@
 //! first. Together with `max_reconnects(1)`, this ends the client without sending a packet.
 
 use std::error::Error;
+use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -179,7 +180,7 @@ fn tls_error(error: &async_nats::ConnectError) -> Option<&rustls::Error> {
     let mut causes = std::iter::successors(Some(error as &dyn Error), |error| (*error).source());
     causes.find_map(|cause| {
         // The `source` of an I/O error skips the error that it wraps.
-        let wrapped = cause.downcast_ref::<std::io::Error>()?.get_ref()?;
+        let wrapped = cause.downcast_ref::<io::Error>()?.get_ref()?;
         wrapped.downcast_ref()
     })
 }
@@ -354,5 +355,30 @@ impl Session for NatsSession {
 
     fn client(&self) -> Option<async_nats::Client> {
         Some(self.client.clone())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn fault(source: impl Into<async_nats::Error>) -> ConnectFault {
+        connect_fault(&async_nats::ConnectError::with_source(ConnectErrorKind::Io, source), Duration::ZERO)
+    }
+
+    #[test]
+    fn connect_errors_are_classified_by_type() {
+        let plain_text = rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType);
+        assert!(matches!(fault(io::Error::other(plain_text)), ConnectFault::NoTls));
+        assert!(matches!(fault(io::Error::other(rustls::Error::DecryptError)), ConnectFault::Tls(_)));
+        assert!(matches!(fault(io::Error::from(io::ErrorKind::UnexpectedEof)), ConnectFault::Tls(_)));
+        assert!(matches!(fault(io::Error::other("no route to tls.example.net")), ConnectFault::Network(_)));
+    }
+
+    #[test]
+    fn broker_errors_are_classified_by_text() {
+        let from_broker = |text: &str| fault(ServerError::Other(text.to_owned()));
+        assert!(matches!(from_broker("Secure Connection - TLS Required"), ConnectFault::Tls(_)));
+        assert!(matches!(from_broker("maximum connections exceeded"), ConnectFault::Network(_)));
     }
 }

@@ -404,3 +404,17 @@ fn vault(text: &str) -> Result<String, String> {
     }
     Ok(text.to_owned())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn broker_list_hides_password_with_comma() {
+        for (key, value) in [("brokers", "joe:hunter,two@b:1"), ("former_brokers", "joe:hunter=two@a:1=b:1")]
+        {
+            let error = Description::default().set(key, value).unwrap_err().to_string();
+            assert!(error.contains("write a host name") && !error.contains("hunter"), "{error}");
+        }
+    }
+}

@@ -277,3 +277,10 @@ proptest! {
         prop_assert_eq!(items(&text), expected);
     }
 }
+
+#[test]
+fn shown_list_hides_password_with_comma() {
+    let list = super::CfgValue::List(["a:1", "joe:hunter", "two@b:2", "c"].map(str::to_owned).to_vec());
+    let shown = super::show_value("plugin.choria.middleware_hosts", &list);
+    assert_eq!(shown, serde_json::json!(["a:1", "[redacted]", "b:2", "c"]));
+}

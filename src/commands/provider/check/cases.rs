@@ -451,3 +451,25 @@ async fn validate(setup: &CheckSetup) -> CaseResult {
     process.ask(Call::Validate(call), setup.timeout).await?.validate().map_err(|error| error.to_string())?;
     still_answers(setup, &mut process, Verdict::Good).await
 }
+
+#[cfg(test)]
+mod tests {
+    use quartermaster_kit::provider::{SchemaError, SchemaFault};
+
+    use super::*;
+
+    #[test]
+    fn only_schema_faults_in_extensions_spare_orchard() {
+        let schema = |place: &str| {
+            let fault = SchemaFault { place: place.to_owned(), message: "not like a.x_b".to_owned() };
+            ProviderError::from(SchemaError::Faults(vec![fault]))
+        };
+        let stops = |error: &ProviderError| matches!(refused(error, String::new()), Verdict::StopsOrchard(_));
+
+        assert!(!stops(&schema("actions.add.x_undo")));
+        assert!(stops(&schema("actions.add.attrs")));
+        for detail in ["", "x_table: not found"] {
+            assert!(stops(&ProviderError::new(ErrorCode::InternalError, "failed").with_detail(detail)));
+        }
+    }
+}
