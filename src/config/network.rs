@@ -19,7 +19,7 @@ use quartermaster_runtime::suggest::near;
 use secrecy::{ExposeSecret as _, SecretString};
 
 use super::callers::certified_name;
-use super::choria_cfg::ChoriaCfg;
+use super::choria_cfg::{ChoriaCfg, may_be_password, without_login};
 use super::keys::Config;
 use crate::machine::SystemContext;
 
@@ -354,9 +354,15 @@ impl NetworkCheck<'_, '_> {
     fn servers(&mut self) -> Servers {
         const KEY: &str = "plugin.choria.middleware_hosts";
         let mut hosts = Vec::new();
-        for entry in self.cfg.list(KEY).iter().filter(|entry| !entry.is_empty()) {
+        let entries = self.cfg.list(KEY);
+        for (index, entry) in entries.iter().enumerate().filter(|(_, entry)| !entry.is_empty()) {
             match parse_address(entry) {
                 Ok(address) => hosts.push(address),
+                Err(_) if may_be_password(entries, index) => {
+                    let what =
+                        format!("entry {} is not a valid address, and may be part of a password", index + 1);
+                    self.faults.error(KEY, what, "use host:port, without user and password");
+                }
                 Err(what) => self.faults.error(KEY, what, "use host:port, several separated by commas"),
             }
         }
@@ -449,18 +455,16 @@ fn usable_name(text: &str) -> String {
 /// Parses `[scheme://]host:port` like the Choria Provisioner: with any scheme but WebSockets, and not without
 /// a port.
 fn parse_address(text: &str) -> Result<ServerAddress, String> {
-    let rest = match text.split_once("://") {
+    // The login is dropped before the path, because a password may contain `/`, `?` and `#`.
+    let host_port = match text.split_once("://") {
         Some((scheme, _)) if ["ws", "wss"].contains(&scheme.to_ascii_lowercase().as_str()) => {
             return Err(format!(
                 "`{scheme}://` (WebSockets) is not supported: name the broker's NATS port, usually 4222"
             ));
         }
-        Some((_, rest)) => rest.split(['/', '?', '#']).next().unwrap_or(rest),
-        None => text,
+        Some((_, rest)) => without_login(rest).split(['/', '?', '#']).next().unwrap_or_default(),
+        None => without_login(text),
     };
-
-    // Drop a login first, so that no message shows its password.
-    let host_port = rest.rsplit_once('@').map_or(rest, |(_, host)| host);
     let shown = format!("{host_port:?}");
 
     let (host, port) = if let Some(v6) = host_port.strip_prefix('[') {

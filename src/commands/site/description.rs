@@ -207,6 +207,8 @@ impl Description {
             "names" => self.names = list(value, pattern)?,
             "admission" => self.admission = boolean(value)?,
             "srv_domain" => self.srv_domain = optional(value.trim_end_matches('.'), host)?,
+            // A password may contain the separators, so the error for one item could quote a part of it.
+            "brokers" | "former_brokers" if value.contains('@') => return Err(ADDRESS_HELP.to_owned()),
             "brokers" => self.brokers = list(value, address)?,
             "former_brokers" => self.former_brokers = list(value, renaming)?.into_iter().collect(),
             "broker_folder" if value == HERE => self.broker_folder = Some(HERE.to_owned()),
@@ -337,15 +339,16 @@ pub(super) fn written(address: &ServerAddress) -> String {
     address.to_string().trim_start_matches("nats://").to_owned()
 }
 
+const ADDRESS_HELP: &str = "write a host name or an address, and optionally a port";
+
 /// Parses the address of a broker, which must not contain a login.
 pub(super) fn address(text: &str) -> Result<ServerAddress, String> {
-    let help = "write a host name or an address, and optionally a port";
     if text.contains('@') {
-        return Err(help.to_owned());
+        return Err(ADDRESS_HELP.to_owned());
     }
 
     let address = ServerAddress::parse(text).map_err(|error| error.to_string())?;
-    let name = host(address.host()).map_err(|_| help)?;
+    let name = host(address.host()).map_err(|_| ADDRESS_HELP)?;
     Ok(ServerAddress::new(name, address.port()))
 }
 

@@ -235,11 +235,27 @@ fn show_value(name: &str, value: &CfgValue) -> Json {
         CfgValue::Bool(value) => (*value).into(),
         CfgValue::Int(value) => (*value).into(),
         CfgValue::Duration(value) => show_duration(*value).into(),
-        // An address can contain a login.
-        CfgValue::List(items) => {
-            items.iter().map(|item| item.rsplit_once('@').map_or(item.as_str(), |(_, host)| host)).collect()
-        }
+        CfgValue::List(items) => show_list(items),
     }
+}
+
+/// A list without the logins that its addresses can contain.
+fn show_list(items: &[String]) -> Json {
+    let shown = items.iter().enumerate().map(|(index, item)| {
+        let address = without_login(item);
+        let has_port = address.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+        if !has_port && may_be_password(items, index) { "[redacted]" } else { address }
+    });
+    shown.collect()
+}
+
+pub(super) fn without_login(address: &str) -> &str {
+    address.rsplit_once('@').map_or(address, |(_, host)| host)
+}
+
+/// Whether a login ends after the item at `index`. A password with commas is split into several items.
+pub(super) fn may_be_password(items: &[String], index: usize) -> bool {
+    items.iter().skip(index + 1).any(|item| item.contains('@'))
 }
 
 /// Accepts `1`, `yes`, `true`, `y` and `t`, or `0`, `no`, `false`, `n` and `f`, ignoring case. `None` for
