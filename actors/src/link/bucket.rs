@@ -3,9 +3,12 @@
 //! Compare-and-set uses plain requests to the JetStream API. Leader election needs only the two subjects that
 //! a Choria broker opens to provisioners: the stream's information and the write to the key itself.
 
+use std::error::Error as _;
 use std::time::Duration;
 
-use async_nats::jetstream::context::{GetStreamError, GetStreamErrorKind};
+use async_nats::jetstream::context::{
+    CreateKeyValueError, CreateStreamError, CreateStreamErrorKind, GetStreamError, GetStreamErrorKind,
+};
 use async_nats::jetstream::kv;
 use async_nats::{HeaderMap, RequestErrorKind, jetstream};
 use base64::Engine as _;
@@ -59,6 +62,19 @@ pub enum BucketFault {
     },
 }
 
+/// A failed attempt to create a stream.
+pub(super) struct CreateFailure<E> {
+    pub(super) error: E,
+    /// The broker answered with [`NOT_CLUSTERED`].
+    pub(super) refuses_replicas: bool,
+}
+
+impl<E> CreateFailure<E> {
+    const fn other(error: E) -> Self {
+        Self { error, refuses_replicas: false }
+    }
+}
+
 impl BucketSpec {
     /// The `nats` command that creates this bucket.
     pub fn command(&self, replicas: usize) -> String {
@@ -104,7 +120,7 @@ impl LinkHandle {
 
     /// Calls `create` with the `wanted` number of replicas, or else with 3 in a cluster of brokers and 1
     /// otherwise.
-    pub(super) async fn with_replicas<T, E: std::fmt::Display, F: Future<Output = Result<T, E>>>(
+    pub(super) async fn with_replicas<T, E, F: Future<Output = Result<T, CreateFailure<E>>>>(
         &self,
         wanted: Option<usize>,
         create: impl Fn(usize) -> F,
@@ -112,14 +128,13 @@ impl LinkHandle {
         let names_cluster = |client: async_nats::Client| client.server_info().cluster.is_some();
         if wanted.is_none() && self.client().is_some_and(names_cluster) {
             match create(CLUSTER_REPLICAS).await {
-                // A Choria broker names a cluster even if it has no peers, and then refuses replicas with
-                // this text.
-                Err(error) if error.to_string().contains("non-clustered mode") => {}
-                result => return result,
+                // A Choria broker names a cluster even if it has no peers.
+                Err(failure) if failure.refuses_replicas => {}
+                result => return result.map_err(|failure| failure.error),
             }
         }
 
-        create(wanted.unwrap_or(1)).await
+        create(wanted.unwrap_or(1)).await.map_err(|failure| failure.error)
     }
 }
 
@@ -127,7 +142,7 @@ async fn open(
     client: &async_nats::Client,
     spec: &BucketSpec,
     replicas: usize,
-) -> Result<BucketFound, BucketFault> {
+) -> Result<BucketFound, CreateFailure<BucketFault>> {
     let context = jetstream::new(client.clone());
     let found = context.get_stream(format!("KV_{}", spec.name)).await;
     match found {
@@ -136,20 +151,29 @@ async fn open(
             return Ok(BucketFound { ttl: config.max_age, replicas: config.num_replicas, made: false });
         }
         Err(error) if is_not_found(&error) => {}
-        Err(error) => return Err(lookup_fault(&error, spec, replicas)),
+        Err(error) => return Err(CreateFailure::other(lookup_fault(&error, spec, replicas))),
     }
 
     if !client.is_server_compatible(2, 10, 8) {
         let version = client.server_info().version;
         let reason = format!("that needs nats-server 2.10.8 or later, and the broker has {version}");
-        return Err(spec.missing(replicas, &reason));
+        return Err(CreateFailure::other(spec.missing(replicas, &reason)));
     }
 
     let created = context.create_key_value(spec.config(replicas)).await;
-    let store = created.map_err(|error| spec.missing(replicas, &chain(&error)))?;
+    let store = created.map_err(|error| CreateFailure {
+        error: spec.missing(replicas, &chain(&error)),
+        refuses_replicas: is_not_clustered(&error),
+    })?;
 
     let config = &store.stream.cached_info().config;
     Ok(BucketFound { ttl: config.max_age, replicas: config.num_replicas, made: true })
+}
+
+fn is_not_clustered(error: &CreateKeyValueError) -> bool {
+    let cause = error.source().and_then(|source| source.downcast_ref::<CreateStreamError>());
+    let kind = cause.map(CreateStreamError::kind);
+    matches!(kind, Some(CreateStreamErrorKind::JetStream(reason)) if reason.error_code().0 == NOT_CLUSTERED)
 }
 
 fn is_not_found(error: &GetStreamError) -> bool {
@@ -167,7 +191,9 @@ fn lookup_fault(error: &GetStreamError, spec: &BucketSpec, replicas: usize) -> B
 
     // The broker has no responder for the JetStream API if JetStream is disabled for the account.
     let reason = chain(error);
-    let is_disabled = reason.contains("no responders");
+    let cause = error.source().and_then(|source| source.downcast_ref::<jetstream::context::RequestError>());
+    let is_disabled =
+        cause.is_some_and(|cause| cause.kind() == jetstream::context::RequestErrorKind::NoResponders);
     if is_disabled { spec.missing(replicas, &reason) } else { BucketFault::Asking(printable(&reason)) }
 }
 
@@ -181,6 +207,9 @@ const CONFLICTS: [u64; 2] = [10_071, 10_164];
 
 /// Error code for "JetStream system temporarily unavailable".
 const NO_QUORUM: u64 = 10_008;
+
+/// Error code for "replicas > 1 not supported in non-clustered mode".
+pub(super) const NOT_CLUSTERED: u64 = 10_074;
 
 /// Error code for "no message found".
 const NO_MESSAGE: u64 = 10_037;
@@ -282,10 +311,14 @@ impl CasKey {
 }
 
 impl ApiError {
+    /// The sequence number that a conflict names. The JetStream API has it only in the description.
+    fn last_sequence(&self) -> Option<u64> {
+        self.description.strip_prefix("wrong last sequence: ")?.parse().ok()
+    }
+
     fn fault(&self, bucket: &str) -> CasFault {
         if CONFLICTS.contains(&self.err_code) {
-            let last = self.description.strip_prefix("wrong last sequence: ");
-            CasFault::Conflict { last: last.and_then(|last| last.parse().ok()) }
+            CasFault::Conflict { last: self.last_sequence() }
         } else if self.code == 404 {
             CasFault::NoBucket { bucket: bucket.to_owned() }
         } else {
@@ -484,6 +517,18 @@ mod tests {
 
         assert!(matches!(fault(Kind::NoResponders), BucketFault::Missing { .. }));
         assert!(matches!(fault(Kind::TimedOut), BucketFault::Asking(_)));
+    }
+
+    #[test]
+    fn refused_replicas_are_recognized_by_code() {
+        for (code, expected) in [(10_074, true), (10_008, false)] {
+            let answer = serde_json::json!({"code": 500, "err_code": code, "description": "any text"});
+            let cause = CreateStreamError::new(CreateStreamErrorKind::JetStream(
+                serde_json::from_value(answer).unwrap(),
+            ));
+            let kind = jetstream::context::CreateKeyValueErrorKind::BucketCreate;
+            assert_eq!(is_not_clustered(&CreateKeyValueError::with_source(kind, cause)), expected);
+        }
     }
 
     fn check_fault(answer: &str, expected: &CasFault) {

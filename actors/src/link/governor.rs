@@ -12,7 +12,7 @@ use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 use super::LinkHandle;
-use super::bucket::{Ack, ApiReply, CasFault};
+use super::bucket::{Ack, ApiReply, CasFault, CreateFailure, NOT_CLUSTERED};
 
 /// Error code for "maximum messages exceeded".
 const FULL: u64 = 10_077;
@@ -92,14 +92,22 @@ impl LinkHandle {
         spec: &GovernorSpec,
         timeout: Duration,
     ) -> Result<GovernorUsage, String> {
-        match self.ask_for_usage(spec, "INFO", json!({}), timeout).await {
+        match self.ask_for_usage(spec, timeout).await {
             Err(CasFault::NoBucket { .. }) => {}
             usage => return usage.map_err(|fault| spec.error(&fault)),
         }
 
         let create = |replicas: usize| async move {
-            let created = self.ask_for_usage(spec, "CREATE", spec.stream_config(replicas), timeout).await;
-            created.map_err(|fault| spec.creation_error(&fault, replicas))
+            let config = spec.stream_config(replicas);
+            let reply = self.ask_governor::<GovernorInfo>(spec, "CREATE", config, timeout).await;
+            let refuses_replicas = reply.as_ref().is_ok_and(|reply| reply.has_error(&[NOT_CLUSTERED]));
+
+            match reply.and_then(|reply| reply.result(&spec.name)) {
+                Ok(info) => Ok(info.state),
+                Err(fault) => {
+                    Err(CreateFailure { error: spec.creation_error(&fault, replicas), refuses_replicas })
+                }
+            }
         };
         self.with_replicas(spec.replicas, create).await
     }
@@ -150,15 +158,8 @@ impl LinkHandle {
         reply.result(&spec.name).map(drop).map_err(|fault| spec.error(&fault))
     }
 
-    /// Makes a request that the broker answers with the state of the stream.
-    async fn ask_for_usage(
-        &self,
-        spec: &GovernorSpec,
-        verb: &str,
-        request: Value,
-        timeout: Duration,
-    ) -> Result<GovernorUsage, CasFault> {
-        let reply = self.ask_governor::<GovernorInfo>(spec, verb, request, timeout).await?;
+    async fn ask_for_usage(&self, spec: &GovernorSpec, timeout: Duration) -> Result<GovernorUsage, CasFault> {
+        let reply = self.ask_governor::<GovernorInfo>(spec, "INFO", json!({}), timeout).await?;
         Ok(reply.result(&spec.name)?.state)
     }
 

@@ -231,18 +231,39 @@ fn connect_fault(error: &async_nats::ConnectError, timeout: Duration) -> Connect
     }
 
     let detail = chain(error);
-    let mentions = |word: &str| detail.to_lowercase().contains(word);
+    let is_plain_text = matches!(
+        tls_error(error),
+        Some(rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType))
+    );
     match error.kind() {
         ConnectErrorKind::AuthorizationViolation => ConnectFault::Refused(detail),
         ConnectErrorKind::Authentication => ConnectFault::Credentials(detail),
         ConnectErrorKind::TimedOut => ConnectFault::TimedOut(timeout),
         ConnectErrorKind::Tls => ConnectFault::Tls(detail),
-        // The rustls error for a reply without TLS.
-        _ if detail.contains("InvalidContentType") => ConnectFault::NoTls,
-        // TLS errors arrive as I/O errors with the text of rustls or of the broker.
-        _ if ["certificate", "tls", "fatal alert"].into_iter().any(mentions) => ConnectFault::Tls(detail),
+        _ if is_plain_text => ConnectFault::NoTls,
+        _ if is_caused_by_tls(error) => ConnectFault::Tls(detail),
         _ => ConnectFault::Network(detail),
     }
+}
+
+/// Recognizes the failures of TLS to which async-nats gives the kind `Io`.
+fn is_caused_by_tls(error: &async_nats::ConnectError) -> bool {
+    let Some(source) = error.source() else { return false };
+    if let Some(ServerError::Other(text)) = source.downcast_ref::<ServerError>() {
+        return broker_error_names_tls(text);
+    }
+
+    // Only the TLS layer reports a closed connection with this kind.
+    let is_cut_off =
+        source.downcast_ref::<io::Error>().is_some_and(|cause| cause.kind() == io::ErrorKind::UnexpectedEof);
+    is_cut_off || tls_error(error).is_some()
+}
+
+/// Reads an `-ERR` of the NATS protocol, which has no code but only a text, such as "Secure Connection - TLS
+/// Required".
+fn broker_error_names_tls(text: &str) -> bool {
+    let text = text.to_lowercase();
+    text.contains("tls") || text.contains("certificate")
 }
 
 /// The items of a channel for the first caller, and an empty stream for later ones.

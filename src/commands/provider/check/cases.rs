@@ -15,9 +15,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quartermaster_kit::provider::{
-    Body, Call, CallId, Cancel, Declared as _, ErrorCode, Execute, Extension, Invocation, LookupResult,
-    Members, OldForm, ProviderError, Request, Schema, UndoRequest, Validate, ValidationError, Value, Warning,
-    encode, encode_cancel, encode_with_boolean_undo,
+    Body, Call, CallId, Cancel, Declared as _, ErrorCode, Execute, Extension, HostCode, Invocation,
+    LookupResult, Members, OldForm, ProviderError, Request, Schema, UndoRequest, Validate, ValidationError,
+    Value, Warning, encode, encode_cancel, encode_with_boolean_undo,
 };
 use quartermaster_providers::provider::Probed;
 use quartermaster_runtime::child::{Launch, Orphans};
@@ -53,13 +53,17 @@ pub async fn describe(
 /// The verdict on an unusable schema. Errors that only concern our protocol extensions (`x_…`) don't affect
 /// Orchard.
 pub fn refused(error: &ProviderError, why: String) -> Verdict {
-    let is_ours = |fault: &str| {
-        // Each line of the detail begins with the dotted path of a member and a colon.
-        let place = fault.split(':').next().unwrap_or_default();
-        place.split('.').any(|member| member.starts_with("x_"))
-    };
-    let only_ours = error.detail.as_ref().is_some_and(|faults| faults.lines().all(is_ours));
+    let is_bad_schema = error.host_code() == Some(HostCode::BadSchema);
+    let only_ours =
+        is_bad_schema && error.detail.as_ref().is_some_and(|faults| faults.lines().all(is_in_extension));
     if only_ours { Verdict::Bad(why) } else { Verdict::StopsOrchard(why) }
+}
+
+/// Reads a `SchemaFault`, which a [`ProviderError`] keeps only as a line of its detail: the dotted path of a
+/// member, a colon and a message.
+fn is_in_extension(fault: &str) -> bool {
+    let place = fault.split(':').next().unwrap_or_default();
+    place.split('.').any(|member| member.starts_with("x_"))
 }
 
 /// The verdict on what this host tolerates: warnings and other remarks.
