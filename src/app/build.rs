@@ -392,7 +392,11 @@ pub(super) fn build_link(
     let credentials = Arc::new(vault.clone());
     let recorder = recorder.clone();
     let observer = Arc::new(move |event: LinkEvent| recorder.link_event(&event));
-    LinkHandle::new(settings, link_parts(credentials, observer))
+    let link = LinkHandle::new(settings, link_parts(credentials, observer));
+
+    // Not a warning: a healthy link finds its reply subject by trying one that the broker may refuse.
+    link.divert_notices(|notice| tracing::info!(component = "client", "Broker connection: {notice}"));
+    link
 }
 
 /// The subjects of events of running servers. If a startup event was missed, the next alive event reveals the

@@ -340,7 +340,7 @@ impl LinkInstance {
         match arrived {
             Some(Arrived::Reply(message)) => self.handle_reply(&message, &connected.reply_prefix),
             Some(Arrived::Event(index, message)) => self.handle_event(index, message),
-            Some(Arrived::Notice(notice)) => self.log_limited("notice", &notice),
+            Some(Arrived::Notice(notice)) => self.report_notice(&notice),
             Some(Arrived::Refused(refusal)) => {
                 let has_switched = self.switch_digest(connected, &refusal);
                 if has_switched {
@@ -512,6 +512,17 @@ impl LinkInstance {
         let rounds = u32::try_from(failed_rounds).unwrap_or(u32::MAX).saturating_add(1);
         self.shared.set_state(LinkState::Connecting { rounds, last_error: text.clone(), refused });
         self.log_limited(fault.kind(), &text);
+    }
+
+    /// Passes on a notice about the open connection, rate-limited.
+    fn report_notice(&self, notice: &str) {
+        let line = self.repeated.borrow_mut().line("notice", notice, Instant::now());
+        let Some(detail) = line else { return };
+
+        match self.shared.notice_sink.get() {
+            Some(sink) => sink(&detail),
+            None => self.parts.report(LinkEvent::ConnectionChanged { connected: true, detail }),
+        }
     }
 
     /// Logs a problem, rate-limited.

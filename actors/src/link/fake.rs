@@ -45,6 +45,8 @@ struct FakeState {
     max_payload: usize,
     connections: usize,
     silent: bool,
+    /// The notices of the next connection.
+    notices: Vec<String>,
 }
 
 /// An in-memory broker. Clones share the same state.
@@ -76,6 +78,12 @@ impl FakeBroker {
     /// Sets the function that produces the responses to published messages.
     pub fn respond(&self, responder: impl Fn(&str, &[u8]) -> Vec<RawMessage> + Send + Sync + 'static) {
         self.state().responder = Some(Arc::new(responder));
+    }
+
+    /// Gives the next connection a notice.
+    #[cfg(test)]
+    pub(crate) fn add_notice(&self, notice: &str) {
+        self.state().notices.push(notice.to_owned());
     }
 
     /// Sets the maximum message size, in bytes.
@@ -225,7 +233,8 @@ impl Session for FakeBroker {
     }
 
     fn notices(&self) -> BoxStream<'static, String> {
-        futures::stream::empty().boxed()
+        let notices = std::mem::take(&mut self.state().notices);
+        futures::stream::iter(notices).boxed()
     }
 
     fn flush(&self) -> SessionFuture<'_, ()> {

@@ -133,6 +133,8 @@ struct LinkStatus {
     changed_at: Instant,
 }
 
+type NoticeSink = Box<dyn Fn(&str) + Send + Sync>;
+
 /// State that survives restarts of the link actor.
 struct LinkShared {
     status: watch::Sender<LinkStatus>,
@@ -149,6 +151,8 @@ struct LinkShared {
     condition: watch::Sender<LinkCondition>,
     /// Each subject that the broker refuses.
     refusals: broadcast::Sender<String>,
+    /// See [`LinkHandle::divert_notices`].
+    notice_sink: OnceLock<NoticeSink>,
 }
 
 impl LinkShared {
@@ -201,9 +205,17 @@ impl LinkHandle {
             target: watch::Sender::new(None),
             condition: watch::Sender::default(),
             refusals: broadcast::Sender::new(REFUSALS_CAPACITY),
+            notice_sink: OnceLock::new(),
         };
 
         Self { slot, settings: Arc::new(settings), parts, shared: Arc::new(shared) }
+    }
+
+    /// Passes notices about an open connection, such as a refused subject, to `sink`. Without one, the
+    /// observer gets them as [`LinkEvent::ConnectionChanged`], and can't tell them from a new connection.
+    /// Only the first call has an effect.
+    pub fn divert_notices(&self, sink: impl Fn(&str) + Send + Sync + 'static) {
+        self.shared.notice_sink.get_or_init(|| Box::new(sink));
     }
 
     /// The supervisor's slot for the actor.

@@ -228,3 +228,17 @@ fn repeated_messages_are_logged_once_a_minute_by_kind_with_a_count() {
     repeated.reset();
     assert!(repeated.line("refused", "refused", start).is_some(), "it was solved in between");
 }
+
+#[actix::test]
+async fn diverted_notice_is_no_new_connection() {
+    tokio::time::pause();
+    let rig = Rig::start(|_| {});
+    let (sink, mut notices) = tokio::sync::mpsc::unbounded_channel();
+    rig.link.divert_notices(move |notice| sink.send(notice.to_owned()).unwrap());
+    rig.broker.add_notice("the broker is shutting down");
+    rig.ready().await;
+
+    let notice = tokio::time::timeout(Duration::from_mins(1), notices.recv()).await.unwrap();
+    assert_eq!(notice.as_deref(), Some("the broker is shutting down"));
+    assert_eq!(rig.said(), ["connected to nats://broker.example.net:4222 (broker fake)"]);
+}
