@@ -3,6 +3,7 @@
 
 use std::fs;
 
+use quartermaster_mesh::operator::Site;
 use serde_json::Value;
 
 use crate::released::sample;
@@ -25,8 +26,22 @@ async fn after_a_loss() -> (Team, String) {
     (team, members)
 }
 
+/// The sample's revocations end on 2027-01-03, and a restore drops those that have ended. This moves their
+/// end to 2096 and signs them again. All other bytes stay.
+fn with_lasting_revocations(team: &Team, members: &str) -> String {
+    let controller = Site::open(&team.at("mesh")).unwrap().signer().unwrap();
+    let extended = members.replace(":1798994871", ":4000000000");
+    assert_ne!(extended, members);
+
+    let line = extended.lines().find(|line| line.starts_with(r#"{"access":"#)).unwrap();
+    let record: Value = serde_json::from_str(line).unwrap();
+    let text = record["access"]["text"].as_str().unwrap();
+    let signature = record["access"]["signature"].as_str().unwrap();
+    extended.replace(signature, &controller.sign(0, "access", text.as_bytes()))
+}
+
 async fn check_restores(team: &Team, members: &str) {
-    team.write("site/members.jsonl", members);
+    team.write("site/members.jsonl", with_lasting_revocations(team, members));
     team.ok("apply site").await;
 
     let listed = team.json("machine list").await;
