@@ -24,10 +24,15 @@ impl Month {
         self.follow(order, command, site).await;
         if order.is_bad {
             self.judge_rollback(&before);
-        } else if let Some(shown) = shown {
-            self.judge_diff(&before, &shown);
         }
         self.settle().await;
+
+        // `diff` also shows the modules without a policy, for which the rollout of `app` doesn't wait.
+        if !order.is_bad
+            && let Some(shown) = shown
+        {
+            self.judge_diff(&before, &shown);
+        }
 
         if order == Order::good(Edit::Folder, Manner::Staged) {
             self.undo(&old, before).await;
