@@ -88,9 +88,10 @@ try_nginx() {
     eventually serves '' ours
 
     quartermaster-mesh unassign web1 nginx --restore
+    # A worker from before the last reload may still answer, so a response says nothing about the files.
+    eventually cmp nginx.old /etc/nginx/nginx.conf
+    eventually test ! -e /etc/nginx/own
     eventually serves '' packaged
-    cmp nginx.old /etc/nginx/nginx.conf
-    test ! -e /etc/nginx/own
 }
 
 # A revision takes over nginx.conf and starts a unit of its own.
