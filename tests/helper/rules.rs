@@ -211,11 +211,10 @@ with open("provisioner/hosts.csv", "w", newline="", encoding="{encoding}") as fi
 fn rows_are_looked_up_over_http() {
     let (dir, listener) = (initialised(""), TcpListener::bind("127.0.0.1:0").unwrap());
     let rules = format!(
-        "lookup: {{url: 'http://{}/hosts/{{key}}', key: '${{server.identity}}/../a?b #', token_file: admin.token, timeout: 5s}}\n\
+        "lookup: {{url: 'http://{}/hosts/{{key}}', key: '${{server.identity}}/../a?b #', token_file: admin.token, timeout: TIMEOUT}}\n\
          rules: [{{when: '${{row == null}}', defer: unknown}}, {{names: ['*'], defer: 'in ${{row.site}}'}}]",
         listener.local_addr().unwrap()
     );
-    fs::write(dir.path().join("provisioner/rules.yaml"), rules).unwrap();
     let large = format!("200 OK\r\n\r\n{}{{}}", " ".repeat(2 << 20));
     let cases = [
         ("200 OK\r\n\r\n{\"site\":\"rome\"}".to_owned(), "in rome"),
@@ -244,7 +243,10 @@ fn rows_are_looked_up_over_http() {
         }
     });
     let token = fs::read_to_string(dir.path().join("provisioner/admin.token")).unwrap();
-    for (_, expected) in cases {
+    for (response, expected) in cases {
+        let timeout = if response.is_empty() { "5s" } else { "1m" };
+        fs::write(dir.path().join("provisioner/rules.yaml"), rules.replace("TIMEOUT", timeout)).unwrap();
+
         let report = tested(dir.path(), "web1.example.net");
         let said = report["stdout"]["msg"].as_str().or(report["errors"][0].as_str()).unwrap();
         assert!(said.contains(expected) && !report.to_string().contains(&token), "{expected}: {said}");

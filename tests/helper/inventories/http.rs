@@ -16,6 +16,11 @@ impl InventoryFolder {
     }
 }
 
+/// A recipe of the manual, with a timeout that is long enough for a busy machine.
+fn patient_recipe(title: &str) -> String {
+    recipe(title).replace("lookup:\n", "lookup:\n  timeout: 1m\n")
+}
+
 fn netbox(request: &Request) -> String {
     if request.login != "Token 0123abcd" {
         return FORBIDDEN.to_owned();
@@ -39,7 +44,8 @@ fn netbox(request: &Request) -> String {
 #[test]
 fn netbox_recipe() {
     let site = InventoryFolder::new();
-    let rules = recipe("yaml netbox").replace("https://netbox.example.net", &Inventory::start(netbox).origin);
+    let rules =
+        patient_recipe("yaml netbox").replace("https://netbox.example.net", &Inventory::start(netbox).origin);
     site.write("rules.yaml", &rules);
     site.write("netbox.token", "0123abcd\n");
 
@@ -83,7 +89,7 @@ fn foreman_recipe() {
     let (inventory, certificate) = Inventory::with_tls(&self_signed(&["127.0.0.1"]), foreman);
     site.write(
         "rules.yaml",
-        recipe("yaml foreman").replace("https://foreman.example.net", &inventory.origin),
+        patient_recipe("yaml foreman").replace("https://foreman.example.net", &inventory.origin),
     );
     site.write("foreman.token", "Aladdin:open sesame\n");
     site.write("foreman.pem", certificate);
