@@ -28,7 +28,9 @@ fn a_stranger_with_a_lock_and_a_server_that_never_returns_delay_nobody_else() {
         "the stranger needs no token for the lock: {answer}"
     );
 
-    let mut provisioner = Provisioner::start(&network);
+    // The default is as long as the lock lasts, and as long as `says` waits.
+    Provisioner::configure(&network, "short.yaml", |yaml| yaml + "staging: {confirm_within: 1m}\n");
+    let mut provisioner = Provisioner::start_with(&network, "short.yaml");
     network.tap().answer(lost, "restart", 1);
     network.cut_power(lost);
     network.tap().startup(free, "server", 1);
