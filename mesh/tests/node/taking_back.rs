@@ -115,6 +115,12 @@ async fn invalid_file_is_never_live() {
     site.command("reload", "echo cannot use $(cat main) after canary-77 >&2; exit 1");
     site.0.ok("vault set own/web/pw < sparrow-88").await;
     site.report_with("cannot use *** after ***").await;
+
+    // By its next attempt, no file has the secret with which the program still runs.
+    site.command("reload", "echo still using canary-77 >&2; exit 1");
+    site.0.ok("vault set own/web/pw < thrush-99").await;
+    let report = site.report_with("still using").await;
+    assert!(report.contains("still using ***"), "{report}");
     let log = site.0.programs["web1"].log();
     assert!(!log.contains("canary") && !log.contains("sparrow"), "{log}");
 }
