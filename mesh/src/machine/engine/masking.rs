@@ -19,7 +19,7 @@ const MASK: &str = "***";
 const DELIMITERS: &[u8] = b"\"'`=:;,<>()[]{}@/.";
 
 /// The content of a file with a secret.
-#[derive(Clone)]
+#[derive(Clone, PartialEq, Eq)]
 pub(super) struct PrivateText {
     pub content: Zeroizing<Vec<u8>>,
     /// It belongs to the command's module. Short words of other modules would mostly match by chance.

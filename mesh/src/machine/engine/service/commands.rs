@@ -10,12 +10,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Engine;
+use crate::lock;
 use crate::machine::engine::disk::{ExistingFile, FilePath, OpenFolder};
 use crate::machine::engine::ledger::EngineLedger;
 use crate::machine::engine::masking::{PrivateText, masked};
 use crate::machine::engine::program::CommandFailure;
 use crate::machine::engine::validation::Candidate;
-use crate::machine::engine::writer::ModuleRequest;
+use crate::machine::engine::writer::{FileWriter, ModuleRequest};
 use crate::wire::fill::{FileCode, FileFailure};
 
 /// Timeout of a `validate` command.
@@ -92,19 +93,30 @@ impl Engine {
         Ok(list.into())
     }
 
-    /// Runs an `on-change` or `check` command. `replaced` is what the module's files had before the change.
+    /// Changes the files of a module, and remembers the secrets that they had.
+    pub(super) fn replacing<T>(
+        &self,
+        writer: &mut FileWriter,
+        module: &str,
+        change: impl FnOnce(&mut FileWriter) -> T,
+    ) -> T {
+        let before = own_private_texts(writer.ledger(), module);
+        let result = change(writer);
+        lock(&self.replaced).keep(writer.ledger(), module, before);
+        result
+    }
+
+    /// Runs an `on-change` or `check` command.
     pub(super) async fn run_command(
         self: &Arc<Self>,
         module: &str,
         words: &[String],
         limit: Duration,
-        replaced: &[PrivateText],
     ) -> Result<(), String> {
         // The files are read first, because they may change while the command runs.
         let name = module.to_owned();
         let mut private =
             self.on_disk(move |_, writer| Ok(own_private_texts(writer.ledger(), &name))).await?;
-        private.extend_from_slice(replaced);
 
         match self.runner.command(words, Stdio::null(), limit).await {
             Ok(()) => Ok(()),
@@ -129,6 +141,7 @@ impl Engine {
         let files = declaration.iter().flat_map(|declaration| declaration.files.iter().flatten());
         let paths: Vec<String> = files.map(|file| file.path.to_string()).collect();
 
+        private.extend(lock(&self.replaced).of(module));
         let module = module.to_owned();
         let shown = self.on_disk(move |_, writer| {
             let added = add_private_texts(writer.ledger(), &module, &mut private);
@@ -158,7 +171,7 @@ fn add_private_texts(
 }
 
 /// The files of a module that have secrets. [`Engine::describe`] reports those that can't be read.
-pub(super) fn own_private_texts(ledger: &EngineLedger, module: &str) -> Vec<PrivateText> {
+fn own_private_texts(ledger: &EngineLedger, module: &str) -> Vec<PrivateText> {
     let files = ledger.files().filter(|(_, record)| record.is_private && record.module == module);
     files.filter_map(|(path, _)| read_private(path, true).ok()?).collect()
 }

@@ -13,6 +13,7 @@ mod mirror;
 mod notices;
 mod notify;
 mod removals;
+mod replaced;
 mod requests;
 mod run;
 mod sources;
@@ -34,12 +35,11 @@ use quartermaster_runtime::text::causes;
 use tokio::sync::{Notify, Semaphore, oneshot, watch};
 use tokio::time::Instant;
 
-use self::commands::own_private_texts;
 use self::notify::{FailedAction, report};
+use self::replaced::ReplacedTexts;
 use crate::lock;
 use crate::machine::engine::declaration::{Declaration, Declarations};
 use crate::machine::engine::ledger::LedgerError;
-use crate::machine::engine::masking::PrivateText;
 use crate::machine::engine::program::{CHECK_TIMEOUT, SystemRunner, in_order};
 use crate::machine::engine::writer::{FileWriter, ModuleRequest};
 use crate::wire::fill::{Body, Failure, FileReply, RequestCode, Write, Written};
@@ -61,14 +61,6 @@ const WIPED_STACK_BYTES: usize = 64 * 1024;
 
 /// The current declarations; `None` until they are first loaded.
 type DeclarationsReceiver = watch::Receiver<Option<Arc<Declarations>>>;
-
-/// The result of changing a module's files.
-#[derive(Default)]
-struct ChangedFiles {
-    files: Vec<FileReply>,
-    /// What its files with secrets had before. A program may still quote that when it is notified.
-    replaced: Vec<PrivateText>,
-}
 
 /// Shared by all tasks and connections, because the ledger can only be opened once.
 struct Engine {
@@ -92,6 +84,7 @@ struct Engine {
     write_locks: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>,
     /// By module and action.
     failed_actions: Mutex<BTreeMap<(String, OnChange), FailedAction>>,
+    replaced: Mutex<ReplacedTexts>,
     /// Why the ledger couldn't record the last removals.
     removal_error: Mutex<Option<String>>,
     /// Dropped last. Signals that the ledger is closed.
@@ -157,7 +150,7 @@ impl Engine {
         let actions: Vec<_> = declaration.actions().cloned().collect();
         let mut health = self.runner.check(&actions, &[]).await;
         if !declaration.check.is_empty() {
-            health.check_error = self.run_command(module, &declaration.check, CHECK_TIMEOUT, &[]).await.err();
+            health.check_error = self.run_command(module, &declaration.check, CHECK_TIMEOUT).await.err();
         }
         Body::Checked(health)
     }
@@ -178,7 +171,7 @@ impl Engine {
     async fn change_files(
         self: &Arc<Self>,
         mut request: ModuleRequest,
-    ) -> Result<Option<ChangedFiles>, String> {
+    ) -> Result<Option<Vec<FileReply>>, String> {
         let module = request.declaration.module.clone();
         let write_lock = Arc::clone(lock(&self.write_locks).entry(module.clone()).or_default());
         let _guard = write_lock.lock().await;
@@ -195,10 +188,9 @@ impl Engine {
                 return Ok(None);
             }
 
-            let replaced = own_private_texts(writer.ledger(), &module);
-            let files = writer.write(&request)?;
+            let files = engine.replacing(writer, &module, |writer| writer.write(&request))?;
             engine.note_removals(writer);
-            Ok(Some(ChangedFiles { files, replaced }))
+            Ok(Some(files))
         });
         written.await
     }
@@ -215,7 +207,7 @@ impl Engine {
             tracing::error!(module, error, "could not write the files of a module");
             Failure::new(RequestCode::Internal, error)
         })?;
-        let ChangedFiles { files, replaced } =
+        let files =
             written.ok_or_else(|| Failure::new(RequestCode::Behind, "the declaration has just changed"))?;
 
         if let Some(metrics) = &self.metrics {
@@ -225,7 +217,7 @@ impl Engine {
             log(&module, file);
         }
 
-        let mut programs = self.run_pending(&module, &replaced).await;
+        let mut programs = self.run_pending(&module).await;
         if programs.is_empty() {
             programs = self.late_failures(&actions).await;
         }

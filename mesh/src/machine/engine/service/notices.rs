@@ -7,10 +7,9 @@
 
 use std::sync::Arc;
 
-use super::commands::own_private_texts;
-use super::{ChangedFiles, Engine, log};
+use super::{Engine, log};
 use crate::lock;
-use crate::machine::engine::writer::ModuleRequest;
+use crate::machine::engine::writer::{FileWriter, ModuleRequest};
 use crate::wire::fill::{Body, Failure, RequestCode, RevisionId, RevisionNotice, Write, Written};
 use crate::wire::rollout::TextId;
 use crate::wire::transition::ChangeCause;
@@ -54,32 +53,28 @@ impl Engine {
             // This selects the revision's checkpoint, if it has one.
             writer.enter(module, revision)?;
 
-            let mut changed = ChangedFiles::default();
-            if restores {
-                // A command may quote the secrets that are replaced now, so they are kept to mask its output.
-                changed.replaced = own_private_texts(writer.ledger(), module);
-                changed.files = writer.restore_checkpoint(&request.declarations, module)?;
-            }
+            let restore = |writer: &mut FileWriter| writer.restore_checkpoint(&request.declarations, module);
+            let files = if restores { engine.replacing(writer, module, restore)? } else { Vec::new() };
 
             // After a failure, the old checkpoint stays for the next attempt.
-            if is_blocked && changed.files.iter().all(|file| file.err.is_none()) {
+            if is_blocked && files.iter().all(|file| file.err.is_none()) {
                 writer.begin_checkpoint(module, revision)?;
             }
             // Checkpoints that were dropped may have left copies of large files.
             writer.store.sweep_large();
-            Ok(Some(changed))
+            Ok(Some(files))
         });
         let changed = changed.await.map_err(|error| Failure::new(RequestCode::Internal, error))?;
         drop(guard);
 
-        let ChangedFiles { files, replaced } =
+        let files =
             changed.ok_or_else(|| Failure::new(RequestCode::Behind, "the declaration has just changed"))?;
         for file in &files {
             log(&module, file);
         }
         // Restored files cause the restarts, reloads and commands that the plan names for them.
         if !files.is_empty() {
-            self.run_pending(&module, &replaced).await;
+            self.run_pending(&module).await;
             self.status_changed.notify_one();
         }
 

@@ -13,7 +13,6 @@ use super::{Engine, RETRY_INTERVAL, modules_with_pending, or_logged};
 use crate::lock;
 use crate::machine::engine::declaration::{Declaration, DeclaredFile};
 use crate::machine::engine::ledger::PendingAction;
-use crate::machine::engine::masking::PrivateText;
 use crate::machine::engine::program::{ActionError, COMMAND_TIMEOUT, completes, in_order, planned_command};
 use crate::wire::plan::{Digest, OnChange};
 use crate::wire::report::{Program, ProgramReport, ProgramResult};
@@ -29,13 +28,7 @@ pub(super) struct FailedAction {
 
 impl Engine {
     /// Runs a module's pending actions. Those that fail stay pending.
-    /// `replaced` is what its files with secrets had before the change. It serves to mask secrets in the
-    /// output of commands.
-    pub(super) async fn run_pending(
-        self: &Arc<Self>,
-        module: &str,
-        replaced: &[PrivateText],
-    ) -> Vec<ProgramReport> {
+    pub(super) async fn run_pending(self: &Arc<Self>, module: &str) -> Vec<ProgramReport> {
         if self.pending_of(module).await.is_empty() {
             return Vec::new();
         }
@@ -52,7 +45,7 @@ impl Engine {
         // `in_order` combines the actions on a unit: a restart replaces its reload, for example. So one run
         // `completes` several. An action that was skipped counts as completed too.
         for action in in_order(&actions) {
-            let result = self.notify(module, &action, replaced).await;
+            let result = self.notify(module, &action).await;
             if let Err(ActionError::Failed(reason)) = &result {
                 tracing::warn!(
                     module,
@@ -71,7 +64,12 @@ impl Engine {
             reports.push(report);
         }
 
-        if let Err(error) = self.on_disk(move |_, writer| writer.complete(completed)).await {
+        let recorded = self.on_disk(move |engine, writer| {
+            writer.complete(completed)?;
+            lock(&engine.replaced).forget_notified(writer.ledger());
+            Ok(())
+        });
+        if let Err(error) = recorded.await {
             tracing::error!(module, error, "a program will be restarted or reloaded again");
         }
         reports
@@ -95,7 +93,7 @@ impl Engine {
 
         loop {
             for module in &modules {
-                self.run_pending(module, &[]).await;
+                self.run_pending(module).await;
             }
             if !modules.is_empty() {
                 self.status_changed.notify_one();
@@ -109,12 +107,7 @@ impl Engine {
 
     /// Runs an action. One that the plan no longer has must not keep the module failed for ever, so it is
     /// given up if it has also failed with an earlier plan.
-    async fn notify(
-        self: &Arc<Self>,
-        module: &str,
-        action: &OnChange,
-        replaced: &[PrivateText],
-    ) -> Result<(), ActionError> {
+    async fn notify(self: &Arc<Self>, module: &str, action: &OnChange) -> Result<(), ActionError> {
         let is_loaded = self.declarations.borrow().is_some();
         let declaration = self.declaration(module);
         let plan = declaration.as_ref().map(|declaration| declaration.plan);
@@ -124,7 +117,7 @@ impl Engine {
         // The engine's own actions, such as `daemon-reload`, also have the form of commands.
         // `planned_command` only returns those that came from a plan.
         let result = if let Some(words) = planned_command(action) {
-            self.run_command(module, words, COMMAND_TIMEOUT, replaced).await.map_err(ActionError::Failed)
+            self.run_command(module, words, COMMAND_TIMEOUT).await.map_err(ActionError::Failed)
         } else if let Some(unit) = action.unit()
             && !is_planned
             && self.runner.units.is_missing(unit).await

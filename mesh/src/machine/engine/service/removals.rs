@@ -9,21 +9,18 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use super::commands::own_private_texts;
 use super::{Engine, RETRY_INTERVAL, or_logged};
 use crate::lock;
 use crate::machine::engine::declaration::Declarations;
 use crate::machine::engine::ledger::LedgerError;
-use crate::machine::engine::masking::PrivateText;
 use crate::machine::engine::removal::{RemovalOutcome, UNKNOWN_ORIGINAL};
 use crate::machine::engine::writer::FileWriter;
 use crate::wire::fill::RemainingModules;
 
 /// The result of one attempt to remove all files that are no longer declared.
 struct RemovalPass {
-    /// The modules to notify, each with what its files with secrets had before, to mask that in the output of
-    /// its commands.
-    modules: Vec<(String, Vec<PrivateText>)>,
+    /// The modules to notify.
+    modules: Vec<String>,
     is_done: bool,
 }
 
@@ -61,10 +58,10 @@ impl Engine {
         };
 
         // Each module gets its own task, so that a slow program doesn't delay the next removal.
-        for (module, replaced) in pass.modules {
+        for module in pass.modules {
             let engine = Arc::clone(self);
             tokio::spawn(async move {
-                engine.run_pending(&module, &replaced).await;
+                engine.run_pending(&module).await;
                 engine.status_changed.notify_one();
             });
         }
@@ -79,11 +76,12 @@ impl Engine {
         // restored, their pending actions.
         writer.drop_checkpoints(&declarations)?;
         writer.drop_notifications(&declarations)?;
+        lock(&self.replaced).forget_notified(writer.ledger());
+
         // Abandoned files are no longer declared, and no write request is expected that would remove them.
         for (module, paths) in writer.abandoned(&declarations) {
-            let replaced = own_private_texts(writer.ledger(), &module);
-            writer.remove(&declarations, &module, &paths)?;
-            modules.push((module, replaced));
+            self.replacing(writer, &module, |writer| writer.remove(&declarations, &module, &paths))?;
+            modules.push(module);
         }
 
         // This deletes the saved copies of large files to which the ledger no longer refers.

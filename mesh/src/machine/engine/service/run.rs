@@ -223,6 +223,7 @@ async fn prepare(settings: EngineConfig) -> Result<PreparedEngine, EngineError> 
         module_locks: Mutex::default(),
         write_locks: Mutex::default(),
         failed_actions: Mutex::default(),
+        replaced: Mutex::default(),
         removal_error: Mutex::default(),
         _closing: closing,
     });
