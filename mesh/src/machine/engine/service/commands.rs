@@ -115,8 +115,7 @@ impl Engine {
     ) -> Result<(), String> {
         // The files are read first, because they may change while the command runs.
         let name = module.to_owned();
-        let mut private =
-            self.on_disk(move |_, writer| Ok(own_private_texts(writer.ledger(), &name))).await?;
+        let private = self.on_disk(move |_, writer| Ok(own_private_texts(writer.ledger(), &name))).await?;
 
         match self.runner.command(words, Stdio::null(), limit).await {
             Ok(()) => Ok(()),
