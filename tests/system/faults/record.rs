@@ -38,6 +38,12 @@ fn is_answered(attempt: &AttemptRecord, place: usize, step: &StepRecord) -> bool
     !last || (attempt.ending == AttemptResult::Lost && step.error.is_none())
 }
 
+/// Whether the record may end before the attempt did. An actor that was taken for stuck may only have been
+/// slow, and then finishes the `configure` that it has begun.
+fn was_given_up(attempt: &AttemptRecord) -> bool {
+    attempt.ending == AttemptResult::Lost || attempt.cause.as_deref() == Some("stuck")
+}
+
 fn steps_failed_with(attempt: &AttemptRecord, error: &str) -> bool {
     attempt.steps.iter().any(|step| step.error.as_deref().is_some_and(|text| text.contains(error)))
 }
@@ -80,7 +86,7 @@ fn account_of_several<'a>(attempts: impl Iterator<Item = (usize, &'a AttemptReco
         account.again += usize::from(knew);
         // There may be several if a late request replaced the host's key, because everything based on the key is then repeated.
         for (place, step) in steps() {
-            account.sent += if attempt.ending == AttemptResult::Lost { TRIES } else { step.tries };
+            account.sent += if was_given_up(attempt) { TRIES } else { step.tries };
             let answered = is_answered(attempt, place, step);
             replied = answered.then(|| (who, attempt.ending == AttemptResult::Provisioned));
             account.answered += u32::from(answered);
@@ -183,6 +189,9 @@ fn a_repeated_configure_is_explained_by_one_that_has_no_reply_on_record() {
     check(&[unanswered, good.clone()], 0, 6, 1);
     let cut_off = attempt("lost", &[("configure", 1, Some("no reply was recorded"))]);
     check(&[cut_off, good.clone()], 0, 6, 1);
+    let mut stuck = attempt("failed", &[("configure", 1, Some("its actor made no progress"))]);
+    stuck.cause = Some("stuck".to_owned());
+    check(&[stuck], 0, 5, 0);
     let helper = attempt("failed", &[("helper", 1, Some("exited with status 1"))]);
     check(&[helper, good], 0, 1, 1);
 }
