@@ -22,12 +22,15 @@ impl Month {
             .healthy()
             .all(|(_, machine)| machine.is_done() && world.remembers(machine, now_ms()));
 
-        // Instances learn of a new CA when they give it to a server.
+        self.can_renew() && !self.operator.has_requests() && is_in_order && self.is_ca_known()
+    }
+
+    /// Instances learn of a new CA when they give it to a server.
+    fn is_ca_known(&self) -> bool {
+        let world = &self.world;
         let mut requests =
             world.machines.healthy().filter_map(|(_, machine)| machine.record.configured.last());
-        let is_ca_known = requests.any(|request| request.at_ms > world.files.ca_replaced);
-
-        self.can_renew() && !self.operator.has_requests() && is_in_order && is_ca_known
+        requests.any(|request| request.at_ms > world.files.ca_replaced)
     }
 
     /// Why this card can't be played yet.
@@ -54,6 +57,9 @@ impl Month {
             .any(|kind| is_under_way(kind) || self.world.outages.iter().any(|outage| outage.kind == kind));
         let has_harmed = machines.all.values().any(Machine::is_harmed);
         let has_hazard = self.under_way.iter().any(|event| event.card.kind.knowable_reason().is_some());
+        let is_issuer_ending =
+            [Kind::OldCa, Kind::CaEndsSoon, Kind::SignerEndsSoon].into_iter().any(is_under_way);
+        let would_gain_time = !is_issuer_ending && self.is_ca_known();
         // A server that is called just before its fault begins can't be protected.
         let has_victim =
             hazards::threatened(card.kind, &self.world).any(|(_, machine)| machine.age() < DUE_FROM - 2);
@@ -74,6 +80,7 @@ impl Month {
             (card.kind == Kind::BrokerLosesDisk && restarts_all, "it has the only copy of the records"),
             (card.kind.is_harmful() && has_harmed, "the victims of the last fault would count as its own"),
             (card.kind == Kind::Reprovision && has_hazard, "the call would fail"),
+            (card.kind == Kind::Reprovision && !would_gain_time, "new credentials would not last longer"),
             (card.kind == Kind::ScaleIn && machines.coming_due().next().is_none(), "no server is due"),
             (card.kind == Kind::ScaleIn && scaled_out.count() < SPOT / 3, "too few of its machines serve"),
             (card.kind == Kind::Drain && !self.is_steady(), "the instances are not ready"),
