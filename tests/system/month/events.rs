@@ -105,7 +105,7 @@ impl Event {
         let witnesses = reasons::witnesses(card.kind, world, &victims);
         if (hits_one_instance || card.kind.subject() == Subject::Broker) && card.kind != Kind::FillDisk {
             let ended = (card.kind == Kind::Maintenance).then(Instant::now);
-            world.outages.push(Outage { kind: card.kind, victims, ended });
+            world.outages.push(Outage { kind: card.kind, victims, began: Instant::now(), ended });
         }
         let began = Instant::now();
         let earliest_end = (!card.kind.is_latent()).then_some(began + card.lasts);
@@ -165,8 +165,8 @@ impl Event {
                 machines.power_on(Group::Renamed, 2);
             }
             Kind::ScaleOut => machines.power_on(Group::Spot, SPOT),
-            Kind::ScaleIn => machines.switch_off(Group::Spot),
-            Kind::Retire => machines.switch_off(Group::Retiring),
+            Kind::ScaleIn => world.switch_off(Group::Spot),
+            Kind::Retire => world.switch_off(Group::Retiring),
             Kind::ShortVisit => machines.power_on(Group::Visitor, 6),
             Kind::PowerCut => machines.cut_power(pick, 3 * lasts),
             Kind::Clone => machines.start_clone(),
@@ -193,7 +193,12 @@ impl Event {
             // A broker only looks at the certificate when a client connects.
             (Kind::LoginExpires, None) if has_expired => {
                 world.network.hang_up_instances();
-                world.outages.push(Outage { kind, victims: world.instances(), ended: None });
+                world.outages.push(Outage {
+                    kind,
+                    victims: world.instances(),
+                    began: Instant::now(),
+                    ended: None,
+                });
             }
             (Kind::BrokerCutOff, Some(outage)) => {
                 outage.victims = world.network.clients_of(self.broker);

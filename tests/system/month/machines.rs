@@ -90,7 +90,7 @@ pub struct Machine {
     pub has_served: bool,
     /// Its clone was provisioned too, so nothing is expected of its name.
     pub is_ambiguous: bool,
-    /// It was switched off for good; true if it had been serving for a while then.
+    /// It was switched off for good; true if instances could see it serve for a while before.
     pub retired: Option<bool>,
 }
 
@@ -213,10 +213,10 @@ impl Machines {
         self.fleet(Group::Db).policy(name, ADMIN_POLICY).expect("it has got no policy")
     }
 
-    pub fn switch_off(&mut self, group: Group) {
+    pub fn switch_off(&mut self, group: Group, visible_until: Instant) {
         self.observe();
         for (name, machine) in self.all.iter_mut().filter(|(_, machine)| machine.group == group) {
-            let is_settled = machine.serves() && machine.since.elapsed() > Duration::from_secs(15);
+            let is_settled = machine.serves() && machine.since + Duration::from_secs(15) < visible_until;
             machine.retired.get_or_insert(is_settled);
             assert!(self.fleets[&group].0.cut_power(name, None));
         }

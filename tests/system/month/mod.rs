@@ -146,8 +146,8 @@ impl Month {
 
     /// Removes the machines that will never serve. After that, nothing is wrong with the fleet.
     async fn tidy_up(&mut self) {
-        self.world.machines.switch_off(Group::Broken);
-        self.world.machines.switch_off(Group::Visitor);
+        self.world.switch_off(Group::Broken);
+        self.world.switch_off(Group::Visitor);
         self.wait("a renewed server", |month| {
             let is_ready = month.is_steady() && month.has_fresh_server();
             (!is_ready).then(|| "there is none".to_owned())

@@ -104,7 +104,12 @@ impl Month {
         let instance = self.world.members.iter().position(|member| member.identity == identity).unwrap();
         self.world.lose_disk(instance);
         let victims = BTreeSet::from([identity.to_owned()]);
-        self.world.outages.push(Outage { kind: Kind::PolicyFailover, victims, ended: None });
+        self.world.outages.push(Outage {
+            kind: Kind::PolicyFailover,
+            victims,
+            began: Instant::now(),
+            ended: None,
+        });
 
         self.wait("the failover", |month| (!month.is_led()).then(|| "nobody leads".to_owned())).await;
     }

@@ -12,7 +12,7 @@ use time::OffsetDateTime;
 use super::deck::{Kind, Layout, Subject};
 use super::files::Files;
 use super::hazards::Hazards;
-use super::machines::{Machine, Machines};
+use super::machines::{Group, Machine, Machines};
 use super::network::{Network, Node};
 use crate::cluster::site::{Member, members};
 use crate::support::eventually;
@@ -30,7 +30,14 @@ const PRELUDE: &str =
 pub struct Outage {
     pub kind: Kind,
     pub victims: BTreeSet<String>,
+    pub began: Instant,
     pub ended: Option<Instant>,
+}
+
+impl Outage {
+    fn is_of_network(&self) -> bool {
+        self.kind.subject() != Subject::Instance || self.kind == Kind::InstanceCutOff
+    }
 }
 
 pub struct World {
@@ -120,11 +127,14 @@ impl World {
 
     /// Whether an outage keeps it from reaching the others. Only that excuses a wrong statement.
     pub fn is_cut_off(&self, name: &str) -> bool {
-        self.outages.iter().any(|outage| {
-            let is_network =
-                outage.kind.subject() != Subject::Instance || outage.kind == Kind::InstanceCutOff;
-            is_network && outage.victims.contains(name)
-        })
+        self.outages.iter().any(|outage| outage.is_of_network() && outage.victims.contains(name))
+    }
+
+    /// Switches a group off for good. A machine that came up during an outage may never have been seen serving.
+    pub fn switch_off(&mut self, group: Group) {
+        let outages = self.outages.iter().filter(|outage| outage.is_of_network());
+        let visible_until = outages.map(|outage| outage.began).min().unwrap_or_else(Instant::now);
+        self.machines.switch_off(group, visible_until);
     }
 
     /// Whether the instances had the facts of this machine at this time. A single one loses them with its disk.
@@ -171,7 +181,7 @@ impl World {
     fn restart_all(&mut self, kind: Kind) {
         self.members.iter_mut().for_each(Member::kill);
         let victims = self.instances();
-        self.outages.push(Outage { kind, victims, ended: Some(Instant::now()) });
+        self.outages.push(Outage { kind, victims, began: Instant::now(), ended: Some(Instant::now()) });
     }
 
     /// Starts the instances that should run, and ends the aftermath of outages.
