@@ -41,6 +41,8 @@ pub struct Operator {
     pub is_steady: bool,
     run_state: RunState,
     pub forgotten: BTreeSet<String>,
+    /// Every machine that a `forget` has named. If one instance left it out, the others have still dropped its record.
+    pub written_off: BTreeSet<String>,
     /// Servers that are to be called back, and how often that had happened before.
     pub requested: BTreeMap<String, u32>,
     /// The host key of the server for whose name it has accepted another one.
@@ -125,6 +127,7 @@ impl Operator {
             return;
         }
         let named = world.machines.all.keys().filter(|name| name.starts_with(prefix));
+        self.written_off.extend(named.clone().cloned());
         self.forgotten.extend(named.cloned());
     }
 
