@@ -11,6 +11,7 @@ use super::deck::Kind;
 use super::events::Event;
 use super::files::CANARY;
 use super::machines::{Machine, ROUND_TRIP};
+use super::operator::Operator;
 use super::tally::{Check, Tally};
 use super::world::World;
 
@@ -90,7 +91,7 @@ impl Judge {
         &mut self,
         world: &World,
         accounts: &Accounts,
-        forgotten: &BTreeSet<String>,
+        operator: &Operator,
         has_events: bool,
         tally: &mut Tally,
     ) {
@@ -106,7 +107,7 @@ impl Judge {
                 let statement = Statement { world, account, name, machine, subject };
                 statement.judge_praise(tally);
 
-                let is_void = forgotten.contains(name) || machine.is_ambiguous;
+                let is_void = operator.has_written_off(account, name) || machine.is_ambiguous;
                 if is_void || machine.has_changed {
                     statement.dismiss(tally);
                 }

@@ -247,7 +247,7 @@ impl Month {
         let Self { world, operator, judge, owed, tally, under_way, accounts, .. } = self;
         world.machines.observe();
         tally.next_round();
-        judge.no_lie(world, accounts, &operator.written_off, !under_way.is_empty(), tally);
+        judge.no_lie(world, accounts, operator, !under_way.is_empty(), tally);
         operator.judge(world, tally, accounts, can_renew);
         owed.judge(world, can_renew, tally);
         hazards::judge_verdicts(world, accounts, tally);

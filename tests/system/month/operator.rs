@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use super::account::{Accounts, PAUSED};
+use super::account::{Account, Accounts, PAUSED};
 use super::deck::Kind;
 use super::hazards::replaced_machine;
 use super::machines::{Group, Machine};
@@ -41,8 +41,8 @@ pub struct Operator {
     pub is_steady: bool,
     run_state: RunState,
     pub forgotten: BTreeSet<String>,
-    /// Every machine that a `forget` has named. If one instance left it out, the others have still dropped its record.
-    pub written_off: BTreeSet<String>,
+    /// Machines that `forget` has named while an instance was configuring or restarting them.
+    left_out: BTreeSet<String>,
     /// Servers that are to be called back, and how often that had happened before.
     pub requested: BTreeMap<String, u32>,
     /// The host key of the server for whose name it has accepted another one.
@@ -127,8 +127,14 @@ impl Operator {
             return;
         }
         let named = world.machines.all.keys().filter(|name| name.starts_with(prefix));
-        self.written_off.extend(named.clone().cloned());
         self.forgotten.extend(named.cloned());
+    }
+
+    /// Whether this instance need not say what has become of a machine. If one instance has left it out of
+    /// `forget`, another may have obeyed. Then it disappears when its restart is over.
+    pub fn has_written_off(&self, account: &Account, name: &str) -> bool {
+        let may_be_dropped = account.host(name).is_none() || account.is_committed_to(name);
+        self.forgotten.contains(name) || (self.left_out.contains(name) && may_be_dropped)
     }
 
     /// The machines that are gone for good, but not forgotten.
@@ -237,6 +243,7 @@ impl Operator {
                 for instance in world.instances() {
                     tally.dismiss(Check::Forget, &format!("{instance} about {name}"));
                 }
+                self.left_out.insert(name);
             }
             for name in &self.forgotten {
                 let listed = account.host(name).map(|host| format!("it is still listed: {host}"));

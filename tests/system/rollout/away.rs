@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use quartermaster_lab::emulate::FaultPlan;
 use serde_json::json;
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
@@ -11,7 +12,7 @@ use super::staging::FLEET_LOGIN;
 use crate::cluster::shared::{share, site};
 use crate::cluster::site::{Member, members};
 use crate::control::site::{client, good};
-use crate::support::{eventually, free_port};
+use crate::support::{eventually, eventually_within, free_port};
 
 fn yaml() -> String {
     format!(
@@ -42,6 +43,35 @@ async fn forget_reaches_stopped_instance() {
 
     members[0].start();
     lists_only_web2(&mut members[0]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn forget_outlasts_unanswered_restart() {
+    let (site, dir) = site();
+    let mut members = members(&site, &dir, 2, &yaml());
+    share(&mut members[..1]).await;
+    let vanishes = FaultPlan::parse(&format!("vanish/restart=@{WEB1}")).unwrap();
+    let _fleet = site.servers("web", 2, |settings| settings.faults = vanishes).await;
+    counts(&mut members[0], "serving", 1).await;
+
+    let page = format!("/api/v1/hosts/{WEB1}");
+    eventually("it waits for the reply", || {
+        members[0].process().get(&page).is_some_and(|(_, host)| host.contains(r#""step":"restart""#))
+    })
+    .await;
+    members[1].start();
+    members[1].becomes("sharing").await;
+    counts(&mut members[1], "serving", 1).await;
+
+    let ran = members[1].command(&["forget", "web1*", "--why", "retired"]).await;
+    assert_eq!(ran.code, Some(0), "{ran:?}");
+
+    // Two cycles try the restart, each for up to 66 seconds.
+    eventually_within(Duration::from_secs(200), "the instance that restarted it has dropped it", || {
+        members[0].process().get("/api/v1/hosts").is_some_and(|(_, list)| !list.contains(WEB1))
+    })
+    .await;
+    lists_only_web2(&mut members[1]).await;
 }
 
 async fn lists_only_web2(member: &mut Member) {

@@ -7,6 +7,7 @@
 use quartermaster_proto::choria::identity::Identity;
 
 use super::{ContactPhase, Departure, Roster, RosterEntry, ServerState};
+use crate::host::Resume;
 use crate::journal::LastCommand;
 
 impl RosterEntry {
@@ -21,7 +22,11 @@ impl RosterEntry {
     /// done for it here. The stored state that instances share then knows more.
     pub(crate) fn is_only_history(&self) -> bool {
         let ServerState::Left { how: Departure::Told(command), .. } = self.state else { return false };
-        matches!(command, LastCommand::Restart | LastCommand::Reprovision) && self.has_nothing_open()
+        let was_restarted = matches!(command, LastCommand::Restart | LastCommand::Reprovision);
+        // A restart without a reply is only repeated if the server shows up again.
+        let has_sent_all = matches!(self.commitment.resume(), None | Some(Resume::Restart { sent: true }));
+
+        was_restarted && has_sent_all && self.steps.is_none()
     }
 
     /// Whether it has no restart to finish, and no steps on other systems (such as DNS) to undo.
