@@ -100,6 +100,14 @@ impl Judge {
             tally.demand(Check::Answers, &member.identity, answers, || "a page is not served".to_owned());
         }
 
+        let changed = world.machines.all.iter().filter(|(_, machine)| machine.has_changed);
+        for (name, _) in changed {
+            // This includes instances that don't answer now, because the change is only noted for one round.
+            for instance in world.instances() {
+                dismiss_statement(tally, &format!("{instance} about {name}"));
+            }
+        }
+
         let mut share = Share { judged: 0, all: accounts.len() * world.machines.all.len() };
         for (instance, account) in accounts {
             for (name, machine) in &world.machines.all {
@@ -108,8 +116,8 @@ impl Judge {
                 statement.judge_praise(tally);
 
                 let is_void = operator.has_written_off(account, name) || machine.is_ambiguous;
-                if is_void || machine.has_changed {
-                    statement.dismiss(tally);
+                if is_void {
+                    dismiss_statement(tally, &statement.subject);
                 }
                 if !world.is_cut_off(instance) && !world.is_cut_off(name) {
                     share.judged += 1;
@@ -174,6 +182,13 @@ fn judge_clone(world: &mut World, last_cut_off: &mut BTreeMap<String, Instant>, 
     }
 }
 
+/// Drops the findings about what one instance has said of one machine.
+fn dismiss_statement(tally: &mut Tally, subject: &str) {
+    for check in [Check::Serving, Check::NotServing, Check::Stranded, Check::BadVerdict] {
+        tally.dismiss(check, subject);
+    }
+}
+
 fn is_stranded(account: &Account, name: &str) -> bool {
     account.host(name).is_some_and(|host| host["credential"]["stranded"] == true)
 }
@@ -216,12 +231,6 @@ impl Statement<'_> {
             record.expires,
             self.host()
         )
-    }
-
-    fn dismiss(&self, tally: &mut Tally) {
-        for check in [Check::Serving, Check::NotServing, Check::Stranded, Check::BadVerdict] {
-            tally.dismiss(check, &self.subject);
-        }
     }
 
     /// No outage excuses this.
@@ -280,10 +289,8 @@ impl Statement<'_> {
     fn judge_stranded(&self, tally: &mut Tally) {
         let machine = self.machine;
         let is_lost = machine.is_harmed() || (machine.is_broken() && machine.record.restarts > 0);
-        if !is_lost {
-            return;
-        }
-        if self.world.lost_state.is_some_and(|at| machine.since < at + ROUND_TRIP) {
+        let has_no_record = self.world.lost_state.is_some_and(|at| machine.since < at + ROUND_TRIP);
+        if !is_lost || has_no_record {
             tally.dismiss(Check::Stranded, &self.subject);
             return;
         }
