@@ -1,7 +1,7 @@
 //! Tests the provisioner as PID 1 of a container, with helpers that leave background processes, print nothing or never end: no
 //! process and no zombie may remain, and stopping must work.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
@@ -27,6 +27,7 @@ esac
 /// A PID namespace. It ends on drop.
 struct World {
     unshare: Child,
+    log: PathBuf,
 }
 
 impl World {
@@ -37,7 +38,7 @@ impl World {
         command.arg(env!("CARGO_BIN_EXE_quartermaster")).arg("run").arg("--config").arg(&files.config);
         command.arg("--choria-config").arg(&files.choria_config).current_dir(&files.dir).stdin(Stdio::null());
         let unshare = command.stdout(output("stdout")).stderr(output("stderr")).spawn().unwrap();
-        Self { unshare }
+        Self { unshare, log: files.dir.join("stderr") }
     }
 
     /// All its processes with PID, state and name, starting with its PID 1.
@@ -76,6 +77,10 @@ impl Drop for World {
     fn drop(&mut self) {
         let _ = self.unshare.kill();
         let _ = self.unshare.wait();
+
+        if std::thread::panicking() {
+            eprintln!("{}", std::fs::read_to_string(&self.log).unwrap_or_default());
+        }
     }
 }
 
@@ -119,8 +124,7 @@ async fn helper_runs_under_process_one_leave_nothing() {
     assert!(left.iter().all(|(_, state, name)| *state != 'Z' && name == "quartermaster"), "{left:?}");
 
     kill_process(world.first(), Signal::TERM).unwrap();
-    let log = || std::fs::read_to_string(files.dir.join("stderr")).unwrap();
-    assert_eq!(world.ended().await.code(), Some(0), "{}", log());
+    assert_eq!(world.ended().await.code(), Some(0));
     assert_eq!(runs(&ran), servers, "no server was asked about twice");
     drop(fleet);
 }
