@@ -149,7 +149,7 @@ impl Month {
         self.world.switch_off(Group::Broken);
         self.world.switch_off(Group::Visitor);
         self.wait("a renewed server", |month| {
-            let is_ready = month.is_steady() && month.has_fresh_server();
+            let is_ready = month.is_steady() && month.has_fresh_server() && month.is_ca_known();
             (!is_ready).then(|| "there is none".to_owned())
         })
         .await;

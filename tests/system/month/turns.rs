@@ -25,8 +25,8 @@ impl Month {
         self.can_renew() && !self.operator.has_requests() && is_in_order && self.is_ca_known()
     }
 
-    /// Instances learn of a new CA when they give it to a server.
-    fn is_ca_known(&self) -> bool {
+    /// Instances learn of a helper's or a table's new CA when they give it to a server.
+    pub(super) fn is_ca_known(&self) -> bool {
         let world = &self.world;
         let mut requests =
             world.machines.healthy().filter_map(|(_, machine)| machine.record.configured.last());
