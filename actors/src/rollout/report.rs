@@ -390,10 +390,9 @@ impl Rollout {
         loop {
             // An error is kept in the state, where `obstacles` finds it.
             drop(self.renewal.read_signer().await);
-            let logins = self.settings.instance.logins();
+            self.renewal.read_logins();
             {
                 let state = &mut *self.records.lock();
-                state.renewal.logins = logins;
                 state.summary = None;
 
                 let is_any_called = state.records.awaited_records().any(|(_, record)| record.called_back);

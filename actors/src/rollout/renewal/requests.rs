@@ -151,6 +151,7 @@ impl Renewal {
 
         self.records.wait_until_read().await?;
         self.read_signer().await.map_err(|error| format!("unable to issue tokens: {error}"))?;
+        self.read_logins();
         Ok(true)
     }
 

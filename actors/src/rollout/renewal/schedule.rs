@@ -57,6 +57,14 @@ pub struct KnownCa {
     pub expires: i64,
 }
 
+/// The CA with which this instance signs certificates, from a file or in HashiCorp Vault.
+#[derive(Debug, Clone, Copy)]
+struct OwnCa {
+    /// When this instance first saw this expiry. Until then, another CA may have signed.
+    since: i64,
+    expires: i64,
+}
+
 #[derive(Debug, Default)]
 pub struct RenewalSchedule {
     settings: RenewalSettings,
@@ -72,6 +80,7 @@ pub struct RenewalSchedule {
     lead_times_at: i64,
     /// The CA that the helper has returned last.
     pub ca: Option<KnownCa>,
+    own_ca: Option<OwnCa>,
     /// Expiry of `jwt_signing_token`.
     pub signer_expires: Option<i64>,
     /// `server_jwt_validity` in seconds; `None` if no tokens are issued.
@@ -100,6 +109,13 @@ impl RenewalSchedule {
             && let Some(at) = self.renews(host, credential)
         {
             self.planned.insert((at, host.clone()));
+        }
+    }
+
+    /// Notes when the CA expires with which this instance signs now.
+    pub fn note_own_ca(&mut self, expires: i64, now: i64) {
+        if self.own_ca.is_none_or(|known| known.expires != expires) {
+            self.own_ca = Some(OwnCa { since: now, expires });
         }
     }
 
@@ -236,10 +252,8 @@ impl RenewalSchedule {
         }
     }
 
-    /// Like [`Self::obstacle`], with two exceptions. Servers that are called only to wait are let through.
-    /// And since only a renewal shows whether the helper has a new CA, one is tried whenever a quarter of the
-    /// time is over that the old CA had left when it was last seen. That renewal updates `seen`, which holds
-    /// the other servers back again.
+    /// Like [`Self::obstacle`], with two exceptions. Servers that are called only to wait are let through,
+    /// and so are those that may get a new CA.
     pub fn blocks(
         &self,
         credential: &ServerCredential,
@@ -250,15 +264,24 @@ impl RenewalSchedule {
             return None;
         }
 
-        let is_worth_a_try = self.ca.is_some_and(|KnownCa { seen, expires }| {
-            let wait = (expires.saturating_sub(seen) / 4).max(self.margin);
-            (seen.saturating_add(wait)..expires.saturating_sub(self.margin)).contains(&now)
-        });
-
         match self.obstacle(credential, requested, now) {
-            Some(RenewalObstacle::CaEndsFirst) if is_worth_a_try => None,
+            Some(RenewalObstacle::CaEndsFirst) if self.may_have_new_ca(now) => None,
             obstacle => obstacle,
         }
+    }
+
+    /// Only a renewal shows the whole chain. One is tried when our own CA is unused and lasts longer, and
+    /// whenever a quarter of the time is over that the old CA had left when it was last seen. That renewal
+    /// updates `seen`, which holds the other servers back again if it has gained nothing.
+    fn may_have_new_ca(&self, now: i64) -> bool {
+        let Some(KnownCa { seen, expires }) = self.ca else { return false };
+
+        let has_better_signer = self.own_ca.is_some_and(|own| own.since >= seen && own.expires > expires);
+        let wait = (expires.saturating_sub(seen) / 4).max(self.margin);
+        let has_waited = now >= seen.saturating_add(wait);
+        let can_return = now < expires.saturating_sub(self.margin);
+
+        can_return && (has_better_signer || has_waited)
     }
 
     /// The number of servers that [`Self::take_due`] still holds back.

@@ -219,6 +219,29 @@ fn a_server_is_only_called_back_if_it_can_return_with_better_credentials() {
 }
 
 #[test]
+fn new_signer_is_tried_once_below_ending_root() {
+    let ends = START + YEAR;
+    let old = ServerCredential { ca_expires: Some(ends), ..credential(START) };
+    let record = |issued| {
+        let event = RecordEvent::Discovered(ServerCredential { issued, ..old });
+        ServerRecord::default().after(event, 0).unwrap()
+    };
+    let blocked = Some(RenewalObstacle::CaEndsFirst);
+    let mut schedule = RenewalSchedule::new(RenewalSettings::default(), None, 120);
+    schedule.add(&host(1), &record(START));
+
+    schedule.note_own_ca(ends, START + DAY);
+    assert_eq!(schedule.blocks(&old, false, START + DAY), blocked, "it lasts no longer");
+
+    schedule.note_own_ca(ends + YEAR, START + 2 * DAY);
+    assert_eq!(schedule.blocks(&old, false, START + 2 * DAY), None);
+
+    schedule.add(&host(2), &record(START + 3 * DAY));
+    schedule.note_own_ca(ends + YEAR, START + 4 * DAY);
+    assert_eq!(schedule.blocks(&old, false, START + 4 * DAY), blocked, "the root still ends");
+}
+
+#[test]
 fn partly_bad_revision_stops_in_second_batch() {
     simulate(async {
         let site = SimulatedRollout::start(|_| ());
