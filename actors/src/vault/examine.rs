@@ -25,6 +25,7 @@ use quartermaster_proto::helper::NetworkTrust;
 use quartermaster_runtime::text::causes;
 
 use super::certificates::{self, CA_CERTIFICATE, CA_KEY, LocalCa, SignerLimits};
+use super::expiry::TRUSTED_CA;
 use super::files::{NatsCredentials, belongs, parse_key, parse_token, parse_verify_key};
 use super::{ClientTls, KnownNetwork, Security, TlsMode, VaultError, VaultSettings, files, tls};
 use crate::model::{RENEW_LOGIN, expiry_remedy};
@@ -496,7 +497,7 @@ pub(super) const fn tls_keys(settings: &VaultSettings) -> [&'static str; 3] {
             ["plugin.security.choria.certificate", "plugin.security.choria.key", "plugin.security.choria.ca"]
         }
         Security::Insecure | Security::File { .. } => {
-            ["plugin.security.file.certificate", "plugin.security.file.key", "plugin.security.file.ca"]
+            ["plugin.security.file.certificate", "plugin.security.file.key", TRUSTED_CA]
         }
     }
 }

@@ -8,7 +8,10 @@ use quartermaster_proto::choria::certificate;
 use super::certificates::CA_CERTIFICATE;
 use super::examine::tls_keys;
 use super::{ClientTls, Security, VaultSettings, files};
-use crate::model::OwnCredential;
+use crate::model::{OwnCredential, VAULT_CA};
+
+/// The setting with the roots that this instance trusts, and that servers get with their certificates.
+pub(super) const TRUSTED_CA: &str = "plugin.security.file.ca";
 
 #[derive(Debug, Clone, Copy)]
 enum LoginKind {
@@ -71,9 +74,32 @@ impl LoginFile {
     }
 }
 
+/// The latest expiry that this instance can give a certificate: that of its signer, unless the roots end
+/// first. `None` if it has no signer.
+pub(crate) fn signing_ends(logins: &[OwnCredential]) -> Option<i64> {
+    let expiry_of = |key: &str| logins.iter().find(|login| login.key == key).map(|login| login.expires);
+
+    let signer = expiry_of(CA_CERTIFICATE).or_else(|| expiry_of(VAULT_CA))?;
+    let roots = expiry_of(TRUSTED_CA).unwrap_or(i64::MAX);
+    Some(signer.min(roots))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn signing_ends_with_signer_or_roots() {
+        let login = |key: &str, expires| OwnCredential { key: key.to_owned(), expires };
+        let roots = |expires| login("plugin.security.file.ca", expires);
+
+        for signer in ["certificates.ca.certificate", "certificates.vault.path"] {
+            assert_eq!(signing_ends(&[login(signer, 20), roots(30)]), Some(20));
+            assert_eq!(signing_ends(&[login(signer, 20), roots(10)]), Some(10));
+            assert_eq!(signing_ends(&[login(signer, 20), login("control.ca", 10)]), Some(20));
+        }
+        assert_eq!(signing_ends(&[roots(10)]), None);
+    }
 
     #[test]
     fn chain_ends_first_and_bundle_last() {

@@ -30,6 +30,7 @@ pub use self::certificates::{
     CertificateSettings, IssuedCertificate, LocalCa, PkiReview, PkiWatch, VaultPki,
 };
 pub use self::expiry::LoginFile;
+pub(crate) use self::expiry::signing_ends;
 pub(crate) use self::files::{Stamp, is_closed_to_others};
 pub use self::network::KnownNetwork;
 pub use self::presented::PresentedCertificate;

@@ -30,8 +30,8 @@ use super::records::record::{RecordEvent, ServerChange};
 use super::servers::{PingResult, RunningServers};
 use super::staging::Staging;
 use crate::discovery::SeenHost;
-use crate::model::{OwnCredential, RenewalResult, VAULT_CA};
-use crate::vault::CA_CERTIFICATE;
+use crate::model::{OwnCredential, RenewalResult};
+use crate::vault::signing_ends;
 
 /// Candidates that have waited this long are chosen and checked again.
 const RECHECK_AFTER: Duration = Duration::from_secs(20);
@@ -175,11 +175,10 @@ impl Renewal {
     /// Notes when this instance's logins expire, and the CA with which it signs.
     pub fn read_logins(&self) {
         let logins = self.settings.instance.logins();
-        let own_ca = logins.iter().find(|login| login.key == CA_CERTIFICATE || login.key == VAULT_CA);
 
         let state = &mut *self.records.lock();
-        if let Some(ca) = own_ca {
-            state.records.schedule.note_own_ca(ca.expires, self.records.now());
+        if let Some(expires) = signing_ends(&logins) {
+            state.records.schedule.note_own_ca(expires, self.records.now());
         }
         state.renewal.logins = logins;
     }

@@ -39,7 +39,9 @@ pub enum RenewalObstacle {
         "a new token would not last longer; check the expiry of `jwt_signing_token`, and `server_jwt_validity`"
     )]
     SignerEndsFirst,
-    #[error("a new certificate would not last longer, because the CA expires; give the helper a new CA")]
+    #[error(
+        "a new certificate would not last longer, because the CA expires; replace it, see docs/rotation.md"
+    )]
     CaEndsFirst,
     #[error(
         "its last renewal did not extend its credentials; correct the helper, then run `quartermaster reprovision NAME --why REASON`"
@@ -281,7 +283,7 @@ impl RenewalSchedule {
         let has_waited = now >= seen.saturating_add(wait);
         let can_return = now < expires.saturating_sub(self.margin);
 
-        can_return && (has_better_signer || has_waited)
+        has_better_signer || (can_return && has_waited)
     }
 
     /// The number of servers that [`Self::take_due`] still holds back.

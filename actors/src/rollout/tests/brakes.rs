@@ -227,7 +227,9 @@ fn new_signer_is_tried_once_below_ending_root() {
         ServerRecord::default().after(event, 0).unwrap()
     };
     let blocked = Some(RenewalObstacle::CaEndsFirst);
-    let mut schedule = RenewalSchedule::new(RenewalSettings::default(), None, 120);
+    // Automatic renewal would make a last call in any case.
+    let settings = RenewalSettings { enabled: false, ..RenewalSettings::default() };
+    let mut schedule = RenewalSchedule::new(settings, None, 120);
     schedule.add(&host(1), &record(START));
 
     schedule.note_own_ca(ends, START + DAY);
@@ -235,6 +237,7 @@ fn new_signer_is_tried_once_below_ending_root() {
 
     schedule.note_own_ca(ends + YEAR, START + 2 * DAY);
     assert_eq!(schedule.blocks(&old, false, START + 2 * DAY), None);
+    assert_eq!(schedule.blocks(&old, false, ends - 60), None, "also in the old CA's last minute");
 
     schedule.add(&host(2), &record(START + 3 * DAY));
     schedule.note_own_ca(ends + YEAR, START + 4 * DAY);
