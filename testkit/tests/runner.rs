@@ -63,6 +63,19 @@ fn last_lines_name_what_did_not_pass() {
 }
 
 #[test]
+fn last_lines_repeat_the_panic() {
+    require::programs(&["python3"]);
+    require::fetched("nextest");
+    let package = package();
+
+    for (test, cause) in [("broken", "it only says so"), ("flaky", "is_err()")] {
+        let (_, printed) = run(&package, &[test], "");
+        assert!(printed.contains(&format!("small {test} panicked at lib.rs:")), "{printed}");
+        assert!(printed.contains(&format!("{cause}\n\n1 failed:")), "{printed}");
+    }
+}
+
+#[test]
 fn tests_at_once_follow_the_cores() {
     require::programs(&["python3"]);
     require::fetched("nextest");
