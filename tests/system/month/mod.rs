@@ -300,7 +300,7 @@ impl Month {
     }
 
     fn can_renew(&self) -> bool {
-        self.is_clear() && !self.under_way.iter().any(Event::hinders_renewal)
+        self.is_clear() && self.is_ca_known() && !self.under_way.iter().any(Event::hinders_renewal)
     }
 
     /// What keeps the fleet from being in order.

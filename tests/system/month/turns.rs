@@ -22,7 +22,7 @@ impl Month {
             .healthy()
             .all(|(_, machine)| machine.is_done() && world.remembers(machine, now_ms()));
 
-        self.can_renew() && !self.operator.has_requests() && is_in_order && self.is_ca_known()
+        self.can_renew() && !self.operator.has_requests() && is_in_order
     }
 
     /// Instances learn of a helper's or a table's new CA when they give it to a server.
