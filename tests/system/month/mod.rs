@@ -387,16 +387,22 @@ async fn shared_work() {
     Box::pin(month(CI_SEEDS[2])).await;
 }
 
-/// Four whole decks, one at a time.
+/// Four whole decks. The months that run at once have consecutive seeds, and so a mix of layouts.
 #[test]
 #[ignore = "long"]
 fn random_seeds() {
+    const AT_ONCE: usize = 4;
+
     let first = 3 * u64::from(rand::random::<u32>());
     let run = |seed| {
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
         runtime.worker_threads(1).enable_all().build().unwrap().block_on(month(seed));
     };
-    for first in (first..first + 12).step_by(3) {
-        std::thread::scope(|scope| (first..first + 3).for_each(|seed| drop(scope.spawn(move || run(seed)))));
-    }
+
+    std::thread::scope(|scope| {
+        for thread in 0..AT_ONCE {
+            let seeds = (first..first + 12).skip(thread).step_by(AT_ONCE);
+            scope.spawn(move || seeds.for_each(run));
+        }
+    });
 }
