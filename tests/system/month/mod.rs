@@ -77,7 +77,11 @@ impl Month {
             self.wait(&what, |month| month.obstacle(card, earliest).map(str::to_owned)).await;
             self.play(card).await;
         }
-        self.wait("the end of the events", |month| (!month.is_clear()).then(|| "no work".to_owned())).await;
+        self.wait("the end of the events", |month| {
+            month.under_way.first().map(|event| format!("{:?} goes on", event.card.kind))
+        })
+        .await;
+        self.wait("the instances", |month| (!month.is_clear()).then(|| "no work".to_owned())).await;
         self.wait("the fleet", Self::unfinished).await;
         self.world.tell("the fleet has recovered");
 
