@@ -269,6 +269,15 @@ impl ServerRecord {
         self.change.as_ref().is_some_and(|change| change.is_foreseen)
     }
 
+    /// The slot with which a cycle may give it this revision. A machine that has returned from its restart
+    /// with another revision must pass the new one's brake. Its old slot ends when that restart times out.
+    pub(crate) fn slot_for(&self, revision: &str) -> Option<StagingSlot> {
+        let has_other_revision = self.change.as_ref().is_some_and(|change| change.revision != revision);
+        let is_used_up = self.phase() == RecordPhase::Restarting && has_other_revision;
+
+        if is_used_up { None } else { self.slot }
+    }
+
     /// Whether a cycle of this process is configuring it.
     pub fn is_in_cycle(&self) -> bool {
         self.phase() == RecordPhase::Configuring && self.before.is_some()

@@ -156,7 +156,7 @@ impl Staging {
 
         let record = state.records.get(host);
         let issued = record.map(|record| record.credential.issued);
-        let slot = record.and_then(|record| record.slot);
+        let slot = record.and_then(|record| record.slot_for(&planned.revision));
         let is_renewal = record.is_some_and(ServerRecord::is_in_renewal);
         let needs_slot = self.settings.staging.has_brake() && slot.is_none() && !is_renewal;
 

@@ -245,6 +245,34 @@ fn new_signer_is_tried_once_below_ending_root() {
 }
 
 #[test]
+fn slot_does_not_pass_to_new_revision() {
+    simulate(async {
+        let site = SimulatedRollout::start(|_| ());
+        let rollout = site.rollout();
+        let take_slot = async |number, revision: &str| {
+            let change = PlannedChange::new(revision.to_owned(), credential(START), None);
+            let name = host(number);
+            let slot = rollout.staging.take_slot(&name, change);
+            tokio::time::timeout(3 * MINUTE, slot).await == Ok(true)
+        };
+
+        site.provision(0..30, 5 * MINUTE).await;
+        for number in 30..42 {
+            assert!(take_slot(number, "4f2a").await);
+            rollout.census.cycle_ended(&host(number), &CycleOutcome::Provisioned, false);
+        }
+
+        // They are back in provisioning mode before their time is over.
+        for number in 30..42 {
+            site.world().waiting.insert(host(number));
+            rollout.census.queued(&host(number));
+        }
+        let grants = futures::future::join_all((30..42).map(|number| take_slot(number, "4f2a+new"))).await;
+        assert_eq!(grants.into_iter().filter(|is_granted| *is_granted).count(), 5);
+    });
+}
+
+#[test]
 fn partly_bad_revision_stops_in_second_batch() {
     simulate(async {
         let site = SimulatedRollout::start(|_| ());
