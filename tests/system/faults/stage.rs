@@ -18,6 +18,10 @@ use crate::support::{Broker, BrokerOptions, append, eventually, free_port, sized
 
 /// Time limit for provisioning all servers after the last round.
 pub const CALM: Duration = Duration::from_mins(3);
+/// Time limit for giving up a server that has stopped answering: it is gone, or has booted with its new
+/// configuration after a power cut. The shipped program starts cycles for two more intervals of a minute. The
+/// last cycle makes five attempts of 22 s, with pauses of up to 3 s.
+const LAST_CYCLE: Duration = Duration::from_secs(2 * 60 + 5 * (22 + 3));
 /// Connections shared by the servers.
 pub const CONNECTIONS: usize = 5;
 /// Servers provisioned before the first round.
@@ -368,14 +372,24 @@ impl Stage {
 
     /// Waits until the provisioner has no work and no child processes.
     pub async fn idle(&mut self) {
-        eventually("the provisioner is idle", || {
+        let end = Instant::now() + LAST_CYCLE;
+        loop {
             self.provisioner.assert_alive();
             let status = self.provisioner.status().unwrap_or_default();
-            status["fleet"]["provisioning"] == 0
-                && status["fleet"]["waiting"] == 0
-                && self.provisioner.held().children == 0
-        })
-        .await;
+            let fleet = &status["fleet"];
+            let children = self.provisioner.held().children;
+            if fleet["provisioning"] == 0 && fleet["waiting"] == 0 && children == 0 {
+                return;
+            }
+
+            assert!(
+                Instant::now() < end,
+                "{}: not idle within {LAST_CYCLE:?}: {children} child processes, {fleet}\n{}",
+                self.told(),
+                self.provisioner.tail()
+            );
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
     }
 
     /// Waits for a condition, with a longer time limit than [`eventually`].
