@@ -25,7 +25,6 @@ use quartermaster_proto::helper::NetworkTrust;
 use quartermaster_runtime::text::causes;
 
 use super::certificates::{self, CA_CERTIFICATE, CA_KEY, LocalCa, SignerLimits};
-use super::expiry::TRUSTED_CA;
 use super::files::{NatsCredentials, belongs, parse_key, parse_token, parse_verify_key};
 use super::{ClientTls, KnownNetwork, Security, TlsMode, VaultError, VaultSettings, files, tls};
 use crate::model::{RENEW_LOGIN, expiry_remedy};
@@ -485,6 +484,9 @@ pub fn examine_name(settings: &VaultSettings, name: &Identity, now: WallClock) -
 
     SignerLimits::of_local(&chain, &roots, now.seconds()).name_refusal(name)
 }
+
+/// The setting with the roots that this instance trusts, and that servers get with their certificates.
+pub(super) const TRUSTED_CA: &str = "plugin.security.file.ca";
 
 /// The names of the settings for the certificate, its key and the CA.
 pub(super) const fn tls_keys(settings: &VaultSettings) -> [&'static str; 3] {

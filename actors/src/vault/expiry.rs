@@ -6,12 +6,9 @@ use std::path::PathBuf;
 use quartermaster_proto::choria::certificate;
 
 use super::certificates::CA_CERTIFICATE;
-use super::examine::tls_keys;
+use super::examine::{TRUSTED_CA, tls_keys};
 use super::{ClientTls, Security, VaultSettings, files};
 use crate::model::{OwnCredential, VAULT_CA};
-
-/// The setting with the roots that this instance trusts, and that servers get with their certificates.
-pub(super) const TRUSTED_CA: &str = "plugin.security.file.ca";
 
 #[derive(Debug, Clone, Copy)]
 enum LoginKind {

@@ -269,8 +269,9 @@ impl ServerRecord {
         self.change.as_ref().is_some_and(|change| change.is_foreseen)
     }
 
-    /// The slot with which a cycle may give it this revision. A machine that has returned from its restart
-    /// with another revision must pass the new one's brake. Its old slot ends when that restart times out.
+    /// The server's slot, if a cycle may use it for `revision`. A server that was restarted with another
+    /// revision has used its slot up, so it must pass the brake again. That slot stays taken until the
+    /// restart times out.
     pub(crate) fn slot_for(&self, revision: &str) -> Option<StagingSlot> {
         let has_other_revision = self.change.as_ref().is_some_and(|change| change.revision != revision);
         let is_used_up = self.phase() == RecordPhase::Restarting && has_other_revision;

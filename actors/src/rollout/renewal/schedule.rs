@@ -40,7 +40,7 @@ pub enum RenewalObstacle {
     )]
     SignerEndsFirst,
     #[error(
-        "a new certificate would not last longer, because the CA expires; replace it, see docs/rotation.md"
+        "a new certificate would not last longer, because the CA expires; replace the CA, see docs/rotation.md"
     )]
     CaEndsFirst,
     #[error(
