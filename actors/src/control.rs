@@ -6,8 +6,8 @@
 //! to renew its certificate. It is out of service until its cycle ends, so a pause doesn't stop that cycle.
 //! The *helper* is the site's program that a cycle runs to decide what its server (or *host*) gets.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -15,6 +15,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::journal::JournalHandle;
 use crate::metrics::Recorder;
+use crate::send_times::SendTimes;
 
 // Paths of earlier releases.
 #[doc(hidden)]
@@ -165,13 +166,14 @@ pub struct ControlHandle {
     state: Arc<watch::Sender<RunState>>,
     recorder: Recorder,
     journal: JournalHandle,
+    send_times: Arc<Mutex<SendTimes>>,
 }
 
 impl ControlHandle {
     /// A pause is stored in `journal`, so that it survives a restart of the process.
     pub fn new(state: Arc<watch::Sender<RunState>>, recorder: Recorder, journal: JournalHandle) -> Self {
         recorder.paused(state.borrow().shows_paused());
-        Self { state, recorder, journal }
+        Self { state, recorder, journal, send_times: Arc::default() }
     }
 
     pub fn state(&self) -> RunState {
@@ -195,6 +197,13 @@ impl ControlHandle {
             }
             *state != before
         });
+    }
+
+    /// Notes when `who` has sent a command to pause or resume. Returns false if a later one of theirs has
+    /// arrived before it, so that it must not be followed.
+    pub fn accept_send_time(&self, who: &str, sent_ms: u64) -> bool {
+        let mut send_times = self.send_times.lock().unwrap_or_else(PoisonError::into_inner);
+        send_times.accept(who, sent_ms, Instant::now())
     }
 
     /// Pauses the instance: no new cycles start, and running ones end at their next safe point. `now` is the

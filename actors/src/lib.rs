@@ -23,6 +23,7 @@ pub mod model;
 pub mod control;
 pub mod journal;
 pub mod metrics;
+mod send_times;
 pub mod snapshot;
 
 pub mod link;

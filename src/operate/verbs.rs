@@ -24,6 +24,7 @@ use utoipa::ToSchema;
 use super::change::{ChangeEffect, Reason};
 use super::diff::{FilteredHosts, REHEARSE_FOR};
 use super::forget::forget;
+use super::pause::{flip, pause, resume};
 use super::report::run_state_view;
 use super::running::{progress, reject, reprovision};
 use super::verb::{Button, ButtonPlace, Verb, bad};
@@ -399,52 +400,6 @@ async fn host(operator: Arc<Operator>, HostName { name }: HostName) -> Result<Ho
 /// Parses the field `name` of a request.
 pub(super) fn identity(name: &str) -> Result<Identity, OperateError> {
     Identity::parse(name).or_else(|error| bad("/name", error.to_string()))
-}
-
-/// Starts no new hosts, helpers or searches for servers. Attempts under way end, but not between `configure`
-/// and the restart. Pausing a paused instance replaces the name and the reason.
-async fn pause(operator: Arc<Operator>, _: NoFields, reason: Reason) -> Result<ChangeEffect, OperateError> {
-    let Reason { who, why, is_for_all } = reason;
-    let changed = !operator.control.state().paused.is_some_and(|by| by.who == who && by.why == why);
-
-    let mut warning = None;
-    if changed {
-        let is_saved = operator.control.pause(who, why, quartermaster_runtime::clock::now().seconds()).await;
-        if !is_saved {
-            warning = Some("the pause is not saved on disk and ends when this instance restarts".to_owned());
-        }
-    }
-
-    // A pause of all instances is also stored where they share their state, for those that start later.
-    let pause = operator.control.state().paused.as_deref().cloned();
-    if is_for_all && let Err(error) = operator.rollout.pause_all(pause).await {
-        warning = Some(format!("instances that start later may not learn of the pause: {error}"));
-    }
-    Ok(ChangeEffect { warning, ..changed.into() })
-}
-
-/// Ends an operator's pause, and also the automatic one (the *brake*) that begins when too many servers don't
-/// come back from their restart.
-async fn resume(operator: Arc<Operator>, _: NoFields, reason: Reason) -> Result<ChangeEffect, OperateError> {
-    let was_paused = operator.control.state().paused.is_some();
-    let was_braked = operator.rollout.is_braked();
-
-    operator.control.resume().await;
-    let stored = operator.rollout.resume(reason.is_for_all).await;
-    let warning = stored
-        .err()
-        .map(|error| format!("other instances only learn of this when JetStream can be used: {error}"));
-    Ok(ChangeEffect { warning, ..(was_paused || was_braked).into() })
-}
-
-async fn flip(operator: Arc<Operator>, none: NoFields, reason: Reason) -> Result<ChangeEffect, OperateError> {
-    // Instances may flip in different directions, so neither result is stored as an order for all.
-    let reason = Reason { is_for_all: false, ..reason };
-    if operator.control.state().paused.is_some() {
-        resume(operator, none, reason).await
-    } else {
-        pause(operator, none, reason).await
-    }
 }
 
 async fn drain(operator: Arc<Operator>, _: NoFields, _: Reason) -> Result<bool, OperateError> {

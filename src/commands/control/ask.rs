@@ -23,7 +23,7 @@ use crate::app::operators::{OperatorKey, REPLIES};
 use crate::app::responder::{ErrorBody, ErrorReply};
 use crate::app::{ControlClient, Route};
 use crate::config::Config;
-use crate::operate::{HOSTS_PER_MESSAGE, RequestFields};
+use crate::operate::{HOSTS_PER_MESSAGE, RequestFields, SENT_MS};
 
 /// Without a new reply for this long, and with a reply from every known instance, the request is complete. A
 /// long timeout extends it, for instances that are too slow to become known in this time.
@@ -61,6 +61,12 @@ impl InstanceReply {
     /// True if the instance has left a `reprovision` to the one that calls servers back.
     fn is_without_plan(&self) -> bool {
         self.body.as_ref().is_ok_and(|body| !body.get("reprovision").is_some_and(Value::is_object))
+    }
+
+    /// True if the instance doesn't know the field with the time of sending.
+    fn refuses_send_time(&self) -> bool {
+        let pointer = format!("/{SENT_MS}");
+        self.body.as_ref().is_err_and(|error| error.at.as_ref() == Some(&pointer))
     }
 
     /// True if the instance doesn't know the requested host.
@@ -207,6 +213,34 @@ impl<'a> Instances<'a> {
             replies.replies.retain(|reply| !reply.is_unknown_host());
         }
         Ok(replies)
+    }
+
+    /// Like [`Self::ask`], but says when the request was sent, so that a late delivery can't undo a newer
+    /// command. Instances of earlier releases refuse that field, so the request is repeated without it.
+    pub async fn ask_with_time(
+        &self,
+        verb: &'static str,
+        fields: RequestFields,
+    ) -> Result<InstanceReplies, AskFault> {
+        let mut timed = fields.clone();
+        timed.insert(SENT_MS.to_owned(), quartermaster_runtime::clock::unix_ms().into());
+
+        let replies = self.ask(verb, timed).await?;
+        if !replies.replies.iter().any(InstanceReply::refuses_send_time) {
+            return Ok(replies);
+        }
+
+        // An instance that has followed the first request has nothing to do now, so its first reply counts.
+        let mut repeated = self.ask(verb, fields).await?;
+        for first in replies.replies {
+            match repeated.replies.iter_mut().find(|reply| reply.instance == first.instance) {
+                Some(second) if first.body.is_ok() => *second = first,
+                Some(_) => {}
+                None if repeated.silent.contains(&first.instance) => {}
+                None => repeated.silent.push(first.instance),
+            }
+        }
+        Ok(repeated)
     }
 
     /// Asks one instance, which may need `extra` time. The error is a message for users.

@@ -31,7 +31,7 @@ pub(crate) use self::route::route;
 pub use self::watch::watch;
 use crate::app::Route;
 use crate::config::{ListenAddress, SystemContext};
-use crate::operate::invitation_file;
+use crate::operate::{SENT_MS, invitation_file};
 
 /// Connects, runs `action`, and closes the connection.
 fn connected(
@@ -108,6 +108,7 @@ pub fn run(command: &VerbCommand, system: &SystemContext<'_>, out: &mut Out) -> 
 
         let replies = match verb.name {
             "hosts" => instances.hosts(fields).await,
+            name if verb.field(SENT_MS).is_some() => instances.ask_with_time(name, fields).await,
             name => instances.ask(name, fields).await,
         };
         let mut replies = match replies {

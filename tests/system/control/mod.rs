@@ -5,6 +5,7 @@ mod compat;
 pub mod creds;
 mod flood;
 mod forget;
+mod late;
 mod mistakes;
 mod pause;
 mod permissions;

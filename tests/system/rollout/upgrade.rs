@@ -104,4 +104,11 @@ async fn share_limit_and_pause(release: &str) {
     let stats = fleet.wait_until(FLEET_PATIENCE, |stats| stats.provisioned == 40 - harmed).await;
     assert!(stats.is_ok(), "{stats:?}\n{}", logs(&members));
     wait_until_sharing(&mut members).await;
+
+    // The old instance refuses the time of sending, and must be paused all the same.
+    let pause = members[1].command(&["pause", "--why", "a move", "--json"]).await;
+    assert_eq!(pause.code, Some(0), "{pause:?}");
+    for member in &mut members {
+        member.becomes("paused").await;
+    }
 }

@@ -1,0 +1,99 @@
+//! The verbs `pause`, `resume` and `flip`.
+
+use std::sync::Arc;
+
+use serde::Deserialize;
+use utoipa::ToSchema;
+
+use super::change::{ChangeEffect, Reason};
+use super::verbs::NoFields;
+use super::{OperateError, Operator};
+
+/// The name of the field that says when a request was sent.
+pub(crate) const SENT_MS: &str = "sent_ms";
+
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct PauseRequest {
+    /// When the request was sent, in Unix milliseconds. It is refused if a later one with the same `who` has
+    /// arrived before it.
+    sent_ms: Option<u64>,
+}
+
+impl PauseRequest {
+    fn refuse_if_late(&self, operator: &Operator, who: &str) -> Result<(), OperateError> {
+        let Some(sent_ms) = self.sent_ms else { return Ok(()) };
+        if operator.control.accept_send_time(who, sent_ms) {
+            return Ok(());
+        }
+
+        Err(OperateError::not_now(format!(
+            "following a later command of {who}; if this one is new, the clocks of their machines differ: \
+             use the machine of that command or the web page, or wait five minutes"
+        )))
+    }
+}
+
+/// Starts no new hosts, helpers or searches for servers. Attempts under way end, but not between `configure`
+/// and the restart. Pausing a paused instance replaces the name and the reason.
+pub(super) async fn pause(
+    operator: Arc<Operator>,
+    request: PauseRequest,
+    reason: Reason,
+) -> Result<ChangeEffect, OperateError> {
+    request.refuse_if_late(&operator, &reason.who)?;
+
+    let Reason { who, why, is_for_all } = reason;
+    let changed = !operator.control.state().paused.is_some_and(|by| by.who == who && by.why == why);
+
+    let mut warning = None;
+    if changed {
+        let is_saved = operator.control.pause(who, why, quartermaster_runtime::clock::now().seconds()).await;
+        if !is_saved {
+            warning = Some("the pause is not saved on disk and ends when this instance restarts".to_owned());
+        }
+    }
+
+    // A pause of all instances is also stored where they share their state, for those that start later.
+    let pause = operator.control.state().paused.as_deref().cloned();
+    if is_for_all && let Err(error) = operator.rollout.pause_all(pause).await {
+        warning = Some(format!("instances that start later may not learn of the pause: {error}"));
+    }
+    Ok(ChangeEffect { warning, ..changed.into() })
+}
+
+/// Ends an operator's pause, and also the automatic one (the *brake*) that begins when too many servers don't
+/// come back from their restart.
+pub(super) async fn resume(
+    operator: Arc<Operator>,
+    request: PauseRequest,
+    reason: Reason,
+) -> Result<ChangeEffect, OperateError> {
+    request.refuse_if_late(&operator, &reason.who)?;
+
+    let was_paused = operator.control.state().paused.is_some();
+    let was_braked = operator.rollout.is_braked();
+
+    operator.control.resume().await;
+    let stored = operator.rollout.resume(reason.is_for_all).await;
+    let warning = stored
+        .err()
+        .map(|error| format!("other instances only learn of this when JetStream can be used: {error}"));
+    Ok(ChangeEffect { warning, ..(was_paused || was_braked).into() })
+}
+
+pub(super) async fn flip(
+    operator: Arc<Operator>,
+    _: NoFields,
+    reason: Reason,
+) -> Result<ChangeEffect, OperateError> {
+    // A request with a time is repeated for instances of earlier releases, which would flip the others back.
+    let request = PauseRequest { sent_ms: None };
+    // Instances may flip in different directions, so neither result is stored as an order for all.
+    let reason = Reason { is_for_all: false, ..reason };
+    if operator.control.state().paused.is_some() {
+        resume(operator, request, reason).await
+    } else {
+        pause(operator, request, reason).await
+    }
+}
