@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
-use super::deck::{Card, Kind, Subject};
+use super::deck::{Card, Kind, Layout, Subject};
 use super::files::{CANARY, DEAD_BROKER, LIFE, SHORT_LIFE, YEAR};
 use super::hazards::threatened;
 use super::machines::{Group, SPOT};
@@ -46,6 +46,19 @@ impl Kind {
     /// Whether machines that are configured now don't come up.
     pub const fn is_harmful(self) -> bool {
         matches!(self, Self::BadHelper | Self::BadData)
+    }
+
+    /// Whether its beginning or its end rightly lets another `canary` servers through.
+    pub fn releases_brakes(self, layout: Layout) -> bool {
+        match self {
+            // Another file for the CA or for `jwt_verify_cert` begins a revision.
+            Self::SignerEndsSoon | Self::SignerExpired => layout.has_certificates,
+            Self::WrongVerifyKey => true,
+            // A single instance has the only copy of its results.
+            Self::LoseDisk => !layout.is_cluster(),
+            // A pause ends with `resume`.
+            _ => self.pauses(),
+        }
     }
 
     pub const fn pauses(self) -> bool {

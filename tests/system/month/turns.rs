@@ -56,6 +56,12 @@ impl Month {
             .into_iter()
             .any(|kind| is_under_way(kind) || self.world.outages.iter().any(|outage| outage.kind == kind));
         let has_harmed = machines.all.values().any(Machine::is_harmed);
+        let releases_during_harm =
+            |first: Kind, second: Kind| first.releases_brakes(self.world.layout) && second.is_harmful();
+        let would_allow_second_canary = self.under_way.iter().any(|event| {
+            releases_during_harm(card.kind, event.card.kind)
+                || releases_during_harm(event.card.kind, card.kind)
+        });
         let has_hazard = self.under_way.iter().any(|event| event.card.kind.knowable_reason().is_some());
         let is_issuer_ending =
             [Kind::OldCa, Kind::CaEndsSoon, Kind::SignerEndsSoon].into_iter().any(is_under_way);
@@ -79,6 +85,7 @@ impl Month {
             (card.kind == Kind::LoseDisk && has_hazard, "the instances need their records"),
             (card.kind == Kind::BrokerLosesDisk && restarts_all, "it has the only copy of the records"),
             (card.kind.is_harmful() && has_harmed, "the victims of the last fault would count as its own"),
+            (would_allow_second_canary, "the brakes would be released during a harmful fault"),
             (card.kind == Kind::Reprovision && has_hazard, "the call would fail"),
             (card.kind == Kind::Reprovision && !would_gain_time, "new credentials would not last longer"),
             (card.kind == Kind::ScaleIn && machines.coming_due().next().is_none(), "no server is due"),
