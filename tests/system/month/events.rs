@@ -249,7 +249,10 @@ impl Event {
         match kind {
             Kind::Retire => operator.forget(world, tally, Group::Retiring.prefix()).await,
             Kind::HelperFails | Kind::HelperDefers => files.write("mood", ""),
-            Kind::BadData => files.set_broker_in_data(None),
+            Kind::BadData => {
+                files.set_broker_in_data(None);
+                operator.may_need_resume = world.may_be_unproven();
+            }
             Kind::BadHelper => files.set_broker_in_code(None),
             Kind::TableEmptied | Kind::RowsLost => {
                 files.change_rules(|rules| rules.missing = MissingRows::None);

@@ -284,6 +284,15 @@ impl Month {
         if may_be_paused || may_be_stopped {
             operator.forget_dead(world, tally).await;
         }
+
+        // Machines that got bad data are back in provisioning mode, but count as lost until they are tried again.
+        if world.machines.healthy().all(|(_, machine)| machine.is_done()) {
+            operator.may_need_resume = false;
+        }
+        let is_braked = accounts.values().any(|account| account.fires(BRAKED));
+        if operator.may_need_resume && is_braked && (waits || is_late) {
+            operator.order(world, tally, &["resume"]).await;
+        }
     }
 
     fn is_led(&self) -> bool {

@@ -39,6 +39,8 @@ enum RunState {
 pub struct Operator {
     /// No outage is under way and all instances are ready, so a command has to succeed.
     pub is_steady: bool,
+    /// It has corrected bad data, which begins no revision, and no probe may come to end the pause.
+    pub may_need_resume: bool,
     run_state: RunState,
     pub forgotten: BTreeSet<String>,
     /// Machines that `forget` has named while an instance was configuring or restarting them.
@@ -83,7 +85,7 @@ impl Operator {
         matches!(self.run_state, RunState::Working)
     }
 
-    /// Begins or ends the operator's own pause. Nothing else runs `resume`.
+    /// Begins or ends the operator's own pause.
     pub async fn set_pause(&mut self, world: &mut World, tally: &mut Tally, wants_pause: bool) {
         let is_due = match self.run_state {
             RunState::Working => wants_pause,

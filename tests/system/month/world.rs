@@ -145,6 +145,12 @@ impl World {
         at_ms < lost_ms || configured.any(|request| (lost_ms..at_ms).contains(&request.at_ms))
     }
 
+    /// Whether the revision may have too few results for probes. A single instance loses them with its disk, and
+    /// another policy is another revision.
+    pub const fn may_be_unproven(&self) -> bool {
+        self.lost_state.is_some() || self.files.rules.former_admins > 0
+    }
+
     /// Whether this database server has another policy than the rules give.
     pub fn is_outdated(&self, name: &str) -> bool {
         self.machines.admin_policy(name) != self.files.rules.admin_policy()
