@@ -287,6 +287,8 @@ fn helper_file(helper: &HelperCommand) -> PathBuf {
 
 #[cfg(test)]
 mod tests {
+    use quartermaster_actors::vault::{CertificateSettings, LocalCa};
+
     use super::*;
 
     #[test]
@@ -309,5 +311,29 @@ mod tests {
         assert_ne!(first, RevisionDigest::new(&Config { choria_insecure: true, ..config }).current());
         std::fs::write(script, "corrected").unwrap();
         assert_ne!(first, current());
+    }
+
+    #[test]
+    fn replaced_key_file_begins_a_revision() {
+        let folder = tempfile::tempdir().unwrap();
+        let signer = folder.path().join("signer.pem");
+        let verifier = folder.path().join("verifier.pem");
+        std::fs::write(&signer, "old").unwrap();
+        std::fs::write(&verifier, "old").unwrap();
+
+        let mut config = Config::default();
+        let ca = LocalCa { certificate: signer.clone(), ..LocalCa::default() };
+        config.vault.certificates = Some(CertificateSettings { ca: Some(ca), ..Default::default() });
+        config.vault.jwt_verify_cert = Some(verifier.to_str().unwrap().to_owned());
+        let digest = RevisionDigest::new(&config);
+        let first = digest.current();
+
+        for file in [signer, verifier] {
+            std::fs::write(&file, "replaced").unwrap();
+            assert_ne!(digest.current(), first, "{}", file.display());
+
+            std::fs::write(&file, "old").unwrap();
+            assert_eq!(digest.current(), first, "{}", file.display());
+        }
     }
 }
