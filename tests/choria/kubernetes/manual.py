@@ -148,11 +148,23 @@ def check_only_warns_of_page():
     assert [(fault["severity"], fault["key"]) for fault in faults] == [("warning", "listen")], faults
 
 
+def delete_pods(names):
+    """Returns when they have ended. kubectl 1.34 may wait for a pod's successor instead, and never return."""
+
+    def ids():
+        pods = [pod["metadata"] for pod in get("pods")["items"]]
+        return {pod["uid"] for pod in pods if pod["name"] in names}
+
+    old = ids()
+    run("kubectl delete pod --wait=false " + " ".join(names))
+    wait_for(f"the end of {names}", lambda: old.isdisjoint(ids()))
+
+
 def each_replica_renews():
     for pod in PODS:
         # The other two can't return while the node takes no pods.
         run("kubectl cordon node")
-        run("kubectl delete pod " + " ".join(set(PODS) - {pod}))
+        delete_pods(set(PODS) - {pod})
 
         before = [server.credential() for server in servers]
         quartermaster("reprovision --all --wait --why test", pod)
