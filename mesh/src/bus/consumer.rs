@@ -3,6 +3,8 @@
 //!
 //! A watcher first gets a *snapshot*, the last entry of each subject, and then the changes. The broker
 //! numbers its deliveries and sends heartbeats while it is idle, so a gap or a silence shows that something
+//! was missed.
+//!
 //! A machine that has *joined* got its login from `serve`, the mesh's central service. It reads through that
 //! service instead (`relay`), and only falls back to a consumer.
 
@@ -145,12 +147,12 @@ async fn begin(
     fixed_name: fn(&Account) -> String,
     policy: DeliverPolicy,
 ) -> Result<OpenConsumer, ConsumerError> {
-    let may_choose_names = matches!(bus.account(), Account::Controller | Account::Service | Account::State);
+    let may_choose_names = bus.account().manages_streams();
     if !may_choose_names {
         return begin_named(bus, target, fixed_name(bus.account()), policy).await;
     }
 
-    let attempts = if bus.client().server_info().cluster.is_some() { CLUSTER_ATTEMPTS } else { 1 };
+    let attempts = if bus.is_clustered() { CLUSTER_ATTEMPTS } else { 1 };
     let attempt = |number| async move {
         if number > 0 {
             tokio::time::sleep(NEXT_ATTEMPT * number).await;

@@ -15,7 +15,7 @@ use quartermaster_runtime::clock::now;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::bus::request::{refused, repeat_if_lost, stream};
-use crate::bus::{BrokerError, Bus, ConsumerError, DeliverPolicy, StreamEntry, StreamFilter, read_all};
+use crate::bus::{BrokerError, Bus, ConsumerError, StreamEntry, StreamFilter, read_current};
 use crate::error::MeshError;
 use crate::format;
 use crate::signer::SigningNkey;
@@ -81,7 +81,7 @@ pub async fn read_entries(bus: &Bus, bucket: &str, keys: &str) -> Result<Vec<Buc
 
 async fn read_matching(bus: &Bus, bucket: &str, keys: &str) -> Result<Vec<BucketEntry>, BrokerError> {
     let target = StreamFilter::bucket(bucket, keys);
-    let found = read_all(bus, &target, DeliverPolicy::LastPerSubject, u64::MAX, MAX_READ).await;
+    let found = read_current(bus, &target, MAX_READ).await;
     let mut found = found.map_err(|error| match error {
         ConsumerError::NoStream => BrokerError::NoStream(format!("bucket {bucket}")),
         ConsumerError::Unreadable => BrokerError::NoAnswer(format!("reading {bucket}")),

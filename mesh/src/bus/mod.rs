@@ -12,6 +12,7 @@ pub(crate) mod backoff;
 pub mod bucket;
 mod consumer;
 mod credentials;
+mod current;
 pub mod entries;
 mod error;
 mod feed;
@@ -30,6 +31,7 @@ pub(crate) use consumer::{ConsumerError, read_all};
 pub use consumer::{StreamEntry, StreamEvent, StreamFilter, watch};
 pub use credentials::Credentials;
 pub(crate) use credentials::CredentialsError;
+pub(crate) use current::read_current;
 pub(crate) use error::BrokerError;
 pub(crate) use feed::MachineFeed;
 
@@ -332,6 +334,11 @@ impl Bus {
 
     pub fn is_connected(&self) -> bool {
         self.client.connection_state() == State::Connected
+    }
+
+    /// Whether the broker of the latest connection is part of a cluster.
+    fn is_clustered(&self) -> bool {
+        self.client().server_info().cluster.is_some()
     }
 
     /// Keeps a gauge at 1 while there is a connection. Never ends.

@@ -17,7 +17,7 @@ use time::format_description::well_known::Rfc3339;
 use uuid::Uuid;
 
 use crate::bus::entries::publish;
-use crate::bus::{Bus, ConsumerError, DeliverPolicy, StreamFilter, read_all};
+use crate::bus::{Bus, ConsumerError, StreamFilter, read_current};
 use crate::error::MeshError;
 use crate::files::archive;
 use crate::files::archive::{MAX_FETCHED, Templates};
@@ -138,7 +138,7 @@ fn info_subject(name: &str) -> String {
 async fn info(bus: &Bus, info_subject: &str) -> Result<Option<ObjectInfo>, MeshError> {
     let stream = format!("OBJ_{}", key::TEMPLATES);
     let target = StreamFilter { stream, filter: info_subject.to_owned(), is_bucket: false };
-    let found = read_all(bus, &target, DeliverPolicy::LastPerSubject, 1, MAX_INFO).await;
+    let found = read_current(bus, &target, MAX_INFO).await;
     let found = found.map_err(|error| match error {
         ConsumerError::NoStream => MeshError::NoStream(format!("object store {}", key::TEMPLATES)),
         _ => MeshError::NoAnswer(format!("reading {}", key::TEMPLATES)),

@@ -281,6 +281,11 @@ impl Account {
         }
     }
 
+    /// Whether it may use all of JetStream's API, as operators and `serve` do.
+    pub(crate) const fn manages_streams(&self) -> bool {
+        matches!(self, Self::Controller | Self::Service | Self::State)
+    }
+
     /// The permissions on a machine that has joined: it follows only its own part of [`key::MACHINES`]. The
     /// client of a machine with a provider may also read all assignments.
     pub(crate) fn joined_grant(&self, has_provider: bool) -> Grant {

@@ -35,6 +35,7 @@ mod places;
 mod preview;
 mod reading;
 mod released;
+mod replicas;
 mod restored;
 mod revisions;
 mod rights;
