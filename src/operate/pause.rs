@@ -87,7 +87,7 @@ pub(super) async fn flip(
     _: NoFields,
     reason: Reason,
 ) -> Result<ChangeEffect, OperateError> {
-    // A request with a time is repeated for instances of earlier releases, which would flip the others back.
+    // Two flips give the same state in either order, so the time of sending doesn't matter.
     let request = PauseRequest { sent_ms: None };
     // Instances may flip in different directions, so neither result is stored as an order for all.
     let reason = Reason { is_for_all: false, ..reason };

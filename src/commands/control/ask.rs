@@ -216,7 +216,7 @@ impl<'a> Instances<'a> {
     }
 
     /// Like [`Self::ask`], but says when the request was sent, so that a late delivery can't undo a newer
-    /// command. Instances of earlier releases refuse that field, so the request is repeated without it.
+    /// command. Instances of earlier releases refuse that field, so they are asked again without it.
     pub async fn ask_with_time(
         &self,
         verb: &'static str,
@@ -225,22 +225,33 @@ impl<'a> Instances<'a> {
         let mut timed = fields.clone();
         timed.insert(SENT_MS.to_owned(), quartermaster_runtime::clock::unix_ms().into());
 
-        let replies = self.ask(verb, timed).await?;
-        if !replies.replies.iter().any(InstanceReply::refuses_send_time) {
-            return Ok(replies);
+        let mut result = self.ask(verb, timed).await?;
+        let (old, new): (Vec<_>, Vec<_>) =
+            result.replies.into_iter().partition(InstanceReply::refuses_send_time);
+
+        // Only a request to all is stored for instances that start later, and none has followed one yet.
+        let are_all_old = new.is_empty() && !old.is_empty();
+        if are_all_old {
+            let mut repeated = self.ask(verb, fields).await?;
+            for InstanceReply { instance, .. } in old {
+                if !has_replied(&repeated.replies, &instance) && !repeated.silent.contains(&instance) {
+                    repeated.silent.push(instance);
+                }
+            }
+            return Ok(repeated);
         }
 
-        // An instance that has followed the first request has nothing to do now, so its first reply counts.
-        let mut repeated = self.ask(verb, fields).await?;
-        for first in replies.replies {
-            match repeated.replies.iter_mut().find(|reply| reply.instance == first.instance) {
-                Some(second) if first.body.is_ok() => *second = first,
-                Some(_) => {}
-                None if repeated.silent.contains(&first.instance) => {}
-                None => repeated.silent.push(first.instance),
+        // The newer instances must not get the repeat, because they would follow it however late it is.
+        result.replies = new;
+        for InstanceReply { instance, .. } in old {
+            match self.request(Some(&instance), verb, fields.clone(), self.access.timeout).await {
+                Ok(repeated) => result.replies.extend(repeated.replies),
+                Err(_) => result.silent.push(instance),
             }
         }
-        Ok(repeated)
+
+        result.replies.sort_by(|a, b| a.instance.cmp(&b.instance));
+        Ok(result)
     }
 
     /// Asks one instance, which may need `extra` time. The error is a message for users.
