@@ -1,9 +1,12 @@
 //! Changes to the keys and brokers of a running mesh.
 
+use futures::StreamExt as _;
 use quartermaster_lab::mesh::fleet::EmulatedMachines;
-use quartermaster_mesh::wire::rollout::{HealthRequest, MachineAnswer};
+use quartermaster_mesh::bus::entries::read_entries;
+use quartermaster_mesh::wire::key::{CONFIG, MEMBERS, kv_subject};
+use quartermaster_mesh::wire::rollout::{HealthRequest, MachineAnswer, ModuleHealth, ProgramHealth};
 use quartermaster_testkit::authority::Authority;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::support::{Fleet, Ready, Team};
 
@@ -122,4 +125,44 @@ async fn a_removed_machine_that_joins_an_empty_broker_is_cut_off_again() {
     let accounts =
         async || team.ok("vault keys").await.lines().map(|line| line[..16].to_owned()).collect::<Vec<_>>();
     Fleet::until(vec!["provisioner.web2".to_owned()], accounts).await;
+}
+
+#[tokio::test]
+async fn rollout_skips_machine_removed_in_its_turn() {
+    let team = Team::running("").await;
+    team.write_app("site", "${config:title}", json!({"max_parallel": 1, "min_healthy_time": "0s"}));
+    team.write_site("web[1-2]", "first");
+    team.ok("apply site").await;
+    let web2 = team.machines("web2", "first").await;
+    team.ok(&format!("join --dir web1 < {}", team.ok("invite web1").await)).await;
+
+    let login = async_nats::ConnectOptions::with_credentials_file(team.at("web1/provisioner-broker")).await;
+    let web1 = login.unwrap().connect(team.servers()).await.unwrap();
+    let mut requests = web1.subscribe("prov.health.web1").await.unwrap();
+    let connections = team.broker().service().connect(false).await.unwrap();
+    let healthy = serde_json::to_vec(&ModuleHealth::Applied(ProgramHealth::default())).unwrap();
+
+    // The first step of `remove` happens when the rollout announces the change to the machine.
+    let answer_as_web1 = async {
+        while let Some(request) = requests.next().await {
+            if serde_json::from_slice::<HealthRequest>(&request.payload).is_ok_and(|asked| asked.hold) {
+                let mark = kv_subject(MEMBERS, "removed.web1");
+                connections.state.client().request(mark, "true".into()).await.unwrap();
+            }
+            web1.publish(request.reply.unwrap(), healthy.clone().into()).await.unwrap();
+        }
+    };
+    let roll_out = async {
+        team.ok("config set @web app title second").await;
+        team.ok("rollout status app --watch").await;
+    };
+    tokio::select! {
+        () = roll_out => {}
+        () = answer_as_web1 => panic!("web1 has lost its subscription"),
+    }
+
+    assert_eq!(web2.files(), ["second"]);
+    let titles = read_entries(&connections.mesh, CONFIG, "web1.app.title").await.unwrap();
+    let title = String::from_utf8_lossy(titles[0].value.as_ref().unwrap());
+    assert!(title.contains("first"), "{title}");
 }

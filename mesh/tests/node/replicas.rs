@@ -36,8 +36,10 @@ async fn reads_are_whole_on_every_broker() {
     team.wait_for(Ready::FailedOver).await;
     team.kill("serve");
 
-    // The broker needs some time for the large entries, and gets the one that matters last.
     let bus = team.broker().service().connect(false).await.unwrap().state;
+    assert!(read_entries(&bus, MEMBERS, "removed.*").await.unwrap().is_empty());
+
+    // The broker needs some time for the large entries, and gets the one that matters last.
     for number in 0..200 {
         put(&bus, &format!("filler.{number}"), 256 * 1024).await;
     }

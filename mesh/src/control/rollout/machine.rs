@@ -12,9 +12,10 @@ use async_nats::Request;
 
 use super::phase::RolloutPhase;
 use crate::bus::Bus;
+use crate::bus::entries::get;
 use crate::control::state::{
     MachineDelivery, ModuleRevisions, ModuleRolloutState, PLAN, Progress, Scope, Side, activate_batches,
-    read_module, read_plan, write_differences,
+    read_module, read_plan, removed_key, write_differences,
 };
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
@@ -48,6 +49,12 @@ impl RolloutPhase {
         // The state is read after the entries, so that a suspended worker can't overwrite a rollback: an
         // earlier one shows in the state, and a later one changes the entries, so that the write conflicts.
         let snapshot = self.current().await?.ok_or_else(|| MeshError::Changed("the rollout".to_owned()))?;
+
+        // The worker only learns of a removal with its next roll call, which then ends this step.
+        let (removal, _) = get(&self.connections.state, key::MEMBERS, &removed_key(&node)).await?;
+        if removal.is_some() {
+            return Err(MeshError::Changed(format!("the machine {node}")));
+        }
 
         let plan = revisions.target.plan_of(&node).and_then(|id| read_plan(revisions.text(id)));
         let mut expected = self.expected_entries(&node, side);
