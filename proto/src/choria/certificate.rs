@@ -11,7 +11,7 @@ use super::trust::signature::has_signed;
 
 /// The label of PEM blocks.
 pub const CERTIFICATE: &str = "CERTIFICATE";
-/// Maximum number of certificates between one and its root.
+/// Maximum number of certificates in a chain, without its root.
 const MAX_CHAIN: usize = 8;
 
 /// The decoded contents of the PEM blocks with this label.
@@ -103,9 +103,11 @@ pub fn request_key(csr: &str) -> Option<Vec<u8>> {
     Some(request.certification_request_info.subject_pki.raw.to_vec())
 }
 
-/// Whether the first certificate of `chain` is one of `roots`, or leads to one through the others, all valid
-/// at `now` in Unix seconds. It finds mistakes and decides on no access: a signature of an unknown kind
-/// counts as good. [`super::trust::verify`] says whether Choria accepts the certificate.
+/// Whether the first certificate of `chain` is one of `roots`, or leads to one through the others. No issuer
+/// may have expired at `now`, in Unix seconds; other dates are not checked.
+///
+/// It finds mistakes and decides on no access: a signature of an unknown kind counts as good.
+/// [`super::trust::verify`] says whether Choria accepts the certificate.
 pub fn leads_to(chain: &[Vec<u8>], roots: &[Vec<u8>], now: i64) -> bool {
     let [chain, roots] =
         [chain, roots].map(|all| all.iter().filter_map(|der| parse(der)).collect::<Vec<_>>());

@@ -29,7 +29,7 @@ impl fmt::Debug for KeyPair {
 }
 
 impl KeyPair {
-    /// Creates a key pair from 32 random bytes, which are wiped.
+    /// Creates a key pair from 32 random bytes. A caller that keeps a copy of them must wipe it.
     pub fn generate(mut random: [u8; 32]) -> Self {
         let secret = StaticSecret::from(random);
         random.zeroize();

@@ -134,7 +134,7 @@ impl Queue {
     }
 
     /// The server to remove when another one that has answered needs its place: a pending one, the last one
-    /// known only from a startup event, otherwise the last one that answered only earlier discoveries.
+    /// known only from a startup event, otherwise the last one that has waited since an earlier discovery.
     pub fn least(&self) -> Option<&Identity> {
         let last = |priority, below| {
             let positions = QueuePosition(priority, 0)..QueuePosition(priority, below);
@@ -146,7 +146,7 @@ impl Queue {
             .or_else(|| last(Priority::Answered, self.discovery.first))
     }
 
-    /// The server of each priority that has waited longest.
+    /// The server of each priority that has waited longest, except for the pending ones.
     pub fn oldest(&self) -> impl Iterator<Item = &Identity> {
         let priorities = [
             Priority::Unfinished,

@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::rollout::Percent;
 
-/// A certificate that expires at most this many seconds before its CA counts as cut short by it.
+/// A certificate that expires at most this many seconds before its CA counts as cut short by it. The
+/// gap is also limited to a tenth of its life.
 const MAX_GAP_TO_CA: i64 = 600;
 
 /// What is known of a server's token or certificate. Contains no secret. Times are Unix seconds.

@@ -3,7 +3,7 @@
 //! An [`Insertion`] is a value from `${…}` with the text before and after it, and is *whole* if that text is
 //! blank. A whole value from the site, such as one of its inventory, is *meant as syntax*; one that a server
 //! reports never is. Only the site's values and the server's host name *may have dots* where these are
-//! syntax.
+//! syntax, unless the value is a whole subject.
 
 use quartermaster_providers::steps::{Insertion, InsertionProblem, InsertionResult};
 

@@ -54,7 +54,8 @@ fn stalled_since(snapshot: &Snapshot, state: ModuleRolloutState, progress: &Prog
 }
 
 impl RolloutView {
-    /// The rollout of a module with this ID, or else its last one. Only the last one has its machines.
+    /// The rollout of a module with this ID, or its last one if no ID is given. Only the last one has its
+    /// machines.
     pub async fn load(
         store: &StateStore,
         snapshot: &Snapshot,

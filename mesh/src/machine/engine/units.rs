@@ -155,8 +155,8 @@ impl UnitManager {
         self.systemctl(&["daemon-reload"], None).await.map(drop)
     }
 
-    /// Restarts or reloads the unit. A stopped one is only started with `start`; it reads its files when it
-    /// starts anyway.
+    /// Restarts or reloads the unit. A stopped one is only started with `start`, or if an earlier change has
+    /// broken it; it reads its files when it starts anyway.
     pub async fn notify(&self, unit: &str, is_restart: bool, start: bool) -> Result<(), ActionError> {
         self.require_systemd()?;
 
