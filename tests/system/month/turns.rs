@@ -5,7 +5,7 @@ use std::time::Instant;
 use super::account::NOT_DURABLE;
 use super::deck::{Card, Kind, Subject};
 use super::events::Event;
-use super::files::DUE_FROM;
+use super::files::{CANARY, DUE_FROM};
 use super::machines::{Group, Machine, SPOT};
 use super::{Month, hazards};
 use crate::support::proxy::now_ms;
@@ -31,6 +31,16 @@ impl Month {
         let mut requests =
             world.machines.healthy().filter_map(|(_, machine)| machine.record.configured.last());
         requests.any(|request| request.at_ms > world.files.ca_replaced)
+    }
+
+    /// Machines that lose power during `configure` keep their slots for two minutes. A new revision then has
+    /// no room for the two victims that it takes to pause it.
+    fn are_slots_blocked(&self) -> bool {
+        self.accounts.values().any(|account| {
+            let used = account.status["rollout"]["unconfirmed"].as_u64().unwrap_or_default();
+            let mut dead = self.world.machines.all.iter().filter(|(_, machine)| machine.is_dead());
+            used + 2 > CANARY as u64 && dead.any(|(name, _)| account.is_committed_to(name))
+        })
     }
 
     /// Why this card can't be played yet.
@@ -79,6 +89,7 @@ impl Month {
             (card.kind.subject() == Subject::Instance && is_unsaved, "a journal is only in memory"),
             (card.kind.needs_work() && !self.is_clear(), "the instances don't work"),
             (card.kind.needs_work() && has_queue, "servers are still in the queue"),
+            (card.kind == Kind::BadHelper && self.are_slots_blocked(), "dead machines hold the slots"),
             (card.kind.is_story() && !self.is_calm(), "renewal has other work"),
             (card.kind.is_latent() && !has_victim, "its servers are about to be called back"),
             (is_fault && is_under_way(Kind::OtherHostKey), "the operator still has to accept a key"),
