@@ -87,7 +87,7 @@ pub(super) async fn flip(
     _: NoFields,
     reason: Reason,
 ) -> Result<ChangeEffect, OperateError> {
-    // Two flips give the same state in either order, so the time of sending doesn't matter.
+    // A flip has no time of sending, so it is followed even if it arrives after a newer command.
     let request = PauseRequest { sent_ms: None };
     // Instances may flip in different directions, so neither result is stored as an order for all.
     let reason = Reason { is_for_all: false, ..reason };

@@ -23,7 +23,7 @@ use crate::app::operators::{OperatorKey, REPLIES};
 use crate::app::responder::{ErrorBody, ErrorReply};
 use crate::app::{ControlClient, Route};
 use crate::config::Config;
-use crate::operate::{HOSTS_PER_MESSAGE, RequestFields, SENT_MS};
+use crate::operate::{HOSTS_PER_MESSAGE, RequestFields};
 
 /// Without a new reply for this long, and with a reply from every known instance, the request is complete. A
 /// long timeout extends it, for instances that are too slow to become known in this time.
@@ -61,12 +61,6 @@ impl InstanceReply {
     /// True if the instance has left a `reprovision` to the one that calls servers back.
     fn is_without_plan(&self) -> bool {
         self.body.as_ref().is_ok_and(|body| !body.get("reprovision").is_some_and(Value::is_object))
-    }
-
-    /// True if the instance doesn't know the field with the time of sending.
-    fn refuses_send_time(&self) -> bool {
-        let pointer = format!("/{SENT_MS}");
-        self.body.as_ref().is_err_and(|error| error.at.as_ref() == Some(&pointer))
     }
 
     /// True if the instance doesn't know the requested host.
@@ -215,45 +209,6 @@ impl<'a> Instances<'a> {
         Ok(replies)
     }
 
-    /// Like [`Self::ask`], but says when the request was sent, so that a late delivery can't undo a newer
-    /// command. Instances of earlier releases refuse that field, so they are asked again without it.
-    pub async fn ask_with_time(
-        &self,
-        verb: &'static str,
-        fields: RequestFields,
-    ) -> Result<InstanceReplies, AskFault> {
-        let mut timed = fields.clone();
-        timed.insert(SENT_MS.to_owned(), quartermaster_runtime::clock::unix_ms().into());
-
-        let mut result = self.ask(verb, timed).await?;
-        let (old, new): (Vec<_>, Vec<_>) =
-            result.replies.into_iter().partition(InstanceReply::refuses_send_time);
-
-        // Only a request to all is stored for instances that start later, and none has followed one yet.
-        let are_all_old = new.is_empty() && !old.is_empty();
-        if are_all_old {
-            let mut repeated = self.ask(verb, fields).await?;
-            for InstanceReply { instance, .. } in old {
-                if !has_replied(&repeated.replies, &instance) && !repeated.silent.contains(&instance) {
-                    repeated.silent.push(instance);
-                }
-            }
-            return Ok(repeated);
-        }
-
-        // The newer instances must not get the repeat, because they would follow it however late it is.
-        result.replies = new;
-        for InstanceReply { instance, .. } in old {
-            match self.request(Some(&instance), verb, fields.clone(), self.access.timeout).await {
-                Ok(repeated) => result.replies.extend(repeated.replies),
-                Err(_) => result.silent.push(instance),
-            }
-        }
-
-        result.replies.sort_by(|a, b| a.instance.cmp(&b.instance));
-        Ok(result)
-    }
-
     /// Asks one instance, which may need `extra` time. The error is a message for users.
     pub async fn ask_one<T: DeserializeOwned>(
         &self,
@@ -275,7 +230,7 @@ impl<'a> Instances<'a> {
     /// Sends a request to one instance, or to all, and collects the replies. A request to all instances is
     /// accompanied by a ping, which shows which instances exist. So slow instances are waited for, and those
     /// that don't reply are reported.
-    async fn request(
+    pub(super) async fn request(
         &self,
         instance: Option<&str>,
         verb: &str,
@@ -412,7 +367,7 @@ fn listed(page: &Value) -> &[Value] {
     page.get("hosts").and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default()
 }
 
-fn has_replied(replies: &[InstanceReply], instance: &str) -> bool {
+pub(super) fn has_replied(replies: &[InstanceReply], instance: &str) -> bool {
     replies.iter().any(|reply| reply.instance == instance)
 }
 

@@ -14,6 +14,7 @@ mod reprovision;
 mod route;
 mod show;
 mod status;
+mod timed;
 mod verdict;
 mod watch;
 

@@ -102,3 +102,23 @@ async fn old_cluster_is_paused_as_a_whole() {
 
     assert_eq!(old.await.unwrap(), "quartermaster.pause");
 }
+
+#[tokio::test]
+async fn repeat_does_not_hide_a_silent_instance() {
+    let site = Site::new();
+    let client = client(&site).await;
+    let _old = old_instance(&client).await;
+
+    // This instance answers the first ping, and nothing after it.
+    let mut pings = client.subscribe("quartermaster.ping").await.unwrap();
+    client.flush().await.unwrap();
+    let stuck = client.clone();
+    tokio::spawn(async move {
+        let inbox = pings.next().await.unwrap().reply.unwrap();
+        stuck.publish(inbox, r#"{"instance": "stuck.example.net"}"#.into()).await.unwrap();
+    });
+    let ran = verb(&["pause", "--why=a move", "--timeout=20s", "--server", &site.broker.url()]).await;
+
+    assert_eq!(ran.code, Some(1), "{ran:?}");
+    assert!(format!("{ran:?}").contains("stuck.example.net"), "{ran:?}");
+}
