@@ -195,6 +195,15 @@ pub fn hand(seed: u64) -> VecDeque<Card> {
     hand.into()
 }
 
+/// Events that excuse no statement, for a month whose outages have left too few to judge. With one instance,
+/// a few long outages while the fleet is large can cause that.
+pub fn spare_cards(seed: u64) -> [Card; 2] {
+    let mut random = Xoshiro256PlusPlus::seed_from_u64(seed);
+    let lasts = Duration::from_secs(14);
+
+    [Kind::Pause, Kind::PowerCut].map(|kind| Card { lasts, ..card(kind, &mut random) })
+}
+
 fn card(kind: Kind, random: &mut Xoshiro256PlusPlus) -> Card {
     let seconds = match kind {
         Kind::OldCa => 60..80,

@@ -26,7 +26,7 @@ use futures::FutureExt as _;
 use tokio::time::sleep;
 
 use self::account::{Account, Accounts, BRAKED, ask_all};
-use self::deck::{Card, Kind, Layout, hand};
+use self::deck::{Card, Kind, Layout, hand, spare_cards};
 use self::events::Event;
 use self::files::{CANARY, OVERDUE_AT};
 use self::judge::Judge;
@@ -71,16 +71,15 @@ impl Month {
             self.expect_good_verdict().await;
         }
 
-        for card in cards {
-            let earliest = Instant::now() + card.gap;
-            let what = format!("the turn of {:?}", card.kind);
-            self.wait(&what, |month| month.obstacle(card, earliest).map(str::to_owned)).await;
-            self.play(card).await;
+        self.play_all(cards).await;
+        for card in spare_cards(seed) {
+            if !self.has_judged_enough() {
+                let judged = self.judge.during_events.percent();
+                self.world.tell(&format!("only {judged} % were judged, so a spare event follows"));
+                self.play_all([card]).await;
+            }
         }
-        self.wait("the end of the events", |month| {
-            month.under_way.first().map(|event| format!("{:?} goes on", event.card.kind))
-        })
-        .await;
+
         self.wait("the instances", |month| (!month.is_clear()).then(|| "no work".to_owned())).await;
         self.wait("the fleet", Self::unfinished).await;
         self.world.tell("the fleet has recovered");
@@ -91,7 +90,26 @@ impl Month {
         let mut idle = self.tally.idle_checks();
         idle.retain(|check| has_occasion(*check, seed));
         assert_eq!(idle, [], "these checks never judged");
-        assert!(self.judge.during_events.percent() >= MIN_JUDGED, "too much was excused");
+        assert!(self.has_judged_enough(), "too much was excused");
+    }
+
+    fn has_judged_enough(&self) -> bool {
+        self.judge.during_events.percent() >= MIN_JUDGED
+    }
+
+    /// Plays each card in its turn, and waits until all events have ended.
+    async fn play_all(&mut self, cards: impl IntoIterator<Item = Card>) {
+        for card in cards {
+            let earliest = Instant::now() + card.gap;
+            let what = format!("the turn of {:?}", card.kind);
+            self.wait(&what, |month| month.obstacle(card, earliest).map(str::to_owned)).await;
+            self.play(card).await;
+        }
+
+        self.wait("the end of the events", |month| {
+            month.under_way.first().map(|event| format!("{:?} goes on", event.card.kind))
+        })
+        .await;
     }
 
     async fn play(&mut self, card: Card) {
