@@ -30,7 +30,8 @@ fn package() -> TempDir {
     fs::create_dir(folder.path().join(".config")).unwrap();
     let (before, filter) = settings.split_once("default-filter = '''").unwrap();
     let settings = format!("{before}{}", filter.split_once("'''").unwrap().1);
-    write(".config/nextest.toml", settings.split("\n[[").next().unwrap());
+    let defaults = settings.split("\n[[").next().unwrap();
+    write(".config/nextest.toml", &format!("{defaults}\n[profile.long]\n"));
     folder
 }
 
@@ -72,6 +73,20 @@ fn last_lines_repeat_the_panic() {
         let (_, printed) = run(&package, &[test], "");
         assert!(printed.contains(&format!("small {test} panicked at lib.rs:")), "{printed}");
         assert!(printed.contains(&format!("{cause}\n\n1 failed:")), "{printed}");
+    }
+}
+
+#[test]
+fn long_run_shows_failures_before_its_report() {
+    require::programs(&["python3"]);
+    require::fetched("nextest");
+    let package = package();
+
+    for (profile, is_shown) in [("long", true), ("default", false)] {
+        let (_, printed) = run(&package, &["broken", "--profile", profile], "");
+
+        let (progress, _) = printed.split_once("--- small broken ---").unwrap();
+        assert_eq!(progress.contains("it only says so"), is_shown, "{printed}");
     }
 }
 
