@@ -45,6 +45,8 @@ pub struct Operator {
     pub forgotten: BTreeSet<String>,
     /// Machines that `forget` has named while an instance was configuring or restarting them.
     left_out: BTreeSet<String>,
+    /// Machines that an instance was configuring or restarting at the last visit.
+    committed: BTreeSet<String>,
     /// Servers that are to be called back, and how often that had happened before.
     pub requested: BTreeMap<String, u32>,
     /// The host key of the server for whose name it has accepted another one.
@@ -128,8 +130,15 @@ impl Operator {
         if self.order(world, tally, &["forget", &format!("{prefix}*")]).await.is_none() {
             return;
         }
-        let named = world.machines.all.keys().filter(|name| name.starts_with(prefix));
-        self.forgotten.extend(named.cloned());
+
+        for name in world.machines.all.keys().filter(|name| name.starts_with(prefix)) {
+            // Its restart may end before the next visit, which then can't show why it was left out.
+            if self.committed.contains(name) {
+                self.left_out.insert(name.clone());
+            } else {
+                self.forgotten.insert(name.clone());
+            }
+        }
     }
 
     /// Whether this instance need not say what has become of a machine. If one instance has left it out of
@@ -229,6 +238,9 @@ impl Operator {
 
     /// Compares the model with what the instances say and do. `can_renew`: no event is in the way.
     pub fn judge(&mut self, world: &World, tally: &mut Tally, accounts: &Accounts, can_renew: bool) {
+        let is_committed = |name: &&String| accounts.values().any(|account| account.is_committed_to(name));
+        self.committed = world.machines.all.keys().filter(is_committed).cloned().collect();
+
         // An order may have reached only the other side of a partition.
         let is_split = world.outages.iter().any(|outage| outage.kind == Kind::BrokerCutOff);
         for (instance, account) in
