@@ -1,6 +1,6 @@
 //! When the next card may be played.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::account::NOT_DURABLE;
 use super::deck::{Card, Kind, Subject};
@@ -12,6 +12,8 @@ use crate::support::proxy::now_ms;
 
 /// No further fault begins while a server has used more of its life, so events alone make none expire.
 const CATCH_UP_AT: i64 = 55;
+/// For this long after a server is switched off, instances may be interrupted before they have noticed it.
+const INTERRUPT_WITHIN: Duration = Duration::from_secs(25);
 
 impl Month {
     /// Whether a request for any server would be carried out at once.
@@ -41,6 +43,18 @@ impl Month {
             let mut dead = self.world.machines.all.iter().filter(|(_, machine)| machine.is_dead());
             used + 2 > CANARY as u64 && dead.any(|(name, _)| account.is_committed_to(name))
         })
+    }
+
+    /// An instance counts a server's silence anew after each start, so a series of restarts could keep it
+    /// from ever finding the server absent.
+    fn awaits_absence(&self) -> bool {
+        let machines = self.world.machines.all.iter();
+        let gone =
+            machines.filter(|(_, machine)| machine.is_dead() && machine.since.elapsed() > INTERRUPT_WITHIN);
+        let mut listed =
+            gone.flat_map(|(name, _)| self.accounts.values().filter_map(|account| account.host(name)));
+
+        listed.any(|host| host["state"] == "serving")
     }
 
     /// Why this card can't be played yet.
@@ -87,6 +101,7 @@ impl Month {
             (is_fault && is_behind, "renewal has not caught up"),
             (card.kind.subject() == Subject::Broker && is_recovering, "a broker has just returned"),
             (card.kind.subject() == Subject::Instance && is_unsaved, "a journal is only in memory"),
+            (card.kind.subject() == Subject::Instance && self.awaits_absence(), "a server is not absent yet"),
             (card.kind.needs_work() && !self.is_clear(), "the instances don't work"),
             (card.kind.needs_work() && has_queue, "servers are still in the queue"),
             (card.kind == Kind::BadHelper && self.are_slots_blocked(), "dead machines hold the slots"),
