@@ -24,8 +24,8 @@ impl Instances<'_> {
         }
     }
 
-    /// Instances that start later only learn of a command that was addressed to all. Nobody has accepted the
-    /// first request, so the repeat must have the same address.
+    /// Instances that start later only learn of a command that was addressed to all. None is known to have
+    /// accepted the first request, so the repeat goes to all of its recipients.
     async fn repeat_for_all(
         &self,
         verb: &'static str,

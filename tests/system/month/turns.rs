@@ -12,7 +12,7 @@ use crate::support::proxy::now_ms;
 
 /// No further fault begins while a server has used more of its life, so events alone make none expire.
 const CATCH_UP_AT: i64 = 55;
-/// For this long after a server is switched off, instances may be interrupted before they have noticed it.
+/// Once a server has been off for this long, no event hits an instance while any lists it as `serving`.
 const INTERRUPT_WITHIN: Duration = Duration::from_secs(25);
 
 impl Month {
