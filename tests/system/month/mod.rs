@@ -418,11 +418,13 @@ async fn shared_work() {
     Box::pin(month(CI_SEEDS[2])).await;
 }
 
-/// Four whole decks. The months that run at once have consecutive seeds, and so a mix of layouts.
+/// Four whole decks, with one thread for each mode of a cluster.
 #[test]
 #[ignore = "long"]
 fn random_seeds() {
-    const AT_ONCE: usize = 4;
+    const AT_ONCE: usize = 3;
+    /// Every month has its large fleet at about the same age. Two cores can't serve all these fleets at once.
+    const HEAD_START: Duration = Duration::from_secs(100);
 
     let first = 3 * u64::from(rand::random::<u32>());
     let run = |seed| {
@@ -431,9 +433,11 @@ fn random_seeds() {
     };
 
     std::thread::scope(|scope| {
-        for thread in 0..AT_ONCE {
+        // The months of a single instance have the lowest seeds. They are the shortest, so they start last.
+        for thread in (0..AT_ONCE).rev() {
             let seeds = (first..first + 12).skip(thread).step_by(AT_ONCE);
             scope.spawn(move || seeds.for_each(run));
+            std::thread::sleep(HEAD_START);
         }
     });
 }
