@@ -3,7 +3,7 @@
 //! The *roster* has the servers that are in provisioning mode or have recently left it. The *records* have
 //! all servers from their `configure` on, and the instances of a cluster may share them. A count visits the
 //! whole fleet, so it runs at intervals. Before each count, servers that other instances have configured or
-//! forgotten are removed from the roster.
+//! forgotten are removed from the roster, and restarts that have worked are taken out of its queue.
 //!
 //! A server is *forgotten* when its record is deleted, as by the operator's command `forget`.
 
@@ -123,6 +123,7 @@ impl FleetKeeper {
         // Subscribe first, so that a change during the count causes another count.
         let mut record_changes = self.rollout().records.changes();
 
+        self.finish_confirmed_restarts();
         self.drop_overtaken();
         self.drop_forgotten();
         self.recount();
@@ -138,6 +139,31 @@ impl FleetKeeper {
         };
 
         ctx.spawn(changed.into_actor(self).map(|(), me, ctx| me.keep_counting(ctx)));
+    }
+
+    /// Takes servers out of the queue that were seen serving before their cycle was interrupted. Their
+    /// records don't change again, so no further confirmation arrives.
+    fn finish_confirmed_restarts(&self) {
+        let records = &self.rollout().records;
+        // Without pings, a record may rest on a forged event.
+        if !records.sees_servers() {
+            return;
+        }
+
+        let has_come_up =
+            |host: &Identity| records.served_for(host).is_some() && records.is_changed_here(host);
+        let confirmed: Vec<_> = self
+            .roster()
+            .entries()
+            .filter(|(host, entry)| entry.waits_to_repeat_restart() && has_come_up(host))
+            .map(|(host, _)| host.clone())
+            .collect();
+
+        let now = self.clocks().now;
+        for host in confirmed {
+            self.roster().serve(&host, Departure::Told(LastCommand::Restart), now, now);
+            self.save_server(&host);
+        }
     }
 
     /// Removes the servers that wait here, but that another instance has configured since they were last

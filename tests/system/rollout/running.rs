@@ -72,6 +72,30 @@ async fn lost_state_is_noticed_and_repaired() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn confirmed_restart_is_not_resumed() {
+    let mut running = Running::start(1, "").await;
+    let faults = FaultPlan::parse("late:1500ms=all").unwrap();
+    let slow = running.site.servers("slow", 1, |settings| settings.faults = faults).await;
+    let last_action = || slow.server("slow1.example.net").unwrap().record.last_action;
+
+    // The first process misses the reply.
+    eventually("the restart is sent", || last_action().as_deref() == Some("restart")).await;
+    running.member.kill();
+    slow.wait_until(PATIENCE, |stats| stats.provisioned == 1).await.unwrap();
+
+    // The second one sees the server running while it repeats the restart in vain.
+    running.member.start();
+    running.member.process().ready().await;
+    eventually("it is confirmed", || running.member.process().fleet("serving") == 2).await;
+    running.order(&["pause"]).await;
+
+    running.restart(false).await;
+    let process = running.member.process();
+    let counts = ["waiting", "provisioning", "serving"].map(|state| process.fleet(state));
+    assert_eq!(counts, [0, 0, 2], "{}", process.log());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn servers_with_wrong_clocks_are_confirmed_and_called() {
     let clocks = FaultPlan::parse("clock:40s=@web1.example.net,clock:-40s=@web2.example.net").unwrap();
     // A server is left out in the second in which it got its token, because a new one would not last longer.

@@ -18,6 +18,7 @@ use super::{
     Departure, RESTART_GRACE, Roster, RosterEntry, RosterEvent, ServerState, SightingOutcome,
     UNFINISHED_GRACE, UPDATE_GRACE,
 };
+use crate::host::Resume;
 use crate::journal::{AttemptFailure, LastCommand};
 use crate::model::CycleError;
 
@@ -140,7 +141,7 @@ impl Roster {
     }
 
     /// Ends all that is left to do for a server that serves.
-    pub(super) fn serve(&mut self, identity: &Identity, how: Departure, began: Instant, now: Instant) {
+    pub(crate) fn serve(&mut self, identity: &Identity, how: Departure, began: Instant, now: Instant) {
         self.finish_steps(identity);
 
         let Some(entry) = self.hosts.get_mut(identity) else { return };
@@ -228,6 +229,12 @@ impl Roster {
 }
 
 impl RosterEntry {
+    /// Whether it is in the queue only because its `restart` has had no reply.
+    pub(crate) fn waits_to_repeat_restart(&self) -> bool {
+        matches!(self.state, ServerState::Waiting { .. })
+            && self.commitment.resume() == Some(Resume::Restart { sent: true })
+    }
+
     /// Whether it could be serving although its cycle has not said so: a reply was lost or is late, or
     /// another provisioner has it.
     pub(crate) fn may_have_left(&self) -> bool {
