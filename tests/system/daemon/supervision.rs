@@ -62,13 +62,13 @@ where
         });
         tokio::time::timeout(PATIENCE, back)
             .await
-            .unwrap_or_else(|_| panic!("{name} after {ending:?}"))
+            .unwrap_or_else(|_| panic!("{name} after {ending:?}: {:?}", inside.overseer.snapshot()))
             .unwrap();
         fleet
             .wait_until_all_provisioned(PATIENCE)
             .await
             .unwrap_or_else(|error| panic!("{name} {ending:?}: {error}"));
-        inside.release_threads();
+        inside.release_threads().await;
         let after = inside.overseer.snapshot().child(name).unwrap().clone();
         // At least one more: on a busy machine, an actor may also count as stuck without being forced.
         let index = cause(ending).index();
@@ -117,7 +117,7 @@ async fn a_host_whose_actor_ends_in_any_way_fails_visibly_and_is_provisioned_lat
             .wait_until_all_provisioned(PATIENCE)
             .await
             .unwrap_or_else(|error| panic!("{ending:?}: {error}"));
-        inside.release_threads();
+        inside.release_threads().await;
         let now = inside.fleet.snapshot().failed;
         // All actors on a blocked thread fail with it; a hanging actor fails alone.
         let most = if ending == Ending::BlockThread { servers() as u64 } else { 1 };

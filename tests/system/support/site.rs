@@ -19,7 +19,7 @@ use quartermaster_testkit::files::write_program;
 use rustix::process::{Pid, Resource, Rlimit, Signal, kill_process, kill_process_group, prlimit};
 use serde_json::Value;
 use tempfile::TempDir;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 
 use crate::support::{Broker, BrokerOptions, free_port};
 
@@ -303,7 +303,7 @@ impl Drop for Process {
 }
 
 enum Ask {
-    ReleaseThreads,
+    ReleaseThreads { done: oneshot::Sender<()> },
     Stop,
 }
 
@@ -319,15 +319,16 @@ pub struct Inside {
 impl Inside {
     async fn start(config: Config) -> Self {
         let (asks, mut asked) = mpsc::unbounded_channel();
-        let (tell, told) = tokio::sync::oneshot::channel();
+        let (tell, told) = oneshot::channel();
         let thread = std::thread::spawn(move || {
             actix_rt::System::new().block_on(async move {
                 let options = RunOptions { heartbeats: watched_closely(), ..RunOptions::default() };
                 let app = App::start(&config, &options).expect("it starts");
                 let parts = (app.slots().clone(), app.overseer().clone(), app.fleet().clone());
                 assert!(tell.send(parts).is_ok());
-                while let Some(Ask::ReleaseThreads) = asked.recv().await {
+                while let Some(Ask::ReleaseThreads { done }) = asked.recv().await {
                     release_blocked_threads();
+                    let _ = done.send(());
                 }
                 release_blocked_threads();
                 app.stop().await;
@@ -337,9 +338,12 @@ impl Inside {
         Self { positions, overseer, fleet, asks, thread: Some(thread) }
     }
 
-    /// Releases threads that were blocked by a forced ending.
-    pub fn release_threads(&self) {
-        let _ = self.asks.send(Ask::ReleaseThreads);
+    /// Releases threads that were blocked by a forced ending. It waits for that, because a late release would
+    /// free the next blocked thread before it counts as stuck.
+    pub async fn release_threads(&self) {
+        let (done, released) = oneshot::channel();
+        let _ = self.asks.send(Ask::ReleaseThreads { done });
+        released.await.expect("the instance is running");
     }
 }
 
