@@ -138,6 +138,15 @@ groups:
           summary: '{{ $labels.instance }} has been paused for hours'
           description: 'The status shows who paused it, when and why.'
           runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterpausedforlong'
+      - alert: QuartermasterDrainingForLong
+        expr: 'quartermaster_draining == 1'
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $labels.instance }} is still draining'
+          description: 'It starts and renews no servers until those in flight have finished.'
+          runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterdrainingforlong'
       - alert: QuartermasterNoLeader
         expr: 'sum by (job, site, election) (choria_election_leader * on (job, instance) group_left (site) group by (job, instance, site) (choria_provisioner_paused)) == 0'
         for: 2m

@@ -760,6 +760,26 @@ tests:
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterexpiryunknown'
   - interval: 1m
     input_series:
+      - series: 'quartermaster_draining{instance="prov1", job="quartermaster", site="lab"}'
+        values: '0x10 1x100'
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: QuartermasterDrainingForLong
+        exp_alerts: []
+      - eval_time: 30m
+        alertname: QuartermasterDrainingForLong
+        exp_alerts:
+          - exp_labels:
+              severity: warning
+              instance: prov1
+              job: quartermaster
+              site: lab
+            exp_annotations:
+              summary: 'prov1 is still draining'
+              description: 'It starts and renews no servers until those in flight have finished.'
+              runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterdrainingforlong'
+  - interval: 1m
+    input_series:
       - series: 'quartermaster_renewal_held{instance="prov1", job="quartermaster", site="lab"}'
         values: '0x10 1x100'
     alert_rule_test:

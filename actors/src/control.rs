@@ -191,7 +191,8 @@ impl ControlHandle {
             let was_paused = state.shows_paused();
             change(state);
 
-            // Record this while the state is locked, so that the metric always shows the last change.
+            // Record this while the state is locked, so that the metrics always show the last change.
+            self.recorder.draining(state.draining);
             if state.shows_paused() != was_paused {
                 self.recorder.paused(!was_paused);
             }

@@ -58,6 +58,8 @@ metric_group! {
         link_connects: IntCounter = counter("quartermaster_link_connects_total"),
         /// 1 while paused by an operator or on standby
         paused: IntGauge = gauge("choria_provisioner_paused"),
+        /// 1 while the instance finishes its servers before it exits. It starts and renews no others
+        draining: IntGauge = gauge("quartermaster_draining"),
         /// Internal parts that ended and were restarted. Every cause but stopped is a bug
         actor_endings: IntCounterVec = counters(
             "quartermaster_actor_endings_total",
@@ -141,6 +143,10 @@ impl Recorder {
         } else {
             log_event!(self, info, "provisioner"; "Working");
         }
+    }
+
+    pub(crate) fn draining(&self, is_draining: bool) {
+        self.metrics.instance.draining.set(i64::from(is_draining));
     }
 
     /// An actor has ended, and its owner has decided what to do.

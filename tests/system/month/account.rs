@@ -24,6 +24,7 @@ pub const PAUSED: Alert = Alert::Positive("quartermaster_provisioning_paused", "
 pub const BRAKED: Alert = Alert::Positive("quartermaster_provisioning_paused", "staging");
 pub const BLOCKED: Alert = Alert::Positive("quartermaster_provisioning_blocked", "");
 pub const OVERDUE: Alert = Alert::Positive("quartermaster_credentials_overdue", "");
+const DRAINING: Alert = Alert::Positive("quartermaster_draining", "");
 const HELD: Alert = Alert::Positive("quartermaster_renewal_held", "");
 const UNKNOWN: Alert = Alert::Positive("quartermaster_credentials_unknown", "");
 
@@ -163,7 +164,7 @@ impl Account {
 
     /// Whether it says why this machine, or every machine, has to wait.
     pub fn explains_wait(&self, name: &str) -> bool {
-        let alerts = [NOT_CONNECTED, NOT_DURABLE, PAUSED, BRAKED, BLOCKED, HELD, UNKNOWN];
+        let alerts = [NOT_CONNECTED, NOT_DURABLE, PAUSED, BRAKED, BLOCKED, DRAINING, HELD, UNKNOWN];
         let has_own_reason = self.host(name).is_some_and(|host| {
             host["state"] == "deferred"
                 || host["failure"].is_object()
