@@ -81,6 +81,22 @@ pub async fn too_few_workers(scene: &mut Scene) {
     scene.recovers(&slow, 1).await;
 }
 
+pub async fn long_drain(scene: &mut Scene) {
+    scene.write("mood", r#"touch "${0%/*}/busy"; sleep 600"#);
+    scene.restart("helper_timeout: 10m").await;
+    let machine = scene.boot(|_| ()).await;
+    scene.until("the helper is busy", || scene.path("busy").exists()).await;
+    scene.run("quartermaster drain --all --why 'a new version'").await;
+
+    let runbook = scene.alerts("DrainingForLong").await;
+    scene.run(&runbook.command("hosts")).await.says(&machine.name);
+
+    runbook.says("run `systemctl restart quartermaster`");
+    scene.write("mood", "");
+    scene.restart("").await;
+    scene.recovers(&machine, 1).await;
+}
+
 pub async fn full_disk(scene: &mut Scene) {
     scene.start().await;
     scene.process().limit_files(Some(1));

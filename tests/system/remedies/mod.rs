@@ -125,6 +125,9 @@ drills! {
         instance::too_few_workers => ["Stalled", "QueueIsOld", "SightingsDropped"],
         instance::full_disk => ["NotDurable"],
     }
+    long_drain in plain {
+        instance::long_drain => ["DrainingForLong"],
+    }
     bugs in plain {
         instance::part_ended => ["PartEnded"],
     }

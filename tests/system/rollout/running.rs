@@ -127,21 +127,6 @@ async fn pause_and_drain_finish_called_servers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn drain_shows_in_the_metrics() {
-    let mut running = Running::start(1, "helper_timeout: 2m").await;
-    let started = running.site.path("started");
-    running
-        .site
-        .helper_also(&format!("touch '{0}'; while [ -e '{0}' ]; do sleep 0.1; done", started.display()));
-    let _newcomer = running.site.servers("db", 1, |_| ()).await;
-    eventually("the helper runs", || started.exists()).await;
-    assert_eq!(running.member.process().metric("quartermaster_draining"), 0);
-
-    running.order(&["drain", "--all"]).await;
-    assert_eq!(running.member.process().metric("quartermaster_draining"), 1);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn forget_takes_a_pattern_and_a_state() {
     let mut running = Running::start(12, "staging: {confirm_within: 2s, canary: 12}").await;
     for number in [1, 2, 10] {
