@@ -13,6 +13,8 @@ pub mod broker;
 pub mod canaries;
 pub mod files;
 pub mod fuzzing;
+#[doc(hidden)]
+pub mod internal;
 pub mod kv_lab;
 pub mod process;
 pub mod require;

@@ -19,7 +19,9 @@ use quartermaster_testkit::samples;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-const RELEASES: [&str; 3] = ["929d29f", "313d80b9", "0152f7e9"];
+const RELEASES: [&str; 4] = ["929d29f", "313d80b9", "0152f7e9", "4bc09311"];
+/// The releases whose journal has an earlier format.
+const CONVERTED: [&str; 3] = ["929d29f", "313d80b9", "0152f7e9"];
 const MINUTE: Duration = Duration::from_mins(1);
 
 struct Sample {
@@ -243,7 +245,7 @@ fn pause_and_history_are_kept() {
 
 #[test]
 fn expiry_dates_are_kept() {
-    for release in ["313d80b9", "0152f7e9"] {
+    for release in ["313d80b9", "0152f7e9", "4bc09311"] {
         let sample = Sample::of(release);
         let values = sample.open().0.values::<Value>("");
         for number in [1, 8] {
@@ -270,7 +272,7 @@ fn dates_are_read_from_an_old_journal_set_aside() {
 /// Until the rename, a crash leaves the old journal and a copy: empty, partly written, complete, or converted.
 #[test]
 fn crash_during_conversion_loses_nothing() {
-    for release in RELEASES {
+    for release in CONVERTED {
         let other = Sample::of(release);
         let old = fs::read(other.path("state/journal.redb")).unwrap();
         drop(other.open());
@@ -286,7 +288,7 @@ fn crash_during_conversion_loses_nothing() {
 
 #[test]
 fn failed_conversion_leaves_old_journal() {
-    for release in RELEASES {
+    for release in CONVERTED {
         let sample = Sample::of(release);
         let old = fs::read(sample.path("state/journal.redb")).unwrap();
         fs::create_dir(sample.path("state/journal.redb.new")).unwrap();

@@ -7,6 +7,7 @@ mod journal;
 mod network;
 mod providers;
 mod records;
+mod rotation;
 mod runs;
 mod rust;
 mod scenarios;

@@ -1,4 +1,4 @@
-//! The folder that `init` of 0152f7e9 made, with the journal of an instance that provisioned real Choria servers.
+//! The folders that `init` made, each with the journal of an instance that provisioned real Choria servers.
 
 use std::sync::Arc;
 
@@ -9,17 +9,18 @@ use quartermaster_actors::model::HostState;
 use quartermaster_actors::rollout::Rollout;
 use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::Identity;
+use quartermaster_testkit::internal::clock_of_samples;
 use quartermaster_testkit::samples;
 use serde_json::{Value, json};
 
 use crate::corpus::differences;
 use crate::interface::CommandFolder;
 
-/// About when the instance was killed, in seconds since 1970.
-const KILLED_AT: i64 = 1_798_493_350;
+/// Each release, and about when its instance was killed, in seconds since 1970.
+const RELEASES: [(&str, i64); 2] = [("0152f7e9", 1_798_493_350), ("4bc09311", 1_798_759_413)];
 
-fn sample() -> CommandFolder {
-    CommandFolder::in_folder(samples::unpack("0152f7e9", "network"))
+fn sample(release: &str) -> CommandFolder {
+    CommandFolder::in_folder(samples::unpack(release, "network"))
 }
 
 fn seen(site: &CommandFolder, name: &str) -> Value {
@@ -34,25 +35,30 @@ fn assert_kept(what: &str, seen: &Value, found: &Value) {
 
 #[test]
 fn journal_opens_whole() {
-    let site = sample();
+    for (release, killed_at) in RELEASES {
+        check_journal(&sample(release), killed_at);
+    }
+}
+
+fn check_journal(site: &CommandFolder, killed_at: i64) {
     let state = site.path("network/provisioner/state");
-    let (journal, _) = JournalHandle::open(&state, HistoryLimits::STANDARD, KILLED_AT * 1000).unwrap();
+    let (journal, _) = JournalHandle::open(&state, HistoryLimits::STANDARD, killed_at * 1000).unwrap();
 
     let recorder = Recorder::new("test").unwrap();
     let records = Rollout::for_tests(&journal, &recorder);
-    let clock = Arc::new(|| WallClock::from_seconds(KILLED_AT));
+    let clock = Arc::new(move || WallClock::from_seconds(killed_at));
     let admissions = Admissions::new(AdmissionSettings::default(), None, journal.clone(), recorder, clock);
 
-    assert_kept("invitations", &seen(&site, "invitations")["invitations"], &json!(admissions.invitations()));
+    assert_kept("invitations", &seen(site, "invitations")["invitations"], &json!(admissions.invitations()));
     for member in ["known", "next_expiry"] {
-        let expected = &seen(&site, "status")["rollout"]["credentials"][member];
+        let expected = &seen(site, "status")["rollout"]["credentials"][member];
         assert!(expected.is_number(), "{member}");
         assert_kept(member, expected, &json!(records.view())["credentials"][member]);
     }
 
     for name in ["web1", "web2", "db1", "db2"] {
         let host = Identity::parse(&format!("{name}.example.net")).unwrap();
-        let shown = seen(&site, &format!("host-{name}"));
+        let shown = seen(site, &format!("host-{name}"));
         let is_serving = records.state(&host) == Some(HostState::Serving);
         assert_eq!(is_serving, shown["now"]["state"] == "serving", "{name}");
 
@@ -66,15 +72,21 @@ fn journal_opens_whole() {
 
 #[test]
 fn folder_gives_servers_the_same_files() {
-    let site = sample();
+    for (release, _) in RELEASES {
+        check_files(&sample(release));
+    }
+}
+
+fn check_files(site: &CommandFolder) {
     for file in ["network/provisioner/provisioner.yaml", "network/provisioner/choria.cfg"] {
         site.write(file, &site.read(file).replace("/tmp/qm-sample", "$T"));
     }
+    let program = format!("LD_PRELOAD={} quartermaster", clock_of_samples(&site.path("")).display());
     let config = "--config network/provisioner/provisioner.yaml";
-    site.stdout(&format!("quartermaster check {config}"));
+    site.stdout(&format!("{program} check {config}"));
 
     let report =
-        site.json(&format!("quartermaster helper test {config} --identity web1.example.net --show-secrets"));
+        site.json(&format!("{program} helper test {config} --identity web1.example.net --show-secrets"));
     let reply = &report["stdout"];
     let server = "network/servers/web1.example.net";
     for policy in ["default.policy", "choria_provision.policy"] {

@@ -23,11 +23,13 @@ use crate::support::engine::eventually_blocking;
 pub const FIRST: &str = "929d29f";
 pub const SECOND: &str = "313d80b9";
 pub const THIRD: &str = "0152f7e9";
-pub const RELEASES: [&str; 3] = [FIRST, SECOND, THIRD];
+pub const FOURTH: &str = "4bc09311";
+pub const RELEASES: [&str; 4] = [FIRST, SECOND, THIRD, FOURTH];
 
 pub const META: TableDefinition<'_, &str, u64> = TableDefinition::new("meta");
 pub const FILES: TableDefinition<'_, &str, &str> = TableDefinition::new("files");
 pub const OWED: TableDefinition<'_, (&str, &str), u64> = TableDefinition::new("owed");
+const HISTORIES: TableDefinition<'_, &str, &str> = TableDefinition::new("histories");
 const FOLDERS: TableDefinition<'_, &str, ()> = TableDefinition::new("folders");
 const TAKEN: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("taken");
 
@@ -38,11 +40,17 @@ const ORIGIN: &str = "/tmp/qm-sample/mesh";
 /// Changes the paths in an engine's ledger, and makes this user the owner of the files.
 pub fn move_ledger(transaction: &WriteTransaction, moved: impl Fn(&str) -> String) {
     let owner = format!(r#""user":{},"group":{}"#, geteuid().as_raw(), getegid().as_raw());
-    let mut files = transaction.open_table(FILES).unwrap();
-    let rows = files.extract_if(|_, _| true).unwrap().map(Result::unwrap);
-    let rows: Vec<_> = rows.map(|(path, row)| (moved(path.value()), row.value().to_owned())).collect();
-    for (path, row) in rows {
-        files.insert(path.as_str(), row.replace(r#""user":0,"group":0"#, &owner).as_str()).unwrap();
+    // Opening a table would add it to ledgers of earlier formats.
+    let tables: Vec<_> = transaction.list_tables().unwrap().map(|table| table.name().to_owned()).collect();
+    let exists = |name: &str| tables.iter().any(|table| table == name);
+
+    for table in [FILES, HISTORIES].into_iter().filter(|table| exists(table.name())) {
+        let mut table = transaction.open_table(table).unwrap();
+        let rows = table.extract_if(|_, _| true).unwrap().map(Result::unwrap);
+        let rows: Vec<_> = rows.map(|(path, row)| (moved(path.value()), moved(row.value()))).collect();
+        for (path, row) in rows {
+            table.insert(path.as_str(), row.replace(r#""user":0,"group":0"#, &owner).as_str()).unwrap();
+        }
     }
 
     let mut folders = transaction.open_table(FOLDERS).unwrap();
@@ -58,9 +66,7 @@ pub fn move_ledger(transaction: &WriteTransaction, moved: impl Fn(&str) -> Strin
         owed.insert((module.as_str(), action.as_str()), count).unwrap();
     }
 
-    // Opening the table would add it to ledgers of earlier formats.
-    let has_old_values = transaction.list_tables().unwrap().any(|table| table.name() == TAKEN.name());
-    if has_old_values {
+    if exists(TAKEN.name()) {
         let mut taken = transaction.open_table(TAKEN).unwrap();
         let rows = taken.extract_if(|_, _| true).unwrap().map(Result::unwrap);
         let rows: Vec<_> = rows.map(|(path, row)| (moved(path.value()), row.value().to_vec())).collect();

@@ -1,12 +1,14 @@
-//! The stored mesh with its own broker. It opens without `init`.
+//! The stored meshes with their own broker. They open without `init`.
 
 use std::fs::{self, File};
 use std::net::TcpStream;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use quartermaster_mesh::operator::Site;
+use quartermaster_mesh::wire::join::Invitation;
 use quartermaster_testkit::broker::free_port;
 use quartermaster_testkit::process::KillOnDrop;
 use quartermaster_testkit::wait::eventually_blocking;
@@ -16,7 +18,7 @@ use rustix::process::geteuid;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::sample::{PROGRAM, THIRD, move_ledger};
+use super::sample::{FOURTH, PROGRAM, THIRD, move_ledger};
 
 const MEMBERS: [&str; 3] = ["web1", "web2", "web3"];
 
@@ -29,26 +31,21 @@ struct Team {
 
 impl Team {
     /// Moves the sample to a new folder and a free port, and starts its broker.
-    fn open() -> Self {
-        let folder = samples::unpack(THIRD, "team");
-        let root = fs::canonicalize(&folder).unwrap().join("team");
+    fn open(release: &str, name: &str) -> Self {
+        let folder = samples::unpack(release, name);
+        let root = fs::canonicalize(&folder).unwrap().join(name);
         let server = format!("127.0.0.1:{}", free_port());
         let mut team = Self { programs: Vec::new(), server, root, _folder: folder };
 
         for file in ["keys/nats.conf", "keys/site.json", "keys/service.json", "serve/service.json"] {
             fs::write(team.root.join(file), team.moved(&team.read(file))).unwrap();
         }
-        for machine in MEMBERS {
-            let ledger = Database::open(team.root.join(format!("machines/{machine}/engine/ledger"))).unwrap();
+        for machine in fs::read_dir(team.root.join("machines")).unwrap() {
+            let ledger = Database::open(machine.unwrap().path().join("engine/ledger")).unwrap();
             let transaction = ledger.begin_write().unwrap();
             move_ledger(&transaction, |text| team.moved(text));
             transaction.commit().unwrap();
         }
-
-        // The signature of an invitation doesn't cover the broker's address.
-        let invitation = URL_SAFE_NO_PAD.decode(team.read("invitation-web5").trim()).unwrap();
-        let invitation = team.moved(&String::from_utf8(invitation).unwrap());
-        fs::write(team.root.join("invitation-web5"), URL_SAFE_NO_PAD.encode(invitation)).unwrap();
 
         let mut broker = Command::new(require::nats_server());
         broker.arg("-c").arg(team.root.join("keys/nats.conf")).stderr(Stdio::null());
@@ -58,8 +55,28 @@ impl Team {
     }
 
     fn moved(&self, text: &str) -> String {
-        text.replace("/tmp/qm-sample/team", self.root.to_str().unwrap())
+        text.replace("/tmp/qm-sample", self.root.parent().unwrap().to_str().unwrap())
             .replace("127.0.0.1:4222", &self.server)
+    }
+
+    /// Gives the stored invitation this broker's address, which its signature doesn't cover, and no end.
+    fn move_invitation(&self) {
+        let stored = URL_SAFE_NO_PAD.decode(self.read("invitation-web5").trim()).unwrap();
+        let mut token: Value =
+            serde_json::from_str(&self.moved(&String::from_utf8(stored).unwrap())).unwrap();
+        let controller = Site::open(&self.root.join("keys")).unwrap().signer().unwrap();
+
+        // Signatures are deterministic, so this shows that only the date can make the stored one invalid.
+        let mut invitation: Invitation = serde_json::from_value(token["invitation"].take()).unwrap();
+        assert_eq!(
+            controller.sign(0, "invite", &serde_json::to_vec(&invitation).unwrap()),
+            token["signature"]
+        );
+
+        invitation.expires = 9_000_000_000;
+        token["signature"] = controller.sign(0, "invite", &serde_json::to_vec(&invitation).unwrap()).into();
+        token["invitation"] = json!(invitation);
+        fs::write(self.root.join("invitation-web5"), URL_SAFE_NO_PAD.encode(token.to_string())).unwrap();
     }
 
     /// The content of a file; empty if it doesn't exist.
@@ -145,8 +162,57 @@ impl Team {
 }
 
 #[test]
-fn declaration_members_and_secrets_are_kept() {
-    let mut team = Team::open();
+fn mesh_of_0_2_is_kept_and_continues() {
+    let mut team = Team::open(THIRD, "team");
+    check_declaration_members_and_secrets(&mut team);
+    check_earlier_engine(&team);
+    check_machines_rollout_and_invitation(&mut team);
+}
+
+#[test]
+fn mesh_of_0_3_is_kept_and_continues() {
+    let mut team = Team::open(FOURTH, "team");
+    check_declaration_members_and_secrets(&mut team);
+
+    let shown = team.json("diff site --prune --exit-code");
+    assert_eq!([&shown["changes"], &shown["files"]], [&json!([]); 2]);
+
+    check_machines_rollout_and_invitation(&mut team);
+}
+
+#[test]
+fn originals_types_and_emptied_secret_are_kept() {
+    // One of the originals belongs to another user.
+    require::root();
+    let mut team = Team::open(FOURTH, "originals");
+    let etc = team.root.join("machines/web1/root/etc");
+    std::os::unix::fs::chown(etc.join("small.conf"), Some(1), Some(2)).unwrap();
+    fs::remove_file(etc.join("typed.conf")).unwrap();
+
+    team.start("serve --site serve --state-dir serve/state");
+    team.start_vault();
+    team.boot("web1");
+    eventually_blocking("the files are the same", || listing(&etc) == team.read("seen/after.txt"));
+
+    team.output("vault undo own/typed/emptied");
+    eventually_blocking("the secret returns", || {
+        team.file("web1", "typed.conf").contains("key=test-prod emptied=test-kept.")
+    });
+
+    team.output("unassign @prod web --restore");
+    team.output("unassign @prod typed --restore");
+    eventually_blocking("the originals return", || listing(&etc) == team.read("seen/before.txt"));
+}
+
+/// Path, mode, owner, group and digest of each file.
+fn listing(etc: &Path) -> String {
+    let script =
+        r#"for f in *; do echo "./etc/$(stat -c '%n %a %u %g' $f) $(sha256sum $f | cut -c1-16)"; done"#;
+    let output = Command::new("sh").args(["-c", script]).current_dir(etc).output().unwrap();
+    String::from_utf8(output.stdout).unwrap()
+}
+
+fn check_declaration_members_and_secrets(team: &mut Team) {
     team.assert_as_seen("group list", &["group", "priority", "machines", "modules"]);
     team.assert_as_seen("machine list", &["node", "state", "groups", "key", "ephemeral"]);
     team.assert_as_seen("config list", &["target", "module", "key", "value"]);
@@ -156,7 +222,9 @@ fn declaration_members_and_secrets_are_kept() {
     team.assert_as_seen("vault list", &["name", "version"]);
     team.assert_as_seen("vault keys", &["account", "key"]);
     assert_eq!(team.json("diff seen/export --prune")["changes"], json!([]));
+}
 
+fn check_earlier_engine(team: &Team) {
     // The original folder asks for Jinja, which now means Ansible's results. They are the same for this
     // template.
     let shown = team.json("diff site --prune --exit-code");
@@ -165,11 +233,8 @@ fn declaration_members_and_secrets_are_kept() {
     assert_eq!(shown["files"], json!([]));
 }
 
-#[test]
-fn machines_rollout_and_invitation_continue() {
-    let mut team = Team::open();
+fn check_machines_rollout_and_invitation(team: &mut Team) {
     team.start("serve --site serve --state-dir serve/state");
-    team.start_vault();
 
     for machine in MEMBERS {
         fs::remove_file(team.root.join(format!("machines/{machine}/root/etc/app.conf"))).unwrap();
@@ -182,6 +247,7 @@ fn machines_rollout_and_invitation_continue() {
     team.output("rollout resume app");
     team.wait_for_title("web3", "second");
 
+    team.move_invitation();
     let mut join = team.command("join --dir machines/web5 --timeout 1m");
     let joined = join.stdin(File::open(team.root.join("invitation-web5")).unwrap()).output().unwrap();
     assert!(joined.status.success(), "{joined:?}");

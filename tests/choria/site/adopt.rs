@@ -1,9 +1,13 @@
 //! Adopts the folders that the release 0152f7e9 has written, in another place than where it wrote them.
+use quartermaster_testkit::internal::clock_of_samples;
+
 use super::{CONFIG, Folder, RULES, claims, has, lacks, refuses, snapshot};
 
 fn released(name: &str) -> Folder {
     let mut folder = Folder::new();
     folder.replacements.clear();
+    let clock = clock_of_samples(&folder.file("bin"));
+    folder.change("bin/quartermaster", "exec ", &format!("exec env LD_PRELOAD={} ", clock.display()));
 
     let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/upgrades/stored/0152f7e9/folders.tar.gz");
     folder.run(&format!("tar -xzf '{archive}' --no-same-owner --strip-components=1 {name}"));

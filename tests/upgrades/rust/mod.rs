@@ -28,7 +28,7 @@ fn assert_succeeds(command: &mut Command) {
 fn public_items_hold() {
     let files = fs::read_dir(folder()).unwrap().map(|entry| entry.unwrap().path());
     let lists = files.filter(|file| file.extension().is_some_and(|extension| extension == "txt"));
-    assert_succeeds(python("public.py").arg(repository()).arg("--against").args(lists));
+    assert_succeeds(python("public.py").arg(repository()).args(["--closed", "--against"]).args(lists));
 }
 
 #[test]

@@ -3,7 +3,10 @@
 
 A list has a line for each public path. Below it are its facts: signature, fields, variants, methods and traits.
 In a fact, `@` is the item's own name, `.name` is a member or a trait of another library, and `_` is a type
-without a public path. `= PATH` says that the item is the same as that one.
+without a public path. `= PATH` says that the item is the same as that one. `only` lists all fields or variants of
+a type that callers can build or match completely, and `requires` what they must write to implement a trait.
+
+The module `internal` of a library promises nothing, and is not listed.
 """
 
 import argparse
@@ -19,6 +22,7 @@ from workspace import NAMESPACES, Item, Workspace, path_of
 # The first word of a fact is a keyword.
 NAME = re.compile(r"(?<=[^\w.':])[A-Za-z]\w*(?:::\w+)*")
 PATH = re.compile(r"\w+(?:::\w+)+")
+MEMBER = re.compile(r"(?:async |unsafe )*(?:fn|const|type|field) \.(\w+)")
 INDENT = "  "
 
 
@@ -36,6 +40,9 @@ class Interface:
         while modules:
             prefix, parents = modules.popleft()
             for name, namespace, item in self.workspace.exports(parents[-1]):
+                if name == "internal" and prefix in self.workspace.libraries:
+                    continue
+
                 self.items[f"{prefix}::{name}", namespace] = item
                 if isinstance(item, Item) and item.kind == "mod" and item not in parents:
                     modules.append((f"{prefix}::{name}", [*parents, item]))
@@ -88,7 +95,7 @@ class Interface:
                 yield f"{INDENT}= {self.paths[item]}"
 
     def lacks(self, heading, facts):
-        """The facts of a listed path that no longer hold; None if the path itself is gone."""
+        """A message for each fact of a listed path that no longer holds; None if the path itself is gone."""
         kind, path = heading.split()
         namespace = NAMESPACES[kind]
         item = self.items.get((path, namespace))
@@ -99,6 +106,8 @@ class Interface:
         def holds(fact):
             if fact.startswith("= "):
                 return self.items.get((fact[2:], namespace)) is item
+            if fact.startswith("requires"):
+                return not gained(fact, present)
 
             fact = PATH.sub(lambda old: self.paths.get(self.items.get((old[0], "type")), old[0]), fact)
             if fact in present:
@@ -108,7 +117,25 @@ class Interface:
             pattern = r"[\w:]+".join(map(re.escape, re.split(r"(?<![\w'])_\b", fact)))
             return any(re.fullmatch(pattern, other) for other in present)
 
-        return [fact for fact in facts if not holds(fact)]
+        return [explain(fact, present) for fact in facts if not holds(fact)]
+
+
+def gained(fact, present):
+    """The names that today's `only` or `requires` has beyond those of this one."""
+    keyword, *names = fact.split()
+    listings = [other.split() for other in present if other.split()[0] == keyword]
+    return [name for listing in listings for name in listing[1:] if name not in names]
+
+
+def explain(fact, present):
+    uses = {"only": "build or match it completely", "requires": "implement it"}
+    use = uses.get(fact.split()[0])
+    if not use:
+        return f"lacks: {fact}"
+
+    new = gained(fact, present)
+    change = f"has gained {', '.join(new)}" if new else "has changed"
+    return f"{change}, which breaks callers that {use}"
 
 
 def read_list(file):
@@ -129,13 +156,36 @@ def losses(interface, file):
         if lacking is None:
             yield f"{file.stem}: {heading} is gone"
         else:
-            yield from (f"{file.stem}: {heading} lacks: {fact}" for fact in lacking)
+            yield from (f"{file.stem}: {heading} {message}" for message in lacking)
+
+
+def additions(interface, files):
+    """The public paths, and the methods, constants and fields of listed types, that no list has."""
+    paths = set()
+    members = set()
+    for heading, facts in (entry for file in files for entry in read_list(file)):
+        kind, path = heading.split()
+        paths.add((path, NAMESPACES[kind]))
+        item = interface.items.get((path, NAMESPACES[kind]))
+        members.update((item, name) for name in member_names(facts))
+
+    for (path, namespace), item in sorted(interface.items.items()):
+        if (path, namespace) not in paths:
+            yield path
+        elif interface.paths.get(item) == path:
+            names = member_names(interface.facts(item))
+            yield from (f"{path}::{name}" for name in names if (item, name) not in members)
+
+
+def member_names(facts):
+    return sorted({found[1] for found in map(MEMBER.match, facts) if found})
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("workspace", type=Path, help="the root of a checkout")
     parser.add_argument("--against", type=Path, nargs="+", metavar="LIST", help="print what these lists have and it lacks")
+    parser.add_argument("--closed", action="store_true", help="with --against, also print what it has and no list has")
     arguments = parser.parse_args()
 
     interface = Interface(arguments.workspace)
@@ -143,10 +193,14 @@ def main():
         print(*interface.lines(), sep="\n")
         return 0
 
-    lost = [line for file in arguments.against for line in losses(interface, file)]
-    for line in lost:
+    problems = [line for file in arguments.against for line in losses(interface, file)]
+    if arguments.closed:
+        remedy = "move it into `internal`, or offer it to users by adding its lines to next.txt"
+        problems += [f"{path} is new: {remedy}" for path in additions(interface, arguments.against)]
+
+    for line in problems:
         print(line)
-    return 1 if lost else 0
+    return 1 if problems else 0
 
 
 if __name__ == "__main__":

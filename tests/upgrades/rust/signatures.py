@@ -12,6 +12,7 @@ from tokens import (
 )
 
 QUALIFIERS = ["const", "async", "unsafe"]
+NON_EXHAUSTIVE = ["non_exhaustive"]
 
 
 def shipped_items(tokens):
@@ -51,10 +52,32 @@ def describe(attributes, item):
 
     facts = [render([kind, "@", *generics, *rest]), *derived(attributes)]
     if kind == "trait":
-        return facts + members(body, are_public=True)
+        return [*facts, *members(body, are_public=True), listing("requires", required_members(body))]
+
     if kind == "enum":
-        return facts + list(variants(body))
-    return facts + [f"field .{field}" for is_public, field in fields(body or []) if is_public]
+        parts = list(variants(body))
+        has_private_parts = False
+    else:
+        all_fields = list(fields(body or []))
+        parts = [f"field .{field}" for is_public, field in all_fields if is_public]
+        has_private_parts = len(parts) < len(all_fields)
+
+    if not has_private_parts and NON_EXHAUSTIVE not in attributes:
+        facts.append(listing("only", [part.split()[1].strip(".:") for part in parts]))
+    return facts + parts
+
+
+def listing(keyword, names):
+    return " ".join([keyword, *(f".{name}" for name in sorted(set(names)))])
+
+
+def required_members(body):
+    """The names of a trait's members that have no default."""
+    for _, _, item in shipped_items(body):
+        kind, name, *rest = take_qualifiers(item)[1]
+        has_default = is_group(rest[-1], "{") if kind == "fn" else find(rest, ["="]) < len(rest)
+        if not has_default:
+            yield name
 
 
 def function(qualifiers, generics, rest):
@@ -93,8 +116,13 @@ def variants(body):
         if not is_shipped(attributes):
             continue
 
-        if rest and is_group(rest[0]):
-            yield f"variant .{name} {{{', '.join('.' + field for _, field in fields(rest[0]))}}}"
+        has_fields = rest and is_group(rest[0])
+        own = [f".{field}" for _, field in fields(rest[0])] if has_fields else []
+        if NON_EXHAUSTIVE in attributes:
+            yield f"variant .{name} {{..}}"
+            yield from (f"variant .{name} {{{field}, ..}}" for field in own)
+        elif has_fields:
+            yield f"variant .{name} {{{', '.join(own)}}}"
         else:
             yield f"variant .{name}"
 

@@ -4,7 +4,7 @@ import tempfile
 import unittest
 from pathlib import Path
 
-from public import Interface, losses
+from public import Interface, additions, losses
 
 KEY = "pub struct Key(pub u8);"
 LIBRARY = """
@@ -21,10 +21,15 @@ pub mod store {
     impl Default for Store { fn default() -> Self { todo!() } }
     pub enum State { Open, Closed { since: u64 } }
     pub trait Port { fn send(&self); }
+    pub struct Marker;
+    #[non_exhaustive] pub enum Cause { Full }
+    #[non_exhaustive] pub struct Options { pub fast: bool }
+    pub enum Event { #[non_exhaustive] Moved { to: u8 } }
     pub const MAX: u32 = 1 << 4;
     settings!(Limits: depth: u8, names: Map<u8, u8>);
 }
 pub use store::State;
+#[doc(hidden)] pub mod internal { pub struct Shared { pub count: u8 } }
 """
 
 BREAKS = [
@@ -51,6 +56,18 @@ BREAKS = [
     ("depth: u8, ", ""),
     (KEY, "pub use other::Key;"),
     (KEY, f"pub mod keys {{ {KEY} }} use keys::Key;"),
+    ("Open, ", "Open, Locked, "),
+    ("Open, ", "#[non_exhaustive] Open, "),
+    ("pub enum State", "#[non_exhaustive] pub enum State"),
+    ("Key(pub u8)", "Key(pub u8, pub u8)"),
+    ("Key(pub u8)", "Key(pub u8, u8)"),
+    (KEY, f"#[non_exhaustive] {KEY}"),
+    ("Marker;", "Marker { pub id: u8 }"),
+    ("depth: u8, ", "depth: u8, width: u8, "),
+    ("fn send(&self);", "fn send(&self); fn close(&self);"),
+    ("fn send(&self);", "fn send(&self); type Reply;"),
+    ("{ Full }", "{ Empty }"),
+    ("to: u8", "to: u16"),
 ]
 
 COMPATIBLE = [
@@ -62,10 +79,31 @@ COMPATIBLE = [
     ("new() -> Self", "new() -> Store"),
     ("secret: u8", "other: u16"),
     ("impl Store {", "impl Store { pub fn more() {} } impl super::store::Store {"),
+    ("{ Full }", "{ Full, Empty }"),
+    ("pub fast: bool", "pub fast: bool, pub safe: bool"),
+    ("to: u8", "to: u8, by: u8"),
+    ("secret: u8", "secret: u8, pub name: u8"),
+    ("fn send(&self);", "fn send(&self) {} fn close(&self) {}"),
+    ("pub count: u8", "pub total: u16"),
+    ("pub struct Shared", "struct Shared"),
+]
+
+ADDITIONS = [
+    (KEY, f"{KEY} pub fn open() {{}}", ["first::store::open"]),
+    ("impl Store {", "impl Store { pub async fn put() {}", ["first::store::Store::put"]),
+    ("pub use store::State;", "pub use {internal::Shared, store::State};", ["first::Shared"]),
+    (KEY, f"{KEY} pub mod internal {{}}", ["first::store::internal"]),
+    ("pub mod internal {", "pub mod internal { pub fn open() {}", []),
+    (KEY, f"mod keys {{ {KEY} }} pub use self::keys::Key;", []),
+    ("{ Full }", "{ Full, Empty }", []),
 ]
 
 
 def losses_after(old, new):
+    return compare_after(old, new, losses)
+
+
+def compare_after(old, new, compare):
     assert old in LIBRARY, old
     with tempfile.TemporaryDirectory() as folder:
         root = Path(folder)
@@ -76,7 +114,7 @@ def losses_after(old, new):
         (root / "list").write_text("\n".join(Interface(root).lines()))
 
         (root / "first/src/lib.rs").write_text(LIBRARY.replace(old, new))
-        return list(losses(Interface(root), root / "list"))
+        return list(compare(Interface(root), root / "list"))
 
 
 class Comparison(unittest.TestCase):
@@ -87,6 +125,16 @@ class Comparison(unittest.TestCase):
         for change in COMPATIBLE:
             with self.subTest(change):
                 self.assertEqual(losses_after(*change), [])
+
+    def test_new_variant_is_named(self):
+        expected = "list: enum first::State has gained .Locked, which breaks callers that build or match it completely"
+        self.assertEqual(losses_after("Open, ", "Open, Locked, "), [expected])
+
+    def test_additions_outside_of_internal_are_named(self):
+        for old, new, expected in ADDITIONS:
+            with self.subTest(new):
+                found = compare_after(old, new, lambda interface, file: additions(interface, [file]))
+                self.assertEqual(found, expected)
 
 
 if __name__ == "__main__":

@@ -1,0 +1,21 @@
+//! Gives programs the date of the stored samples, whose certificates and tokens expire some day.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use crate::{repository, require};
+
+/// 2027-01-01, just after the newest sample was made, in Unix seconds.
+const DATE: i64 = 1_798_761_600;
+
+/// Builds a library for `LD_PRELOAD` in this folder. It stops the wall clock, except in programs written in Go.
+pub fn clock_of_samples(folder: &Path) -> PathBuf {
+    require::programs(&["cc"]);
+    let library = folder.join("date.so");
+
+    let mut build = Command::new("cc");
+    build.args(["-shared", "-fPIC", "-Wall", &format!("-DDATE={DATE}"), "-o"]).arg(&library);
+    build.arg(repository().join("testkit/src/internal/date.c"));
+    assert!(build.status().unwrap().success());
+    library
+}

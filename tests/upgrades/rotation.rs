@@ -1,0 +1,75 @@
+//! The site that 0.3.0 stored in the middle of `rotate ca`.
+
+use std::fs;
+use std::sync::Arc;
+
+use quartermaster_actors::admission::{AdmissionSettings, Admissions};
+use quartermaster_actors::journal::{HistoryLimits, JournalHandle};
+use quartermaster_actors::metrics::Recorder;
+use quartermaster_actors::snapshot::SnapshotKeys;
+use quartermaster_kit::time::WallClock;
+use quartermaster_proto::choria::Identity;
+use quartermaster_testkit::internal::clock_of_samples;
+use quartermaster_testkit::process::Ran;
+use quartermaster_testkit::samples;
+use serde_json::{Value, json};
+
+use crate::corpus::differences;
+use crate::interface::CommandFolder;
+
+/// About when the instance was killed, in seconds since 1970.
+const KILLED_AT: i64 = 1_798_759_257;
+
+fn sample() -> CommandFolder {
+    CommandFolder::in_folder(samples::unpack("4bc09311", "rotation"))
+}
+
+fn seen(site: &CommandFolder, name: &str) -> Value {
+    let mut output: Value = serde_json::from_str(&site.read(&format!("rotation/seen/{name}.json"))).unwrap();
+    output["answers"][0].take()
+}
+
+#[test]
+fn folder_keeps_phase_keys_edits_and_operators() {
+    let site = sample();
+    let clock = clock_of_samples(&site.path(""));
+    let run = |arguments: &str| {
+        let mut command = site.command(&format!("quartermaster {arguments}"));
+        Ran::of(command.current_dir(site.path("rotation")).env("LD_PRELOAD", &clock))
+    };
+    let kept = ["ca.pem", "signer.key", "signer.pem", "provisioner.key", "operators.json", "rules.yaml"];
+    let contents = || kept.map(|name| fs::read(site.path("rotation/provisioner").join(name)).unwrap());
+    let before = contents();
+
+    // The folder has moved, so this writes its files again.
+    run("site apply").ended(0);
+
+    assert!(contents() == before);
+    assert!(site.read("rotation/provisioner/provisioner.yaml").contains("validity: 8y"));
+    run("check").ended(0);
+    run("site show").says(&["phase `reissue`", "admins: [admin, oncall]", "readers: [monitoring]"]);
+    run("site add admin left --dry-run").says(&["was removed"]);
+}
+
+#[test]
+fn journal_keeps_removals_dates_and_facts() {
+    let site = sample();
+    let state = site.path("rotation/provisioner/state");
+    let (journal, _) = JournalHandle::open(&state, HistoryLimits::STANDARD, KILLED_AT * 1000).unwrap();
+
+    for name in ["web1", "web2"] {
+        let (_, record) = journal.values::<Value>(&format!("credential.{name}")).remove(0);
+        assert_eq!(record["expires"], seen(&site, &format!("host-{name}"))["now"]["credential"]["expires"]);
+
+        let host = Identity::parse(&format!("{name}.example.net")).unwrap();
+        let sealed = serde_json::from_value(record["snapshot"].clone()).unwrap();
+        let snapshot = SnapshotKeys::new(Vec::new(), Some(&state), false).open(&host, &sealed).unwrap();
+        let inventory: Value = serde_json::from_str(&snapshot.helper_input().unwrap().inventory).unwrap();
+        assert_eq!(inventory["facts"]["role"], "web");
+    }
+
+    let clock = Arc::new(|| WallClock::from_seconds(KILLED_AT));
+    let recorder = Recorder::new("test").unwrap();
+    let admissions = Admissions::new(AdmissionSettings::default(), None, journal, recorder, clock);
+    assert_eq!(differences("", &seen(&site, "removed")["machines"], &json!(admissions.removed())), [""; 0]);
+}
