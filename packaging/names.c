@@ -1,8 +1,16 @@
-/* Linked into the static programs, so that they look up host names only in /etc/hosts and DNS. Other sources in nsswitch.conf are shared
-   libraries, which a static program can only load on a machine with the same glibc. */
+/* Linked into the static programs, so that the C library uses only its built-in sources. The others in nsswitch.conf are shared
+   libraries, which crash a static program. Our own code asks `getent` for accounts; this also covers the look-ups of libraries. */
 #include <nss.h>
+#include <stddef.h>
 
-__attribute__((constructor)) static void configure_host_names(void)
+static const char *const ONLY_FILES[] = {
+    "aliases", "ethers", "group", "gshadow", "initgroups", "netgroup", "networks",
+    "passwd", "protocols", "publickey", "rpc", "services", "shadow",
+};
+
+__attribute__((constructor)) static void configure_sources(void)
 {
     __nss_configure_lookup("hosts", "files dns");
+    for (size_t index = 0; index < sizeof ONLY_FILES / sizeof *ONLY_FILES; index++)
+        __nss_configure_lookup(ONLY_FILES[index], "files");
 }

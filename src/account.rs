@@ -3,20 +3,27 @@
 use std::path::Path;
 
 pub use quartermaster_runtime::child::{AccountError, UnixAccount};
+use quartermaster_runtime::internal::{AccountDirectory, GroupEntry, LookupError, UserEntry};
 use rustix::fs::{Access, access};
 use rustix::process::{getegid, geteuid};
 
 /// The name of the current thread's effective user, or the uid if it has no name.
 pub(crate) fn user_name() -> String {
-    let uid = geteuid().as_raw();
-    uzers::get_user_by_uid(uid)
-        .map_or_else(|| uid.to_string(), |user| user.name().to_string_lossy().into_owned())
+    let uid = geteuid().as_raw().to_string();
+    find_user(&uid).map_or(uid, |user| user.name)
 }
 
 fn group_name() -> String {
-    let gid = getegid().as_raw();
-    uzers::get_group_by_gid(gid)
-        .map_or_else(|| gid.to_string(), |group| group.name().to_string_lossy().into_owned())
+    let gid = getegid().as_raw().to_string();
+    find_group(&gid).map_or(gid, |group| group.name)
+}
+
+pub(crate) fn find_user(key: &str) -> Option<UserEntry> {
+    AccountDirectory::default().user(key).inspect_err(LookupError::log).ok()?
+}
+
+pub(crate) fn find_group(key: &str) -> Option<GroupEntry> {
+    AccountDirectory::default().group(key).inspect_err(LookupError::log).ok()?
 }
 
 /// How to give the current user read access to `file`. `None` unless the permissions of the file or of a

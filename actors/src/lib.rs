@@ -43,6 +43,9 @@ pub mod host;
 pub mod rehearsal;
 pub mod rollout;
 
+#[doc(hidden)]
+pub mod internal;
+
 #[cfg(feature = "testing")]
 pub mod testing;
 

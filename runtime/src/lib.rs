@@ -12,6 +12,8 @@ pub mod exit;
 pub mod file;
 pub mod http;
 mod init;
+#[doc(hidden)]
+pub mod internal;
 pub mod notify;
 pub mod page;
 pub mod port;

@@ -1,5 +1,5 @@
 //! The top-level keys of the YAML file, and the default file that lists all keys. The other keys are in
-//! `sections` and in the settings of the parts that use them.
+//! `sections` and in the settings of the parts that use them. New keys go into [`AddedSettings`].
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -10,11 +10,13 @@ use quartermaster_actors::admission::AdmissionSettings;
 use quartermaster_actors::fleet::RosterSettings;
 use quartermaster_actors::helper::HelperSettings;
 use quartermaster_actors::host::CycleSettings;
+use quartermaster_actors::internal::AddedSettings;
 use quartermaster_actors::rollout::{DuplicatePolicy, RenewalSettings, StagingSettings};
 use quartermaster_actors::vault::{Security, VaultSettings};
 use quartermaster_providers::provider::{AllowedPrograms, ProviderSettings};
 use quartermaster_providers::steps::StepsConfig;
-use quartermaster_runtime::config::setting::{KeyDefinition, SettingType as _};
+use quartermaster_runtime::config::setting::KeyDefinition;
+use quartermaster_runtime::internal::keys_of_both;
 use quartermaster_runtime::section;
 use quartermaster_runtime::telemetry::{LogLevel, LogTarget};
 use secrecy::SecretString;
@@ -29,8 +31,7 @@ use super::sections::{
 
 /// All keys in the order of the default file and the reference.
 pub static KEYS: LazyLock<Vec<KeyDefinition>> = LazyLock::new(|| {
-    let mut keys = Vec::new();
-    Config::keys("", &mut keys);
+    let mut keys = keys_of_both::<Config, AddedSettings>();
     // The keys of `steps.after` are the same as those of `steps.before`, so they are listed once.
     keys.retain(|key| !key.path.starts_with("steps.after."));
     keys

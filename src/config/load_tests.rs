@@ -5,6 +5,7 @@ use std::time::Duration;
 use quartermaster_actors::link::Servers;
 use quartermaster_actors::vault::Security;
 use quartermaster_proto::choria::Generation;
+use quartermaster_runtime::config::SettingType as _;
 use quartermaster_runtime::telemetry::{LogLevel, LogTarget};
 use secrecy::{ExposeSecret as _, SecretString};
 

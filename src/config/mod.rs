@@ -5,6 +5,8 @@
 //! combinations of keys. `choria_cfg` reads choria.cfg and the files it includes, and `network` checks its
 //! values. [`load`] does all of this.
 
+#[cfg(test)]
+mod added_tests;
 mod admission;
 mod callers;
 pub mod choria_cfg;
@@ -47,9 +49,10 @@ pub(crate) use self::sections::{
     Brokers, ClaimsConnection, ClusterMode, ControlConfig, HelperCommand, HelperProtocol, ListenTls,
 };
 use crate::account::{how_to_read, user_name};
-use quartermaster_runtime::config::SettingType as _;
+use quartermaster_actors::internal::AddedSettings;
 use quartermaster_runtime::config::yaml::{YamlNode, YamlValue};
 use quartermaster_runtime::file::{NotUnicode, SMALL_FILE, decode, read_bytes};
+use quartermaster_runtime::internal::{read_both, show_both};
 
 // Paths of earlier releases.
 mod old_paths;
@@ -209,6 +212,11 @@ pub(crate) fn load_providers(json: &str, file: &Path) -> Loaded {
 }
 
 impl Config {
+    /// The keys that have no field in a released struct.
+    pub(crate) fn added(&self) -> &AddedSettings {
+        &self.cluster.added
+    }
+
     /// The configuration in force, without secrets: the keys of the YAML file, `choria_config` with those of
     /// choria.cfg, the identity and the paths of both files.
     pub fn redacted(&self) -> serde_json::Value {
@@ -217,7 +225,7 @@ impl Config {
             "identity": self.identity,
             "files": [self.yaml_file, self.choria_file],
         });
-        let mut config = self.show();
+        let mut config = show_both(self, self.added());
         redact_wrapper_arguments(&mut config);
 
         let shown = [config, others].into_iter().filter_map(|part| part.as_object().cloned());
@@ -296,5 +304,7 @@ fn read_root(root: YamlNode, faults: &mut Faults) -> Option<Config> {
         _ => false,
     };
 
-    Config::read("", root, faults)
+    let (mut config, added) = read_both::<Config, AddedSettings>(root, faults)?;
+    config.cluster.added = added;
+    Some(config)
 }

@@ -13,7 +13,8 @@ use rustix::thread::{
     configure_capability_in_ambient_set, set_capabilities, set_keep_capabilities, set_thread_groups,
     set_thread_res_gid, set_thread_res_uid,
 };
-use uzers::os::unix::UserExt as _;
+
+use super::directory::{AccountDirectory, LookupError};
 
 /// A user account with all its groups.
 #[derive(Debug, Clone)]
@@ -44,24 +45,17 @@ impl UnixAccount {
 
     /// Finds a user by name or uid. `group` replaces the primary group, `more` are supplementary groups.
     pub fn find(user: &str, group: Option<&str>, more: &[&str]) -> Result<Self, AccountError> {
-        let found = match user.parse() {
-            Ok(uid) => uzers::get_user_by_uid(uid),
-            Err(_) => uzers::get_user_by_name(user),
-        };
+        let directory = AccountDirectory::default();
+        let found = directory.user(user).inspect_err(LookupError::log).unwrap_or_default();
         let found = found.ok_or_else(|| AccountError::User(user.to_owned()))?;
-        let gid = group.map_or_else(|| Ok(Gid::from_raw(found.primary_group_id())), group_id)?;
-        let mut groups: Vec<Gid> =
-            found.groups().unwrap_or_default().iter().map(|group| Gid::from_raw(group.gid())).collect();
+
+        let gid = group.map_or_else(|| Ok(Gid::from_raw(found.gid)), group_id)?;
+        let mut groups: Vec<Gid> = directory.groups_of(&found).into_iter().map(Gid::from_raw).collect();
         for name in more {
             groups.push(group_id(name)?);
         }
-        Ok(Self {
-            name: found.name().to_string_lossy().into_owned(),
-            home: found.home_dir().to_owned(),
-            uid: Uid::from_raw(found.uid()),
-            gid,
-            groups,
-        })
+
+        Ok(Self { name: found.name, home: found.home, uid: Uid::from_raw(found.uid), gid, groups })
     }
 
     /// Runs `work` as this user, with at most the given capabilities. It runs on its own thread, because
@@ -95,11 +89,12 @@ impl UnixAccount {
 }
 
 fn group_id(name: &str) -> Result<Gid, AccountError> {
-    let found = match name.parse() {
-        Ok(gid) => Some(gid),
-        Err(_) => uzers::get_group_by_name(name).map(|group| group.gid()),
-    };
-    found.map(Gid::from_raw).ok_or_else(|| AccountError::Group(name.to_owned()))
+    if let Ok(gid) = name.parse() {
+        return Ok(Gid::from_raw(gid));
+    }
+
+    let found = AccountDirectory::default().group(name).inspect_err(LookupError::log).unwrap_or_default();
+    found.map(|group| Gid::from_raw(group.gid)).ok_or_else(|| AccountError::Group(name.to_owned()))
 }
 
 /// The program that switches the user. Its error messages start with this name.

@@ -4,6 +4,7 @@
 //! answers and exits. [`Orphans`] handles processes that leave their group.
 
 mod account;
+pub(crate) mod directory;
 mod execute;
 mod leader;
 mod orphans;

@@ -114,6 +114,24 @@ pub fn add_key<T: SettingType>(
 /// With only a name and keys, it defines the keys of an existing struct, whose `Default` has their defaults.
 #[macro_export]
 macro_rules! section {
+    ( $(#[$about:meta])* pub struct $name:ident {} ) => {
+        $(#[$about])*
+        #[derive(Clone, Default)]
+        pub struct $name {}
+
+        impl $crate::config::SettingType for $name {
+            const KIND: &'static str = "";
+
+            fn read(key: &str, node: $crate::config::yaml::YamlNode, faults: &mut $crate::config::Faults) -> Option<Self> {
+                $crate::config::setting::Map::open(key, node, faults)?.close();
+                Some(Self {})
+            }
+
+            fn show(&self) -> serde_json::Value {
+                $crate::config::setting::show_keys([])
+            }
+        }
+    };
     (
         $(#[$about:meta])*
         pub struct $name:ident {

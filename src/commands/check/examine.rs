@@ -251,8 +251,8 @@ fn helper_as(user: &str, config: &Config, path: &OsString, severity: Severity, f
     let account = match UnixAccount::parse(user) {
         Ok(account) => account,
         Err(error) => {
-            let help =
-                "create it (docs/helpers.md shows how), or write USER:GROUP if the group has another name";
+            let help = "create it (docs/helpers.md shows how), or write USER:GROUP if the group has another name. \
+                 For an account from a directory such as LDAP, check that `getent` finds it";
             return faults.error(KEY, error.to_string(), help);
         }
     };

@@ -23,6 +23,7 @@ use super::layout::{SERVICE_FOLDER, SERVICE_STATE};
 use super::merge::{Conflicts, Side, join, settings, yaml};
 use super::state::{self, SecretText};
 use super::{Description, Files, FolderArgs, SiteError, callers};
+use crate::account::{find_group, find_user};
 use crate::app::operators::{OperatorRole, read_operators};
 
 /// In `provisioner/`: the generated files as they were when the site became a service.
@@ -95,7 +96,7 @@ pub(super) fn service_group() -> Option<u32> {
     if !rustix::process::geteuid().is_root() {
         return None;
     }
-    uzers::get_group_by_name(SERVICE_ACCOUNT).map(|group| group.gid())
+    find_group(SERVICE_ACCOUNT).map(|group| group.gid)
 }
 
 /// Runs the command, and returns the text for the user. Conflicts are found before anything is installed.
@@ -439,7 +440,7 @@ impl StateMove {
 
     fn run(&self, group: Option<u32>) -> Result<(), SiteError> {
         let user = match group {
-            Some(_) => uzers::get_user_by_name(SERVICE_ACCOUNT).map(|user| user.uid()),
+            Some(_) => find_user(SERVICE_ACCOUNT).map(|user| user.uid),
             None => None,
         };
 

@@ -1,30 +1,26 @@
-//! Writes files safely in folders that other users can change. Also validates paths, and looks up users and
-//! groups.
+//! Writes files safely in folders that other users can change. Also validates paths.
 //!
 //! Folders are opened without following symbolic links, and all operations are relative to the open folder.
 //! New content goes into a temporary file, which then atomically replaces the target.
 
+mod accounts;
 mod extended;
 mod file;
 mod folder;
 
+pub use accounts::Accounts;
 pub(crate) use file::{ExistingFile, FileAttributes, RemoveEffect, StagedFile, UnsyncedFile, remove_folder};
 pub use file::{remove_file, sweep, sync_all};
 pub(crate) use folder::{FolderCache, OpenFolder};
 
-use std::path::{Path, PathBuf};
-use std::{fmt, fs};
+use std::fmt;
 
-use crate::logged::OrLog as _;
 use crate::wire::fill::{FileCode, FileFailure};
 
 /// `PATH_MAX` on Linux, in bytes, without the final NUL.
 const MAX_PATH: usize = 4_095;
 /// `NAME_MAX` on Linux, in bytes.
 const MAX_NAME: usize = 255;
-/// The positions of fields in `/etc/passwd`. `/etc/group` has its ID in the same place.
-const ID_FIELD: usize = 2;
-const PRIMARY_GROUP_FIELD: usize = 3;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PathError {
@@ -122,64 +118,6 @@ impl Roots {
         };
         Err(FileFailure::new(FileCode::PathRefused, reason))
     }
-}
-
-/// The files to look names up in. They are read on every lookup, because they are small and accounts may be
-/// new.
-#[derive(Debug, Clone)]
-pub struct Accounts {
-    users: PathBuf,
-    groups: PathBuf,
-}
-
-impl Default for Accounts {
-    fn default() -> Self {
-        Self { users: "/etc/passwd".into(), groups: "/etc/group".into() }
-    }
-}
-
-impl Accounts {
-    /// The ID of a user. `name` may also be a numeric ID, which is returned as is.
-    ///
-    /// # Errors
-    /// [`FileCode::NoSuchUser`].
-    pub fn user(&self, name: &str) -> Result<u32, FileFailure> {
-        look_up_id(&self.users, "user", name)
-    }
-
-    /// The ID of a group. `name` may also be a numeric ID, which is returned as is.
-    ///
-    /// # Errors
-    /// [`FileCode::NoSuchUser`].
-    pub fn group(&self, name: &str) -> Result<u32, FileFailure> {
-        look_up_id(&self.groups, "group", name)
-    }
-
-    /// The primary group of a user, or `None` if `user` is not a known name.
-    pub(crate) fn group_of(&self, user: &str) -> Option<u32> {
-        let text = fs::read_to_string(&self.users).or_log("read the users")?;
-        let line = text.lines().find(|line| is_entry_of(line, user))?;
-        line.split(':').nth(PRIMARY_GROUP_FIELD)?.parse().ok()
-    }
-}
-
-fn is_entry_of(line: &str, name: &str) -> bool {
-    line.split(':').next() == Some(name)
-}
-
-fn look_up_id(file: &Path, what: &str, name: &str) -> Result<u32, FileFailure> {
-    if let Ok(number) = name.parse() {
-        return Ok(number);
-    }
-
-    let unknown = || {
-        FileFailure::new(FileCode::NoSuchUser, format!("the {what} {name:?} does not exist on this machine"))
-    };
-    let text = fs::read_to_string(file).map_err(|_| unknown())?;
-
-    let mut entries = text.lines().filter(|line| is_entry_of(line, name));
-    let found = entries.find_map(|line| line.split(':').nth(ID_FIELD));
-    found.and_then(|number| number.parse().ok()).ok_or_else(unknown)
 }
 
 #[cfg(test)]

@@ -1,6 +1,9 @@
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
+use std::path::Path;
 use std::sync::Arc;
+
+use quartermaster_runtime::internal::AccountDirectory;
 
 use super::folder::set_attributes;
 use super::*;
@@ -228,8 +231,8 @@ fn accounts_are_found_by_name_and_number() {
     let place = Place::new();
     fs::write(place.path("passwd").as_str(), "root:x:0:0::/:/bin/sh\nforge:x:990:991::/:/bin/sh\n").unwrap();
     fs::write(place.path("group").as_str(), "forge:x:991:\n").unwrap();
-    let accounts =
-        Accounts { users: place.path("passwd").as_str().into(), groups: place.path("group").as_str().into() };
+    let passwd = place.path("passwd");
+    let accounts = Accounts(AccountDirectory::in_folder(Path::new(passwd.as_str()).parent().unwrap()));
     assert_eq!(
         (accounts.user("forge"), accounts.group("forge"), accounts.user("12")),
         (Ok(990), Ok(991), Ok(12))

@@ -1,0 +1,4 @@
+//! What our packages share only with each other. Any release may change or remove it.
+
+pub use crate::child::directory::{AccountDirectory, GroupEntry, LookupError, UserEntry};
+pub use crate::config::added::{keys_of_both, read_both, show_both};
