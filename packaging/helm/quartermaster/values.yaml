@@ -1,6 +1,6 @@
 image:
   repository: quartermaster
-  # The chart's appVersion, if empty.
+  # The chart's appVersion, if empty. Put a tag such as 1.10 or 007 in quotes, or YAML drops its zeros.
   tag: ""
 
 # For a private registry, such as [{name: registry}].

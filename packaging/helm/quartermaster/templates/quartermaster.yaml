@@ -2,7 +2,7 @@
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ toYaml .Release.Name }}
   labels: {{- toYaml $labels | nindent 4 }}
 spec:
   clusterIP: None
@@ -14,10 +14,10 @@ spec:
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ toYaml .Release.Name }}
   labels: {{- toYaml $labels | nindent 4 }}
 spec:
-  serviceName: {{ .Release.Name }}
+  serviceName: {{ toYaml .Release.Name }}
   replicas: {{ .Values.replicas }}
   {{- $existing := lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name }}
   {{- $policy := .Values.podManagementPolicy | default (dig "spec" "podManagementPolicy" "Parallel" $existing) }}
@@ -55,7 +55,7 @@ spec:
       {{- end }}
       containers:
         - name: quartermaster
-          image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+          image: "{{ .Values.image.repository }}:{{ include "quartermaster.text" (list "image.tag" .Values.image.tag) | default .Chart.AppVersion }}"
           {{- with .Values.env }}
           env: {{- toYaml . | nindent 12 }}
           {{- end }}
@@ -84,7 +84,7 @@ spec:
       volumes:
         - name: site
           secret:
-            secretName: {{ .Values.secret }}
+            secretName: {{ include "quartermaster.text" (list "secret" .Values.secret) | toYaml }}
             # Executable, for the helper.
             defaultMode: 0550
         - name: tmp
@@ -98,11 +98,11 @@ spec:
       spec:
         accessModes: [ReadWriteOnce]
         {{- with .Values.storage.class }}
-        storageClassName: {{ . }}
+        storageClassName: {{ include "quartermaster.text" (list "storage.class" .) | toYaml }}
         {{- end }}
         resources:
           requests:
-            storage: {{ .Values.storage.size }}
+            storage: {{ include "quartermaster.text" (list "storage.size" .Values.storage.size) }}
 {{- /* After `helm upgrade --reuse-values`, the defaults of values.yaml are those of the earlier chart. */}}
 {{- $budget := .Values.podDisruptionBudget | default dict }}
 {{- if $budget.enabled }}
@@ -115,7 +115,7 @@ spec:
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ toYaml .Release.Name }}
   labels: {{- toYaml $labels | nindent 4 }}
 spec:
   {{- if $hasMinimum }}
