@@ -43,8 +43,11 @@ figures: build
 	    $(if $(OLDER),--older '$(OLDER)') $(if $(TABLES),--tables '$(TABLES)')
 
 # What people install, into target/packages: a .deb, an .rpm, a tarball with static programs, and the Helm chart.
+# It ends with a short run of the packaged programs, because they are linked differently from those of the tests.
 package:
+	@tools/prepare package
 	@tools/make-packages
+	@tools/try-package "$(or $(OUTPUT),target/packages)"
 
 # The same into target/debian; prints only the path of the .deb.
 deb:

@@ -41,6 +41,8 @@ jobs:
         run: |
           sed -i "s|repository: quartermaster|repository: ghcr.io/${GH_REPO,,}|" packaging/helm/quartermaster/values.yaml
       - run: make package
+      - name: Try the packaged programs with the accounts that need root
+        run: sudo tools/try-accounts target/package/bin
       - uses: actions/attest@1e69f48acb82d1966a394da916b4c1698aa569d6 # v4.2.2
         with:
           subject-path: target/packages/*

@@ -142,10 +142,8 @@ fn cargo_installs_it_as_the_readme_says() {
     let (readme, root) = (std::fs::read_to_string("README.md").unwrap(), tempfile::tempdir().unwrap());
     let line =
         readme.lines().find(|line| line.starts_with("cargo install")).unwrap().split('#').next().unwrap();
-    let line = line.replace("URL", &format!("file://{}", env!("CARGO_MANIFEST_DIR")));
     let mut cargo = std::process::Command::new("cargo");
     cargo.args(line.split_whitespace().skip(1)).args(["--debug", "--root"]).arg(root.path());
-    // In a folder that it has used before, cargo installs what it built from an earlier commit.
     let target = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     assert!(cargo.env("CARGO_TARGET_DIR", target.path()).status().unwrap().success());
     let version =

@@ -2,6 +2,7 @@
 //! files.
 //!
 //! Needs Debian's tools and, for the service, root.
+mod accounts;
 mod content;
 mod documented;
 pub mod machine;

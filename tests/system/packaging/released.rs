@@ -187,14 +187,27 @@ fn helm_accepts_the_chart() {
     ] {
         assert!(with(values).contains(expected), "{values}");
     }
+
+    // Numbers in JSON are floats, like those of a values file.
+    for (value, expected) in [
+        ("image.tag=20261231", "image: \"quartermaster:20261231\""),
+        ("image.tag=20261231.5", "image: \"quartermaster:20261231.5\""),
+        ("secret=20261231", "secretName: \"20261231\""),
+        ("storage.class=\"no\"", "storageClassName: \"no\""),
+        ("storage.size=2000000000", "storage: 2000000000"),
+    ] {
+        assert!(helm(&["template", "site", chart, "--set-json", value]).contains(expected), "{value}");
+    }
 }
 
 #[test]
 #[ignore = "long: builds actionlint"]
-fn the_release_workflow_is_valid() {
-    let workflow = Path::new(REPOSITORY).join(".github/workflows/release.yml");
+fn the_workflows_are_valid() {
     let tool = "github.com/rhysd/actionlint/cmd/actionlint@v1.7.12";
-    text_of(&run("go", &["run", tool, workflow.to_str().unwrap()]));
+    for name in ["ci.yml", "release.yml"] {
+        let workflow = Path::new(REPOSITORY).join(".github/workflows").join(name);
+        text_of(&run("go", &["run", tool, workflow.to_str().unwrap()]));
+    }
 }
 
 #[test]
