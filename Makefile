@@ -59,14 +59,14 @@ docs:
 
 # The screenshots of the documentation. Needs Chromium.
 pictures:
-	@QM_PICTURES="$$PWD/docs/pictures" $(MAKE) test TEST_ARGS="--ignore-default-filter --run-ignored all pictures_for_the_docs an_admin_invites web::mesh"
+	@QM_PICTURES="$$PWD/docs/pictures" $(MAKE) test TEST_ARGS="--ignore-default-filter --run-ignored all pictures_for_the_docs an_admin_invites web::slow::mesh"
 
 # Fuzzes everything that reads untrusted input, 300 seconds for each body of proto/src/fuzzing.
 # For some of them, or another time: make fuzz FUZZ="60 names tokens"
 fuzz:
 	@tools/fuzz $(FUZZ)
 
-# The tests that can run on this machine, without the slow ones in .config/nextest.toml. The last lines name those that
+# The tests that can run on this machine, without those whose module or name says `slow`. The last lines name those that
 # can't run. With QM_REQUIRE_ALL=1 these fail, and the slow ones run too.
 # Tests make actors panic, and printing a backtrace takes so long on a busy machine that they would count as stuck instead.
 # They start Python a thousand times, which is much faster in an empty environment. That lies outside of the checkout,

@@ -65,7 +65,7 @@ impl OrphaningHelper {
 }
 
 #[actix::test]
-async fn five_hundred_runs_leave_no_process_no_defunct_entry_and_no_descriptor() {
+async fn five_hundred_runs_leave_no_process_no_defunct_entry_and_no_descriptor_slow() {
     let orphans = Orphans::adopt().unwrap();
     let bench = OrphaningHelper::start(orphans.clone());
     // A child process of other code that exits at once but is waited for later. It is registered.

@@ -96,11 +96,10 @@ fn tests_at_once_follow_the_cores() {
     require::fetched("nextest");
     let package = package();
 
-    for (arguments, expected) in [(&["threads"][..], "9"), (&["threads", "--ignore-default-filter"], "5")] {
-        let (succeeded, printed) = run(&package, arguments, "");
-        assert!(succeeded, "{printed}");
-        assert_eq!(fs::read_to_string(package.path().join("threads")).unwrap(), expected);
-    }
+    let (succeeded, printed) = run(&package, &["threads"], "");
+
+    assert!(succeeded, "{printed}");
+    assert_eq!(fs::read_to_string(package.path().join("threads")).unwrap(), "5");
 }
 
 #[test]

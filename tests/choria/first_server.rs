@@ -73,7 +73,7 @@ fn readme_with_tokens() {
 }
 
 #[test]
-fn readme_with_the_local_ca() {
+fn readme_with_the_local_ca_slow() {
     let mut folder = Folder::new();
     folder.follow(&format!("{} --certificates", five_commands()[0]));
     folder.run("rm offline/ca.key");
@@ -83,7 +83,7 @@ fn readme_with_the_local_ca() {
 }
 
 #[test]
-fn readme_with_vault() {
+fn readme_with_vault_slow() {
     let (vault, mut folder) = (require::fetched("vault"), Folder::new());
     let address = format!("127.0.0.1:{}", free_port());
     folder.replacements.push(("https://vault.example.net:8200", format!("http://{address}")));
@@ -110,7 +110,7 @@ fn readme_with_vault() {
 }
 
 #[test]
-fn tutorial() {
+fn tutorial_slow() {
     let (mut folder, blocks) = (Folder::new(), blocks("docs/tutorial.md"));
     let first: Vec<_> = blocks[..3].iter().flat_map(|block| block.lines()).collect();
     assert_eq!(first, five_commands());
@@ -140,7 +140,7 @@ fn tutorial() {
 }
 
 #[test]
-fn logins_are_renewed() {
+fn logins_are_renewed_slow() {
     for (option, collective) in [("", "choria"), ("--certificates", "mcollective")] {
         let (mut folder, commands) = (Folder::new(), five_commands());
         folder.follow(&format!("{} {option} --validity 1s", commands[0]));
@@ -166,7 +166,7 @@ pub fn broker_ports() -> (Vec<u16>, Vec<UdpSocket>) {
 }
 
 #[test]
-fn three_brokers_form_a_cluster() {
+fn three_brokers_form_a_cluster_slow() {
     let (mut folder, commands) = (Folder::new(), five_commands());
     let (ports, _reserved) = broker_ports();
     folder.replacements[0].1 =

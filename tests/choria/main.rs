@@ -11,32 +11,40 @@
     reason = "a test may fail loudly anywhere, in its helpers too"
 )]
 
-mod admission;
-mod backup;
-mod busy;
-mod control;
-mod decade;
-mod dropin;
-mod elected;
-mod emulated;
-mod endings;
 mod first_server;
-mod hardened;
-mod inserted;
-mod instances;
-mod joining;
-mod kubernetes;
-mod manual;
-mod mesh;
-mod networks;
-mod rehearsal;
-mod removal;
-mod renewal;
-mod replies;
-mod rotation;
-mod samples;
-mod site;
 mod support;
-mod trouble;
-mod trust;
-mod upgrades;
+
+#[path = "."]
+mod slow {
+    pub mod admission;
+    pub mod backup;
+    pub mod busy;
+    pub mod control;
+    pub mod decade;
+    pub mod dropin;
+    pub mod elected;
+    pub mod emulated;
+    pub mod endings;
+    pub mod hardened;
+    pub mod inserted;
+    pub mod instances;
+    pub mod joining;
+    pub mod kubernetes;
+    pub mod manual;
+    pub mod mesh;
+    pub mod networks;
+    pub mod rehearsal;
+    pub mod removal;
+    pub mod renewal;
+    pub mod replies;
+    pub mod rotation;
+    pub mod samples;
+    pub mod site;
+    pub mod trouble;
+    pub mod trust;
+    pub mod upgrades;
+
+    use super::{first_server, support};
+}
+
+use slow::{dropin, rotation};

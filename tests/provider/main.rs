@@ -2,9 +2,17 @@
 #![cfg(test)]
 
 mod builtins;
-mod killed;
 mod kits;
 mod steps;
 mod strict;
 mod support;
 mod verbs;
+
+#[path = "."]
+mod slow {
+    pub mod killed;
+
+    use super::support;
+}
+
+use slow::killed;

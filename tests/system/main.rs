@@ -3,20 +3,13 @@
 //! nats-server is found or downloaded by `tools/get-nats-server`.
 #![cfg(test)]
 
-mod admission;
-mod cluster;
 mod control;
 mod daemon;
-mod faults;
 mod helper;
 mod hostile;
 mod journal;
 mod lab;
 mod link;
-mod month;
-mod remedies;
-mod rescue;
-mod rollout;
 mod secrets;
 mod steps;
 mod support;
@@ -24,3 +17,16 @@ mod verdict;
 mod web;
 
 mod packaging;
+
+#[path = "."]
+mod slow {
+    pub mod admission;
+    pub mod cluster;
+    pub mod faults;
+    pub mod month;
+    pub mod remedies;
+    pub mod rescue;
+    pub mod rollout;
+}
+
+use slow::{admission, cluster, faults, rollout};

@@ -5,14 +5,18 @@ mod corpus;
 mod interface;
 mod journal;
 mod network;
-mod providers;
 mod records;
 mod rotation;
-mod runs;
 mod rust;
-mod scenarios;
 #[path = "../provider/steps/folder.rs"]
 mod steps_folder;
+
+#[path = "."]
+mod slow {
+    pub mod providers;
+    pub mod runs;
+    pub mod scenarios;
+}
 
 use quartermaster_testkit::repository;
 use regex::Regex;

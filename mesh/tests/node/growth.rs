@@ -33,7 +33,7 @@ async fn declared(machines: &str, policy: Value) -> Team {
 
 /// No machine runs, so no survey can notice the damage.
 #[tokio::test]
-async fn damaged_entries_are_repaired() {
+async fn damaged_entries_are_repaired_slow() {
     let team = declared("web[1-2]", Value::Null).await;
     let [mesh, _] = accounts(&team).await;
     let config = bucket(&mesh, CONFIG).await;

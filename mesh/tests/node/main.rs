@@ -11,7 +11,6 @@ mod consumers;
 mod copies;
 mod damaged;
 mod declared;
-mod ephemeral;
 mod filling;
 mod forged;
 mod groups;
@@ -20,13 +19,9 @@ mod identity;
 mod jinja;
 mod joining;
 mod kept_elsewhere;
-mod keys;
-mod killed;
 mod kinds;
-mod lossy;
 mod merge_warning;
 mod missing;
-mod month;
 mod notices;
 mod numbers;
 mod outage;
@@ -34,12 +29,9 @@ mod panics;
 mod places;
 mod preview;
 mod reading;
-mod released;
 mod replicas;
 mod restored;
-mod revisions;
 mod rights;
-mod rollouts;
 mod rotation;
 mod secrets;
 mod starting;
@@ -49,7 +41,21 @@ mod stolen;
 mod support;
 mod taking_back;
 mod team;
-mod vaults;
 mod whole;
 mod works;
 mod writing;
+
+#[path = "."]
+mod slow {
+    pub mod ephemeral;
+    pub mod keys;
+    pub mod killed;
+    pub mod lossy;
+    pub mod month;
+    pub mod released;
+    pub mod revisions;
+    pub mod rollouts;
+    pub mod vaults;
+}
+
+use slow::released;

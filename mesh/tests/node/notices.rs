@@ -154,7 +154,7 @@ async fn lost_and_stale_answers_are_retried() {
 }
 
 #[tokio::test]
-async fn poll_makes_up_for_lost_notices() {
+async fn poll_makes_up_for_lost_notices_slow() {
     let (team, machine, bus) = running().await;
     let mut silent = settings(&bus).await;
     silent.republish = None;
@@ -165,7 +165,7 @@ async fn poll_makes_up_for_lost_notices() {
 }
 
 #[tokio::test]
-async fn consumers_last_only_while_serve_is_away() {
+async fn consumers_last_only_while_serve_is_away_slow() {
     let (mut team, machine, bus) = running().await;
     team.kill("serve");
     change(&team, &machine, "second").await;
@@ -181,7 +181,7 @@ async fn consumers_last_only_while_serve_is_away() {
 }
 
 #[tokio::test]
-async fn hanging_serve_is_bypassed() {
+async fn hanging_serve_is_bypassed_slow() {
     let (team, machine, _) = running().await;
     drop(machine);
     team.ok("config set @web app title second --now").await;
@@ -193,7 +193,7 @@ async fn hanging_serve_is_bypassed() {
 }
 
 #[tokio::test]
-async fn stalled_broker_causes_no_consumers() {
+async fn stalled_broker_causes_no_consumers_slow() {
     let (team, machine, _) = running().await;
     team.programs["broker1"].signal(Signal::STOP);
     tokio::time::sleep(Duration::from_secs(20)).await;
@@ -205,7 +205,7 @@ async fn stalled_broker_causes_no_consumers() {
 }
 
 #[tokio::test]
-async fn bench_compares_two_sizes() {
+async fn bench_compares_two_sizes_slow() {
     let mut lab = tokio::process::Command::new(quartermaster_lab::program("quartermaster-lab").unwrap());
     lab.args(
         "bench-mesh --grow-from 1 --machines 3 --modules 2 --values 2 --phases change,status --json"

@@ -165,7 +165,7 @@ async fn t25_a_restored_broker_does_not_bring_old_modules_and_values_back() {
 
 /// Revisions start again after a total loss, so the backup has a higher one for its older value.
 #[tokio::test]
-async fn backup_from_before_a_total_loss_is_outdated() {
+async fn backup_from_before_a_total_loss_is_outdated_slow() {
     let mut team = Team::running("").await;
     team.write_app("site", "${config:title}", serde_json::Value::Null);
     team.write_site("web1", "first");

@@ -46,7 +46,7 @@ async fn denied_secret_fails() {
 }
 
 #[tokio::test]
-async fn large_item_fails() {
+async fn large_item_fails_slow() {
     // Without optimisation, filling several megabytes keeps a busy machine from answering.
     let mut team = Team::init(1, "").await;
     team.sh("sed -i 's/max_payload: 4MB/max_payload: 256KB/' mesh/nats.conf");
@@ -101,7 +101,7 @@ async fn failed_removal_fails() {
 }
 
 #[tokio::test]
-async fn offline_machines_are_skipped_and_unconfirmed() {
+async fn offline_machines_are_skipped_and_unconfirmed_slow() {
     let team = Team::running("").await;
     team.write_app("site", "${config:title}", json!({"max_parallel": 1, "min_healthy_time": "0s"}));
     team.write_site("web[1-2]", "first");

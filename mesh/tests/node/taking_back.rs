@@ -254,7 +254,7 @@ async fn rollback_to_waiting_revision_restores_originals() {
 }
 
 #[tokio::test]
-async fn undo_to_unwritten_revision_restores_earlier_files() {
+async fn undo_to_unwritten_revision_restores_earlier_files_slow() {
     for (template, reported) in [("${config:word}", "word"), ("typo", "typo")] {
         let mut site = OneMachineMesh::new().await;
         site.module("web", &[("a", "one"), ("b", "two")], staged());
@@ -274,7 +274,7 @@ async fn undo_to_unwritten_revision_restores_earlier_files() {
 }
 
 #[tokio::test]
-async fn large_original_returns() {
+async fn large_original_returns_slow() {
     let site = OneMachineMesh::new().await;
     site.command("reload", "true");
     site.0.sh("seq 1200000 > original; cp original web1/root/etc/main; chmod 640 web1/root/etc/main");

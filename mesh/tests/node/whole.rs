@@ -111,7 +111,7 @@ async fn one_reload_with_now() {
 }
 
 #[tokio::test]
-async fn returning_machine_waits_for_a_late_value() {
+async fn returning_machine_waits_for_a_late_value_slow() {
     let mut site = Reloading::start(Value::Null).await;
     let connections = site.team.broker().service().connect(false).await.unwrap();
     let jetstream = async_nats::jetstream::new(connections.mesh.client().clone());
@@ -182,7 +182,7 @@ async fn interrupted_apply_with_policy() {
 }
 
 #[tokio::test]
-async fn restored_stores_block_nothing() {
+async fn restored_stores_block_nothing_slow() {
     let mut site = Reloading::start(Value::Null).await;
     site.team.kill("vault");
     site.team.kill("broker");
@@ -244,7 +244,7 @@ async fn most_specific_secret_wins() {
 }
 
 #[tokio::test]
-async fn group_secret_is_rolled_out() {
+async fn group_secret_is_rolled_out_slow() {
     let team = Team::running("").await;
     let policy = json!({"max_parallel": 1, "min_healthy_time": "0s"});
     let machines = grouped(&team, policy.clone()).await;

@@ -4,4 +4,10 @@
 mod broker;
 mod machine;
 mod sample;
-mod team;
+
+#[path = "."]
+mod slow {
+    pub mod team;
+
+    use super::sample;
+}

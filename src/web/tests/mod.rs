@@ -5,6 +5,6 @@ mod events;
 mod monitors;
 mod samples;
 mod schema;
-mod slow;
+mod stalled;
 mod support;
 mod tls;

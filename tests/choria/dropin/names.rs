@@ -192,7 +192,7 @@ fn brokers_are_found_as_in_choria() {
             .args(["-rn", "sh", "-c", r#"ip link set lo up && exec "$@""#, "sh"])
             .arg(std::env::current_exe().unwrap());
         let output = again
-            .args(["--exact", "dropin::names::brokers_are_found_as_in_choria"])
+            .args(["--exact", "slow::dropin::names::brokers_are_found_as_in_choria"])
             .env(INSIDE, "1")
             .output()
             .unwrap();

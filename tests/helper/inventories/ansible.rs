@@ -136,12 +136,12 @@ fn compare(inventory: &str, count: usize) {
 }
 
 #[test]
-fn ini_agrees_with_ansible() {
+fn ini_agrees_with_ansible_slow() {
     compare(INI, 7);
 }
 
 #[test]
-fn yaml_agrees_with_ansible() {
+fn yaml_agrees_with_ansible_slow() {
     compare(YAML, 5);
 }
 

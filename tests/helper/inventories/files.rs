@@ -121,7 +121,7 @@ fn windows_1252_keeps_its_letters() {
 }
 
 #[test]
-fn large_table_is_read_once_in_little_memory() {
+fn large_table_is_read_once_in_little_memory_slow() {
     let run = Command::new(require::python())
         .args([
             concat!(env!("CARGO_MANIFEST_DIR"), "/benches/tables.py"),

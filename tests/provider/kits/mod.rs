@@ -94,7 +94,7 @@ fn from_guide(language: &str) -> String {
 }
 
 #[test]
-fn rust_kit_builds_outside_and_protects_the_protocol() {
+fn rust_kit_builds_outside_and_protects_the_protocol_slow() {
     let folder = TempDir::new().unwrap();
     let package = folder.path().join("hello");
     fs::create_dir_all(package.join("src/bin")).unwrap();

@@ -4,10 +4,16 @@ mod builtin;
 mod confined;
 mod folder;
 mod interrupted;
-mod killed;
 mod planned;
 mod sample;
 mod secret;
 mod setup;
 mod undone;
 mod unknown;
+
+#[path = "."]
+mod slow {
+    pub mod killed;
+
+    use super::{folder, setup};
+}

@@ -1,7 +1,11 @@
 //! Tests the provisioner as a process: signals, supervision, logs and load.
 
 mod bounces;
-mod flood;
 mod log;
 mod signals;
-mod supervision;
+
+#[path = "."]
+mod slow {
+    pub mod flood;
+    pub mod supervision;
+}

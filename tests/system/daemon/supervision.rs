@@ -217,7 +217,12 @@ async fn a_process_whose_overseer_ends_in_any_way_ends_with_a_failure() {
     let site = Site::new();
     for ending in Ending::ALL {
         let mut child = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "daemon::supervision::process_whose_overseer_ends", "--ignored", "--nocapture"])
+            .args([
+                "--exact",
+                "daemon::slow::supervision::process_whose_overseer_ends",
+                "--ignored",
+                "--nocapture",
+            ])
             .env(CHILD_FILES, &site.files.dir)
             .env(CHILD_ENDING, format!("{ending:?}"))
             .stdout(Stdio::null())

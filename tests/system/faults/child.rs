@@ -133,7 +133,7 @@ impl Provisioner {
                 let mut command = Command::new(std::env::current_exe().unwrap());
                 command.args([
                     "--exact",
-                    "faults::child::process_that_provisions",
+                    "slow::faults::child::process_that_provisions",
                     "--ignored",
                     "--nocapture",
                 ]);

@@ -3,4 +3,10 @@
 pub mod field;
 mod policies;
 mod requests;
-mod servers;
+
+#[path = "."]
+mod slow {
+    pub mod servers;
+
+    use super::field;
+}

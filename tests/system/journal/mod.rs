@@ -1,5 +1,9 @@
 //! Tests what survives a restart or a crash.
 
 mod files;
-mod kill;
 mod pause;
+
+#[path = "."]
+mod slow {
+    pub mod kill;
+}

@@ -1,8 +1,12 @@
 //! Tests the emulator, the demo and the benchmark.
 
-mod bench;
 mod client;
 mod demo;
 mod emulate;
 mod fleet;
-mod mesh_demo;
+
+#[path = "."]
+mod slow {
+    pub mod bench;
+    pub mod mesh_demo;
+}

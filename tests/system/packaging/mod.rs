@@ -11,7 +11,13 @@ mod node_notified;
 mod node_service;
 mod notified;
 mod production;
-mod recipes;
 mod released;
 mod service;
 pub mod shipped;
+
+#[path = "."]
+mod slow {
+    pub mod recipes;
+
+    use super::machine;
+}

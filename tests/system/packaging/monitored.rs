@@ -241,7 +241,7 @@ fn every_alert_leads_to_what_to_do() {
 }
 
 #[test]
-fn promtool_accepts_the_rules_and_they_do_what_they_should() {
+fn promtool_accepts_the_rules_and_they_do_what_they_should_slow() {
     let promtool = require::debian_tool("prometheus", "promtool", &[]);
     let file = |name: &str| Path::new(REPOSITORY).join("monitoring").join(name).to_str().unwrap().to_owned();
     text_of(&run(&promtool, &["check", "rules", &file("alerts.yaml")]));
@@ -249,7 +249,7 @@ fn promtool_accepts_the_rules_and_they_do_what_they_should() {
 }
 
 #[actix::test]
-async fn promtool_accepts_a_scrape() {
+async fn promtool_accepts_a_scrape_slow() {
     let promtool = require::debian_tool("prometheus", "promtool", &[]);
     let scrape = first_scrape().await;
     let mut child = std::process::Command::new(promtool)

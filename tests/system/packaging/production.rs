@@ -19,7 +19,7 @@ const STEPS: [&str; 7] =
     ["start_services", "add_server", "set_up_alerts", "back_up", "renew_logins", "rotate_signer", "restore"];
 
 #[test]
-fn guide_works_as_printed() {
+fn guide_works_as_printed_slow() {
     require::programs(&["/usr/bin/ssh-keygen", "/usr/bin/openssl", "/usr/bin/curl"]);
     let machine = Machine::boot();
     let choria = machine.bring(lab().program());

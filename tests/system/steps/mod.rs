@@ -5,5 +5,11 @@ mod facts;
 mod secret;
 mod site;
 mod undecided;
-mod undo;
 mod waiting;
+
+#[path = "."]
+mod slow {
+    pub mod undo;
+
+    use super::site;
+}

@@ -1,8 +1,14 @@
 //! Tests that terminal, pipe, JSON, API and page have one verdict, and that it rests on evidence.
 
 mod brokers;
-mod cluster;
 mod servers;
+
+#[path = "."]
+mod slow {
+    pub mod cluster;
+
+    use super::{everywhere, on_the_web};
+}
 
 use std::process::Command;
 

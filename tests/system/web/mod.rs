@@ -1,7 +1,13 @@
 //! Tests the web listener and its pages.
 
-mod accessibility;
-mod browser;
-mod mesh;
 mod metrics;
 mod tls;
+
+#[path = "."]
+mod slow {
+    pub mod accessibility;
+    pub mod browser;
+    pub mod mesh;
+}
+
+pub use slow::browser;

@@ -7,9 +7,15 @@
 //! the programs.
 
 mod cases;
-mod configurations;
-mod modules;
 mod rules;
+
+#[path = "."]
+mod slow {
+    pub mod configurations;
+    pub mod modules;
+
+    use super::{Case, Corpus, PROVISIONER, differences, portable};
+}
 
 use std::fs;
 use std::path::PathBuf;

@@ -315,7 +315,7 @@ fn a_full_disk_is_an_error_that_says_so() {
 }
 
 #[test]
-fn a_file_that_sees_twenty_thousand_cycles_does_not_grow_for_ever() {
+fn a_file_that_sees_twenty_thousand_cycles_does_not_grow_for_ever_slow() {
     let home = tempfile::tempdir().unwrap();
     let folder = StateFolder::take(home.path()).unwrap();
     let store = folder.open().unwrap();

@@ -126,13 +126,13 @@ fn simulate_a_year(servers: usize) {
 }
 
 #[test]
-fn nothing_expires_in_a_year() {
+fn nothing_expires_in_a_year_slow() {
     simulate_a_year(1000);
 }
 
 #[test]
 #[ignore = "long: 50,000 servers"]
-fn nothing_expires_in_a_year_of_a_large_fleet() {
+fn nothing_expires_in_a_year_of_a_large_fleet_slow() {
     simulate_a_year(50_000);
 }
 

@@ -31,13 +31,13 @@ fn bad_helper_harms_five() {
 }
 
 #[test]
-fn half_bad_helper_harms_few() {
+fn half_bad_helper_harms_few_slow() {
     let harmed: Vec<_> = (0..20).map(|seed| batch(1000, 0.5, seed).0).collect();
     assert!(harmed.iter().filter(|harmed| **harmed <= 25).count() >= 19, "{harmed:?}");
 }
 
 #[test]
-fn broken_machines_delay_nobody() {
+fn broken_machines_delay_nobody_slow() {
     let (_, healthy, _) = batch(500, 0.0, 0);
     let runs: Vec<_> = (0..20).map(|seed| batch(500, 0.05, seed)).collect();
     let is_good = |(_, took, paused): &&(usize, Duration, bool)| !paused && *took <= healthy.mul_f64(1.5);

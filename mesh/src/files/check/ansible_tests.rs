@@ -86,17 +86,17 @@ fn compare(set: &str, refused_percent: usize) {
 }
 
 #[test]
-fn examples_match_ansible() {
+fn examples_match_ansible_slow() {
     compare("examples", 0);
 }
 
 #[test]
-fn generated_templates_match_ansible() {
+fn generated_templates_match_ansible_slow() {
     compare("templates", 3);
 }
 
 #[test]
-fn generated_values_match_ansible() {
+fn generated_values_match_ansible_slow() {
     compare("values", 10);
 }
 

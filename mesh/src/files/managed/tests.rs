@@ -1,6 +1,6 @@
 mod ini;
 mod random;
-mod readers;
+mod slow;
 
 use super::*;
 use crate::wire::plan::{Format, Managed, MarkerPlace, MergeMode};
