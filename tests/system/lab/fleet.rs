@@ -87,14 +87,17 @@ async fn servers_with_a_connection_each_are_provisioned() {
 
 /// The number of connected servers, out of 100, when the first one announces itself. 100 is more than may connect at once.
 async fn connected_at_the_first_announcement(together: bool) -> u64 {
-    let authority = Authority::new("emulate");
-    let broker = BrokerOptions::new().tls(&authority).allow_plain().start();
+    let broker = BrokerOptions::new().start();
     let mut client = Scripted::connect(&broker.url(), Generation::V1).await;
     let mut settings = EmulatorSettings::new(network(Generation::V1), broker.url(), 100);
     settings.connections = 100;
     settings.together = together;
+    // For each TLS connection, the NATS client would read and decode all root certificates of the system.
+    settings.tls = false;
+
     let fleet = Fleet::start(settings).await.unwrap();
     let connected = fleet.wait_until(PATIENCE, |stats| stats.provisioning > 0).await.unwrap().connects;
+
     client.event().await;
     fleet.wait_until_announced(PATIENCE).await.unwrap();
     fleet.stop().await;
