@@ -8,7 +8,7 @@
 
 use std::fmt;
 use std::future::ready;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -28,6 +28,10 @@ use crate::operate::compat;
 const MAX_REQUEST: usize = 64 * 1024;
 /// So many characters of an unknown field's name are repeated in the error.
 const MAX_QUOTED_NAME: usize = 100;
+
+/// The schema of the response to every change. Generating it is much slower than cloning it, and every command
+/// creates all verbs when it starts.
+static CHANGE_SCHEMA: LazyLock<TypeSchema> = LazyLock::new(TypeSchema::of::<ChangeReport>);
 
 /// The fields of a request.
 pub type RequestFields = Map<String, Value>;
@@ -187,7 +191,7 @@ impl Verb {
         };
 
         let request = TypeSchema::of::<Q>().and(TypeSchema::of::<Reason>());
-        let response = TypeSchema::of::<ChangeReport>();
+        let response = CHANGE_SCHEMA.clone();
         let verb = Self::new(name, about, EndpointKind::Command, routes, request, response, Box::new(run));
         Self { button, ..verb }
     }
