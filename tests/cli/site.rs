@@ -21,9 +21,9 @@ pub const CFG: &str = "identity = prov.example.net\nplugin.choria.middleware_hos
                    plugin.security.provider = file\nplugin.security.file.certificate = FOLDER/cert.pem\n\
                    plugin.security.file.key = FOLDER/key.pem\nplugin.security.file.ca = FOLDER/ca.pem\n";
 
-/// A self-signed certificate and its RSA key. Shared, because generating an RSA key is slow.
+/// A self-signed certificate and its RSA key. The key is a stored one, because generating it is slow.
 pub static CERTIFICATE: LazyLock<(String, String)> = LazyLock::new(|| {
-    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_RSA_SHA256).unwrap();
+    let key = rcgen::KeyPair::from_pem(include_str!("../../testkit/keys/rsa-1.pem")).unwrap();
     let mut params = rcgen::CertificateParams::new(vec!["prov.example.net".to_owned()]).unwrap();
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     (params.self_signed(&key).unwrap().pem(), key.serialize_pem())

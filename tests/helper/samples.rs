@@ -240,10 +240,11 @@ async fn go_issuer_orders_a_token_defers_and_upgrades() {
     require::programs(&["go"]);
     let folder = TempDir::new().unwrap();
     let program = folder.path().join("issuer");
-    // The build needs no network and no version control.
+    // The build needs no network and no version control. With the compiler flags of tests/choria/lab, Go compiles
+    // its standard library only once.
     must(
         Command::new("go")
-            .args(["build", "-buildvcs=false", "-o"])
+            .args(["build", "-gcflags=all=-dwarf=false", "-ldflags=-s -w", "-buildvcs=false", "-o"])
             .arg(&program)
             .arg(".")
             .current_dir(sample("go"))

@@ -20,8 +20,9 @@ pub fn rust_sample() -> PathBuf {
 /// Builds a Go program of the repository.
 pub fn go_program(source: &str, into: &Path) -> PathBuf {
     let binary = into.join("program");
+    // With the compiler flags of tests/choria/lab, Go compiles its standard library only once.
     let built = Command::new("go")
-        .args(["build", "-o", binary.to_str().unwrap(), "."])
+        .args(["build", "-gcflags=all=-dwarf=false", "-ldflags=-s -w", "-o", binary.to_str().unwrap(), "."])
         .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join(source))
         .env("GOFLAGS", "-mod=mod")
         .env("GOTOOLCHAIN", "local")

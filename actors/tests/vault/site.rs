@@ -13,10 +13,7 @@ use quartermaster_proto::choria::ksuid::Ksuid;
 use quartermaster_proto::choria::sign::SigningKey;
 use quartermaster_proto::choria::token::{ClientClaims, ClientPermissions, StandardClaims};
 use quartermaster_testkit::files::{replace_with_mode, set_mode};
-use rcgen::{
-    BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair, PKCS_RSA_SHA256, RsaKeySize,
-    date_time_ymd,
-};
+use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair, date_time_ymd};
 use tempfile::TempDir;
 
 /// When all tokens are issued.
@@ -30,9 +27,10 @@ pub const ORGANISATION: [u8; 32] = [1; 32];
 pub const MEMBER: [u8; 32] = [2; 32];
 pub const OTHER_MEMBER: [u8; 32] = [3; 32];
 
-/// Shared, because generating an RSA key is slow.
+/// Stored keys, because generating an RSA key is slow and every test has its own process.
 pub static RSA: LazyLock<[KeyPair; 2]> = LazyLock::new(|| {
-    [(); 2].map(|()| KeyPair::generate_rsa_for(&PKCS_RSA_SHA256, RsaKeySize::_2048).unwrap())
+    [include_str!("../../../testkit/keys/rsa-1.pem"), include_str!("../../../testkit/keys/rsa-2.pem")]
+        .map(|pem| KeyPair::from_pem(pem).unwrap())
 });
 
 pub static CA: LazyLock<CertifiedIssuer<'static, KeyPair>> = LazyLock::new(|| {

@@ -1,6 +1,6 @@
 //! A test bench: one server, and the requests of a provisioner.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use quartermaster_kit::time::WallClock;
@@ -13,12 +13,15 @@ use serde_json::{Value, json};
 
 use crate::emulate::fault::FaultPlan;
 use crate::emulate::fleet::EmulatorSettings;
-use crate::emulate::network::Network;
+use crate::emulate::network::{KeyPool, Network};
 use crate::emulate::record::FleetEvent;
 use crate::emulate::server::{EmulatedServer, ServerAction};
 
 pub const NAME: &str = "web1.example.net";
 pub const NOW: i64 = 1_795_976_740;
+
+/// One RSA key for all servers, because generating it is slow.
+static KEYS: LazyLock<Arc<KeyPool>> = LazyLock::new(|| Arc::new(KeyPool::new(1)));
 
 /// Sends requests to one emulated server, without a broker.
 pub struct ServerDriver {
@@ -41,6 +44,7 @@ impl ServerDriver {
         let network = Network::generate(1, "s3cret", generation, upgradable).unwrap();
         let mut settings = EmulatorSettings::new(network, "nats://localhost:4222", 1);
         settings.seed = seed;
+        settings.keys = Arc::clone(&KEYS);
         settings.faults = FaultPlan::parse(faults).unwrap();
         let mut server = EmulatedServer::new(Identity::parse(NAME).unwrap(), Arc::new(settings));
         let now = WallClock::from_seconds(NOW);

@@ -93,8 +93,6 @@ fn every_malformation_changes_a_reply() {
             hostile.send(&request)
         };
         assert_eq!((good.len(), bad.len()), (1, 1), "{name}");
-        // Certificate requests always differ because of their key. It only matters that the reply isn't the
-        // valid one.
         assert_ne!(good, bad, "{name}");
         assert_eq!(honest.server.record().replies, 1);
     }
