@@ -9,8 +9,8 @@ use quartermaster_actors::helper::{HelperError, HelperSettings, Orphans, RunEndi
 use quartermaster_testkit::files::{write_program, write_script};
 
 const SHORT: Duration = Duration::from_secs(3);
-/// Much longer than any of these runs, and much shorter than their helpers sleep.
-const SOON: Duration = Duration::from_mins(1);
+/// A timeout that no test reaches, so that the run has to end for another reason.
+const NEVER: Duration = Duration::from_hours(1);
 
 const ANSWER: &str = r#"echo '{"defer":true,"msg":"not yet"}'"#;
 
@@ -163,13 +163,13 @@ async fn a_program_that_is_just_being_replaced_is_tried_again() {
     settings.program = path.to_str().unwrap().to_owned();
     let writer = fs::OpenOptions::new().append(true).open(&path).unwrap();
     let orphans = Orphans::unadopted();
-    let run = execute(&settings, &orphans, b"{}", |_| {});
-    let release = async {
-        tokio::time::sleep(Duration::from_millis(50)).await;
-        drop(writer);
-    };
-    let (run, ()) = tokio::join!(run, release);
-    assert!(run.unwrap().status.unwrap().success());
+
+    // The first poll makes the first attempt.
+    let mut run = Box::pin(execute(&settings, &orphans, b"{}", |_| {}));
+    assert!(futures::poll!(&mut run).is_pending());
+    drop(writer);
+    assert!(run.await.unwrap().status.unwrap().success());
+
     // If the program stays busy, the real error is returned.
     let _writer = fs::OpenOptions::new().append(true).open(&path).unwrap();
     settings.timeout = SHORT;
@@ -186,7 +186,7 @@ async fn a_sleeping_helper_is_stopped_at_the_deadline_with_its_whole_group() {
         "{}",
         seen.error()
     );
-    assert!(seen.took >= SHORT && seen.took < SOON, "{:?}", seen.took);
+    assert!(seen.took >= SHORT, "{:?}", seen.took);
     eventually("the group has gone", || alive_in(script.dir.path()).is_empty()).await;
 }
 
@@ -195,7 +195,7 @@ async fn a_helper_that_ignores_sigterm_is_killed() {
     let script = script("trap '' TERM; while :; do sleep 600; done").within(SHORT);
     let seen = script.run(b"{}").await;
     assert!(matches!(seen.result, Err(HelperError::TimedOut { .. })), "{}", seen.error());
-    assert!(seen.took >= SHORT + script.settings.grace && seen.took < SOON, "{:?}", seen.took);
+    assert!(seen.took >= SHORT + script.settings.grace, "{:?}", seen.took);
     eventually("the group has gone", || alive_in(script.dir.path()).is_empty()).await;
 }
 
@@ -229,21 +229,18 @@ async fn a_stopped_helper_is_killed_too() {
 
 #[tokio::test]
 async fn a_child_that_keeps_stdout_open_does_not_block_the_reply() {
-    let script = script(&format!("sleep 600 & cat >/dev/null; {ANSWER}"));
+    let script = script(&format!("sleep 600 & cat >/dev/null; {ANSWER}")).within(NEVER);
     let seen = script.run(b"{}").await;
     answered(&seen);
-    assert!(seen.took < SOON, "{:?}", seen.took);
     eventually("the grandchild has gone", || alive_in(script.dir.path()).is_empty()).await;
 }
 
 #[tokio::test]
 async fn children_do_not_block_failed_helpers_or_closed_outputs() {
-    let long = Duration::from_mins(10);
-    let failed = script("sleep 600 & exit 3").within(long).run(b"{}").await;
-    assert!(failed.error().ends_with("exited with status 3") && failed.took < SOON, "{}", failed.error());
-    let closed = script(&format!("sleep 600 >/dev/null & {ANSWER}")).within(long).run(b"{}").await;
+    let failed = script("sleep 600 & exit 3").within(NEVER).run(b"{}").await;
+    assert!(failed.error().ends_with("exited with status 3"), "{}", failed.error());
+    let closed = script(&format!("sleep 600 >/dev/null & {ANSWER}")).within(NEVER).run(b"{}").await;
     answered(&closed);
-    assert!(closed.took < SOON, "{:?}", closed.took);
 }
 
 #[tokio::test]
@@ -258,7 +255,6 @@ async fn a_silent_child_is_awaited_until_the_deadline() {
     let script = script("sleep 600 & exit 0").within(SHORT);
     let seen = script.run(b"{}").await;
     assert!(seen.error().starts_with("zero bytes received"), "{}", seen.error());
-    assert!(seen.took < SOON, "{:?}", seen.took);
     eventually("the grandchild has gone", || alive_in(script.dir.path()).is_empty()).await;
 }
 

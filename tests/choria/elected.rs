@@ -1,6 +1,6 @@
 //! Tests the leader election on a real Choria broker, together with the Choria Provisioner's election code.
 use std::fs;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::json;
 
@@ -40,11 +40,8 @@ fn wait_for_word(member: &Process, word: &str) {
     eventually_blocking_within(FAILOVER, &format!("a member with the peer's library to have {word}"), says);
 }
 
-/// Waits until it leads. Returns how long that took.
-fn wait_for_lead(provisioner: &mut Provisioner) -> Duration {
-    let began = Instant::now();
+fn wait_for_lead(provisioner: &mut Provisioner) {
     provisioner.says(&["Became leader after winning election"]);
-    began.elapsed()
 }
 
 #[test]
@@ -89,8 +86,8 @@ fn leadership_goes_from_the_peers_library_to_ours_and_on_to_ours_and_back() {
     let peer = network.start_candidate("peer2.example.net");
     second.says(&["Another instance is the leader", "ours1.example.net"]);
     first.stop();
-    let took = wait_for_lead(&mut second);
-    assert!(took < Duration::from_secs(10), "{took:?}");
+    second.says(&["the leader is stopping and hands over leadership", "ours1.example.net"]);
+    wait_for_lead(&mut second);
     assert!(!peer.output().contains("won"));
 
     // Ours is killed. The Choria Provisioner takes over when the key has expired.

@@ -144,10 +144,13 @@ fn logins_are_renewed() {
     for (option, collective) in [("", "choria"), ("--certificates", "mcollective")] {
         let (mut folder, commands) = (Folder::new(), five_commands());
         folder.follow(&format!("{} {option} --validity 1s", commands[0]));
-        std::thread::sleep(std::time::Duration::from_secs(2));
-        let check = folder.run("quartermaster check");
-        assert!(check.contains("expired") && check.contains("--renew"), "{check}");
+        let check = eventually_blocking_within(PATIENCE, "the logins to expire", || {
+            Some(folder.run("quartermaster check")).filter(|check| check.contains("expired"))
+        });
+        assert!(check.contains("--renew"), "{check}");
+
         folder.run("quartermaster init --renew");
+
         assert!(folder.run("quartermaster check").contains("No problems found"));
         for line in &commands[1..] {
             folder.follow(line);

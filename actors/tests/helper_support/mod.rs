@@ -12,6 +12,9 @@ use quartermaster_proto::helper::HelperReply;
 use quartermaster_testkit::files::write_script;
 use tempfile::TempDir;
 
+/// A run that lasts this long hangs. Processes that must not be waited for sleep much longer.
+const HANGS_AFTER: Duration = Duration::from_mins(2);
+
 /// A helper script in its own directory.
 pub struct Script {
     pub dir: TempDir,
@@ -60,9 +63,13 @@ impl Script {
     /// Runs it once, without adopting orphans.
     pub async fn run(&self, input: &[u8]) -> Seen {
         let mut said = Vec::new();
+        let orphans = Orphans::unadopted();
+
         let start = Instant::now();
-        let execution = execute(&self.settings, &Orphans::unadopted(), input, |line| said.push(line)).await;
+        let run = execute(&self.settings, &orphans, input, |line| said.push(line));
+        let execution = tokio::time::timeout(HANGS_AFTER, run).await.expect("the run ends");
         let took = start.elapsed();
+
         let (execution, result) = match execution {
             Ok(execution) => {
                 let result = self.settings.reply_of(&execution);

@@ -1,7 +1,8 @@
 //! Tests how a provider is stopped: first asked, then with signals, and always without remaining processes.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use futures::future::join_all;
 use quartermaster_providers::provider::{CallOutcome, StartMode};
 
 use super::support::{alive, eventually, limited, members, provider, there};
@@ -12,10 +13,9 @@ async fn check_ends(what: &str, text: &str) {
     let bench = site.run();
     limited(bench.handle.start()).await.unwrap();
     let pids = bench.file("pids");
-    let start = Instant::now();
+
     bench.close().await;
-    // The limit is five seconds, but it may take longer on a busy machine.
-    assert!(start.elapsed() < Duration::from_mins(1), "{what}: {:?}", start.elapsed());
+
     eventually("nothing is left, not even defunct", || pids.lines().all(|pid| !there(pid))).await;
     assert!(bench.has_fact("Ended"), "{what}: {:?}", bench.facts());
 }
@@ -23,18 +23,16 @@ async fn check_ends(what: &str, text: &str) {
 #[actix::test]
 async fn a_provider_that_ignores_shutdown_and_sigterm_is_killed() {
     let describe = "note('pids', str(os.getpid()))\nfor frame in frames():\n    if frame['method'] == 'describe': ok(frame['id'], {'schema': LOOSE})\n    elif frame['method'] != 'shutdown': ok(frame['id'])\n";
-    check_ends("shutdown ignored", describe).await;
-    check_ends("input ignored too", &format!("{describe}time.sleep(600)")).await;
-    check_ends(
-        "TERM ignored too",
-        &format!("signal.signal(signal.SIGTERM, signal.SIG_IGN)\n{describe}time.sleep(600)"),
-    )
-    .await;
-    check_ends(
-        "answered, and stays",
-        "note('pids', str(os.getpid()))\nsignal.signal(signal.SIGTERM, signal.SIG_IGN)\nserve(LOOSE, None)\ntime.sleep(600)",
-    )
-    .await;
+    let ignore_term = "signal.signal(signal.SIGTERM, signal.SIG_IGN)\n";
+    let answer = "note('pids', str(os.getpid()))\nserve(LOOSE, None)\n";
+    let cases = [
+        ("shutdown ignored", describe.to_owned()),
+        ("input ignored too", format!("{describe}time.sleep(600)")),
+        ("TERM ignored too", format!("{ignore_term}{describe}time.sleep(600)")),
+        ("answered, and stays", format!("{ignore_term}{answer}time.sleep(600)")),
+    ];
+
+    join_all(cases.iter().map(|(what, text)| check_ends(what, text))).await;
 }
 
 #[actix::test]
@@ -69,10 +67,16 @@ async fn a_runner_that_ends_kills_its_processes_and_fails_open_calls() {
 
 #[actix::test]
 async fn closing_finishes_open_calls_and_rejects_queued_ones() {
-    let text = "def execute(id, params): time.sleep(0.5); ok(id)\nserve(LOOSE, execute)";
+    let text = r#"
+def execute(id, params):
+    while not os.path.exists(os.path.join(here, "go")): time.sleep(0.01)
+    ok(id)
+serve(LOOSE, execute)
+"#;
     let site = provider(text);
     let bench = site.run();
     limited(bench.handle.start()).await.unwrap();
+
     let close = async {
         eventually("one is open, one waits", || {
             let snapshot = bench.handle.snapshot();
@@ -81,7 +85,14 @@ async fn closing_finishes_open_calls_and_rejects_queued_ones() {
         .await;
         limited(bench.handle.close(Duration::from_secs(30))).await;
     };
-    let (first, second, ()) = tokio::join!(bench.act("1"), bench.act("2"), close);
+    // The first call stays open until the second has been rejected.
+    let queued = async {
+        let end = bench.act("2").await;
+        std::fs::write(bench.dir.path().join("go"), "").unwrap();
+        end
+    };
+    let (first, second, ()) = tokio::join!(bench.act("1"), queued, close);
+
     assert!(first.is_ok());
     let second = second.unwrap_err();
     assert_eq!((second.outcome, second.code().as_str()), (CallOutcome::NotSent, "host.closed"));

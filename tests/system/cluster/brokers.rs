@@ -1,6 +1,6 @@
 //! Tests a cluster of three brokers that replicate the buckets when one of them is killed.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use async_nats::jetstream;
 use quartermaster_testkit::wait::eventually_equals;
@@ -33,6 +33,11 @@ fn urls(site: &Site, others: &[Broker]) -> Vec<String> {
     others.iter().map(Broker::url).chain([site.broker.url()]).collect()
 }
 
+/// How often an instance has tried to become the leader.
+fn campaigns(member: &mut Member) -> u64 {
+    member.process().metric_with("choria_election_campaigns", r#"state="candidate""#)
+}
+
 /// The value of the election key, read through this broker.
 async fn key_through(url: &str) -> Option<String> {
     let options = async_nats::ConnectOptions::with_user_and_password("choria".into(), "choria".into());
@@ -58,10 +63,13 @@ async fn a_standby_leads_after_its_leader_died_though_three_brokers_keep_the_key
     }
 
     members[0].kill();
-    let died = Instant::now();
+    let before = campaigns(&mut members[1]);
     members[1].becomes("leading").await;
-    // The key's TTL, the longest wait of a candidate, two writes, and some time for a busy machine.
-    assert!(died.elapsed() < TTL + Duration::from_secs(8 + 2 + 10), "{:?}", died.elapsed());
+
+    // The backoff allows seven attempts within the TTL. Then one finds the last revision, one replaces it, and
+    // one may time out.
+    let attempts = campaigns(&mut members[1]) - before;
+    assert!(attempts <= 7 + 3, "{attempts} attempts:\n{}", members[1].log());
     for url in urls(&site, &others) {
         eventually_key(&url, "p2.example.net").await;
     }

@@ -111,7 +111,6 @@ async fn a_frozen_leader_that_wakes_sends_nothing_and_no_server_is_configured_by
     .await;
 
     members[0].process().signal(Signal::STOP);
-    tokio::time::sleep(2 * TTL).await;
     members[1].becomes("leading").await;
     fs::write(&go, "").unwrap();
     provisioned(&fleet).await;
@@ -132,7 +131,8 @@ async fn a_frozen_leader_that_wakes_sends_nothing_and_no_server_is_configured_by
 
 #[tokio::test]
 async fn a_leader_that_is_stopped_is_followed_within_seconds_by_a_standby_that_works() {
-    let (site, dir) = site(Duration::from_mins(1)).await;
+    // The key outlasts the test, so only a handover can make the standby lead.
+    let (site, dir) = site(Duration::from_hours(1)).await;
     let mut members = members(&site, &dir, 2, "leader_election: true");
     members[0].start();
     members[0].becomes("leading").await;
@@ -144,12 +144,11 @@ async fn a_leader_that_is_stopped_is_followed_within_seconds_by_a_standby_that_w
             .is_some_and(|(ready, says)| ready && says["leader"]["name"] == "p1.example.net")
     })
     .await;
+
     members[0].process().signal(Signal::TERM);
     assert_eq!(members[0].process().wait(PATIENCE).await.code(), Some(0));
-    let stopped = Instant::now();
+
     let fleet = site.servers("web", 5, with_login).await;
-    fleet.wait_until(PATIENCE, |stats| stats.configures > 0).await.unwrap();
-    assert!(stopped.elapsed() < Duration::from_secs(30), "{:?}", stopped.elapsed());
     provisioned(&fleet).await;
 }
 

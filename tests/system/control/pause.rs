@@ -22,6 +22,13 @@ fn noting_helper(site: &Site, more: &str) {
     site.helper_also(&format!("echo $identity >> {}\n{more}", site.path("started").display()));
 }
 
+/// Whether a discovery has started and not ended. The instance must log at debug level.
+fn is_discovering(instance: &Instance) -> bool {
+    let log = instance.log();
+    let (_, since) = log.rsplit_once("started a discovery").expect("a discovery was started");
+    !since.contains("Discovered ") && !since.contains("Could not discover")
+}
+
 /// Checks that every configured server was also restarted, and none was configured twice.
 fn assert_none_half_done(fleet: &Fleet) {
     for (name, server) in fleet.report().servers {
@@ -33,16 +40,14 @@ fn assert_none_half_done(fleet: &Fleet) {
 #[tokio::test]
 async fn a_pause_begins_nothing_leaves_nobody_half_done_and_a_resume_goes_on_at_once() {
     let site = Site::new();
-    site.yaml("workers: 4\nin_flight: 8\ninterval: 1h");
+    site.yaml("workers: 4\nin_flight: 8\ninterval: 1h\nloglevel: debug");
     noting_helper(&site, "sleep 0.2");
     let client = client(&site).await;
     let mut instance = Instance::start(&site, ONE, "");
     instance.answers(&client).await;
     let looks = |instance: &Instance| instance.log().matches("Discovered ").count();
-    // One discovery at the start, and one after connecting, unless it connected first.
     eventually("it has looked", || looks(&instance) >= 1).await;
-    // A discovery takes a second.
-    tokio::time::sleep(Duration::from_secs(3)).await;
+
     let fleet = site.servers("web", 60, |_| ()).await;
     eventually("helpers run", || helpers_started(&site) >= 8).await;
     let paused = good(&client, "quartermaster.pause", by("ann", "a test")).await;
@@ -56,6 +61,8 @@ async fn a_pause_begins_nothing_leaves_nobody_half_done_and_a_resume_goes_on_at_
     while !idle().await {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
+    eventually("the discoveries from before the pause have ended", || !is_discovering(&instance)).await;
+
     // Helpers that were running at the pause have ended with their cycles, and no new ones have started.
     let (started, looked) = (helpers_started(&site), looks(&instance));
     let provisioned = fleet.stats().provisioned;
@@ -69,6 +76,7 @@ async fn a_pause_begins_nothing_leaves_nobody_half_done_and_a_resume_goes_on_at_
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     assert_eq!(helpers_started(&site), started, "a paused instance starts no helper");
+    assert!(!is_discovering(&instance), "{}", instance.log());
     assert_eq!(looks(&instance), looked, "nor does it look: {}", instance.log());
 
     good(&client, "quartermaster.resume", by("ann", "a test")).await;

@@ -1,13 +1,15 @@
 //! Tests what service managers rely on: a requested stop leaves no server half done and returns the right exit code.
 
 use std::fs;
-use std::time::{Duration, Instant};
 
 use quartermaster_lab::emulate::{FaultPlan, Fleet};
 use rustix::process::Signal;
 
 use crate::support::eventually;
 use crate::support::site::{PATIENCE, Site};
+
+/// The log line of an instance that has waited for its cycles as long as it may.
+const DEADLINE_PASSED: &str = "ending cycles at their next safe point";
 
 /// How often the helper was started.
 fn helpers_started(site: &Site) -> usize {
@@ -84,10 +86,11 @@ async fn a_helper_that_takes_its_time_is_not_waited_for_past_the_deadline() {
         helpers_started(&site) == 2 && process.fleet("provisioning") == 10
     })
     .await;
+
     process.signal(Signal::TERM);
-    let asked = Instant::now();
+
     assert_eq!(process.wait(PATIENCE).await.code(), Some(0), "{}", process.log());
-    assert!(asked.elapsed() < Duration::from_mins(1), "{:?}", asked.elapsed());
+    assert!(process.log().contains(DEADLINE_PASSED), "{}", process.log());
     assert_eq!(helpers_started(&site), 2);
     assert_eq!(helpers_left(&site), Vec::<String>::new());
     assert_eq!(fleet.stats().configures, 0);
@@ -123,10 +126,13 @@ async fn a_second_signal_ends_at_once_and_leaves_no_helper_behind() {
     process.signal(Signal::TERM);
     eventually("it is stopping", || process.log().contains("stopping: no new servers")).await;
     assert!(process.exited().is_none());
-    let asked = Instant::now();
+
     process.signal(Signal::TERM);
     assert_eq!(process.wait(PATIENCE).await.code(), Some(0));
-    assert!(asked.elapsed() < Duration::from_secs(9), "{:?}", asked.elapsed());
+
+    let log = process.log();
+    let (_, afterwards) = log.split_once("stopping immediately after a second signal").expect(&log);
+    assert!(!afterwards.contains(DEADLINE_PASSED), "{log}");
     assert!(!pid_file.exists());
     eventually("no helper is left", || helpers_left(&site).is_empty()).await;
     assert_eq!(fleet.stats().configures, 0);

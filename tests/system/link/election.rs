@@ -15,6 +15,7 @@ use quartermaster_runtime::supervise::{
 use tokio::sync::watch;
 
 use crate::support::link::{Link, TestCredentials, at};
+use crate::support::site::PATIENCE;
 use crate::support::{Broker, BrokerOptions, eventually};
 
 /// TTL of the test's bucket. On a real broker it is one minute.
@@ -118,10 +119,21 @@ async fn one_of_two_leads_and_the_other_takes_over_when_it_is_gone() {
     let first = Member::start(&broker, "p1.example.net").await;
     eventually("the first one leads", || first.leads()).await;
     let second = Member::start(&broker, "p2.example.net").await;
-    assert_eq!(store.get("provisioner").await.unwrap().as_deref(), Some(b"p1.example.net".as_slice()));
-    // Nothing may change during two more TTLs.
-    tokio::time::sleep(TTL * 2).await;
+    eventually("the second one competes", || second.election.snapshot().campaigns > 0).await;
+
+    // The first one renews the key for two more TTLs, and nobody else writes it.
+    let mut writes = store.watch_with_history("provisioner").await.unwrap();
+    let mut next_renewal = async || {
+        let write = tokio::time::timeout(PATIENCE, writes.next()).await.unwrap().unwrap().unwrap();
+        assert_eq!(write.value.as_ref(), b"p1.example.net");
+        write.created
+    };
+    let end = next_renewal().await + 2 * TTL;
+    while next_renewal().await < end {
+        assert!(!second.leads());
+    }
     assert!(first.leads() && !second.leads());
+
     first.stop().await;
     eventually("the second one leads", || second.leads()).await;
     assert_eq!(store.get("provisioner").await.unwrap().as_deref(), Some(b"p2.example.net".as_slice()));
@@ -157,7 +169,8 @@ async fn the_delete_marker_of_an_expired_value_is_replaced() {
 #[actix::test]
 async fn a_leader_that_stops_is_followed_at_once_and_others_know_it_by_name() {
     let broker = cluster().start();
-    let store = create_bucket_with(&broker, Duration::from_mins(1), None).await;
+    // The key outlasts the test, so only a handover can make the second one lead.
+    let store = create_bucket_with(&broker, Duration::from_hours(1), None).await;
     let first = Member::start(&broker, "p1.example.net").await;
     eventually("the first one leads", || first.leads()).await;
     let second = Member::start(&broker, "p2.example.net").await;
@@ -165,11 +178,11 @@ async fn a_leader_that_stops_is_followed_at_once_and_others_know_it_by_name() {
         eventually("the leader is known", || member.leader().as_deref() == Some("p1.example.net")).await;
     }
     let written = store.entry("provisioner").await.unwrap().unwrap().revision;
-    let stopped = std::time::Instant::now();
+
     assert!(first.election.hand_over(Duration::from_secs(5)).await);
     eventually("the first one leads no more", || !first.leads()).await;
     eventually("the second one leads", || second.leads()).await;
-    assert!(stopped.elapsed() < Duration::from_secs(30), "long before the key expires");
+
     let entry = store.entry("provisioner").await.unwrap().unwrap();
     assert_eq!(entry.value.as_ref(), b"p2.example.net");
     assert!(entry.revision > written);

@@ -7,7 +7,7 @@ use std::time::Duration;
 use quartermaster::app::{App, RunOptions};
 use quartermaster_actors::fleet::ForceHosts;
 use quartermaster_lab::emulate::{EmulatorSettings, Fleet, Network, PrepareSettings, prepare};
-use quartermaster_runtime::supervise::{Ending, Force};
+use quartermaster_runtime::supervise::{Ending, Force, SupervisionSnapshot};
 use quartermaster_runtime::telemetry::{self, LogConfig, LogFormat, LogLevel, LogTarget};
 use quartermaster_testkit::canaries::Canaries;
 use quartermaster_testkit::process::KillOnDrop;
@@ -20,6 +20,14 @@ use crate::support::{Authority, BrokerOptions, eventually, replace};
 const CHILD_FILES: &str = "QM_CANARY_FILES";
 /// The log line of a forced panic.
 const FORCED: &str = "A part of the program failed unexpectedly: forced by a fail point";
+
+/// Whether all actors that are made to panic run in a later generation than this one.
+fn have_restarted(actors: &SupervisionSnapshot, generation: u64) -> bool {
+    let are_new = ["vault", "helper", "link", "metrics", "discovery", "fleet"].into_iter().all(|name| {
+        actors.children.iter().any(|actor| actor.child.name == name && actor.child.generation > generation)
+    });
+    are_new && actors.all_running()
+}
 
 /// Not a test itself: the next test runs it in its own process.
 #[test]
@@ -34,8 +42,9 @@ fn process_whose_actors_panic() {
     let exit = actix_rt::System::new().block_on(async move {
         let app = App::start(&config, &RunOptions::default()).unwrap();
         let (at, mut numbers) = (app.slots().clone(), app.fleet().subscribe());
+        let mut actors = app.overseer().subscribe();
         actix_rt::spawn(async move {
-            for ending in [Ending::Panic, Ending::PanicInFuture] {
+            for (generation, ending) in [(1, Ending::Panic), (2, Ending::PanicInFuture)] {
                 numbers.wait_for(|now| now.counts.provisioning >= 2).await.unwrap();
                 at.fleet.try_send(ForceHosts { ending, most: 2 }).unwrap();
                 at.vault.try_send(Force(ending)).unwrap();
@@ -44,7 +53,11 @@ fn process_whose_actors_panic() {
                 at.metrics.try_send(Force(ending)).unwrap();
                 at.discovery.try_send(Force(ending)).unwrap();
                 at.fleet.try_send(Force(ending)).unwrap();
-                tokio::time::sleep(Duration::from_secs(3)).await;
+
+                actors.wait_for(|now| have_restarted(now, generation)).await.unwrap();
+                // The last numbers may be those of the fleet that has panicked.
+                numbers.mark_unchanged();
+                numbers.changed().await.unwrap();
             }
         });
         app.serve().await
