@@ -30,12 +30,11 @@ use crate::control::state::{ALL, DeclaredState, Snapshot};
 use crate::error::MeshError;
 use crate::lock;
 use crate::logged::OrLog as _;
-use crate::operator::folder::{
-    Desired, Difference, MeshFacts, SiteFolder, VaultNames, differences, is_same_but_for_upgrade,
-};
+use crate::operator::folder::{Desired, Difference, MeshFacts, SiteFolder, VaultNames, differences};
 use crate::operator::preview::{Preview, PreviewFindings, SecretReaders};
-use crate::operator::{Change, Declared, Intent, ModuleChange, Operator};
+use crate::operator::{Change, Declared, EarlierJinjaFile, Intent, ModuleChange, Operator};
 use crate::vault::service::{AdminReply, AdminRequest};
+use crate::wire::plan::JinjaRules;
 use crate::wire::rollout::{StagedSecret, TextId};
 
 /// Changes are aligned up to this column.
@@ -66,7 +65,7 @@ pub struct FolderArgs {
 pub struct DiffArgs {
     #[command(flatten)]
     folder: FolderArgs,
-    /// Exit with 1 if `apply` would change something, other than an upgrade that keeps all files
+    /// Exit with 1 if `apply` would change something
     #[arg(long)]
     exit_code: bool,
     /// Show only the files of this machine
@@ -157,23 +156,6 @@ impl Proposal {
         Ok((preview, found))
     }
 
-    /// Whether all that is new are Ansible's rules and the types of values, and they change no file.
-    ///
-    /// `diff` takes that for no change, so that an upgrade doesn't look like drift. `apply` still stores it,
-    /// because later values and machines must get Ansible's results.
-    fn is_only_upgrade(&self, folder: &FolderArgs, preview: &Preview<'_>) -> bool {
-        let before = self.snapshot.declared();
-        if before.values == self.after.values || !is_same_but_for_upgrade(&before, &self.after) {
-            return false;
-        }
-
-        // Even with the stored declaration, `apply` has work if machines lack a part of it.
-        let unchanged = Change { after: before.clone(), ..folder.change(&self.desired, before) };
-        let has_other_work = unchanged.plan(&self.snapshot).values().any(|module| module.is_new);
-        let was_rolled_back = self.planned.values().any(|module| module.was_rolled_back);
-        !has_other_work && !was_rolled_back && preview.keeps_all_files()
-    }
-
     /// What is declared but not in the folder.
     fn kept(&self) -> Vec<Difference> {
         differences(&self.after, &self.desired.declared, &BTreeMap::new())
@@ -208,7 +190,8 @@ impl FolderArgs {
         }
 
         let snapshot = operator.store.load().await?;
-        let desired = site.desired(Some(&operator.connections.mesh), &snapshot.declared()).await?;
+        let desired =
+            site.desired(Some(&operator.connections.mesh), &snapshot.declared(), JinjaRules::Ansible).await?;
         let change = self.change(&desired, snapshot.declared());
         let planned = change.plan(&snapshot);
         Ok(Proposal { operator, site, desired, members, snapshot, after: change.after, planned })
@@ -297,14 +280,10 @@ pub(super) async fn diff(
     let (mut preview, mut findings) = proposal.review(&[]).await?;
     let before = proposal.snapshot.declared();
 
-    // This depends on all machines, so it comes before the preview is narrowed to one.
-    let is_only_upgrade = proposal.is_only_upgrade(folder, &preview);
-    if is_only_upgrade {
-        let warning = "some templates or values still follow the rules of version 0.2.0, and the preview \
-                       shows the same files with Ansible's rules: upgrade the machines, and run `apply` to switch";
-        warn([warning]);
-        findings.warnings.push(warning.to_owned());
-    }
+    let earlier_jinja = EarlierJinjaFile::all_in(&before);
+    let warnings: Vec<_> = earlier_jinja.iter().map(ToString::to_string).collect();
+    warn(&warnings);
+    findings.warnings.extend(warnings);
 
     if let Some(node) = machine {
         let known = &before.machines(ALL) | &proposal.after.machines(ALL);
@@ -316,13 +295,13 @@ pub(super) async fn diff(
     }
 
     let modules = &proposal.planned;
-    let found = if is_only_upgrade { Vec::new() } else { differences(&before, &proposal.after, modules) };
+    let found = differences(&before, &proposal.after, modules);
     let files = preview.changes(folder.restore);
     let kept = proposal.kept();
     let rejected = rolled_back(modules.iter().filter(|(_, module)| module.was_rolled_back));
     warn(&rejected);
 
-    let is_same = is_only_upgrade || (found.is_empty() && !modules.values().any(|module| module.is_new));
+    let is_same = found.is_empty() && !modules.values().any(|module| module.is_new);
     let mut text = if is_same { "no changes\n".to_owned() } else { lines(&found) };
     // The declaration is the same, but machines can still lack it, as after a rolled-back change of groups.
     if found.is_empty() && !is_same {
@@ -340,6 +319,7 @@ pub(super) async fn diff(
     let value = json!({
         "changes": found, "files": files, "only_with_prune": kept, "rolled_back": rejected,
         "faults": findings.faults, "warnings": findings.warnings, "missing": findings.missing,
+        "earlier_jinja": earlier_jinja,
     });
     print(out, folder.json, &value, &text);
     findings.accept()?;

@@ -26,8 +26,8 @@ use crate::error::MeshError;
 use crate::logged::OrLog as _;
 use crate::operator::preview::guard_direct;
 use crate::operator::{
-    AssignResult, OwnBroker, Selection, assign, check_assignment, needs, remove_assignment, set_config,
-    unset_config,
+    AssignResult, OwnBroker, Selection, assign, assigned_plans, check_assignment, needs, remove_assignment,
+    set_config, unset_config,
 };
 use crate::wire::accounts::Account;
 use crate::wire::key::{CONFIG, ConfigKey};
@@ -55,7 +55,8 @@ impl Mesh for FixedUsersMesh<'_> {
             }
 
             let (site, bus) = self.site_args.connect(&Account::Controller).await?;
-            let order = packed.publish(&bus).await?;
+            let current = assigned_plans(&bus, &packed.order).await?;
+            let order = packed.publish(&bus, &current).await?;
             // This builds the entry without writing it, so that a change that must fail is refused first.
             let (value, _) = check_assignment(&bus, &site.signer()?, &order).await?;
             let setting = ModuleSetting::new(&order.module, PLAN);

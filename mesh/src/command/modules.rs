@@ -12,11 +12,13 @@ use quartermaster_runtime::exit::Exit;
 use serde_json::{Value, json};
 
 use super::groups::ChangeArgs;
-use super::render::check_site;
-use super::site::{CommandResult, SiteArgs, block_on, counted, escaped, fail, print, print_json};
+use super::render::{JinjaArgs, check_site};
+use super::site::{CommandResult, SiteArgs, block_on, counted, escaped, fail, print, print_json, warn};
 use crate::bus::Bus;
 use crate::command::daemon::failed;
+use crate::control::state::DeclaredState;
 use crate::error::MeshError;
+use crate::files::archive::Templates;
 use crate::files::check::plans::{plan_faults, plan_for};
 use crate::files::offline::{
     Findings, MODULE, OfflineError, check as check_modules, check_template, read_file, read_templates,
@@ -141,58 +143,70 @@ pub(super) async fn assign(site_args: &SiteArgs, args: &AssignArgs, out: &mut Ou
     let reference: Option<Reference> = args.templates.as_deref().and_then(|text| text.parse().ok());
     let archive = match &args.templates {
         Some(folder) if reference.is_none() => {
-            Some(pack_checked(args, file.as_ref(), &placement, Path::new(folder))?)
+            Some(PackedTemplates::read(&args.module, file.as_ref(), Path::new(folder))?)
         }
         _ => None,
     };
 
     let order =
         NewAssignment { node: args.node.clone(), module: args.module.clone(), file, placement, reference };
+
+    // A mistake is reported without a broker, unless the check depends on the stored plans.
+    let knows_rules = order.file.as_ref().is_none_or(|file| file.without_rules.is_empty());
+    if knows_rules && let Some(archive) = &archive {
+        archive.check(&order)?;
+    }
     site_args.mesh()?.assign(PackedAssignment { order, archive }, &args.change, out).await
 }
 
 /// An assignment whose templates may still have to be published.
 pub(super) struct PackedAssignment {
     pub order: NewAssignment,
-    /// The name and content of the archive.
-    archive: Option<(String, Vec<u8>)>,
+    archive: Option<PackedTemplates>,
 }
 
 impl PackedAssignment {
-    pub async fn publish(mut self, bus: &Bus) -> Result<NewAssignment, MeshError> {
-        if let Some((name, bytes)) = self.archive {
-            self.order.reference = Some(publish_archive(bus, &name, bytes).await?.reference);
+    /// `current` has the module's stored plans, whose Jinja rules are kept. The templates of an invalid plan
+    /// aren't published.
+    pub async fn publish(mut self, bus: &Bus, current: &DeclaredState) -> Result<NewAssignment, MeshError> {
+        warn(self.order.keep_jinja_rules(current)?);
+
+        if let Some(archive) = self.archive {
+            archive.check(&self.order)?;
+            self.order.reference = Some(publish_archive(bus, &archive.name, archive.bytes).await?.reference);
         }
         Ok(self.order)
     }
 }
 
-/// Packs a folder of templates and checks the *plan*, the module's file as this machine gets it, with them,
-/// so that templates of an invalid plan aren't published.
-fn pack_checked(
-    args: &AssignArgs,
-    file: Option<&ModuleFile>,
-    placement: &Placement,
-    folder: &Path,
-) -> Result<(String, Vec<u8>), MeshError> {
-    if !folder.is_dir() {
-        return Err(MeshError::NoTemplates(folder.to_owned()));
-    }
+/// A folder of templates, and its archive.
+struct PackedTemplates {
+    templates: Templates,
+    /// The name in the object store.
+    name: String,
+    bytes: Vec<u8>,
+}
 
-    let templates = read_templates_for(folder, file.map(|file| &file.contents))?;
-    let bytes = bundle(&templates)?;
-    let digest = Digest::of(&bytes);
-    let name = object_name(&args.module, &digest);
-
-    if let Some(file) = file {
-        let reference = Reference::NatsObject { bucket: key::TEMPLATES.to_owned(), name: name.clone() };
-        let plan = plan_for(file, placement, reference, digest);
-        let faults = plan_faults(&args.node, &args.module, &plan, &templates);
-        if !faults.is_empty() {
-            return Err(MeshError::Refused(faults));
+impl PackedTemplates {
+    fn read(module: &str, file: Option<&ModuleFile>, folder: &Path) -> Result<Self, MeshError> {
+        if !folder.is_dir() {
+            return Err(MeshError::NoTemplates(folder.to_owned()));
         }
+
+        let templates = read_templates_for(folder, file.map(|file| &file.contents))?;
+        let bytes = bundle(&templates)?;
+        Ok(Self { templates, name: object_name(module, &Digest::of(&bytes)), bytes })
     }
-    Ok((name, bytes))
+
+    /// Checks the *plan*, the module's file as this machine gets it, with these templates.
+    fn check(&self, order: &NewAssignment) -> Result<(), MeshError> {
+        let Some(file) = &order.file else { return Ok(()) };
+        let reference = Reference::NatsObject { bucket: key::TEMPLATES.to_owned(), name: self.name.clone() };
+        let plan = plan_for(file, &order.placement, reference, Digest::of(&self.bytes));
+
+        let faults = plan_faults(&order.node, &order.module, &plan, &self.templates);
+        if faults.is_empty() { Ok(()) } else { Err(MeshError::Refused(faults)) }
+    }
 }
 
 /// Reads a module's file. Unknown members are printed.
@@ -226,6 +240,8 @@ pub struct CheckModulesArgs {
     /// With --template: allow filters in placeholders
     #[arg(long, requires = "template")]
     filters: bool,
+    #[command(flatten)]
+    jinja: JinjaArgs,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -233,7 +249,12 @@ pub struct CheckModulesArgs {
 
 pub(super) fn check(args: &CheckModulesArgs, out: &mut Out) -> Exit {
     if SiteFolder::is_at(&args.path) {
-        return block_on(check_site(&args.path, args.json, out));
+        return block_on(check_site(&args.path, args.jinja, args.json, out));
+    }
+    if args.jinja.earlier_jinja {
+        return fail(
+            "--earlier-jinja needs a folder with mesh.yaml: in a single module, name the template with \"jinja\"",
+        );
     }
 
     match findings(args) {
@@ -326,6 +347,7 @@ mod tests {
             templates: None,
             template: false,
             filters: false,
+            jinja: JinjaArgs { earlier_jinja: false },
             json: false,
         };
         assert_eq!(check(&args, &mut Out::new(Box::new(Vec::new()))), Exit::Failure);

@@ -48,7 +48,10 @@ impl Mesh for OwnBrokerMesh<'_> {
             let Operator { broker, connections, .. } = &operator;
             let (_, bus) = self.site_args.connect(&Account::Controller).await?;
 
-            let order = packed.publish(&bus).await?;
+            // The plan depends on the stored ones, so `serve` first writes back what the broker has lost.
+            operator.wait_for_serve().await?;
+            let current = operator.store.load().await?.declared();
+            let order = packed.publish(&bus, &current).await?;
             let (value, checked) = check_assignment(&bus, &broker.controller, &order).await?;
             // `unserved` names the services that the module needs, but that no assigned module provides yet.
             warn(checked.unserved.iter().chain(&checked.warnings));

@@ -22,6 +22,14 @@ use crate::error::MeshError;
 use crate::operator::ModuleChange;
 use crate::operator::folder::{Desired, MeshFacts, SiteFolder};
 use crate::operator::preview::{MachinePreview, Preview, PreviewFindings, from_nothing};
+use crate::wire::plan::JinjaRules;
+
+#[derive(Debug, Clone, Copy, clap::Args)]
+pub(super) struct JinjaArgs {
+    /// Fill files with "engine":"jinja" by the rules of version 0.2.0, as plans that it stored do
+    #[arg(long)]
+    pub earlier_jinja: bool,
+}
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct RenderArgs {
@@ -37,6 +45,8 @@ pub struct RenderArgs {
     /// Write the files below this folder, which must be new or empty
     #[arg(long, value_name = "DIR", conflicts_with = "json")]
     out: Option<PathBuf>,
+    #[command(flatten)]
+    jinja: JinjaArgs,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -51,9 +61,10 @@ struct OfflineSite {
 }
 
 impl OfflineSite {
-    async fn read(dir: &Path) -> Result<Self, MeshError> {
+    async fn read(dir: &Path, jinja: JinjaArgs) -> Result<Self, MeshError> {
         let folder = SiteFolder::read(dir)?;
-        let desired = folder.desired(None, &DeclaredState::default()).await?;
+        let rules = if jinja.earlier_jinja { JinjaRules::Earlier } else { JinjaRules::Ansible };
+        let desired = folder.desired(None, &DeclaredState::default(), rules).await?;
         let modules = from_nothing(desired.declared.clone());
         Ok(Self { folder, desired, empty: Snapshot::default(), modules })
     }
@@ -69,8 +80,8 @@ impl OfflineSite {
     }
 }
 
-pub(super) async fn check_site(dir: &Path, is_json: bool, out: &mut Out) -> CommandResult {
-    let (machines, found) = match OfflineSite::read(dir).await {
+pub(super) async fn check_site(dir: &Path, jinja: JinjaArgs, is_json: bool, out: &mut Out) -> CommandResult {
+    let (machines, found) = match OfflineSite::read(dir, jinja).await {
         Ok(site) => (site.desired.declared.machines(ALL).len(), site.review(&site.preview().await)),
         Err(MeshError::Refused(faults)) => (0, PreviewFindings { faults, ..PreviewFindings::default() }),
         Err(error) => return Err(error),
@@ -91,7 +102,7 @@ pub(super) async fn check_site(dir: &Path, is_json: bool, out: &mut Out) -> Comm
 }
 
 pub(super) async fn render(args: &RenderArgs, out: &mut Out) -> CommandResult {
-    let site = OfflineSite::read(&args.dir).await?;
+    let site = OfflineSite::read(&args.dir, args.jinja).await?;
     let known = site.desired.declared.machines(ALL);
     if !known.contains(&args.node) {
         let similar = hint(near(&args.node, known.iter().map(String::as_str)));

@@ -8,17 +8,20 @@
 
 use quartermaster_runtime::suggest::{hint, near};
 
+use super::StoredPlans;
 use super::state::{Selection, reports};
 use crate::bus::Bus;
 use crate::bus::entries::{EntryWrite, put, read_entries, serial_after};
 use crate::bus::fetch::Fetcher;
 use crate::control::setup::prepare_bound;
+use crate::control::state::{DeclaredState, ModuleSetting, PLAN};
 use crate::error::MeshError;
 use crate::files::archive;
 use crate::files::check::plans::{merge_warnings, plan_faults, plan_for, plan_warnings};
 use crate::signer::SigningNkey;
 use crate::wire::plan::{
-    Assignment, Digest, ModuleFile, Placement, Plan, Planned, Reference, Validators, read_assignment,
+    Assignment, Digest, FilePlan, JinjaRules, ModuleFile, Placement, Plan, Planned, Reference, Validators,
+    read_assignment,
 };
 use crate::wire::signature::restoring;
 use crate::wire::transition::{ChangeCause, Transition};
@@ -35,6 +38,19 @@ pub struct NewAssignment {
     pub placement: Placement,
     /// Location of the templates. It takes precedence over the one in the module file.
     pub reference: Option<Reference>,
+}
+
+impl NewAssignment {
+    /// Gives the Jinja files that don't name their rules those of the `current` plans. Returns a warning for
+    /// each file that names others.
+    pub(crate) fn keep_jinja_rules(&mut self, current: &DeclaredState) -> Result<Vec<String>, MeshError> {
+        let Some(file) = &mut self.file else { return Ok(Vec::new()) };
+        let stored = StoredPlans::of(current, &self.module);
+        let machines = current.machines(&self.node);
+
+        *file = stored.resolve(file, &self.node, &machines, JinjaRules::Ansible)?;
+        Ok(stored.switches(file, &self.node, &machines))
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -54,7 +70,8 @@ pub struct AssignResult {
 }
 
 /// Checks a module with its templates and, if it is valid, writes its assignment. For a provider, also
-/// creates the bucket in which it answers the modules that use it.
+/// creates the bucket in which it answers the modules that use it. A file with `"engine":"jinja"` keeps the
+/// rules that it has in the module's stored assignments.
 ///
 /// # Errors
 /// The module is invalid, its templates can't be fetched, or the broker doesn't store the assignment.
@@ -63,12 +80,44 @@ pub async fn assign(
     signer: &SigningNkey,
     order: &NewAssignment,
 ) -> Result<AssignResult, MeshError> {
-    let (value, checked) = check_assignment(bus, signer, order).await?;
+    let mut order = order.clone();
+    if order.file.as_ref().is_some_and(|file| !file.without_rules.is_empty()) {
+        let current = assigned_plans(bus, &order).await?;
+        order.keep_jinja_rules(&current)?;
+    }
+
+    let (value, checked) = check_assignment(bus, signer, &order).await?;
     let own = key::module_key(&order.node, &order.module)?;
     let revision =
         put(bus, key::ASSIGNMENTS, &own, value, Some((signer, checked.serial)), Some(checked.revision))
             .await?;
     Ok(AssignResult { revision, ..checked })
+}
+
+/// Reads the assignments that decide the rules of a module's Jinja files, as if they were a declaration: the
+/// node's own, or else those of all nodes.
+pub(crate) async fn assigned_plans(bus: &Bus, order: &NewAssignment) -> Result<DeclaredState, MeshError> {
+    check_names(&order.node, &order.module)?;
+    let mut declared = DeclaredState::default();
+    let has_jinja =
+        order.file.iter().flat_map(|file| &file.contents.files).find_map(FilePlan::jinja_rules).is_some();
+    if !has_jinja {
+        return Ok(declared);
+    }
+
+    let own = key::module_key(&order.node, &order.module)?;
+    let mut rows = read_entries(bus, key::ASSIGNMENTS, &own).await?;
+    if rows.iter().all(|row| row.value.is_none()) {
+        rows = read_entries(bus, key::ASSIGNMENTS, &format!("*.{}", esc(&order.module))).await?;
+    }
+
+    let setting = ModuleSetting::new(&order.module, PLAN);
+    for row in rows {
+        if let (Some([node, _]), Some(text)) = (key::parts(&row.key), row.value) {
+            declared.set(&setting, &node, Some(&String::from_utf8_lossy(&text)));
+        }
+    }
+    Ok(declared)
 }
 
 /// Like [`assign`], but returns the assignment instead of writing it. The revision is that of the current

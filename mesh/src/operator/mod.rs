@@ -14,6 +14,7 @@ mod change;
 mod convert;
 mod declare;
 pub(crate) mod folder;
+mod jinja_rules;
 mod kind;
 mod members;
 mod migrate;
@@ -34,11 +35,14 @@ pub use crate::control::members::members;
 pub(crate) use crate::control::serve_settings::{MAX_LOGIN_SECONDS, ServeSettings};
 pub(crate) use crate::control::setup::{PreparedStore, prepare_service};
 pub use crate::control::setup::{prepare, register};
-pub(crate) use assign::{AssignResult, check_assignment, check_names, encode_assignment, remove_assignment};
+pub(crate) use assign::{
+    AssignResult, assigned_plans, check_assignment, check_names, encode_assignment, remove_assignment,
+};
 pub use assign::{NewAssignment, assign, assign_unchecked, paths, unassign};
 pub use broker::OwnBroker;
 pub(crate) use change::{Change, ModuleChange};
 pub(crate) use declare::{Declared, StartedRollout};
+pub(crate) use jinja_rules::{EarlierJinjaFile, StoredPlans};
 pub(crate) use kind::MeshKind;
 pub(crate) use migrate::{SignedAgain, sign_again};
 pub(crate) use session::{Intent, Operator};

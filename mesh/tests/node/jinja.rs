@@ -5,6 +5,7 @@ use serde_json::json;
 use crate::support::{Fleet, Team};
 
 const JINJA: &str = r#""template":"t","engine":"jinja""#;
+const ANSIBLE: &str = r#""jinja2":"t""#;
 
 fn write_module(team: &Team, members: &str, template: &str) {
     let plan = format!(r#"{{"files":[{{"path":"/etc/app.conf","owner-at-runtime":"owned",{members}}}]}}"#);
@@ -27,7 +28,7 @@ async fn corrected_results_arrive_with_apply() {
     team.ok("apply site").await;
     let machines = team.machines("web1", "on 0.500.50 az").await;
 
-    write_module(&team, JINJA, template);
+    write_module(&team, ANSIBLE, template);
     let diff = team.run("diff site").await;
     assert!(diff.out.contains("-on 0.500.50 az") && diff.out.contains("+off 1.0 za"), "{diff:?}");
     assert!(diff.err.contains("0.50 is the number 0.5"), "{diff:?}");
@@ -46,7 +47,7 @@ async fn corrected_results_arrive_with_apply() {
 }
 
 #[tokio::test]
-async fn upgrade_with_equal_files_is_no_drift() {
+async fn switch_of_rules_is_always_a_change() {
     let team = Team::running("").await;
     let template = "{{ 'on' if config.flag else 'off' }} {{ config.title }}";
     write_module(&team, r#""jinja":"t""#, template);
@@ -57,12 +58,14 @@ async fn upgrade_with_equal_files_is_no_drift() {
     // An edit counts, even if it changes no file.
     write_module(&team, JINJA, template);
     write_site(&team, "{}", "{flag: on, title: first}");
-    team.fails("diff site --exit-code", "new plan").await;
+    team.fails("diff site --exit-code", "~ web1 app flag").await;
 
     write_site(&team, "{}", "{flag: yes, title: first}");
     assert_eq!(team.ok("diff site --exit-code").await, "no changes");
 
-    // `apply` still switches the rules, so a later value gets Ansible's result.
+    // The file stays the same, but a later value gets Ansible's result.
+    write_module(&team, ANSIBLE, template);
+    team.fails("diff site --exit-code", "new plan").await;
     assert!(team.ok("apply site").await.contains("new plan"));
     team.ok("config set web1 app title true").await;
     Fleet::until(1, async || machines.count("on True")).await;
@@ -72,18 +75,14 @@ async fn upgrade_with_equal_files_is_no_drift() {
     team.ok("apply site").await;
     write_module(&team, r#""jinja":"t""#, template);
     team.fails("diff site --exit-code", "new plan").await;
-}
 
-#[tokio::test]
-async fn upgrade_with_other_or_unknown_files_is_a_change() {
-    let team = Team::running("").await;
+    // So is a switch whose files are unknown, or differ.
     write_site(&team, "{}", "{flag: true}");
-
     for template in ["{{ config.missing }}", "{{ config.flag }}"] {
         write_module(&team, r#""jinja":"t""#, template);
         team.ok("apply site").await;
 
-        write_module(&team, JINJA, template);
+        write_module(&team, ANSIBLE, template);
         team.fails("diff site --exit-code", "new plan").await;
     }
 }

@@ -11,6 +11,7 @@ mod consumers;
 mod copies;
 mod damaged;
 mod declared;
+mod earlier_jinja;
 mod ephemeral;
 mod filling;
 mod forged;

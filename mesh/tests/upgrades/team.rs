@@ -157,11 +157,10 @@ fn declaration_members_and_secrets_are_kept() {
     team.assert_as_seen("vault keys", &["account", "key"]);
     assert_eq!(team.json("diff seen/export --prune")["changes"], json!([]));
 
-    // The original folder asks for Jinja, which now means Ansible's results. They are the same for this
-    // template.
+    // The original folder doesn't name its Jinja rules, so the stored ones stay.
     let shown = team.json("diff site --prune --exit-code");
     assert_eq!(shown["changes"], json!([]));
-    assert!(shown["warnings"].to_string().contains("run `apply` to switch"), "{shown}");
+    assert!(shown["warnings"].to_string().contains("the earlier Jinja engine"), "{shown}");
     assert_eq!(shown["files"], json!([]));
 }
 

@@ -65,8 +65,8 @@ pub(crate) fn plan_warnings(plan: &Plan, templates: &Templates) -> Vec<String> {
         let mut found = near_misses(bytes, &source.template, source.jinja.is_some());
         found.extend(source.unfiltered_secrets());
         if source.jinja.is_some() && !source.follows_ansible() {
-            let help = "as the member `jinja`, gives the results of version 0.2.0, where `no` counts as true. For \
-                        Ansible's results, name it as `template`, and add \"engine\":\"jinja\"";
+            let help = "with the earlier engine, gives the results of version 0.2.0, where `no` counts as true. For \
+                        Ansible's results, name it with \"jinja2\" in place of \"template\" or \"jinja\"";
             found.push(help.to_owned());
         }
 

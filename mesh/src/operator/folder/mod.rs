@@ -12,9 +12,8 @@ pub(crate) use diff::{Difference, differences};
 pub(crate) use export::export;
 pub(crate) use modules::Desired;
 pub(crate) use review::{MeshFacts, VaultNames};
-pub(crate) use upgrade::is_same_but_for_upgrade;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use crate::control::state::DeclaredState;
@@ -33,7 +32,10 @@ pub(crate) struct SiteFolder {
     /// Without the assignments.
     declared: DeclaredState,
     assignments: Vec<FolderAssignment>,
-    warnings: BTreeSet<String>,
+    /// The values with their merge keys as version 0.2.0 resolved them.
+    earlier_merges: DeclaredState,
+    /// Warnings by module, about numbers that Ansible's rules print in another spelling.
+    respellings: BTreeMap<String, Vec<String>>,
     /// Their names, each with its line.
     pub secrets: BTreeMap<String, usize>,
 }
@@ -53,4 +55,6 @@ struct FolderAssignment {
     from: Option<String>,
     /// Values that are part of the assignment, such as ports and directories.
     placement: Placement,
+    /// What is wrong with them if a file follows Ansible's rules, which may depend on the stored plans.
+    placement_fault: Option<String>,
 }

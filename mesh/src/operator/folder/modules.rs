@@ -11,18 +11,21 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quartermaster_runtime::suggest::{hint, near};
 
+use super::upgrade::keep_stored_texts;
 use super::{ARCHIVE, FolderAssignment, MODULES, SiteFolder, TEMPLATES};
 use crate::bus::Bus;
 use crate::bus::fetch::Fetcher;
-use crate::control::state::{ANY_NODE, DeclaredState, ModuleSetting, PLAN, read_plan};
+use crate::control::state::{ALL, ANY_NODE, DeclaredState, ModuleSetting, PLAN, read_plan};
 use crate::error::MeshError;
 use crate::files::archive::{self, Templates};
 use crate::files::check::plans::{merge_warnings, plan_faults, plan_for, plan_warnings, provision_faults};
 use crate::files::offline::{MODULE, read_document, read_file, read_templates_for};
 use crate::operator::preview::Archives;
-use crate::operator::{bundle, encode_assignment, object_name, unused_values};
+use crate::operator::{StoredPlans, bundle, encode_assignment, object_name, unused_values};
 use crate::wire::key;
-use crate::wire::plan::{Digest, ModuleFile, Plan, Reference, Validators, read_module_file};
+use crate::wire::plan::{
+    Digest, FilePlan, JinjaRules, ModuleFile, Plan, Reference, Validators, read_module_file,
+};
 
 /// What a folder declares.
 #[derive(Debug, Default)]
@@ -98,13 +101,14 @@ impl Source {
 
 impl SiteFolder {
     /// Reads and checks the modules. Templates that `current` has keep their reference, because another one
-    /// would count as a change of the plan.
-    pub async fn desired(&self, bus: Option<&Bus>, current: &DeclaredState) -> Result<Desired, MeshError> {
-        let mut desired = Desired {
-            declared: self.declared.clone(),
-            warnings: self.warnings.clone(),
-            ..Desired::default()
-        };
+    /// would count as a change of the plan. Its files keep their Jinja rules, and new ones get the `default`.
+    pub async fn desired(
+        &self,
+        bus: Option<&Bus>,
+        current: &DeclaredState,
+        default: JinjaRules,
+    ) -> Result<Desired, MeshError> {
+        let mut desired = Desired { declared: self.declared.clone(), ..Desired::default() };
         let mut faults = BTreeSet::new();
 
         let assigned: BTreeSet<_> = self.assignments.iter().filter_map(|one| one.from.as_ref()).collect();
@@ -127,7 +131,8 @@ impl SiteFolder {
         let references = references_in_use(current);
         let mut checked = BTreeSet::new();
         let mut catalogue = BTreeMap::new();
-        for FolderAssignment { target, module, from, placement } in &self.assignments {
+        let mut stored_plans = BTreeMap::new();
+        for FolderAssignment { target, module, from, placement, placement_fault } in &self.assignments {
             // `from` names the module's folder. A module without files has none, and gets no plan. An
             // unreadable folder is already among the faults.
             let Some((from, source)) = from.as_ref().and_then(|from| sources.get_key_value(from)) else {
@@ -135,8 +140,16 @@ impl SiteFolder {
                 continue;
             };
 
+            let stored = stored_plans.entry(module).or_insert_with(|| StoredPlans::of(current, module));
+            let machines = self.machines_of(target, current);
+            let file = stored.resolve(&source.file, target, &machines, default)?;
+            let rules: Vec<_> = file.contents.files.iter().map(FilePlan::jinja_rules).collect();
+            if rules.contains(&Some(JinjaRules::Ansible)) {
+                faults.extend(placement_fault.clone());
+            }
+
             let reference = source.reference_for(module, references.get(&(module, source.digest)));
-            let plan = plan_for(&source.file, placement, reference, source.digest);
+            let plan = plan_for(&file, placement, reference, source.digest);
             if let Reference::NatsObject { name, .. } = &plan.templates.reference
                 && let Some(archive) = &source.archive
             {
@@ -144,8 +157,8 @@ impl SiteFolder {
             }
 
             let placed = |what| format!("{MODULES}/{from}: {what}");
-            // The result is the same for all targets, which may be thousands.
-            let is_first_target = checked.insert((module, from));
+            // The result is the same for all targets with these rules, which may be thousands.
+            let is_first_target = checked.insert((module, from, rules));
             if is_first_target && let Some(templates) = desired.templates.get(&source.digest) {
                 let found = plan_faults(target, module, &plan, templates).into_iter().map(placed);
                 // Machines may fail with these templates already, which must not block other changes. A later
@@ -157,6 +170,7 @@ impl SiteFolder {
                 }
                 desired.warnings.extend(plan_warnings(&plan, templates).into_iter().map(placed));
             }
+            desired.warnings.extend(stored.switches(&file, target, &machines).into_iter().map(placed));
             desired.warnings.extend(merge_warnings(&source.file.contents).into_iter().map(placed));
 
             catalogue.insert(module.clone(), source.file.clone());
@@ -180,7 +194,33 @@ impl SiteFolder {
         let after = desired.applied_to(current.clone(), false);
         let unused = unused_values(bus, &after, desired.declared.values.keys(), &desired.templates).await;
         desired.warnings.extend(unused);
+
+        self.adapt_values(&mut desired, current, &after);
         Ok(desired)
+    }
+
+    /// The machines that a target stands for. `@all` can have some that the folder doesn't mention.
+    fn machines_of(&self, target: &str, current: &DeclaredState) -> BTreeSet<String> {
+        if target == ALL { current.machines(ALL) } else { self.declared.machines(target) }
+    }
+
+    /// Only modules with Ansible's rules get the types of stored values, and the warnings about them.
+    fn adapt_values(&self, desired: &mut Desired, current: &DeclaredState, after: &DeclaredState) {
+        let mut typed = BTreeSet::new();
+        for module in desired.modules() {
+            let plans = StoredPlans::of(after, &module);
+            let is_typed = plans.uses(JinjaRules::Ansible);
+            let has_only_earlier_rules = !is_typed && plans.uses(JinjaRules::Earlier);
+
+            if !has_only_earlier_rules {
+                desired.warnings.extend(self.respellings.get(&module).into_iter().flatten().cloned());
+            }
+            if is_typed {
+                typed.insert(module);
+            }
+        }
+
+        keep_stored_texts(&mut desired.declared, current, &self.earlier_merges, &typed);
     }
 
     /// The names of the modules' folders.

@@ -12,6 +12,7 @@ use quartermaster_runtime::config::yaml::{YamlKey, YamlNode, YamlValue, parse_da
 use quartermaster_runtime::file::{DATA_FILE, read_text};
 use quartermaster_runtime::suggest::{hint, near};
 
+use super::upgrade::earlier_merges;
 use super::{FILE, FolderAssignment, MODULES, SiteFolder};
 use crate::control::state::{ALL, MachineGroup, ModuleSetting};
 use crate::error::MeshError;
@@ -49,7 +50,11 @@ impl SiteFolder {
         let text = read_text(&path, 4 * DATA_FILE).map_err(MeshError::read(&path))?;
         let mut reader = Reader {
             source: &text,
-            folder: Self { dir: dir.to_owned(), ..Self::default() },
+            folder: Self {
+                dir: dir.to_owned(),
+                earlier_merges: earlier_merges(&text, MAX_NODES),
+                ..Self::default()
+            },
             faults: Vec::new(),
             machine_count: 0,
         };
@@ -91,7 +96,11 @@ impl SiteFolder {
 
 impl Reader<'_> {
     fn fault(&mut self, place: TextPosition, what: &str) {
-        self.faults.push(format!("{}:{}: {what}", self.folder.dir.join(FILE).display(), place.line));
+        self.faults.push(self.with_place(place, what));
+    }
+
+    fn with_place(&self, place: TextPosition, what: &str) -> String {
+        format!("{}:{}: {what}", self.folder.dir.join(FILE).display(), place.line)
     }
 
     /// Returns the entries of a map, without duplicates and keys that are not `known`. `what` names the map
@@ -310,12 +319,10 @@ impl Reader<'_> {
 
         // Marks record the YAML type of a scalar such as `no`. Jinja needs it, but a plan doesn't keep it.
         let marked = placement.values().flatten().find(|(_, value)| !value.marks().is_empty());
-        if let Some((name, _)) = marked
-            && from.as_ref().is_some_and(|from| self.has_jinja(from))
-        {
+        let placement_fault = marked.map(|(name, _)| {
             let help = "write it as JSON would, such as false, 0.5 or \"no\", or move it to `values`";
-            self.fault(place, &format!("the placement value `{name}` would lose its type: {help}"));
-        }
+            self.with_place(place, &format!("the placement value `{name}` would lose its type: {help}"))
+        });
 
         if self.check_module_name(&module, place) {
             self.folder.assignments.push(FolderAssignment {
@@ -323,6 +330,7 @@ impl Reader<'_> {
                 module,
                 from: if has_plan { from } else { None },
                 placement,
+                placement_fault,
             });
         }
     }
@@ -393,9 +401,8 @@ impl Reader<'_> {
                     && is_module
                     && self.uses_jinja(&module.text)
                 {
-                    self.folder
-                        .warnings
-                        .insert(format!("{FILE}:{line}: {what}; if it is text, put it in quotes"));
+                    let warnings = self.folder.respellings.entry(module.text.clone()).or_default();
+                    warnings.push(format!("{FILE}:{line}: {what}; if it is text, put it in quotes"));
                 }
 
                 let value = if are_files {

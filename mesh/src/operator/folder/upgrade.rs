@@ -1,43 +1,100 @@
-//! Recognizes a declaration that version 0.2.0 has stored from the same folder.
+//! Keeps what version 0.2.0 has stored from the same folder, so that an unchanged folder is no change.
 //!
-//! A folder means more than it did to that version: its Jinja templates follow Ansible's rules, and a value
-//! such as `no` has a *mark* that gives it its YAML type. So an unchanged folder gives another declaration.
+//! That version stored some values as another text: without the *marks* that give `no` its YAML type, with
+//! the entries of a merge key in another order, and with an exponent in very small or large numbers. Only
+//! Ansible's rules need today's text, so a module gets it with its first file that follows them.
 
-use crate::control::state::{DeclaredState, read_plan};
-use crate::wire::plan::{TemplateEngine, read_validators};
-use crate::wire::value::Json;
+use std::collections::BTreeSet;
 
-/// Whether the declarations are equal, except that `after` may add Ansible's rules and the types of values.
-pub(crate) fn is_same_but_for_upgrade(before: &DeclaredState, after: &DeclaredState) -> bool {
-    if before.groups != after.groups || !before.values.keys().eq(after.values.keys()) {
-        return false;
+use quartermaster_runtime::config::yaml::{YamlKey, YamlNode, YamlValue, parse_up_to};
+use serde_json::{Number, Value};
+
+use crate::control::state::{DeclaredState, ModuleSetting, read_plan};
+use crate::files::yaml_value::stored_text;
+use crate::wire::plan::{JinjaRules, read_validators};
+use crate::wire::value::{Json, tokens};
+
+/// The `values` of a `mesh.yaml` with merge keys as version 0.2.0 resolved them. Empty if it has none.
+pub(super) fn earlier_merges(source: &str, max_nodes: usize) -> DeclaredState {
+    let mut declared = DeclaredState::default();
+    if !source.contains("<<") {
+        return declared;
     }
 
-    before.values.iter().zip(after.values.values()).all(|((setting, old), new)| {
-        let is_upgrade = if setting.config.is_some() { only_adds_types } else { only_adds_ansible_rules };
-        let has_same_targets = old.keys().eq(new.keys());
-        has_same_targets
-            && old.values().zip(new.values()).all(|(old, new)| old == new || is_upgrade(old, new))
-    })
-}
+    let root = parse_up_to(source, max_nodes).ok().and_then(|document| document.root);
+    let Some(mut root) = root else { return declared };
+    root.keep_as_written(source);
 
-/// Compares two stored config values.
-fn only_adds_types(old: &str, new: &str) -> bool {
-    let Some((old, new)) = Json::read(old).zip(Json::read(new)) else { return false };
-    old.get() == new.get() && old.marks().is_empty() && !new.marks().is_empty()
-}
-
-/// Compares two stored assignments.
-fn only_adds_ansible_rules(old: &str, new: &str) -> bool {
-    let validates_alike = read_validators(old.as_bytes()) == read_validators(new.as_bytes());
-    let Some((old, new)) = read_plan(old).zip(read_plan(new)) else { return false };
-
-    let mut upgraded = old.clone();
-    for (file, wanted) in upgraded.contents.files.iter_mut().zip(&new.contents.files) {
-        // For Jinja, `filters` selects Ansible's rules.
-        if file.engine == TemplateEngine::Jinja && wanted.follows_ansible() {
-            file.filters = true;
+    let sections = entries(&root).iter().filter(|(key, _)| key.text == "values");
+    for (target, modules) in sections.flat_map(|(_, targets)| entries(targets)) {
+        for (module, values) in entries(modules) {
+            for (key, value) in entries(values) {
+                let setting = ModuleSetting { module: module.text.clone(), config: Some(key.text.clone()) };
+                declared.set(&setting, &target.text, stored_text(value, source).ok().as_deref());
+            }
         }
     }
-    validates_alike && old != new && upgraded == new
+    declared
+}
+
+fn entries(node: &YamlNode) -> &[(YamlKey, YamlNode)] {
+    if let YamlValue::Map(entries) = &node.value { entries } else { &[] }
+}
+
+/// Replaces each text of `wanted` by the `current` one, if that is how version 0.2.0 stored it. `merges` are
+/// the folder's [`earlier_merges`], and `typed` the modules that need today's text of their values.
+pub(super) fn keep_stored_texts(
+    wanted: &mut DeclaredState,
+    current: &DeclaredState,
+    merges: &DeclaredState,
+    typed: &BTreeSet<String>,
+) {
+    for (setting, texts) in &mut wanted.values {
+        for (target, text) in texts {
+            let Some(stored) = current.get(setting, target).filter(|stored| stored != text) else { continue };
+
+            let is_kept = if setting.config.is_some() {
+                !typed.contains(&setting.module) && is_same_value(stored, text, merges.get(setting, target))
+            } else {
+                is_same_earlier_plan(stored, text)
+            };
+            if is_kept {
+                stored.clone_into(text);
+            }
+        }
+    }
+}
+
+/// `merged` is the wanted value with the earlier handling of merge keys.
+fn is_same_value(stored: &str, wanted: &str, merged: Option<&str>) -> bool {
+    // If more than the order differs, the operator may have overridden an entry, which must take effect.
+    let content = serde_json::from_str::<Value>(wanted).ok();
+    let reordered = merged.filter(|merged| content.is_some() && serde_json::from_str(merged).ok() == content);
+
+    is_earlier_text(stored, wanted) || reordered.is_some_and(|text| is_earlier_text(stored, text))
+}
+
+fn is_earlier_text(stored: &str, wanted: &str) -> bool {
+    let Some(wanted) = Json::read(wanted) else { return false };
+    let respelled: String = tokens(wanted.get()).map(earlier_spelling).collect();
+    stored == wanted.get() || stored == respelled
+}
+
+/// Version 0.2.0 wrote `0.0000001` as `1e-7`.
+fn earlier_spelling(token: &str) -> String {
+    let is_integer = token.parse::<i64>().is_ok();
+    match token.parse().ok().and_then(Number::from_f64) {
+        Some(number) if !is_integer => number.to_string(),
+        _ => token.to_owned(),
+    }
+}
+
+/// A plan of version 0.2.0 can have members without an effect, such as `filters` for a Jinja template.
+fn is_same_earlier_plan(stored: &str, wanted: &str) -> bool {
+    let Some(plan) = read_plan(stored) else { return false };
+    let is_earlier = plan.contents.files.iter().any(|file| file.jinja_rules() == Some(JinjaRules::Earlier));
+
+    is_earlier
+        && read_plan(wanted) == Some(plan)
+        && read_validators(stored.as_bytes()) == read_validators(wanted.as_bytes())
 }

@@ -164,34 +164,6 @@ impl<'a> Preview<'a> {
         problems
     }
 
-    /// Whether no file changes, and no stand-in is likely to hide a new result of Ansible's rules.
-    pub fn keeps_all_files(&self) -> bool {
-        self.changes(false).is_empty() && self.machines.iter().all(|node| self.knows_jinja_results(node))
-    }
-
-    /// Whether the Jinja templates of a machine's changed modules need no stand-ins, except for secrets that
-    /// they only print. A secret is always text, whereas a provider's `true` would become `True`.
-    fn knows_jinja_results(&self, node: &'a str) -> bool {
-        let machine = self.machine(node);
-        let is_known = |file: &FilePlan| {
-            let text = machine.files.get(file.path.as_str()).and_then(|file| file.text.as_ref());
-            text.is_some_and(|text| {
-                text.is_exact && text.stand_ins.iter().all(|label| label.starts_with("<secret:"))
-            })
-        };
-        let is_changed =
-            |module: &str| self.modules.get(module).is_some_and(|change| change.changed.contains_key(node));
-
-        let (after, _) = &self.after;
-        after
-            .on(node)
-            .filter(|placed| is_changed(placed.module))
-            .filter_map(|placed| self.plans.get(placed))
-            .flat_map(|plan| &plan.contents.files)
-            .filter(|file| file.follows_ansible())
-            .all(is_known)
-    }
-
     /// With `restores`, a module that leaves a machine gives its files back.
     pub fn changes(&self, restores: bool) -> Vec<FileChange<'_>> {
         let mut changes = ChangeList::default();

@@ -43,7 +43,7 @@ pub(super) fn of_template(source: &ContentSource, placed: Placed<'_>, plan: &Pla
         if let Some(text) = texts.find(|text| Scalar::of(text) == Scalar::Bool(false)) {
             warnings.insert(format!(
                 "{} follows the rules of version 0.2.0, so `{text}` in config {} counts as true: \
-                 write false, or apply mesh.yaml with \"engine\":\"jinja\" for this file",
+                 write false, or apply mesh.yaml with \"jinja2\" in place of \"template\" or \"jinja\"",
                 parsed.name, found.name
             ));
         }

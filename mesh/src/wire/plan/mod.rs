@@ -17,7 +17,7 @@ pub use shape::{
     Assignment, Attributes, Contents, Credential, FilePlan, Format, ItemPlan, Managed, MergeMode, Mode,
     OnChange, Placement, Plan, Planned, ProvisionPlan, SecretPlan, TemplateEngine, Templates, WriteMode,
 };
-pub(crate) use shape::{CollectionPlan, MarkerPlace};
+pub(crate) use shape::{CollectionPlan, JinjaRules, MarkerPlace};
 pub(crate) use validators::{CANDIDATE, Validators, read_validators};
 
 #[cfg(test)]

@@ -68,6 +68,9 @@ pub struct ModuleFile {
     pub placement: Placement,
     pub contents: Contents,
     pub validators: Validators,
+    /// The paths of the Jinja files that don't name their rules. They have Ansible's in `contents`, but keep
+    /// those of a stored plan.
+    pub(crate) without_rules: BTreeSet<String>,
 }
 
 /// Decodes a module's file. Also returns the places of unknown members.
@@ -85,7 +88,20 @@ pub fn read_module_file(text: &[u8]) -> Result<(ModuleFile, Vec<String>), FieldE
 
     // The files' `validate` commands are not part of `Contents`, so they take a second pass.
     let validators = validators::of_plan(Fields::read(text, &Limits::FRAME)?)?;
-    Ok((ModuleFile { reference, digest, placement, contents, validators }, unknown))
+    let without_rules = paths_without_rules(Fields::read(text, &Limits::FRAME)?)?;
+    Ok((ModuleFile { reference, digest, placement, contents, validators, without_rules }, unknown))
+}
+
+fn paths_without_rules(mut module: Fields<'_>) -> Result<BTreeSet<String>, FieldError> {
+    let mut paths = BTreeSet::new();
+    for (place, file) in module.list("files")? {
+        let mut file = Fields::of(file, place)?;
+        let choice = file_template(&mut file, Origin::ModuleFile)?;
+        if choice.engine == TemplateEngine::Jinja && !choice.names_rules {
+            paths.insert(file.needed("path")?);
+        }
+    }
+    Ok(paths)
 }
 
 fn plan(mut fields: Fields<'_>, unknown: &mut Unknown) -> Result<Plan, FieldError> {
@@ -221,7 +237,7 @@ fn file(
 ) -> Result<FilePlan, FieldError> {
     let path = fields.needed_checked("path", check_path)?;
     seen.path(fields, &path)?;
-    let TemplateChoice { template, engine, filters } = file_template(fields, origin)?;
+    let TemplateChoice { template, engine, filters, .. } = file_template(fields, origin)?;
     // The command is only checked here, because it is not part of a `FilePlan`.
     validators::of_file(fields)?;
 
@@ -268,11 +284,13 @@ struct TemplateChoice {
     engine: TemplateEngine,
     /// Whether placeholders can have filters. For Jinja, whether the results are those of Ansible.
     filters: bool,
+    /// The template is named by `jinja` or `jinja2`.
+    names_rules: bool,
 }
 
 /// Jinja has two sets of rules: those of Ansible, and those of version 0.2.0. In a module's file,
-/// `engine: jinja` asks for Ansible's. An assignment keeps the meaning that it was signed with, so there only
-/// the member `jinja2` does.
+/// `engine: jinja` is read as Ansible's. An assignment keeps the meaning that it was signed with, so there
+/// only the member `jinja2` is.
 fn file_template(fields: &mut Fields<'_>, origin: Origin) -> Result<TemplateChoice, FieldError> {
     let engine = fields.parsed("engine", |word| {
         TemplateEngine::from_name(word).ok_or("must be `jinja` or `placeholders`")
@@ -282,7 +300,12 @@ fn file_template(fields: &mut Fields<'_>, origin: Origin) -> Result<TemplateChoi
     // These members name the template in place of `template`, and so also select the engine.
     for (member, follows_ansible) in [("jinja", false), ("jinja2", true)] {
         if let Some(template) = fields.checked(member, check_line)? {
-            return Ok(TemplateChoice { template, engine: TemplateEngine::Jinja, filters: follows_ansible });
+            return Ok(TemplateChoice {
+                template,
+                engine: TemplateEngine::Jinja,
+                filters: follows_ansible,
+                names_rules: true,
+            });
         }
     }
 
@@ -292,7 +315,7 @@ fn file_template(fields: &mut Fields<'_>, origin: Origin) -> Result<TemplateChoi
         TemplateEngine::Jinja => origin == Origin::ModuleFile,
         TemplateEngine::Placeholders => filters,
     };
-    Ok(TemplateChoice { template, engine, filters })
+    Ok(TemplateChoice { template, engine, filters, names_rules: false })
 }
 
 /// The format of a file or item that isn't managed.

@@ -124,9 +124,26 @@ pub struct FilePlan {
     pub format: Option<Format>,
 }
 
+/// Whose results a Jinja template gives.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum JinjaRules {
+    /// Those of version 0.2.0.
+    Earlier,
+    Ansible,
+}
+
 impl FilePlan {
+    /// `None` if the template is not Jinja.
+    pub(crate) const fn jinja_rules(&self) -> Option<JinjaRules> {
+        match self.engine {
+            TemplateEngine::Placeholders => None,
+            TemplateEngine::Jinja if self.filters => Some(JinjaRules::Ansible),
+            TemplateEngine::Jinja => Some(JinjaRules::Earlier),
+        }
+    }
+
     pub(crate) fn follows_ansible(&self) -> bool {
-        self.engine == TemplateEngine::Jinja && self.filters
+        self.jinja_rules() == Some(JinjaRules::Ansible)
     }
 
     /// The required format of the filled template.

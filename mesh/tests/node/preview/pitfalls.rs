@@ -52,7 +52,8 @@ async fn no_as_text_is_named() {
     write("'no'");
     warned(&team, "apply site", &["`no` in config user counts as true"]).await;
 
-    module(&team, "web", Value::Null, &templates);
+    let switched = json!({"path": "/etc/a", "jinja2": "a", "owner-at-runtime": "owned"});
+    module(&team, "web", json!({"files": [switched]}), &templates);
     write("no");
     let typed = team.run("diff site").await;
     assert!(typed.out.contains("-ALL") && !typed.err.contains("`no`"), "{typed:?}");
