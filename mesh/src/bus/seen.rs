@@ -296,6 +296,11 @@ impl Seen {
         lock(&self.state).serials.contains_key(key)
     }
 
+    /// True if the last signed entry of this key was a deletion.
+    pub(crate) fn is_removed(&self, key: &str) -> bool {
+        lock(&self.state).removed.contains(key)
+    }
+
     /// Records the serial number of an entry that was verified elsewhere.
     pub(crate) fn note_serial(&self, key: &str, serial: u64) {
         let mut state = lock(&self.state);

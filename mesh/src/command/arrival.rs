@@ -16,6 +16,7 @@ use quartermaster_runtime::exit::Exit;
 use super::rollout::{Following, follow_rollouts, patiently};
 use super::site::{CommandResult, SiteArgs, counted, escaped, fail, warn};
 use super::status::gather;
+use crate::control::members::members;
 use crate::control::state::{ALL, DeclaredState};
 use crate::control::survey::{Condition, Finding, MachineView, MeshStatus, SILENCE, survey};
 use crate::operator::{Declared, Operator};
@@ -27,7 +28,10 @@ const MAX_NAMED: usize = 10;
 const APPLY_TIMEOUT: Duration = Duration::from_mins(2);
 /// How long they wait for machines that lack templates, a provider or another service.
 const SERVICE_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long they wait for machines that are connected but silent.
+/// How long they wait for members that are not connected. A machine that renews its login or loses its broker
+/// tries to connect again within this time.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long they wait for machines that are connected but silent, or that have stopped answering.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long they wait even for a settled finding: a survey can't see that a secret is on its way to a machine
 /// that has no version of it yet.
@@ -107,10 +111,11 @@ impl Arrival<'_> {
                 }
             }
 
-            if !is_away {
-                lacking.extend(
-                    unconfirmed_removals(self.changed, node, view).into_iter().map(|line| (node, line)),
-                );
+            let removals = unconfirmed_removals(self.changed, node, view);
+            if view.is_starting && (self.is_pruned || !removals.is_empty()) {
+                lacking.push((node, starting_line(node)));
+            } else if !is_away {
+                lacking.extend(removals.into_iter().map(|line| (node, line)));
             }
         }
         lacking
@@ -178,52 +183,126 @@ async fn wait_until_settled(
     }
 
     let began = Instant::now();
-    let is_fault =
-        |found: &Finding| found.is_leftover || matches!(found.state, Condition::Failed | Condition::Behind);
-    let timeout_for = |found: &Finding| match found.state {
-        Condition::Offline | Condition::Unknown => Duration::ZERO,
-        _ if found.is_settled => SECRET_TIME,
-        _ if is_fault(found) => APPLY_TIMEOUT,
-        _ => SERVICE_TIMEOUT,
-    };
-
+    let mut settling = Settling { modules, changed, members: None, answers: BTreeMap::new() };
     loop {
-        let asked = Instant::now();
+        let asked = began.elapsed();
         let views =
             patiently(true, async || survey(&operator.connections, &operator.store, nodes).await).await?;
 
-        let mut faults = Vec::new();
-        let mut warnings = Vec::new();
-
         // A survey gives up after `SILENCE` without a reply, and only a connected machine makes it wait that
         // long. That machine counts as offline, but may just be busy with the change.
-        let may_be_busy = asked.elapsed() >= SILENCE && views.values().any(|view| !view.is_online);
-        let mut is_final = !may_be_busy || began.elapsed() >= BUSY_TIMEOUT;
+        let may_be_busy = began.elapsed() >= asked + SILENCE;
 
-        for (node, view) in &views {
-            warnings.extend(unconfirmed_removals(changed, node, view).into_iter().map(|line| (node, line)));
-            for (module, found) in &view.modules {
-                if !modules.contains(module) || found.state == Condition::Applied || found.is_expected {
-                    continue;
-                }
-
-                if began.elapsed() < timeout_for(found) {
-                    is_final = false;
-                }
-                if is_fault(found) {
-                    faults.push((node, line(node, module, found)));
-                } else {
-                    warnings.push((node, line(node, module, found)));
-                }
-            }
+        if settling.members.is_none() && views.values().any(|view| !view.is_online) {
+            let (joined, _) = patiently(true, async || members(&operator.connections.state).await).await?;
+            let present = joined.iter().filter(|member| member.removed.is_none());
+            settling.members = Some(present.map(|member| member.node().to_owned()).collect());
         }
 
-        if is_final {
+        if let Some(Verdict { faults, warnings }) = settling.judge(&views, asked, may_be_busy) {
             warn_unconfirmed(&warnings);
             return Ok(if faults.is_empty() { Exit::Success } else { not_arrived(&faults) });
         }
         pause(nodes.len()).await;
     }
+}
+
+/// Decides when the wait for a single change ends. A machine that is offline is only a warning, so one missed
+/// survey must not make it count as offline. Times count from the start of the wait.
+struct Settling<'a> {
+    modules: &'a BTreeSet<String>,
+    changed: &'a BTreeMap<String, BTreeSet<String>>,
+    /// The machines that have joined. They are only read once a machine doesn't answer.
+    members: Option<BTreeSet<String>>,
+    /// The last answer of each machine, with the time of its survey.
+    answers: BTreeMap<String, (Duration, MachineView)>,
+}
+
+/// Machines, each with a line about a module.
+#[derive(Default)]
+struct Verdict<'a> {
+    faults: Vec<(&'a String, String)>,
+    warnings: Vec<(&'a String, String)>,
+}
+
+impl Settling<'_> {
+    /// Takes the survey that began at the time `asked`. Returns `None` if another one is needed.
+    fn judge<'v>(
+        &mut self,
+        views: &'v BTreeMap<String, MachineView>,
+        asked: Duration,
+        may_be_busy: bool,
+    ) -> Option<Verdict<'v>> {
+        for (node, view) in views.iter().filter(|(_, view)| view.is_online) {
+            self.answers.insert(node.clone(), (asked, view.clone()));
+        }
+
+        let mut verdict = Verdict::default();
+        let mut timeout = Duration::ZERO;
+        for (node, view) in views {
+            let view = self.last_answer(node, asked).unwrap_or(view);
+            if !view.is_online {
+                timeout = timeout.max(self.offline_timeout(node, may_be_busy));
+            }
+
+            let omits_module = self.modules.iter().any(|module| !view.modules.contains_key(module));
+            if view.is_starting && omits_module {
+                timeout = timeout.max(APPLY_TIMEOUT);
+                verdict.faults.push((node, starting_line(node)));
+            } else {
+                let removals = unconfirmed_removals(self.changed, node, view);
+                verdict.warnings.extend(removals.into_iter().map(|line| (node, line)));
+            }
+
+            for (module, found) in self.open_findings(view) {
+                timeout = timeout.max(timeout_for(found));
+                let list = if is_fault(found) { &mut verdict.faults } else { &mut verdict.warnings };
+                list.push((node, line(node, module, found)));
+            }
+        }
+        (asked >= timeout).then_some(verdict)
+    }
+
+    /// An answer holds for a while. A failure holds until the machine says something else.
+    fn last_answer(&self, node: &str, asked: Duration) -> Option<&MachineView> {
+        let (answered, view) = self.answers.get(node)?;
+        let is_recent = asked < *answered + BUSY_TIMEOUT;
+        let has_failed = self.open_findings(view).any(|(_, found)| found.is_settled && is_fault(found));
+        (is_recent || has_failed).then_some(view)
+    }
+
+    fn offline_timeout(&self, node: &str, may_be_busy: bool) -> Duration {
+        if may_be_busy {
+            return BUSY_TIMEOUT;
+        }
+
+        let has_joined = self.members.as_ref().is_some_and(|members| members.contains(node));
+        if has_joined { RECONNECT_TIMEOUT } else { Duration::ZERO }
+    }
+
+    /// The modules of the change that a machine hasn't applied, although it should have.
+    fn open_findings<'v>(&self, view: &'v MachineView) -> impl Iterator<Item = (&'v String, &'v Finding)> {
+        view.modules.iter().filter(|(module, found)| {
+            self.modules.contains(*module) && found.state != Condition::Applied && !found.is_expected
+        })
+    }
+}
+
+const fn is_fault(found: &Finding) -> bool {
+    found.is_leftover || matches!(found.state, Condition::Failed | Condition::Behind)
+}
+
+const fn timeout_for(found: &Finding) -> Duration {
+    match found.state {
+        Condition::Offline | Condition::Unknown => Duration::ZERO,
+        _ if found.is_settled => SECRET_TIME,
+        _ if is_fault(found) => APPLY_TIMEOUT,
+        _ => SERVICE_TIMEOUT,
+    }
+}
+
+fn starting_line(node: &str) -> String {
+    format!("{node}: its client does not know yet which modules are left: check that its engine runs")
 }
 
 /// A line for each module that a change has taken from a machine that can't say whether it is gone.
@@ -274,4 +353,88 @@ fn not_arrived(lacking: &[(&String, String)]) -> Exit {
 /// Waits before the next survey. Larger meshes are asked less often.
 async fn pause(machines: usize) {
     tokio::time::sleep(Duration::from_millis(300 + machines as u64)).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// What a survey finds on a machine that should lose `app`.
+    #[derive(Clone, Copy)]
+    enum Seen {
+        NotJoined,
+        Disconnected,
+        Silent,
+        Starting,
+        Removing,
+        Failed,
+        Removed,
+    }
+
+    use Seen::{Disconnected, Failed, NotJoined, Removed, Removing, Silent, Starting};
+
+    fn view(seen: Seen) -> MachineView {
+        let state = match seen {
+            NotJoined | Disconnected | Silent => return MachineView::default(),
+            Starting => return MachineView { is_online: true, is_starting: true, ..MachineView::default() },
+            Removing => Some(Condition::Waiting),
+            Failed => Some(Condition::Failed),
+            Removed => None,
+        };
+
+        let found = state.map(|state| Finding {
+            state,
+            reason: String::new(),
+            is_expected: false,
+            is_settled: state == Condition::Failed,
+            is_leftover: true,
+            repair: None,
+        });
+        let modules = found.into_iter().map(|found| ("app".to_owned(), found)).collect();
+        MachineView { is_online: true, is_complete: true, modules, ..MachineView::default() }
+    }
+
+    /// The second at which the wait ends after surveys at these seconds, and how.
+    fn end(surveys: &[(u64, Seen)]) -> Option<(u64, &'static str)> {
+        let nodes = BTreeSet::from(["web1".to_owned()]);
+        let modules = ["app".to_owned()].into();
+        let changed = [("app".to_owned(), nodes.clone())].into();
+        let members = Some(if matches!(surveys, [(_, NotJoined)]) { BTreeSet::new() } else { nodes });
+        let mut settling =
+            Settling { modules: &modules, changed: &changed, members, answers: BTreeMap::new() };
+
+        surveys.iter().find_map(|(second, seen)| {
+            let views = [("web1".to_owned(), view(*seen))].into();
+            let verdict = settling.judge(&views, Duration::from_secs(*second), matches!(seen, Silent))?;
+            let how = match (verdict.faults.len(), verdict.warnings.len()) {
+                (0, 0) => "confirmed",
+                (0, _) => "unconfirmed",
+                _ => "failed",
+            };
+            Some((*second, how))
+        })
+    }
+
+    #[test]
+    fn missed_survey_hides_no_failure() {
+        assert_eq!(end(&[(0, Disconnected), (2, Failed)]), Some((2, "failed")));
+        assert_eq!(end(&[(0, Removing), (9, Disconnected), (10, Failed)]), Some((10, "failed")));
+        assert_eq!(end(&[(29, Removing), (31, Silent), (35, Failed)]), Some((35, "failed")));
+        assert_eq!(end(&[(0, Failed), (40, Disconnected)]), Some((40, "failed")));
+    }
+
+    #[test]
+    fn starting_client_is_awaited() {
+        assert_eq!(end(&[(0, Starting), (5, Failed)]), Some((5, "failed")));
+        assert_eq!(end(&[(0, Starting), (1, Removed)]), Some((1, "confirmed")));
+        assert_eq!(end(&[(119, Starting), (120, Starting)]), Some((120, "failed")));
+    }
+
+    #[test]
+    fn lasting_absence_is_a_warning() {
+        assert_eq!(end(&[(0, NotJoined)]), Some((0, "unconfirmed")));
+        assert_eq!(end(&[(2, Disconnected), (3, Disconnected)]), Some((3, "unconfirmed")));
+        assert_eq!(end(&[(29, Silent), (30, Silent)]), Some((30, "unconfirmed")));
+        assert_eq!(end(&[(5, Removing), (34, Silent), (35, Silent)]), Some((35, "unconfirmed")));
+    }
 }

@@ -60,6 +60,9 @@ pub(crate) struct SurveyReply {
     /// They are not in `modules`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub confirmed: BTreeMap<String, BTreeMap<String, u64>>,
+    /// The client has yet to load its assignments and ask its engine, so the machine may have more modules.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub starting: bool,
 }
 
 /// Why a module is not applied, where its [`ModuleHealth`] doesn't say enough.

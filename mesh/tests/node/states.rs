@@ -1,5 +1,8 @@
 //! A module has the same state in `report`, `status`, `node status` and `--wait`.
 
+use std::os::unix::fs::symlink;
+
+use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde_json::{Value, json};
 
 use crate::support::{Fleet, Ready, Team};
@@ -71,6 +74,59 @@ async fn large_item_fails() {
     all_show(&team, Some("applied"), "").await;
 }
 
+/// Replaces the folder `etc` of `web1` by a symbolic link, which the engine doesn't follow. It takes one step,
+/// because a periodic write would create a missing folder again.
+fn block_removal(team: &Team) {
+    let [etc, moved] = ["etc", "moved"].map(|name| team.at("machines/web1/root").join(name));
+    symlink("moved", &moved).unwrap();
+    renameat_with(CWD, &etc, CWD, &moved, RenameFlags::EXCHANGE).unwrap();
+}
+
+#[tokio::test]
+async fn starting_client_confirms_no_removal() {
+    let mut team = Team::running("").await;
+    team.write_app("site", "${config:title}", Value::Null);
+    team.write_site("web1", "first");
+    team.ok("apply site").await;
+    let machines = team.machines("web1", "first").await;
+    block_removal(&team);
+    team.fails("unassign @web app --wait", "its removal failed").await;
+    drop(machines);
+
+    // A starting client would soon find the module among its stored reports. Without them, only the engine
+    // knows it.
+    team.kill("broker");
+    team.sh("rm -r mesh/broker");
+    team.start_brokers();
+    team.wait_for(Ready::Services).await;
+
+    // This run of the client never has the module, and its engine is late.
+    let settings = std::fs::read_to_string(team.at("machines/web1/mesh.env")).unwrap();
+    let pin = settings.lines().find_map(|line| line.strip_prefix("PIN=")).unwrap();
+    let common = format!("--node web1 --socket fill.sock --server {} --pin {pin}", team.servers());
+    let own = "--allow-root --state-dir machines/web1/client --creds machines/web1/provisioner-broker";
+    team.start("node", &format!("node {common} {own}"));
+    Fleet::until(json!(1), async || team.json("status").await["machines"]["online"].take()).await;
+
+    team.start("unassign", "unassign web1 app --now --wait");
+    team.logged("unassign", "updated 1 machine").await;
+    team.write("empty/mesh.yaml", "{}\n");
+    for _ in 0..2 {
+        team.fails("apply empty --prune --wait --timeout 1ms", "the change has not arrived").await;
+    }
+
+    let root = team.at("machines/web1/root").canonicalize().unwrap();
+    let user = rustix::process::geteuid().as_raw();
+    let own = "--state-dir machines/web1/engine --creds machines/web1/engine.creds";
+    team.start(
+        "engine",
+        &format!("engine {common} {own} --client {user} --root {0} --prefix {0}", root.display()),
+    );
+    let unassign = team.programs.get_mut("unassign").unwrap();
+    assert_eq!(unassign.ended().await.code(), Some(1));
+    assert!(unassign.log().contains("its removal failed"));
+}
+
 #[tokio::test]
 async fn failed_removal_fails() {
     let team = Team::running("").await;
@@ -80,8 +136,7 @@ async fn failed_removal_fails() {
     let machines = team.machines("web1", "first").await;
     all_show(&team, Some("applied"), "").await;
 
-    // The engine follows no symbolic links.
-    team.sh("cd machines/web1/root; mv etc moved; ln -s moved etc");
+    block_removal(&team);
     team.fails("unassign @web app --wait", "its removal failed").await;
     all_show(&team, Some("failed"), "app.conf").await;
 

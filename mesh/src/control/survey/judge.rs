@@ -106,7 +106,8 @@ impl Expected<'_> {
 
         MachineView {
             is_online: !replies.is_empty(),
-            is_complete: matches!(replies, [Some(_)]),
+            is_complete: matches!(replies, [Some(reply)] if !reply.starting),
+            is_starting: matches!(replies, [Some(reply)] if reply.starting),
             last_seen,
             modules,
         }

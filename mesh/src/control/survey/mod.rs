@@ -91,6 +91,8 @@ pub(crate) struct MachineView {
     pub is_online: bool,
     /// Exactly one client has listed its modules, so the machine has no others.
     pub is_complete: bool,
+    /// Its client doesn't know yet which modules the machine has.
+    pub is_starting: bool,
     /// In Unix seconds.
     pub last_seen: Option<i64>,
     pub modules: BTreeMap<String, Finding>,

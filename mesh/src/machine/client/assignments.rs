@@ -178,7 +178,11 @@ fn update_modules(node: &Node, loading: &mut Option<BTreeSet<String>>, is_pinned
             node.has_assignments.send_replace(true);
         }
         // The bucket was lost or restored from a backup, so it may lack entries.
-        Assigned::Restored { .. } => report_missing(node),
+        Assigned::Restored { .. } => {
+            report_missing(node);
+            // `Loaded` may be minutes away, and surveys are incomplete until the engine has been asked.
+            node.wake.removals.notify_one();
+        }
     }
 }
 

@@ -14,6 +14,7 @@ use quartermaster_kit::time::WallClock;
 use tokio::time::{Instant, sleep};
 
 use super::{Node, NodeState, engine};
+use crate::wire::key::module_key;
 use crate::wire::plan::Planned;
 use crate::wire::report::{MissingReason, MissingValue, Outcome, Report};
 
@@ -51,7 +52,8 @@ impl<'a> RemovalProgress<'a> {
 /// Polls the engine for the modules that it still has, and updates the leftovers.
 pub(super) async fn follow_removals(node: Arc<Node>, socket: PathBuf) -> Result<(), String> {
     // Wait for all assignments, or a module would seem to have lost a plan that has only not arrived yet. A
-    // removal ends the wait too, because after a restore of the broker they count as incomplete for minutes.
+    // removal or a restore of the broker ends the wait too, because after a restore they count as incomplete
+    // for minutes.
     let mut has_assignments = node.has_assignments.subscribe();
     tokio::select! {
         loaded = has_assignments.wait_for(|is_loaded| *is_loaded) => {
@@ -66,12 +68,18 @@ pub(super) async fn follow_removals(node: Arc<Node>, socket: PathBuf) -> Result<
         let known = node.statuses.leftovers().into_keys().collect();
         let remaining = engine::removals(&socket, &node.name).await;
         node.update_leftovers(known, remaining.as_ref(), began.elapsed() > USUAL_TIME);
+        if let Some(remaining) = &remaining {
+            node.adopt_removals(remaining);
+        }
 
         let has_leftovers = !node.statuses.leftovers().is_empty();
         let pause = if has_leftovers {
             (began.elapsed() / 2).clamp(FIRST_PAUSE, LONGEST_PAUSE)
         } else if remaining.is_some() {
             IDLE_PAUSE
+        } else if !node.statuses.knows_leftovers() {
+            // An operator's `--wait` may depend on the first answer.
+            LONGEST_PAUSE
         } else {
             began.elapsed().clamp(LONGEST_PAUSE, IDLE_PAUSE)
         };
@@ -108,6 +116,23 @@ impl Node {
 }
 
 impl Node {
+    /// Follows the removals of modules that this run of the client never had. The engine may also have a
+    /// module whose assignment the client has yet to receive, so the lack of a plan is not enough.
+    fn adopt_removals(&self, remaining: &EngineModules) {
+        let state = self.state();
+        let known = self.statuses.leftovers();
+
+        for module in
+            remaining.keys().filter(|module| !state.has_plan(module) && !known.contains_key(*module))
+        {
+            let is_unassigned = module_key(&self.name, module).is_ok_and(|key| self.seen.is_removed(&key));
+            if is_unassigned || state.is_assigned(module) {
+                self.begin_removal(module);
+            }
+        }
+        self.statuses.note_leftovers_known();
+    }
+
     /// Ends the removals that are done, and reports those that are slow or have failed. `remaining` is `None`
     /// if the engine doesn't answer.
     fn update_leftovers(

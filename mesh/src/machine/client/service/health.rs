@@ -84,7 +84,10 @@ fn pending(why: &str) -> ModuleHealth {
 }
 
 /// Holds the module back or lets it go, and judges it once it has all expected inputs.
-fn health(node: &Node, HealthRequest { module, expected, hold, .. }: &HealthRequest) -> ModuleHealth {
+pub(in crate::machine::client) fn health(
+    node: &Node,
+    HealthRequest { module, expected, hold, .. }: &HealthRequest,
+) -> ModuleHealth {
     for input in expected {
         // The vault's announcement of the new version may have been lost, so this request stands in for it.
         if let ExpectedInput::Secret { name, version } = input
@@ -221,6 +224,7 @@ fn survey(node: &Node) -> SurveyReply {
         modules,
         causes: Some(causes),
         confirmed: BTreeMap::new(),
+        starting: !node.statuses.knows_leftovers(),
     }
 }
 

@@ -4,6 +4,7 @@
 //! health requests read it. [`Status`] is the form that the socket sends as JSON.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use quartermaster_kit::named_enum;
@@ -133,6 +134,8 @@ impl ModuleProgress {
 pub(in crate::machine::client) struct Statuses {
     modules: Mutex<BTreeMap<String, ModuleProgress>>,
     leftovers: Mutex<Leftovers>,
+    /// The engine has said which modules it has. Until then, those from before this run are missing.
+    knows_leftovers: AtomicBool,
 }
 
 /// The modules whose removal is unfinished. They have a report once it is slow or has failed.
@@ -181,6 +184,14 @@ impl Statuses {
 
     pub fn leftovers(&self) -> Leftovers {
         lock(&self.leftovers).clone()
+    }
+
+    pub fn knows_leftovers(&self) -> bool {
+        self.knows_leftovers.load(Ordering::SeqCst)
+    }
+
+    pub fn note_leftovers_known(&self) {
+        self.knows_leftovers.store(true, Ordering::SeqCst);
     }
 
     pub fn set_leftover(&self, module: &str, report: Option<Arc<Report>>) {
