@@ -148,6 +148,7 @@ async fn an_older_copy_waits_for_serve_after_a_total_loss() {
     write_back_the_other_copy(&team).await;
     let changes = ["one", "two"].map(|key| team.run(&format!("config set web1 app {key} x --site other")));
     let start = async {
+        // `serve` is later than the three seconds for which commands wait if nothing was restored.
         tokio::time::sleep(std::time::Duration::from_secs(3)).await;
         team.start("serve", "serve --state-dir serve");
     };
@@ -324,7 +325,11 @@ async fn a_machine_that_starts_before_the_broker_is_repaired_gets_its_values() {
     team.wait_for(Ready::Brokers).await;
     team.ok("group list").await;
     let machine = team.machines_in("machines", "web1", "").await;
-    tokio::time::sleep(std::time::Duration::from_secs(3)).await;
+    Fleet::until(true, async || {
+        let status = team.run("node status --state-dir machines/web1/client --json").await;
+        status.out.contains("its assignment disappeared from the bucket")
+    })
+    .await;
     team.start("serve", "serve --state-dir serve");
     team.ok("config set @web app title second").await;
     Fleet::all_have(&machine, "second").await;

@@ -82,8 +82,6 @@ async fn t25_a_restored_vault_does_not_bring_old_secrets_back() {
     for machine in &site.machines {
         machine.holds("a", "t25-second").await;
     }
-    // The client saves its knowledge every second.
-    tokio::time::sleep(Duration::from_millis(1_500)).await;
     eventually("the client has saved the version", || {
         let seen = fs::read(site.web1().state().join("seen.json")).ok()?;
         let seen: serde_json::Value = serde_json::from_slice(&seen).ok()?;
@@ -134,8 +132,15 @@ async fn t25_a_restored_broker_does_not_bring_old_modules_and_values_back() {
         machine.holds("value", "new").await;
         eventually("the file is gone", || machine.read("gone").is_none().then_some(())).await;
     }
-    // The client saves its knowledge every second.
-    tokio::time::sleep(Duration::from_millis(1_500)).await;
+    eventually("the client has saved what it has seen", || {
+        let seen = fs::read(site.web1().state().join("seen.json")).ok()?;
+        let seen: serde_json::Value = serde_json::from_slice(&seen).ok()?;
+
+        // The two old values have the first revisions, and the removal is the last assignment.
+        let has_value = seen["buckets"][key::CONFIG]["entries"]["web1.value.a"][0].as_u64()? > 2;
+        (has_value && seen["removed"].as_array()?.contains(&"web1.gone".into())).then_some(())
+    })
+    .await;
     site.broker.kill();
     site.broker.restore();
     site.broker.start_again();

@@ -6,9 +6,9 @@ use quartermaster_mesh::wire::accounts::kv_stream;
 use quartermaster_mesh::wire::key::CONFIG;
 use quartermaster_mesh::wire::plan::Digest;
 use quartermaster_mesh::wire::rollout::{ExpectedInput, HealthRequest};
-use serde_json::json;
+use serde_json::{Value, json};
 
-use crate::support::{Fleet, Ready, Team};
+use crate::support::{Fleet, Ready, Team, never};
 
 /// Four machines with `app`, which change one at a time.
 async fn four(team: &Team, healthy: &str) -> EmulatedMachines {
@@ -164,7 +164,8 @@ async fn machines_that_get_the_module_in_a_rollout_get_its_secrets_and_later_wai
     team.ok("apply site --secret own/app/key=two").await;
     Fleet::all_have(&db, "db one two").await;
     assert!(team.ok("config set @db app title bad").await.starts_with("rolling out"));
-    tokio::time::sleep(std::time::Duration::from_secs(3)).await;
+    never(std::time::Duration::from_secs(3), || db.files().into_iter().find(|file| file != "db one two"))
+        .await;
     assert_eq!(db.count("db one two"), 3);
 }
 
@@ -206,7 +207,7 @@ async fn values_do_not_overtake_their_secret() {
     Fleet::all_have(&machines, "second one two").await;
 }
 
-/// The test plays a rollout whose entry arrives later than the 30 seconds for which a machine waits unasked.
+/// The test plays a rollout whose entry arrives after its secret. The client's own tests cover a long delay.
 #[tokio::test]
 async fn secret_waits_for_a_late_value() {
     let mut team = Team::running("").await;
@@ -223,11 +224,21 @@ async fn secret_waits_for_a_late_value() {
         sha256: Some(Digest::of(br#""second""#).hex()),
     };
     let request = HealthRequest { expected: vec![title], ..request };
-    for _ in 0..35 {
+    let survey = HealthRequest { survey: true, ..HealthRequest::default() };
+    Fleet::until((3, true), async || {
         team.ask_machine("web1", &request).await.unwrap();
-        tokio::time::sleep(std::time::Duration::from_secs(1)).await;
-        assert_eq!(machines.files()[0], "first one one");
-    }
+        let mut versions = Vec::new();
+        let changed = machines.count("first one two");
+        for node in ["web1", "web2"] {
+            let reply = team.ask_machine(node, &survey).await.unwrap();
+            versions
+                .push(serde_json::from_slice::<Value>(&reply).unwrap()["modules"]["app"]["secrets"].take());
+        }
+        (changed, versions[0].is_object() && versions[0] == versions[1])
+    })
+    .await;
+    team.ask_machine("web1", &request).await.unwrap();
+    assert_eq!(machines.files()[0], "first one one");
 
     team.ok("config set @web app title second --now").await;
     Fleet::until(4, async || {

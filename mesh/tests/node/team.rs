@@ -111,35 +111,10 @@ fn replicas_can_be_raised_later() {
     });
 }
 
-/// Brokers before 2.15 put consumers on one that has crashed.
+/// The oldest broker in the manual runs a mesh, although those before 2.15 put consumers on one that has
+/// crashed.
 #[tokio::test]
 async fn commands_work_at_the_first_try_after_a_failover() {
-    let mut team = Team::init(3, "").await;
-    team.nats = require::old_nats_server("2.11");
-    team.start_brokers();
-    team.start("serve", "serve");
-    team.write_app("site", "${config:title}", Value::Null);
-    team.write_site("web1", "first");
-    team.wait_for(Ready::Services).await;
-    team.ok("apply site").await;
-    let machine = team.machines("web1", "first").await;
-    team.wait_for(Ready::Services).await;
-    team.kill("broker3");
-    team.wait_for(Ready::FailedOver).await;
-    team.ok("config set @web app title second").await;
-    for number in 1..=4 {
-        team.ok(&format!("config set @web app title number{number}")).await;
-        team.fails("status --fail-on services", "mesh-3 does not keep up").await;
-    }
-    // For four minutes, the cluster can place the machine's consumer on the crashed broker. The machine's
-    // last attempt in that time can take two more minutes, because its timeouts grow.
-    let limit = std::time::Duration::from_mins(7);
-    quartermaster_testkit::wait::eventually_within(limit, "the last value", || machine.count("number4") == 1)
-        .await;
-}
-
-#[tokio::test]
-async fn the_oldest_broker_in_the_manual_runs_a_mesh() {
     let mut team = Team::init(3, "").await;
     team.nats = require::old_nats_server("2.11");
     team.start_brokers();
@@ -156,6 +131,28 @@ async fn the_oldest_broker_in_the_manual_runs_a_mesh() {
     team.write_site("web[1-2]", "second");
     team.ok("apply site --wait").await;
     assert_eq!(machines.files(), ["second good", "first good"]);
+
+    // From here on, changes need neither a rollout nor the vault.
+    team.write_app("site", "${config:title}", Value::Null);
+    team.write_site("web1", "first");
+    team.ok("apply site --now").await;
+    Fleet::until(1, async || machines.count("first")).await;
+    team.wait_for(Ready::Services).await;
+
+    team.kill("broker3");
+    team.wait_for(Ready::FailedOver).await;
+    team.ok("config set @web app title second").await;
+    for number in 1..=4 {
+        team.ok(&format!("config set @web app title number{number}")).await;
+        team.fails("status --fail-on services", "mesh-3 does not keep up").await;
+    }
+    // For four minutes, the cluster can place the machine's consumer on the crashed broker. The machine's
+    // last attempt in that time can take two more minutes, because its timeouts grow.
+    let limit = std::time::Duration::from_mins(7);
+    quartermaster_testkit::wait::eventually_within(limit, "the last value", || {
+        machines.count("number4") == 1
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -4,7 +4,7 @@
 //! fill the templates of this node's modules, and send the results to the engine, which writes the files. The
 //! submodules answer requests for the status, for the health of modules and for config values.
 
-mod health;
+pub(super) mod health;
 mod hints;
 mod keys;
 mod metrics;

@@ -4,4 +4,5 @@ mod collections;
 mod drive;
 mod engine;
 mod life;
+mod secrets;
 mod values;
