@@ -225,11 +225,10 @@ fn check_declaration_members_and_secrets(team: &mut Team) {
 }
 
 fn check_earlier_engine(team: &Team) {
-    // The original folder asks for Jinja, which now means Ansible's results. They are the same for this
-    // template.
+    // The original folder doesn't name its Jinja rules, so the stored ones stay.
     let shown = team.json("diff site --prune --exit-code");
     assert_eq!(shown["changes"], json!([]));
-    assert!(shown["warnings"].to_string().contains("run `apply` to switch"), "{shown}");
+    assert!(shown["warnings"].to_string().contains("the earlier Jinja engine"), "{shown}");
     assert_eq!(shown["files"], json!([]));
 }
 
