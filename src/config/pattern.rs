@@ -4,6 +4,7 @@
 //! crate reads differently is translated.
 
 use std::ops::Deref;
+use std::sync::LazyLock;
 
 use quartermaster_proto::choria::csr::deny_pattern;
 use quartermaster_runtime::config::setting::text;
@@ -26,9 +27,11 @@ const LONGEST_NAME: usize = 64;
 const MAX_QUOTED: usize = 200;
 
 pub(crate) fn default_deny_list() -> DenyList {
-    DenyList(
-        DEFAULT_DENY_LIST.iter().filter_map(|pattern| deny_pattern(pattern).ok()).map(DenyPattern).collect(),
-    )
+    // Every `Config::default` needs it, and a clone shares the compiled patterns.
+    static COMPILED: LazyLock<Vec<DenyPattern>> = LazyLock::new(|| {
+        DEFAULT_DENY_LIST.iter().filter_map(|pattern| deny_pattern(pattern).ok()).map(DenyPattern).collect()
+    });
+    DenyList(COMPILED.clone())
 }
 
 #[derive(Debug, Clone)]

@@ -197,7 +197,7 @@ fn helpers_for_issuer_networks_bring_servers_back() {
     let arguments = format!("--brokers {} --issuer {issuer}", broker(&network, kind));
     let program = network.file("issuer-helper");
     let mut build = Command::new("go");
-    build.args(["build", "-buildvcs=false", "-o"]).arg(&program).arg(".");
+    build.args(["build", "-gcflags=all=-dwarf=false", "-buildvcs=false", "-o"]).arg(&program).arg(".");
     assert!(build.current_dir(repository("examples/helpers/go")).status().unwrap().success());
     std::fs::write(network.file("documented.json"), documented(&network, kind)).unwrap();
     let commands = [

@@ -133,7 +133,14 @@ fn go_example_is_applied_and_undone() {
     for release in RELEASES {
         let build = StepsFolder::empty();
         let output = Command::new("go")
-            .args(["build", "-buildvcs=false", "-o", build.path("program").to_str().unwrap(), "."])
+            .args([
+                "build",
+                "-gcflags=all=-dwarf=false",
+                "-buildvcs=false",
+                "-o",
+                build.path("program").to_str().unwrap(),
+                ".",
+            ])
             .current_dir(source(&format!("{release}/go")))
             .env("GOTOOLCHAIN", "local")
             .output()
