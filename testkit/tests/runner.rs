@@ -12,6 +12,9 @@ const MANIFEST: &str =
 const TESTS: &str = r#"
 pub fn repository() -> &'static std::path::Path { ".".as_ref() }
 #[test] fn good() {}
+#[test] fn marked_slow() {}
+#[test] fn slow_peer_is_not_marked() {}
+mod slow { #[test] fn marked() {} }
 #[test] fn threads() { std::fs::write("threads", std::env::var("NEXTEST_TEST_THREADS").unwrap()).unwrap() }
 #[test] fn lacking() { require::programs(&["no-such-program"]) }
 #[test] fn flaky() { assert!(std::fs::File::create_new("tried").is_err()) }
@@ -25,11 +28,9 @@ fn package() -> TempDir {
     write("Cargo.toml", MANIFEST);
     let require = repository().join("testkit/src/require.rs");
     write("lib.rs", &format!("#[path = r\"{}\"] pub mod require;{TESTS}", require.display()));
-    // The overrides and the filter name test programs that this package doesn't have.
+    // The overrides name test programs that this package doesn't have.
     let settings = fs::read_to_string(repository().join(".config/nextest.toml")).unwrap();
     fs::create_dir(folder.path().join(".config")).unwrap();
-    let (before, filter) = settings.split_once("default-filter = '''").unwrap();
-    let settings = format!("{before}{}", filter.split_once("'''").unwrap().1);
     let defaults = settings.split("\n[[").next().unwrap();
     write(".config/nextest.toml", &format!("{defaults}\n[profile.long]\n"));
     folder
@@ -100,6 +101,18 @@ fn tests_at_once_follow_the_cores() {
 
     assert!(succeeded, "{printed}");
     assert_eq!(fs::read_to_string(package.path().join("threads")).unwrap(), "5");
+}
+
+#[test]
+fn slow_tests_run_only_on_request() {
+    require::programs(&["python3"]);
+    require::fetched("nextest");
+    let package = package();
+
+    for (arguments, count) in [(&["marked"][..], 1), (&["marked", "--ignore-default-filter"], 3)] {
+        let (_, printed) = run(&package, arguments, "");
+        assert!(printed.contains(&format!("\n{count} passed, 0 failed")), "{printed}");
+    }
 }
 
 #[test]

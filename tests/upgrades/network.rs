@@ -49,7 +49,11 @@ fn check_journal(site: &CommandFolder, killed_at: i64) {
     let clock = Arc::new(move || WallClock::from_seconds(killed_at));
     let admissions = Admissions::new(AdmissionSettings::default(), None, journal.clone(), recorder, clock);
 
-    assert_kept("invitations", &seen(site, "invitations")["invitations"], &json!(admissions.invitations()));
+    assert_kept(
+        "invitations",
+        &seen(site, "invitations")["invitations"],
+        &json!(admissions.listed_invitations()),
+    );
     for member in ["known", "next_expiry"] {
         let expected = &seen(site, "status")["rollout"]["credentials"][member];
         assert!(expected.is_number(), "{member}");

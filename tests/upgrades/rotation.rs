@@ -62,7 +62,7 @@ fn journal_keeps_removals_dates_and_facts() {
         assert_eq!(record["expires"], seen(&site, &format!("host-{name}"))["now"]["credential"]["expires"]);
 
         let host = Identity::parse(&format!("{name}.example.net")).unwrap();
-        let sealed = serde_json::from_value(record["snapshot"].clone()).unwrap();
+        let (_, sealed) = journal.values(&format!("snapshot.{name}")).remove(0);
         let snapshot = SnapshotKeys::new(Vec::new(), Some(&state), false).open(&host, &sealed).unwrap();
         let inventory: Value = serde_json::from_str(&snapshot.helper_input().unwrap().inventory).unwrap();
         assert_eq!(inventory["facts"]["role"], "web");
