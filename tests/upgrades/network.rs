@@ -16,8 +16,8 @@ use serde_json::{Value, json};
 use crate::corpus::differences;
 use crate::interface::CommandFolder;
 
-/// Each release, and about when its instance was killed, in seconds since 1970.
-const RELEASES: [(&str, i64); 2] = [("0152f7e9", 1_798_493_350), ("4bc09311", 1_798_759_413)];
+/// Each release, and about when its output in `seen` ends, in seconds since 1970.
+const RELEASES: [(&str, i64); 2] = [("0152f7e9", 1_798_493_350), ("4bc09311", 1_798_759_425)];
 
 fn sample(release: &str) -> CommandFolder {
     CommandFolder::in_folder(samples::unpack(release, "network"))
@@ -35,18 +35,18 @@ fn assert_kept(what: &str, seen: &Value, found: &Value) {
 
 #[test]
 fn journal_opens_whole() {
-    for (release, killed_at) in RELEASES {
-        check_journal(&sample(release), killed_at);
+    for (release, seen_at) in RELEASES {
+        check_journal(&sample(release), seen_at);
     }
 }
 
-fn check_journal(site: &CommandFolder, killed_at: i64) {
+fn check_journal(site: &CommandFolder, seen_at: i64) {
     let state = site.path("network/provisioner/state");
-    let (journal, _) = JournalHandle::open(&state, HistoryLimits::STANDARD, killed_at * 1000).unwrap();
+    let (journal, _) = JournalHandle::open(&state, HistoryLimits::STANDARD, seen_at * 1000).unwrap();
 
     let recorder = Recorder::new("test").unwrap();
     let records = Rollout::for_tests(&journal, &recorder);
-    let clock = Arc::new(move || WallClock::from_seconds(killed_at));
+    let clock = Arc::new(move || WallClock::from_seconds(seen_at));
     let admissions = Admissions::new(AdmissionSettings::default(), None, journal.clone(), recorder, clock);
 
     assert_kept(
@@ -70,7 +70,11 @@ fn check_journal(site: &CommandFolder, killed_at: i64) {
         assert_eq!(json!(binding.key), shown["now"]["machine"]["key"], "{name}");
         assert_eq!(json!(binding.labels), shown["now"]["machine"]["labels"], "{name}");
         assert_kept(name, &shown["details"], &json!(journal.details(&host)));
-        assert_kept(name, &shown["history"], &json!(journal.history(&host)));
+
+        // The instance of 0.3.0 began another attempt for db2 before it was killed.
+        let mut history = journal.history(&host);
+        history.retain(|attempt| attempt.began_ms < seen_at * 1000);
+        assert_kept(name, &shown["history"], &json!(history));
     }
 }
 
