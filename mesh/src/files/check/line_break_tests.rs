@@ -1,4 +1,4 @@
-//! Values that end with a line break. `managed::tests::readers` has other programs read the results.
+//! Values that end with a line break. `managed::tests::slow` has other programs read the results.
 
 use super::tests::{fill_secret, filled};
 
