@@ -3,27 +3,19 @@
 use std::path::Path;
 
 pub use quartermaster_runtime::child::{AccountError, UnixAccount};
-use quartermaster_runtime::internal::{AccountDirectory, GroupEntry, LookupError, UserEntry};
+use quartermaster_runtime::internal::AccountDirectory;
 use rustix::fs::{Access, access};
 use rustix::process::{getegid, geteuid};
 
 /// The name of the current thread's effective user, or the uid if it has no name.
 pub(crate) fn user_name() -> String {
     let uid = geteuid().as_raw().to_string();
-    find_user(&uid).map_or(uid, |user| user.name)
+    AccountDirectory::default().user(&uid).ok().flatten().map_or(uid, |user| user.name)
 }
 
 fn group_name() -> String {
     let gid = getegid().as_raw().to_string();
-    find_group(&gid).map_or(gid, |group| group.name)
-}
-
-pub(crate) fn find_user(key: &str) -> Option<UserEntry> {
-    AccountDirectory::default().user(key).inspect_err(LookupError::log).ok()?
-}
-
-pub(crate) fn find_group(key: &str) -> Option<GroupEntry> {
-    AccountDirectory::default().group(key).inspect_err(LookupError::log).ok()?
+    AccountDirectory::default().group(&gid).ok().flatten().map_or(gid, |group| group.name)
 }
 
 /// How to give the current user read access to `file`. `None` unless the permissions of the file or of a

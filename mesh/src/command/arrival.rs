@@ -199,7 +199,7 @@ async fn wait_until_settled(
             settling.members = Some(present.map(|member| member.node().to_owned()).collect());
         }
 
-        if let Some(Verdict { faults, warnings }) = settling.judge(&views, asked, may_be_busy) {
+        if let Some(ArrivalVerdict { faults, warnings }) = settling.judge(&views, asked, may_be_busy) {
             warn_unconfirmed(&warnings);
             return Ok(if faults.is_empty() { Exit::Success } else { not_arrived(&faults) });
         }
@@ -220,7 +220,7 @@ struct Settling<'a> {
 
 /// Machines, each with a line about a module.
 #[derive(Default)]
-struct Verdict<'a> {
+struct ArrivalVerdict<'a> {
     faults: Vec<(&'a String, String)>,
     warnings: Vec<(&'a String, String)>,
 }
@@ -232,12 +232,12 @@ impl Settling<'_> {
         views: &'v BTreeMap<String, MachineView>,
         asked: Duration,
         may_be_busy: bool,
-    ) -> Option<Verdict<'v>> {
+    ) -> Option<ArrivalVerdict<'v>> {
         for (node, view) in views.iter().filter(|(_, view)| view.is_online) {
             self.answers.insert(node.clone(), (asked, view.clone()));
         }
 
-        let mut verdict = Verdict::default();
+        let mut verdict = ArrivalVerdict::default();
         let mut timeout = Duration::ZERO;
         for (node, view) in views {
             let view = self.last_answer(node, asked).unwrap_or(view);

@@ -107,9 +107,8 @@ async fn t24_ten_rotations_in_a_second_are_one_restart_or_two() {
     let tell = json!({"on-change": {"command": [site.web1().teller("tell")]}});
     site.assign(&site.web1().module("forge").file_with("a", "${secret:pw}", tell).secret("pw")).await;
     site.says("web1", "forge", "applied a=written").await;
-    // A busy machine may never rotate ten times within a second, so the client's own tests count the writes
-    // in simulated time too.
-    for attempt in 0..3 {
+    // Repeat if the machine is too busy to rotate ten times within a second.
+    for attempt in 0..20 {
         let before = site.web1().told("tell");
         let began = Instant::now();
         let mut last = String::new();
@@ -137,10 +136,11 @@ async fn t24_ten_rotations_in_a_second_are_one_restart_or_two() {
         if is_in_a_second {
             let told = site.web1().told("tell") - before;
             assert!((1..=2).contains(&told), "told {told} times of ten changes");
-            break;
+            site.check_secrets();
+            return;
         }
     }
-    site.check_secrets();
+    panic!("ten rotations never took less than a second");
 }
 
 /// A secret with a path becomes a file with exactly its bytes, always private. Its digest doesn't reveal it.

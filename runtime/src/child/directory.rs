@@ -17,6 +17,8 @@ use super::system_tool;
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// How much of an answer is read, in bytes. Only the members of a group, which come last, can exceed it.
 const MAX_ANSWER: u64 = 1 << 20;
+/// The exit code of `getent` for an unknown key.
+const NOT_FOUND: i32 = 2;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UserEntry {
@@ -133,10 +135,17 @@ impl AccountDirectory {
         };
 
         let answer = first_line(&mut child, self.timeout);
-        // Both fail only if it has ended already.
+        // This fails only if it has ended already.
         let _ = child.kill();
-        let _ = child.wait();
-        answer.map_err(failed)
+        let code = child.wait().ok().and_then(|status| status.code());
+
+        let answer = answer.map_err(failed)?;
+        match code {
+            Some(code) if answer.is_empty() && code != 0 && code != NOT_FOUND => {
+                Err(failed(io::Error::other(format!("it exited with {code}"))))
+            }
+            _ => Ok(answer),
+        }
     }
 }
 
@@ -237,6 +246,12 @@ mod tests {
         for key in ["", "-i", "4294967296", " 0", "-0", "no-such-user"] {
             assert_eq!(directory.user(key).unwrap(), None, "{key}");
         }
+    }
+
+    #[test]
+    fn failed_getent_is_no_unknown_account() {
+        assert!(with_getent("exit 127").0.user("bob").is_err());
+        assert_eq!(with_getent("exit 2").0.user("bob").unwrap(), None);
     }
 
     #[test]

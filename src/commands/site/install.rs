@@ -13,6 +13,7 @@ use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use quartermaster_runtime::internal::AccountDirectory;
 use quartermaster_runtime::durable::{self, FileAccess};
 use quartermaster_runtime::file::{SMALL_FILE, decode_any, read_bytes};
 use zeroize::Zeroizing;
@@ -23,7 +24,6 @@ use super::layout::{SERVICE_FOLDER, SERVICE_STATE};
 use super::merge::{Conflicts, Side, join, settings, yaml};
 use super::state::{self, SecretText};
 use super::{Description, Files, FolderArgs, SiteError, callers};
-use crate::account::{find_group, find_user};
 use crate::app::operators::{OperatorRole, read_operators};
 
 /// In `provisioner/`: the generated files as they were when the site became a service.
@@ -92,11 +92,11 @@ pub(crate) fn control_file(configuration: PathBuf) -> PathBuf {
 }
 
 /// The group that the provisioner's files can be given to.
-pub(super) fn service_group() -> Option<u32> {
+pub(super) fn service_group() -> Result<Option<u32>, SiteError> {
     if !rustix::process::geteuid().is_root() {
-        return None;
+        return Ok(None);
     }
-    find_group(SERVICE_ACCOUNT).map(|group| group.gid)
+    Ok(AccountDirectory::default().group(SERVICE_ACCOUNT)?.map(|group| group.gid))
 }
 
 /// Runs the command, and returns the text for the user. Conflicts are found before anything is installed.
@@ -125,7 +125,7 @@ pub(super) fn install(
 
     let state_dir = configuration.get("state_dir").and_then(|value| value.as_str()).unwrap_or(SERVICE_STATE);
     let is_service = home == Path::new(SERVICE_FOLDER) || state_dir == SERVICE_STATE;
-    let group = if is_service { service_group() } else { None };
+    let group = if is_service { service_group()? } else { None };
 
     let state_dir = absolute(args.state.as_deref().unwrap_or(Path::new(state_dir)))?;
     let state = StateMove::prepare(source.join("state"), state_dir)?;
@@ -440,7 +440,7 @@ impl StateMove {
 
     fn run(&self, group: Option<u32>) -> Result<(), SiteError> {
         let user = match group {
-            Some(_) => find_user(SERVICE_ACCOUNT).map(|user| user.uid),
+            Some(_) => AccountDirectory::default().user(SERVICE_ACCOUNT)?.map(|user| user.uid),
             None => None,
         };
 

@@ -81,6 +81,8 @@ pub(crate) enum SiteError {
     Interrupted(#[source] Box<Self>),
     #[error("quartermaster-mesh could not create the mesh: {0}")]
     Mesh(String),
+    #[error(transparent)]
+    Account(#[from] quartermaster_runtime::internal::LookupError),
     #[error("failed to create a key")]
     Key(#[from] rcgen::Error),
     #[error(transparent)]
@@ -262,7 +264,7 @@ impl Site {
     pub(crate) fn create(&mut self) -> Result<(), SiteError> {
         self.update()?;
 
-        let group = if self.description.service { install::service_group() } else { None };
+        let group = if self.description.service { install::service_group()? } else { None };
         self.files.create(group)
     }
 
