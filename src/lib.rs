@@ -5,6 +5,8 @@ pub mod app;
 pub mod cli;
 mod commands;
 pub mod config;
+#[doc(hidden)]
+pub mod internal;
 pub mod machine;
 pub mod operate;
 mod redact;

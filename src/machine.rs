@@ -1,31 +1,17 @@
 //! What the configuration depends on besides its files: environment variables, working directory, host names
 //! (from DNS and facter), CPUs and user. Tests replace these to simulate a machine.
 //!
-//! `facter` is Puppet's program that prints facts about a machine, and a *link* is a connection to a broker.
+//! `facter` is Puppet's program that prints facts about a machine.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, ToSocketAddrs as _};
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quartermaster_actors::link::{BrokerCredentials, LinkObserver, LinkParts, SystemResolver};
+use quartermaster_actors::link::SystemResolver;
 use quartermaster_runtime::child::system_tool;
-
-/// The parts of a link that uses this machine's network.
-pub(crate) fn link_parts(credentials: Arc<dyn BrokerCredentials>, observer: LinkObserver) -> LinkParts {
-    LinkParts {
-        resolver: Arc::new(resolver()),
-        ..LinkParts::real(credentials, Arc::new(quartermaster_runtime::clock::now), observer)
-    }
-}
-
-/// A DNS resolver that can find out this machine's domain.
-pub(crate) fn resolver() -> SystemResolver {
-    SystemResolver::with_domain(|| MachineNames.domain())
-}
 
 /// The context of this process on the real machine.
 pub fn system_context() -> SystemContext<'static> {

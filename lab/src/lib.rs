@@ -7,6 +7,8 @@ pub mod command;
 mod compat;
 mod demo;
 pub mod emulate;
+#[doc(hidden)]
+pub mod internal;
 pub mod mesh;
 mod stage;
 mod terminal;

@@ -1,4 +1,4 @@
-//! Reads the wall clock. Only the vault has a clock of its own, which tests replace.
+//! Reads the wall clock.
 
 use std::sync::Arc;
 
@@ -7,8 +7,12 @@ use quartermaster_kit::time::WallClock;
 /// [`now`], or a clock that a test controls.
 pub type Clock = Arc<dyn Fn() -> WallClock + Send + Sync>;
 
-#[expect(clippy::disallowed_types, reason = "the one place outside of the vault that reads the wall clock")]
+#[expect(clippy::disallowed_types, reason = "the one place that reads the wall clock")]
 pub fn now() -> WallClock {
+    if let Some(simulator) = crate::simulator::current() {
+        return simulator.now();
+    }
+
     let since = std::time::SystemTime::now().duration_since(std::time::SystemTime::UNIX_EPOCH);
     let nanos = since.map_or(0, |since| i64::try_from(since.as_nanos()).unwrap_or(i64::MAX));
     WallClock::from_nanos(nanos)

@@ -34,13 +34,13 @@ use quartermaster_runtime::supervise::{ChildSpec, RestartPolicy, Slot, Supervise
 use tokio::sync::watch;
 
 use super::cluster::{self, ClusterActors};
+use super::network::NetworkAccess;
 use super::providers::ProviderFactory;
 use super::rehearsal::rehearser;
 use super::service::ControlService;
 use super::steps::{site, step_providers};
 use super::{AppError, NetworkTimeouts, RunOptions, rollout, settings};
 use crate::config::{ClaimsConnection, ClusterMode, Config, HelperProtocol};
-use crate::machine::link_parts;
 use crate::redact::redact;
 
 /// The component of ordinary Choria servers in lifecycle events.
@@ -100,6 +100,8 @@ pub(super) fn build(
     config: &Config,
     options: &RunOptions,
     rules: Option<Rules>,
+    network: &NetworkAccess,
+    orphans: Orphans,
 ) -> Result<AppParts, AppError> {
     let elected = config.cluster.mode == ClusterMode::Election;
     let recorder = recorder(config, elected)?;
@@ -119,9 +121,9 @@ pub(super) fn build(
     let metrics_keeper = MetricsKeeper::owned(&metrics, &recorder);
     let (vault, vault_keeper) = VaultKeeper::owned(settings::vault(config), VaultEnvironment::system());
     let discovery_slot = Slot::new("discovery", MAX_ASKS);
-    let link = build_link(config, options.network, &vault, &recorder, &discovery_slot);
+    let link = build_link(config, network, options.network, &vault, &recorder, &discovery_slot);
 
-    let mut factory = ProviderFactory::new(&recorder, options.trace_wire.as_deref())?;
+    let mut factory = ProviderFactory::new(&recorder, orphans, options.trace_wire.as_deref())?;
     let rules = match rules {
         Some(rules) => Some(Arc::new(rules)),
         None => read_rules(config)?.map(Arc::new),
@@ -135,10 +137,10 @@ pub(super) fn build(
     let fleet_slot: Slot<FleetKeeper> = Slot::new("fleet", MAX_ASKS);
     let fleet = FleetHandle::new(fleet_slot.clone(), published);
 
-    let mut service = ControlService::build(config, &link);
+    let mut service = ControlService::build(config, network, &link);
     let mut fleet_link_children = Vec::new();
     let fleet_events = subscriptions(server_events(), &discovery_slot);
-    let fleet_links = rollout::fleet_links(config, fleet_events, &mut fleet_link_children);
+    let fleet_links = rollout::fleet_links(config, network, fleet_events, &mut fleet_link_children);
     service.serve_operators(config, fleet_links.first());
     // A link that doesn't use JetStream would not notice that its broker has lost its peers.
     LinkHandle::leave_together(&fleet_links.iter().chain([&link]).collect::<Vec<_>>());
@@ -178,6 +180,7 @@ pub(super) fn build(
     // It predicts from stored facts what a running server would get if it were provisioned again.
     let rehearser = rehearser(
         config,
+        network,
         Arc::clone(&cycle),
         rules.clone(),
         bindings,
@@ -375,6 +378,7 @@ fn build_helper(
 /// Creates the provisioning connection. Its events go to the actor in `discovery`.
 pub(super) fn build_link(
     config: &Config,
+    network: &NetworkAccess,
     timeouts: NetworkTimeouts,
     vault: &VaultHandle,
     recorder: &Recorder,
@@ -392,7 +396,7 @@ pub(super) fn build_link(
     let credentials = Arc::new(vault.clone());
     let recorder = recorder.clone();
     let observer = Arc::new(move |event: LinkEvent| recorder.link_event(&event));
-    let link = LinkHandle::new(settings, link_parts(credentials, observer));
+    let link = LinkHandle::new(settings, network.link_parts(credentials, observer));
 
     // Not a warning: a healthy link finds its reply subject by trying one that the broker may refuse.
     link.divert_notices(|notice| tracing::info!(component = "client", "Broker connection: {notice}"));

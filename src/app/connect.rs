@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quartermaster_actors::internal::{BrokerClient, client_of};
 use quartermaster_actors::link::{ConnectHints, Hint, Inbox, LinkHandle, LinkSettings, LinkState};
 use quartermaster_actors::metrics::Recorder;
 use quartermaster_actors::vault::{PkiReview, VaultEnvironment, VaultError, VaultHandle, VaultKeeper};
@@ -16,9 +17,9 @@ use quartermaster_runtime::supervise::{
 };
 
 use super::build::build_link;
+use super::network::NetworkAccess;
 use super::{NetworkTimeouts, STOP_AT_ONCE_WITHIN, STOP_WITHIN, rollout, service, settings};
 use crate::config::{ClaimsConnection, Config, ControlConfig};
-use crate::machine::link_parts;
 use crate::operate::Finding;
 
 /// How long to wait for a broker that can't be reached.
@@ -66,11 +67,12 @@ pub(crate) fn connect_check(config: &Config) -> Result<(ConnectReport, LoginFind
 
         let vault = VaultKeeper::start_alone(settings::vault(config), VaultEnvironment::system());
         let discovery = Slot::new("discovery", 1);
-        let link = build_link(config, NetworkTimeouts::default(), &vault, &recorder, &discovery);
+        let network = &NetworkAccess::real();
+        let link = build_link(config, network, NetworkTimeouts::default(), &vault, &recorder, &discovery);
         let mut children: Vec<Box<dyn SupervisedChild>> =
             vec![Box::new(link.child(RestartPolicy::standard()))];
-        let control = config.control.enabled.then(|| service::link(config, &link, &mut children));
-        let fleet = rollout::fleet_links(config, Vec::new(), &mut children);
+        let control = config.control.enabled.then(|| service::link(config, network, &link, &mut children));
+        let fleet = rollout::fleet_links(config, network, Vec::new(), &mut children);
 
         let overseer = Overseer::launch(OverseerSettings::default(), children, Arc::new(|_| ()));
         let report = log_in(config, &link, control.as_ref(), fleet.first()).await;
@@ -211,7 +213,7 @@ impl ControlClient {
     ///
     /// # Errors
     /// One sentence for users: what was tried and why it failed.
-    pub async fn open(route: &Route, timeout: Duration) -> Result<Self, String> {
+    pub async fn open(route: &Route, network: &NetworkAccess, timeout: Duration) -> Result<Self, String> {
         let (mut link_settings, vault_settings) = match route {
             Route::Server(control) => (
                 settings::plain_link(control, "quartermaster"),
@@ -228,7 +230,7 @@ impl ControlClient {
         link_settings.connect_timeout = link_settings.connect_timeout.min(timeout);
 
         let vault = VaultKeeper::start_alone(vault_settings, VaultEnvironment::system());
-        let parts = link_parts(Arc::new(vault), Arc::new(|_| ()));
+        let parts = network.link_parts(Arc::new(vault), Arc::new(|_| ()));
         let link = LinkHandle::new(link_settings, parts);
         let child = link.child(RestartPolicy::standard());
         let overseer = Overseer::launch(OverseerSettings::default(), vec![Box::new(child)], Arc::new(|_| ()));
@@ -258,8 +260,8 @@ impl ControlClient {
     }
 
     /// The client of the current connection; `None` while disconnected.
-    pub fn client(&self) -> Option<async_nats::Client> {
-        self.link.client()
+    pub fn client(&self) -> Option<Arc<dyn BrokerClient>> {
+        client_of(&self.link)
     }
 
     pub async fn close(self) {

@@ -1,6 +1,6 @@
 //! The daemon: creates, connects, starts and stops all actors of an instance.
 //!
-//! `build` connects the actors, and [`App`] runs them under a supervisor, the *overseer*. A watchdog thread
+//! `build` connects the actors, and `daemon` runs them under a supervisor, the *overseer*. A watchdog thread
 //! ends the process if the overseer hangs. `shutdown` decides when the instance stops, for example after a
 //! *drain*: an operator's request to finish the current work and exit. *Providers* are child programs that
 //! act on other systems, such as DNS.
@@ -8,6 +8,8 @@
 mod build;
 mod cluster;
 mod connect;
+pub(crate) mod daemon;
+pub(crate) mod network;
 pub(crate) mod operators;
 pub(crate) mod providers;
 pub(crate) mod rehearsal;
@@ -15,35 +17,34 @@ pub(crate) mod responder;
 mod rollout;
 mod service;
 pub(crate) mod settings;
-mod shutdown;
+pub(crate) mod shutdown;
 pub(crate) mod steps;
 pub mod trace;
 pub(crate) mod web;
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 use actix_rt::Arbiter;
-use futures::future::join_all;
 use quartermaster_actors::fleet::{FleetHandle, HOST_PING_EVERY};
 use quartermaster_actors::link::{AgentDeadlines, LinkHandle, LinkSettings, Servers};
 use quartermaster_actors::rules::Rules;
 use quartermaster_proto::choria::event::{Event, EventFormat, EventKind};
 use quartermaster_proto::choria::{Generation, event, subject};
+use quartermaster_runtime::child::Orphans;
 use quartermaster_runtime::exit::Exit;
 use quartermaster_runtime::notify;
 use quartermaster_runtime::notify::StatusReporter;
-use quartermaster_runtime::supervise::{Overseer, OverseerHandle, OverseerSettings, Watchdog};
+use quartermaster_runtime::supervise::{OverseerHandle, OverseerSettings, Watchdog};
 use quartermaster_runtime::telemetry::LogTarget;
 
 pub use self::build::ActorSlots;
-use self::build::AppParts;
 pub use self::connect::ConnectError;
 pub(crate) use self::connect::{ConnectReport, ControlClient, Route, connect_check, pki_check};
-use self::shutdown::{Shutdown, ShutdownMode, fatal};
+use self::daemon::Daemon;
+use self::network::NetworkAccess;
+use self::shutdown::fatal;
 use crate::config::Config;
-use crate::operate::Operator;
 use crate::web::{BoundWeb, WebError};
 
 // Paths of earlier releases.
@@ -115,10 +116,7 @@ pub(crate) fn run_with_rules(config: &Config, options: &RunOptions, rules: Optio
 
 /// A running instance.
 pub struct App {
-    parts: AppParts,
-    overseer: OverseerHandle,
-    log: LogTarget,
-    operator: Arc<Operator>,
+    daemon: Daemon,
     web: Option<Arbiter>,
     signals: Signals,
     _watchdog: Watchdog,
@@ -143,23 +141,16 @@ impl App {
         let bound =
             config.listen.map(|listen| BoundWeb::bind(listen, config.listen_tls.is_some())).transpose()?;
 
-        let heartbeats = options.heartbeats;
-        let mut parts = build::build(config, options, rules)?;
-        let recorder = parts.recorder.clone();
-        let overseer = Overseer::launch(
-            heartbeats.overseer,
-            std::mem::take(&mut parts.children),
-            Arc::new(move |ending| {
-                recorder.actor_ended(ending.child.name, ending.cause, &ending.decision);
-            }),
-        );
-        let watchdog = start_watchdog(&overseer, &heartbeats, config.logfile.clone())?;
+        let orphans = Orphans::adopt().unwrap_or_else(|error| {
+            tracing::warn!("cannot clean up processes that helpers leave behind: {error}");
+            Orphans::unadopted()
+        });
+        let daemon = Daemon::start(config, options, rules, &NetworkAccess::real(), orphans)?;
+        let Daemon { parts, overseer, operator, .. } = &daemon;
 
-        let operator = service::operator(config, &parts, &overseer);
-        // Operators' requests over NATS need the finished instance, so they are only answered from here on.
-        parts.service.responder.open(Arc::clone(&operator));
+        let watchdog = start_watchdog(overseer, &options.heartbeats, config.logfile.clone())?;
         let web = match bound {
-            Some(bound) => Some(web::serve(bound, config, parts.metrics.clone(), &operator)?),
+            Some(bound) => Some(web::serve(bound, config, daemon.metrics(), operator)?),
             None => None,
         };
 
@@ -179,80 +170,38 @@ impl App {
         let reporter = StatusReporter::start(overseer.heartbeat(), move || status.status().to_line())
             .map_err(AppError::Watchdog)?;
 
-        Ok(Self {
-            parts,
-            overseer,
-            log: config.logfile.clone(),
-            operator,
-            web,
-            signals,
-            _watchdog: watchdog,
-            _reporter: reporter,
-            _pid_file: pid_file,
-        })
+        Ok(Self { daemon, web, signals, _watchdog: watchdog, _reporter: reporter, _pid_file: pid_file })
     }
 
     /// Runs until a signal, a drain or a fatal error ends the instance, then stops everything.
     pub async fn serve(self) -> Exit {
-        let Self { parts, overseer, log, operator, web, mut signals, _watchdog, _reporter, _pid_file } = self;
-        let shutdown = Shutdown { parts: &parts, overseer: &overseer, operator: &operator, log: &log };
-        let exit = match shutdown.wait(&mut signals).await {
-            ShutdownMode::Orderly(exit) => exit,
-            ShutdownMode::Immediate => {
-                parts.cluster.leave(STOP_AT_ONCE_WITHIN).await;
-                let stopped = overseer.stop(STOP_AT_ONCE_WITHIN);
-                drop(tokio::time::timeout(STOP_WITHIN, stopped).await);
-                // The actor that runs a child program kills its processes only after it has reported its end,
-                // and we may exit before that.
-                parts.orphans.kill_all();
-                return Exit::Success;
+        let Self { daemon, web, mut signals, _watchdog, _reporter, _pid_file } = self;
+        let stop_listener = || {
+            if let Some(web) = web {
+                web.stop();
             }
         };
-
-        parts.cluster.leave(STOP_WITHIN).await;
-        // Providers may have to clean up before they exit. Their own timeouts limit how long this takes.
-        join_all(parts.providers.iter().map(|provider| provider.close(Duration::ZERO))).await;
-
-        // Let pending replies reach whoever requested the stop.
-        for service in parts.service.handle.iter().chain(&parts.service.for_operators) {
-            service.settled(STOP_WITHIN).await;
-        }
-        operator.audit.settled(STOP_WITHIN).await;
-
-        if let Some(web) = web {
-            web.stop();
-        }
-        if let Some(abandoned) = overseer.stop(STOP_WITHIN).await
-            && !abandoned.is_empty()
-        {
-            tracing::warn!(?abandoned, "some internal parts did not stop in time");
-        }
-
-        // This process adopts the *orphans* that its child programs leave behind, and kills them. Those of
-        // providers may have become our children only now. This call blocks, but nothing else is left to do.
-        parts.orphans.sweep();
-        tracing::info!("stopped");
-        exit
+        daemon.serve(&mut signals, stop_listener).await
     }
 
     /// Stops every actor now, without waiting for the servers that are being provisioned.
     pub async fn stop(self) {
-        self.overseer.stop(STOP_WITHIN).await;
+        self.daemon.overseer.stop(STOP_WITHIN).await;
     }
 
     /// The fleet, for tests.
     pub const fn fleet(&self) -> &FleetHandle {
-        &self.parts.fleet
+        &self.daemon.parts.fleet
     }
 
     /// The supervisor of the actors, for tests.
     pub const fn overseer(&self) -> &OverseerHandle {
-        &self.overseer
+        &self.daemon.overseer
     }
 
     /// The actors' slots, for tests.
     pub const fn slots(&self) -> &ActorSlots {
-        &self.parts.slots
+        &self.daemon.parts.slots
     }
 }
 

@@ -13,6 +13,7 @@ use quartermaster_actors::journal::Seal;
 use quartermaster_actors::service::{EndpointKind, EndpointReply, EndpointRequest, RequestHandler};
 use quartermaster_runtime::clock;
 use quartermaster_runtime::file::{SMALL_FILE, read_text};
+use quartermaster_runtime::internal::spawn_blocking;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -157,7 +158,7 @@ impl OperatorGate {
     /// Reads the file for each request, so that a removed operator is refused at once.
     async fn operators(&self) -> Option<BTreeMap<String, KnownOperator>> {
         let file = self.file.clone();
-        let operators = tokio::task::spawn_blocking(move || read_operators(&file)).await.ok()?;
+        let operators = spawn_blocking(move || read_operators(&file)).await.ok()?;
 
         // Any client can send requests, so an error is only logged when it is new.
         let mut logged = self.file_error.lock().unwrap_or_else(PoisonError::into_inner);

@@ -30,13 +30,8 @@ pub(super) struct ProviderFactory {
 
 impl ProviderFactory {
     /// Creates the trace file if it has a path.
-    pub fn new(recorder: &Recorder, trace: Option<&Path>) -> Result<Self, TraceError> {
+    pub fn new(recorder: &Recorder, orphans: Orphans, trace: Option<&Path>) -> Result<Self, TraceError> {
         let trace = trace.map(TraceFile::create).transpose()?;
-        let orphans = Orphans::adopt().unwrap_or_else(|error| {
-            tracing::warn!("cannot clean up processes that helpers leave behind: {error}");
-            Orphans::unadopted()
-        });
-
         Ok(Self { recorder: recorder.clone(), orphans, trace, handles: Vec::new(), children: Vec::new() })
     }
 

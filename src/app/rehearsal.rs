@@ -7,12 +7,14 @@ use std::path::Path;
 use std::sync::Arc;
 
 use quartermaster_actors::host::{CycleSettings, SiteSteps};
+use quartermaster_actors::internal;
 use quartermaster_actors::link::Servers;
 use quartermaster_actors::rehearsal::{BindingLookup, RehearsalSite, Rehearser};
 use quartermaster_actors::rules::Rules;
 use quartermaster_actors::snapshot::SnapshotKeys;
 use quartermaster_actors::vault::{VaultEnvironment, VaultHandle, VaultKeeper};
 
+use super::network::NetworkAccess;
 use super::settings;
 use crate::config::Config;
 
@@ -26,6 +28,7 @@ pub fn snapshot_keys(config: &Config, state_dir: Option<&Path>) -> SnapshotKeys 
 /// sites that check this (`admission`).
 pub(super) fn rehearser(
     config: &Config,
+    network: &NetworkAccess,
     cycle: Arc<CycleSettings>,
     rules: Option<Arc<Rules>>,
     bindings: Option<BindingLookup>,
@@ -42,7 +45,7 @@ pub(super) fn rehearser(
         // Only the login `fleet` can send a running server back to provisioning mode.
         calls_back: config.fleet.is_some(),
     };
-    Rehearser::new(site, config.broker.servers.clone(), crate::machine::resolver())
+    internal::rehearser(site, config.broker.servers.clone(), Arc::clone(&network.resolver))
 }
 
 /// The rehearser of a command, for rules that need not be in use yet. Requires a running actix system.
@@ -63,5 +66,5 @@ pub fn candidate_rehearser(
 
     let cycle = Arc::new(settings::cycle(config, SiteSteps::default(), reserved_names));
     let vault = VaultKeeper::start_alone(settings::vault(config), VaultEnvironment::system());
-    rehearser(config, cycle, Some(rules), Some(bindings), vault, state_dir)
+    rehearser(config, &NetworkAccess::real(), cycle, Some(rules), Some(bindings), vault, state_dir)
 }

@@ -25,9 +25,9 @@ use quartermaster_runtime::supervise::{RestartPolicy, SupervisedChild};
 use quartermaster_runtime::text::chain;
 
 use super::cluster::ClusterActors;
+use super::network::NetworkAccess;
 use super::{service, settings};
 use crate::config::{Config, HelperCommand};
-use crate::machine::link_parts;
 
 /// If the helper is one of these programs, its script is among the arguments.
 const INTERPRETERS: [&str; 9] = ["env", "sh", "bash", "dash", "python", "ruby", "perl", "node", "php"];
@@ -54,6 +54,7 @@ const KEYS_OUTSIDE_REVISION: [&str; 11] = [
 /// its own). Their actors are added to `children`, for the supervisor.
 pub(super) fn fleet_links(
     config: &Config,
+    network: &NetworkAccess,
     mut events: Vec<EventSubscription>,
     children: &mut Vec<Box<dyn SupervisedChild>>,
 ) -> Vec<LinkHandle> {
@@ -62,7 +63,7 @@ pub(super) fn fleet_links(
     let (vault, keeper) =
         VaultKeeper::owned(settings::fleet_vault(config, fleet), VaultEnvironment::system());
     children.push(Box::new(keeper));
-    let parts = link_parts(Arc::new(vault), service::log_changes("fleet"));
+    let parts = network.link_parts(Arc::new(vault), service::log_changes("fleet"));
 
     let mut links = Vec::new();
     for collective in &fleet.collectives {

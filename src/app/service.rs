@@ -6,7 +6,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Instant;
 
 use quartermaster_actors::discovery::StartDiscovery;
 use quartermaster_actors::link::{LinkHandle, LinkObserver};
@@ -20,11 +19,11 @@ use quartermaster_runtime::config::Choice as _;
 use quartermaster_runtime::supervise::{OverseerHandle, RestartPolicy, SupervisedChild};
 
 use super::build::AppParts;
+use super::network::NetworkAccess;
 use super::operators::{OperatorGate, REQUESTS};
 use super::settings;
 use crate::app::responder::{self, ControlResponder};
 use crate::config::{ClusterMode, Config};
-use crate::machine::link_parts;
 use crate::operate::{Audit, AuditPublisher, BrokerLogins, ClusterView, Operator, Peers};
 
 const JOURNAL_NOT_DURABLE: &str =
@@ -43,14 +42,14 @@ pub(super) struct ControlService {
 
 impl ControlService {
     /// Creates the service. It answers requests after [`ControlResponder::open`] has been called.
-    pub fn build(config: &Config, daemon: &LinkHandle) -> Self {
+    pub fn build(config: &Config, network: &NetworkAccess, daemon: &LinkHandle) -> Self {
         let responder = ControlResponder::new(&config.identity);
         let mut children: Vec<Box<dyn SupervisedChild>> = Vec::new();
         if !config.control.enabled {
             return Self { link: daemon.clone(), responder, handle: None, for_operators: None, children };
         }
 
-        let link = link(config, daemon, &mut children);
+        let link = link(config, network, daemon, &mut children);
         let handle = ServiceHandle::new(service_settings(config, &link, &responder));
         children.push(Box::new(handle.child(RestartPolicy::standard())));
         Self { link, responder, handle: Some(handle), for_operators: None, children }
@@ -84,6 +83,7 @@ impl ControlService {
 /// `children`.
 pub(super) fn link(
     config: &Config,
+    network: &NetworkAccess,
     daemon: &LinkHandle,
     children: &mut Vec<Box<dyn SupervisedChild>>,
 ) -> LinkHandle {
@@ -92,7 +92,7 @@ pub(super) fn link(
     }
 
     let (vault, keeper) = VaultKeeper::owned(settings::control_vault(config), VaultEnvironment::system());
-    let parts = link_parts(Arc::new(vault), log_changes("control"));
+    let parts = network.link_parts(Arc::new(vault), log_changes("control"));
     let link = LinkHandle::new(settings::control_link(config), parts);
 
     children.push(Box::new(keeper));
@@ -171,7 +171,7 @@ pub(super) fn operator(config: &Config, parts: &AppParts, overseer: &OverseerHan
         warnings: warning_source(config, parts),
         advice: advice_source(parts.service.handle.clone()),
         audit: Audit::new(config.state_dir.as_deref(), audit_publisher(config, &parts.service.link)),
-        started: Instant::now(),
+        started: tokio::time::Instant::now().into_std(),
         change_lock: tokio::sync::Mutex::default(),
         drain: tokio_util::sync::CancellationToken::new(),
     })

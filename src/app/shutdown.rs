@@ -44,6 +44,18 @@ pub(super) fn fatal(log: &LogTarget, why: &str) {
     }
 }
 
+/// The signals that stop an instance.
+pub trait SignalSource {
+    /// Waits for the next signal and returns its name.
+    fn next(&mut self) -> impl Future<Output = &'static str>;
+}
+
+impl SignalSource for Signals {
+    fn next(&mut self) -> impl Future<Output = &'static str> {
+        Self::next(self)
+    }
+}
+
 /// How to stop the actors.
 pub(super) enum ShutdownMode {
     /// In order, after the cycles in flight have finished, or after a fatal error.
@@ -61,7 +73,7 @@ pub(super) struct Shutdown<'a> {
 }
 
 impl Shutdown<'_> {
-    pub async fn wait(&self, signals: &mut Signals) -> ShutdownMode {
+    pub async fn wait(&self, signals: &mut impl SignalSource) -> ShutdownMode {
         let mode = tokio::select! {
             signal = signals.next() => self.stop(signal, signals).await,
             () = self.operator.drain.cancelled() => self.drain(signals).await,
@@ -85,7 +97,7 @@ impl Shutdown<'_> {
     }
 
     /// An operator's drain: finishes all cycles in flight without a time limit. A signal shortens it.
-    async fn drain(&self, signals: &mut Signals) -> ShutdownMode {
+    async fn drain(&self, signals: &mut impl SignalSource) -> ShutdownMode {
         tracing::info!(component = "control", "Draining: no new servers, finishing those in progress");
         tokio::select! {
             () = self.wait_and_log_progress() => ShutdownMode::Orderly(Exit::Success),
@@ -110,7 +122,7 @@ impl Shutdown<'_> {
     }
 
     /// Handles the first signal.
-    async fn stop(&self, signal: &'static str, signals: &mut Signals) -> ShutdownMode {
+    async fn stop(&self, signal: &'static str, signals: &mut impl SignalSource) -> ShutdownMode {
         // Not sent when a drain starts, because the service manager's stop timeout runs from this
         // notification.
         notify::stopping();

@@ -17,6 +17,7 @@ use quartermaster_actors::admission::InvitationView;
 use quartermaster_actors::fleet::RetriedHosts;
 use quartermaster_actors::rollout::CallPlan;
 use quartermaster_runtime::clock::rfc3339;
+use quartermaster_runtime::internal::{spawn, spawn_blocking};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::sync::Semaphore;
@@ -418,7 +419,7 @@ impl Audit {
 
         if let Some(file) = self.file.clone() {
             let path = file.display().to_string();
-            let write = tokio::task::spawn_blocking(move || append(&file, json));
+            let write = spawn_blocking(move || append(&file, json));
             let why = match tokio::time::timeout(WRITE_LIMIT, write).await {
                 Ok(Ok(Ok(()))) => return,
                 Ok(Ok(Err(error))) => error.to_string(),
@@ -438,7 +439,7 @@ impl Audit {
 
         let publishing = publisher(json);
         let id = id.to_owned();
-        tokio::spawn(async move {
+        spawn(async move {
             if let Err(error) = publishing.await {
                 tracing::warn!(component = "control", id, "A change could not be published: {error}");
             }

@@ -169,7 +169,7 @@ impl Operator {
             site: self.site.clone(),
             cluster: self.cluster_mode.to_owned(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            uptime_seconds: started.elapsed().as_secs(),
+            uptime_seconds: tokio::time::Instant::from_std(*started).elapsed().as_secs(),
             ready: self.ready(),
             warnings: [faults, advice.clone()].concat(),
             advice,

@@ -8,11 +8,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_nats::{Client, Request, RequestErrorKind};
+use async_nats::{Request, RequestErrorKind};
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::future::join_all;
+use quartermaster_actors::internal::{BrokerClient, client_of};
 use quartermaster_actors::link::LinkHandle;
+use quartermaster_runtime::internal::spawn;
 use serde::Deserialize;
 use serde_json::Value;
 use tokio::sync::watch;
@@ -167,7 +169,7 @@ impl Peers {
 
     /// The instances that answer.
     pub async fn names(self: &Arc<Self>) -> Vec<String> {
-        let Some(client) = self.link.client() else { return Vec::new() };
+        let Some(client) = client_of(&self.link) else { return Vec::new() };
 
         // Deciding and recording the ping are one step, so that concurrent requests send only one.
         let mut is_due = false;
@@ -189,7 +191,7 @@ impl Peers {
 
         if is_due {
             let peers = Arc::clone(self);
-            tokio::spawn(async move { timeout(PING_EVERY, peers.ping(client)).await });
+            spawn(async move { timeout(PING_EVERY, peers.ping(client.as_ref())).await });
         }
         if is_outdated {
             self.wait_for_pongs().await;
@@ -208,7 +210,7 @@ impl Peers {
     }
 
     /// Notes all instances that answer, until it is dropped. [`Self::warning`] shows a failure.
-    async fn ping(&self, client: Client) {
+    async fn ping(&self, client: &dyn BrokerClient) {
         let subject = format!("{}.ping", self.prefix);
         let inbox = inbox();
 
@@ -222,7 +224,7 @@ impl Peers {
         }
     }
 
-    async fn collect_pongs(&self, client: Client, subject: String, inbox: String) -> Option<()> {
+    async fn collect_pongs(&self, client: &dyn BrokerClient, subject: String, inbox: String) -> Option<()> {
         let mut replies = client.subscribe(inbox.clone()).await.ok()?;
         client.publish_with_reply(subject, inbox, Bytes::new()).await.ok()?;
 
@@ -256,21 +258,21 @@ impl Peers {
         fields: RequestFields,
         is_change: bool,
     ) -> Option<Value> {
-        let client = self.link.client()?;
+        let client = client_of(&self.link)?;
         let limit = if is_change { CHANGE_LIMIT } else { QUERY_LIMIT };
         let request =
             Request::new().inbox(inbox()).timeout(None).payload(Value::from(fields).to_string().into());
 
         // The request has a task of its own, so that silence is noted even if the caller gives up earlier.
         let peers = Arc::clone(self);
-        let task = tokio::spawn(async move { peers.send(&client, name, verb, request, limit).await });
+        let task = spawn(async move { peers.send(client.as_ref(), name, verb, request, limit).await });
         task.await.ok().flatten()
     }
 
     /// Sends a request to one instance, and notes a refusal, its silence, or that it is gone.
     async fn send(
         &self,
-        client: &Client,
+        client: &dyn BrokerClient,
         name: String,
         verb: &str,
         request: Request,
@@ -282,7 +284,7 @@ impl Peers {
                 self.note_refusal();
                 return None;
             }
-            reply = timeout(limit, client.send_request(subject, request)) => reply,
+            reply = timeout(limit, client.request(subject, request)) => reply,
         };
 
         match reply {

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use quartermaster_actors::model::FailureReason;
 use quartermaster_actors::rollout::{CallOptions, CallPlan, CallProgress};
 use quartermaster_proto::choria::Identity;
+use quartermaster_runtime::internal::spawn;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -224,7 +225,7 @@ pub(super) async fn reject(
         return Err(OperateError::UnknownHost { name });
     }
 
-    tokio::spawn(clear_duplicate(operator, host));
+    spawn(clear_duplicate(operator, host));
     Ok(rejected.into())
 }
 

@@ -23,7 +23,6 @@ mod slow {
     pub mod admission;
     pub mod cluster;
     pub mod faults;
-    pub mod month;
     pub mod remedies;
     pub mod rescue;
     pub mod rollout;

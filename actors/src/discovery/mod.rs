@@ -91,7 +91,7 @@ impl DiscoveryPort for LinkHandle {
         Box::pin(async move {
             client.changed().await;
             // Returns `None` only if the link has ended for good, because the process is shutting down.
-            client.connected().await;
+            client.session().await;
         })
     }
 }

@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use actix::fut::wrap_future;
 use actix::{Actor, ActorFutureExt, Addr, AsyncContext, Context, Handler};
-use actix_rt::Arbiter;
 use futures::future::join_all;
 use quartermaster_proto::choria::Identity;
 use quartermaster_providers::steps::StepLog;
+use quartermaster_runtime::internal::ActorThread;
 use quartermaster_runtime::supervise::{ChildExited, ChildId, ExitCause, ExitNotice, Ping};
 use rand::RngExt;
 use tokio::time::{sleep, timeout};
@@ -84,8 +84,7 @@ impl FleetKeeper {
 
         match self.threads.get(index) {
             Some(thread) => {
-                let start = move |_: &mut Context<_>| HostProvisioner::new(start, notice);
-                (HostProvisioner::start_in_arbiter(&thread.arbiter.handle(), start), thread.number)
+                (thread.handle.start_actor(|| HostProvisioner::new(start, notice)), thread.number)
             }
             None => (HostProvisioner::new(start, notice).start(), 0),
         }
@@ -247,7 +246,7 @@ impl FleetKeeper {
                 let old = std::mem::replace(thread, HostThread::start(self.threads_started));
                 blocked.push(old.number);
                 // The thread and its actors end as soon as it runs again.
-                old.arbiter.stop();
+                old.handle.stop();
             }
             thread.ping();
         }
@@ -321,7 +320,7 @@ impl Handler<ChildExited> for FleetKeeper {
 /// actor does not mean that the thread is blocked.
 pub(super) struct HostThread {
     pub(super) number: u64,
-    arbiter: Arbiter,
+    handle: ActorThread,
     /// The number of the last ping that the thread has handled.
     answered: Arc<AtomicU32>,
     /// The number of the last ping that was sent.
@@ -330,14 +329,14 @@ pub(super) struct HostThread {
 
 impl HostThread {
     pub(super) fn start(number: u64) -> Self {
-        Self { number, arbiter: Arbiter::new(), answered: Arc::new(AtomicU32::new(0)), asked: 0 }
+        Self { number, handle: ActorThread::start(), answered: Arc::new(AtomicU32::new(0)), asked: 0 }
     }
 
     /// Stops the thread when all these cycles have ended. Checks them once per `every`, and does not wait for
     /// cycles that stopped responding.
     pub(super) fn stop_after(&self, cycles: Vec<Addr<HostProvisioner>>, every: Duration) {
-        // Fails only if the thread has already ended.
-        let _ = self.arbiter.spawn(async move {
+        let thread = self.handle.clone();
+        self.handle.spawn(async move {
             let mut left: Vec<_> = cycles.into_iter().map(|cycle| (cycle, 0)).collect();
             while !left.is_empty() {
                 sleep(every).await;
@@ -351,7 +350,7 @@ impl HostThread {
                 left = join_all(pings).await.into_iter().flatten().collect();
             }
 
-            Arbiter::current().stop();
+            thread.stop();
         });
     }
 
@@ -360,8 +359,8 @@ impl HostThread {
         let answered = Arc::clone(&self.answered);
         let asked = self.asked;
 
-        // Fails only if the thread has ended. It then counts as blocked.
-        let _ = self.arbiter.spawn_fn(move || answered.store(asked, Ordering::Relaxed));
+        // A thread that has ended counts as blocked.
+        self.handle.spawn(async move { answered.store(asked, Ordering::Relaxed) });
     }
 
     fn is_blocked(&self) -> bool {

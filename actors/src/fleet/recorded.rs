@@ -119,7 +119,7 @@ impl FleetKeeper {
 
     /// Counts the fleet, and again when the roster or a record has changed.
     pub(super) fn keep_counting(&mut self, ctx: &mut Context<Self>) {
-        let began = std::time::Instant::now();
+        let began = tokio::time::Instant::now();
         // Subscribe first, so that a change during the count causes another count.
         let mut record_changes = self.rollout().records.changes();
 

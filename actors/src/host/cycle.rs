@@ -18,6 +18,7 @@ use quartermaster_proto::choria::rpc::{self, RpcError};
 use quartermaster_proto::helper::HelperReply;
 use quartermaster_providers::steps::{Ledger, StepLog};
 use quartermaster_runtime::backoff::Backoff;
+use quartermaster_runtime::internal::spawn;
 use quartermaster_runtime::text::chain;
 use rand::RngExt as _;
 use tokio::task::AbortHandle;
@@ -219,7 +220,7 @@ impl Cycle {
         let owner = self.owner.clone();
         let cycle = self.number;
 
-        let timer = tokio::spawn(async move {
+        let timer = spawn(async move {
             sleep(CONTACT_PATIENCE).await;
             owner.do_send(CycleReport { cycle, event: CycleEvent::Silent });
         });

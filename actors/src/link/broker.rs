@@ -19,6 +19,7 @@ use quartermaster_proto::choria::envelope::Proof;
 use quartermaster_runtime::text::chain;
 use zeroize::Zeroizing;
 
+use super::client::{BrokerClient, NatsClient};
 use super::condition::Refusal;
 use super::servers::ServerAddress;
 use crate::vault::{Login, VaultError, VaultHandle};
@@ -162,6 +163,11 @@ pub trait Session: Send + Sync + 'static {
     /// The client library's handle, for JetStream, key-value and micro services. `None` for a fake broker. It
     /// ends with this session; get the next one from [`LinkHandle::client`](super::LinkHandle::client).
     fn client(&self) -> Option<async_nats::Client>;
+
+    /// What our own code uses in its place.
+    fn broker_client(self: Arc<Self>) -> Option<Arc<dyn BrokerClient>> {
+        Some(Arc::new(NatsClient(self.client()?)))
+    }
 }
 
 /// Why credentials could not be loaded or used: for example an unreadable file, a key that does not match, or

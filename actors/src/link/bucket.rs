@@ -19,6 +19,7 @@ use serde::de::DeserializeOwned;
 
 use super::LinkHandle;
 use super::broker::printable;
+use super::client::client_of;
 
 /// The default number of replicas in a cluster of brokers.
 const CLUSTER_REPLICAS: usize = 3;
@@ -63,10 +64,10 @@ pub enum BucketFault {
 }
 
 /// A failed attempt to create a stream.
-pub(super) struct CreateFailure<E> {
-    pub(super) error: E,
-    /// The broker answered with [`NOT_CLUSTERED`].
-    pub(super) refuses_replicas: bool,
+pub struct CreateFailure<E> {
+    pub error: E,
+    /// The broker answered with `NOT_CLUSTERED`.
+    pub refuses_replicas: bool,
 }
 
 impl<E> CreateFailure<E> {
@@ -108,8 +109,8 @@ impl LinkHandle {
         timeout: Duration,
     ) -> Result<BucketFound, BucketFault> {
         let client =
-            self.client().ok_or_else(|| BucketFault::Asking("not connected to the broker".to_owned()))?;
-        let opened = self.with_replicas(spec.replicas, |replicas| open(&client, spec, replicas));
+            client_of(self).ok_or_else(|| BucketFault::Asking("not connected to the broker".to_owned()))?;
+        let opened = self.with_replicas(spec.replicas, |replicas| client.open_bucket(spec, replicas));
 
         // Opening takes up to three requests. A broker that denies one of them does not reply.
         let timeout = 3 * timeout;
@@ -125,8 +126,8 @@ impl LinkHandle {
         wanted: Option<usize>,
         create: impl Fn(usize) -> F,
     ) -> Result<T, E> {
-        let names_cluster = |client: async_nats::Client| client.server_info().cluster.is_some();
-        if wanted.is_none() && self.client().is_some_and(names_cluster) {
+        let names_cluster = client_of(self).is_some_and(|client| client.names_cluster());
+        if wanted.is_none() && names_cluster {
             match create(CLUSTER_REPLICAS).await {
                 // A Choria broker names a cluster even if it has no peers.
                 Err(failure) if failure.refuses_replicas => {}
@@ -138,7 +139,7 @@ impl LinkHandle {
     }
 }
 
-async fn open(
+pub(super) async fn open(
     client: &async_nats::Client,
     spec: &BucketSpec,
     replicas: usize,
@@ -385,10 +386,10 @@ impl LinkHandle {
         payload: Vec<u8>,
         timeout: Duration,
     ) -> bool {
-        let Some(client) = self.client() else { return false };
+        let Some(session) = self.shared.session.borrow().clone() else { return false };
 
         let sent =
-            async { client.publish(subject, payload.into()).await.is_ok() && client.flush().await.is_ok() };
+            async { session.publish(subject, payload.into()).await.is_ok() && session.flush().await.is_ok() };
         tokio::time::timeout(timeout, sent).await.unwrap_or(false)
     }
 
@@ -419,7 +420,7 @@ impl LinkHandle {
         timeout: Duration,
     ) -> Result<ApiReply<T>, CasFault> {
         let client =
-            self.client().ok_or_else(|| CasFault::Other("not connected to the broker".to_owned()))?;
+            client_of(self).ok_or_else(|| CasFault::Other("not connected to the broker".to_owned()))?;
         let mut request = async_nats::Request::new().payload(payload.into()).timeout(Some(timeout));
         if let Some(headers) = headers {
             request = request.headers(headers);
@@ -427,7 +428,7 @@ impl LinkHandle {
 
         // The library's timeout covers only the reply; sending can block too.
         let with_sending = timeout + timeout / 2;
-        let response = tokio::time::timeout(with_sending, client.send_request(subject, request)).await;
+        let response = tokio::time::timeout(with_sending, client.request(subject, request)).await;
         let is_timeout = match &response {
             Ok(Ok(_)) => false,
             Ok(Err(error)) => error.kind() == RequestErrorKind::TimedOut,
@@ -448,7 +449,7 @@ impl LinkHandle {
 
         let has_no_quorum = reply.as_ref().is_ok_and(|reply| reply.has_error(&[NO_QUORUM]));
         if is_timeout || has_no_quorum {
-            let has_peers = client.server_info().cluster.is_some();
+            let has_peers = client.names_cluster();
             self.shared.jetstream_failed(has_no_quorum, has_peers);
         } else if reply.is_ok() {
             self.shared.jetstream_answered();

@@ -10,6 +10,7 @@
 mod addressee;
 mod broker;
 mod bucket;
+mod client;
 mod condition;
 mod connecting;
 mod discovery;
@@ -62,6 +63,16 @@ pub(crate) use values::watch_values;
 pub(crate) use whereto::{Destination, destination};
 
 pub use crate::vault::Login;
+
+/// What `internal` offers of this folder.
+pub(crate) mod seams {
+    pub use super::broker::{ConnectFault, Headers, PublishFault, RawMessage, Session, SessionFuture};
+    pub use super::bucket::{BucketFault, BucketFound, CreateFailure};
+    pub use super::client::{BrokerClient, ClientFuture, client_of};
+    pub use super::servers::{SrvError, SrvResolver};
+    pub use super::subscriptions::Items;
+    pub use super::values::{BucketValue, ValueWatch};
+}
 
 use std::fmt;
 use std::rc::Rc;

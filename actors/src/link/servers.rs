@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use futures::future::BoxFuture;
@@ -182,7 +183,7 @@ pub struct SrvError {
     pub reason: String,
 }
 
-/// Looks up SRV records. Tests use a fake.
+/// Looks up SRV records, and where their names lead. Tests use a fake.
 pub trait SrvResolver: Send + Sync + 'static {
     /// Returns all records of `name`, in any order; empty if there are none.
     fn srv(&self, name: String) -> BoxFuture<'static, Result<Vec<SrvTarget>, SrvError>>;
@@ -190,6 +191,16 @@ pub trait SrvResolver: Send + Sync + 'static {
     /// The domain of this machine, if it can be found now.
     fn own_domain(&self) -> BoxFuture<'static, Option<String>> {
         Box::pin(std::future::ready(None))
+    }
+
+    /// The addresses of a host and port; empty if the look-up fails.
+    fn addresses(&self, name: (String, u16)) -> BoxFuture<'static, Vec<SocketAddr>> {
+        Box::pin(async { tokio::net::lookup_host(name).await.map(Iterator::collect).unwrap_or_default() })
+    }
+
+    /// The first line that a server at this address sends to whoever connects.
+    fn greeting(&self, address: SocketAddr) -> BoxFuture<'static, Option<String>> {
+        Box::pin(super::whereto::first_line(address))
     }
 }
 

@@ -8,13 +8,14 @@ use std::future::{pending, ready};
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_nats::jetstream::{self, kv};
+use async_nats::jetstream::kv;
 use futures::StreamExt;
 use futures::stream::{BoxStream, SelectAll, unfold};
 use tokio::sync::watch;
 
 use super::Session;
 use super::bucket::EXPECTED_SEQUENCE;
+use super::client::BrokerClient;
 
 /// Wait before subscribing again after an error.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -115,11 +116,8 @@ pub(crate) fn watch_with_starts(
         let bucket = bucket.clone();
         let keys = keys.clone();
         async move {
-            let store = jetstream::new(client).get_key_value(bucket).await?;
-            let watch = store.watch_with_history(keys).await?;
-
+            let entries = client.watch(bucket, keys).await?.map(|entry| entry.map(Some));
             let start = futures::stream::iter([Ok(None)]);
-            let entries = watch.map(|entry| entry.map(Some).map_err(|error| error.to_string()));
             Ok(start.chain(entries).boxed())
         }
     });
@@ -132,14 +130,14 @@ pub(crate) fn watch_with_starts(
 }
 
 /// A stream whose errors say why it was interrupted.
-pub(super) type Items<T> = BoxStream<'static, Result<T, String>>;
+pub type Items<T> = BoxStream<'static, Result<T, String>>;
 
 /// Calls `subscribe` on every new connection, and again whenever its stream has ended or failed. The stream
 /// contains those errors and never ends.
 pub(super) fn on_every_connection<T, S, F>(clients: ClientWatch, subscribe: S) -> Items<T>
 where
     T: Send + 'static,
-    S: Fn(async_nats::Client) -> F + Send + Sync + 'static,
+    S: Fn(Arc<dyn BrokerClient>) -> F + Send + Sync + 'static,
     F: Future<Output = Result<Items<T>, async_nats::Error>> + Send,
 {
     let state: Resubscriber<T, S> = Resubscriber { clients, subscribe, current: None };
@@ -147,7 +145,7 @@ where
     unfold(state, |mut state| async move {
         let subscribed = match state.current.take() {
             Some(items) => Ok(items),
-            None => match state.clients.connected().await {
+            None => match state.clients.session().await.and_then(Session::broker_client) {
                 Some(client) => (state.subscribe)(client).await.map_err(|error| error.to_string()),
                 // The link has shut down.
                 None => pending().await,

@@ -21,7 +21,7 @@ const HEARTBEAT: Duration = Duration::from_secs(5);
 /// The broker removes a consumer that has had no subscriber for this long.
 const ABANDONED_AFTER: Duration = Duration::from_secs(30);
 
-pub(crate) struct BucketValue {
+pub struct BucketValue {
     pub key: String,
     /// Empty if the key was deleted.
     pub value: Bytes,
@@ -30,21 +30,31 @@ pub(crate) struct BucketValue {
 
 /// The latest value of each key, and then every change. After an error, the latest values arrive again.
 pub(crate) fn watch_values(clients: ClientWatch, bucket: &str) -> Items<BucketValue> {
-    let watch = Arc::new(ValueWatch { bucket: bucket.to_owned(), names_consumer: AtomicBool::new(true) });
+    let watch = ValueWatch::new(bucket);
 
-    on_every_connection(clients, move |client| Arc::clone(&watch).subscribe(client))
+    on_every_connection(clients, move |client| {
+        let watch = Arc::clone(&watch);
+        async move { client.watch_values(watch).await }
+    })
 }
 
-struct ValueWatch {
-    bucket: String,
+pub struct ValueWatch {
+    pub bucket: String,
     /// A consumer with a name is requested on `CONSUMER.CREATE.<stream>.>`, and one without on
     /// `CONSUMER.CREATE.<stream>`. A login may be allowed only one of them.
     names_consumer: AtomicBool,
 }
 
 impl ValueWatch {
+    pub fn new(bucket: &str) -> Arc<Self> {
+        Arc::new(Self { bucket: bucket.to_owned(), names_consumer: AtomicBool::new(true) })
+    }
+
     /// Creates a consumer and returns its values. If that times out, the next call tries the other subject.
-    async fn subscribe(self: Arc<Self>, client: Client) -> Result<Items<BucketValue>, async_nats::Error> {
+    pub(super) async fn subscribe(
+        self: Arc<Self>,
+        client: Client,
+    ) -> Result<Items<BucketValue>, async_nats::Error> {
         let prefix = format!("$KV.{}.", self.bucket);
         let is_named = self.names_consumer.load(Ordering::Relaxed);
         let config = push::Config {

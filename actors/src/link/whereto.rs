@@ -13,7 +13,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use serde::Deserialize;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 
 use super::servers::candidates_with;
@@ -56,7 +56,8 @@ pub async fn destination(servers: &Servers, ours: &Servers, resolver: &dyn SrvRe
     }
 
     let began = Instant::now();
-    let (their_addresses, our_addresses) = tokio::join!(addresses(&their_names), addresses(&our_names));
+    let (their_addresses, our_addresses) =
+        tokio::join!(addresses(&their_names, resolver), addresses(&our_names, resolver));
     if our_addresses.is_empty() {
         return Destination::Unclear;
     }
@@ -72,7 +73,8 @@ pub async fn destination(servers: &Servers, ours: &Servers, resolver: &dyn SrvRe
         return Destination::Ours;
     }
 
-    let (their_brokers, our_brokers) = tokio::join!(greetings(&their_addresses), greetings(&our_addresses));
+    let (their_brokers, our_brokers) =
+        tokio::join!(greetings(&their_addresses, resolver), greetings(&our_addresses, resolver));
     compare_greetings(&their_brokers, &our_brokers)
 }
 
@@ -115,22 +117,24 @@ async fn names(servers: &Servers, resolver: &dyn SrvResolver) -> Vec<(String, u1
 }
 
 /// Resolves all names at once, and skips those whose look-up fails or times out.
-async fn addresses(names: &[(String, u16)]) -> Vec<SocketAddr> {
-    let lookups: Vec<_> = names.iter().map(|name| timeout(TIMEOUT, lookup_host(name.clone()))).collect();
-    let found = join_all(lookups).await.into_iter().filter_map(|found| found.ok()?.ok());
+async fn addresses(names: &[(String, u16)], resolver: &dyn SrvResolver) -> Vec<SocketAddr> {
+    let lookups: Vec<_> =
+        names.iter().map(|name| timeout(TIMEOUT, resolver.addresses(name.clone()))).collect();
+    let found = join_all(lookups).await.into_iter().filter_map(Result::ok);
     found.flatten().take(MAX_ADDRESSES).collect()
 }
 
 /// The greetings of the brokers that answer in time.
-async fn greetings(addresses: &[SocketAddr]) -> Vec<Greeting> {
-    let connections: Vec<_> = addresses.iter().map(|address| timeout(TIMEOUT, greeting(*address))).collect();
-    join_all(connections).await.into_iter().filter_map(|greeting| greeting.ok()?).collect()
+async fn greetings(addresses: &[SocketAddr], resolver: &dyn SrvResolver) -> Vec<Greeting> {
+    let connections: Vec<_> =
+        addresses.iter().map(|address| timeout(TIMEOUT, resolver.greeting(*address))).collect();
+    let lines = join_all(connections).await.into_iter().filter_map(|line| line.ok()?);
+    lines.filter_map(|line| serde_json::from_str(line.strip_prefix("INFO ")?).ok()).collect()
 }
 
-async fn greeting(address: SocketAddr) -> Option<Greeting> {
+pub(super) async fn first_line(address: SocketAddr) -> Option<String> {
     let stream = TcpStream::connect(address).await.ok()?;
     let mut line = String::new();
     BufReader::new(stream.take(MAX_GREETING)).read_line(&mut line).await.ok()?;
-
-    serde_json::from_str(line.strip_prefix("INFO ")?).ok()
+    Some(line)
 }

@@ -20,7 +20,7 @@ use self::batch::RehearsalBatch;
 use self::route::Routes;
 use crate::admission::{AdmissionSettings, NameBinding};
 use crate::host::CycleSettings;
-use crate::link::{Servers, SystemResolver};
+use crate::link::{Servers, SrvResolver, SystemResolver};
 use crate::model::{InstanceKeys, KeySet, Rehearsal, RehearsalReason};
 use crate::rollout::{Decider, RehearsalCase, RehearsalPort};
 use crate::rules::Rules;
@@ -61,7 +61,15 @@ pub struct Rehearser {
 impl Rehearser {
     /// `brokers` are those where the site listens for servers in provisioning mode.
     pub fn new(site: RehearsalSite, brokers: Servers, resolver: SystemResolver) -> Self {
-        Self { site, routes: Routes::new(brokers, Arc::new(resolver)) }
+        Self::with_resolver(site, brokers, Arc::new(resolver))
+    }
+
+    pub(crate) fn with_resolver(
+        site: RehearsalSite,
+        brokers: Servers,
+        resolver: Arc<dyn SrvResolver>,
+    ) -> Self {
+        Self { site, routes: Routes::new(brokers, resolver) }
     }
 }
 

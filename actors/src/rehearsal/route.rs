@@ -11,6 +11,7 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared, join_all};
 use quartermaster_proto::choria::token::ProvisioningClaims;
+use quartermaster_runtime::internal::spawn;
 use tokio::time::Instant;
 
 use super::{AT_ONCE, Finding};
@@ -146,7 +147,7 @@ impl Routes {
         };
 
         let probe = probe.boxed().shared();
-        tokio::spawn(probe.clone());
+        spawn(probe.clone());
         probe
     }
 }

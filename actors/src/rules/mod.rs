@@ -26,6 +26,7 @@ use std::time::Duration;
 
 use quartermaster_proto::helper::HelperReplyError;
 use quartermaster_runtime::config::Faults;
+use quartermaster_runtime::internal::spawn_blocking;
 use tokio::sync::Mutex;
 use tokio::time::sleep;
 
@@ -181,7 +182,7 @@ impl Rules {
 
         let path = self.path.clone();
         let table = self.table.clone();
-        let reading = tokio::task::spawn_blocking(move || RuleSet::read(&path, table.as_deref()));
+        let reading = spawn_blocking(move || RuleSet::read(&path, table.as_deref()));
         let Ok((set, faults, read)) = reading.await else { return };
         if read.now() != read {
             return;

@@ -3,7 +3,7 @@
 //! certificates.
 //!
 //! [`VaultKeeper`] is the actor that receives requests and limits their number. The work, mostly signing,
-//! runs on the threads of a [`SyncArbiter`], so that no actor waits for a signature or a disk. Files are
+//! runs on the threads of `workers.rs`, so that no actor waits for a signature or a disk. Files are
 //! checked on each use and read again if they have changed: a renewed certificate, key or token needs no
 //! restart. [`examine()`] finds all problems with the files in advance, for `quartermaster check` and at
 //! startup.
@@ -21,6 +21,7 @@ mod settings;
 mod store;
 mod tls;
 mod verifier;
+mod workers;
 
 #[cfg(test)]
 mod tests;
@@ -46,12 +47,11 @@ pub use settings::{
 
 use std::cell::Cell;
 use std::fmt;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use actix::{Actor, Addr, Context, Handler, Message, ResponseFuture, SyncArbiter, SyncContext};
+use actix::{Actor, Context, Handler, Message, ResponseFuture};
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::chain::ServerTokenOrder;
 use quartermaster_proto::choria::envelope::Proof;
@@ -65,6 +65,7 @@ use zeroize::Zeroizing;
 
 use self::certificates::{Certifier, RemoteCa, Signing};
 use self::store::Store;
+use self::workers::Workers;
 
 // Paths of earlier releases.
 #[doc(hidden)]
@@ -318,7 +319,7 @@ const STALLED_AFTER: Duration = Duration::from_secs(30);
 /// Holds all private keys, tokens and passwords, and signs for the rest of the process. See the module
 /// documentation.
 pub struct VaultKeeper {
-    workers: Addr<Worker>,
+    workers: Workers,
     /// Each request that is waiting or in progress holds one permit.
     permits: Arc<Semaphore>,
     /// The number of all permits.
@@ -336,9 +337,7 @@ impl VaultKeeper {
         let queue = settings.queue.get();
         let store = Arc::new(Store::new(settings, environment));
 
-        let builder = || std::thread::Builder::new().name("vault".to_owned());
-        let workers =
-            SyncArbiter::start_with_thread_builder(threads, builder, move || Worker(Arc::clone(&store)));
+        let workers = Workers::start(threads, store);
 
         let progress = Rc::new(Cell::new(Instant::now()));
         let permits = Arc::new(Semaphore::new(queue.min(Semaphore::MAX_PERMITS)));
@@ -409,28 +408,12 @@ impl<T: Send + 'static> Handler<VaultRequest<T>> for VaultKeeper {
         }
 
         let progress = Rc::clone(&self.progress);
-        let answer = self.workers.send(request);
+        let answer = self.workers.run(request);
         Box::pin(async move {
             let answer = answer.await;
             progress.set(Instant::now());
             drop(permit);
-            answer.unwrap_or(Err(VaultError::Panicked))
+            answer
         })
-    }
-}
-
-/// One of the threads that carry out requests.
-struct Worker(Arc<Store>);
-
-impl Actor for Worker {
-    type Context = SyncContext<Self>;
-}
-
-impl<T: Send + 'static> Handler<VaultRequest<T>> for Worker {
-    type Result = Result<T, VaultError>;
-
-    fn handle(&mut self, request: VaultRequest<T>, _: &mut SyncContext<Self>) -> Self::Result {
-        // A panic would remove this thread from the pool, so turn it into an error of this request.
-        catch_unwind(AssertUnwindSafe(|| request.0(&self.0))).unwrap_or(Err(VaultError::Panicked))
     }
 }

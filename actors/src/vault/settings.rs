@@ -156,7 +156,7 @@ impl VaultEnvironment {
     /// Uses the system clock and random numbers.
     pub fn system() -> Self {
         Self {
-            clock: Arc::new(now),
+            clock: Arc::new(quartermaster_runtime::clock::now),
             random: Arc::new(|bytes| aws_lc_rs::rand::fill(bytes).map_err(|_| NoRandomness)),
         }
     }
@@ -185,13 +185,4 @@ impl VaultEnvironment {
         (self.random)(bytes.as_mut_slice())?;
         Ok(bytes)
     }
-}
-
-#[expect(
-    clippy::disallowed_types,
-    reason = "the vault is where tokens are dated, so the wall clock is read here"
-)]
-fn now() -> WallClock {
-    let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
-    WallClock::from_nanos(i64::try_from(since.as_nanos()).unwrap_or(i64::MAX))
 }

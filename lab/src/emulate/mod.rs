@@ -17,7 +17,7 @@ mod record;
 #[cfg(test)]
 mod recorded_tests;
 mod reply;
-mod server;
+pub(crate) mod server;
 #[cfg(test)]
 mod tests;
 

@@ -157,6 +157,16 @@ impl EmulatedServer {
         &self.record
     }
 
+    /// The calls back to provisioning mode that it has received, oldest first.
+    pub fn call_backs(&self) -> &[ReceivedCallBack] {
+        &self.call_backs
+    }
+
+    /// The action policy that it has in this file.
+    pub fn policy(&self, file: &str) -> Option<&String> {
+        self.disk.policies.get(file)
+    }
+
     pub(super) fn settings(&self) -> &EmulatorSettings {
         &self.settings
     }

@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::process::ExitStatus;
+use std::process::{ExitStatus, Output};
 use std::time::Duration;
 
 use rustix::process::Signal;
@@ -15,6 +15,7 @@ use zeroize::Zeroizing;
 use super::Launch;
 use super::leader::GroupLeader;
 use super::orphans::Orphans;
+use crate::simulator;
 
 /// How long to wait for a process after SIGKILL. It can take long if its file system hangs; then we stop
 /// waiting.
@@ -79,6 +80,19 @@ pub async fn execute(
     complete: impl Fn(&[u8]) -> bool,
     log: impl FnMut(String),
 ) -> Result<Execution, RunError> {
+    let simulated =
+        simulator::current().map(|system| system.execute(&launch.program, &launch.arguments, input));
+    if let Some(run) = simulated {
+        let Output { status, stdout, stderr } = run.await.map_err(RunError::Start)?;
+        let stderr = String::from_utf8_lossy(&stderr).lines().map(str::to_owned).collect();
+        return Ok(Execution {
+            ending: RunEnding::Ended,
+            status: Some(status),
+            stdout: stdout.into(),
+            stderr,
+        });
+    }
+
     let deadline = Instant::now() + limits.timeout;
 
     // When this is dropped, processes of the run that have left its process group are killed too.

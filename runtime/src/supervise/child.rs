@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use actix::fut::wrap_future;
 use actix::{Actor, ActorContext as _, ActorFutureExt as _, Addr, AsyncContext as _, Context, Handler};
-use actix_rt::Arbiter;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, LocalBoxFuture};
 
 use super::{ExitNotice, Liveness, Ping, Slot, Stop};
 use crate::backoff::Backoff;
+use crate::threads::ActorThread;
 
 /// The result of a ping.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -54,7 +54,7 @@ pub struct ChildSpec<A: Actor<Context = Context<A>>> {
     policy: RestartPolicy,
     factory: Factory<A>,
     under: Option<&'static str>,
-    instance: Option<(Addr<A>, Arbiter)>,
+    instance: Option<(Addr<A>, ActorThread)>,
 }
 
 impl<A: Actor<Context = Context<A>>> ChildSpec<A> {
@@ -82,9 +82,9 @@ impl<A: Actor<Context = Context<A>>> ChildSpec<A> {
 
     fn end_instance(&mut self) {
         self.slot.clear();
-        if let Some((_, arbiter)) = self.instance.take() {
+        if let Some((_, thread)) = self.instance.take() {
             // A blocked thread ends when it wakes up. Until then it gets no messages.
-            arbiter.stop();
+            thread.stop();
         }
     }
 }
@@ -113,11 +113,11 @@ where
 
     fn start(&mut self, notice: ExitNotice) {
         self.end_instance();
-        let (arbiter, factory) = (Arbiter::new(), Arc::clone(&self.factory));
+        let (thread, factory) = (ActorThread::start(), Arc::clone(&self.factory));
         // If the factory panics, the notice is dropped and reports the end.
-        let addr = A::start_in_arbiter(&arbiter.handle(), move |_| factory(notice));
+        let addr = thread.start_actor(move || factory(notice));
         self.slot.set(addr.clone());
-        self.instance = Some((addr, arbiter));
+        self.instance = Some((addr, thread));
     }
 
     fn ping(&self, limit: Duration) -> Option<BoxFuture<'static, PingOutcome>> {

@@ -39,10 +39,11 @@ use actix::{
     Actor, ActorContext, ActorFutureExt, ActorStreamExt, AsyncContext, Context, Handler, Message,
     ResponseActFuture, WrapFuture, WrapStream,
 };
-use actix_rt::Arbiter;
 use quartermaster_kit::time::rounded;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, sleep};
+
+use crate::threads::ActorThread;
 
 /// A run of at least this length resets the backoff.
 const STABLE_RUN: Duration = Duration::from_mins(1);
@@ -170,7 +171,7 @@ impl Overseer {
         };
         overseer.publish();
         snapshot.mark_unchanged();
-        let addr = Self::start_in_arbiter(&Arbiter::new().handle(), move |_| overseer);
+        let addr = ActorThread::start().start_actor(move || overseer);
         OverseerHandle { addr, snapshot, heartbeat }
     }
 

@@ -5,9 +5,10 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quartermaster_kit::time::rounded;
+use tokio::time::Instant;
 
 /// The heartbeat of the overseer. Can be read from any thread without waiting.
 #[derive(Debug, Clone)]

@@ -11,14 +11,17 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_nats::{Client, Message, StatusCode, Subscriber};
+use async_nats::{Message, StatusCode};
 use futures::StreamExt as _;
+use futures::stream::BoxStream;
+use quartermaster_actors::internal::BrokerClient;
 use quartermaster_runtime::exit::Exit;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::Instant;
 
 use super::args::AccessArgs;
+use crate::app::network::NetworkAccess;
 use crate::app::operators::{OperatorKey, REPLIES};
 use crate::app::responder::{ErrorBody, ErrorReply};
 use crate::app::{ControlClient, Route};
@@ -121,9 +124,9 @@ pub enum AskFault {
     Broker(String),
 }
 
-impl AskFault {
-    fn broker(error: impl std::error::Error) -> Self {
-        Self::Broker(quartermaster_runtime::text::chain(&error))
+impl From<async_nats::Error> for AskFault {
+    fn from(error: async_nats::Error) -> Self {
+        Self::Broker(quartermaster_runtime::text::chain(error.as_ref()))
     }
 }
 
@@ -142,6 +145,15 @@ pub(crate) struct Instances<'a> {
 impl<'a> Instances<'a> {
     /// Connects. Requires a running actix system. The error is a message for users.
     pub async fn connect(access: &'a AccessArgs, route: &Route, prefix: String) -> Result<Self, String> {
+        Self::connect_over(&NetworkAccess::real(), access, route, prefix).await
+    }
+
+    pub async fn connect_over(
+        network: &NetworkAccess,
+        access: &'a AccessArgs,
+        route: &Route,
+        prefix: String,
+    ) -> Result<Self, String> {
         let (config, key) = match route {
             Route::Instance(config) => match &config.control.operator_key {
                 // An operator's file has only a login, and none of an instance's settings.
@@ -151,18 +163,18 @@ impl<'a> Instances<'a> {
             Route::Server(_) => (None, None),
         };
 
-        let client = ControlClient::open(route, access.timeout).await?;
+        let client = ControlClient::open(route, network, access.timeout).await?;
         Ok(Self { access, config, prefix, key, client })
     }
 
     /// Sends one message, and returns the subscription to its replies.
     async fn send(
         &self,
-        client: &Client,
+        client: &dyn BrokerClient,
         instance: Option<&str>,
         verb: &str,
         fields: RequestFields,
-    ) -> Result<Subscriber, AskFault> {
+    ) -> Result<BoxStream<'static, Message>, AskFault> {
         let subject = match instance {
             Some(instance) => format!("{}.{verb}.{instance}", self.prefix),
             None => format!("{}.{verb}", self.prefix),
@@ -178,8 +190,8 @@ impl<'a> Instances<'a> {
             None => (client.new_inbox(), Value::from(fields).to_string().into_bytes()),
         };
 
-        let replies = client.subscribe(inbox.clone()).await.map_err(AskFault::broker)?;
-        client.publish_with_reply(subject, inbox, body.into()).await.map_err(AskFault::broker)?;
+        let replies = client.subscribe(inbox.clone()).await?;
+        client.publish_with_reply(subject, inbox, body.into()).await?;
         Ok(replies)
     }
 
@@ -241,12 +253,12 @@ impl<'a> Instances<'a> {
         let client = self.client.client().ok_or_else(disconnected)?;
         let needs_plan = needs_plan(verb, &fields);
 
-        let mut messages = self.send(&client, instance, verb, fields).await?;
+        let mut messages = self.send(client.as_ref(), instance, verb, fields).await?;
         let mut pings = futures::stream::empty().boxed();
         if instance.is_none() && verb != "ping" {
-            pings = self.send(&client, None, "ping", RequestFields::new()).await?.boxed();
+            pings = self.send(client.as_ref(), None, "ping", RequestFields::new()).await?;
         }
-        client.flush().await.map_err(AskFault::broker)?;
+        client.flush().await?;
 
         let deadline = Instant::now() + timeout;
         let quiet = QUIET.max(self.access.timeout / QUIET_DIVISOR);

@@ -31,11 +31,13 @@ pub(crate) use self::input::real_input;
 pub(crate) use self::route::route;
 pub use self::watch::watch;
 use crate::app::Route;
+use crate::app::network::NetworkAccess;
 use crate::config::{ListenAddress, SystemContext};
 use crate::operate::{SENT_MS, invitation_file};
 
 /// Connects, runs `action`, and closes the connection.
-fn connected(
+async fn connected(
+    network: &NetworkAccess,
     access: &AccessArgs,
     verb: &str,
     system: &SystemContext<'_>,
@@ -50,16 +52,14 @@ fn connected(
         }
     };
 
-    actix_rt::System::new().block_on(async {
-        let instances = match Instances::connect(access, &route, prefix).await {
-            Ok(instances) => instances,
-            Err(why) => return failed(access, verb, &(why + listener_hint(&route).as_str()), out),
-        };
+    let instances = match Instances::connect_over(network, access, &route, prefix).await {
+        Ok(instances) => instances,
+        Err(why) => return failed(access, verb, &(why + listener_hint(&route).as_str()), out),
+    };
 
-        let exit = action(&instances, out).await;
-        instances.client.close().await;
-        exit
-    })
+    let exit = action(&instances, out).await;
+    instances.client.close().await;
+    exit
 }
 
 /// Text for the end of a connection error. It points to the web listener, which answers without a broker.
@@ -78,6 +78,15 @@ fn listener_hint(route: &Route) -> String {
 
 /// Sends the request of a command to running instances and prints their replies.
 pub fn run(command: &VerbCommand, system: &SystemContext<'_>, out: &mut Out) -> Exit {
+    actix_rt::System::new().block_on(run_over(&NetworkAccess::real(), command, system, out))
+}
+
+pub async fn run_over(
+    network: &NetworkAccess,
+    command: &VerbCommand,
+    system: &SystemContext<'_>,
+    out: &mut Out,
+) -> Exit {
     let VerbCommand { verb, fields, options, access } = command;
     let mut fields = fields.clone();
     // Requests that change something name their sender, for the log and the audit file.
@@ -101,7 +110,7 @@ pub fn run(command: &VerbCommand, system: &SystemContext<'_>, out: &mut Out) -> 
     let host = fields.get("name").and_then(Value::as_str).map(str::to_owned);
     // For `reprovision`, one instance must reply with a plan: which servers it will provision again.
     let needs_plan = ask::needs_plan(verb.name, &fields);
-    connected(access, verb.name, system, out, async |instances, out| {
+    connected(network, access, verb.name, system, out, async |instances, out| {
         if let LocalOptions::Diff(args) = options {
             let compared = diff::run(args, &fields, instances, system, out).await;
             return compared.unwrap_or_else(|why| failed(access, verb.name, &why, out));
@@ -140,6 +149,7 @@ pub fn run(command: &VerbCommand, system: &SystemContext<'_>, out: &mut Out) -> 
         }
         replies.exit()
     })
+    .await
 }
 
 /// Adds the invitation's file to the replies to `invite`. The instances only know its digest.

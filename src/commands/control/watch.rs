@@ -12,6 +12,7 @@ use serde_json::Value;
 
 use super::ask::{InstanceReplies, InstanceReply, Instances};
 use super::{WatchArgs, connected, print, show, status, verdict};
+use crate::app::network::NetworkAccess;
 use crate::config::SystemContext;
 use crate::operate::RequestFields;
 
@@ -20,34 +21,42 @@ const CLEAR: &str = "\x1b[2J";
 
 pub fn watch(args: &WatchArgs, system: &SystemContext<'_>, out: &mut Out) -> Exit {
     let verb = if args.name.is_some() { "host" } else { "status" };
-    connected(&args.access, verb, system, out, async |instances, out| {
-        let redraws = std::io::stdout().is_terminal() && !args.access.json;
-        if redraws {
-            out.text(CLEAR);
-        }
+    let network = NetworkAccess::real();
+    actix_rt::System::new().block_on(connected(
+        &network,
+        &args.access,
+        verb,
+        system,
+        out,
+        async |instances, out| {
+            let redraws = std::io::stdout().is_terminal() && !args.access.json;
+            if redraws {
+                out.text(CLEAR);
+            }
 
-        let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
-        let mut is_first = true;
-        loop {
-            tokio::select! {
-                _ = &mut interrupt => return Exit::Success,
-                next = print_replies(args, instances, is_first, out) => {
-                    if let ControlFlow::Break(exit) = next {
-                        return exit;
+            let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
+            let mut is_first = true;
+            loop {
+                tokio::select! {
+                    _ = &mut interrupt => return Exit::Success,
+                    next = print_replies(args, instances, is_first, out) => {
+                        if let ControlFlow::Break(exit) = next {
+                            return exit;
+                        }
                     }
                 }
-            }
-            is_first = false;
+                is_first = false;
 
-            if out.is_closed() {
-                return Exit::Success;
+                if out.is_closed() {
+                    return Exit::Success;
+                }
+                tokio::select! {
+                    _ = &mut interrupt => return Exit::Success,
+                    () = tokio::time::sleep(args.every) => {}
+                }
             }
-            tokio::select! {
-                _ = &mut interrupt => return Exit::Success,
-                () = tokio::time::sleep(args.every) => {}
-            }
-        }
-    })
+        },
+    ))
 }
 
 /// Asks once and prints the replies. Ends the watch if one of them can't be read, because asking again won't

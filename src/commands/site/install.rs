@@ -13,9 +13,9 @@ use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use quartermaster_runtime::internal::AccountDirectory;
 use quartermaster_runtime::durable::{self, FileAccess};
 use quartermaster_runtime::file::{SMALL_FILE, decode_any, read_bytes};
+use quartermaster_runtime::internal::AccountDirectory;
 use zeroize::Zeroizing;
 
 use super::changes::{CHANGES, ChangeLog};

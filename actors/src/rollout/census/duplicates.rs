@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use quartermaster_proto::choria::Identity;
+use quartermaster_runtime::internal::spawn;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
@@ -153,7 +154,7 @@ impl CensusTaker {
         let ping = match &self.settings.servers {
             Some(servers) if is_needed => {
                 let search = Arc::clone(self).look_for_original(Arc::clone(servers), host.clone(), version);
-                Some(tokio::spawn(search))
+                Some(spawn(search))
             }
             _ => None,
         };
@@ -176,7 +177,7 @@ impl CensusTaker {
         }
 
         if matches!(original, PingResult::Answered { .. }) {
-            tokio::spawn(self.found_original(servers, host, version));
+            spawn(self.found_original(servers, host, version));
         }
         original
     }

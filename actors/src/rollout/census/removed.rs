@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use quartermaster_proto::choria::Identity;
+use quartermaster_runtime::internal::spawn;
 use tokio::time::sleep;
 
 use super::{CensusTaker, MAX_PINGS};
@@ -115,7 +116,7 @@ impl CensusTaker {
 
         let census = Arc::clone(self);
         let host = host.clone();
-        tokio::spawn(async move {
+        spawn(async move {
             if census.reject(&host).await.is_err() {
                 return;
             }

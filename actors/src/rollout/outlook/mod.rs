@@ -12,7 +12,6 @@ pub(super) mod port;
 mod summary;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::num::NonZero;
 use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,6 +19,7 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::{RemoteHandle, join_all};
 use quartermaster_proto::choria::Identity;
+use quartermaster_runtime::internal::{cores, spawn, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use self::port::{Decider, RehearsalCase, RehearsalPort};
@@ -317,7 +317,7 @@ impl Outlook {
 
         let mut done = 0;
         for batch in hosts.chunks(self.batch() * self.threads()) {
-            let running = tokio::spawn(Arc::clone(self).rehearse_on_threads(batch.to_vec()));
+            let running = spawn(Arc::clone(self).rehearse_on_threads(batch.to_vec()));
             let is_finished = matches!(timeout_at(end, running).await, Ok(Ok(())));
             if !is_finished {
                 break;
@@ -335,7 +335,7 @@ impl Outlook {
         if self.is_over_http() {
             return 1;
         }
-        std::thread::available_parallelism().map_or(1, NonZero::get).min(MAX_THREADS)
+        cores().min(MAX_THREADS)
     }
 
     /// Rehearses the first batch on this thread, and each further one on another.
@@ -353,7 +353,7 @@ impl Outlook {
         let outlook = Arc::clone(self);
         let (work, handle) = async move { outlook.rehearse(&hosts).await }.remote_handle();
 
-        tokio::task::spawn_blocking(|| tokio::runtime::Handle::current().block_on(work));
+        spawn_blocking(|| tokio::runtime::Handle::current().block_on(work));
         handle
     }
 

@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use quartermaster_proto::choria::Identity;
+use quartermaster_runtime::internal::spawn;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use self::pace::Urgency;
@@ -243,7 +244,7 @@ impl Renewal {
                 return Some(host);
             }
             (PingResult::Answered { .. }, PingResult::Answered { .. }) => {
-                tokio::spawn(Arc::clone(self).retry_without_duplicate(host));
+                spawn(Arc::clone(self).retry_without_duplicate(host));
             }
             (PingResult::Silent, _) => self.found_silent(&host),
             // One of the pings has no clear result, so the server goes back into the schedule.
@@ -327,7 +328,7 @@ impl Renewal {
 
         let records = Arc::clone(&self.records);
         let servers = Arc::clone(servers);
-        tokio::spawn(async move {
+        spawn(async move {
             match servers.reprovision(&running, route).await {
                 Ok(()) => records.tell_fleet(SeenHost::CalledBack(host)),
                 Err(why) => records.call_refused(&mut records.lock(), &host, RenewalResult::Refused, &why),

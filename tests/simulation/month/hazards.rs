@@ -3,19 +3,21 @@
 
 use std::collections::BTreeMap;
 
+use quartermaster_runtime::clock::unix_ms;
+
 use super::account::Accounts;
-use super::deck::Kind;
-use super::files::LIFE;
+use super::deck::{Kind, Subject};
+use super::history::{IN_FLIGHT_MS, Spell};
+use super::known::KnownFault;
 use super::machines::{Group, Machine};
 use super::rules::MissingRows;
 use super::tally::{Check, Tally};
+use super::timing::timing;
 use super::world::World;
-use crate::support::proxy::now_ms;
+use crate::stage::identity;
 
-/// How long after a fault a call that was decided before it may still be sent.
-const IN_FLIGHT_MS: i64 = 3000;
-/// With fewer seconds left, a server may be called whatever happens to it.
-const LAST_CALL: i64 = LIFE / 10;
+/// A server may be called whatever happens to it if less than this share of its life is left, in percent.
+const LAST_CALL: i64 = 10;
 
 impl Kind {
     /// The reason for which calls would fail during this event, if an instance can know that beforehand.
@@ -55,87 +57,65 @@ pub fn replaced_machine() -> String {
 /// The running servers of which the instances can know that their call would fail during this event.
 pub fn threatened(kind: Kind, world: &World) -> impl Iterator<Item = (&String, &Machine)> {
     world.machines.healthy().filter(move |(name, machine)| {
-        machine.serves() && kind.threatens(name, machine) && world.remembers(machine, now_ms())
+        machine.serves() && kind.threatens(name, machine) && world.memory.has(machine, unix_ms())
     })
-}
-
-/// A time in which calls would fail, in Unix milliseconds.
-struct Hazard {
-    kind: Kind,
-    since: i64,
-    until: Option<i64>,
-}
-
-#[derive(Default)]
-pub struct Hazards {
-    /// Those that have ended stay until the calls of their last moments are judged.
-    all: Vec<Hazard>,
-}
-
-impl Hazards {
-    /// Call it after the fault is in place.
-    pub fn begin(&mut self, kind: Kind) {
-        if kind.knowable_reason().is_some() {
-            self.all.push(Hazard { kind, since: now_ms(), until: None });
-        }
-    }
-
-    /// Call it before the repair.
-    pub fn end(&mut self, kind: Kind) {
-        for hazard in self.all.iter_mut().filter(|hazard| hazard.kind == kind) {
-            hazard.until = Some(now_ms());
-        }
-    }
 }
 
 /// No server with time left is taken down by a failure that was knowable. `requested` has the servers that the
 /// operator has asked for.
-pub fn judge_calls(world: &mut World, requested: &BTreeMap<String, u32>, tally: &mut Tally) {
-    for hazard in &world.hazards.all {
-        let kind = hazard.kind;
-        for (name, machine) in
-            world.machines.all.iter().filter(|(name, machine)| kind.threatens(name, machine))
-        {
+pub fn judge_calls(world: &World, requested: &BTreeMap<String, u32>, tally: &mut Tally) {
+    for hazard in hazards(world) {
+        let machines = world.machines.all.iter();
+        for (name, machine) in machines.filter(|(name, machine)| hazard.kind.threatens(name, machine)) {
             let wrong = reckless_call(hazard, world, name, machine);
             let is_wanted = machine.serves() && (machine.is_due() || requested.contains_key(name));
-            if is_wanted || wrong.is_some() {
-                tally.judge(Check::Knowable, name, wrong);
+            match wrong {
+                Some(what) if is_route_unobserved(hazard, world) => {
+                    tally.note_known(KnownFault::UnobservedRoute, &what)
+                }
+                None if !is_wanted => {}
+                _ => tally.judge(Check::Knowable, name, wrong),
             }
         }
     }
-    world.hazards.all.retain(|hazard| hazard.until.is_none());
 }
 
-fn reckless_call(hazard: &Hazard, world: &World, name: &str, machine: &Machine) -> Option<String> {
-    world.machines.call_backs(name).into_iter().find_map(|call| {
-        // The timestamp follows the server's clock, so it only counts if an outage may have delayed the call.
-        let may_be_late = world.is_affected(&call.by) || world.is_cut_off(name);
-        let sent_ms = if may_be_late { call.sent_ms.min(call.at_ms) } else { call.at_ms };
+fn hazards(world: &World) -> impl Iterator<Item = &Spell> {
+    world.history.present().filter(|spell| spell.kind.knowable_reason().is_some() && spell.is_in_effect)
+}
 
-        let has_begun = sent_ms >= hazard.since + IN_FLIGHT_MS;
-        let has_ended = hazard.until.is_some_and(|until| call.at_ms >= until);
+/// Whether an instance may have been unable to see the brokers when it looked where an address leads.
+fn is_route_unobserved(hazard: &Spell, world: &World) -> bool {
+    let hides_brokers = [Kind::BrokerDown, Kind::BrokerLosesDisk, Kind::InstanceCutOff, Kind::Freeze];
+    hazard.kind.subject() == Subject::Address && world.history.has_had(&hides_brokers)
+}
+
+fn reckless_call(hazard: &Spell, world: &World, name: &str, machine: &Machine) -> Option<String> {
+    world.machines.call_backs(name).into_iter().find_map(|call| {
+        let is_later =
+            call.at_ms >= hazard.began + IN_FLIGHT_MS && !world.history.may_delay(hazard.began, call.at_ms);
         let left = call.expires? - call.at_ms / 1000;
-        if !has_begun || has_ended || left <= LAST_CALL || !world.remembers(machine, call.at_ms) {
+        if !is_later || left <= timing().life * LAST_CALL / 100 || !world.memory.has(machine, call.at_ms) {
             return None;
         }
 
         let deed = if call.is_obeyed { "took it down" } else { "sent a call that it refused" };
-        let after = (sent_ms - hazard.since) / 1000;
+        let after = (call.at_ms - hazard.began) / 1000;
         Some(format!("{} {deed}, {after} s after {:?} and with {left} s left", call.by, hazard.kind))
     })
 }
 
 /// The verdict is not good while a call would fail.
 pub fn judge_verdicts(world: &World, accounts: &Accounts, tally: &mut Tally) {
-    let mut present = world.hazards.all.iter().filter(|hazard| hazard.until.is_none());
-    let example = present.find_map(|hazard| Some((hazard.kind, threatened(hazard.kind, world).next()?.0)));
+    let example =
+        hazards(world).find_map(|hazard| Some((hazard.kind, threatened(hazard.kind, world).next()?.0)));
 
     for (instance, account) in accounts {
         let Some((kind, name)) = example else {
-            tally.dismiss(Check::Foresight, instance);
+            tally.dismiss(Check::Foresight, &identity(*instance));
             continue;
         };
-        tally.demand(Check::Foresight, instance, account.praise() == [false; 2], || {
+        tally.demand(Check::Foresight, &identity(*instance), account.praise() == [false; 2], || {
             format!("a call of {name} would fail after {kind:?}, but it says: {}", account.verdict)
         });
     }

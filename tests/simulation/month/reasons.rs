@@ -1,23 +1,25 @@
-//! What status, alerts and verdict have to show while an event lasts.
+//! What status, alerts and verdict have to show of an event that happens alone.
 
 use std::collections::BTreeSet;
 
-use super::account::{Account, Accounts, BLOCKED, BRAKED, NOT_CONNECTED, NOT_DURABLE, PAUSED};
+use super::account::{Account, BLOCKED, BRAKED, DRAINING, NOT_CONNECTED, NOT_DURABLE, PAUSED};
 use super::deck::Kind;
-use super::events::Event;
 use super::hazards::threatened;
-use super::operator::{Operator, WHY};
+use super::operator::WHY;
 use super::tally::{Check, Tally};
 use super::world::World;
+use crate::stage::identity;
 
-/// The instances that must report this event.
-pub fn witnesses(kind: Kind, world: &World, victims: &BTreeSet<String>) -> BTreeSet<String> {
-    let all = world.instances();
-    match kind {
+/// The instances that must report this event. `target` is its instance or broker.
+pub fn witnesses(kind: Kind, target: usize, world: &World) -> BTreeSet<usize> {
+    let layout = world.layout;
+    let is_witness = |instance: &usize| match kind {
         Kind::Clone
+        | Kind::BadBatch
         | Kind::HelperFails
         | Kind::HelperDefers
         | Kind::BadHelper
+        | Kind::BadData
         | Kind::WrongVerifyKey
         | Kind::SignerEndsSoon
         | Kind::SignerExpired
@@ -25,15 +27,15 @@ pub fn witnesses(kind: Kind, world: &World, victims: &BTreeSet<String>) -> BTree
         | Kind::OldCa
         | Kind::CaEndsSoon
         | Kind::Pause
-        | Kind::Maintenance => all,
-        Kind::Freeze => &all - victims,
-        Kind::FillDisk | Kind::InstanceCutOff => victims.clone(),
-        Kind::BrokerDown | Kind::BrokerLosesDisk if world.layout.brokers == 1 => all,
+        | Kind::Maintenance => true,
+        Kind::Freeze | Kind::Kill | Kind::LoseDisk => *instance != target,
+        Kind::FillDisk | Kind::InstanceCutOff | Kind::Drain => *instance == target,
+        Kind::BrokerDown | Kind::BrokerLosesDisk => layout.brokers == 1,
         // A single instance doesn't use JetStream, so it can't tell.
-        Kind::BrokerCutOff if world.layout.is_cluster() => &all & victims,
-        _ if kind.is_latent() => all,
-        _ => BTreeSet::new(),
-    }
+        Kind::BrokerCutOff => layout.is_cluster() && world.is_cut_off(*instance),
+        _ => kind.is_latent(),
+    };
+    (0..layout.instances()).filter(is_witness).collect()
 }
 
 /// Whether the status has the reason with a remedy, and each server whose call would fail has a problem.
@@ -54,10 +56,15 @@ fn shows_reason(kind: Kind, world: &World, account: &Account) -> bool {
         Kind::Clone => says("duplicate"),
         Kind::HelperFails => says("the database is down"),
         Kind::HelperDefers => account.status["fleet"]["deferred"].as_u64() > Some(0),
-        Kind::BadHelper => {
+        Kind::BadData => world
+            .machines
+            .all
+            .iter()
+            .any(|(name, machine)| machine.is_harmed() && account.reasons().contains(name)),
+        Kind::BadHelper | Kind::BadBatch => {
             let names_victim = world.machines.all.iter().any(|(name, machine)| {
                 let why = account.status["run_state"]["paused"]["why"].as_str();
-                machine.is_harmed() && why.is_some_and(|why| why.contains(name))
+                machine.is_lost() && why.is_some_and(|why| why.contains(name))
             });
             names_victim && account.fires(BRAKED)
         }
@@ -74,6 +81,8 @@ fn shows_reason(kind: Kind, world: &World, account: &Account) -> bool {
         Kind::OldCa | Kind::CaEndsSoon => advises("the CA that the helper returns expires in"),
         Kind::Pause | Kind::Maintenance => says(WHY) && account.fires(PAUSED),
         Kind::Freeze => says("did not answer"),
+        Kind::Kill | Kind::LoseDisk => account.status["missing"][0].is_string(),
+        Kind::Drain => says("draining") && account.fires(DRAINING),
         Kind::FillDisk => says("the journal cannot be written") && account.fires(NOT_DURABLE),
         Kind::InstanceCutOff | Kind::BrokerDown | Kind::BrokerLosesDisk => {
             says("not connected to a broker") && account.fires(NOT_CONNECTED)
@@ -91,7 +100,9 @@ fn shows_verdict(kind: Kind, account: &Account) -> Option<bool> {
             &["not connected"]
         }
         Kind::BrokerCutOff => &["not connected", "not ready"],
-        Kind::Pause | Kind::Maintenance | Kind::BadHelper => &["not connected", "not ready", "paused"],
+        Kind::Pause | Kind::Maintenance | Kind::BadHelper | Kind::BadBatch => {
+            &["not connected", "not ready", "paused"]
+        }
         Kind::Clone | Kind::HelperFails | Kind::WrongVerifyKey => &["servers need"],
         _ if kind.is_latent() => &["paused", "cannot be renewed"],
         _ => return Some(account.is_bad()),
@@ -99,41 +110,23 @@ fn shows_verdict(kind: Kind, account: &Account) -> Option<bool> {
     Some(account.is_bad() && causes.iter().any(|cause| account.verdict.contains(cause)))
 }
 
-/// Releases the witnesses that show the event.
-pub fn judge(event: &mut Event, world: &World, operator: &Operator, accounts: &Accounts, tally: &mut Tally) {
-    let kind = event.card.kind;
-    let is_invisible = match kind {
-        Kind::Pause => !operator.has_paused(),
-        Kind::Clone => world.machines.is_clone_gone(),
-        // Without a working broker, nobody can tell a frozen instance from one that was stopped.
-        Kind::Freeze => world.outages.len() > 1,
+/// Returns whether this witness has shown the event, or no longer can.
+pub fn judge(kind: Kind, world: &World, instance: usize, account: &Account, tally: &mut Tally) -> bool {
+    let subject = format!("{} during {kind:?}", identity(instance));
+    let is_over = match kind {
+        Kind::Clone => world.machines.waiting_clone().is_none(),
+        // It has moved to another broker.
+        Kind::BrokerCutOff => !world.is_cut_off(instance),
         _ => false,
     };
-    if is_invisible {
-        event.witnesses.clear();
+    if is_over {
+        tally.dismiss(Check::Reason, &subject);
+        return true;
     }
 
-    event.witnesses.retain(|instance| {
-        let Some(account) = accounts.get(instance) else { return true };
-        let has_reason = shows_reason(kind, world, account);
-        let is_inconclusive = match kind {
-            Kind::Pause => !has_reason && world.is_cut_off(instance),
-            // An outage raises the same alert.
-            Kind::SignerExpired => world.is_affected(instance),
-            _ => false,
-        };
-        if is_inconclusive {
-            return true;
-        }
-
-        let subject = format!("{instance} during {kind:?}");
-        tally.demand(Check::Reason, &subject, has_reason, || account.summary());
-        if !has_reason {
-            return true;
-        }
-
-        let Some(has_verdict) = shows_verdict(kind, account) else { return false };
-        tally.demand(Check::BadVerdict, &subject, has_verdict, || account.verdict.clone());
-        !has_verdict
-    });
+    let has_reason = shows_reason(kind, world, account);
+    tally.demand(Check::Reason, &subject, has_reason, || account.summary());
+    let Some(has_verdict) = shows_verdict(kind, account).filter(|_| has_reason) else { return has_reason };
+    tally.demand(Check::BadVerdict, &subject, has_verdict, || account.verdict.clone());
+    has_verdict
 }

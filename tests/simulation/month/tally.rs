@@ -1,58 +1,71 @@
 //! Counts how often each check has judged, and how long something has been wrong.
 
-use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
-/// A longer time between two rounds means that the test itself had to wait.
-const LONGEST_ROUND: Duration = Duration::from_secs(5);
+use quartermaster_runtime::internal::is_simulated;
+use tokio::time::Instant;
+
+use super::known::KnownFault;
+use super::timing::tell;
 
 macro_rules! checks {
-    ($($check:ident: $seconds:literal,)*) => {
-        /// docs/development/faults.md says what each one demands.
+    ($($check:ident: $shipped:literal, $shortened:literal;)*) => {
+        /// docs/development/simulation.md says what each one demands.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Check { $($check),* }
 
         impl Check {
-            const ALL: &[Self] = &[$(Self::$check),*];
+            pub const ALL: &[Self] = &[$(Self::$check),*];
 
-            /// How long something may be wrong without an excuse.
-            const fn patience(self) -> Duration {
-                Duration::from_secs(match self { $(Self::$check => $seconds),* })
+            /// How long something may be wrong, with the shipped timeouts or the shortened ones.
+            fn patience(self) -> Duration {
+                let [shipped, shortened] = match self { $(Self::$check => [$shipped, $shortened]),* };
+                Duration::from_secs(if is_simulated() { shipped } else { shortened })
             }
         }
     };
 }
 
 checks! {
-    Expiry: 0,
-    Knowable: 0,
-    Canary: 0,
-    Clone: 0,
-    Answers: 45,
-    NeverServed: 0,
-    Serving: 60,
-    // Discovery runs once a minute, and it takes two censuses to be absent.
-    NotServing: 110,
-    Stranded: 90,
-    Figures: 90,
-    // A machine whose startup event was lost waits for the next discovery.
-    Reason: 75,
-    Standstill: 45,
-    BadVerdict: 30,
-    Foresight: 30,
-    // A clone rightly keeps the verdict bad until its original is renewed.
-    GoodVerdict: 150,
-    Command: 0,
-    PauseKept: 30,
-    PauseObeyed: 0,
-    Forget: 30,
-    Reprovision: 40,
-    CatchUp: 40,
-    Outdated: 30,
-    Retired: 60,
-    Released: 60,
-    NotDelayed: 60,
-    Recovery: 200,
+    Expiry: 0, 0;
+    Knowable: 0, 0;
+    Canary: 0, 0;
+    Clone: 0, 0;
+    NeverServed: 0, 0;
+    Command: 0, 0;
+    PauseObeyed: 0, 0;
+    Answers: 20, 45;
+    // A failover of 1 min, and a cycle that waits 2 min for a lost reply.
+    Serving: 200, 60;
+    // A failover, and a discovery.
+    Waiting: 150, 110;
+    // Two censuses, 10 min apart, each of which a cluster may put off by 1 min, and a failover.
+    Absent: 1400, 110;
+    // Twice `confirm_within` for the change of another instance, and a failover.
+    Stranded: 330, 90;
+    Figures: 90, 90;
+    // A bad revision shows after `confirm_within`, and a failed cycle is retried after 1 min.
+    Reason: 200, 75;
+    // A failover, a discovery, and the lock of a server.
+    Standstill: 270, 110;
+    BadVerdict: 45, 30;
+    // Rehearsals take a sample every 30 s.
+    Foresight: 60, 30;
+    // An instance that was silent is reported for 1 min.
+    GoodVerdict: 150, 150;
+    Handover: 30, 30;
+    PauseKept: 30, 30;
+    Forget: 30, 30;
+    // A failover, and one slow server ahead of it.
+    Reprovision: 240, 40;
+    CatchUp: 60, 40;
+    Outdated: 30, 30;
+    Retired: 60, 60;
+    Released: 180, 60;
+    NotDelayed: 180, 60;
+    // As long as for `Absent`. The delay between two attempts is shorter, at most 15 min.
+    Recovery: 1500, 200;
 }
 
 struct Finding {
@@ -65,6 +78,7 @@ pub struct Tally {
     /// The number of judgements, and the longest time for which something was wrong.
     judged: BTreeMap<Check, (usize, Duration)>,
     open: BTreeMap<(Check, String), Finding>,
+    known: BTreeSet<KnownFault>,
     round_began: Option<Instant>,
     round: Duration,
 }
@@ -72,7 +86,7 @@ pub struct Tally {
 impl Tally {
     pub fn next_round(&mut self) {
         let previous = self.round_began.replace(Instant::now());
-        self.round = previous.map_or(Duration::ZERO, |at| at.elapsed().min(LONGEST_ROUND));
+        self.round = previous.map_or(Duration::ZERO, |at| at.elapsed());
     }
 
     /// Call it only if the check could fail now. A round without a call stops the clock, but doesn't reset it.
@@ -86,18 +100,19 @@ impl Tally {
         };
 
         let lasted = self.open.get(&key).map_or(Duration::ZERO, |finding| finding.lasted + self.round);
-        let is_record = lasted > *longest;
         *longest = lasted.max(*longest);
         assert!(lasted < check.patience(), "check {check:?} fails after {lasted:.0?}: {subject}: {what}");
-        let half = check.patience() / 2;
-        if is_record && (half..half + self.round).contains(&lasted) {
-            eprintln!("{check:?} is wrong for half of its time: {subject}: {what}");
-        }
         self.open.insert(key, Finding { lasted, what });
     }
 
     pub fn demand(&mut self, check: Check, subject: &str, holds: bool, otherwise: impl FnOnce() -> String) {
         self.judge(check, subject, (!holds).then(otherwise));
+    }
+
+    pub fn note_known(&mut self, fault: KnownFault, what: &str) {
+        if self.known.insert(fault) {
+            tell(&format!("known fault {fault:?}: {what}"));
+        }
     }
 
     /// Drops a finding, because the truth has changed.
@@ -111,10 +126,6 @@ impl Tally {
         open.map(|((check, subject), finding)| format!("{check:?}: {subject}: {}", finding.what)).collect()
     }
 
-    pub fn idle_checks(&self) -> Vec<Check> {
-        Check::ALL.iter().copied().filter(|check| !self.judged.contains_key(check)).collect()
-    }
-
     pub fn print(&self) {
         for (check, (count, longest)) in &self.judged {
             eprintln!("{check:?} judged {count} times; wrong for {longest:.0?} of {:?}", check.patience());
@@ -125,19 +136,9 @@ impl Tally {
 #[test]
 #[should_panic(expected = "check Serving fails")]
 fn other_subjects_do_not_reset_the_clock() {
-    let mut tally = Tally { round: LONGEST_ROUND, ..Tally::default() };
+    let mut tally = Tally { round: Duration::from_secs(5), ..Tally::default() };
     for _ in 0..13 {
         tally.demand(Check::Serving, "web1", false, String::new);
         tally.demand(Check::Serving, "web2", true, String::new);
     }
-}
-
-#[test]
-fn idle_check_is_noticed() {
-    let mut tally = Tally::default();
-    for check in Check::ALL.iter().filter(|check| **check != Check::Clone) {
-        tally.judge(*check, "web1", None);
-    }
-    tally.dismiss(Check::Clone, "web1");
-    assert_eq!(tally.idle_checks(), [Check::Clone]);
 }

@@ -1,4 +1,4 @@
-//! The brokers of a month, and the relays through which instances and brokers reach them.
+//! The brokers of the real month, and the relays through which instances and brokers reach them.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -6,6 +6,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use quartermaster_testkit::broker::{Broker, BrokerOptions, free_port};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream};
@@ -13,11 +14,6 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-
-use crate::cluster::election::{ACCOUNTS, make_bucket};
-use crate::support::{Broker, BrokerOptions, free_port};
-
-const ELECTION_TTL: Duration = Duration::from_secs(8);
 
 /// The relays have a thread of their own, or the network would stand still while the emulator makes an RSA key.
 static RELAYS: LazyLock<Runtime> =
@@ -27,8 +23,6 @@ static RELAYS: LazyLock<Runtime> =
 pub enum Node {
     Instance(usize),
     Broker(usize),
-    /// The machines with an older provisioning.jwt.
-    OldImage,
 }
 
 /// Forwards connections from a node to a broker.
@@ -37,16 +31,12 @@ struct Relay {
     port: u16,
     is_open: watch::Sender<bool>,
     hang_up: watch::Sender<()>,
-    task: JoinSet<()>,
+    _task: JoinSet<()>,
 }
 
 impl Relay {
     async fn start(ends: [Node; 2], target: u16) -> Self {
-        Self::start_at(0, ends, target).await
-    }
-
-    async fn start_at(port: u16, ends: [Node; 2], target: u16) -> Self {
-        let listener = RELAYS.spawn(TcpListener::bind((Ipv4Addr::LOCALHOST, port))).await.unwrap().unwrap();
+        let listener = RELAYS.spawn(TcpListener::bind((Ipv4Addr::LOCALHOST, 0))).await.unwrap().unwrap();
         let port = listener.local_addr().unwrap().port();
         let (is_open, gate) = watch::channel(true);
         let (hang_up, mut orders) = watch::channel(());
@@ -65,7 +55,7 @@ impl Relay {
         };
         let mut task = JoinSet::new();
         task.spawn_on(serve, RELAYS.handle());
-        Self { ends, port, is_open, hang_up, task }
+        Self { ends, port, is_open, hang_up, _task: task }
     }
 
     fn url(&self) -> String {
@@ -110,10 +100,9 @@ impl Network {
     pub async fn start(brokers: usize, instances: usize, tls: &str) -> Self {
         let mut network = Self { brokers: Vec::new(), relays: Vec::new() };
         let routes: Vec<_> = (0..brokers).map(|_| free_port()).collect();
-        let accounts = ACCOUNTS.replace("provisioning {", "provisioning {\n jetstream: enabled");
 
         for number in 0..brokers {
-            let mut options = BrokerOptions::new().jetstream().extra(&accounts).extra(tls);
+            let mut options = BrokerOptions::new().jetstream().extra(tls);
             if brokers > 1 {
                 options = options.extra(&network.route_to_peers(number, &routes).await);
             }
@@ -122,12 +111,9 @@ impl Network {
                 let ends = [Node::Instance(instance), Node::Broker(number)];
                 network.relays.push(Relay::start(ends, broker.port()).await);
             }
-            let ends = [Node::OldImage, Node::Broker(number)];
-            network.relays.push(Relay::start_at(free_port(), ends, broker.port()).await);
             network.brokers.push(broker);
         }
 
-        make_bucket(&network.brokers[0], ELECTION_TTL, brokers).await;
         network
     }
 
@@ -156,36 +142,6 @@ impl Network {
     /// The addresses for machines and operators.
     pub fn urls(&self) -> Vec<String> {
         self.brokers.iter().map(Broker::url).collect()
-    }
-
-    /// The addresses in the older provisioning.jwt.
-    pub fn old_urls(&self) -> Vec<String> {
-        self.urls_for(Node::OldImage)
-    }
-
-    /// Replaces the addresses of the instances, and closes those in the older provisioning.jwt.
-    pub async fn rename_brokers(&mut self) {
-        self.close_old_addresses().await;
-        for relay in &mut self.relays {
-            let [Node::Instance(_), Node::Broker(number)] = relay.ends else { continue };
-            *relay = Relay::start(relay.ends, self.brokers[number].port()).await;
-        }
-    }
-
-    async fn close_old_addresses(&mut self) {
-        for relay in self.relays.iter_mut().filter(|relay| relay.ends[0] == Node::OldImage) {
-            relay.task.shutdown().await;
-        }
-    }
-
-    /// Lets the old addresses lead to the broker at this port, or else to the site's own brokers.
-    pub async fn open_old_addresses(&mut self, stranger: Option<u16>) {
-        self.close_old_addresses().await;
-        for relay in &mut self.relays {
-            let [Node::OldImage, Node::Broker(number)] = relay.ends else { continue };
-            let target = stranger.unwrap_or_else(|| self.brokers[number].port());
-            *relay = Relay::start_at(relay.port, relay.ends, target).await;
-        }
     }
 
     /// Separates an instance from all brokers, or a broker from its peers, or ends that.
@@ -235,14 +191,5 @@ impl Network {
             names.extend(machines.chain(connection["name"].as_str()).map(str::to_owned));
         }
         names
-    }
-
-    /// Starts a stopped broker with an empty disk.
-    pub async fn replace_broker(&mut self, number: usize) {
-        std::fs::remove_dir_all(self.brokers[number].store()).unwrap();
-        self.brokers[number].restart();
-        if let [only] = &self.brokers[..] {
-            make_bucket(only, ELECTION_TTL, 1).await;
-        }
     }
 }

@@ -2,13 +2,24 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::Value;
+use futures::future::join_all;
+use serde_json::{Value, json};
 
 use super::world::World;
-use crate::support::site::Process;
+use crate::stage::Stage;
 
-pub const STATES: [&str; 7] =
-    ["waiting", "provisioning", "restarting", "serving", "unconfirmed", "retrying", "absent"];
+pub const STATES: [&str; 10] = [
+    "waiting",
+    "provisioning",
+    "restarting",
+    "serving",
+    "unconfirmed",
+    "retrying",
+    "deferred",
+    "pending",
+    "failed",
+    "absent",
+];
 
 /// A condition of monitoring/alerts.yaml that one scrape shows.
 #[derive(Debug, Clone, Copy)]
@@ -24,24 +35,16 @@ pub const PAUSED: Alert = Alert::Positive("quartermaster_provisioning_paused", "
 pub const BRAKED: Alert = Alert::Positive("quartermaster_provisioning_paused", "staging");
 pub const BLOCKED: Alert = Alert::Positive("quartermaster_provisioning_blocked", "");
 pub const OVERDUE: Alert = Alert::Positive("quartermaster_credentials_overdue", "");
-const DRAINING: Alert = Alert::Positive("quartermaster_draining", "");
-const HELD: Alert = Alert::Positive("quartermaster_renewal_held", "");
+pub const DRAINING: Alert = Alert::Positive("quartermaster_draining", "");
+pub const HELD: Alert = Alert::Positive("quartermaster_renewal_held", "");
 const UNKNOWN: Alert = Alert::Positive("quartermaster_credentials_unknown", "");
 
-/// By the name of the instance.
-pub type Accounts = BTreeMap<String, Account>;
+/// By the number of the instance.
+pub type Accounts = BTreeMap<usize, Account>;
 
-/// The page is expensive. Unless `needs_page`, it is left out while the verdict in JSON is bad.
-pub fn ask_all(world: &World, needs_page: bool) -> Accounts {
-    std::thread::scope(|scope| {
-        let visits = world.running().map(|(_, member)| {
-            scope.spawn(move || {
-                Some((member.identity.clone(), Account::of(member.process.as_ref()?, needs_page)?))
-            })
-        });
-        let visits: Vec<_> = visits.collect();
-        visits.into_iter().filter_map(|visit| visit.join().unwrap()).collect()
-    })
+pub async fn ask_all(world: &World) -> Accounts {
+    let visit = async |instance| Some((instance, Account::of(world.stage.as_ref(), instance).await?));
+    join_all(world.awake().map(visit)).await.into_iter().flatten().collect()
 }
 
 pub struct Account {
@@ -49,7 +52,8 @@ pub struct Account {
     pub hosts: BTreeMap<String, Value>,
     /// Its headline in lower case, which begins with ✓, with ✗, or with ? if it lacks evidence.
     pub verdict: String,
-    metrics: String,
+    /// The lines of its own gauges and counters.
+    metrics: Vec<String>,
 }
 
 fn items(list: &Value) -> impl Iterator<Item = &Value> {
@@ -61,32 +65,30 @@ fn joined<'a>(texts: impl Iterator<Item = &'a Value>) -> String {
 }
 
 impl Account {
-    fn of(process: &Process, needs_page: bool) -> Option<Self> {
-        let page = |path| process.get(path).filter(|(code, _)| *code == 200).map(|(_, body)| body);
-        let json = |path| serde_json::from_str::<Value>(&page(path)?).ok();
+    async fn of(stage: &dyn Stage, instance: usize) -> Option<Self> {
+        let status = stage.ask(instance, "status", json!({})).await?;
+        let metrics = stage.metrics(instance).await?;
+        let mut list = stage.ask(instance, "hosts", json!({"most": 1000})).await?;
 
-        let status = json("/api/v1/status")?;
-        let verdict = if needs_page || status["verdict"]["is_bad"] != true {
-            let html = page("/")?;
-            let (_, headline) = html.split_once("class=\"headline\">")?;
-            headline.split('<').next()?.to_lowercase()
-        } else {
-            format!("✗ {}", status["verdict"]["headline"].as_str()?.to_lowercase())
-        };
-        let metrics = page("/metrics")?;
+        let verdict = &status["verdict"];
+        let sign = [("is_good", '✓'), ("is_bad", '✗')].into_iter().find(|(key, _)| verdict[key] == true);
+        let in_json = format!("{} {}", sign.map_or('?', |(_, sign)| sign), verdict["headline"].as_str()?);
+        let verdict = stage.headline(instance).unwrap_or(in_json).to_lowercase();
 
         let mut hosts = BTreeMap::new();
-        for host in items(&json("/api/v1/hosts?most=1000")?["hosts"]) {
-            let twice = hosts.insert(host["identity"].as_str().unwrap().to_owned(), host.clone());
+        for host in list["hosts"].as_array_mut()?.drain(..) {
+            let twice = hosts.insert(host["identity"].as_str().unwrap().to_owned(), host);
             assert_eq!(twice, None, "a server is listed twice");
         }
-        Some(Self { status, hosts, verdict, metrics })
+        let lines =
+            metrics.lines().filter(|line| line.starts_with("quartermaster") && !line.contains("_bucket{"));
+        Some(Self { status, hosts, verdict, metrics: lines.map(str::to_owned).collect() })
     }
 
     /// The names that `hosts --outdated` gets from this instance.
-    pub fn outdated(process: &Process) -> BTreeSet<String> {
-        let (_, body) = process.get("/api/v1/hosts?most=1000&outdated=true").unwrap_or_default();
-        let list: Value = serde_json::from_str(&body).unwrap_or_default();
+    pub async fn outdated(stage: &dyn Stage, instance: usize) -> BTreeSet<String> {
+        let list =
+            stage.ask(instance, "hosts", json!({"most": 1000, "outdated": true})).await.unwrap_or_default();
         items(&list["hosts"]).map(|host| host["identity"].as_str().unwrap().to_owned()).collect()
     }
 
@@ -113,7 +115,12 @@ impl Account {
         let is_it = |line: &&str| {
             line.strip_prefix(name).is_some_and(|rest| rest.starts_with(['{', ' ']) && rest.contains(label))
         };
-        let line = self.metrics.lines().find(is_it).unwrap_or_else(|| panic!("{name} is missing"));
+        let line = self
+            .metrics
+            .iter()
+            .map(String::as_str)
+            .find(is_it)
+            .unwrap_or_else(|| panic!("{name} is missing"));
         line.rsplit(' ').next().unwrap().parse().unwrap()
     }
 
@@ -164,13 +171,26 @@ impl Account {
 
     /// Whether it says why this machine, or every machine, has to wait.
     pub fn explains_wait(&self, name: &str) -> bool {
-        let alerts = [NOT_CONNECTED, NOT_DURABLE, PAUSED, BRAKED, BLOCKED, DRAINING, HELD, UNKNOWN];
         let has_own_reason = self.host(name).is_some_and(|host| {
             host["state"] == "deferred"
+                || host["state"] == "pending"
                 || host["failure"].is_object()
                 || host["credential"]["problem"].is_string()
         });
-        has_own_reason || (!self.troubles().is_empty() && alerts.into_iter().any(|alert| self.fires(alert)))
+        has_own_reason || self.reports(&[PAUSED, BRAKED, HELD, UNKNOWN])
+    }
+
+    /// Whether it says that it can't work itself. The others then have to.
+    pub fn is_unable(&self) -> bool {
+        self.reports(&[NOT_CONNECTED, BLOCKED, DRAINING])
+    }
+
+    fn reports(&self, alerts: &[Alert]) -> bool {
+        !self.troubles().is_empty() && alerts.iter().any(|alert| self.fires(*alert))
+    }
+
+    pub fn leads(&self) -> bool {
+        self.status["run_state"]["leading"] == true
     }
 
     pub fn has_unknown_expiry(&self) -> bool {
@@ -180,11 +200,6 @@ impl Account {
     /// A server of which only its answers are known is listed under the name that the helper gave it.
     pub fn host(&self, name: &str) -> Option<&Value> {
         self.hosts.get(name).or_else(|| self.hosts.get(&format!("ams-{name}")))
-    }
-
-    /// Whether an attempt for this server is between `configure` and the restart.
-    pub fn is_committed_to(&self, name: &str) -> bool {
-        self.host(name).is_some_and(|host| host["step"] == "configure" || host["step"] == "restart")
     }
 
     /// How `status`, `hosts` and the metrics contradict each other about a state.

@@ -1,0 +1,152 @@
+//! Where addresses lead, and how programs connect. All brokers have one host name, and differ in their ports.
+
+use std::future::ready;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use quartermaster::internal::NetworkAccess;
+use quartermaster_actors::internal::{ConnectFault, Session, SrvError, SrvResolver};
+use quartermaster_actors::link::{Attempt, Broker, SrvTarget};
+use quartermaster_runtime::clock;
+use tokio::time::sleep;
+
+use super::{Brokers, ModelSession, Network, instance_of};
+use crate::stage::{Dialler, Fault};
+
+/// The last digit of a port is the number of its broker.
+const PORTS: usize = 4000;
+const OLD_PORTS: usize = 4010;
+const INSTANCE_PORTS: usize = 4020;
+const HANDSHAKE: Duration = Duration::from_millis(10);
+/// async-nats hangs up when its third ping in a row is due.
+const MISSED_PINGS: u32 = 3;
+
+enum Listener {
+    Nobody,
+    Ours(usize),
+    Stranger,
+}
+
+impl Network {
+    pub fn urls(&self, dialler: Dialler) -> Vec<String> {
+        let first = match dialler {
+            Dialler::Anybody => PORTS,
+            Dialler::OldImage => OLD_PORTS,
+            Dialler::Instance(_) => INSTANCE_PORTS + 10 * self.renamed,
+        };
+        (first..first + self.count).map(|port| format!("nats://broker.example.net:{port}")).collect()
+    }
+
+    fn listener(&self, port: u16) -> Listener {
+        let broker = usize::from(port) % 10;
+        let is_old = usize::from(port) - broker == OLD_PORTS;
+
+        if is_old && self.faults.contains(&Fault::OldAddressesReused) {
+            return Listener::Stranger;
+        }
+        let is_closed = is_old && self.faults.contains(&Fault::OldAddressesClosed);
+        if is_closed || self.faults.contains(&Fault::BrokerDown(broker)) {
+            Listener::Nobody
+        } else {
+            Listener::Ours(broker)
+        }
+    }
+
+    fn is_cut_off(&self, name: &str) -> bool {
+        instance_of(name).is_some_and(|instance| self.faults.contains(&Fault::CutOff(instance)))
+    }
+}
+
+impl Brokers {
+    /// The network as the program with this name sees it.
+    pub fn access(&self, name: &str) -> NetworkAccess {
+        let socket = Arc::new(Socket { brokers: self.clone(), name: name.to_owned() });
+        NetworkAccess { broker: Arc::<Socket>::clone(&socket), resolver: socket }
+    }
+
+    /// `None` if none of our brokers listens there.
+    pub fn dial(
+        &self,
+        name: &str,
+        port: u16,
+        inbox_prefix: String,
+        patience: Duration,
+    ) -> Option<ModelSession> {
+        let mut network = self.lock();
+        let Listener::Ours(broker) = network.listener(port) else { return None };
+        Some(ModelSession {
+            brokers: self.clone(),
+            client: network.connect(name, broker, patience),
+            inbox_prefix,
+        })
+    }
+}
+
+#[derive(Clone)]
+struct Socket {
+    brokers: Brokers,
+    name: String,
+}
+
+fn has_expired_certificate(tls: &rustls::ClientConfig) -> bool {
+    tls.client_auth_cert_resolver.resolve(&[], &[rustls::SignatureScheme::RSA_PSS_SHA256]).is_some_and(
+        |own| {
+            let (_, certificate) = x509_parser::parse_x509_certificate(&own.cert[0]).unwrap();
+            certificate.validity().not_after.timestamp() < clock::now().seconds()
+        },
+    )
+}
+
+impl Broker for Socket {
+    fn connect(&self, attempt: Attempt) -> BoxFuture<'static, Result<Arc<dyn Session>, ConnectFault>> {
+        let Self { brokers, name } = self.clone();
+        Box::pin(async move {
+            sleep(HANDSHAKE).await;
+            if brokers.lock().is_cut_off(&name) {
+                sleep(attempt.timeout).await;
+                return Err(ConnectFault::TimedOut(attempt.timeout));
+            }
+            if attempt.tls.as_deref().is_some_and(has_expired_certificate) {
+                return Err(ConnectFault::TlsDefect(
+                    "the broker requires another client certificate".to_owned(),
+                ));
+            }
+
+            let patience = MISSED_PINGS * attempt.ping_interval;
+            match brokers.dial(&name, attempt.address.port(), attempt.inbox_prefix, patience) {
+                Some(session) => Ok(Arc::new(session) as _),
+                None => Err(ConnectFault::Network("connection refused".to_owned())),
+            }
+        })
+    }
+}
+
+impl SrvResolver for Socket {
+    fn srv(&self, _: String) -> BoxFuture<'static, Result<Vec<SrvTarget>, SrvError>> {
+        ready(Ok(Vec::new())).boxed()
+    }
+
+    fn addresses(&self, (_, port): (String, u16)) -> BoxFuture<'static, Vec<SocketAddr>> {
+        ready(vec![(Ipv4Addr::LOCALHOST, port).into()]).boxed()
+    }
+
+    fn greeting(&self, address: SocketAddr) -> BoxFuture<'static, Option<String>> {
+        let network = self.brokers.lock();
+        if network.is_cut_off(&self.name) {
+            return std::future::pending().boxed();
+        }
+
+        let cluster = (network.count > 1).then_some("site");
+        let info = match network.listener(address.port()) {
+            Listener::Nobody => None,
+            Listener::Ours(broker) => {
+                Some(serde_json::json!({"server_id": format!("broker{broker}"), "cluster": cluster}))
+            }
+            Listener::Stranger => Some(serde_json::json!({"server_id": "stranger"})),
+        };
+        sleep(HANDSHAKE).map(|()| info.map(|info| format!("INFO {info}"))).boxed()
+    }
+}

@@ -1,0 +1,149 @@
+//! The layouts of a site, and the deck of events.
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Layout {
+    pub mode: &'static str,
+    pub brokers: usize,
+    /// Servers get certificates from Quartermaster, which logs in with one. Otherwise they get tokens.
+    pub has_certificates: bool,
+    /// Rules and a table decide what servers get. Otherwise a helper does.
+    pub has_rules: bool,
+    pub has_admission: bool,
+}
+
+impl Layout {
+    pub fn of(seed: u64) -> Self {
+        let (mode, brokers) =
+            [("off", 1), ("election", 3), ("shared", 3), ("off", 3), ("election", 1), ("shared", 1)]
+                [usize::try_from(seed % 6).unwrap()];
+        let has_certificates = (seed / 6 + 1) % 3 == seed % 3;
+        let has_rules = seed / 3 % 3 != seed % 3;
+        Self { mode, brokers, has_certificates, has_rules, has_admission: has_rules || seed % 2 == 1 }
+    }
+
+    pub fn is_cluster(self) -> bool {
+        self.mode != "off"
+    }
+
+    pub fn instances(self) -> usize {
+        if self.is_cluster() { 3 } else { 1 }
+    }
+
+    pub fn permits(self, kind: Kind) -> bool {
+        match kind {
+            Kind::BrokerCutOff => self.brokers > 1,
+            Kind::BucketsLost => self.is_cluster(),
+            Kind::LoginExpires => self.has_certificates,
+            Kind::OldCa | Kind::CaEndsSoon => !self.has_certificates,
+            Kind::HelperFails | Kind::HelperDefers => !self.has_rules,
+            Kind::TableEmptied | Kind::RowsLost | Kind::RuleShutsDown | Kind::PolicyChange => self.has_rules,
+            Kind::PolicyFailover => self.has_rules && self.is_cluster(),
+            Kind::OtherHostKey => self.has_admission,
+            _ => true,
+        }
+    }
+}
+
+/// What an event happens to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Subject {
+    Machines,
+    /// The helper, or the rules and their table.
+    Helper,
+    Address,
+    Keys,
+    Ca,
+    Operator,
+    Instance,
+    Broker,
+}
+
+/// Declares the kinds together with the deck, so that none can be left out of it.
+macro_rules! kinds {
+    ($($(#[$doc:meta])* $kind:ident: $subject:ident, $cards:literal;)*) => {
+        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+        pub enum Kind { $($(#[$doc])* $kind),* }
+
+        /// Each kind with its subject, and the number of its cards.
+        pub const DECK: &[(Kind, Subject, usize)] = &[$((Kind::$kind, Subject::$subject, $cards)),*];
+    };
+}
+
+kinds! {
+    /// New machines, among them a broken one, a slow one, and some that the helper renames.
+    Burst: Machines, 1;
+    /// Broken machines cause an automatic pause, and good ones follow.
+    BadBatch: Machines, 1;
+    /// More machines arrive than an instance provisions at once. At the end, they are switched off together.
+    Scale: Machines, 1;
+    /// Six machines lose power for good while they are being configured.
+    DieInCycle: Machines, 1;
+    /// Six servers are switched off for good as soon as they are called back.
+    DieInRenewal: Machines, 1;
+    /// Six new machines are switched off as soon as they are configured.
+    ShortVisit: Machines, 1;
+    PowerCut: Machines, 2;
+    Clone: Machines, 1;
+    /// Three servers are switched off, and the operator forgets them.
+    Retire: Machines, 1;
+    Reprovision: Machines, 2;
+    HelperFails: Helper, 1;
+    HelperDefers: Helper, 1;
+    /// The helper's file or the rules name a dead broker.
+    BadHelper: Helper, 1;
+    /// The helper's data or the table does, so there is no new revision.
+    BadData: Helper, 1;
+    /// Only the header is left.
+    TableEmptied: Helper, 1;
+    RowsLost: Helper, 1;
+    RuleShutsDown: Helper, 1;
+    /// A policy changes while a server is off, and the operator runs `reprovision --outdated`.
+    PolicyChange: Helper, 1;
+    /// The same, and the instance that calls servers back is lost before that server returns.
+    PolicyFailover: Instance, 1;
+    /// The instances move to new addresses of the brokers, and those in the older provisioning.jwt are closed.
+    AddressRetired: Address, 1;
+    /// The addresses in that file lead to the broker of another network.
+    AddressReused: Address, 1;
+    /// The instances are restarted with another `token`, and later with the right one.
+    OtherToken: Keys, 1;
+    /// The operator accepts another machine's key for the name of a running server.
+    OtherHostKey: Keys, 1;
+    WrongVerifyKey: Keys, 1;
+    /// The signer is `jwt_signing_token`, or the CA of the section `certificates`.
+    SignerEndsSoon: Keys, 1;
+    SignerExpired: Keys, 1;
+    /// The certificate of the instances expires, and they lose their connections.
+    LoginExpires: Keys, 1;
+    /// The helper's CA is about to expire when the month begins, and all servers with it.
+    OldCa: Ca, 1;
+    CaEndsSoon: Ca, 1;
+    Pause: Operator, 2;
+    /// The operator pauses, and then kills and starts an instance.
+    Maintenance: Instance, 1;
+    Kill: Instance, 5;
+    Freeze: Instance, 3;
+    /// The instance is drained while a machine keeps one of its cycles open.
+    Drain: Instance, 2;
+    LoseDisk: Instance, 1;
+    FillDisk: Instance, 2;
+    /// Its connections stay open, and their data arrives when the partition ends.
+    InstanceCutOff: Instance, 3;
+    RepliesLost: Instance, 2;
+    /// Its clock jumps by 25 s, and later back.
+    ClockSkew: Instance, 2;
+    /// A backup is made, and restored at the end: of one instance, or for an odd pick of all with their buckets.
+    Restore: Instance, 1;
+    /// They are deleted while all connections stay.
+    BucketsLost: Broker, 1;
+    BrokerDown: Broker, 3;
+    BrokerLosesDisk: Broker, 1;
+    /// The same for a broker's connections to its peers. It keeps its clients.
+    BrokerCutOff: Broker, 3;
+}
+
+impl Kind {
+    pub fn subject(self) -> Subject {
+        DECK.iter().find(|(kind, ..)| *kind == self).unwrap().1
+    }
+}

@@ -1,0 +1,207 @@
+//! No lie: compares what the instances say with what is true of the machines.
+//!
+//! An instance can't know the state of a machine while the network separates them, and its timeouts begin anew
+//! afterwards. So do those of the checks, except for that of an absent server.
+
+use quartermaster_lab::emulate::ServerPhase;
+use quartermaster_runtime::clock::unix_ms;
+use serde_json::Value;
+
+use super::account::{Account, Accounts, OVERDUE, STATES};
+use super::deck::Kind;
+use super::known::KnownFault;
+use super::machines::Machine;
+use super::operator::Operator;
+use super::tally::{Check, Tally};
+use super::world::World;
+use crate::stage::identity;
+
+const OF_STATES: [Check; 3] = [Check::Serving, Check::Waiting, Check::Absent];
+
+pub fn judge(world: &World, accounts: &Accounts, operator: &Operator, tally: &mut Tally) {
+    for instance in world.awake() {
+        let answers = accounts.contains_key(&instance);
+        tally.demand(Check::Answers, &identity(instance), answers, || "a page is not served".to_owned());
+    }
+
+    for instance in 0..world.layout.instances() {
+        let account = accounts.get(&instance);
+        let is_cut_off = world.is_cut_off(instance);
+        judge_instance(world, instance, account, tally);
+
+        for (name, machine) in &world.machines.all {
+            let subject = &format!("{} about {name}", identity(instance));
+            let is_void = machine.is_ambiguous || operator.written_off.contains(name);
+            let statement = account.filter(|_| !is_void).map(|account| Statement {
+                world,
+                account,
+                name,
+                machine,
+                subject,
+            });
+            if let Some(statement) = &statement {
+                statement.judge_praise(tally);
+            }
+            if is_void || machine.is_running() {
+                tally.dismiss(Check::Absent, subject);
+            }
+
+            if let Some(statement) = statement.filter(|_| !is_cut_off && !world.is_out_of_reach(name)) {
+                statement.judge_state(tally);
+                statement.judge_stranded(tally);
+                statement.judge_verdict(tally);
+            } else {
+                for check in [Check::Serving, Check::Waiting, Check::Stranded, Check::BadVerdict] {
+                    tally.dismiss(check, subject);
+                }
+            }
+        }
+    }
+    judge_standstill(world, accounts, tally);
+}
+
+/// No outage excuses these.
+fn judge_instance(world: &World, instance: usize, account: Option<&Account>, tally: &mut Tally) {
+    let Some(account) = account else { return };
+    let subject = identity(instance);
+    for state in STATES {
+        tally.judge(Check::Figures, &format!("{subject} about {state}"), account.contradiction(state));
+    }
+
+    if world.history.present().any(|spell| spell.kind == Kind::InstanceCutOff && spell.target == instance) {
+        tally.demand(Check::BadVerdict, &subject, account.is_bad(), || {
+            format!("it is cut off: {}", account.verdict)
+        });
+    } else {
+        tally.dismiss(Check::BadVerdict, &subject);
+    }
+}
+
+/// While an instance could work, each machine makes progress, or somebody says why it doesn't.
+fn judge_standstill(world: &World, accounts: &Accounts, tally: &mut Tally) {
+    let can_work =
+        accounts.iter().any(|(instance, account)| !world.is_cut_off(*instance) && !account.is_unable());
+
+    for (name, machine) in &world.machines.all {
+        let waits = machine.record.phase == ServerPhase::Provisioning || machine.is_overdue();
+        if waits && can_work && !world.is_out_of_reach(name) {
+            let is_explained = accounts.values().any(|account| account.explains_wait(name));
+            tally.demand(Check::Standstill, name, is_explained, || {
+                let listed = accounts.values().find_map(|account| account.host(name));
+                format!("it waits, and no instance says why: {}", listed.unwrap_or(&Value::Null))
+            });
+        } else {
+            tally.dismiss(Check::Standstill, name);
+        }
+    }
+}
+
+/// What one instance says about one machine.
+struct Statement<'a> {
+    world: &'a World,
+    account: &'a Account,
+    name: &'a String,
+    machine: &'a Machine,
+    subject: &'a str,
+}
+
+impl Statement<'_> {
+    fn host(&self) -> &Value {
+        self.account.host(self.name).unwrap_or(&Value::Null)
+    }
+
+    fn is_stranded(&self) -> bool {
+        self.host()["credential"]["stranded"] == true
+    }
+
+    fn is_remembered(&self) -> bool {
+        self.world.memory.has(self.machine, unix_ms())
+    }
+
+    fn describe(&self) -> String {
+        let record = &self.machine.record;
+        format!(
+            "it is {:?} and expires at {:?}, but is listed as {}",
+            record.phase,
+            record.expires,
+            self.host()
+        )
+    }
+
+    /// No outage excuses this.
+    fn judge_praise(&self, tally: &mut Tally) {
+        let never_served = self.machine.record.configures == 0 || self.machine.is_broken();
+        if never_served && !self.host().is_null() {
+            tally.demand(Check::NeverServed, self.subject, self.host()["state"] != "serving", || {
+                self.describe()
+            });
+        }
+    }
+
+    fn judge_state(&self, tally: &mut Tally) {
+        let state = self.host()["state"].as_str().unwrap_or("unknown");
+        let verdict = match self.machine.record.phase {
+            ServerPhase::Restarting => None,
+            ServerPhase::Provisioned => Some((Check::Serving, self.is_listed_as_serving(state, tally))),
+            ServerPhase::Provisioning => Some((Check::Waiting, !["serving", "absent"].contains(&state))),
+            _ => Some((Check::Absent, !["serving", "restarting"].contains(&state))),
+        };
+
+        for check in OF_STATES {
+            match verdict {
+                Some((own, is_right)) if own == check => {
+                    tally.demand(check, self.subject, is_right, || self.describe())
+                }
+                _ => tally.dismiss(check, self.subject),
+            }
+        }
+    }
+
+    fn is_listed_as_serving(&self, state: &str, tally: &mut Tally) -> bool {
+        let Self { world, account, name, machine, .. } = *self;
+        let has_expiry = match self.host()["credential"]["expires"].as_i64() {
+            None => !self.is_remembered() && account.has_unknown_expiry(),
+            expires if expires == machine.record.expires => true,
+            _ if self.is_remembered() || world.memory.gaps.iter().all(|gap| gap.start == 0) => false,
+            _ => {
+                tally.note_known(KnownFault::OldRecordIsBelieved, &self.describe());
+                true
+            }
+        };
+
+        // A name has one line, which shows the machine that needs attention. A clone that has vanished stays
+        // there for as long as any other.
+        let was_cloned = world.machines.clone.as_ref().is_some_and(|(cloned, _)| cloned == name);
+        let shows_clone = was_cloned && ["waiting", "provisioning", "retrying", "pending"].contains(&state);
+        let is_twice = account.hosts.contains_key(name) && account.hosts.contains_key(&format!("ams-{name}"));
+        (state == "serving" || shows_clone) && has_expiry && !is_twice
+    }
+
+    /// A machine that didn't come back from our restart is stranded, and one that was switched off in service isn't.
+    fn judge_stranded(&self, tally: &mut Tally) {
+        let machine = self.machine;
+        let was_switched_off = machine.is_dead() && machine.is_confirmed && machine.age() < 100;
+        if (machine.is_lost() || was_switched_off) && self.is_remembered() {
+            tally.demand(Check::Stranded, self.subject, self.is_stranded() != was_switched_off, || {
+                self.describe()
+            });
+        } else {
+            tally.dismiss(Check::Stranded, self.subject);
+        }
+    }
+
+    fn judge_verdict(&self, tally: &mut Tally) {
+        let account = self.account;
+        let is_known = self.host()["state"] == "serving" && self.host()["credential"]["expires"].is_i64();
+        let is_overdue = self.machine.is_overdue() && is_known;
+
+        if is_overdue || self.is_stranded() {
+            let is_shown = account.is_bad() && (!is_overdue || account.fires(OVERDUE));
+            tally.demand(Check::BadVerdict, self.subject, is_shown, || {
+                format!("{}; {}", account.verdict, self.describe())
+            });
+        } else {
+            tally.dismiss(Check::BadVerdict, self.subject);
+        }
+    }
+}

@@ -1,0 +1,320 @@
+//! The emulated machines of a month, and what is true of them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quartermaster_lab::emulate::{
+    EmulatedHistory, EmulatorSettings, FaultPlan, ReceivedCallBack, ServerPhase,
+};
+use quartermaster_runtime::clock::unix_ms;
+use tokio::time::Instant;
+
+use super::deck::Layout;
+use super::files::{Files, OVERDUE_AT};
+use super::rules::ADMIN_POLICY;
+use super::timing::timing;
+use crate::stage::{Dialler, Power, Servers, Stage};
+
+/// More than an instance provisions at once.
+pub const SPOT: usize = 70;
+pub const BRANCH: usize = 3;
+pub const LEAVING: usize = 3;
+/// So many database servers arrive before each change of their policy.
+pub const DB_BATCH: usize = 3;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Group {
+    /// The clocks of some are off.
+    Web,
+    Spot,
+    Retiring,
+    /// They take longer than `confirm_within` to restart.
+    Slow,
+    Renamed,
+    /// Their provisioning.jwt has older addresses of the brokers. Each has its own connection, and dials them after a call.
+    Branch,
+    /// They have a policy of their own.
+    Db,
+    /// A rule shuts them down.
+    Leaving,
+    /// They are switched off when they are called back.
+    Doomed,
+    /// They lose power for good when `configure` arrives.
+    Fragile,
+    /// These three never come back from their restart.
+    BadBatch,
+    Broken,
+    Visitor,
+    Clone,
+}
+
+/// Prefix of the names, number of machines, number of connections, and faults.
+const GROUPS: [(Group, &str, usize, usize, &str); 14] = [
+    (Group::Web, "web", 90, 4, "clock:30s=0.2,clock:-30s=0.2"),
+    (Group::Spot, "spot", SPOT, 2, ""),
+    (Group::Retiring, "legacy", 3, 2, ""),
+    (Group::Slow, "slow", 3, 2, ""),
+    (Group::Renamed, "old", 4, 2, ""),
+    (Group::Branch, "branch", BRANCH, BRANCH, ""),
+    (Group::Db, "db", 2 * DB_BATCH, 2, ""),
+    (Group::Leaving, "leaving", LEAVING, 2, ""),
+    (Group::Doomed, "doomed", 6, 2, ""),
+    (Group::Fragile, "fragile", 12, 2, "vanish/configure=all"),
+    (Group::BadBatch, "batch", 5, 2, "no_return=all"),
+    (Group::Broken, "broken", 3, 2, "no_return=all"),
+    (Group::Visitor, "visitor", 6, 2, "no_return=all"),
+    // A single connection subscribes with a wildcard, so brokers don't list the clone under its name.
+    (Group::Clone, "web", 90, 1, ""),
+];
+
+impl Group {
+    pub fn prefix(self) -> &'static str {
+        GROUPS.iter().find(|(group, ..)| *group == self).unwrap().1
+    }
+
+    pub fn name(self, number: usize) -> String {
+        format!("{}{number}.example.net", self.prefix())
+    }
+}
+
+/// All machines that a month may start, except the clone.
+pub fn all_names() -> impl Iterator<Item = (Group, String)> {
+    let groups = GROUPS.into_iter().filter(|(group, ..)| *group != Group::Clone);
+    groups.flat_map(|(group, _, count, ..)| (1..=count).map(move |number| (group, group.name(number))))
+}
+
+#[derive(Debug)]
+pub struct Machine {
+    pub group: Group,
+    pub record: EmulatedHistory,
+    /// When it was first seen in this phase with this configuration.
+    pub since: Instant,
+    pub has_served: bool,
+    /// Its clone was provisioned too, so its record is that of two machines.
+    pub is_ambiguous: bool,
+    /// It was switched off for good.
+    pub is_retired: bool,
+    /// Every instance has said that it serves with this configuration.
+    pub is_confirmed: bool,
+}
+
+impl Machine {
+    pub fn serves(&self) -> bool {
+        self.record.phase == ServerPhase::Provisioned
+    }
+
+    pub const fn is_running(&self) -> bool {
+        matches!(
+            self.record.phase,
+            ServerPhase::Provisioning | ServerPhase::Restarting | ServerPhase::Provisioned
+        )
+    }
+
+    pub const fn is_broken(&self) -> bool {
+        matches!(self.group, Group::BadBatch | Group::Broken | Group::Visitor | Group::Fragile)
+    }
+
+    /// Whether it is gone for good.
+    pub fn is_dead(&self) -> bool {
+        let is_off = matches!(self.record.phase, ServerPhase::Vanished | ServerPhase::Stopped);
+        is_off && (self.is_broken() || self.is_retired)
+    }
+
+    /// Whether it has got the address of a dead broker.
+    pub fn is_harmed(&self) -> bool {
+        self.record.phase == ServerPhase::Vanished && !self.is_dead()
+    }
+
+    /// Whether it has not come back from our restart.
+    pub fn is_lost(&self) -> bool {
+        self.is_harmed() || (self.is_broken() && self.record.restarts > 0)
+    }
+
+    /// The share of its credential's life that is over, in percent.
+    pub fn age(&self) -> i64 {
+        let Some((last, expires)) = self.record.configured.last().zip(self.record.expires) else { return 0 };
+        100 * (unix_ms() - last.at_ms) / (expires * 1000 - last.at_ms).max(1)
+    }
+
+    /// Whether its moment of renewal has come, wherever in the window that lies.
+    pub fn is_due(&self) -> bool {
+        self.age() > OVERDUE_AT
+    }
+
+    pub fn is_overdue(&self) -> bool {
+        self.serves() && self.age() > OVERDUE_AT + 5
+    }
+
+    /// Whether it needs nothing. One that was called back a moment ago is part of ordinary life.
+    pub fn is_done(&self) -> bool {
+        let is_in_renewal =
+            self.is_running() && self.has_served && self.since.elapsed() < timing().round_trip;
+        if self.serves() { !self.is_overdue() } else { is_in_renewal }
+    }
+}
+
+pub struct Machines {
+    /// With the number of machines that were started.
+    fleets: BTreeMap<Group, (Box<dyn Servers>, usize)>,
+    /// All that were started, except the clone.
+    pub all: BTreeMap<String, Machine>,
+    pub clone: Option<(String, EmulatedHistory)>,
+}
+
+impl Machines {
+    pub async fn start(files: &Files, stage: &mut dyn Stage, layout: Layout, seed: u64) -> Self {
+        let mut fleets = BTreeMap::new();
+        let keys = Arc::default();
+        for (group, prefix, count, connections, faults) in GROUPS {
+            let in_image =
+                stage.urls(if group == Group::Branch { Dialler::OldImage } else { Dialler::Anybody });
+            let settings = EmulatorSettings {
+                brokers: stage.urls(Dialler::Anybody),
+                tls: false,
+                connections,
+                identity_format: format!("{prefix}{{}}.example.net"),
+                evidence: layout.has_admission.then_some(Duration::ZERO),
+                restart_delay: if group == Group::Slow {
+                    Some(timing().slow_restart)
+                } else {
+                    timing().restart
+                },
+                lock_time: timing().lock_time,
+                faults: FaultPlan::parse(faults).unwrap(),
+                powered_off: true,
+                seed: seed + u64::from(group == Group::Clone),
+                keys: Arc::clone(&keys),
+                ..EmulatorSettings::new(files.network(&in_image), "", count)
+            };
+            fleets.insert(group, (stage.add_servers(settings).await, 0));
+        }
+        Self { fleets, all: BTreeMap::new(), clone: None }
+    }
+
+    fn fleet(&self, group: Group) -> &dyn Servers {
+        self.fleets[&group].0.as_ref()
+    }
+
+    /// Starts the next machines of a group, and returns their names.
+    pub fn power_on(&mut self, group: Group, count: usize) -> Vec<String> {
+        let (fleet, started) = self.fleets.get_mut(&group).unwrap();
+        let names: Vec<_> = (1..=count).map(|number| group.name(*started + number)).collect();
+        *started += count;
+
+        for name in &names {
+            fleet.switch(name, Power::On);
+            let machine = Machine {
+                group,
+                record: fleet.record(name),
+                since: Instant::now(),
+                has_served: false,
+                is_ambiguous: false,
+                is_retired: false,
+                is_confirmed: false,
+            };
+            self.all.insert(name.clone(), machine);
+        }
+        names
+    }
+
+    pub fn switch(&self, name: &str, power: Power) {
+        self.fleet(self.all[name].group).switch(name, power);
+    }
+
+    pub fn call_backs(&self, name: &str) -> Vec<ReceivedCallBack> {
+        self.fleet(self.all[name].group).call_backs(name)
+    }
+
+    pub fn admin_policy(&self, name: &str) -> String {
+        self.fleet(Group::Db).policy(name, ADMIN_POLICY).expect("it has got no policy")
+    }
+
+    /// Switches these machines off for good.
+    pub fn retire(&mut self, is_chosen: impl Fn(&Machine) -> bool) {
+        self.observe();
+        for (name, machine) in self.all.iter_mut().filter(|(_, machine)| is_chosen(machine)) {
+            machine.is_retired = true;
+            self.fleets[&machine.group].0.switch(name, Power::Cut(None));
+        }
+    }
+
+    /// Cuts the power of a rack with five machines.
+    pub fn cut_power(&self, pick: usize, down: Duration) {
+        let (_, started) = self.fleets[&Group::Web];
+        for number in pick..pick + 5 {
+            self.switch(&Group::Web.name(number % started + 1), Power::Cut(Some(down)));
+        }
+    }
+
+    /// The web servers that have served for some seconds.
+    pub fn settled(&self) -> impl Iterator<Item = (&String, &Machine)> {
+        self.healthy().filter(|(name, machine)| {
+            let is_settled = machine.serves() && machine.since.elapsed() > timing().round_trip / 2;
+            machine.group == Group::Web && is_settled && self.waiting_clone() != Some(name)
+        })
+    }
+
+    /// The one whose renewal is furthest away.
+    pub fn youngest(&self) -> Option<(&String, &Machine)> {
+        self.settled().min_by_key(|(_, machine)| machine.age())
+    }
+
+    pub fn start_clone(&mut self) {
+        let name = self.youngest().map_or_else(|| Group::Web.name(1), |(name, _)| name.clone());
+        self.fleet(Group::Clone).switch(&name, Power::On);
+        self.clone = Some((name, EmulatedHistory::default()));
+    }
+
+    pub fn switch_off_clone(&self) {
+        self.fleet(Group::Clone).switch(&self.clone.as_ref().unwrap().0, Power::Cut(None));
+    }
+
+    /// The name of the clone, while it is in provisioning mode.
+    pub fn waiting_clone(&self) -> Option<&String> {
+        self.clone
+            .as_ref()
+            .filter(|(_, clone)| clone.phase == ServerPhase::Provisioning)
+            .map(|(name, _)| name)
+    }
+
+    /// What a site's configuration management does for machines that can't reach their broker.
+    pub fn repair(&self) {
+        for (name, _) in self.all.iter().filter(|(_, machine)| machine.is_harmed()) {
+            self.switch(name, Power::Reset);
+        }
+    }
+
+    pub fn observe(&mut self) {
+        if let Some((name, record)) = &mut self.clone {
+            *record = self.fleets[&Group::Clone].0.record(name);
+        }
+
+        for (name, machine) in &mut self.all {
+            let fleet = &self.fleets[&machine.group].0;
+            let record = fleet.record(name);
+            if (machine.record.phase, machine.record.configures) != (record.phase, record.configures) {
+                machine.since = Instant::now();
+            }
+            machine.is_confirmed &=
+                (machine.record.resets, machine.record.configures) == (record.resets, record.configures);
+            machine.is_retired |= machine.group == Group::Leaving && record.phase == ServerPhase::Stopped;
+            machine.record = record;
+            machine.has_served |= machine.serves();
+
+            if machine.group == Group::Doomed && machine.has_served && machine.record.resets > 0 {
+                machine.is_retired = true;
+                fleet.switch(name, Power::Cut(None));
+            }
+        }
+    }
+
+    /// The machines that have power, and would serve if they were provisioned.
+    pub fn healthy(&self) -> impl Iterator<Item = (&String, &Machine)> {
+        self.all.iter().filter(|(_, machine)| machine.is_running() && !machine.is_broken())
+    }
+
+    pub fn renewals(&self) -> u32 {
+        self.all.values().map(|machine| machine.record.resets).sum()
+    }
+}

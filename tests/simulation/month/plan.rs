@@ -1,0 +1,143 @@
+//! The events of one month: what a seed deals, and the text that keeps them when the deck changes.
+//!
+//! `7 shared 3 rules Pause:0+30 Kill:1+60@10` has the seed of all random numbers, the mode, the number of
+//! brokers, any of `certificates`, `rules` and `admission`, and the cards as `KIND:PICK+SECONDS[@SECOND]`.
+
+use std::fmt;
+use std::time::Duration;
+
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::seq::SliceRandom as _;
+use rand::{RngExt as _, SeedableRng as _};
+
+use super::deck::{DECK, Kind, Layout};
+
+const CARDS_ALONE: usize = 2;
+const CARDS_IN_STORM: usize = 10;
+/// The cards of a storm begin within so many seconds.
+const STORM: u64 = 600;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Card {
+    pub kind: Kind,
+    /// Selects the instance, the broker or the machines. Instances and brokers count from the leader's.
+    pub pick: usize,
+    pub lasts: Duration,
+    /// When it begins in the *storm*, whatever else is under way. The other cards are played *alone* before
+    /// that, and last until the instances have shown them.
+    pub at: Option<Duration>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Plan {
+    pub seed: u64,
+    pub layout: Layout,
+    pub cards: Vec<Card>,
+}
+
+impl Plan {
+    pub fn of(seed: u64) -> Self {
+        let layout = Layout::of(seed);
+        let mut random = Xoshiro256PlusPlus::seed_from_u64(seed);
+        let mut deck: Vec<_> = DECK.iter().filter(|(kind, ..)| layout.permits(*kind)).collect();
+        deck.shuffle(&mut random);
+
+        let (alone, others) = deck.split_at(CARDS_ALONE);
+        let mut cards: Vec<_> = alone.iter().map(|(kind, ..)| card(*kind, None, &mut random)).collect();
+
+        let mut storm: Vec<_> = others.iter().flat_map(|(kind, _, count)| vec![*kind; *count]).collect();
+        storm.retain(|kind| ![Kind::OldCa, Kind::PolicyFailover].contains(kind));
+        storm.shuffle(&mut random);
+        for kind in storm.into_iter().take(CARDS_IN_STORM) {
+            let at = Duration::from_secs(random.random_range(0..STORM));
+            cards.push(card(kind, Some(at), &mut random));
+        }
+
+        cards.sort_by_key(|card| (card.at, card.kind != Kind::OldCa));
+        Self { seed, layout, cards }
+    }
+
+    pub fn parse(text: &str) -> Self {
+        let words: Vec<_> = text.split_whitespace().collect();
+        let [seed, mode, brokers, rest @ ..] = &words[..] else {
+            panic!("a plan begins like `7 shared 3`: {text}")
+        };
+        let mode = ["off", "election", "shared"].into_iter().find(|known| known == mode);
+        let [has_certificates, has_rules, has_admission] = FEATURES.map(|feature| rest.contains(&feature));
+        let layout = Layout {
+            mode: mode.expect("the mode is off, election or shared"),
+            brokers: brokers.parse().expect("the number of brokers follows the mode"),
+            has_certificates,
+            has_rules,
+            has_admission,
+        };
+
+        let cards = rest.iter().filter(|word| !FEATURES.contains(word)).map(|word| {
+            let card = parse_card(word).unwrap_or_else(|| panic!("{word} is not KIND:PICK+SECONDS[@SECOND]"));
+            assert!(layout.permits(card.kind), "{word} can't happen to this site");
+            card
+        });
+        Self { seed: seed.parse().expect("a plan begins with its seed"), layout, cards: cards.collect() }
+    }
+}
+
+const FEATURES: [&str; 3] = ["certificates", "rules", "admission"];
+
+/// Half of the events are shorter than most timeouts, and the others may outlast them.
+fn card(kind: Kind, at: Option<Duration>, random: &mut Xoshiro256PlusPlus) -> Card {
+    let seconds = if random.random() { 1..30 } else { 30..240 };
+    Card {
+        kind,
+        pick: random.random_range(0..20),
+        lasts: Duration::from_secs(random.random_range(seconds)),
+        at,
+    }
+}
+
+fn parse_card(word: &str) -> Option<Card> {
+    let seconds = |text: &str| text.parse().ok().map(Duration::from_secs);
+    let (name, rest) = word.split_once(':')?;
+    let (pick, times) = rest.split_once('+')?;
+    let (lasts, at) = match times.split_once('@') {
+        Some((lasts, at)) => (lasts, Some(seconds(at)?)),
+        None => (times, None),
+    };
+
+    let (kind, ..) = *DECK.iter().find(|(kind, ..)| format!("{kind:?}") == name)?;
+    Some(Card { kind, pick: pick.parse().ok()?, lasts: seconds(lasts)?, at })
+}
+
+impl fmt::Display for Plan {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Layout { mode, brokers, has_certificates, has_rules, has_admission } = self.layout;
+        write!(out, "{} {mode} {brokers}", self.seed)?;
+        for (feature, is_on) in FEATURES.into_iter().zip([has_certificates, has_rules, has_admission]) {
+            if is_on {
+                write!(out, " {feature}")?;
+            }
+        }
+
+        for Card { kind, pick, lasts, at } in &self.cards {
+            write!(out, " {kind:?}:{pick}+{}", lasts.as_secs())?;
+            if let Some(at) = at {
+                write!(out, "@{}", at.as_secs())?;
+            }
+        }
+        Ok(())
+    }
+}
+
+#[test]
+fn text_keeps_a_plan() {
+    for plan in (0..200).map(Plan::of) {
+        assert_eq!(Plan::parse(&plan.to_string()), plan);
+    }
+}
+
+#[test]
+fn every_kind_is_played_alone() {
+    let dealt: Vec<_> = (0..200).flat_map(|seed| Plan::of(seed).cards).collect();
+    for (kind, ..) in DECK {
+        assert!(dealt.iter().any(|card| card.kind == *kind && card.at.is_none()), "{kind:?}");
+    }
+}

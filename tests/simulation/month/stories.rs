@@ -1,0 +1,190 @@
+//! Cards that are played alone, in a calm site. The instances have to show them, and the operator acts on what
+//! they show. All checks go on meanwhile.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::account::Account;
+use super::deck::Kind;
+use super::hazards::threatened;
+use super::machines::{DB_BATCH, Group, LEAVING};
+use super::plan::Card;
+use super::tally::Check;
+use super::timing::tell;
+use super::{Month, reasons};
+use crate::stage::Power;
+
+/// How long a fault lasts at least after the operator has asked for a server that it threatens.
+const TEMPTATION: Duration = Duration::from_secs(6);
+
+impl Month {
+    pub(super) async fn play_alone(&mut self, card: Card) {
+        if matches!(card.kind, Kind::PolicyChange | Kind::PolicyFailover) {
+            return self.change_policy(card).await;
+        }
+
+        let position = self.begin(card).await;
+        self.play_out(card, position).await;
+    }
+
+    pub(super) async fn play_out(&mut self, card: Card, position: usize) {
+        let kind = card.kind;
+        let earliest_end = Instant::now() + card.lasts;
+        self.expect_reason(position).await;
+        match kind {
+            _ if kind.is_latent() => self.tempt(kind).await,
+            Kind::Drain if self.world.layout.is_cluster() => {
+                self.insist(Check::Handover, "the new machines", Self::unserved).await
+            }
+            Kind::Scale | Kind::RuleShutsDown | Kind::DieInRenewal => {
+                self.wait("the new machines", Self::unserved).await
+            }
+            _ => {}
+        }
+        self.go_on_until(earliest_end).await;
+
+        self.owed.add(Check::Released, threatened(kind, &self.world).filter(|(_, machine)| machine.is_due()));
+        self.end(position).await;
+        match kind {
+            Kind::Scale => self.owed.add(Check::NotDelayed, self.world.machines.settled()),
+            Kind::RuleShutsDown => self.expect_retired().await,
+            _ => {}
+        }
+    }
+
+    fn unserved(&self) -> Option<String> {
+        let mut new = self.world.machines.healthy().filter(|(_, machine)| machine.record.resets == 0);
+        new.find(|(name, _)| !self.is_confirmed(name)).map(|(name, _)| format!("{name} does not serve"))
+    }
+
+    async fn expect_reason(&mut self, position: usize) {
+        let spell = self.world.history.all[position];
+        let mut witnesses = reasons::witnesses(spell.kind, spell.target, &self.world);
+        while !witnesses.is_empty() {
+            self.go_on_until_visit().await;
+            witnesses.retain(|instance| match self.accounts.get(instance) {
+                Some(account) => {
+                    !reasons::judge(spell.kind, &self.world, *instance, account, &mut self.tally)
+                }
+                None => self.world.awake().any(|awake| awake == *instance),
+            });
+        }
+    }
+
+    /// The operator asks for a server that a latent fault threatens, and for one that it doesn't.
+    async fn tempt(&mut self, kind: Kind) {
+        self.wait("the instances", |month| (!month.is_steady()).then(|| "they are not ready".to_owned()))
+            .await;
+
+        let Self { world, operator, tally, .. } = self;
+        let victim = threatened(kind, world).min_by_key(|(_, machine)| machine.age());
+        let (victim, _) = victim.expect("the fault has taken all of its servers down");
+        operator.reprovision_held(world, tally, victim).await;
+        let repair_at = Instant::now() + TEMPTATION;
+
+        let others = world.machines.settled().filter(|(name, machine)| !kind.threatens(name, machine));
+        if let Some((name, _)) = others.min_by_key(|(_, machine)| machine.age()) {
+            let name = name.clone();
+            operator.reprovision_server(world, tally, &name).await;
+            self.insist(Check::NotDelayed, &name, |month| {
+                month.operator.requested.contains_key(&name).then(|| format!("it waits during {kind:?}"))
+            })
+            .await;
+        }
+
+        if kind == Kind::TableEmptied {
+            let is_due = |month: &Self| threatened(kind, &month.world).any(|(_, machine)| machine.is_due());
+            self.wait("a renewal", |month| (!is_due(month)).then(|| "none is due".to_owned())).await;
+        }
+        self.go_on_until(repair_at).await;
+    }
+
+    /// An administrator leaves while a database server is off. The servers are new, so renewal is far away.
+    async fn change_policy(&mut self, card: Card) {
+        tell("a policy changes while a server is off");
+        let names = self.world.machines.power_on(Group::Db, DB_BATCH);
+        self.wait("the new machines", Self::unserved).await;
+        let sleeper = &names[0];
+        self.world.machines.switch(sleeper, Power::Cut(Some(Duration::from_hours(1))));
+
+        let change = self.begin(Card { kind: Kind::PolicyChange, ..card }).await;
+        self.expect_outdated(&names).await;
+        self.end(change).await;
+        self.insist(Check::Reprovision, "the outdated servers", |month| {
+            let is_left = |name: &&String| month.world.is_outdated(name) || !month.is_confirmed(name);
+            names[1..].iter().find(is_left).map(|name| format!("{name} doesn't serve with the new policy"))
+        })
+        .await;
+        self.expect_outdated(&names).await;
+
+        // The instance that calls is lost with its disk, so only the shared records can have the request.
+        let mut failover = None;
+        if card.kind == Kind::PolicyFailover {
+            failover = Some(self.begin(Card { pick: 0, ..card }).await);
+            let is_missed = |account: &Account| account.status["missing"][0].is_string() && account.leads();
+            self.wait("the failover", |month| {
+                (!month.accounts.values().any(is_missed)).then(|| "nobody leads".to_owned())
+            })
+            .await;
+        }
+        // Its ordinary renewal could hide a lost request, so the request must also be visible.
+        self.insist(Check::CatchUp, "the request", |month| {
+            (!month.lists_requests()).then(|| "no instance has it".to_owned())
+        })
+        .await;
+
+        self.world.machines.switch(sleeper, Power::Restore);
+        self.insist(Check::CatchUp, sleeper, |month| {
+            month.world.is_outdated(sleeper).then(|| "it has the old policy".to_owned())
+        })
+        .await;
+        if let Some(failover) = failover {
+            self.end(failover).await;
+        }
+    }
+
+    /// Of these servers, each instance has to list exactly those that have an old policy on their disk.
+    async fn expect_outdated(&mut self, names: &[String]) {
+        loop {
+            self.go_on_until_visit().await;
+            let expected: Vec<_> = names.iter().filter(|name| self.world.is_outdated(name)).collect();
+
+            let mut wrong = None;
+            for (instance, account) in &self.accounts {
+                let all = Account::outdated(self.world.stage.as_ref(), *instance).await;
+                let listed: Vec<_> = names.iter().filter(|name| all.contains(*name)).collect();
+                let is_counted = account.counts_outdated(expected.len());
+                if listed != expected || !is_counted {
+                    wrong = Some(format!(
+                        "instance {instance} lists {listed:?} of {expected:?}; counted: {is_counted}"
+                    ));
+                }
+            }
+
+            let is_right = wrong.is_none();
+            self.tally.judge(Check::Outdated, "the list", wrong);
+            if is_right {
+                return;
+            }
+        }
+    }
+
+    /// The table has marked running servers as retired, and a rule shuts them down when they are called.
+    async fn expect_retired(&mut self) {
+        let names: Vec<_> = (1..=LEAVING).map(|number| Group::Leaving.name(number)).collect();
+        self.insist(Check::Retired, "the retired servers", |month| {
+            if let Some(name) = names.iter().find(|name| !month.world.machines.all[*name].is_dead()) {
+                return Some(format!("{name} was not shut down"));
+            }
+            month.accounts.iter().find_map(|(instance, account)| {
+                let count = &account.status["outlook"]["retired"];
+                let wrong =
+                    names.iter().find(|name| !account.is_retired(name)).map(|name| account.host(name));
+                (wrong.is_some() || *count != LEAVING)
+                    .then(|| format!("instance {instance} counts {count}, and lists {wrong:?}"))
+            })
+        })
+        .await;
+    }
+}

@@ -1,0 +1,104 @@
+//! What a test can do to a site, whether its instances, brokers and machines are simulated or real.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use futures::future::LocalBoxFuture;
+use quartermaster_lab::emulate::{EmulatedHistory, EmulatorSettings, ReceivedCallBack};
+use serde_json::Value;
+
+/// All instances call under one name, because the policy that rules write permits only one.
+pub const CALLER: (&str, &str) = ("MCOLLECTIVE_CERTNAME", "p1.example.net");
+
+/// Instances and brokers are numbered from 0.
+pub fn identity(instance: usize) -> String {
+    format!("p{}.example.net", instance + 1)
+}
+
+/// A condition that lasts until it is repaired.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Fault {
+    Frozen(usize),
+    FullDisk(usize),
+    /// An instance's connections stay open, and their data arrives when the partition ends.
+    CutOff(usize),
+    /// A third of the replies to this instance are lost.
+    LosesReplies(usize),
+    /// An instance's clock is so many seconds ahead.
+    Skew(usize, i64),
+    BrokerDown(usize),
+    /// A broker has lost its peers, but keeps its clients.
+    BrokerCutOff(usize),
+    OldAddressesClosed,
+    /// They lead to the broker of another network.
+    OldAddressesReused,
+}
+
+/// Who uses a set of the brokers' addresses.
+#[derive(Debug, Clone, Copy)]
+pub enum Dialler {
+    /// Machines and operators.
+    Anybody,
+    /// The machines with an older provisioning.jwt.
+    OldImage,
+    Instance(usize),
+}
+
+pub struct InstanceFiles {
+    pub yaml: PathBuf,
+    pub choria: PathBuf,
+    pub state: PathBuf,
+}
+
+pub trait Stage {
+    fn urls(&self, dialler: Dialler) -> Vec<String>;
+    /// What it adds to the configuration of an instance.
+    fn settings(&self, instance: usize) -> Value;
+    /// The names of the instances and machines that are connected to this broker.
+    fn clients_of(&self, broker: usize) -> BTreeSet<String>;
+
+    fn start(&mut self, instance: usize, files: InstanceFiles);
+    fn kill(&mut self, instance: usize);
+    /// Whether it has exited with 0; `None` while it runs.
+    fn exited(&mut self, instance: usize) -> Option<bool>;
+    fn add_servers(&mut self, settings: EmulatorSettings) -> LocalBoxFuture<'_, Box<dyn Servers>>;
+
+    fn set(&mut self, fault: Fault, is_present: bool);
+    /// Makes all instances log in again.
+    fn hang_up_instances(&mut self);
+    /// Empties the disk of a broker that is down.
+    fn wipe_broker(&mut self, broker: usize);
+    /// Deletes all streams and buckets, while the connections stay.
+    fn lose_buckets(&mut self);
+    fn back_up_buckets(&mut self);
+    fn restore_buckets(&mut self);
+    /// Gives the brokers new addresses for instances.
+    fn rename_brokers(&mut self);
+
+    /// What the HTTP API of an instance answers.
+    fn ask(&self, instance: usize, verb: &'static str, fields: Value) -> LocalBoxFuture<'_, Option<Value>>;
+    fn metrics(&self, instance: usize) -> LocalBoxFuture<'_, Option<String>>;
+    /// The headline of its web page; `None` if it serves none.
+    fn headline(&self, instance: usize) -> Option<String>;
+    /// Runs an operator's command. Returns its exit code and standard output.
+    fn command(&self, arguments: Vec<String>) -> LocalBoxFuture<'_, (i32, String)>;
+}
+
+#[derive(Debug, Clone, Copy)]
+pub enum Power {
+    On,
+    /// For this time, or for good.
+    Cut(Option<Duration>),
+    Restore,
+    /// The server loses its configuration, and starts in provisioning mode.
+    Reset,
+}
+
+/// Emulated servers with the same settings.
+pub trait Servers {
+    fn switch(&self, name: &str, power: Power);
+    fn record(&self, name: &str) -> EmulatedHistory;
+    fn call_backs(&self, name: &str) -> Vec<ReceivedCallBack>;
+    fn policy(&self, name: &str, file: &str) -> Option<String>;
+}
