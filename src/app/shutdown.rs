@@ -7,9 +7,12 @@
 //! provision them again. A cycle can end at a *safe point*, but not between the requests `configure` and
 //! `restart`, which would leave a server with a configuration that it doesn't run.
 
+use std::convert::Infallible;
 use std::time::Duration;
 
-use quartermaster_actors::fleet::FleetSnapshot;
+use quartermaster_actors::fleet::{FleetSnapshot, HostQuery};
+use quartermaster_actors::internal::has_successor;
+use quartermaster_actors::model::{HostState, Step};
 use quartermaster_runtime::cli::out::{same_file, say};
 use quartermaster_runtime::exit::Exit;
 use quartermaster_runtime::notify;
@@ -17,16 +20,18 @@ use quartermaster_runtime::signals::Signals;
 use quartermaster_runtime::supervise::OverseerHandle;
 use quartermaster_runtime::telemetry::LogTarget;
 
+use super::STOP_WITHIN;
 use super::build::AppParts;
 use crate::operate::Operator;
 
-/// After a signal, running cycles have this long to finish; then they end at their next safe point.
+/// Running cycles have this long to finish before a signal ends them at their next safe point, and before a
+/// leader leaves them to its successor.
 const FINISH_WITHIN: Duration = Duration::from_secs(10);
 /// Time to write the servers' changed records, which have their state, to the bucket that instances share.
 const SHARE_WITHIN: Duration = Duration::from_secs(2);
 /// Time between two log lines about an operator's drain.
 const DRAIN_LOG_EVERY: Duration = Duration::from_secs(30);
-/// Time between two checks whether the servers that were called back have returned.
+/// Time between two checks of what a drain waits for.
 const POLL_EVERY: Duration = Duration::from_millis(100);
 
 /// Logs why the process ends. If the log doesn't go to standard error, the message is also printed there, for
@@ -78,6 +83,7 @@ impl Shutdown<'_> {
             signal = signals.next() => self.stop(signal, signals).await,
             () = self.operator.drain.cancelled() => self.drain(signals).await,
             failed = self.failed() => failed,
+            never = self.pass_on_leadership() => match never {},
         };
 
         notify::stopping();
@@ -87,6 +93,31 @@ impl Shutdown<'_> {
             drop(tokio::time::timeout(SHARE_WITHIN, self.parts.rollout.write_records()).await);
         }
         mode
+    }
+
+    /// A leader that takes no new servers holds up its whole cluster, so it doesn't wait long for its last
+    /// cycles if another instance can repeat them.
+    async fn pass_on_leadership(&self) -> Infallible {
+        let AppParts { cluster, control, .. } = self.parts;
+        if let Some(election) = &cluster.election {
+            drop(control.subscribe().wait_for(|state| state.draining).await);
+            tokio::time::sleep(FINISH_WITHIN).await;
+            while !has_successor(election) || self.runs_provider_steps().await {
+                tokio::time::sleep(POLL_EVERY).await;
+            }
+            cluster.leave(STOP_WITHIN).await;
+        }
+        std::future::pending().await
+    }
+
+    /// No other instance could finish or undo these, because only our journal has them.
+    async fn runs_provider_steps(&self) -> bool {
+        let query =
+            HostQuery { state: Some(HostState::Provisioning), most: usize::MAX, ..HostQuery::default() };
+        let Ok(page) = self.parts.fleet.hosts(query).await else { return true };
+
+        let of_providers = [Step::Before, Step::After, Step::Undo].map(|step| Some(step.name()));
+        page.next.is_some() || page.hosts.iter().any(|host| of_providers.contains(&host.step.as_deref()))
     }
 
     /// Completes when the supervisor has ended.

@@ -101,6 +101,7 @@ pub struct ChangeEffect {
     pub reprovision: Option<CallPlan>,
     pub forgotten: Option<usize>,
     pub would_forget: Option<ForgetPreview>,
+    pub left_out: Option<ForgetPreview>,
     pub removed: Option<ForgetPreview>,
     pub would_remove: Option<ForgetPreview>,
     pub invited: Option<NewInvitation>,
@@ -135,6 +136,10 @@ pub struct ChangeReport {
     /// Result of a dry run of `forget`. Missing otherwise.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub would_forget: Option<ForgetPreview>,
+    /// The hosts that match, but that `forget` leaves out because they are between `configure` and their restart.
+    /// Missing if there are none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub left_out: Option<ForgetPreview>,
     /// The hosts that `remove` has removed. Missing for other changes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub removed: Option<ForgetPreview>,
@@ -232,6 +237,7 @@ impl Operator {
             reprovision,
             forgotten,
             would_forget,
+            left_out,
             removed,
             would_remove,
             invited,
@@ -245,6 +251,7 @@ impl Operator {
             reprovision,
             forgotten,
             would_forget,
+            left_out,
             removed,
             would_remove,
             invited,

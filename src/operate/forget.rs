@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quartermaster_actors::fleet::{ForgetOutcome, HostPage, HostQuery};
+use quartermaster_actors::internal::forget_matching;
 use quartermaster_actors::model::HostState;
 use quartermaster_proto::choria::Identity;
 use serde::{Deserialize, Serialize};
@@ -99,12 +100,8 @@ pub(super) async fn forget(
     // This is also done for an unknown name. In a cluster, an instance remembers servers that it leaves to
     // another one, without listing them, and would otherwise take them over later.
     let query = HostQuery { state, cause, ..named };
-    let effect = if dry_run {
-        preview_all(&operator, query).await?.into()
-    } else {
-        let forgotten = operator.fleet.forget_all(query).await?;
-        ChangeEffect { forgotten: Some(forgotten), ..(forgotten > 0).into() }
-    };
+    let effect =
+        if dry_run { preview_all(&operator, query).await? } else { forget_all(&operator, query).await? };
 
     match name {
         Some(name) if is_unknown => Err(OperateError::UnknownHost { name }),
@@ -134,18 +131,30 @@ async fn preview_one(operator: &Operator, host: Identity) -> Result<ChangeEffect
     Ok(ForgetPreview { hosts: 1, names: [name].into() }.into())
 }
 
-async fn preview_all(operator: &Operator, mut query: HostQuery) -> Result<ForgetPreview, OperateError> {
+async fn forget_all(operator: &Operator, query: HostQuery) -> Result<ChangeEffect, OperateError> {
+    let (forgotten, committed) = forget_matching(&operator.fleet, query).await?;
+
+    let mut effect = ChangeEffect { forgotten: Some(forgotten), ..(forgotten > 0).into() };
+    for host in &committed {
+        effect.left_out.get_or_insert_default().add(host);
+    }
+    Ok(effect)
+}
+
+async fn preview_all(operator: &Operator, mut query: HostQuery) -> Result<ChangeEffect, OperateError> {
     let committed = operator.fleet.committed().await?;
-    let mut preview = ForgetPreview::default();
+    let mut effect = ChangeEffect::from(ForgetPreview::default());
 
     query.most = FLEET_PAGE;
     loop {
         let HostPage { hosts, next, .. } = operator.fleet.hosts(query.clone()).await?;
-        for host in hosts.iter().filter(|host| !committed.contains(&host.identity)) {
-            preview.add(&host.identity);
+        for host in hosts {
+            let is_committed = committed.contains(&host.identity);
+            let list = if is_committed { &mut effect.left_out } else { &mut effect.would_forget };
+            list.get_or_insert_default().add(&host.identity);
         }
 
-        let Some(next) = next else { return Ok(preview) };
+        let Some(next) = next else { return Ok(effect) };
         query.after = Some(next.to_string());
     }
 }

@@ -232,6 +232,9 @@ fn joined_change(mut report: ChangeReport, other: ChangeReport) -> ChangeReport 
     for (selected, more) in selections.into_iter().flatten() {
         selected.join(more);
     }
+    if let Some(more) = other.left_out {
+        report.left_out.get_or_insert_default().join(more);
+    }
 
     // Instances that share their records forget the same servers.
     report.forgotten = report.forgotten.max(other.forgotten);

@@ -18,7 +18,7 @@ use quartermaster_kit::text::escape_bounded;
 use tokio::time::Instant;
 
 use super::plan::{BucketRequest, ElectionPlan, PlanInput, PlanOutput, PlanWait};
-use super::{ElectionShared, ElectionSnapshot, ElectionState, ElectorSettings, KnownLeader};
+use super::{ATTEMPT_WITHIN, ElectionShared, ElectionSnapshot, ElectionState, ElectorSettings, KnownLeader};
 use crate::link::{CasKey, ReceivedMessage, listen, retry_wait};
 
 /// Delay between the second successful write and acting as the leader.
@@ -33,7 +33,7 @@ const MAX_SPLAY: Duration = Duration::from_secs(5);
 const LAST_BACKOFF_ENTRY: usize = 10;
 
 /// A candidate makes at least two attempts in this time.
-const HEARD_WITHIN: Duration = Duration::from_secs(15);
+const HEARD_WITHIN: Duration = ATTEMPT_WITHIN.saturating_mul(2);
 
 /// Timeout for telling the other instances that they may take over.
 const OFFER_WITHIN: Duration = Duration::from_secs(1);
@@ -137,10 +137,12 @@ impl<'a> Elector<'a> {
     /// false if that fails. The key is not deleted: for instances of the Choria Provisioner, it expires as
     /// usual.
     async fn resign(&mut self) -> bool {
-        let ElectorSettings { key, value, link, control, recorder, .. } = &self.shared.settings;
+        let ElectorSettings { key, value, link, control, until, recorder, .. } = &self.shared.settings;
         let was_leader = self.plan.leads();
         let Some(seq) = self.plan.resign() else { return true };
 
+        // The successor starts at once, so our remaining cycles must send nothing more.
+        until.extend(Instant::now());
         control.lead(false);
         self.publish();
         if was_leader {
@@ -161,6 +163,7 @@ impl<'a> Elector<'a> {
         let name = escape_bounded(&String::from_utf8_lossy(&message.payload), MAX_NAME);
         let is_other_instance = !name.is_empty() && message.payload != value.as_bytes();
         if is_other_instance {
+            self.shared.other_heard.send_replace(Some(Instant::now()));
             // If it isn't heard again by then, operators see it listed as missing.
             self.shared.attendance.expect_by(&name, Instant::now() + self.plan.ttl().max(HEARD_WITHIN));
         }

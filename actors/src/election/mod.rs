@@ -26,6 +26,9 @@ use crate::model::Attendance;
 /// The longest value that the election bucket of a Choria broker accepts, in bytes.
 const MAX_VALUE: usize = 1024;
 
+/// The longest time between two attempts of a candidate.
+const ATTEMPT_WITHIN: Duration = Duration::from_millis(7500);
+
 /// The settings of the leader election.
 #[derive(Clone)]
 pub struct ElectorSettings {
@@ -73,6 +76,8 @@ struct ElectionShared {
     snapshot: watch::Sender<ElectionSnapshot>,
     /// By when each other instance has to be heard again, or else counts as missing.
     attendance: Attendance,
+    /// When another instance last wrote the key, or tried to.
+    other_heard: watch::Sender<Option<Instant>>,
     /// Tells the task to hand over. Has a receiver only while the task runs.
     leaving: watch::Sender<bool>,
     /// The task's answer: whether the other instances were notified.
@@ -90,6 +95,7 @@ impl ElectionHandle {
             settings,
             snapshot: watch::Sender::default(),
             attendance: Attendance::default(),
+            other_heard: watch::Sender::new(None),
             leaving: watch::Sender::new(false),
             handed_over: watch::Sender::new(None),
         }))
@@ -113,6 +119,10 @@ impl ElectionHandle {
         let mut handed_over = self.0.handed_over.subscribe();
         let answer = tokio::time::timeout(limit, handed_over.wait_for(Option::is_some)).await;
         matches!(answer, Ok(Ok(notified)) if *notified == Some(true))
+    }
+
+    pub(crate) fn has_successor(&self) -> bool {
+        self.0.other_heard.borrow().is_some_and(|at| at.elapsed() < ATTEMPT_WITHIN)
     }
 
     /// The instances that have taken part within the last day, and no longer do.

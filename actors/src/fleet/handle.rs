@@ -145,7 +145,16 @@ impl FleetHandle {
 
     /// Forgets the servers that match, except those between `configure` and the restart. Returns their
     /// number.
-    pub async fn forget_all(&self, mut query: HostQuery) -> Result<usize, AskError> {
+    pub async fn forget_all(&self, query: HostQuery) -> Result<usize, AskError> {
+        let (forgotten, _) = self.forget_matching(query).await?;
+        Ok(forgotten)
+    }
+
+    /// Like [`Self::forget_all`]. Also returns the servers that it has left out.
+    pub(crate) async fn forget_matching(
+        &self,
+        mut query: HostQuery,
+    ) -> Result<(usize, Vec<Identity>), AskError> {
         // In a cluster, we also remember waiting servers that another instance lists, and would take them
         // over once that has forgotten them. Only it knows their state and cause, so the name decides here.
         // Serving and absent servers don't wait, so a query for them selects none of these.
@@ -156,25 +165,27 @@ impl FleetHandle {
         }
 
         let mut forgotten = 0;
+        let mut left_out = Vec::new();
         query.most = RETRY_BATCH;
         loop {
             let asked = query.clone();
             let forget = move |keeper: &mut FleetKeeper, ctx: &mut Context<FleetKeeper>| {
                 let HostPage { hosts, next, .. } = keeper.hosts(&asked);
-                let mut count = 0_usize;
-                for host in &hosts {
-                    let outcome = keeper.forget(&host.identity, ctx);
-                    if outcome == ForgetOutcome::Forgotten {
-                        count += 1;
-                    }
-                }
-                (count, next)
+                let outcomes =
+                    hosts.into_iter().map(|host| (keeper.forget(&host.identity, ctx), host.identity));
+                (outcomes.collect::<Vec<_>>(), next)
             };
 
-            let (count, next) = self.call(forget).await?;
-            forgotten += count;
+            let (outcomes, next) = self.call(forget).await?;
+            for (outcome, host) in outcomes {
+                match outcome {
+                    ForgetOutcome::Forgotten => forgotten += 1,
+                    ForgetOutcome::Committed => left_out.push(host),
+                    ForgetOutcome::Unknown => {}
+                }
+            }
 
-            let Some(next) = next else { return Ok(forgotten) };
+            let Some(next) = next else { return Ok((forgotten, left_out)) };
             query.after = Some(next.to_string());
         }
     }

@@ -14,7 +14,8 @@ use rustix::fs::{Access, access};
 use time::OffsetDateTime;
 use time::macros::format_description;
 
-use super::journal::RowChange;
+use super::attempts::HistoryLimits;
+use super::journal::{Journal, RowChange};
 use super::secrets::{KEY_BYTES, Seal};
 use super::store::{FORMAT, JournalFile, StoreError};
 use super::{inspect, migrate};
@@ -215,18 +216,18 @@ impl StateFolder {
 
     /// The last file that was set aside, if no new one could be written since. It is out of date, but still
     /// says when the credentials of servers expire and whether the instance was paused.
-    pub(super) fn outdated(&self) -> Option<JournalFile> {
+    pub(super) fn outdated(&self, limits: HistoryLimits) -> Option<Journal> {
         let last = self.files_aside().ok()?.pop()?;
         if self.path.join(FILE).exists() {
             return None;
         }
 
-        if let Some(old) = inspect::format(&last).ok()?
-            && old < FORMAT
-        {
-            migrate::convert_file(&last, old).ok()?;
+        match inspect::format(&last).ok()?? {
+            FORMAT => {}
+            old @ ..FORMAT => migrate::convert_file(&last, old).ok()?,
+            _ => return None,
         }
-        JournalFile::open(&last).ok()
+        inspect::contents(&last, limits).ok()
     }
 }
 
@@ -268,7 +269,7 @@ fn private() -> OpenOptions {
 }
 
 /// True if the disk is full or a quota or size limit is reached.
-fn is_full(error: &io::Error) -> bool {
+pub(super) fn is_full(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded | io::ErrorKind::FileTooLarge

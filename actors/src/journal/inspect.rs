@@ -1,4 +1,4 @@
-//! Reads the format of a journal without changing the file. Opening a database writes to it, and one that was
+//! Reads a journal without changing the file. Opening a database writes to it, and one that was
 //! not closed can't be opened read-only, so these writes are kept in memory.
 //!
 //! The *journal* is the database with an instance's state, and its *format* is a version number in it. The
@@ -12,14 +12,24 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use redb::StorageBackend;
 
-use super::store::{StoreError, format_of, open_database};
+use super::attempts::HistoryLimits;
+use super::journal::Journal;
+use super::store::{JournalFile, StoreError, format_of, open_database};
 
 /// The format of the journal at `path`; `None` if it is empty.
 pub(super) fn format(path: &Path) -> Result<Option<u64>, StoreError> {
-    let file = File::open(path).map_err(StoreError::Io)?;
-    let len = file.metadata().map_err(StoreError::Io)?.len();
-    let overlay = Overlay { file, changes: Mutex::new(Changes { len, of_file: len, writes: Vec::new() }) };
+    let overlay = Overlay::of(path).map_err(StoreError::Io)?;
     open_database(|builder| format_of(&builder.create_with_backend(overlay)?))
+}
+
+/// The state in a journal of today's format. This works on a full disk too.
+pub(super) fn contents(path: &Path, limits: HistoryLimits) -> Result<Journal, StoreError> {
+    let overlay = Overlay::of(path).map_err(StoreError::Io)?;
+    let database = open_database(|builder| Ok(builder.create_with_backend(overlay)?))?;
+
+    let mut journal = Journal::new(limits);
+    JournalFile { database }.read(&mut journal)?;
+    Ok(journal)
 }
 
 /// A file that is only read, as it would be after the changes.
@@ -39,6 +49,12 @@ struct Changes {
 }
 
 impl Overlay {
+    fn of(path: &Path) -> io::Result<Self> {
+        let file = File::open(path)?;
+        let len = file.metadata()?.len();
+        Ok(Self { file, changes: Mutex::new(Changes { len, of_file: len, writes: Vec::new() }) })
+    }
+
     fn changes(&self) -> MutexGuard<'_, Changes> {
         self.changes.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -22,8 +22,11 @@ const MAILBOX: usize = 4;
 const GATHER: Duration = Duration::from_millis(2);
 /// Commit interval for entries that no caller is waiting for.
 const FLUSH_EVERY: Duration = Duration::from_millis(250);
-/// How often to try to create a new file after a disk error.
-const RENEW_EVERY: Duration = Duration::from_secs(30);
+/// After a disk error, each commit tries a new file. A large state can take long to fail, so the next attempt
+/// waits for this multiple of that time.
+const REST_FACTOR: u32 = 10;
+/// How often failed attempts are logged and counted. It is also the longest wait between two.
+const REPORT_EVERY: Duration = Duration::from_secs(30);
 
 pub struct JournalKeeper {
     journal: JournalHandle,
@@ -33,6 +36,8 @@ pub struct JournalKeeper {
     generation: u64,
     /// A commit is scheduled, and further entries are collected until then.
     gathering: bool,
+    next_attempt: Instant,
+    next_report: Instant,
     _notice: ExitNotice,
 }
 
@@ -51,6 +56,8 @@ impl JournalHandle {
                 file: None,
                 generation: 0,
                 gathering: false,
+                next_attempt: Instant::now(),
+                next_report: Instant::now(),
                 _notice: notice,
             }
         })
@@ -78,6 +85,7 @@ impl JournalKeeper {
             if state.generation != self.generation {
                 return;
             }
+            state.has_failed = !durable;
             std::mem::take(&mut state.batch_waiters)
         };
 
@@ -87,10 +95,10 @@ impl JournalKeeper {
         }
     }
 
-    /// Writes all queued entries, if there is an open file.
+    /// Writes all queued entries, or the whole state if there is no open file.
     fn commit(&mut self) {
         self.gathering = false;
-        let Some(file) = &self.file else { return };
+        let Some(file) = &self.file else { return self.renew() };
 
         let writes = self.begin_batch().map(|mut state| {
             let writes = std::mem::take(&mut state.queue);
@@ -139,20 +147,23 @@ impl JournalKeeper {
             return;
         }
 
+        self.report(error);
+        if let Some(folder) = &self.journal.folder {
+            log_unwritable(error, &folder.set_aside((self.wall_ms)()));
+        }
+    }
+
+    fn report(&mut self, error: &StoreError) {
         self.recorder.journal_failed(&chain(error));
-        let Some(folder) = &self.journal.folder else { return };
-        let kept = folder.set_aside((self.wall_ms)());
-        tracing::error!(
-            "the journal in `state_dir` cannot be written: {}; {kept}; provisioning continues with the \
-             state in memory until a new file can be written",
-            chain(error)
-        );
+        self.next_report = Instant::now() + REPORT_EVERY;
     }
 
     /// Writes the whole state to a new file, after a disk error, or if an earlier instance of this actor
     /// ended before it had written its batch.
     fn renew(&mut self) {
-        if self.file.is_some() {
+        let began = Instant::now();
+        if began < self.next_attempt {
+            self.give_up_disk();
             return;
         }
         let Some(folder) = &self.journal.folder else { return };
@@ -173,12 +184,22 @@ impl JournalKeeper {
             }
             Err(error) => {
                 let is_current = self.give_up_disk();
-                if is_current {
-                    self.recorder.journal_failed(&chain(&error));
+                if is_current && began >= self.next_report {
+                    self.report(&error);
                 }
+                self.next_attempt = Instant::now() + (began.elapsed() * REST_FACTOR).min(REPORT_EVERY);
             }
         }
     }
+}
+
+/// `kept` says what has become of the old file.
+pub(super) fn log_unwritable(error: &StoreError, kept: &str) {
+    tracing::error!(
+        "the journal in `state_dir` cannot be written: {}; {kept}; provisioning continues with the \
+         state in memory until a new file can be written",
+        chain(error)
+    );
 }
 
 impl Actor for JournalKeeper {
@@ -205,18 +226,14 @@ impl Actor for JournalKeeper {
             return;
         }
 
-        if self.file.is_some() {
-            self.commit();
-        } else {
-            self.renew();
-        }
+        self.commit();
         ctx.run_interval(FLUSH_EVERY, |me, _| me.commit());
-        ctx.run_interval(RENEW_EVERY, |me, _| me.renew());
     }
 
     fn stopped(&mut self, _: &mut Self::Context) {
         // After a panic, the next instance writes the whole state.
         if !std::thread::panicking() {
+            self.next_attempt = Instant::now();
             self.commit();
         }
     }

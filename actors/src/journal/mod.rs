@@ -49,8 +49,8 @@ use quartermaster_runtime::text::chain;
 use tokio::sync::{oneshot, watch};
 use zeroize::Zeroizing;
 
-use self::folder::{FILE, StateFolder, journal_format};
-use self::keeper::WritesDue;
+use self::folder::{FILE, StateFolder, is_full, journal_format};
+use self::keeper::{WritesDue, log_unwritable};
 use self::secrets::{decode_ledger, encode_record};
 use self::store::{FORMAT, JournalFile};
 use self::unreadable::held_server;
@@ -102,6 +102,8 @@ struct JournalState {
     generation: u64,
     /// Whether to write changes to disk. False without a state folder, and after a disk error.
     durable: bool,
+    /// The last write has failed. This stays while a new file is being tried.
+    has_failed: bool,
     /// The file opened at the start, for the first instance of the actor.
     file: Option<JournalFile>,
 }
@@ -142,26 +144,16 @@ impl JournalHandle {
             );
         }
 
-        // After a disk error, the last run may have renamed the file without creating a new one. This must be
-        // checked before `read`, which creates the missing file.
-        let outdated = folder.outdated();
-        let mut journal = Journal::new(limits);
-        let file = match read(&folder, &mut journal) {
-            Ok(file) => Some(file),
+        let (mut journal, file) = match read(&folder, limits, now_ms) {
+            Ok(found) => found,
             // `journal_format` could not tell the format above. The file is not damaged, so it must not be
             // set aside.
             Err(found @ StoreError::Format(format)) if format > FORMAT => {
                 return Err(StateDirError::Newer { path: path.join(FILE), found });
             }
             Err(source @ StoreError::Format(_)) => return Err(not_converted(source)),
-            Err(error) => {
-                journal = Journal::new(limits);
-                start_over(&folder, &error, now_ms)
-            }
+            Err(error) => (Journal::new(limits), start_over(&folder, &error, now_ms)),
         };
-        if let Some(outdated) = outdated {
-            salvage(&outdated, &mut journal, limits);
-        }
 
         // A host is in doubt if a row that can't be read may say that it uses the results of its provider
         // steps. It is not continued, but marked as failed until an operator decides.
@@ -179,7 +171,8 @@ impl JournalHandle {
         let durable = file.is_some();
         let writes = journal.take_writes();
         let queue = if durable { writes } else { Vec::new() };
-        let state = JournalState { journal, queue, durable, file, ..JournalState::default() };
+        let state =
+            JournalState { journal, queue, durable, has_failed: !durable, file, ..JournalState::default() };
 
         Self {
             state: Arc::new(Mutex::new(state)),
@@ -207,7 +200,7 @@ impl JournalHandle {
 
     /// True while entries are saved to disk.
     pub fn is_durable(&self) -> bool {
-        self.lock().durable
+        !self.lock().has_failed
     }
 
     /// Returns a receiver that tells whether there is room for the entries of new cycles.
@@ -340,16 +333,11 @@ impl JournalHandle {
     }
 
     /// Writes everything that is queued at once. The receiver gets whether it is on disk. Returns `None` if
-    /// nothing is written to disk.
+    /// there is no state folder.
     fn flush(&self) -> Option<oneshot::Receiver<bool>> {
+        self.folder.as_ref()?;
         let (waiter, written) = oneshot::channel();
-        {
-            let mut state = self.lock();
-            if !state.durable {
-                return None;
-            }
-            state.waiters.push(waiter);
-        }
+        self.lock().waiters.push(waiter);
 
         // This can fail: an actor that is down writes the queue when it starts, and a full mailbox already
         // contains a wake-up.
@@ -369,27 +357,46 @@ impl JournalHandle {
     }
 }
 
-fn read(folder: &StateFolder, journal: &mut Journal) -> Result<JournalFile, StoreError> {
-    let file = folder.open()?;
-    file.read(journal)?;
-    Ok(file)
+/// Returns the saved state, and its file unless the disk is full.
+fn read(
+    folder: &StateFolder,
+    limits: HistoryLimits,
+    now_ms: i64,
+) -> Result<(Journal, Option<JournalFile>), StoreError> {
+    // After a disk error, the last run may have renamed the file without creating a new one.
+    if let Some(outdated) = folder.outdated(limits) {
+        let journal = salvage(outdated, limits);
+        let file = folder.renew(&journal.all()).ok();
+        return Ok((journal, file));
+    }
+
+    let file = match folder.open() {
+        Err(StoreError::Io(error)) if is_full(&error) => {
+            let Ok(journal) = inspect::contents(&folder.path.join(FILE), limits) else {
+                return Err(StoreError::Io(error));
+            };
+            log_unwritable(&StoreError::Io(error), &folder.set_aside(now_ms));
+            return Ok((journal, None));
+        }
+        opened => opened?,
+    };
+
+    let mut journal = Journal::new(limits);
+    file.read(&mut journal)?;
+    Ok((journal, Some(file)))
 }
 
 /// Takes the values and the pause from a file that was set aside. Its cycles and provider steps may have
 /// ended since, but expiry dates and a pause are better than none.
-fn salvage(outdated: &JournalFile, journal: &mut Journal, limits: HistoryLimits) {
-    let mut old = Journal::new(limits);
-    if outdated.read(&mut old).is_err() {
-        return;
-    }
-
+fn salvage(outdated: Journal, limits: HistoryLimits) -> Journal {
     tracing::warn!(
         "the journal could not be written before the last stop; expiry dates and a pause are taken from its last file"
     );
-    for (key, text) in old.values {
-        journal.share_value(key, Some(text));
-    }
-    journal.pause(old.paused);
+
+    let mut journal = Journal::new(limits);
+    journal.values = outdated.values;
+    journal.paused = outdated.paused;
+    journal
 }
 
 /// Renames the file and creates a new one. Returns `None` if that fails too; it is then retried later.

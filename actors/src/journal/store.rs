@@ -45,7 +45,7 @@ pub(super) const UNREADABLE: TableDefinition<'_, (&str, &str), &str> = TableDefi
 
 #[derive(Debug)]
 pub(super) struct JournalFile {
-    database: Database,
+    pub(super) database: Database,
 }
 
 /// Calls `open` with a builder that checks the integrity of the whole file.

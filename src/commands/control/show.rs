@@ -97,10 +97,8 @@ pub fn text(verb: &str, replies: &InstanceReplies) -> String {
         "config" => each(replies, |ConfigReply { instance, config }: &ConfigReply| {
             format!("{instance}:\n{config:#}\n")
         }),
-        // Only the replies to a dry run have these lists.
-        "forget" if let Some(preview) = selection(replies, "would forget", |report| report.would_forget) => {
-            preview
-        }
+        "forget" => forgotten(replies),
+        // Only the replies to a dry run have this list.
         "remove" if let Some(preview) = selection(replies, "would remove", |report| report.would_remove) => {
             preview
         }
@@ -147,6 +145,19 @@ fn left_out(body: &Value) -> Option<String> {
         (shown, Some(next)) => {
             Some(format!("{shown} of {} servers; more with --after {next} or --most 0", page.total))
         }
+    }
+}
+
+/// What `forget` has done or would do, and whom it leaves out.
+fn forgotten(replies: &InstanceReplies) -> String {
+    let preview = selection(replies, "would forget", |report| report.would_forget);
+    let done = preview.unwrap_or_else(|| each(replies, change));
+
+    match selection(replies, "left out", |report| report.left_out) {
+        Some(names) => format!(
+            "{done}{names}a server cannot be forgotten while it is being configured; try again later\n"
+        ),
+        None => done,
     }
 }
 

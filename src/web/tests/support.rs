@@ -125,6 +125,7 @@ impl FakeDesk {
             invited: None,
             forgotten: None,
             would_forget: None,
+            left_out: None,
             removed: None,
             would_remove: None,
             warning: None,

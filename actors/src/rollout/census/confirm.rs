@@ -223,7 +223,7 @@ impl CensusTaker {
         // `silent` lists the servers that didn't answer when all were last asked. An event may be forged, so
         // the server stays on that list. But renewal ends its wait (`resting`), and tries to call it again.
         let recorded = state.records.recorded_name(host).clone();
-        if state.census.silent.contains_key(&recorded) {
+        if state.census.silent.contains(&recorded) {
             let was_resting = state.renewal.resting.remove(&recorded).is_some();
             if was_resting {
                 state.records.plan_again(&recorded);

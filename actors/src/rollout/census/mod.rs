@@ -29,6 +29,7 @@ use tokio::time::{Instant, sleep, timeout};
 use self::shared::CensusReport;
 use crate::discovery::SeenHost;
 use crate::rollout::records::record::{RecordEvent, RecordPhase, ServerCredential, ServerRecord};
+use crate::rollout::records::silence::SilentServers;
 use crate::rollout::records::{Records, RolloutState};
 use crate::rollout::renewal::schedule::DAY;
 use crate::rollout::servers::{PingResult, RunningServers};
@@ -47,8 +48,8 @@ const BUCKET_POLL: Duration = Duration::from_millis(200);
 
 #[derive(Default)]
 pub struct CensusState {
-    /// Servers that have not answered the latest censuses, and since when, in Unix milliseconds.
-    pub silent: HashMap<Identity, i64>,
+    /// Servers that have not answered the latest censuses.
+    pub silent: SilentServers,
     /// The names that several machines have answered to in the last census.
     pub cloned: BTreeSet<Identity>,
     /// The names under which a machine has answered in the last census although it was removed or replaced.
@@ -112,6 +113,7 @@ impl CensusTaker {
         let _ = timeout(RETRY_EVERY, connected).await;
 
         let mut is_new_connection = true;
+        let mut connected_at = self.records.now_ms();
         let mut report = None;
         let mut reconnected = servers.reconnected();
         loop {
@@ -131,9 +133,10 @@ impl CensusTaker {
             let wait = if has_failed {
                 RETRY_EVERY
             } else if is_new_connection {
+                connected_at = self.records.now_ms();
                 RECONNECT_TIME
             } else {
-                self.records.census_interval()
+                self.time_until_census(connected_at)
             };
 
             is_new_connection = false;
@@ -149,6 +152,20 @@ impl CensusTaker {
                 () = due => None,
                 report = self.next_report(), if !has_failed => report,
             };
+        }
+    }
+
+    /// A whole interval, unless servers were silent before the connection was made at `connected_at`. Then the
+    /// next census comes when their time is over.
+    fn time_until_census(&self, connected_at: i64) -> Duration {
+        let interval = self.records.census_interval();
+        let census = &self.records.lock().census;
+
+        let earlier = census.silent.all().values().filter(|since| **since < connected_at);
+        let ends = earlier.map(|since| since.saturating_add(millis(interval)));
+        match ends.filter(|end| *end > census.began).min() {
+            Some(end) => Duration::from_millis(end.abs_diff(census.began)).max(RECONNECT_TIME),
+            None => interval,
         }
     }
 
@@ -180,7 +197,7 @@ impl CensusTaker {
             let state = &mut *self.records.lock();
             match result {
                 PingResult::Answered { .. } => self.found_running(state, &host, None, began),
-                PingResult::Silent if state.census.silent.contains_key(&host) => {
+                PingResult::Silent if state.census.silent.contains(&host) => {
                     self.found_absent(state, &host);
                 }
                 PingResult::Silent | PingResult::Unknown => {}
@@ -242,7 +259,7 @@ impl CensusTaker {
         credential: Option<ServerCredential>,
         asked: i64,
     ) {
-        let was_silent = state.census.silent.remove(host).is_some();
+        let was_silent = state.census.silent.remove(host);
         if was_silent {
             // The renewal of credentials has passed it over while it was silent, so it is scheduled again.
             state.renewal.resting.remove(host);
@@ -291,6 +308,13 @@ impl CensusTaker {
         let mut missing = Vec::new();
         let mut gone = Vec::new();
 
+        // What the journal has kept may be older than a change that another instance has made.
+        let records = &state.records;
+        state
+            .census
+            .silent
+            .retain(|host, since| records.get(host).is_some_and(|record| record.since <= since));
+
         for (host, record) in state.records.all() {
             let has_changed_meanwhile = record.since >= began;
             if running.contains(host) || has_changed_meanwhile {
@@ -299,7 +323,7 @@ impl CensusTaker {
 
             match record.phase() {
                 RecordPhase::Serving | RecordPhase::Unverified => {
-                    let since = *state.census.silent.entry(host.clone()).or_insert(began);
+                    let since = state.census.silent.note(host, began);
                     if began - since >= millis(self.records.census_interval()) {
                         missing.push(MissingServer {
                             host: host.clone(),
@@ -327,7 +351,7 @@ impl CensusTaker {
     fn found_absent(&self, state: &mut RolloutState, host: &Identity) {
         let record = state.records.get(host);
         let expires = record.and_then(|record| record.credential.expires);
-        let has_expired_first = match (expires, state.census.silent.get(host)) {
+        let has_expired_first = match (expires, state.census.silent.since(host)) {
             (Some(expires), Some(silent_since)) => expires <= silent_since / 1000,
             _ => false,
         };

@@ -68,7 +68,7 @@ impl CensusTaker {
 
     fn report(&self, began: i64) -> CensusReport {
         let state = self.records.lock();
-        let silent: BTreeSet<_> = state.census.silent.keys().cloned().collect();
+        let silent: BTreeSet<_> = state.census.silent.all().keys().cloned().collect();
         let unrecorded = state
             .records
             .all()

@@ -203,7 +203,7 @@ impl Outlook {
             return;
         }
 
-        if state.census.silent.contains_key(host) {
+        if state.census.silent.contains(host) {
             summary.silent += 1;
         }
         if self.records.admissions().is_some() && !self.records.is_bound(host) {

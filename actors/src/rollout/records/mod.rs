@@ -17,6 +17,7 @@ mod lookup;
 pub(super) mod record;
 pub(super) mod rescue;
 pub(super) mod results;
+pub(super) mod silence;
 pub(super) mod store;
 pub(super) mod table;
 mod turns;
@@ -195,7 +196,9 @@ impl Records {
         // missed a census (`silent`), that its renewal is put off (`resting`), or that an unverified machine
         // has answered under its name in provisioning mode (`doubted`).
         let phase_and_start = |record: &ServerRecord| (record.phase, record.since);
-        let has_new_phase = old.as_ref().map(phase_and_start) != state.records.get(host).map(phase_and_start);
+        let has_new_phase = old
+            .as_ref()
+            .is_some_and(|old| Some(phase_and_start(old)) != state.records.get(host).map(phase_and_start));
         if has_new_phase {
             state.census.silent.remove(host);
         }

@@ -11,6 +11,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::record::{RecordEvent, RecordPhase, ServerRecord};
+use super::silence::{SILENT, SilentServers};
 use super::{Records, RolloutState};
 use crate::journal::{LastCommand, SavedState};
 use crate::model::PausedBy;
@@ -71,6 +72,7 @@ impl Records {
         state.orders = journal.values(ORDERS).pop().map(|(_, orders)| orders).unwrap_or_default();
         state.staging.inherited_pause =
             journal.values::<OldStages>(OLD_STAGES).pop().and_then(|(_, stages)| stages.paused);
+        state.census.silent = SilentServers::restored(self.by_host(SILENT).collect(), journal.clone());
 
         let mut snapshots: HashMap<_, SealedSnapshot> = self.by_host(SNAPSHOT).collect();
         // The journal keeps its values in memory too. Putting the same text again writes nothing, but makes

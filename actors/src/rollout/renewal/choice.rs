@@ -126,7 +126,7 @@ impl RolloutState {
 
     /// Whether the server did not answer when it was last asked.
     pub fn is_silent(&self, host: &Identity) -> bool {
-        self.census.silent.contains_key(host)
+        self.census.silent.contains(host)
             || matches!(self.records.phase(host), Some(RecordPhase::Absent | RecordPhase::Lost))
     }
 

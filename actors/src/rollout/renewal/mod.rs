@@ -203,7 +203,7 @@ impl Renewal {
         servers: &Arc<dyn RunningServers>,
         hosts: Vec<Identity>,
     ) -> VecDeque<Identity> {
-        let count_silent = || self.records.lock().census.silent.len();
+        let count_silent = || self.records.lock().census.silent.all().len();
         let silent_before = count_silent();
         let checks = join_all(hosts.into_iter().map(|host| self.check_candidate(servers, host))).await;
 
@@ -275,7 +275,7 @@ impl Renewal {
         }
         self.records.call_failed(state, host, RenewalResult::Unreachable, "it does not answer");
 
-        let since = *state.census.silent.entry(host.clone()).or_insert(now);
+        let since = state.census.silent.note(host, now);
         let silence = Duration::from_millis(now.abs_diff(since));
         state.renewal.resting.insert(host.clone(), Instant::now() + (silence / 4).clamp(MIN_REST, MAX_REST));
     }

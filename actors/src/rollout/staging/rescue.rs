@@ -72,7 +72,7 @@ impl Staging {
 
         let state = &mut *self.records.lock();
         let record = state.records.get(host)?;
-        let cause = record.rescue_cause(state.census.silent.contains_key(host), self.records.now_ms())?;
+        let cause = record.rescue_cause(state.census.silent.contains(host), self.records.now_ms())?;
 
         if cause == RescueCause::Configuration && record.failure_kind != Some(RecordFailureKind::Rescued) {
             self.report_rescue(host, cause);

@@ -1,0 +1,63 @@
+//! The servers that have stopped answering, and since when. The journal keeps that, so that a restart of the
+//! instance doesn't start their time anew.
+
+use std::collections::HashMap;
+
+use quartermaster_proto::choria::Identity;
+
+use crate::journal::JournalHandle;
+
+/// The key in the journal. A server's name follows.
+pub const SILENT: &str = "silent.";
+
+/// Times are Unix milliseconds.
+#[derive(Default)]
+pub struct SilentServers {
+    since: HashMap<Identity, i64>,
+    /// `None` until it has been read.
+    journal: Option<JournalHandle>,
+}
+
+impl SilentServers {
+    pub const fn restored(since: HashMap<Identity, i64>, journal: JournalHandle) -> Self {
+        Self { since, journal: Some(journal) }
+    }
+
+    pub const fn all(&self) -> &HashMap<Identity, i64> {
+        &self.since
+    }
+
+    pub fn contains(&self, host: &Identity) -> bool {
+        self.since.contains_key(host)
+    }
+
+    pub fn since(&self, host: &Identity) -> Option<i64> {
+        self.since.get(host).copied()
+    }
+
+    /// Notes that a server has not answered at this time. Returns since when it hasn't.
+    pub fn note(&mut self, host: &Identity, at: i64) -> i64 {
+        *self.since.entry(host.clone()).or_insert_with(|| {
+            if let Some(journal) = &self.journal {
+                journal.put(format!("{SILENT}{host}"), &at);
+            }
+            at
+        })
+    }
+
+    /// Returns whether it was silent.
+    pub fn remove(&mut self, host: &Identity) -> bool {
+        let was_silent = self.since.remove(host).is_some();
+        if was_silent && let Some(journal) = &self.journal {
+            journal.delete(&format!("{SILENT}{host}"));
+        }
+        was_silent
+    }
+
+    pub fn retain(&mut self, holds: impl Fn(&Identity, i64) -> bool) {
+        let ended = self.since.iter().filter(|(host, since)| !holds(host, **since));
+        for host in ended.map(|(host, _)| host.clone()).collect::<Vec<_>>() {
+            self.remove(&host);
+        }
+    }
+}
