@@ -4,4 +4,5 @@
 mod model;
 mod month;
 mod runs;
+mod scenarios;
 mod stage;

@@ -6,20 +6,20 @@ use serde_json::{Value, json};
 use super::single::{is_pending, secret_of, showing};
 use crate::cluster::shared::{share, site};
 use crate::cluster::site::{Member, members};
-use crate::control::site::{all, by, client};
+use crate::control::site::client;
 use crate::rollout::staging::{FLEET_LOGIN, FLEET_PATIENCE};
 use crate::support::eventually;
 use crate::support::site::{PATIENCE, Site};
 
 const BUCKET: &str = "QUARTERMASTER_FLEET";
 
-async fn cluster(count: usize) -> (Site, tempfile::TempDir, Vec<Member>) {
+async fn cluster() -> (Site, tempfile::TempDir, Vec<Member>) {
     let (site, dir) = site();
     std::fs::write(dir.path().join("key"), "only the instances know this").unwrap();
     let yaml = format!(
         "cluster: {{mode: shared}}\nstate_dir: OWN.state\n{FLEET_LOGIN}\nadmission: {{new: invited, key_file: key}}"
     );
-    let mut members = members(&site, &dir, count, &yaml);
+    let mut members = members(&site, &dir, 2, &yaml);
     share(&mut members).await;
     (site, dir, members)
 }
@@ -43,29 +43,8 @@ async fn becomes(site: &Site, key: &str, expected: &[u8]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn instances_count_uses_together() {
-    let (site, _dir, mut members) = cluster(3).await;
-    let secret = secret_of(&members[0].command(&["invite", "web*", "--uses", "20"]).await.out);
-    let fleet = site.servers("web", 30, showing(1, Some(&secret))).await;
-    let process = members[0].process();
-    eventually("all are judged", || (process.fleet("serving"), process.fleet("pending")) == (20, 10)).await;
-    assert_eq!(fleet.stats().configures, 20);
-
-    // The command that `hosts` prints works, whichever instance has the machine.
-    let listed = members[1].command(&["hosts", "--state", "pending"]).await.err;
-    let (_, line) = listed.lines().next().unwrap().split_once("quartermaster ").unwrap();
-    assert_eq!(members[2].command(&line.split(' ').collect::<Vec<_>>()).await.code, Some(0));
-    eventually("it serves", || fleet.stats().provisioned == 21).await;
-
-    let mut request = by("ann", "test");
-    request["name"] = json!("db*");
-    let replies = all(&client(&site).await, "quartermaster.invite", request, 3).await;
-    assert_eq!(replies.iter().filter(|reply| reply["invited"]["file"].is_string()).count(), 1, "{replies:?}");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn what_servers_do_to_the_bucket_is_undone() {
-    let (site, _dir, mut members) = cluster(2).await;
+    let (site, _dir, mut members) = cluster().await;
     let invited =
         members[0].command(&["invite", "web*", "--json"]).await.json()["answers"][0]["invited"].take();
     let secret = secret_of(invited["file"].as_str().unwrap());
@@ -114,36 +93,4 @@ async fn what_servers_do_to_the_bucket_is_undone() {
     is_pending(process, "web1", "another host key").await;
     is_pending(process, "web2", "used up").await;
     assert_eq!(impostors.stats().configures, 0);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn an_unbound_server_is_admitted_only_while_it_is_called_back() {
-    let (site, _dir, mut members) = cluster(2).await;
-    let fleet = site.servers("web", 1, |_| ()).await;
-    is_pending(members[0].process(), "web1", "no evidence").await;
-    members[0].command(&["accept", "web1.example.net", "--without-key", "--why", "old image"]).await;
-    for round in 1..=2 {
-        let process = members[0].process();
-        eventually("it serves", || {
-            fleet.stats().configures == round && super::single::host(process, "web1")["state"] == "serving"
-        })
-        .await;
-        if round == 1 {
-            // The acceptance has ended by then.
-            becomes_closed(&site).await;
-            members[0].command(&["reprovision", "web1.example.net", "--why", "test"]).await;
-        }
-    }
-    becomes_closed(&site).await;
-}
-
-async fn becomes_closed(site: &Site) {
-    let store = bucket(site).await.unwrap();
-    let state = async || {
-        let value: Value =
-            serde_json::from_slice(&store.get("admission.name.web1.example.net").await.unwrap().unwrap())
-                .unwrap();
-        (value["entry"]["open_until"].clone(), value["entry"]["is_called"].clone())
-    };
-    quartermaster_testkit::wait::eventually_equals((json!(0), json!(false)), state).await;
 }

@@ -307,7 +307,7 @@ async fn earlier_release_admits_no_removed_machine() {
     let program =
         require::success("0152f7e9", Command::new(repository().join("tools/get-release")).arg("0152f7e9"));
     let (site, _dir, mut members) = pair("");
-    members[0].start_program(&program, ":");
+    members[0].start_program(&program);
     members[1].start();
     wait_until_sharing(&mut members).await;
 

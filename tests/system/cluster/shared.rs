@@ -1,7 +1,6 @@
 //! Tests several instances that share the work: every server is provisioned by exactly one, even if instances are killed.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::time::Duration;
 
 use quartermaster_lab::emulate::Fleet;
@@ -10,7 +9,7 @@ use tempfile::TempDir;
 
 use super::site::{Member, members};
 use crate::support::site::{PATIENCE, Site};
-use crate::support::{BrokerOptions, eventually, eventually_within, sized};
+use crate::support::{BrokerOptions, eventually_within, sized};
 
 const SHARED: &str = "cluster: {mode: shared, ttl: 6s}\nin_flight: 24";
 
@@ -111,96 +110,6 @@ async fn three_instances_share_the_servers_while_one_after_the_other_is_killed()
     assert_eq!(crate::faults::record::complaints(&journals, &fleet.report().servers), Vec::<String>::new());
 }
 
-#[tokio::test]
-async fn without_trouble_no_server_is_configured_twice_and_no_helper_runs_twice() {
-    let servers = sized(120, 300);
-    let (site, dir) = site();
-    let runs = site.path("runs");
-    site.helper_also(&format!("echo \"$identity\" >> {}", runs.display()));
-    let mut members = members(&site, &dir, 3, SHARED);
-    share(&mut members).await;
-    let fleet = site.servers("web", servers, |_| ()).await;
-    fleet.wait_until_all_provisioned(PATIENCE).await.unwrap();
-    assert_eq!(repeated(&fleet, &[]), Vec::<String>::new());
-    let mut helped: Vec<_> = fs::read_to_string(&runs).unwrap().lines().map(str::to_owned).collect();
-    helped.sort_unstable();
-    let before = helped.len();
-    helped.dedup();
-    assert_eq!((before, helped.len()), (servers, servers));
-    assert_eq!(fleet.stats().lock_refusals, 0);
-    // With so few servers, a stall of three seconds moves a dozen of them to another instance.
-    assert_even(&shares(&fleet), 3, 50);
-}
-
-/// The instance that works on the only server. It reports a cycle before it has the claim, so look at the claim.
-fn worker(members: &[Member]) -> Option<usize> {
-    members.iter().position(|member| {
-        member.process.as_ref().is_some_and(|process| process.status()["claims"]["held"] == 1)
-    })
-}
-
-#[tokio::test]
-async fn a_server_whose_instance_dies_is_another_ones_once_its_claim_has_expired() {
-    let (site, dir) = site();
-    // The server's lock for the first instance must expire as well.
-    let stop = site.path("stop");
-    site.helper_also(&format!("[ -e {0} ] || {{ touch {0}; sleep 600; }}", stop.display()));
-    let mut members = members(&site, &dir, 2, SHARED);
-    share(&mut members).await;
-    let fleet = site.servers("web", 1, |settings| settings.lock_time = Duration::from_secs(2)).await;
-    eventually("one of them works on it", || worker(&members).is_some()).await;
-    let first = worker(&members).unwrap();
-    eventually("its helper runs", || stop.exists()).await;
-    members[first].kill();
-    let other = &members[1 - first];
-    let ended = fleet.wait_until_all_provisioned(PATIENCE).await;
-    assert!(ended.is_ok(), "{ended:?}\n{}", other.log());
-    let other = other.identity.clone();
-    assert_eq!(shares(&fleet), BTreeMap::from([(other, 1)]));
-}
-
-#[tokio::test]
-async fn an_instance_that_wakes_after_its_claim_expired_sends_nothing_more_about_the_server() {
-    let (site, dir) = site();
-    let stop = site.path("stop");
-    site.helper_also(&format!("[ -e {0} ] || {{ touch {0}; sleep 15; }}", stop.display()));
-    let mut members = members(&site, &dir, 2, &format!("{SHARED}\nhelper_timeout: 60s"));
-    share(&mut members).await;
-    let fleet = site.servers("web", 1, |settings| settings.lock_time = Duration::from_secs(2)).await;
-    eventually("its helper runs", || stop.exists()).await;
-    eventually("one of them has the claim", || worker(&members).is_some()).await;
-    let first = worker(&members).unwrap();
-    members[first].process().signal(Signal::STOP);
-    fleet.wait_until_all_provisioned(PATIENCE).await.unwrap();
-    let requests = fleet.stats().requests;
-    members[first].process().signal(Signal::CONT);
-    members[first].becomes("sharing").await;
-    eventually_within(PATIENCE, "the claim is known to be lost", || {
-        let log = members[first].log();
-        log.contains("Lost the claim") || log.contains("Interrupted") || log.contains("interrupted")
-    })
-    .await;
-    assert_eq!(shares(&fleet), BTreeMap::from([(members[1 - first].identity.clone(), 1)]));
-    assert_eq!(fleet.stats().requests, requests, "something was sent to the server");
-}
-
-#[tokio::test]
-async fn a_stopped_instance_gives_its_servers_away_at_once() {
-    let (site, dir) = site();
-    let mut members = members(&site, &dir, 2, "cluster: {mode: shared, ttl: 1h}");
-    share(&mut members).await;
-    members[0].process().signal(Signal::TERM);
-    assert_eq!(members[0].process().wait(PATIENCE).await.code(), Some(0));
-    eventually("the other one knows that it is alone", || {
-        let status = members[1].process().status();
-        status["claims"]["members"] == serde_json::json!(["p2.example.net"])
-    })
-    .await;
-    let fleet = site.servers("web", 40, |_| ()).await;
-    fleet.wait_until_all_provisioned(PATIENCE).await.unwrap();
-    assert_eq!(shares(&fleet), BTreeMap::from([("p2.example.net".to_owned(), 40)]));
-}
-
 /// An account with JetStream in which clients without a password may not create buckets.
 const FORBIDDEN: &str = r#"
 accounts {
@@ -260,30 +169,5 @@ async fn the_oldest_broker_in_the_manual_works_and_an_older_one_is_named() {
             })
         })
         .await;
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn forgotten_server_is_not_taken_over() {
-    let (site, dir) = site();
-    site.helper_also("exit 1");
-    let mut members = members(&site, &dir, 2, "cluster: {mode: shared, ttl: 10m}\nretry: {first: 10m}");
-    share(&mut members).await;
-    let fleet = site.servers("web", 3, |settings| settings.powered_off = true).await;
-    // The servers that an instance would take over once the other one's claim has ended.
-    let remembered = |members: &mut [Member]| -> u64 {
-        members.iter_mut().filter_map(|one| one.process().status()["claims"]["elsewhere"].as_u64()).sum()
-    };
-
-    for (number, selector) in [(1, "web1.example.net"), (2, "web*"), (3, "--cause=helper")] {
-        let name = format!("web{number}.example.net");
-        assert!(fleet.power_on(&name));
-        eventually("it fails", || members[0].process().fleet("retrying") == 1).await;
-        assert!(fleet.cut_power(&name, None));
-        eventually("the other instance remembers it", || remembered(&mut members) > 0).await;
-
-        let ran = members[0].command(&["forget", selector, "--why", "scaled in"]).await;
-        assert_eq!(ran.code, Some(0), "{ran:?}");
-        eventually("no instance remembers it", || remembered(&mut members) == 0).await;
     }
 }

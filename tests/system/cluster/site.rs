@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::control::site::{BINARY, Ran, verb};
+use crate::control::site::{Ran, verb};
 use crate::support::site::{PATIENCE, Process, Site};
 use crate::support::{eventually_within, free_port};
 
@@ -64,14 +64,10 @@ impl Member {
         self.process = Some(process);
     }
 
-    /// Starts it without debug messages, in a shell that has run this line.
-    pub fn start_after(&mut self, line: &str) {
-        self.start_program(BINARY, line);
-    }
-
-    pub fn start_program(&mut self, program: &str, line: &str) {
+    /// Starts another build of the program, without debug messages.
+    pub fn start_program(&mut self, program: &str) {
         let (config, choria) = (self.config.display(), self.choria.display());
-        let line = format!("{line}; exec '{program}' run --config '{config}' --choria-config '{choria}'");
+        let line = format!("exec '{program}' run --config '{config}' --choria-config '{choria}'");
         self.process = Some(Process::in_shell(&line, self.log.clone(), self.monitor));
     }
 

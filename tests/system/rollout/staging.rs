@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quartermaster_lab::emulate::{FaultPlan, Fleet, ServerPhase};
+use quartermaster_lab::emulate::{Fleet, ServerPhase};
 
 use crate::control::site::{by, client, good};
 use crate::faults::stage::asked;
@@ -15,7 +15,7 @@ pub const FLEET_LOGIN: &str = "fleet: {collectives: [mcollective]}";
 pub const DEAD_BROKER: &str = "broker=nats://dead.invalid:4222";
 
 /// 100, or 1,000 in `make test-long`.
-pub fn fleet_size() -> usize {
+fn fleet_size() -> usize {
     2 * asked("QM_FAULT_SERVERS").unwrap_or(sized(50, 500))
 }
 
@@ -103,16 +103,4 @@ async fn a_helper_that_turns_bad_affects_at_most_max_unconfirmed_servers() {
     let fleet = site.servers("web", fleet_size(), |_| ()).await;
     let lost = paused(&process, &fleet, limit).await;
     assert!(lost.len() > 5, "the limit had not grown: {lost:?}");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn without_fleet_staging_only_warns() {
-    let site = Site::new();
-    let mut process = site.run();
-    process.ready().await;
-    let _first =
-        site.servers("web", 2, |settings| settings.faults = FaultPlan::parse("relapse=all").unwrap()).await;
-    eventually("it warns", || process.status()["warnings"].to_string().contains("this would pause")).await;
-    site.servers("db", 20, |_| ()).await.wait_until_all_provisioned(FLEET_PATIENCE).await.unwrap();
-    assert!(process.status()["run_state"]["paused"].is_null());
 }

@@ -25,7 +25,7 @@ async fn mixed(release: &str, old: usize, yaml: &str) -> (Vec<Member>, Site, Tem
     set_broker(&site, &format!("[ -e {} ] && {DEAD_BROKER}", site.path("bad").display()));
     let shared = "cluster: {mode: shared, ttl: 6s}\nstate_dir: OWN.state\nretry: {first: 1s, cap: 2s}";
     let mut members = members(&site, &dir, 2, &format!("{shared}\n{FLEET_LOGIN}\n{yaml}"));
-    members[old].start_program(&program, ":");
+    members[old].start_program(&program);
     members[1 - old].start();
     wait_until_sharing(&mut members).await;
     (members, site, dir)

@@ -1,11 +1,8 @@
 //! Tests that the page and the HTTP API of every instance show the whole fleet of a cluster.
 
-use std::time::Duration;
-
 use quartermaster_lab::emulate::Fleet;
 use quartermaster_testkit::files::write_private;
 use quartermaster_testkit::wait::eventually_equals;
-use rustix::process::Signal;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -97,32 +94,6 @@ async fn every_instance_shows_and_retries_all_servers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn server_that_both_retry_counts_once() {
-    let (site, dir) = site();
-    site.helper_also("exit 3");
-    let yaml = format!("cluster: {{mode: shared, ttl: 5s}}\nretry: {{first: 10m}}\n{FLEET_LOGIN}");
-    let mut members = members(&site, &dir, 2, &yaml);
-    share(&mut members).await;
-    let _fleet = site.servers("db", 6, |settings| settings.lock_time = Duration::from_secs(1)).await;
-    // The other instance takes its turn when the claim has expired.
-    for member in &mut members {
-        eventually("each has tried all", || member.process().fleet("failed_total") == 6).await;
-    }
-    let counts = |member: &Member| {
-        json!([
-            get(member, "/api/v1/status")["fleet"]["retrying"],
-            get(member, "/api/v1/overview")["failures"][0]["hosts"],
-            get(member, "/api/v1/hosts?most=2")["total"],
-        ])
-    };
-    for member in &members {
-        eventually_equals(json!([6, 6, 6]), || async { counts(member) }).await;
-    }
-    members[1].kill();
-    eventually_equals(json!([6, 6, 6]), || async { counts(&members[0]) }).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn dry_run_of_forget_covers_the_cluster() {
     let (mut members, _fleets, _site, _dir) = cluster().await;
     let process = members[0].process();
@@ -134,24 +105,6 @@ async fn dry_run_of_forget_covers_the_cluster() {
     let ran = members[1].command(&["forget", "*", "--dry-run"]).await;
     assert!(ran.out.starts_with("would forget 16 servers\n  db1.example.net\n"), "{ran:?}");
     assert_eq!(members[1].command(&["hosts"]).await.out.lines().count(), 16);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn silent_instance_is_named() {
-    let (mut members, _fleets, _site, _dir) = cluster().await;
-    members[1].process().signal(Signal::STOP);
-    eventually("the other says that it shows a part", || {
-        let status = members[0].process().status();
-        status["warnings"].to_string().contains("may be missing here, because p2.example.net did not answer")
-            && status["fleet"]["retrying"] == status["fleet"]["own"]["retrying"]
-    })
-    .await;
-    members[1].process().signal(Signal::CONT);
-    eventually("it shows all again", || {
-        let status = members[0].process().status();
-        !status["warnings"].to_string().contains("may be missing") && status["fleet"]["retrying"] == 12
-    })
-    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

@@ -46,6 +46,7 @@ impl Brokers {
             count,
             faults: BTreeSet::new(),
             renamed: 0,
+            has_jetstream: true,
             connections: BTreeMap::new(),
             subscriptions: Subscriptions::default(),
             streams: Streams::new(),
@@ -107,6 +108,8 @@ pub struct Network {
     faults: BTreeSet<Fault>,
     /// How often the addresses for instances have changed.
     pub renamed: usize,
+    /// Without it, nobody answers for the streams, but they keep their contents.
+    pub has_jetstream: bool,
     connections: BTreeMap<u64, Connection>,
     subscriptions: Subscriptions,
     streams: Streams,
@@ -265,7 +268,7 @@ impl Network {
         let Some(inbox) = &request.reply else { return };
         let reply = message(inbox.to_string(), None, None, Bytes::new());
 
-        if self.streams.listens_on(&request.subject) {
+        if self.has_jetstream && self.streams.listens_on(&request.subject) {
             if let Some(answer) = self.ask_jetstream(from.broker, request) {
                 self.route(from.broker, &Message { payload: answer.to_string().into(), ..reply });
             }

@@ -1,0 +1,18 @@
+//! Short scenarios, each about one behaviour. They use the shipped timeouts, unless the behaviour depends on
+//! another value.
+
+mod client;
+mod fleet;
+mod site;
+mod wait;
+
+mod admission;
+mod away;
+mod claims;
+mod duplicates;
+mod records;
+mod running;
+mod signer;
+mod staging;
+mod traffic;
+mod views;

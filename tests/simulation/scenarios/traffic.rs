@@ -1,0 +1,167 @@
+//! Instances don't repeat each other's work or their own, and keep traffic between brokers low.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use quartermaster_proto::choria::envelope::open_request;
+use serde_json::json;
+use tokio::time::sleep;
+
+use super::client::{COUNT_SLOTS, CREDENTIALS, Client, TAKE_SLOT, Tap};
+use super::fleet::WEB1;
+use super::site::{PLAIN, Site, log};
+use super::wait::{LATER, SOON, until, until_equal};
+use crate::model::launch::simulate;
+use crate::month::deck::Layout;
+use crate::stage::{Stage as _, identity};
+
+const CENSUS: &str = "mcollective.broadcast.agent.discovery";
+
+/// Who has sent the requests since the last call.
+fn senders(requests: &mut Tap) -> Vec<String> {
+    requests.arrived().iter().map(|message| open_request(&message.payload).unwrap().request.sender).collect()
+}
+
+async fn slots_become_free(client: &Client) {
+    until_equal(SOON, "slots in use", Some(0), async || client.slots_in_use().await).await;
+}
+
+#[test]
+fn records_are_written_once() {
+    simulate(async {
+        let mut site = Site::new(json!({"staging": {"shared": true, "canary": 500}}));
+        site.start(0).await;
+        let client = site.client();
+        let mut writes = client.tap(CREDENTIALS);
+
+        site.servers("web", 40).await;
+        site.counts(0, "serving", 40).await;
+
+        let mut versions = BTreeSet::new();
+        for write in writes.arrived() {
+            assert!(versions.insert((write.subject.to_string(), write.payload)), "{} twice", write.subject);
+        }
+        assert!(versions.len() >= 40);
+
+        // This includes the spare slots of the last block.
+        slots_become_free(&client).await;
+    });
+}
+
+#[test]
+fn governor_is_only_asked_for_a_server() {
+    simulate(async {
+        let mut site = Site::new(json!({"staging": {"shared": true, "canary": 1}}));
+        site.start(0).await;
+        let client = site.client();
+
+        let mut counts = client.tap(COUNT_SLOTS);
+        until(SOON, "the governor is not polled", async || {
+            sleep(Duration::from_secs(3)).await;
+            counts.arrived().is_empty()
+        })
+        .await;
+
+        // An instance has died with the only slot.
+        slots_become_free(&client).await;
+        assert_eq!(client.request(TAKE_SLOT, json!("orphan")).await["seq"], 1);
+
+        let fleet = site.servers("web", 1).await;
+        until_equal(LATER, "configurations", 1, async || fleet.configures()).await;
+        let governor = client.request(COUNT_SLOTS, json!({})).await;
+        assert!(governor["state"]["first_seq"].as_u64() > Some(1), "{governor}");
+    });
+}
+
+#[test]
+fn census_reaches_the_other_instance() {
+    simulate(async {
+        // No periodic census is due during the test.
+        let mut site = Site::shared(json!({"staging": {"confirm_within": "1h"}}));
+        site.share(2).await;
+        let fleet = site.servers("web", 3).await;
+        for instance in 0..2 {
+            site.counts(instance, "serving", 3).await;
+            site.shows(SOON, instance, "/outlook/has_census", true).await;
+        }
+
+        // The records show neither a silent server, nor one that runs although it was forgotten.
+        let client = site.client();
+        let mut censuses = client.tap(CENSUS);
+        fleet.power_off(WEB1);
+        site.order("forget web2.example.net").await;
+        site.restart(0).await;
+
+        until(LATER, "the second instance knows both", async || {
+            let status = site.status(1).await;
+            status["outlook"]["silent"] == 1 && status["fleet"]["serving"] == 3
+        })
+        .await;
+        assert_eq!(BTreeSet::from_iter(senders(&mut censuses)), [identity(0)].into());
+
+        // Whoever becomes responsible asks the servers itself.
+        site.stop(0).await;
+        until(SOON, "its own census", async || senders(&mut censuses).contains(&identity(1))).await;
+    });
+}
+
+#[test]
+fn missing_report_leads_to_own_census() {
+    simulate(async {
+        // A dead instance stays responsible until its key expires, which must take longer than some censuses.
+        let mut site = Site::shared(json!({"cluster": {"ttl": "5m"}, "staging": {"confirm_within": "1s"}}));
+        site.share(2).await;
+        let client = site.client();
+        let mut censuses = client.tap(CENSUS);
+
+        let mut all = Vec::new();
+        until(LATER, "three censuses in a row by the first instance", async || {
+            all.extend(senders(&mut censuses));
+            all.ends_with(&[0; 3].map(identity))
+        })
+        .await;
+
+        site.kill(0);
+        until(SOON, "its own census", async || senders(&mut censuses).contains(&identity(1))).await;
+    });
+}
+
+#[test]
+fn only_clusters_lengthen_reply_subjects() {
+    simulate(async {
+        let cases = [
+            (json!({}), 4),
+            (json!({"mode": "shared"}), 5),
+            (json!({"mode": "shared", "own_replies": false}), 4),
+        ];
+        for (cluster, tokens) in cases {
+            let mut site = Site::new(json!({"cluster": cluster}));
+            let client = site.client();
+            let mut censuses = client.tap(CENSUS);
+
+            site.launch(0);
+            let subject = open_request(&censuses.receive().await.payload).unwrap().reply_to;
+            assert_eq!(subject.split('.').count(), tokens, "{cluster}: {subject}");
+            site.kill(0);
+        }
+    });
+}
+
+#[test]
+fn logins_of_an_instance_choose_one_broker() {
+    simulate(async {
+        let mut site = Site::of(Layout { brokers: 5, ..PLAIN });
+
+        // By chance, all three would agree for one seed in 125.
+        for instance in 0..3 {
+            site.launch(instance);
+            until(SOON, "both logins are connected", async || {
+                log(instance).matches("connected to nats://").count() >= 2
+            })
+            .await;
+
+            let chosen = (0..5).filter(|broker| site.stage.clients_of(*broker).contains(&identity(instance)));
+            assert_eq!(chosen.count(), 1);
+        }
+    });
+}
