@@ -11,7 +11,7 @@ BUILD_PROGRAMS = $(CARGO) build $(WORKSPACE) --bins --examples
 TARGET = $(or $(CARGO_TARGET_DIR),target)
 SLOW_TESTS = $(if $(filter 1,$(QM_REQUIRE_ALL)),$(if $(QM_LONG),,--ignore-default-filter))
 
-.PHONY: demo demo-node bench figures test test-long check build package deb docs pictures fuzz
+.PHONY: demo demo-node bench figures test test-long simulate check build package deb docs pictures fuzz
 
 build:
 	$(CARGO) build --release --workspace --bins
@@ -81,8 +81,14 @@ test:
 	  $(CARGO) test --quiet $(WORKSPACE) --doc && \
 	  PATH="$$python/bin:$$PATH" RUST_BACKTRACE=0 tools/run-tests $(WORKSPACE) $(SLOW_TESTS) $(TEST_ARGS)
 
+# Months in simulated time, with an optimised build; see docs/development/simulation.md.
+SEEDS = 0-199
+simulate:
+	@QM_SEEDS='$(SEEDS)' QM_PLAN='$(PLAN)' QM_SHRINK='$(SHRINK)' RUST_BACKTRACE=0 \
+	  $(CARGO) test --profile simulation --test simulation -- --exact --ignored --nocapture runs::chosen_months
+
 # The same tests with many more rounds and servers, and tests that are ignored because they are long. Failures print the seed of their run.
-test-long:
+test-long: $(if $(TEST_ARGS),,simulate)
 	$(CARGO) check --quiet --locked --manifest-path fuzz/Cargo.toml --target-dir target/fuzz
 	@QM_LONG=1 QM_NODE_KILLS=200 $(MAKE) test TEST_ARGS="--profile long --all-targets --run-ignored all $(TEST_ARGS)"
 

@@ -67,6 +67,24 @@ pub fn plans_are_plain(tree: &Tree) -> Vec<Offence> {
     })
 }
 
+pub fn tasks_can_be_simulated(tree: &Tree) -> Vec<Offence> {
+    let rule = "a simulation must be able to freeze and kill each task, and to set its clock: use `spawn`, \
+                `spawn_blocking` and `ActorThread` of quartermaster_runtime::internal, and its `clock`";
+    let escapes = [
+        "tokio::spawn",
+        "tokio::task::spawn",
+        "tokio::task::spawn_blocking",
+        "actix_rt::Arbiter",
+        "actix::Arbiter",
+    ];
+    // A simulation has models instead of these.
+    let replaced = ["actors/src/link/nats.rs", "actors/src/link/resolver.rs"];
+    let banned = |file: &str, path: &str| {
+        !replaced.contains(&file) && (any(path, &escapes) || path.ends_with("SystemTime::now"))
+    };
+    ["actors/src/", "src/operate/"].into_iter().flat_map(|folder| names(tree, folder, rule, banned)).collect()
+}
+
 /// The folder of an actor file, `host` for `actors/src/host/plan.rs`.
 fn folder(file: &str) -> Option<&str> {
     file.strip_prefix("actors/src/")?.split_once('/').map(|(folder, _)| folder)

@@ -30,6 +30,11 @@ fn plans_decide_in_plain_code() {
 }
 
 #[test]
+fn tasks_can_be_simulated() {
+    check(dependencies::tasks_can_be_simulated);
+}
+
+#[test]
 fn actors_reach_one_another_through_handles_and_messages_only() {
     check(dependencies::actors_keep_to_themselves);
 }

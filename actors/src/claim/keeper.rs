@@ -172,8 +172,10 @@ impl ClaimWorker {
         // Ignore a full mailbox: the fleet finds out when it tries to claim the host.
         if is_done_elsewhere {
             let _ = fleet.noticed(SeenHost::Elsewhere(host));
-        } else if record.state == RecordState::Resting && record.by != *identity {
-            // `Resting`: the other instance's attempt has failed, and it will retry.
+        } else if matches!(record.state, RecordState::Working | RecordState::Resting)
+            && record.by != *identity
+        {
+            // The other instance lists the host now, so it must not be counted here too.
             let _ = fleet.noticed(SeenHost::RetriedElsewhere(host));
         }
     }

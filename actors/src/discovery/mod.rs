@@ -45,7 +45,7 @@ pub enum SeenHost {
     Serves(Identity),
     /// The host is now known to have come up as an ordinary server.
     Confirmed(Identity),
-    /// Another instance has tried the host, and will retry it.
+    /// Another instance tries the host, or will retry it.
     RetriedElsewhere(Identity),
     /// Another instance has fallen silent, so nobody reports the hosts that it would retry.
     InstanceGone,

@@ -21,6 +21,8 @@ pub enum KnownFault {
     DeadMachinesKeepBrake,
     /// `canary` servers that were switched off during their renewal stop that of all others.
     DeadMachinesStopRenewal,
+    /// Machines that died during `configure` hold their slots, and no instance says why the others wait.
+    DeadMachinesHoldSlots,
     /// A server is called although its route could not be observed.
     UnobservedRoute,
     /// A record that may be older than its server is shown as the truth.

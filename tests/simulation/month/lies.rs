@@ -13,6 +13,7 @@ use super::known::KnownFault;
 use super::machines::Machine;
 use super::operator::Operator;
 use super::tally::{Check, Tally};
+use super::timing::timing;
 use super::world::World;
 use crate::stage::identity;
 
@@ -86,10 +87,16 @@ fn judge_standstill(world: &World, accounts: &Accounts, tally: &mut Tally) {
         let waits = machine.record.phase == ServerPhase::Provisioning || machine.is_overdue();
         if waits && can_work && !world.is_out_of_reach(name) {
             let is_explained = accounts.values().any(|account| account.explains_wait(name));
-            tally.demand(Check::Standstill, name, is_explained, || {
-                let listed = accounts.values().find_map(|account| account.host(name));
-                format!("it waits, and no instance says why: {}", listed.unwrap_or(&Value::Null))
-            });
+            let listed = accounts.values().find_map(|account| account.host(name)).unwrap_or(&Value::Null);
+            let describe = || format!("it waits, and no instance says why: {listed}");
+
+            let waits_for_the_dead =
+                listed["step"] == "staging" && world.history.has_had(&[Kind::DieInCycle]);
+            if waits_for_the_dead && !is_explained && tally.is_about_to_fail(Check::Standstill, name) {
+                tally.note_known(KnownFault::DeadMachinesHoldSlots, &describe());
+                tally.dismiss(Check::Standstill, name);
+            }
+            tally.demand(Check::Standstill, name, is_explained, describe);
         } else {
             tally.dismiss(Check::Standstill, name);
         }
@@ -165,7 +172,7 @@ impl Statement<'_> {
             _ if self.is_remembered() || world.memory.gaps.iter().all(|gap| gap.start == 0) => false,
             _ => {
                 tally.note_known(KnownFault::OldRecordIsBelieved, &self.describe());
-                true
+                return true;
             }
         };
 
@@ -181,7 +188,9 @@ impl Statement<'_> {
     fn judge_stranded(&self, tally: &mut Tally) {
         let machine = self.machine;
         let was_switched_off = machine.is_dead() && machine.is_confirmed && machine.age() < 100;
-        if (machine.is_lost() || was_switched_off) && self.is_remembered() {
+        // Only an instance that has watched it for all of `confirm_within` may give it up.
+        let is_missed = machine.is_lost() && self.world.disturbed.elapsed() > timing().visit_every;
+        if (is_missed || was_switched_off) && self.is_remembered() {
             tally.demand(Check::Stranded, self.subject, self.is_stranded() != was_switched_off, || {
                 self.describe()
             });

@@ -104,7 +104,11 @@ fn shows_verdict(kind: Kind, account: &Account) -> Option<bool> {
             &["not connected", "not ready", "paused"]
         }
         Kind::Clone | Kind::HelperFails | Kind::WrongVerifyKey => &["servers need"],
-        _ if kind.is_latent() => &["paused", "cannot be renewed"],
+        _ if kind.is_latent() => &["no instance leads", "paused", "cannot be renewed"],
+        // It is no fault once the others have taken over.
+        Kind::Kill | Kind::LoseDisk => {
+            return Some(account.is_bad() || account.verdict.contains("is missing"));
+        }
         _ => return Some(account.is_bad()),
     };
     Some(account.is_bad() && causes.iter().any(|cause| account.verdict.contains(cause)))

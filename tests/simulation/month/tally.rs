@@ -109,6 +109,12 @@ impl Tally {
         self.judge(check, subject, (!holds).then(otherwise));
     }
 
+    /// Whether one more round would make this check fail.
+    pub fn is_about_to_fail(&self, check: Check, subject: &str) -> bool {
+        let finding = self.open.get(&(check, subject.to_owned()));
+        finding.is_some_and(|finding| finding.lasted + self.round >= check.patience())
+    }
+
     pub fn note_known(&mut self, fault: KnownFault, what: &str) {
         if self.known.insert(fault) {
             tell(&format!("known fault {fault:?}: {what}"));

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quartermaster_runtime::clock::unix_ms;
+use tokio::time::Instant;
 
 use super::deck::{Kind, Layout, Subject};
 use super::files::Files;
@@ -47,6 +48,8 @@ pub struct World {
     pub memory: Memory,
     /// The instances that were told to drain, and may exit.
     pub draining: BTreeSet<usize>,
+    /// When an instance was last started or killed, or a fault began or ended.
+    pub disturbed: Instant,
     /// The instances that run, and since when each has been able to read the shared records.
     running: BTreeMap<usize, Option<i64>>,
     faults: BTreeSet<Fault>,
@@ -64,6 +67,7 @@ impl World {
             history: History::default(),
             memory: Memory::default(),
             draining: BTreeSet::new(),
+            disturbed: Instant::now(),
             running: BTreeMap::new(),
             faults: BTreeSet::new(),
             isolated: BTreeSet::new(),
@@ -114,6 +118,7 @@ impl World {
         let wanted: BTreeSet<_> = self.history.present().filter_map(Spell::fault).collect();
         for fault in (&self.faults - &wanted).into_iter().chain(&wanted - &self.faults) {
             self.stage.set(fault, wanted.contains(&fault));
+            self.disturbed = Instant::now();
         }
         self.faults = wanted;
 
@@ -143,6 +148,7 @@ impl World {
         if !is_held_down && !self.running.contains_key(&instance) {
             let files = self.files.of_instance(instance, self.stage.as_ref());
             self.stage.start(instance, files);
+            self.disturbed = Instant::now();
             self.running.insert(instance, None);
         }
     }
@@ -152,6 +158,7 @@ impl World {
             return;
         }
         self.stage.kill(instance);
+        self.disturbed = Instant::now();
         self.draining.remove(&instance);
         self.memory.lose_process(instance);
 

@@ -1,5 +1,8 @@
 //! Simulated months: those of a few seeds, and any number on request.
 
+mod fixed;
+mod known;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZero;
 use std::sync::Mutex;
@@ -73,6 +76,32 @@ fn assert_passes(plan: &Plan) -> Run {
     run
 }
 
+#[test]
+fn month_of_one_instance() {
+    assert_passes(&Plan::of(6));
+}
+
+#[test]
+fn month_with_election() {
+    assert_passes(&Plan::of(22));
+}
+
+#[test]
+fn month_with_shared_work() {
+    assert_passes(&Plan::of(2));
+}
+
+#[test]
+fn trace_follows_from_the_seed() {
+    let [first, again, other] = [1, 1, 2].map(|seed| {
+        assert_passes(&Plan::parse(&format!("{seed} shared 3 rules admission Kill:0+5 RepliesLost:0+5")))
+            .trace
+    });
+
+    assert_eq!(first.lines().zip(again.lines()).find(|(first, again)| first != again), None);
+    assert_ne!(first.lines().last(), other.lines().last());
+}
+
 /// Numbers and ranges such as `0-199`.
 fn parse_seeds(text: &str) -> impl Iterator<Item = u64> {
     text.split([' ', ',']).flat_map(|part| {
@@ -116,7 +145,7 @@ impl Summary {
 fn chosen_months() {
     let variable = |name| env::var(name).ok().filter(|value| !value.is_empty());
     let plans: Vec<_> = match variable("QM_PLAN") {
-        Some(plan) => vec![Plan::parse(&plan)],
+        Some(plans) => plans.split(';').map(Plan::parse).collect(),
         None => parse_seeds(&variable("QM_SEEDS").expect("use `make simulate`")).map(Plan::of).collect(),
     };
 

@@ -48,8 +48,17 @@ fn forget_reaches_stopped_instance() {
 
 #[test]
 fn forget_outlasts_unanswered_restart() {
+    forget_during_restart(json!({"retry": {"first": "1s", "cap": "1s"}}));
+}
+
+#[test]
+fn forget_outlasts_restart_that_is_not_repeated() {
+    forget_during_restart(json!({}));
+}
+
+fn forget_during_restart(settings: serde_json::Value) {
     simulate(async {
-        let mut site = Site::shared(json!({"retry": {"first": "1s", "cap": "1s"}})).with_journals();
+        let mut site = Site::shared(settings).with_journals();
         site.share(1).await;
         let vanishes = FaultPlan::parse(&format!("vanish/restart=@{WEB1}")).unwrap();
         site.servers_with("web", 2, |settings| settings.faults = vanishes).await;

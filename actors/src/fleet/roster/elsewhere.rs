@@ -21,8 +21,11 @@ impl RosterEntry {
     /// Whether it was told to restart, into service or back into provisioning mode, and nothing remains to be
     /// done for it here. The stored state that instances share then knows more.
     pub(crate) fn is_only_history(&self) -> bool {
-        let ServerState::Left { how: Departure::Told(command), .. } = self.state else { return false };
-        let was_restarted = matches!(command, LastCommand::Restart | LastCommand::Reprovision);
+        let ServerState::Left { how, .. } = self.state else { return false };
+        let was_restarted = matches!(
+            how,
+            Departure::Told(LastCommand::Restart | LastCommand::Reprovision) | Departure::Vanished
+        );
         // A restart without a reply is only repeated if the server shows up again.
         let has_sent_all = matches!(self.commitment.resume(), None | Some(Resume::Restart { sent: true }));
 
@@ -51,7 +54,7 @@ impl Roster {
         ended_cycle
     }
 
-    /// Handles a failed attempt of another instance. Returns false if that changes nothing.
+    /// Handles an attempt of another instance. Returns false if that changes nothing.
     pub(crate) fn retried_elsewhere(&mut self, identity: &Identity) -> bool {
         let Some(entry) = self.hosts.get_mut(identity) else { return false };
         let has_left = matches!(entry.state, ServerState::Left { .. });

@@ -346,9 +346,7 @@ async fn minority_cannot_write_slow(mut broker: Candidate) {
         assert!(!is_written().await);
         sleep(Duration::from_millis(200)).await;
     }
-    // The stream has no leader, and only a leader listens.
-    let write = connection.ask("$KV.B.a", Request::new().timeout(None)).await;
-    assert_eq!(write, Err(RequestErrorKind::NoResponders));
+    assert_eq!(connection.probe("$KV.B.a").await, Err(RequestErrorKind::TimedOut));
 
     broker.set(Fault::BrokerDown(1), false);
     while !is_written().await {

@@ -1,0 +1,21 @@
+//! The shortest lists of events with which the product has failed a check.
+
+use super::{Plan, assert_passes};
+
+macro_rules! plans {
+    ($($name:ident: $plan:literal,)*) => {
+        $(#[test]
+        fn $name() {
+            assert_passes(&Plan::parse($plan));
+        })*
+    };
+}
+
+plans! {
+    draining_leader_hands_over: "0 election 1 Drain:0+5",
+    forget_names_whom_it_leaves_out: "0 off 1 DieInCycle:0+5",
+    restarts_keep_no_dead_server_serving_slow: "0 off 1 Scale:0+30@0 Kill:0+1@400 Kill:0+1@800 Kill:0+1@1200 Kill:0+1@1600",
+    kill_after_a_full_disk_loses_nothing: "0 off 1 FillDisk:0+30@0 Kill:0+1@33",
+    start_on_a_full_disk_keeps_the_records: "0 off 1 Kill:0+10@0 FillDisk:0+40@5",
+    restarts_on_a_full_disk_keep_the_records: "0 off 1 FillDisk:0+40@0 Kill:0+1@10 Kill:0+1@20",
+}
