@@ -5,12 +5,13 @@
 //!
 //! They also wait for servers that were *called back*: this instance has taken them out of service to
 //! provision them again. A cycle can end at a *safe point*, but not between the requests `configure` and
-//! `restart`, which would leave a server with a configuration that it doesn't run.
+//! `restart`, which would leave a server with a configuration that it doesn't run. Only a leader's successor
+//! may take over there.
 
 use std::convert::Infallible;
 use std::time::Duration;
 
-use quartermaster_actors::fleet::{FleetSnapshot, HostQuery};
+use quartermaster_actors::fleet::{FleetSnapshot, HostQuery, HostView};
 use quartermaster_actors::internal::has_successor;
 use quartermaster_actors::model::{HostState, Step};
 use quartermaster_runtime::cli::out::{same_file, say};
@@ -27,6 +28,8 @@ use crate::operate::Operator;
 /// Running cycles have this long to finish before a signal ends them at their next safe point, and before a
 /// leader leaves them to its successor.
 const FINISH_WITHIN: Duration = Duration::from_secs(10);
+/// A leader waits this long for the reply to `configure` or `restart` before it hands over.
+const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 /// Time to write the servers' changed records, which have their state, to the bucket that instances share.
 const SHARE_WITHIN: Duration = Duration::from_secs(2);
 /// Time between two log lines about an operator's drain.
@@ -93,11 +96,14 @@ impl Shutdown<'_> {
 
         notify::stopping();
         if matches!(mode, ShutdownMode::Orderly(_)) {
-            // Each record was written before its `configure`, so other instances can do without the latest
-            // changes.
-            drop(tokio::time::timeout(SHARE_WITHIN, self.parts.rollout.write_records()).await);
+            self.share_records().await;
         }
         mode
+    }
+
+    /// Each record was written before its `configure`, so other instances can do without the latest changes.
+    async fn share_records(&self) {
+        drop(tokio::time::timeout(SHARE_WITHIN, self.parts.rollout.write_records()).await);
     }
 
     /// A leader that takes no new servers holds up its whole cluster, so it doesn't wait long for its last
@@ -107,7 +113,9 @@ impl Shutdown<'_> {
         if let Some(election) = &cluster.election {
             drop(control.subscribe().wait_for(|state| state.draining).await);
             tokio::time::sleep(FINISH_WITHIN).await;
-            while !has_successor(election) || self.runs_provider_steps().await {
+            self.share_records().await;
+
+            while !has_successor(election) || self.must_keep_leading().await {
                 tokio::time::sleep(POLL_EVERY).await;
             }
             cluster.leave(STOP_WITHIN).await;
@@ -115,14 +123,16 @@ impl Shutdown<'_> {
         std::future::pending().await
     }
 
-    /// No other instance could finish or undo these, because only our journal has them.
-    async fn runs_provider_steps(&self) -> bool {
+    async fn must_keep_leading(&self) -> bool {
+        // The successor would finish nothing during a pause, and nothing is held up.
+        if self.parts.control.state().paused.is_some_and(|pause| !pause.automatic) {
+            return true;
+        }
+
         let query =
             HostQuery { state: Some(HostState::Provisioning), most: usize::MAX, ..HostQuery::default() };
         let Ok(page) = self.parts.fleet.hosts(query).await else { return true };
-
-        let of_providers = [Step::Before, Step::After, Step::Undo].map(|step| Some(step.name()));
-        page.next.is_some() || page.hosts.iter().any(|host| of_providers.contains(&host.step.as_deref()))
+        page.next.is_some() || page.hosts.iter().any(needs_this_instance)
     }
 
     /// Completes when the supervisor has ended.
@@ -162,7 +172,7 @@ impl Shutdown<'_> {
         let mut snapshots = fleet.subscribe();
         while snapshots.wait_for(is_idle).await.is_ok() {
             // A server may count as serving before its cycle has ended.
-            if fleet.committed().await.unwrap_or_default().is_empty() {
+            if fleet.committed().await.is_ok_and(|hosts| hosts.is_empty()) {
                 return true;
             }
             tokio::time::sleep(POLL_EVERY).await;
@@ -189,7 +199,7 @@ impl Shutdown<'_> {
     }
 
     /// Waits for the cycles in flight: first for all of them, for a limited time, then only for those between
-    /// `configure` and `restart`, which are never interrupted.
+    /// `configure` and `restart`.
     async fn finish(&self) {
         let AppParts { control, fleet, .. } = self.parts;
         if tokio::time::timeout(FINISH_WITHIN, self.wait_until_idle()).await.is_ok() {
@@ -218,6 +228,15 @@ impl Shutdown<'_> {
             );
         }
     }
+}
+
+/// Provider steps are only in our journal, and a server that answers must not be left half configured.
+fn needs_this_instance(host: &HostView) -> bool {
+    let is_in = |steps: &[Step]| steps.iter().any(|step| host.step.as_deref() == Some(step.name()));
+    let may_answer = host.in_step_ms.is_some_and(|ms| Duration::from_millis(ms) < ANSWER_WITHIN);
+
+    is_in(&[Step::Before, Step::After, Step::Undo])
+        || (is_in(&[Step::Configure, Step::Restart]) && may_answer)
 }
 
 const fn is_idle(fleet: &FleetSnapshot) -> bool {

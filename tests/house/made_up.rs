@@ -94,6 +94,18 @@ fn a_plan_that_reads_the_clock_or_acts_offends() {
 }
 
 #[test]
+fn a_task_outside_of_the_simulation_offends() {
+    check(
+        dependencies::tasks_can_be_simulated,
+        &[
+            ("actors/src/host/cycle.rs", "use tokio::spawn;"),
+            ("actors/src/link/nats.rs", "use tokio::spawn;"),
+        ],
+        &["actors/src/host/cycle.rs:1 tokio::spawn"],
+    );
+}
+
+#[test]
 fn a_public_module_of_an_actor_and_a_foreign_actor_offend() {
     check(
         dependencies::actors_keep_to_themselves,

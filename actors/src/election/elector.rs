@@ -18,7 +18,7 @@ use quartermaster_kit::text::escape_bounded;
 use tokio::time::Instant;
 
 use super::plan::{BucketRequest, ElectionPlan, PlanInput, PlanOutput, PlanWait};
-use super::{ATTEMPT_WITHIN, ElectionShared, ElectionSnapshot, ElectionState, ElectorSettings, KnownLeader};
+use super::{ElectionShared, ElectionSnapshot, ElectionState, ElectorSettings, KnownLeader};
 use crate::link::{CasKey, ReceivedMessage, listen, retry_wait};
 
 /// Delay between the second successful write and acting as the leader.
@@ -33,7 +33,7 @@ const MAX_SPLAY: Duration = Duration::from_secs(5);
 const LAST_BACKOFF_ENTRY: usize = 10;
 
 /// A candidate makes at least two attempts in this time.
-const HEARD_WITHIN: Duration = ATTEMPT_WITHIN.saturating_mul(2);
+const HEARD_WITHIN: Duration = Duration::from_secs(15);
 
 /// Timeout for telling the other instances that they may take over.
 const OFFER_WITHIN: Duration = Duration::from_secs(1);

@@ -26,8 +26,8 @@ use crate::model::Attendance;
 /// The longest value that the election bucket of a Choria broker accepts, in bytes.
 const MAX_VALUE: usize = 1024;
 
-/// The longest time between two attempts of a candidate.
-const ATTEMPT_WITHIN: Duration = Duration::from_millis(7500);
+/// An instance that was heard longer ago than this may have stopped since.
+const JUST_HEARD: Duration = Duration::from_secs(1);
 
 /// The settings of the leader election.
 #[derive(Clone)]
@@ -122,7 +122,7 @@ impl ElectionHandle {
     }
 
     pub(crate) fn has_successor(&self) -> bool {
-        self.0.other_heard.borrow().is_some_and(|at| at.elapsed() < ATTEMPT_WITHIN)
+        self.0.other_heard.borrow().is_some_and(|at| at.elapsed() < JUST_HEARD)
     }
 
     /// The instances that have taken part within the last day, and no longer do.

@@ -379,11 +379,13 @@ mod tests {
     async fn a_thread_without_cycles_ends_with_all_that_is_on_it() {
         let thread = HostThread::start(1);
         let (on_it, ended) = oneshot::channel::<()>();
-        let kept = thread.arbiter.spawn(async move {
+        let (start, started) = oneshot::channel();
+        thread.handle.spawn(async move {
             let _on_it = on_it;
+            start.send(()).unwrap();
             std::future::pending::<()>().await;
         });
-        assert!(kept);
+        started.await.unwrap();
         thread.stop_after(Vec::new(), Duration::from_millis(10));
         let ended = timeout(Duration::from_secs(20), ended).await.expect("the thread has ended");
         assert!(ended.is_err(), "its work was dropped");

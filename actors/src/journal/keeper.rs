@@ -22,7 +22,7 @@ const MAILBOX: usize = 4;
 const GATHER: Duration = Duration::from_millis(2);
 /// Commit interval for entries that no caller is waiting for.
 const FLUSH_EVERY: Duration = Duration::from_millis(250);
-/// After a disk error, each commit tries a new file. A large state can take long to fail, so the next attempt
+/// After a disk error, each commit tries a new file. A large state takes long to write, so the next attempt
 /// waits for this multiple of that time.
 const REST_FACTOR: u32 = 10;
 /// How often failed attempts are logged and counted. It is also the longest wait between two.
@@ -175,7 +175,9 @@ impl JournalKeeper {
         });
         let Some(writes) = writes else { return };
 
-        match folder.renew(&writes) {
+        let renewed = folder.renew(&writes);
+        self.next_attempt = Instant::now() + (began.elapsed() * REST_FACTOR).min(REPORT_EVERY);
+        match renewed {
             Ok(file) => {
                 self.file = Some(file);
                 self.end_batch(true);
@@ -187,7 +189,6 @@ impl JournalKeeper {
                 if is_current && began >= self.next_report {
                     self.report(&error);
                 }
-                self.next_attempt = Instant::now() + (began.elapsed() * REST_FACTOR).min(REPORT_EVERY);
             }
         }
     }

@@ -79,7 +79,7 @@ impl Stage for SimulatedStage {
             Fault::Frozen(instance) => self.hardware[instance].freeze(is_present),
             Fault::FullDisk(instance) => self.hardware[instance].is_disk_full.set(is_present),
             Fault::Skew(instance, seconds) => {
-                self.hardware[instance].skew.set(if is_present { seconds } else { 0 })
+                self.hardware[instance].skew.set(if is_present { seconds } else { 0 });
             }
             _ => self.brokers.lock().set(fault, is_present),
         }

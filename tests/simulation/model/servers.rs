@@ -106,7 +106,7 @@ impl Machine {
         let machine = Rc::clone(self);
         match action {
             ServerAction::Publish { subject, payload, delay } if delay.is_zero() => {
-                self.publish(subject, payload)
+                self.publish(subject, payload);
             }
             ServerAction::Publish { subject, payload, delay } => {
                 spawn_local(sleep(delay).map(move |()| machine.publish(subject, payload)));
@@ -116,7 +116,7 @@ impl Machine {
             }
             ServerAction::Leave => drop(self.link.take()),
             ServerAction::ComeBack => {
-                self.connect(&self.settings.network.claims.chu, &self.name, &["provisioning".to_owned()])
+                self.connect(&self.settings.network.claims.chu, &self.name, &["provisioning".to_owned()]);
             }
             ServerAction::Serve(serving) => {
                 self.connect(&self.settings.brokers.join(","), &serving.identity, &serving.collectives);

@@ -142,7 +142,7 @@ impl World {
             // It has expired by every clock.
             Kind::SignerEndsSoon | Kind::SignerExpired if has(Kind::SignerExpired) => files.write_signer(-60),
             Kind::SignerEndsSoon | Kind::SignerExpired if has(Kind::SignerEndsSoon) => {
-                files.write_signer(short_life)
+                files.write_signer(short_life);
             }
             Kind::SignerEndsSoon | Kind::SignerExpired => files.copy("good-signer", "signer"),
             Kind::LoginExpires => files.write_login(if has(kind) { -60 } else { YEAR }),
@@ -201,7 +201,8 @@ impl World {
             let unsaved = self.history.since(spell.began - 60_000).filter(|other| other.began <= spell.began);
             let since = unsaved.map(|other| match other.kind {
                 Kind::FillDisk => other.began,
-                Kind::BucketsLost | Kind::BrokerLosesDisk if self.layout.is_cluster() => 0,
+                Kind::BucketsLost => 0,
+                Kind::BrokerLosesDisk if self.layout.is_cluster() && self.layout.brokers == 1 => 0,
                 _ => spell.began,
             });
             self.memory.lose_since(since.min().unwrap_or(spell.began));

@@ -185,8 +185,7 @@ impl Files {
 
     /// Writes the configuration of an instance.
     pub fn of_instance(&self, instance: usize, stage: &dyn Stage) -> InstanceFiles {
-        let state = self.state_of(instance);
-        let mut settings = json!({"state_dir": state});
+        let mut settings = json!({"state_dir": self.state_of(instance)});
         merge(&mut settings, self.settings.clone());
         merge(&mut settings, stage.settings(instance));
 
@@ -197,17 +196,15 @@ impl Files {
             "plugin.security.provider = file".to_owned(),
         ];
         if self.layout.has_certificates {
-            let login = [("certificate", "login.pem"), ("ca", "root.pem"), ("key", "leaf.key")];
-            lines
-                .extend(login.map(|(key, name)| {
-                    format!("plugin.security.file.{key} = {}", self.path(name).display())
-                }));
+            for (key, name) in [("certificate", "login.pem"), ("ca", "root.pem"), ("key", "leaf.key")] {
+                lines.push(format!("plugin.security.file.{key} = {}", self.path(name).display()));
+            }
         }
 
         let [yaml, choria] = ["yaml", "cfg"].map(|extension| format!("p{}.{extension}", instance + 1));
         self.write(&yaml, &format!("{settings:#}"));
         self.write(&choria, &lines.join("\n"));
-        InstanceFiles { yaml: self.path(&yaml), choria: self.path(&choria), state }
+        InstanceFiles { yaml: self.path(&yaml), choria: self.path(&choria), state: self.state_of(instance) }
     }
 
     fn write_image(&self) {

@@ -6,9 +6,8 @@ use std::collections::BTreeMap;
 use quartermaster_runtime::clock::unix_ms;
 
 use super::account::Accounts;
-use super::deck::{Kind, Subject};
+use super::deck::Kind;
 use super::history::{IN_FLIGHT_MS, Spell};
-use super::known::KnownFault;
 use super::machines::{Group, Machine};
 use super::rules::MissingRows;
 use super::tally::{Check, Tally};
@@ -69,12 +68,8 @@ pub fn judge_calls(world: &World, requested: &BTreeMap<String, u32>, tally: &mut
         for (name, machine) in machines.filter(|(name, machine)| hazard.kind.threatens(name, machine)) {
             let wrong = reckless_call(hazard, world, name, machine);
             let is_wanted = machine.serves() && (machine.is_due() || requested.contains_key(name));
-            match wrong {
-                Some(what) if is_route_unobserved(hazard, world) => {
-                    tally.note_known(KnownFault::UnobservedRoute, &what)
-                }
-                None if !is_wanted => {}
-                _ => tally.judge(Check::Knowable, name, wrong),
+            if is_wanted || wrong.is_some() {
+                tally.judge(Check::Knowable, name, wrong);
             }
         }
     }
@@ -82,12 +77,6 @@ pub fn judge_calls(world: &World, requested: &BTreeMap<String, u32>, tally: &mut
 
 fn hazards(world: &World) -> impl Iterator<Item = &Spell> {
     world.history.present().filter(|spell| spell.kind.knowable_reason().is_some() && spell.is_in_effect)
-}
-
-/// Whether an instance may have been unable to see the brokers when it looked where an address leads.
-fn is_route_unobserved(hazard: &Spell, world: &World) -> bool {
-    let hides_brokers = [Kind::BrokerDown, Kind::BrokerLosesDisk, Kind::InstanceCutOff, Kind::Freeze];
-    hazard.kind.subject() == Subject::Address && world.history.has_had(&hides_brokers)
 }
 
 fn reckless_call(hazard: &Spell, world: &World, name: &str, machine: &Machine) -> Option<String> {

@@ -23,8 +23,6 @@ pub enum KnownFault {
     DeadMachinesStopRenewal,
     /// Machines that died during `configure` hold their slots, and no instance says why the others wait.
     DeadMachinesHoldSlots,
-    /// A server is called although its route could not be observed.
-    UnobservedRoute,
     /// A record that may be older than its server is shown as the truth.
     OldRecordIsBelieved,
 }

@@ -157,7 +157,7 @@ impl Statement<'_> {
         for check in OF_STATES {
             match verdict {
                 Some((own, is_right)) if own == check => {
-                    tally.demand(check, self.subject, is_right, || self.describe())
+                    tally.demand(check, self.subject, is_right, || self.describe());
                 }
                 _ => tally.dismiss(check, self.subject),
             }
@@ -169,7 +169,7 @@ impl Statement<'_> {
         let has_expiry = match self.host()["credential"]["expires"].as_i64() {
             None => !self.is_remembered() && account.has_unknown_expiry(),
             expires if expires == machine.record.expires => true,
-            _ if self.is_remembered() || world.memory.gaps.iter().all(|gap| gap.start == 0) => false,
+            _ if self.is_remembered() || !world.history.has_had(&[Kind::Restore, Kind::FillDisk]) => false,
             _ => {
                 tally.note_known(KnownFault::OldRecordIsBelieved, &self.describe());
                 return true;

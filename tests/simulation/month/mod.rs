@@ -32,7 +32,7 @@ use tokio::time::{Instant, sleep};
 
 use self::account::{Account, Accounts, BRAKED, HELD, ask_all};
 use self::deck::{Kind, Subject};
-use self::files::{DUE_FROM, Files};
+use self::files::{DUE_FROM, Files, OVERDUE_AT};
 use self::harm::HarmJudge;
 use self::machines::{BRANCH, Group, Machine};
 use self::operator::Operator;
@@ -159,11 +159,16 @@ impl Month {
     async fn expect_good_verdict(&mut self) {
         let mut doubters: BTreeSet<_> = (0..self.world.layout.instances()).collect();
         loop {
+            // Until then, a bad verdict is right.
+            let is_late = self.world.machines.healthy().any(|(_, machine)| machine.age() >= OVERDUE_AT);
+            let is_owed = !is_late && self.is_ca_known();
             doubters.retain(|instance| {
                 let Some(account) = self.accounts.get(instance) else { return true };
-                self.tally.demand(Check::GoodVerdict, &identity(*instance), account.is_good(), || {
-                    account.summary()
-                });
+                if is_owed || account.is_good() {
+                    self.tally.demand(Check::GoodVerdict, &identity(*instance), account.is_good(), || {
+                        account.summary()
+                    });
+                }
                 !account.is_good()
             });
             if doubters.is_empty() {

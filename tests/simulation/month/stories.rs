@@ -35,10 +35,10 @@ impl Month {
         match kind {
             _ if kind.is_latent() => self.tempt(kind).await,
             Kind::Drain if self.world.layout.is_cluster() => {
-                self.insist(Check::Handover, "the new machines", Self::unserved).await
+                self.insist(Check::Handover, "the new machines", Self::unserved).await;
             }
             Kind::Scale | Kind::RuleShutsDown | Kind::DieInRenewal => {
-                self.wait("the new machines", Self::unserved).await
+                self.wait("the new machines", Self::unserved).await;
             }
             _ => {}
         }

@@ -23,6 +23,5 @@ plans! {
     dead_machines_stop_no_renewal, "it meets DeadMachinesStopRenewal": "0 off 1 DieInRenewal:0+20@0 Reprovision:0+1@600",
     dead_machines_hold_no_slots, "it meets DeadMachinesHoldSlots":
         "0 off 1 rules PolicyChange:0+1@0 DieInCycle:0+400@2 Kill:0+1@200",
-    unobserved_route_holds_a_call, "it meets UnobservedRoute": "0 off 3 BrokerDown:2+500@0 AddressReused:0+500@2",
     old_record_is_not_believed, "it meets OldRecordIsBelieved": "0 off 1 Restore:0+200@0",
 }

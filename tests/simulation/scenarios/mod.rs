@@ -10,6 +10,7 @@ mod admission;
 mod away;
 mod claims;
 mod duplicates;
+mod open_cycle;
 mod records;
 mod running;
 mod signer;

@@ -338,15 +338,10 @@ async fn minority_cannot_write_slow(mut broker: Candidate) {
     broker.set(Fault::BrokerDown(1), true);
     broker.set(Fault::BrokerDown(2), true);
     let is_written = async || connection.probe("$KV.B.a").await.is_ok_and(|reply| reply["error"].is_null());
-    while !connection
-        .probe("$JS.API.STREAM.INFO.KV_B")
-        .await
-        .is_ok_and(|reply| reply["error"]["err_code"] == 10_008)
-    {
+    // Only a stream's leader listens. It stays silent until it steps down.
+    while connection.probe("$KV.B.a").await != Err(RequestErrorKind::NoResponders) {
         assert!(!is_written().await);
-        sleep(Duration::from_millis(200)).await;
     }
-    assert_eq!(connection.probe("$KV.B.a").await, Err(RequestErrorKind::TimedOut));
 
     broker.set(Fault::BrokerDown(1), false);
     while !is_written().await {

@@ -268,7 +268,9 @@ impl Network {
         let Some(inbox) = &request.reply else { return };
         let reply = message(inbox.to_string(), None, None, Bytes::new());
 
-        if self.has_jetstream && self.streams.listens_on(&request.subject) {
+        // A stream's leader takes a while to notice that it has lost its quorum.
+        let has_leaders = self.has_quorum(from.broker) || Instant::now() < self.elects_until;
+        if self.has_jetstream && self.streams.listens_on(&request.subject, has_leaders) {
             if let Some(answer) = self.ask_jetstream(from.broker, request) {
                 self.route(from.broker, &Message { payload: answer.to_string().into(), ..reply });
             }

@@ -167,9 +167,9 @@ impl Streams {
         Self([(format!("KV_{ELECTION_BUCKET}"), Stream { config, ..Stream::default() })].into())
     }
 
-    pub fn listens_on(&self, subject: &str) -> bool {
+    pub fn listens_on(&self, subject: &str, has_leaders: bool) -> bool {
         let own = subject.strip_prefix(IMPORTED).unwrap_or(subject);
-        api_call(subject).is_some() || self.0.values().any(|stream| stream.takes(own))
+        api_call(subject).is_some() || (has_leaders && self.0.values().any(|stream| stream.takes(own)))
     }
 
     /// The answer of a broker without a quorum. A write gets none.

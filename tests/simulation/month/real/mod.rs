@@ -142,7 +142,7 @@ impl Stage for RealStage {
         match fault {
             Fault::Frozen(instance) => {
                 kill_process(self.pid(instance), if is_present { Signal::STOP } else { Signal::CONT })
-                    .unwrap()
+                    .unwrap();
             }
             Fault::FullDisk(instance) => {
                 let limit = Rlimit { current: is_present.then_some(1), maximum: None };
