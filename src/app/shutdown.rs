@@ -161,23 +161,10 @@ impl Shutdown<'_> {
 
     /// Waits until no cycle is running, and all servers that were called back have returned.
     async fn wait_until_idle(&self) {
-        while self.wait_for_cycles().await && self.parts.rollout.called() > 0 {
+        let mut snapshots = self.parts.fleet.subscribe();
+        while snapshots.wait_for(is_idle).await.is_ok() && self.parts.rollout.called() > 0 {
             tokio::time::sleep(POLL_EVERY).await;
         }
-    }
-
-    /// Returns false if the fleet has ended.
-    async fn wait_for_cycles(&self) -> bool {
-        let fleet = &self.parts.fleet;
-        let mut snapshots = fleet.subscribe();
-        while snapshots.wait_for(is_idle).await.is_ok() {
-            // A server may count as serving before its cycle has ended.
-            if fleet.committed().await.is_ok_and(|hosts| hosts.is_empty()) {
-                return true;
-            }
-            tokio::time::sleep(POLL_EVERY).await;
-        }
-        false
     }
 
     /// Handles the first signal.
@@ -202,6 +189,7 @@ impl Shutdown<'_> {
     /// `configure` and `restart`.
     async fn finish(&self) {
         let AppParts { control, fleet, .. } = self.parts;
+        let mut snapshots = fleet.subscribe();
         if tokio::time::timeout(FINISH_WITHIN, self.wait_until_idle()).await.is_ok() {
             return;
         }
@@ -218,7 +206,7 @@ impl Shutdown<'_> {
             if let Err(refused) = fleet.end_cycles() {
                 tracing::debug!("{refused}");
             }
-            if tokio::time::timeout(FINISH_WITHIN, self.wait_for_cycles()).await.is_ok() {
+            if tokio::time::timeout(FINISH_WITHIN, snapshots.wait_for(is_idle)).await.is_ok() {
                 return;
             }
 

@@ -260,7 +260,7 @@ impl FleetKeeper {
     }
 
     fn publish(&self) {
-        let counts = self.recount.with(&self.roster());
+        let counts = self.recount.with(self.roster().counts());
         let sees_restarts = self.recount.sees_restarts;
 
         let changed = self.settings.publish.send_if_modified(|snapshot| {

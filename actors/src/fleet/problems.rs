@@ -46,7 +46,7 @@ impl FleetKeeper {
     /// An instance that can't see running servers can't tell whether the unconfirmed ones have a problem.
     fn unconfirmed(&self) -> Option<Problem> {
         // The cached count saves visiting every server if none is unconfirmed.
-        if !self.recount.sees_restarts || self.recount.with(&self.roster()).unconfirmed == 0 {
+        if !self.recount.sees_restarts || self.recount.with(self.roster().counts()).unconfirmed == 0 {
             return None;
         }
 

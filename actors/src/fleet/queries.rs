@@ -237,7 +237,7 @@ impl FleetKeeper {
 
         FleetOverview {
             problems,
-            counts: self.recount.with(&roster),
+            counts: self.recount.with(roster.counts()),
             oldest_waiting: roster.oldest_waiting().map(|(identity, since)| OldestWaiting {
                 identity: identity.clone(),
                 waited_ms: whole_ms(now.saturating_duration_since(since)),

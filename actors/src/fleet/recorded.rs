@@ -29,8 +29,6 @@ pub(super) struct Recount {
     all: Counts,
     /// By the roster alone, at the time of the count.
     roster: Counts,
-    /// Servers that count as serving although their cycle still waited for a reply.
-    serving_early: Vec<Identity>,
     /// By the records alone, if other instances share them.
     pub shared: Counts,
     /// Whether any server was seen after its restart.
@@ -39,12 +37,7 @@ pub(super) struct Recount {
 
 impl Recount {
     /// Brings this count up to date with the roster's current counts, which are cheap to get.
-    pub fn with(&self, roster: &Roster) -> Counts {
-        let current = roster.counts();
-        let serving_early =
-            self.serving_early.iter().filter(|host| roster.get(host).is_some_and(serves_early));
-        let provisioning = current.provisioning.saturating_sub(serving_early.count());
-
+    pub fn with(&self, current: Counts) -> Counts {
         // The roster calls all servers that have left provisioning mode restarting. That is only taken as
         // true for those that have left since the count.
         let newly_left = current.restarting.saturating_sub(self.roster.restarting);
@@ -53,8 +46,6 @@ impl Recount {
         let retired = self.roster.deferred.saturating_sub(self.all.deferred);
 
         Counts {
-            provisioning,
-            silent: current.silent.min(provisioning),
             restarting: self.all.restarting + newly_left,
             serving: self.all.serving,
             unconfirmed: self.all.unconfirmed,
@@ -63,10 +54,6 @@ impl Recount {
             ..current
         }
     }
-}
-
-const fn serves_early(entry: &RosterEntry) -> bool {
-    matches!(entry.state, ServerState::Provisioning { serves: true, .. })
 }
 
 /// The state that operators see. A server that has left provisioning mode is *unconfirmed*, not known to be
@@ -254,16 +241,8 @@ impl FleetKeeper {
         let mut shared = Counts::default();
         self.for_each_shared(|_, state| *shared.of_mut(state) += 1);
 
-        let mut serving_early: Vec<_> = self
-            .roster()
-            .entries()
-            .filter(|(_, entry)| serves_early(entry))
-            .map(|(host, _)| host.clone())
-            .collect();
-        serving_early.retain(|host| self.rollout().state(host) == Some(HostState::Serving));
-
         let sees_restarts = self.rollout().records.sees_restarts();
-        self.recount = Recount { all, roster: roster_counts, serving_early, shared, sees_restarts };
+        self.recount = Recount { all, roster: roster_counts, shared, sees_restarts };
         self.publish();
     }
 }

@@ -204,7 +204,11 @@ impl Account {
 
     /// How `status`, `hosts` and the metrics contradict each other about a state.
     pub fn contradiction(&self, state: &str) -> Option<String> {
-        let listed = self.hosts.values().filter(|host| host["state"] == state).count();
+        // `provisioning` counts the running cycles, also one whose server is up while it waits for a lost reply.
+        let serves_early = |host: &Value| host["state"] == "serving" && host["step"].is_string();
+        let counts =
+            |host: &&Value| host["state"] == state || (state == "provisioning" && serves_early(host));
+        let listed = self.hosts.values().filter(counts).count();
         let counted = &self.status["fleet"][state];
         let measured = self.metric("quartermaster_hosts", &format!("\"{state}\""));
         // In a cluster, the metrics of an instance only have what it knows by itself.

@@ -133,11 +133,3 @@ fn text_keeps_a_plan() {
         assert_eq!(Plan::parse(&plan.to_string()), plan);
     }
 }
-
-#[test]
-fn every_kind_is_played_alone() {
-    let dealt: Vec<_> = (0..200).flat_map(|seed| Plan::of(seed).cards).collect();
-    for (kind, ..) in DECK {
-        assert!(dealt.iter().any(|card| card.kind == *kind && card.at.is_none()), "{kind:?}");
-    }
-}

@@ -20,5 +20,4 @@ plans! {
     restart_on_a_full_disk_keeps_the_records: "0 off 1 FillDisk:0+300@0 Kill:0+1@10",
     server_that_two_instances_try_counts_once_slow: "89 shared 1 admission DieInCycle:3+16@181 \
         CaEndsSoon:6+1@374 SignerEndsSoon:6+1@375 Burst:13+1@564 Scale:8+135@577 Drain:6+26@599",
-    server_with_a_lost_reply_counts_once_slow: "0 off 1 RepliesLost:0+300@0 Scale:0+300@1",
 }

@@ -12,8 +12,9 @@ use sha2::{Digest as _, Sha256};
 
 use crate::model::launch::{self, FOLDER, Run};
 use crate::model::{SimulatedStage, process};
+use crate::month::deck::DECK;
 use crate::month::files::Files;
-use crate::month::plan::Plan;
+use crate::month::plan::{Card, Plan};
 use crate::month::tally::Check;
 
 /// In so many months, every check has an occasion.
@@ -89,6 +90,21 @@ fn month_with_election() {
 #[test]
 fn month_with_shared_work() {
     assert_passes(&Plan::of(2));
+}
+
+/// It plays those that the usual seeds only deal into a storm, where no reason is demanded.
+#[test]
+fn every_kind_is_played_alone() {
+    let plans: Vec<_> = (0..).map(Plan::of).take(ENOUGH_FOR_ALL_CHECKS).collect();
+    let dealt = || plans.iter().flat_map(|plan| plan.cards.iter().map(move |card| (plan, card)));
+
+    for (kind, ..) in DECK {
+        let of_kind = dealt().filter(|(_, card)| card.kind == *kind);
+        let (plan, card) = of_kind.min_by_key(|(_, card)| card.at).unwrap();
+        if card.at.is_some() {
+            assert_passes(&Plan { cards: vec![Card { at: None, ..*card }], ..*plan });
+        }
+    }
 }
 
 #[test]
