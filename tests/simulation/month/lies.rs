@@ -17,7 +17,7 @@ use super::timing::timing;
 use super::world::World;
 use crate::stage::identity;
 
-const OF_STATES: [Check; 3] = [Check::Serving, Check::Waiting, Check::Absent];
+const OF_STATES: [Check; 4] = [Check::Serving, Check::Found, Check::Waiting, Check::Absent];
 
 pub fn judge(world: &World, accounts: &Accounts, operator: &Operator, tally: &mut Tally) {
     for instance in world.awake() {
@@ -52,7 +52,9 @@ pub fn judge(world: &World, accounts: &Accounts, operator: &Operator, tally: &mu
                 statement.judge_stranded(tally);
                 statement.judge_verdict(tally);
             } else {
-                for check in [Check::Serving, Check::Waiting, Check::Stranded, Check::BadVerdict] {
+                for check in
+                    [Check::Serving, Check::Found, Check::Waiting, Check::Stranded, Check::BadVerdict]
+                {
                     tally.dismiss(check, subject);
                 }
             }
@@ -147,8 +149,10 @@ impl Statement<'_> {
 
     fn judge_state(&self, tally: &mut Tally) {
         let state = self.host()["state"].as_str().unwrap_or("unknown");
+        let lacks_record = !self.is_remembered() && self.host()["credential"].is_null();
         let verdict = match self.machine.record.phase {
             ServerPhase::Restarting => None,
+            ServerPhase::Provisioned if lacks_record && state != "serving" => Some((Check::Found, false)),
             ServerPhase::Provisioned => Some((Check::Serving, self.is_listed_as_serving(state, tally))),
             ServerPhase::Provisioning => Some((Check::Waiting, !["serving", "absent"].contains(&state))),
             _ => Some((Check::Absent, !["serving", "restarting"].contains(&state))),

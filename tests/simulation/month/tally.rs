@@ -38,6 +38,8 @@ checks! {
     Answers: 20, 45;
     // A failover of 1 min, and a cycle that waits 2 min for a lost reply.
     Serving: 200, 60;
+    // A census, which a cluster may put off by 1 min, and a failover.
+    Found: 720, 60;
     // A failover, and a discovery.
     Waiting: 150, 110;
     // Two censuses, 10 min apart, each of which a cluster may put off by 1 min, and a failover.
