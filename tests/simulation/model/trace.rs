@@ -61,6 +61,8 @@ impl Subscriber for Logger {
         let mut line = event.metadata().level().to_string();
         event.record(&mut |field: &Field, value: &dyn Debug| match field.name() {
             "message" => write!(line, " {value:?}").unwrap(),
+            // Like keys, those of certificates come from the random numbers of AWS-LC.
+            "serial" => {}
             name => write!(line, " {name}={value:?}").unwrap(),
         });
         note(&current_name(), line);

@@ -110,7 +110,7 @@ fn every_kind_is_played_alone() {
 #[test]
 fn trace_follows_from_the_seed() {
     let [first, again, other] = [1, 1, 2].map(|seed| {
-        assert_passes(&Plan::parse(&format!("{seed} shared 3 rules admission Kill:0+5 RepliesLost:0+5")))
+        assert_passes(&Plan::parse(&format!("{seed} shared 3 certificates rules Kill:0+5 RepliesLost:0+5")))
             .trace
     });
 
