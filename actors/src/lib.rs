@@ -37,6 +37,7 @@ pub mod service;
 pub mod helper;
 pub mod rules;
 
+mod digest;
 pub mod discovery;
 pub mod fleet;
 pub mod host;

@@ -9,6 +9,12 @@ pub mod escape;
 pub mod fuzzing;
 pub mod helper;
 
+/// What our packages share only with each other. Any release may change or remove it.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::helper::needs::call_back_obstacle;
+}
+
 // Paths that the examples of earlier releases show.
 #[doc(hidden)]
 pub use escape as mesh;

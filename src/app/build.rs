@@ -17,6 +17,7 @@ use quartermaster_actors::discovery::{Discoverer, DiscoverySettings, EventArrive
 use quartermaster_actors::fleet::{FleetHandle, FleetKeeper, FleetSettings, FleetSnapshot, SharedRoster};
 use quartermaster_actors::helper::{HelperHandle, HelperParts, HelperRunner};
 use quartermaster_actors::host::{CycleContext, ReplyCheck};
+use quartermaster_actors::internal;
 use quartermaster_actors::journal::{HistoryLimits, JournalHandle, RestoredState, StateDirError};
 use quartermaster_actors::link::{BrokerLink, EventSubscription, LinkHandle, SinkFull};
 use quartermaster_actors::metrics::{MetricsError, MetricsHandle, MetricsKeeper, Recorder};
@@ -214,7 +215,7 @@ pub(super) fn build(
         recorder: recorder.clone(),
         clock: Arc::new(quartermaster_runtime::clock::now),
     };
-    let rollout = Rollout::rehearsed(rollout_settings, Arc::new(rehearser));
+    let rollout = internal::rollout(rollout_settings, config.added(), Arc::new(rehearser));
 
     let cycles = CycleContext {
         settings: cycle,

@@ -24,7 +24,7 @@ use super::operators::{OperatorGate, REQUESTS};
 use super::settings;
 use crate::app::responder::{self, ControlResponder};
 use crate::config::{ClusterMode, Config};
-use crate::operate::{Audit, AuditPublisher, BrokerLogins, ClusterView, Operator, Peers};
+use crate::operate::{Audit, AuditPublisher, BrokerLogins, ClusterView, FilesInUse, Operator, Peers};
 
 const JOURNAL_NOT_DURABLE: &str =
     "the journal cannot be written, so changes would be lost at a restart: check the disk of `state_dir`";
@@ -170,6 +170,7 @@ pub(super) fn operator(config: &Config, parts: &AppParts, overseer: &OverseerHan
         overseer: overseer.clone(),
         warnings: warning_source(config, parts),
         advice: advice_source(parts.service.handle.clone()),
+        files: FilesInUse::new(&[&config.yaml_file, &config.choria_file], parts.rules.clone()),
         audit: Audit::new(config.state_dir.as_deref(), audit_publisher(config, &parts.service.link)),
         started: tokio::time::Instant::now().into_std(),
         change_lock: tokio::sync::Mutex::default(),

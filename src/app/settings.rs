@@ -14,7 +14,8 @@ use std::time::Duration;
 
 use quartermaster_actors::fleet::RosterSettings;
 use quartermaster_actors::helper::{HelperSettings, allowed_environment};
-use quartermaster_actors::host::{CycleSettings, ReplyCheck, SiteSteps};
+use quartermaster_actors::host::{CycleSettings, SiteSteps};
+use quartermaster_actors::internal::reply_check;
 use quartermaster_actors::link::{
     ConnectHints, Hint, Inbox, LinkSettings, ReservedNames, ServerAddress, Servers,
 };
@@ -47,7 +48,7 @@ pub fn cycle(config: &Config, steps: SiteSteps, reserved_names: ReservedNames) -
         csr: CsrPolicy { deny, names: config.csr_names.clone() },
         reserved_names,
         steps,
-        replies: Arc::new(ReplyCheck::new(network(config), config.strict)),
+        replies: Arc::new(reply_check(network(config), config.strict, config.renewal.enabled)),
         ..config.cycle.clone()
     }
 }

@@ -72,6 +72,12 @@ pub struct DiffPage {
     pub missing: Vec<String>,
     /// What is wrong with the instance's files, such as changed rules that are not in use because of errors.
     pub warnings: Vec<String>,
+    /// Why the files of the instance say something else than it does. No host is then known to be up to date.
+    #[serde(default)]
+    pub unapplied: Vec<String>,
+    /// The results on this and all further pages are later than this Unix time in milliseconds.
+    #[serde(default)]
+    pub since_ms: Option<i64>,
     /// Hosts on this page, grouped by what was found.
     pub groups: Vec<RehearsalGroup>,
     /// The `after` of the next page. Null on the last one.
@@ -183,6 +189,8 @@ pub(super) fn json_size(value: &impl Serialize) -> usize {
 async fn diff(operator: Arc<Operator>, request: DiffRequest) -> Result<DiffPage, OperateError> {
     let rollout = &operator.rollout;
     let selection = Selection::of_configured(&operator, &request.names).await?;
+    let unapplied = operator.files.unapplied(&operator.instance).await;
+    let since_ms = Some(quartermaster_runtime::clock::unix_ms() - 1);
     let rest = selection.after(request.after.as_deref());
     let mut hosts: Vec<_> = rest.take(request.most.unwrap_or(MAX_PAGE)).cloned().collect();
 
@@ -212,6 +220,8 @@ async fn diff(operator: Arc<Operator>, request: DiffRequest) -> Result<DiffPage,
         next: selection.next(hosts.last()),
         missing: selection.missing,
         warnings: (operator.warnings)(),
+        unapplied,
+        since_ms,
         groups,
     })
 }
@@ -264,13 +274,15 @@ pub(super) async fn outdated(
 
     match outlook.catch_up(&all, timeout).await {
         0 => Ok(outlook.outdated()),
-        left => Err(OperateError::NotNow {
-            state: format!(
-                "still rehearsing {} after a change: run `quartermaster diff` first",
-                super::servers(left)
-            ),
-        }),
+        left => Err(still_rehearsing(left)),
     }
+}
+
+pub(super) fn still_rehearsing(left: usize) -> OperateError {
+    let servers = super::servers(left);
+    OperateError::not_now(format!(
+        "still rehearsing {servers} after a change: run `quartermaster diff` first"
+    ))
 }
 
 /// A request for hosts, with the filter `outdated`.

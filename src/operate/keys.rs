@@ -65,6 +65,8 @@ struct HoldersRequest {
     /// Only servers whose name sorts after this one, such as `next` of the previous page.
     #[schema(max_length = 255)]
     after: Option<String>,
+    /// First ask all running servers to answer, which takes some seconds.
+    fresh: bool,
 }
 
 /// One page of the hosts that have a record, ordered by name.
@@ -126,6 +128,12 @@ async fn holders(operator: Arc<Operator>, request: HoldersRequest) -> Result<Hol
     let mut after = after.or_else(|error| bad("/after", error.to_string()))?;
     // Just after a start, the servers that other instances have configured may not have been read yet.
     operator.rollout.wait_for_records().await.map_err(OperateError::not_now)?;
+
+    if request.fresh {
+        let counted = quartermaster_actors::internal::count_running(&operator.rollout).await;
+        counted
+            .map_err(|why| OperateError::not_now(format!("unable to count the running servers: {why}")))?;
+    }
 
     let began = Instant::now();
     let mut page = HoldersPage { instance: operator.instance.clone(), hosts: Vec::new(), next: None };

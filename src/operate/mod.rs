@@ -19,6 +19,7 @@ mod running;
 mod schema;
 #[cfg(test)]
 pub(crate) mod tests;
+mod unapplied;
 mod verb;
 mod verbs;
 mod verdict;
@@ -51,7 +52,9 @@ pub(crate) use self::report::{ClusterView, StatusReport};
 use self::report::{HealthView, ReadyView, fleet_view, run_state_view};
 pub(crate) use self::report::{claims_view, election_view};
 pub(crate) use self::running::ProgressReport;
+pub(crate) use self::running::SINCE_MS;
 pub(crate) use self::schema::{FieldKind, RequestField, TypeSchema};
+pub(crate) use self::unapplied::FilesInUse;
 pub use self::verb::Verb;
 pub(crate) use self::verb::{Button, ButtonPlace, RequestFields, VerbFuture, read_fields};
 pub use self::verbs::VERBS;
@@ -99,6 +102,7 @@ pub struct Operator {
     pub warnings: Arc<dyn Fn() -> Vec<String> + Send + Sync>,
     /// Returns what an operator should improve, although nothing is wrong now.
     pub advice: Arc<dyn Fn() -> Vec<String> + Send + Sync>,
+    pub(crate) files: FilesInUse,
     pub audit: Audit,
     pub started: Instant,
     /// Serializes changes, so that a report only shows the effect of its own change.
@@ -157,6 +161,7 @@ impl Operator {
         let mut findings = cluster.findings;
         // A gap means that the broker doesn't deliver our requests, or that some peers don't answer.
         findings.extend(self.peers.as_ref().and_then(|peers| peers.gap()));
+        findings.extend(self.files.findings(&self.instance));
         for finding in &findings {
             let list = if finding.level == FindingLevel::Bad { &mut faults } else { &mut advice };
             list.push(finding.text.clone());

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use quartermaster_actors::internal;
 use serde::Deserialize;
 use utoipa::ToSchema;
 
@@ -49,6 +50,7 @@ pub(super) async fn pause(
     let mut warning = None;
     if changed {
         let is_saved = operator.control.pause(who, why, quartermaster_runtime::clock::now().seconds()).await;
+        internal::note_pause(&operator.rollout);
         if !is_saved {
             warning = Some("the pause is not saved on disk and ends when this instance restarts".to_owned());
         }
@@ -62,8 +64,7 @@ pub(super) async fn pause(
     Ok(ChangeEffect { warning, ..changed.into() })
 }
 
-/// Ends an operator's pause, and also the automatic one (the *brake*) that begins when too many servers don't
-/// come back from their restart.
+/// Ends an operator's pause. Without one, it releases the brakes, which have causes of their own.
 pub(super) async fn resume(
     operator: Arc<Operator>,
     request: PauseRequest,
@@ -71,15 +72,11 @@ pub(super) async fn resume(
 ) -> Result<ChangeEffect, OperateError> {
     request.refuse_if_late(&operator, &reason.who)?;
 
-    let was_paused = operator.control.state().paused.is_some();
-    let was_braked = operator.rollout.is_braked();
-
-    operator.control.resume().await;
-    let stored = operator.rollout.resume(reason.is_for_all).await;
+    let (changed, stored) = internal::resume(&operator.rollout, reason.is_for_all, request.sent_ms).await;
     let warning = stored
         .err()
         .map(|error| format!("other instances only learn of this when JetStream can be used: {error}"));
-    Ok(ChangeEffect { warning, ..(was_paused || was_braked).into() })
+    Ok(ChangeEffect { warning, ..changed.into() })
 }
 
 pub(super) async fn flip(

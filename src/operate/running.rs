@@ -9,21 +9,26 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use quartermaster_actors::internal;
 use quartermaster_actors::model::FailureReason;
-use quartermaster_actors::rollout::{CallOptions, CallPlan, CallProgress};
+use quartermaster_actors::rollout::{CallOptions, CallPlan, CallProgress, LeftOut};
 use quartermaster_proto::choria::Identity;
 use quartermaster_runtime::internal::spawn;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::change::{ChangeEffect, Reason};
-use super::diff::{REHEARSE_FOR, Selection, outdated};
+use super::diff::{REHEARSE_FOR, Selection, still_rehearsing};
 use super::verb::bad;
 use super::verbs::{HostName, expiring, identity};
 use super::{OperateError, Operator, servers};
 
 /// How many unknown names a warning lists.
 const MAX_NAMED: usize = 5;
+/// The name of the field that says which results of `diff` a request may use.
+pub(crate) const SINCE_MS: &str = "since_ms";
+/// Without it, they may be this old, in milliseconds.
+const MAX_RESULT_AGE_MS: i64 = 60_000;
 
 /// One of `names`, `outdated`, `all`, `expires_within`, `expiry_unknown` and `cancel`.
 #[derive(Debug, Default, Deserialize, ToSchema)]
@@ -33,6 +38,8 @@ pub(super) struct ReprovisionRequest {
     names: Vec<String>,
     /// All servers that would get something else now, as `diff` shows, and those for which the rules give no configuration.
     outdated: bool,
+    /// With `outdated`: `since_ms` of the first page of a `diff`, whose results are then used. Default: a minute ago.
+    since_ms: Option<i64>,
     /// All servers, including those that are switched off.
     all: bool,
     /// All servers whose token or certificate expires within this time, such as `7d`.
@@ -96,11 +103,48 @@ pub(super) async fn reprovision(
     options.is_forced = force;
     let mut calls = rollout.request_calls(&hosts, options).await;
     calls.missing = missing;
+    if outdated {
+        leave_out_failed_lookups(&operator, &mut calls);
+    }
 
     let warning = reprovision_warning(&calls, unknown, unrehearsed, lacks_census);
     // `held` servers are left out for now because their call would fail, but their request is stored too.
     let changed = calls.plan.hosts + calls.held > 0 && !dry_run;
     Ok(ChangeEffect { warning, reprovision: Some(calls), ..changed.into() })
+}
+
+/// Such a server is not known to be out of date, so it is not called. Nor is it known to be up to date.
+fn leave_out_failed_lookups(operator: &Operator, calls: &mut CallPlan) {
+    let hosts = internal::failed_lookups(&operator.rollout);
+    if hosts.is_empty() {
+        return;
+    }
+
+    calls.refused += hosts.len();
+    calls.plan.left_out.push(LeftOut {
+        reason: "the look-up failed, so nothing was compared; see `quartermaster diff`".to_owned(),
+        hosts: hosts.len(),
+        examples: hosts.iter().take(MAX_NAMED).map(Identity::to_string).collect(),
+    });
+}
+
+/// The servers that `diff` has found to be out of date, and those for which the rules give no configuration.
+async fn select_outdated(
+    operator: &Operator,
+    since_ms: Option<i64>,
+) -> Result<BTreeSet<Identity>, OperateError> {
+    if let Some(unapplied) = operator.files.unapplied(&operator.instance).await.first() {
+        return Err(OperateError::not_now(format!("unable to tell who is out of date: {unapplied}")));
+    }
+
+    let rollout = &operator.rollout;
+    let since_ms = since_ms.unwrap_or_else(|| quartermaster_runtime::clock::unix_ms() - MAX_RESULT_AGE_MS);
+    let left = internal::rehearse_since(rollout, &rollout.outlook.servers(), since_ms, REHEARSE_FOR).await;
+    if left > 0 {
+        return Err(still_rehearsing(left));
+    }
+
+    Ok(&rollout.outlook.outdated() | &rollout.outlook.uncompared())
 }
 
 /// Says which servers the plan leaves out or hasn't checked, and whether the request may be lost.
@@ -156,11 +200,8 @@ fn may_be_lost(why: &str) -> String {
 async fn select(operator: &Operator, request: ReprovisionRequest) -> Result<Selection, OperateError> {
     let rollout = &operator.rollout;
     match request {
-        ReprovisionRequest { outdated: true, .. } => {
-            let mut hosts = outdated(operator, REHEARSE_FOR).await?;
-            // These may be outdated too: their rehearsal ended without a configuration to compare.
-            hosts.extend(rollout.outlook.uncompared());
-            Ok(hosts.into())
+        ReprovisionRequest { outdated: true, since_ms, .. } => {
+            Ok(select_outdated(operator, since_ms).await?.into())
         }
         ReprovisionRequest { all: true, .. } => Ok(rollout.outlook.servers().into()),
         ReprovisionRequest { expiry_unknown: true, .. } => Ok(rollout.with_unknown_expiry().into()),

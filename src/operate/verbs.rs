@@ -303,9 +303,12 @@ async fn ping(operator: Arc<Operator>, _: NoFields) -> Result<PingReply, Operate
 }
 
 async fn status(operator: Arc<Operator>, _: NoFields) -> Result<StatusReply, OperateError> {
-    let (overview, deferral) = tokio::join!(
+    // Without servers, this only marks the results as stale that a changed file has outdated.
+    let none = std::collections::BTreeSet::new();
+    let (overview, deferral, _) = tokio::join!(
         tokio::time::timeout(OVERVIEW_LIMIT, operator.fleet.overview()),
         tokio::time::timeout(OVERVIEW_LIMIT, operator.deferral()),
+        operator.rollout.outlook.catch_up(&none, OVERVIEW_LIMIT),
     );
 
     let mut overview = overview.ok().and_then(Result::ok);

@@ -205,8 +205,9 @@ pub fn mesh_files_need_no_broker(tree: &Tree) -> Vec<Offence> {
     names(tree, "mesh/src/files/", rule, |_, path| any(path, &connected))
 }
 
-/// The folders of the mesh that only group parts. Between these parts, imports point one way too.
-const GROUPS: [&str; 3] = ["control", "files", "machine"];
+/// The folders that only group parts, with their packages. Between these parts, imports point one way too.
+const GROUPS: [(&str, &str); 4] =
+    [("mesh/", "control"), ("mesh/", "files"), ("mesh/", "machine"), ("actors/", "rollout")];
 
 /// The modules from the root of the package down to what `path` names in the module `own`.
 fn resolve<'a>(own: &[&'a str], path: &'a str) -> Vec<&'a str> {
@@ -231,9 +232,7 @@ pub fn imports_point_one_way(tree: &Tree) -> Vec<Offence> {
         for (line, path) in named {
             let (group, from, to) = match (own.as_slice(), resolve(&own, path).as_slice()) {
                 ([from, ..], [to, ..]) if from != to => ("", *from, *to),
-                ([group, from, ..], [_, to, ..])
-                    if package == "mesh/" && GROUPS.contains(group) && from != to =>
-                {
+                ([group, from, ..], [_, to, ..]) if GROUPS.contains(&(package, *group)) && from != to => {
                     (*group, *from, *to)
                 }
                 _ => continue,

@@ -98,6 +98,8 @@ pub enum Power {
 /// Emulated servers with the same settings.
 pub trait Servers {
     fn switch(&self, name: &str, power: Power);
+    /// Changes the machines, as their administrator would.
+    fn alter(&self, change: &dyn Fn(&mut EmulatorSettings));
     fn record(&self, name: &str) -> EmulatedHistory;
     fn call_backs(&self, name: &str) -> Vec<ReceivedCallBack>;
     fn policy(&self, name: &str, file: &str) -> Option<String>;

@@ -8,10 +8,12 @@ use quartermaster_runtime::file::{SMALL_FILE, read_any_text};
 use quartermaster_runtime::text::causes;
 use reqwest::header::{HeaderValue, LINK};
 use reqwest::redirect::Policy;
-use reqwest::{Client, Response};
+use reqwest::{Client, RequestBuilder, Response};
+use tokio::time::{Instant, sleep_until};
 use url::Url;
 use zeroize::{Zeroize as _, Zeroizing};
 
+use crate::rate_limit::RateLimit;
 use crate::trust::trusting;
 use crate::{HttpLimits, HttpResponse, Method, RequestError, SetupError};
 
@@ -22,6 +24,8 @@ const USUAL_BODY: usize = 64 * 1024;
 pub struct HttpClient {
     client: Client,
     max_body: usize,
+    timeout: Duration,
+    rate_limit: RateLimit,
 }
 
 impl HttpClient {
@@ -48,7 +52,12 @@ impl HttpClient {
             builder = builder.tls_certs_only([]);
         }
         let client = builder.build().map_err(|error| SetupError::Client(causes(&error)))?;
-        Ok(Self { client, max_body: limits.max_body })
+        Ok(Self {
+            client,
+            max_body: limits.max_body,
+            timeout: limits.timeout,
+            rate_limit: RateLimit::default(),
+        })
     }
 
     /// A body is JSON.
@@ -74,6 +83,8 @@ impl HttpClient {
         Ok(((response.status().as_u16(), self.read_body(response).await?), next))
     }
 
+    /// Repeats a request that the server's rate limit refuses, unless that would have to begin after the
+    /// timeout.
     async fn request(
         &self,
         method: Method,
@@ -81,6 +92,38 @@ impl HttpClient {
         headers: &[(&'static str, &str)],
         body: Option<Bytes>,
     ) -> Result<Response, RequestError> {
+        let deadline = Instant::now() + self.timeout;
+        let mut repetitions = 0;
+
+        loop {
+            self.wait_for_rate_limit(deadline).await?;
+            let response = self.prepare(method, url, headers, body.clone())?.send().await.map_err(failed)?;
+
+            match self.rate_limit.retry_at(response.status(), response.headers(), repetitions) {
+                Some(at) if at <= deadline => sleep_until(at).await,
+                _ => return Ok(response),
+            }
+            repetitions += 1;
+        }
+    }
+
+    async fn wait_for_rate_limit(&self, deadline: Instant) -> Result<(), RequestError> {
+        while let Some(until) = self.rate_limit.held_until() {
+            if until > deadline {
+                return Err(RequestError("it has asked for a pause with `Retry-After`".to_owned()));
+            }
+            sleep_until(until).await;
+        }
+        Ok(())
+    }
+
+    fn prepare(
+        &self,
+        method: Method,
+        url: &Url,
+        headers: &[(&'static str, &str)],
+        body: Option<Bytes>,
+    ) -> Result<RequestBuilder, RequestError> {
         let method = match method {
             Method::Get => reqwest::Method::GET,
             Method::Post => reqwest::Method::POST,
@@ -96,7 +139,7 @@ impl HttpClient {
         if let Some(body) = body {
             request = request.header("content-type", "application/json").body(body);
         }
-        request.send().await.map_err(failed)
+        Ok(request)
     }
 
     /// Reads the whole body into a buffer that is wiped when dropped. The library's own buffers are wiped

@@ -4,6 +4,7 @@
 
 mod http;
 mod lease;
+mod rate_limit;
 mod session;
 mod trust;
 

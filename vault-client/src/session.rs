@@ -34,8 +34,6 @@ const MAX_MESSAGE: usize = 200;
 /// for 15 minutes.
 const FIRST_PAUSE: Duration = Duration::from_secs(30);
 const LONGEST_PAUSE: Duration = Duration::from_mins(16);
-/// The delays before a request is repeated that the server's quota refused, in milliseconds.
-const QUOTA_DELAYS: [u64; 4] = [100, 300, 600, 1_100];
 /// The bounds of [`VaultClient::keep_alive_interval`].
 const MIN_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_INTERVAL: Duration = Duration::from_secs(10);
@@ -155,12 +153,6 @@ impl VaultClient {
             .chain(token.map(|token| ("x-vault-token", token)))
             .chain(self.access.namespace.as_deref().map(|namespace| ("x-vault-namespace", namespace)))
             .collect();
-        for delay in QUOTA_DELAYS {
-            match self.http.send(method, url, &headers, body.clone()).await? {
-                (429, _) => tokio::time::sleep(Duration::from_millis(delay)).await,
-                response => return Ok(response),
-            }
-        }
         self.http.send(method, url, &headers, body).await
     }
 

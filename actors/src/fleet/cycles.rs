@@ -177,6 +177,11 @@ impl FleetKeeper {
 
         self.report_to_rollout(&identity, &outcome);
 
+        // A server that was put back has left provisioning mode, but history and metrics have the failure.
+        let put_back = progress.put_back().filter(|_| outcome == CycleOutcome::Provisioned);
+        let is_put_back = put_back.is_some();
+        let outcome = put_back.unwrap_or(outcome);
+
         let clocks = self.clocks();
         let journal = &self.settings.cycles.journal;
         let recorder = &self.settings.cycles.recorder;
@@ -217,7 +222,8 @@ impl FleetKeeper {
 
         // The server may have started with its new configuration while the cycle was still waiting for a
         // reply.
-        let serves_despite_error = matches!(after, AfterCycle::Done { .. }) && outcome.error().is_some();
+        let serves_despite_error =
+            matches!(after, AfterCycle::Done { .. }) && outcome.error().is_some() && !is_put_back;
         let outcome = if serves_despite_error { CycleOutcome::AlreadyServing } else { outcome };
 
         self.count_outcome(&outcome);

@@ -12,6 +12,7 @@ mod cycles;
 mod handle;
 mod problems;
 mod queries;
+mod reconcile;
 mod recorded;
 mod roster;
 mod sightings;
@@ -382,7 +383,7 @@ impl Actor for FleetKeeper {
         self.take_over_roster();
 
         ctx.run_later(self.settings.host_ping_every, Self::ping_hosts);
-        self.keep_counting(ctx);
+        self.follow_records(ctx);
 
         // What a standby has restored from its journal is only of use if it leads soon.
         ctx.run_later(STANDBY_MEMORY, |me, ctx| {

@@ -2,10 +2,7 @@
 //!
 //! The *roster* has the servers that are in provisioning mode or have recently left it. The *records* have
 //! all servers from their `configure` on, and the instances of a cluster may share them. A count visits the
-//! whole fleet, so it runs at intervals. Before each count, servers that other instances have configured or
-//! forgotten are removed from the roster, and restarts that have worked are taken out of its queue.
-//!
-//! A server is *forgotten* when its record is deleted, as by the operator's command `forget`.
+//! whole fleet, so it runs at intervals. It changes nothing: `reconcile.rs` makes the roster follow the records.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +11,7 @@ use actix::{ActorFutureExt as _, AsyncContext as _, Context, WrapFuture as _};
 use quartermaster_proto::choria::Identity;
 
 use super::{Departure, FleetKeeper, Roster, RosterEntry, ServerState};
-use crate::journal::{Clocks, LastCommand};
+use crate::journal::LastCommand;
 use crate::model::{Counts, HostState};
 
 /// The shortest pause between two counts.
@@ -117,16 +114,15 @@ impl FleetKeeper {
         });
     }
 
-    /// Counts the fleet, and again when the roster or a record has changed.
-    pub(super) fn keep_counting(&mut self, ctx: &mut Context<Self>) {
+    /// Reconciles and counts the fleet, and again when the roster or a record has changed.
+    pub(super) fn follow_records(&mut self, ctx: &mut Context<Self>) {
         let began = tokio::time::Instant::now();
         // Subscribe first, so that a change during the count causes another count.
         let mut record_changes = self.rollout().records.changes();
 
-        self.finish_confirmed_restarts();
-        self.drop_overtaken();
-        self.drop_forgotten();
-        self.recount();
+        self.reconcile();
+        self.recount = self.count();
+        self.publish();
 
         let pause = (began.elapsed() * RECOUNT_PAUSE_FACTOR).max(RECOUNT_EVERY);
         let roster_changes = Arc::clone(&self.needs_recount);
@@ -138,99 +134,10 @@ impl FleetKeeper {
             }
         };
 
-        ctx.spawn(changed.into_actor(self).map(|(), me, ctx| me.keep_counting(ctx)));
+        ctx.spawn(changed.into_actor(self).map(|(), me, ctx| me.follow_records(ctx)));
     }
 
-    /// Takes servers out of the queue that were seen serving before their cycle was interrupted. Their
-    /// records don't change again, so no further confirmation arrives.
-    fn finish_confirmed_restarts(&self) {
-        let records = &self.rollout().records;
-        // Without pings, a record may rest on a forged event.
-        if !records.sees_servers() {
-            return;
-        }
-
-        let has_come_up =
-            |host: &Identity| records.served_for(host).is_some() && records.is_changed_here(host);
-        let confirmed: Vec<_> = self
-            .roster()
-            .entries()
-            .filter(|(host, entry)| entry.waits_to_repeat_restart() && has_come_up(host))
-            .map(|(host, _)| host.clone())
-            .collect();
-
-        let now = self.clocks().now;
-        for host in confirmed {
-            self.roster().serve(&host, Departure::Told(LastCommand::Restart), now, now);
-            self.save_server(&host);
-        }
-    }
-
-    /// Removes the servers that wait here, but that another instance has configured since they were last
-    /// seen. Also removes those that were forgotten while this instance was away.
-    fn drop_overtaken(&mut self) {
-        if !self.rollout().records.is_shared() {
-            return;
-        }
-
-        let clocks = self.clocks();
-        let overtaken: Vec<_> = self
-            .roster()
-            .entries()
-            .filter(|(host, entry)| self.is_overtaken(host, entry, clocks))
-            .map(|(host, _)| host.clone())
-            .collect();
-
-        for host in overtaken {
-            self.provisioned_elsewhere(&host);
-        }
-    }
-
-    /// Whether the shared records have newer information that makes this entry of the roster obsolete.
-    fn is_overtaken(&self, host: &Identity, entry: &RosterEntry, clocks: Clocks) -> bool {
-        let records = &self.rollout().records;
-        // It was told to restart, and nothing is left to do for it here. Such a server was configured or has
-        // served, so it had a record. If that is gone, it was forgotten.
-        if entry.is_only_history() {
-            return records.is_forgotten(host);
-        }
-
-        let is_waiting = entry.is_idle() || entry.awaits_first_answer();
-        if !is_waiting {
-            return false;
-        }
-
-        let Some(configured_ms) = records.configured_elsewhere(host) else { return false };
-        let unseen_for = clocks.now.saturating_duration_since(entry.history.last_seen);
-        let Ok(unseen_ms) = i64::try_from(unseen_for.as_millis()) else { return true };
-
-        let last_seen_ms = clocks.wall_ms - unseen_ms;
-        configured_ms > last_seen_ms
-    }
-
-    /// Follows a `forget` that only reached other instances. Discovery finds a server again if it still
-    /// waits.
-    fn drop_forgotten(&mut self) {
-        let forgotten = self.rollout().records.take_forgotten();
-        if forgotten.is_empty() {
-            return;
-        }
-
-        // Instances that share the work *claim* each server before they provision it. Our list of claims also
-        // remembers the servers of other instances in order to take them over, so these must leave it too.
-        if let Some(claims) = &self.settings.cycles.claims {
-            claims.forget(&|host| forgotten.contains(host));
-        }
-        for host in &forgotten {
-            // It stays if we still have to restart it, or to undo steps on other systems.
-            let may_go = self.roster().get(host).is_some_and(RosterEntry::has_nothing_open);
-            if may_go {
-                self.provisioned_elsewhere(host);
-            }
-        }
-    }
-
-    fn recount(&mut self) {
+    fn count(&self) -> Recount {
         let mut all = Counts::default();
         let roster_counts = {
             let roster = self.roster();
@@ -242,7 +149,6 @@ impl FleetKeeper {
         self.for_each_shared(|_, state| *shared.of_mut(state) += 1);
 
         let sees_restarts = self.rollout().records.sees_restarts();
-        self.recount = Recount { all, roster: roster_counts, shared, sees_restarts };
-        self.publish();
+        Recount { all, roster: roster_counts, shared, sees_restarts }
     }
 }

@@ -67,7 +67,7 @@ impl FleetKeeper {
     /// provision it.
     fn is_called(&self, host: &Identity) -> bool {
         let is_responsible = self.settings.cycles.run_state.borrow().is_responsible();
-        is_responsible && self.rollout().expects(host)
+        is_responsible && self.rollout().records.note_arrival(host)
     }
 
     /// Handles a server in provisioning mode. Returns whether the roster has changed.

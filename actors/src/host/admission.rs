@@ -57,7 +57,7 @@ impl Cycle {
             // Only the machine that owns the name can end that name's time away.
             let is_bound_key = applicant.key.as_ref().ok() == admissions.binding(&self.identity).key.as_ref();
             if is_bound_key {
-                rollout.census.ephemeral_seen(&mut rollout.records.lock(), &self.identity);
+                rollout.census.ephemeral_seen(&mut rollout.records.change(), &self.identity);
             }
             // If a machine under this name came back unconfigured after a restart, that only counts now that
             // it has shown its right to the name.

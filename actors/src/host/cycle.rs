@@ -135,7 +135,7 @@ impl Cycle {
         steps.give_to(number);
 
         Self {
-            is_called: context.rollout.expects(&identity),
+            is_called: context.rollout.records.note_arrival(&identity),
             steps_open: !steps.look(Ledger::is_empty),
             is_unfinished: false,
             conflict: ConflictFlag::of_cycle(span),

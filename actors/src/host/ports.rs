@@ -160,6 +160,22 @@ pub trait VaultPort: Send + Sync {
     /// Signs a certificate for the key in this request.
     fn certify(&self, name: Identity, csr: String) -> Boxed<Result<IssuedCertificate, String>>;
 
+    /// Like [`Self::issue`], for a token that ends no later than this Unix time in seconds. Without it, no server
+    /// is put back.
+    fn issue_until(&self, _order: ServerTokenOrder, _until: i64) -> Boxed<Result<SecretString, String>> {
+        Box::pin(async { Err("this signer cannot set the end of a token".to_owned()) })
+    }
+
+    /// The same for [`Self::certify`].
+    fn certify_until(
+        &self,
+        _name: Identity,
+        _csr: String,
+        _until: i64,
+    ) -> Boxed<Result<IssuedCertificate, String>> {
+        Box::pin(async { Err("this signer cannot set the end of a certificate".to_owned()) })
+    }
+
     /// Encrypts a private key, so that only the server can read it.
     fn seal(&self, pem: SecretString, host_public: String) -> Boxed<Result<SealedKey, String>>;
 }
@@ -183,11 +199,21 @@ impl VaultPort for VaultHandle {
     }
 
     fn certify(&self, name: Identity, csr: String) -> Boxed<Result<IssuedCertificate, String>> {
+        Box::pin(certify(self.clone(), name, csr, None))
+    }
+
+    fn issue_until(&self, order: ServerTokenOrder, until: i64) -> Boxed<Result<SecretString, String>> {
         let handle = self.clone();
-        Box::pin(async move {
-            let verdict = handle.certify_or_refuse(name, csr).await.map_err(|error| chain(&error))?;
-            verdict.map_err(|refusal| format!("the broker would refuse it: {refusal}"))
-        })
+        Box::pin(async move { handle.issue_token_until(order, until).await.map_err(|error| chain(&error)) })
+    }
+
+    fn certify_until(
+        &self,
+        name: Identity,
+        csr: String,
+        until: i64,
+    ) -> Boxed<Result<IssuedCertificate, String>> {
+        Box::pin(certify(self.clone(), name, csr, Some(until)))
     }
 
     fn seal(&self, pem: SecretString, host_public: String) -> Boxed<Result<SealedKey, String>> {
@@ -196,6 +222,16 @@ impl VaultPort for VaultHandle {
             async move { handle.seal_private_key(pem, host_public).await.map_err(|error| chain(&error)) },
         )
     }
+}
+
+async fn certify(
+    vault: VaultHandle,
+    name: Identity,
+    csr: String,
+    until: Option<i64>,
+) -> Result<IssuedCertificate, String> {
+    let verdict = vault.certify_or_refuse(name, csr, until).await.map_err(|error| chain(&error))?;
+    verdict.map_err(|refusal| format!("the broker would refuse it: {refusal}"))
 }
 
 /// What other instances may do with a server after its cycle.

@@ -12,7 +12,7 @@ use quartermaster_kit::time::whole_ms;
 use quartermaster_providers::steps::LedgerRecord;
 
 use crate::journal::{AttemptRecord, Clocks, HelperRecord, ServerDetails, StepRecord};
-use crate::model::{AttemptResult, FailureReason, Step};
+use crate::model::{AttemptResult, CycleOutcome, FailureReason, Step};
 
 /// Maximum number of recorded steps. Each step is recorded once, and there are fewer than that.
 const MAX_STEPS: usize = 32;
@@ -63,6 +63,8 @@ struct ProgressData {
     details: Option<ServerDetails>,
     /// Why the server's provisioning token was refused. The cycle's error only has the message.
     token_refusal: Option<FailureReason>,
+    /// How the cycle would have ended if it had not put its server back.
+    put_back: Option<CycleOutcome>,
 }
 
 /// The progress of a cycle. Clones share the same data.
@@ -157,6 +159,14 @@ impl CycleProgress {
 
     pub(crate) fn token_refusal(&self) -> Option<FailureReason> {
         self.lock().token_refusal
+    }
+
+    pub(super) fn note_put_back(&self, instead_of: CycleOutcome) {
+        self.lock().put_back = Some(instead_of);
+    }
+
+    pub(crate) fn put_back(&self) -> Option<CycleOutcome> {
+        self.lock().put_back.clone()
     }
 
     pub(super) fn note_details(&self, details: ServerDetails) {

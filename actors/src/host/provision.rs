@@ -43,6 +43,7 @@ use crate::model::{
     RemoteAction, RetryRule, SHUTDOWN, Step, UPDATE,
 };
 use crate::rollout::{DuplicateAction, DuplicateCheck, PlannedChange, ServerCredential};
+use crate::snapshot::SentParts;
 use crate::vault::{IssuedCertificate, SealedKey};
 
 /// Maximum length of the helper's message, in characters.
@@ -114,16 +115,33 @@ impl Cycle {
 
         // Evidence signs the key from `gen25519` or `gencsr`, so it can only be among the facts afterwards.
         let needs_evidence = self.needs_evidence();
+        let mut facts = Ok(());
         if !needs_evidence {
-            self.inventory().await?;
+            facts = self.inventory().await.map(drop);
+            facts = self.unless_hopeless(facts)?;
         }
         if features.pki {
             self.gencsr().await?;
         }
         if needs_evidence {
-            self.identify_machine().await?;
+            facts = self.identify_machine().await;
+            facts = self.unless_hopeless(facts)?;
         }
         self.refuse_duplicate(duplicate).await?;
+
+        let result = match facts {
+            Ok(()) => self.decide_and_configure().await,
+            Err(stop) => Err(stop),
+        };
+        match result {
+            Err(stop) => self.put_back(stop).await,
+            done => done,
+        }
+    }
+
+    /// Gives the server what the site decides for it now.
+    async fn decide_and_configure(&mut self) -> Result<CycleOutcome, CycleStop> {
+        let features = self.context.settings.features;
 
         // Keep the facts only now, or another machine could replace those of the one that has the name.
         if let Some(inventory) = &self.server.inventory {
@@ -134,6 +152,7 @@ impl Cycle {
         let digest = self.context.rollout.digest();
         let decision = self.ask_helper().await?;
         if HelperWish::of(&decision)? == HelperWish::Shutdown {
+            self.context.rollout.records.close_way_back(&self.identity);
             return self.shutdown(&decision.msg).await;
         }
 
@@ -145,8 +164,8 @@ impl Cycle {
         // Only now is the name tied to the host key, so a machine that the helper turns down takes none.
         self.bind_name(&decision).await?;
 
-        let decision = self.with_certificate(decision).await?;
-        let server_token = if features.ed25519 { Some(self.issue_token(&decision).await?) } else { None };
+        let decision = self.with_certificate(decision, None).await?;
+        let server_token = self.issue_token(&decision, None).await?;
         let key = match &decision.key {
             Some(pem) => Some(self.encrypt_key(pem).await?),
             None => None,
@@ -168,7 +187,10 @@ impl Cycle {
         self.configure_and_restart(material).await
     }
 
-    async fn configure_and_restart(&mut self, material: Material) -> Result<CycleOutcome, CycleStop> {
+    pub(super) async fn configure_and_restart(
+        &mut self,
+        material: Material,
+    ) -> Result<CycleOutcome, CycleStop> {
         // The machine may have lost its name since it was admitted, and must then get no configuration.
         self.check_name_is_kept().await?;
         self.configure(material).await?;
@@ -177,7 +199,7 @@ impl Cycle {
 
     /// `restart_sent`: an earlier cycle may have told the server to restart.
     async fn finish_configured(&mut self, restart_sent: bool) -> Result<CycleOutcome, CycleStop> {
-        if !restart_sent {
+        if !restart_sent && !self.context.rollout.records.is_put_back(&self.identity) {
             self.run_steps(Step::After).await?;
         }
         self.restart(restart_sent).await
@@ -235,7 +257,11 @@ impl Cycle {
     /// Fetches the server's facts and version. Takes out and returns the evidence and the machine's secret
     /// invitation, which only admission may see.
     pub(super) async fn inventory(&mut self) -> Result<AdmissionFacts, CycleStop> {
-        let mut reply: InventoryReply = self.call(INVENTORY, &Zeroizing::new("{}".to_owned()), None).await?;
+        let reply = self.call::<InventoryReply>(INVENTORY, &Zeroizing::new("{}".to_owned()), None).await;
+        let has_answered =
+            self.server.claims.is_some() || self.server.key.is_some() || self.server.csr.is_some();
+        let mut reply = reply.map_err(|stop| if has_answered { with_size_of_facts(stop) } else { stop })?;
+
         let facts = AdmissionFacts::take_from(&mut reply.raw);
         self.server.inventory = Some(reply);
         Ok(facts)
@@ -345,24 +371,36 @@ impl Cycle {
     /// Ends the cycle if the reply has no configuration, and with `strict` if the server would not come into
     /// service with it.
     fn check_reply(&self, decision: &HelperReply) -> Result<(), CycleError> {
-        let recipient = ReplyRecipient {
+        let settings = &self.context.settings;
+        let now = (self.context.wall_ms)() / 1000;
+
+        // Even without `strict`, a server gets no bad reply if it has a better way: it can be put back, or it has
+        // had its last call, and is safe in provisioning mode.
+        if self.is_called
+            && let Err(error) = settings.require_fit(decision, self.recipient(), now)
+            && (self.context.rollout.records.is_failure_foreseen(&self.identity) || self.can_be_put_back())
+        {
+            return Err(error);
+        }
+        settings.check_reply(decision, self.recipient(), now)
+    }
+
+    pub(super) fn recipient(&self) -> ReplyRecipient<'_> {
+        ReplyRecipient {
             identity: &self.identity,
             key: self.server.key.as_ref().map(|key| &key.reply),
             csr: self.server.csr.as_ref(),
             claims: self.server.claims.as_deref(),
-        };
-        let now = (self.context.wall_ms)() / 1000;
-
-        // A server that is about to expire is called back into provisioning mode even if a dry run predicts a
-        // failure. It is safe there, so even without `strict` it waits until the reply is corrected.
-        if self.context.rollout.records.is_failure_foreseen(&self.identity) {
-            self.context.settings.require_fit(decision, recipient, now)?;
         }
-        self.context.settings.check_reply(decision, recipient, now)
     }
 
-    /// Adds a certificate if the reply has none and the site lets Quartermaster sign.
-    async fn with_certificate(&mut self, decision: Arc<HelperReply>) -> Result<Arc<HelperReply>, CycleStop> {
+    /// Adds a certificate if the reply has none and the site lets Quartermaster sign. `until` is its end in Unix
+    /// seconds, if that is not the usual one.
+    pub(super) async fn with_certificate(
+        &mut self,
+        decision: Arc<HelperReply>,
+        until: Option<i64>,
+    ) -> Result<Arc<HelperReply>, CycleStop> {
         let certifies = self.context.settings.certifies(&self.identity, &decision)?;
         let csr = match &self.server.csr {
             Some(request) if certifies => request.csr.clone(),
@@ -370,7 +408,10 @@ impl Cycle {
         };
 
         self.enter(Step::Certificate)?;
-        let issued = self.context.vault.certify(self.identity.clone(), csr);
+        let issued = match until {
+            Some(until) => self.context.vault.certify_until(self.identity.clone(), csr, until),
+            None => self.context.vault.certify(self.identity.clone(), csr),
+        };
         let issued = self.unless_stopped(issued.instrument(info_span!("step", step = "certificate"))).await?;
         let IssuedCertificate { certificate, ca } = issued.map_err(CycleError::Certificate)?;
         self.server.is_certified = true;
@@ -383,7 +424,16 @@ impl Cycle {
         Ok(Arc::new(decision))
     }
 
-    async fn issue_token(&mut self, decision: &HelperReply) -> Result<SecretString, CycleStop> {
+    /// `None` if servers get no tokens. `until` is as for certificates.
+    pub(super) async fn issue_token(
+        &mut self,
+        decision: &HelperReply,
+        until: Option<i64>,
+    ) -> Result<Option<SecretString>, CycleStop> {
+        if !self.context.settings.features.ed25519 {
+            return Ok(None);
+        }
+
         self.enter(Step::ServerToken)?;
         let Some(ServerKey { proven, .. }) = self.server.key else {
             let reason = "the server has not proven possession of a key".to_owned();
@@ -392,10 +442,13 @@ impl Cycle {
 
         let HelperReply { server_claims, configuration, .. } = decision;
         let order = ServerTokenOrder::new(&self.identity, proven, server_claims.as_ref(), configuration);
-        let issued = self.context.vault.issue(Box::new(order));
+        let issued = match until {
+            Some(until) => self.context.vault.issue_until(order, until),
+            None => self.context.vault.issue(Box::new(order)),
+        };
         let issued =
             self.unless_stopped(issued.instrument(info_span!("step", step = "server_token"))).await?;
-        Ok(issued.map_err(CycleError::ServerToken)?)
+        Ok(Some(issued.map_err(CycleError::ServerToken)?))
     }
 
     /// Encrypts the private key that the helper returned, so that only the server can read it.
@@ -435,23 +488,44 @@ impl Cycle {
         }
 
         let token = token.map(SecretString::expose_secret);
-        let credential = ServerCredential::new(decision, token, self.server.claims.as_deref());
-        // A server that was called back just before its certificate expires waits in provisioning mode if the
-        // new one would lock it out just as soon.
+        let mut change = self.plan_change(revision, decision, token);
+        let credential = change.credential;
+        // A server that was called back just before its credentials expire waits in provisioning mode if the
+        // new ones would lock it out just as soon.
         if rollout.renewal.should_keep_waiting(&self.identity, &credential) {
-            let message = "its new certificate would expire as soon as the old one: renew the CA".to_owned();
+            let (kind, signer) =
+                if token.is_some() { ("token", "`jwt_signing_token`") } else { ("certificate", "the CA") };
+            let message = format!("its new {kind} would expire as soon as the old one: renew {signer}");
             return Err(CycleOutcome::Deferred { message }.into());
         }
 
-        // The server's record keeps the token's digest to recognize its replies, and a snapshot of this cycle
-        // for later dry runs.
-        let signing_token = if decision.signs_replies() { token } else { None };
-        let mut change = PlannedChange::new(revision, credential, signing_token);
-        change.serves_as = decision.serves_as();
-        change.snapshot = self.snapshot(decision, token).await;
+        change.snapshot = self.snapshot(decision, token, &credential).await;
         // This fails if the same reply has already locked the server out twice.
         self.examine_return(decision, &mut change)?;
+        self.record_change(change).await
+    }
 
+    /// What the server's record is to say about this reply and this token.
+    pub(super) fn plan_change(
+        &self,
+        revision: String,
+        reply: &HelperReply,
+        token: Option<&str>,
+    ) -> PlannedChange {
+        let version = self.server.inventory.as_ref().map_or("", |inventory| &inventory.version);
+        let credential =
+            ServerCredential::new(reply, token, self.server.claims.as_deref()).of_version(version);
+
+        // The record recognizes the server's replies by the token that signs them.
+        let mut change = PlannedChange::new(revision, credential, token.filter(|_| reply.signs_replies()));
+        change.serves_as = reply.serves_as();
+        change.settings = Some(SentParts::open_settings(reply, &self.identity));
+        change
+    }
+
+    /// Waits until staging has let the change through, and has stored it.
+    pub(super) async fn record_change(&mut self, change: PlannedChange) -> Result<(), CycleStop> {
+        let rollout = Arc::clone(&self.context.rollout);
         let host = self.identity.clone();
         let mut slot = Box::pin(rollout.staging.take_slot(&host, change));
         let first_wait = self.unless_stopped(tokio::time::timeout(SHORT_WAIT, &mut slot)).await?;
@@ -505,7 +579,7 @@ impl Cycle {
 
     /// Builds the input of `configure`, without the site's token. It is built only once, so that all attempts
     /// send the same data, including those of later cycles.
-    fn material(
+    pub(super) fn material(
         &self,
         decision: &HelperReply,
         server_token: Option<&SecretString>,
@@ -562,4 +636,17 @@ impl Cycle {
             Err(stop) => Err(stop),
         }
     }
+}
+
+/// A server whose reply is too large for the broker sends none, and only says so in its own log.
+fn with_size_of_facts(stop: CycleStop) -> CycleStop {
+    let CycleStop::Failed(CycleError::Call { step, tries, reason, kind: kind @ CallFailure::NoReply }) = stop
+    else {
+        return stop;
+    };
+
+    let reason = format!(
+        "{reason}; it has answered before, so its facts may be too large for the broker's maximum payload"
+    );
+    CycleError::Call { step, tries, reason, kind }.into()
 }

@@ -3,18 +3,24 @@
 //! The *helper* is the site's program or rules that decide what a server gets. A reply with which the server
 //! would not come up is *unfit*. With the setting `strict`, such a reply fails the attempt to provision it.
 //! Otherwise it is sent, and remembered for a warning in `status`.
+//!
+//! More is asked of the reply for a running server, if it need not be sent: with renewal on, it must also leave
+//! us a way to call the server again.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::agents::{CsrReply, Gen25519Reply};
+use quartermaster_proto::choria::pem::encrypt_private_key;
 use quartermaster_proto::choria::token::ProvisioningClaims;
 use quartermaster_proto::helper::{
     HelperReply, NetworkTrust, ReplyTarget, ServerCertainties, judge_reply_given,
 };
 
-use super::CycleSettings;
+use secrecy::ExposeSecret as _;
+
+use super::{CycleSettings, Features};
 use crate::model::CycleError;
 use crate::vault::KnownNetwork;
 
@@ -25,8 +31,10 @@ const REMEMBERED: i64 = 24 * 60 * 60;
 
 #[derive(Debug, Default)]
 pub struct ReplyCheck {
-    network: Arc<KnownNetwork>,
+    pub(super) network: Arc<KnownNetwork>,
     is_strict: bool,
+    /// `renewal.enabled`.
+    pub(crate) renews: bool,
     /// Servers whose last reply was sent in spite of a problem.
     unfit: Mutex<BTreeMap<Identity, SentUnfitReply>>,
 }
@@ -40,7 +48,7 @@ struct SentUnfitReply {
 
 impl ReplyCheck {
     pub fn new(network: Arc<KnownNetwork>, is_strict: bool) -> Self {
-        Self { network, is_strict, unfit: Mutex::default() }
+        Self { network, is_strict, renews: false, unfit: Mutex::default() }
     }
 
     /// The warning about the latest unfit reply, for `status`. `now` is in Unix seconds.
@@ -80,20 +88,29 @@ enum Fitness {
 }
 
 impl CycleSettings {
-    /// Fails if the server would certainly not come into service with this reply. It has no side effects.
+    /// Fails if the server would certainly not come into service with this reply, or not be renewed again. It has
+    /// no side effects.
     pub(crate) fn require_fit(
         &self,
         reply: &HelperReply,
         server: ReplyRecipient<'_>,
         now: i64,
     ) -> Result<(), CycleError> {
-        match self.fitness(reply, server, now)? {
-            Fitness::Unfit(problem) => Err(CycleError::UnfitReply(problem)),
-            Fitness::Fit | Fitness::Doubtful(_) => Ok(()),
+        if let Fitness::Unfit(problem) = self.fitness(reply, server, now)? {
+            return Err(CycleError::UnfitReply(problem));
         }
+        if let Some(problem) = key_problem(reply, *self.features) {
+            return Err(CycleError::SealKey(problem));
+        }
+
+        self.renewal_obstacle(reply).map_or(Ok(()), |problem| Err(CycleError::UnfitReply(problem)))
     }
 
-    /// With `strict`, fails like [`Self::require_fit`]. Otherwise the problem is remembered for a warning.
+    fn renewal_obstacle(&self, reply: &HelperReply) -> Option<String> {
+        self.replies.renews.then(|| self.replies.network.call_back_obstacle(reply)).flatten()
+    }
+
+    /// With `strict`, fails if the server would certainly not come into service. Other problems are warnings.
     pub(super) fn check_reply(
         &self,
         reply: &HelperReply,
@@ -103,6 +120,9 @@ impl CycleSettings {
         let fitness = self.fitness(reply, server, now)?;
         if let Fitness::Doubtful(doubt) = &fitness {
             tracing::info!(host = %server.identity, "if it does not come into service, this may be why: {doubt}");
+        }
+        if let Some(problem) = self.renewal_obstacle(reply) {
+            tracing::warn!(host = %server.identity, "{problem}");
         }
 
         let mut unfit = self.replies.unfit.lock().unwrap_or_else(PoisonError::into_inner);
@@ -162,4 +182,15 @@ impl CycleSettings {
             None => problem_given(ServerCertainties::ALL).map_or(Fitness::Fit, Fitness::Doubtful),
         })
     }
+}
+
+/// Why the private key in this reply can't be encrypted for its server.
+pub fn key_problem(reply: &HelperReply, features: Features) -> Option<String> {
+    let key = reply.key.as_ref()?;
+    if !features.jwt {
+        return Some("set `features.jwt: true`, which fetches the server's public key".to_owned());
+    }
+
+    // Any secret will do for this.
+    encrypt_private_key(key.expose_secret(), &[0; 32], [0; 16]).err().map(|error| error.to_string())
 }

@@ -8,6 +8,7 @@
 use quartermaster_proto::helper::{HelperInput, HelperReply};
 
 use super::cycle::Cycle;
+use crate::rollout::ServerCredential;
 use crate::snapshot::{SealedSnapshot, SentParts, ServerSnapshot, Signer};
 
 impl Cycle {
@@ -40,6 +41,7 @@ impl Cycle {
         &mut self,
         reply: &HelperReply,
         token: Option<&str>,
+        credential: &ServerCredential,
     ) -> Option<SealedSnapshot> {
         let outlook = &self.context.rollout.outlook;
         let rehearser = outlook.rehearser_for_records()?;
@@ -51,6 +53,7 @@ impl Cycle {
         snapshot.is_certified = self.server.is_certified;
         // The action policy that says who may send it back into provisioning mode.
         snapshot.policy = reply.call_back_policy().map(str::to_owned);
+        snapshot.reply = self.reply_to_keep(credential);
         // Note whether its provisioning.jwt leads to our brokers. That only matters if we can reach running
         // servers, and so send this one back into provisioning mode.
         if let Some(claims) = &self.server.claims

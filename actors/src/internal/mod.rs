@@ -2,17 +2,26 @@
 
 mod settings;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use quartermaster_proto::choria::Identity;
+use quartermaster_proto::helper::HelperReply;
 use quartermaster_runtime::supervise::AskError;
 
 pub use self::settings::*;
 use crate::election::ElectionHandle;
 use crate::fleet::{FleetHandle, HostQuery};
+use crate::host::ReplyCheck;
+pub use crate::host::reply_check::key_problem;
+pub use crate::journal::origin::MOVED_FILE;
 use crate::link::Servers;
 pub use crate::link::seams::*;
 use crate::rehearsal::{RehearsalSite, Rehearser};
+use crate::rollout::{RehearsalPort, Rollout, RolloutSettings, UnixMillis};
+use crate::rules::Rules;
+use crate::vault::KnownNetwork;
 
 /// Like [`Rehearser::new`], with any resolver.
 pub fn rehearser(site: RehearsalSite, brokers: Servers, resolver: Arc<dyn SrvResolver>) -> Rehearser {
@@ -30,4 +39,73 @@ pub async fn forget_matching(
 /// Whether another instance has just tried to become the leader, or is it.
 pub fn has_successor(election: &ElectionHandle) -> bool {
     election.has_successor()
+}
+
+/// Like [`Rollout::rehearsed`], with the keys that [`RolloutSettings`] has no fields for.
+pub fn rollout(
+    settings: RolloutSettings,
+    added: &AddedSettings,
+    rehearser: Arc<dyn RehearsalPort>,
+) -> Arc<Rollout> {
+    Rollout::build(settings, added.renewal.clone(), Some(rehearser))
+}
+
+/// Like [`ReplyCheck::new`], for a site that may have renewal on.
+pub fn reply_check(network: Arc<KnownNetwork>, is_strict: bool, renews: bool) -> ReplyCheck {
+    let mut check = ReplyCheck::new(network, is_strict);
+    check.renews = renews;
+    check
+}
+
+/// Notes that an operator has paused this instance.
+pub fn note_pause(rollout: &Rollout) {
+    rollout.staging.note_pause();
+}
+
+/// Ends an operator's pause or, without one, releases the brakes. `sent_ms` identifies the command. Returns whether
+/// it has changed anything, and whether the other instances can learn of it.
+pub async fn resume(rollout: &Rollout, is_for_all: bool, sent_ms: Option<u64>) -> (bool, Result<(), String>) {
+    rollout.staging.follow_resume(is_for_all, sent_ms).await
+}
+
+/// Keeps the server of this name from being put back with its present reply.
+pub fn discard_reply(rollout: &Rollout, name: &Identity) {
+    rollout.outlook.discard_reply(name);
+}
+
+/// Asks all running servers to answer now.
+pub async fn count_running(rollout: &Rollout) -> Result<(), String> {
+    rollout.count_running().await
+}
+
+/// Rehearses the servers whose result may be out of date, and returns how many are left when the time is over. An
+/// inventory behind HTTP changes unnoticed, so its results must be later than `since_ms`, in Unix milliseconds.
+pub async fn rehearse_since(
+    rollout: &Rollout,
+    hosts: &BTreeSet<Identity>,
+    since_ms: i64,
+    time: Duration,
+) -> usize {
+    let since = if rollout.outlook.is_over_http() { UnixMillis(since_ms) } else { UnixMillis::default() };
+    rollout.outlook.refresh_older(hosts, since, time).await
+}
+
+/// The servers that could not be compared, because their look-up has failed.
+pub fn failed_lookups(rollout: &Rollout) -> Vec<Identity> {
+    rollout.outlook.failed_lookups()
+}
+
+/// Why the rules in use are not those in the files.
+pub async fn unapplied_rules(rules: &Rules) -> Option<String> {
+    rules.unapplied().await
+}
+
+/// Why a server with this reply could not be called back.
+pub fn call_back_obstacle(network: &KnownNetwork, reply: &HelperReply) -> Option<String> {
+    network.call_back_obstacle(reply)
+}
+
+/// The same for each rule that gives such a reply to all of its servers.
+pub fn call_back_obstacles(rules: &Rules) -> Vec<String> {
+    rules.call_back_obstacles()
 }

@@ -8,15 +8,12 @@
 
 use quartermaster_runtime::section;
 
+pub use crate::rollout::settings::AddedRenewal;
+
 section! {
     #[derive(Debug)]
     pub struct AddedSettings {
         /// More keys of this released section.
         renewal: AddedRenewal = AddedRenewal::default();
     }
-}
-
-section! {
-    #[derive(Debug)]
-    pub struct AddedRenewal {}
 }

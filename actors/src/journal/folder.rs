@@ -18,7 +18,7 @@ use super::attempts::HistoryLimits;
 use super::journal::{Journal, RowChange};
 use super::secrets::{KEY_BYTES, Seal};
 use super::store::{FORMAT, JournalFile, StoreError};
-use super::{inspect, migrate};
+use super::{inspect, migrate, origin};
 
 pub(super) const FILE: &str = "journal.redb";
 /// The new journal while it is being written.
@@ -143,6 +143,7 @@ impl StateFolder {
             drop(file);
             let store = JournalFile::open(path)?;
             store.write(writes)?;
+            store.write(&[origin::stamping(path)])?;
             Ok(store)
         })
     }

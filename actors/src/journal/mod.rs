@@ -19,6 +19,7 @@ mod inspect;
 mod journal;
 mod keeper;
 mod migrate;
+pub(crate) mod origin;
 mod secrets;
 mod store;
 #[cfg(test)]
@@ -133,6 +134,7 @@ impl JournalHandle {
         now_ms: i64,
     ) -> Result<(Self, RestoredState), StateDirError> {
         let folder = StateFolder::take(path)?;
+        let found = origin::stamp(&path.join(FILE));
         let not_converted = |source| StateDirError::Conversion { path: path.join(FILE), source };
         if let Some(old) = journal_format(path)?.filter(|format| *format < FORMAT) {
             migrate::convert(&folder, old).map_err(not_converted)?;
@@ -157,6 +159,8 @@ impl JournalHandle {
 
         // A host is in doubt if a row that can't be read may say that it uses the results of its provider
         // steps. It is not continued, but marked as failed until an operator decides.
+        origin::examine(&mut journal, path, found.as_deref(), file.as_ref(), now_ms);
+
         let in_doubt = journal.hosts_in_doubt();
         let mut interrupted = journal.interrupt_cycles(now_ms);
         interrupted.retain(|host, _| !in_doubt.contains(host));
@@ -262,6 +266,16 @@ impl JournalHandle {
         self.lock().journal.paused.clone()
     }
 
+    /// When this journal was last found to be from a backup, in Unix milliseconds.
+    pub(crate) fn restored_at(&self) -> Option<i64> {
+        self.values(origin::RESTORED_AT).pop().map(|(_, at)| at)
+    }
+
+    /// When it was last found to lack the changes before a stop, because they could not be written.
+    pub(crate) fn outdated_at(&self) -> Option<i64> {
+        self.values(origin::OUTDATED_AT).pop().map(|(_, at)| at)
+    }
+
     /// Saves a value for the next start of the process. It is written soon.
     pub fn put(&self, key: String, value: &impl serde::Serialize) {
         if self.folder.is_some() {
@@ -365,7 +379,8 @@ fn read(
 ) -> Result<(Journal, Option<JournalFile>), StoreError> {
     // After a disk error, the last run may have renamed the file without creating a new one.
     if let Some(outdated) = folder.outdated(limits) {
-        let journal = salvage(outdated, limits);
+        let mut journal = salvage(outdated, limits);
+        journal.set_value(origin::OUTDATED_AT.to_owned(), Some(now_ms.to_string()));
         let file = folder.renew(&journal.all()).ok();
         return Ok((journal, file));
     }

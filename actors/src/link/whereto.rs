@@ -1,8 +1,8 @@
 //! Finds out whether a list of broker addresses leads to our own brokers, as seen from this machine.
 //!
-//! One broker can have several names and addresses, so the lists are compared in three steps: by name, by
-//! resolved address, and by the ID in the greeting that a broker sends to whoever connects. This logs in
-//! nowhere, and sends nothing to a broker.
+//! Only a broker that answers counts, because one with our own name may be down. It is ours if it has one of our
+//! addresses, or the ID of one of ours in the greeting that it sends to whoever connects. This logs in nowhere,
+//! and sends nothing to a broker.
 //!
 //! The list is where a server will connect if we send it back to be provisioned again. If that is not one of
 //! our brokers, the server never arrives.
@@ -10,7 +10,9 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use futures::StreamExt as _;
 use futures::future::join_all;
+use futures::stream::FuturesUnordered;
 use serde::Deserialize;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::net::TcpStream;
@@ -51,9 +53,6 @@ struct Greeting {
 /// Where `servers` leads, compared with the brokers in `ours`.
 pub async fn destination(servers: &Servers, ours: &Servers, resolver: &dyn SrvResolver) -> Destination {
     let (their_names, our_names) = tokio::join!(names(servers, resolver), names(ours, resolver));
-    if their_names.iter().any(|name| our_names.contains(name)) {
-        return Destination::Ours;
-    }
 
     let began = Instant::now();
     let (their_addresses, our_addresses) =
@@ -69,8 +68,13 @@ pub async fn destination(servers: &Servers, ours: &Servers, resolver: &dyn SrvRe
         let is_gone = lookups_work || name_server_answers(servers, resolver).await;
         return if is_gone { Destination::NoAddress } else { Destination::Unclear };
     }
-    if their_addresses.iter().any(|address| our_addresses.contains(address)) {
-        return Destination::Ours;
+
+    let shared = their_addresses.iter().filter(|address| our_addresses.contains(address));
+    let mut asked: FuturesUnordered<_> = shared.map(|address| greeting(*address, resolver)).collect();
+    while let Some(found) = asked.next().await {
+        if found.is_some() {
+            return Destination::Ours;
+        }
     }
 
     let (their_brokers, our_brokers) =
@@ -126,10 +130,13 @@ async fn addresses(names: &[(String, u16)], resolver: &dyn SrvResolver) -> Vec<S
 
 /// The greetings of the brokers that answer in time.
 async fn greetings(addresses: &[SocketAddr], resolver: &dyn SrvResolver) -> Vec<Greeting> {
-    let connections: Vec<_> =
-        addresses.iter().map(|address| timeout(TIMEOUT, resolver.greeting(*address))).collect();
-    let lines = join_all(connections).await.into_iter().filter_map(|line| line.ok()?);
-    lines.filter_map(|line| serde_json::from_str(line.strip_prefix("INFO ")?).ok()).collect()
+    let connections: Vec<_> = addresses.iter().map(|address| greeting(*address, resolver)).collect();
+    join_all(connections).await.into_iter().flatten().collect()
+}
+
+async fn greeting(address: SocketAddr, resolver: &dyn SrvResolver) -> Option<Greeting> {
+    let line = timeout(TIMEOUT, resolver.greeting(address)).await.ok()??;
+    serde_json::from_str(line.strip_prefix("INFO ")?).ok()
 }
 
 pub(super) async fn first_line(address: SocketAddr) -> Option<String> {

@@ -55,4 +55,7 @@ pub struct HostKeys {
     pub is_requested: bool,
     /// Why it is not called back. Null if nothing is known to prevent that.
     pub obstacle: Option<String>,
+    /// True if it did not answer when it was last asked.
+    #[serde(default)]
+    pub is_silent: bool,
 }

@@ -40,6 +40,8 @@ named_enum! {
         ProvisioningJwt = "provisioning_jwt",
         /// Its provisioning.jwt leads to no broker where this instance listens.
         BrokerGone = "broker_gone",
+        /// The brokers in its provisioning.jwt were once seen to be ours, and cannot be seen now.
+        BrokerSilent = "broker_silent",
         /// It expects another provisioning token.
         OtherToken = "other_token",
         /// Its policy does not allow this instance to call it back.
@@ -50,14 +52,20 @@ named_enum! {
         NotAdmitted = "not_admitted",
         /// Its name may not get a certificate.
         NameRefused = "name_refused",
-        /// The look-up or a rule fails.
+        /// Its rules read labels, and those of its machine are not known.
+        LabelsUnknown = "labels_unknown",
+        /// The inventory cannot be asked, or its answer cannot be used.
+        LookupFailed = "lookup_failed",
+        /// A rule fails.
         RulesFail = "rules_fail",
         /// The rules would defer it.
         WouldDefer = "would_defer",
-        /// It would not come into service with the reply.
+        /// It would not come into service with the reply, or could not be called back again.
         ReplyUnfit = "reply_unfit",
         /// No token or certificate can be signed.
         CannotSign = "cannot_sign",
+        /// Its last renewal had no new reply, so it was put back with the one before.
+        PutBack = "put_back",
         /// Its facts are not stored, or cannot be read.
         FactsUnknown = "facts_unknown",
         /// Whether it can reach the broker cannot be seen from here.
@@ -91,6 +99,12 @@ impl RehearsalReason {
                 "let that address lead to the broker again, or replace its provisioning.jwt, then: \
                  quartermaster reprovision {host} --force --why replaced"
             }
+            Self::BrokerSilent => "start that broker, or let this instance reach it; calls then continue",
+            Self::LabelsUnknown => {
+                "give it its labels again: quartermaster accept {host} --key KEY --label NAME=VALUE --why restored"
+            }
+            Self::LookupFailed => "check the inventory; see: quartermaster helper test --identity {host}",
+            Self::PutBack => "correct the cause, then: quartermaster reprovision {host} --why corrected",
             Self::OtherToken => {
                 "set `token` back, add the old one as `previous_token`, or replace its provisioning.jwt and \
                  restart Choria there, then: quartermaster reprovision {host} --force --why replaced"
@@ -133,6 +147,10 @@ pub struct PartChange {
 }
 
 impl PartChange {
+    pub(crate) fn is_setting(&self) -> bool {
+        !self.name.starts_with('(')
+    }
+
     pub(crate) fn shutdown() -> Self {
         Self {
             name: "(state)".to_owned(),
@@ -281,6 +299,9 @@ pub struct FleetOutlook {
     pub locked_out: usize,
     /// Number of hosts that were called back and shut down by the rules or the helper.
     pub retired: usize,
+    /// Number of hosts that the rules would shut down at their renewal, although nobody has asked for that.
+    #[serde(default)]
+    pub would_shut_down: usize,
     /// With admission, the number of serving hosts whose name is bound to no machine.
     pub unbound: usize,
     /// Number of hosts that count as serving, but did not answer when they were last asked.

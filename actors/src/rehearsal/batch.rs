@@ -30,7 +30,7 @@ use crate::admission::Applicant;
 use crate::host::{HelperWish, ReplyRecipient, ServerSoftware, update_request};
 use crate::model::{CycleError, PartChange, Rehearsal, RehearsalReason as Reason};
 use crate::rollout::RehearsalCase;
-use crate::rules::PinnedRules;
+use crate::rules::{PinnedRules, RulesError};
 use crate::snapshot::{SentParts, ServerSnapshot, Signer, short_digest};
 use crate::vault::{TrialCertificate, VaultError};
 
@@ -205,10 +205,9 @@ impl<'a> RehearsalBatch<'a> {
         let machine = self.admit(server, None)?;
         let Some(rules) = &self.rules else { return self.sign_for_helper(server).await };
 
+        self.check_labels(server, rules)?;
         let input = self.input(server, machine, rules).ok_or_else(|| server.unknown())?;
-        let reply = rules.decide(&input).await;
-        let reply =
-            reply.map_err(|error| (Reason::RulesFail, format!("the rules fail: {}", chain(&error))))?;
+        let reply = rules.decide(&input).await.map_err(|error| rules_failure(&error))?;
 
         match HelperWish::of(&reply).map_err(|error| failure(&error))? {
             HelperWish::Defer => {
@@ -239,7 +238,8 @@ impl<'a> RehearsalBatch<'a> {
             }
         }
 
-        // Like a cycle, refuse a reply with which the server would certainly not come into service.
+        // Like a cycle, refuse a reply with which the server would certainly not come into service, or
+        // not be renewed again.
         let recipient = ReplyRecipient {
             identity: server.name,
             key: input.ed25519_pubkey.as_ref(),
@@ -285,6 +285,23 @@ impl<'a> RehearsalBatch<'a> {
             .judge_call(settings, binding, serves_as.map(|name| (name, binding_of(name))))
             .map_err(|reason| (Reason::NotAdmitted, format!("would not be admitted: {reason}")))?;
         Ok(is_known.then(|| VerifiedMachine::new(key, labels)))
+    }
+
+    /// Labels are kept with the binding of a name. Without that, the rules would decide as if there were none.
+    fn check_labels(&self, server: &RehearsedServer<'_>, rules: &PinnedRules<'_>) -> Result<(), Finding> {
+        let Some((_, binding_of)) = &self.site.admission else { return Ok(()) };
+        let binding = binding_of(server.name);
+        let shown = server.snapshot.as_ref().and_then(|snapshot| snapshot.input.machine.as_ref());
+
+        let is_unbound = binding.key.is_none() && binding.labels.is_empty();
+        let may_have_had_labels = shown.is_none_or(|machine| !machine.labels.is_empty());
+        if is_unbound && may_have_had_labels && rules.reads_labels(server.name) {
+            return Err((
+                Reason::LabelsUnknown,
+                "its rules read labels, and its own are not known".to_owned(),
+            ));
+        }
+        Ok(())
     }
 
     /// The input for the rules. `None` if they read something that is not known.
@@ -406,6 +423,13 @@ impl<'a> RehearsalBatch<'a> {
             Some(why) => Err(failure(&CycleError::Csr(why))),
             None => Ok(trial),
         }
+    }
+}
+
+fn rules_failure(error: &RulesError) -> Finding {
+    match error {
+        RulesError::Lookup(_) => (Reason::LookupFailed, chain(error)),
+        _ => (Reason::RulesFail, format!("the rules fail: {}", chain(error))),
     }
 }
 

@@ -2,10 +2,10 @@
 //! into provisioning mode never arrives. A *probe* finds out where the brokers that it names lead from here.
 //!
 //! Servers may have other name servers and other routes than we have, so our failure to reach an address
-//! proves nothing by itself. What counts is a change since the server last came that way.
+//! proves nothing by itself. But a route that we could once observe has to be observed again before a call.
 
-use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::collections::{HashMap, HashSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures::FutureExt as _;
@@ -43,12 +43,21 @@ pub(super) struct Routes {
     probes: Mutex<HashMap<String, RouteProbe>>,
     /// The brokers that rehearsals have asked about, and where they led then.
     watched: Mutex<HashMap<String, (Servers, Destination)>>,
+    /// The brokers that this process has seen to be ours. A server's own note may be from a bad moment.
+    observed: Mutex<HashSet<String>>,
 }
 
 impl Routes {
     pub fn new(own_brokers: Servers, resolver: Arc<dyn SrvResolver>) -> Self {
         let digest = short_digest(describe(&own_brokers).as_bytes());
-        Self { own_brokers, digest, resolver, probes: Mutex::default(), watched: Mutex::default() }
+        Self {
+            own_brokers,
+            digest,
+            resolver,
+            probes: Mutex::default(),
+            watched: Mutex::default(),
+            observed: Mutex::default(),
+        }
     }
 
     /// Notes how the route looks from here while it is known to work: a server has just arrived by it.
@@ -60,27 +69,32 @@ impl Routes {
     /// Compares where a server's `brokers` lead now with the `note` from its last arrival. Returns why it
     /// would not or might not arrive now.
     pub async fn check(&self, brokers: Servers, note: RouteNote) -> Option<Finding> {
+        let names = describe(&brokers);
         let have_moved = note.brokers != self.digest;
+        let was_visible = note.was_visible || self.observed().contains(&names);
         // The route worked although we could not see that, and our brokers are still the same.
-        if !have_moved && !note.was_visible {
+        if !have_moved && !was_visible {
             return None;
         }
 
-        let names = describe(&brokers);
         let destination = self.probe(brokers.clone(), KEPT_FOR_REHEARSALS).await;
         self.watch(&names, brokers, destination);
 
         let (reason, what) = match destination {
             Destination::Ours => return None,
-            Destination::NoAddress if note.was_visible => {
+            Destination::NoAddress if was_visible => {
                 (RehearsalReason::BrokerGone, "no longer has an address")
             }
-            Destination::OtherBroker if note.was_visible => {
+            Destination::OtherBroker if was_visible => {
                 (RehearsalReason::BrokerGone, "is no longer our broker")
             }
             // Silence may be an outage. It only counts if we have moved to other brokers too.
-            Destination::NoAnswer if note.was_visible && have_moved => {
+            Destination::NoAnswer if was_visible && have_moved => {
                 (RehearsalReason::BrokerGone, "we have left, and which no longer answers")
+            }
+            Destination::NoAnswer if was_visible => (RehearsalReason::BrokerSilent, "does not answer"),
+            _ if was_visible => {
+                (RehearsalReason::BrokerSilent, "can no longer be seen to lead to our brokers")
             }
             _ => (RehearsalReason::RouteUnknown, "cannot be seen to lead to our brokers"),
         };
@@ -113,8 +127,18 @@ impl Routes {
     }
 
     async fn probe(&self, brokers: Servers, kept_for: Duration) -> Destination {
+        let names = describe(&brokers);
         let (found, _) = self.shared_probe(brokers, kept_for).await;
+
+        let mut observed = self.observed();
+        if found == Destination::Ours && observed.len() < MAX_PROBES {
+            observed.insert(names);
+        }
         found
+    }
+
+    fn observed(&self) -> MutexGuard<'_, HashSet<String>> {
+        self.observed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the running or recent probe of these brokers, or starts one.
@@ -211,7 +235,7 @@ mod tests {
 
     #[tokio::test]
     async fn only_a_change_is_a_failure() {
-        use RehearsalReason::{BrokerGone, RouteUnknown};
+        use RehearsalReason::{BrokerGone, BrokerSilent, RouteUnknown};
         let ours = BrokerOptions::new().start();
         let other = BrokerOptions::new().start();
         let closed = TcpSocket::new_v4().unwrap();
@@ -231,12 +255,12 @@ mod tests {
             (Servers::List(vec![ServerAddress::new("localhost", ours.port())]), [None; 4]),
             (srv("example.net"), [None; 4]),
             (at(load_balancer(ours.port()).await), [None; 4]),
-            (srv("down.example.net"), [Some(RouteUnknown), Some(RouteUnknown), Some(RouteUnknown), None]),
+            (srv("down.example.net"), [Some(BrokerSilent), Some(BrokerSilent), Some(RouteUnknown), None]),
             (srv("old.example.net"), [Some(BrokerGone), Some(BrokerGone), Some(RouteUnknown), None]),
             (at(other.port()), [Some(BrokerGone), Some(BrokerGone), Some(RouteUnknown), None]),
             (
                 at(closed.local_addr().unwrap().port()),
-                [Some(BrokerGone), Some(RouteUnknown), Some(RouteUnknown), None],
+                [Some(BrokerGone), Some(BrokerSilent), Some(RouteUnknown), None],
             ),
         ] {
             for ((was_visible, brokers), expected) in histories.into_iter().zip(expected) {
@@ -244,5 +268,21 @@ mod tests {
                 assert_eq!(found.map(|(reason, _)| reason), expected, "{theirs:?} {was_visible} {brokers}");
             }
         }
+    }
+
+    #[tokio::test]
+    async fn equal_name_proves_nothing() {
+        let running = BrokerOptions::new().start();
+        let closed = TcpSocket::new_v4().unwrap();
+        closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let [up, down] = [running.port(), closed.local_addr().unwrap().port()]
+            .map(|port| ServerAddress::new("127.0.0.1", port));
+
+        let routes = Routes::new(Servers::List(vec![down.clone(), up.clone()]), Arc::new(OneRecord(0)));
+        let note = RouteNote { brokers: routes.digest, was_visible: true };
+
+        let found = routes.check(Servers::List(vec![down.clone()]), note).await;
+        assert_eq!(found.map(|(reason, _)| reason), Some(RehearsalReason::BrokerSilent));
+        assert_eq!(routes.check(Servers::List(vec![down, up]), note).await, None);
     }
 }

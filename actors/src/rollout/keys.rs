@@ -23,12 +23,16 @@ impl Rollout {
     /// The keys of the first server after this name, whatever its state. Retired servers, which we have shut
     /// down, are left out.
     pub fn next_host_keys(&self, after: Option<&Identity>) -> Option<(Identity, HostKeys)> {
-        let state = self.records.lock();
+        let digest = self.digest();
+        let state = self.records.read();
         let start = after.cloned().map_or(Bound::Unbounded, Bound::Excluded);
         let mut later = state.records.all().range((start, Bound::Unbounded));
         let (host, record) = later.find(|(_, record)| !record.is_retired())?;
 
-        let obstacle = state.why_not_called(host, self.records.now());
+        let obstacle = state.why_not_called(host, &state.calm_conditions(&digest), self.records.now_ms());
+        // A server that was put back has to get a new reply before it counts for a rotation.
+        let has_known_keys = !state.may_be_outdated(record) && !record.is_put_back();
+        let is_silent = state.is_silent(host);
         let host = host.clone();
         let record = record.clone();
         drop(state);
@@ -37,6 +41,7 @@ impl Rollout {
         let mut keys = KeySet::default();
         let mut provisioned = None;
         if let Some(rehearser) = &self.outlook.rehearser
+            && has_known_keys
             && let Some(sealed) = &record.snapshot
             && let Some(snapshot) = rehearser.keys().open(&host, sealed)
         {
@@ -53,6 +58,7 @@ impl Rollout {
             is_foreign: record.credential.provisioning_expires.is_none(),
             is_requested: record.request.is_some(),
             obstacle,
+            is_silent,
         };
         Some((host, found))
     }

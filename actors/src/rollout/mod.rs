@@ -1,12 +1,13 @@
 //! Follows every server from its `configure` on, and renews its credentials.
 //!
 //! Each server has one record, and everything else follows from the records. So instances that share them
-//! agree without further talk, and any of them can finish what another began. The parts share one lock, and
-//! each calls only those above it:
+//! agree without further talk, and any of them can finish what another began. Each part imports only those
+//! above it:
 //!
 //! | part | job |
 //! |---|---|
-//! | `records` | changes the records, and stores or shares them |
+//! | `state` | what is known, and every decision that follows from it |
+//! | `records` | locks the state, wakes its waiters, and stores or shares the records |
 //! | `staging` | lets cycles go on while few enough servers are unconfirmed |
 //! | `census` | finds out which servers are running |
 //! | `outlook` | keeps the latest rehearsal of each server |
@@ -23,26 +24,32 @@ mod records;
 mod renewal;
 mod report;
 mod servers;
-mod settings;
+pub(crate) mod settings;
 #[cfg(any(test, feature = "testing"))]
 mod single;
 mod staging;
+mod state;
 #[cfg(test)]
 mod tests;
+mod time;
+mod window;
 
 pub use census::duplicates::RejectError;
 pub(crate) use census::duplicates::{DuplicateAction, DuplicateCheck};
 pub use outlook::Outlook;
 pub use outlook::port::{Decider, RehearsalCase, RehearsalPort};
 pub use records::bucket::SharedStore;
-pub(crate) use records::failure::NOT_SEEN;
-pub(crate) use records::record::{PlannedChange, ServerCredential};
 pub use renewal::requests::{CallOptions, CallPlan, CallProgress, LeftOut, ReprovisionPlan};
 pub use servers::{FleetLogin, RunningServers};
+pub(crate) use settings::AddedRenewal;
 pub use settings::{DuplicatePolicy, Percent, RenewalSettings, StagingSettings};
+pub(crate) use state::credential::ServerCredential;
+pub(crate) use state::failure::NOT_SEEN;
+pub(crate) use state::record::PlannedChange;
+pub(crate) use time::{UnixMillis, UnixSeconds};
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -61,7 +68,7 @@ use crate::control::ControlHandle;
 use crate::discovery::SeenPort;
 use crate::journal::{JournalHandle, SavedState};
 use crate::metrics::Recorder;
-use crate::model::{HostState, OwnCredential, PausedBy};
+use crate::model::{CredentialsView, HostState, OwnCredential, PausedBy};
 
 // Paths of earlier releases.
 #[doc(hidden)]
@@ -122,35 +129,40 @@ pub struct Rollout {
     pub(crate) census: Arc<CensusTaker>,
     pub outlook: Arc<Outlook>,
     pub(crate) renewal: Arc<Renewal>,
+    /// The last summary of the credentials, and the generation of the records then.
+    credentials: Mutex<Option<(u64, CredentialsView)>>,
 }
 
 impl Rollout {
     /// Continues with the records in the journal. The owner has to supervise [`Self::child`].
     pub fn new(settings: RolloutSettings) -> Arc<Self> {
-        Self::build(settings, None)
+        Self::build(settings, AddedRenewal::default(), None)
     }
 
     /// Like [`Self::new`], but every call is rehearsed first.
     pub fn rehearsed(settings: RolloutSettings, rehearser: Arc<dyn RehearsalPort>) -> Arc<Self> {
-        Self::build(settings, Some(rehearser))
+        Self::build(settings, AddedRenewal::default(), Some(rehearser))
     }
 
-    fn build(settings: RolloutSettings, rehearser: Option<Arc<dyn RehearsalPort>>) -> Arc<Self> {
+    pub(crate) fn build(
+        settings: RolloutSettings,
+        added: AddedRenewal,
+        rehearser: Option<Arc<dyn RehearsalPort>>,
+    ) -> Arc<Self> {
         let settings = Arc::new(settings);
-        let records = Arc::new(Records::open(Arc::clone(&settings)));
+        let records = Arc::new(Records::open(Arc::clone(&settings), added));
         let staging = Arc::new(Staging { settings: Arc::clone(&settings), records: Arc::clone(&records) });
         let census = Arc::new(CensusTaker { settings: Arc::clone(&settings), records: Arc::clone(&records) });
-        let outlook =
-            Arc::new(Outlook { settings: Arc::clone(&settings), records: Arc::clone(&records), rehearser });
+        let outlook = Arc::new(Outlook::new(Arc::clone(&settings), Arc::clone(&records), rehearser));
         let renewal = Arc::new(Renewal {
             settings: Arc::clone(&settings),
             records: Arc::clone(&records),
-            staging: Arc::clone(&staging),
             census: Arc::clone(&census),
             outlook: Arc::clone(&outlook),
+            counted_at: Mutex::default(),
         });
 
-        Arc::new(Self { settings, records, staging, census, outlook, renewal })
+        Arc::new(Self { settings, records, staging, census, outlook, renewal, credentials: Mutex::default() })
     }
 
     /// The task that runs all parts. Their state survives its restarts.
@@ -188,7 +200,7 @@ impl Rollout {
     /// The other name of a server that the helper has renamed. Such a server is recorded under the name that
     /// it had in provisioning mode, and runs under the new one. Either may be given.
     pub fn alias(&self, name: &Identity) -> Option<Identity> {
-        let records = &self.records.lock().records;
+        let records = &self.records.read().records;
         let recorded = records.recorded_name(name);
         if recorded != name {
             return Some(recorded.clone());
@@ -302,6 +314,12 @@ impl Rollout {
         self.renewal.progress(request)
     }
 
+    /// Asks all running servers to answer now.
+    pub(crate) async fn count_running(&self) -> Result<(), String> {
+        let Some(servers) = &self.settings.servers else { return Ok(()) };
+        self.census.count_running(servers.as_ref()).await.map(drop)
+    }
+
     /// Shuts down a machine that waits in provisioning mode under the name of this running server. Returns
     /// false if there is none.
     pub async fn reject(&self, host: &Identity) -> Result<bool, RejectError> {
@@ -323,8 +341,4 @@ fn counted(count: usize, singular: &str, plural: &str) -> String {
 
 fn seconds(duration: Duration) -> i64 {
     i64::try_from(duration.as_secs()).unwrap_or(i64::MAX)
-}
-
-fn millis(duration: Duration) -> i64 {
-    i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
 }

@@ -9,19 +9,21 @@
 //! pauses if too many don't come up. *Renewal* calls servers back into provisioning mode for new credentials.
 
 use std::collections::BTreeSet;
+use std::sync::PoisonError;
 use std::time::Duration;
 
 use quartermaster_kit::time::rounded;
 use quartermaster_proto::choria::Identity;
 
-use super::records::RolloutState;
-use super::records::record::{RecordPhase, ServerRecord};
-use super::renewal::schedule::DAY;
-use super::staging::AppliedBrake;
+use super::records::Records;
+use super::state::brake::AppliedBrake;
+use super::time::{DAY, UnixSeconds};
 use super::{Rollout, counted, seconds};
 use crate::model::{
     CredentialsView, EXPIRY_DAYS, OwnCredential, RENEW_LOGIN, RolloutView, VAULT_CA, expiry_remedy,
 };
+use crate::rollout::state::RolloutState;
+use crate::rollout::state::record::{RecordPhase, ServerRecord};
 use crate::vault::CA_CERTIFICATE;
 
 const REPORT_EVERY: Duration = Duration::from_secs(2);
@@ -30,7 +32,7 @@ const WEEKS: usize = 53;
 /// Number of servers that [`RolloutView::not_serving`] names.
 const MAX_NOT_SERVING: usize = 50;
 /// How long before its expiry a credential of our own is warned about, in seconds.
-const WARN_BEFORE: i64 = 30 * DAY;
+const WARN_BEFORE: i64 = 30 * 86_400;
 
 /// A credential on which this instance depends: one of its logins, or a CA.
 struct CredentialLifetime {
@@ -51,17 +53,18 @@ impl Rollout {
     pub fn view(&self) -> RolloutView {
         let digest = self.digest();
         let staging = &self.settings.staging;
-        let state = &mut *self.records.lock();
-        let revision = state.records.brakes.latest(&digest);
+        let now = self.records.now_ms();
+        let state = &*self.records.read();
+        let revision = state.records.brakes().latest(&digest);
         let credentials = self.cached_summary(state);
 
-        let not_serving = match self.staging.applied_brake(state, &digest) {
+        let not_serving = match state.applied_brake(&digest, now) {
             Some(applied) => {
                 applied.brake.lost().take(MAX_NOT_SERVING).map(|(host, _)| host.to_string()).collect()
             }
             None => Vec::new(),
         };
-        let limit = match state.records.brakes.get(&revision) {
+        let limit = match state.records.brakes().get(&revision) {
             Some(brake) => brake.limit,
             None => staging.initial_limit(),
         };
@@ -71,17 +74,21 @@ impl Rollout {
         let pending = state.records.awaited_records().filter(|(_, record)| record.phase().is_pending());
         let renewing = pending.filter(|(_, record)| record.slot.is_none() && record.is_in_renewal()).count();
         let has_work =
-            (self.settings.renewal.enabled && credentials.known > 0) || !state.records.requested.is_empty();
+            (self.settings.renewal.enabled && credentials.known > 0) || !state.records.requested().is_empty();
 
         RolloutView {
             limit: staging.has_brake().then_some(limit),
             unconfirmed: state.records.slots().len().max(state.governor.used) + renewing,
             not_serving,
-            requested: state.records.requested.len(),
+            requested: state.records.requested().len(),
             renewal_held: if has_work { self.renewal_hold(state, &digest) } else { None },
             is_partial: self.settings.is_partial,
             has_admission: self.admissions().is_some(),
-            pending_after_call: state.pending_after_call().count(),
+            pending_after_call: state
+                .records
+                .awaited_records()
+                .filter(|(_, record)| record.is_refused_its_name())
+                .count(),
             revision,
             credentials,
         }
@@ -89,58 +96,45 @@ impl Rollout {
 
     /// Why renewal is slowed down or stopped.
     fn renewal_hold(&self, state: &RolloutState, digest: &str) -> Option<String> {
-        if let Some(error) = &state.renewal.signer_error {
+        if let Some(error) = state.signer_error() {
             return Some(format!("renewal calls no server while no token can be issued: {error}"));
         }
-        if let Some(host) = state.stops_renewal() {
-            return Some(format!(
-                "renewal has stopped, because {host} is pending since it was called back: see `quartermaster host {host}`"
-            ));
-        }
-
-        let revision = state.records.brakes.latest(digest);
-        if let Some(hold) = state.records.pace.hold(&revision, self.records.now_ms(), &self.settings.staging)
-        {
-            return Some(hold.to_string());
-        }
-        if self.staging.is_revision_suspect(state, digest) {
-            return Some(
-                "renewal only calls servers that are about to expire while this revision is paused"
-                    .to_owned(),
-            );
-        }
-        None
+        state.conditions(digest, false, 0, self.records.now_ms()).pace.hold.map(|hold| hold.to_string())
     }
 
     /// A summary visits every record, so it is reused until a record changes or [`Self::report`] discards it.
-    fn cached_summary(&self, state: &mut RolloutState) -> CredentialsView {
-        if let Some((generation, summary)) = &state.summary
-            && *generation == state.records.generation
+    fn cached_summary(&self, state: &RolloutState) -> CredentialsView {
+        let mut last = self.credentials.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((generation, summary)) = &*last
+            && *generation == state.records.generation()
         {
             return summary.clone();
         }
 
         let summary = self.summarize(state);
-        state.summary = Some((state.records.generation, summary.clone()));
+        *last = Some((state.records.generation(), summary.clone()));
         summary
     }
 
     fn summarize(&self, state: &RolloutState) -> CredentialsView {
         let now = self.records.now();
-        let [_, overdue_at] = self.settings.renewal.between.0;
+        let schedule = state.records.schedule();
         let mut view = CredentialsView {
             expiring: vec![0; EXPIRY_DAYS.len()],
             by_week: vec![0; WEEKS],
-            signer_expires: state.records.schedule.signer_expires,
-            ca_expires: state.records.schedule.ca.map(|ca| ca.expires),
-            logins: state.renewal.logins.clone(),
+            signer_expires: schedule.signer_expires.map(|expires| expires.0),
+            ca_expires: schedule.ca.map(|ca| ca.expires.0),
+            logins: state.logins().to_vec(),
             ..CredentialsView::default()
         };
 
-        for record in state.records.all().values() {
+        for (host, record) in state.records.all() {
             let credential = &record.credential;
-            if self.records.has_unknown_expiry(record) {
+            if self.records.has_unknown_expiry(state, record) {
                 view.expiry_unknown += 1;
+            }
+            if state.may_be_outdated(record) {
+                continue;
             }
             if credential.expires.is_some() {
                 view.known += 1;
@@ -158,7 +152,7 @@ impl Rollout {
             if credential.provisioning_expires.is_none() {
                 view.token_unknown += 1;
             }
-            if credential.at(overdue_at).is_some_and(|at| at < now) {
+            if schedule.is_overdue(host, credential, now) {
                 view.overdue += 1;
             }
             count_expiry(&mut view, expires, now);
@@ -170,11 +164,11 @@ impl Rollout {
     /// locked out because their certificate expired while they were absent.
     pub fn expiring(&self, within: Duration) -> BTreeSet<Identity> {
         let now = self.records.now();
-        let until = now.saturating_add(seconds(within));
+        let until = now + within;
 
-        self.select(|record| {
-            record.is_stranded(now)
-                || self.records.is_locked_out(record, now)
+        self.select(|state, record| {
+            Records::is_stranded(state, record, now)
+                || self.records.is_locked_out(state, record, now)
                 || (record.credential.has_expired(until) && record.phase() != RecordPhase::Absent)
         })
     }
@@ -189,18 +183,18 @@ impl Rollout {
                 && record.credential.provisioning_expires.is_none()
                 && record.phase() == RecordPhase::Serving
         };
-        self.select(|record| self.records.has_unknown_expiry(record) || has_unknown_jwt(record))
+        self.select(|state, record| self.records.has_unknown_expiry(state, record) || has_unknown_jwt(record))
     }
 
-    fn select(&self, matches: impl Fn(&ServerRecord) -> bool) -> BTreeSet<Identity> {
-        let state = self.records.lock();
-        let selected = state.records.all().iter().filter(|(_, record)| matches(record));
+    fn select(&self, matches: impl Fn(&RolloutState, &ServerRecord) -> bool) -> BTreeSet<Identity> {
+        let state = self.records.read();
+        let selected = state.records.all().iter().filter(|(_, record)| matches(&state, record));
         selected.map(|(host, _)| host.clone()).collect()
     }
 
     /// Number of servers that this instance has called back and that have not returned yet.
     pub fn called(&self) -> usize {
-        let state = self.records.lock();
+        let state = self.records.read();
         let is_called = |record: &ServerRecord| {
             record.phase() == RecordPhase::Called && record.called_back && self.records.is_own(record)
         };
@@ -210,7 +204,7 @@ impl Rollout {
     /// Why nothing can be provisioned.
     pub fn obstacles(&self) -> Vec<String> {
         let login_problem = self.settings.servers.as_ref().and_then(|servers| servers.problem());
-        let state = self.records.lock();
+        let state = self.records.read();
         let mut obstacles = Vec::new();
 
         // Without a brake, provisioning waits neither for JetStream nor for confirmations, which need
@@ -227,7 +221,7 @@ impl Rollout {
         }
 
         let issues_tokens = self.settings.token_validity.is_some();
-        if issues_tokens && let Some(error) = &state.renewal.signer_error {
+        if issues_tokens && let Some(error) = state.signer_error() {
             obstacles.push(format!("no token can be issued: {error}"));
         }
         obstacles
@@ -236,9 +230,10 @@ impl Rollout {
     /// Whether the token or the CA has expired with which the credentials of servers are signed.
     fn has_expired_signer(&self) -> bool {
         let now = self.records.now();
-        let state = self.records.lock();
-        let token = self.settings.token_validity.and(state.records.schedule.signer_expires);
-        let ca = state.renewal.logins.iter().find(|login| login.key == CA_CERTIFICATE).map(|ca| ca.expires);
+        let state = self.records.read();
+        let token = self.settings.token_validity.and(state.records.schedule().signer_expires);
+        let ca =
+            state.logins().iter().find(|login| login.key == CA_CERTIFICATE).map(|ca| UnixSeconds(ca.expires));
 
         token.into_iter().chain(ca).any(|expires| expires <= now)
     }
@@ -249,7 +244,7 @@ impl Rollout {
         let digest = self.digest();
         let mut warnings = self.obstacles();
 
-        let state = self.records.lock();
+        let state = self.records.read();
         warnings.extend(self.settings.instance.pki_problem());
         warnings.extend(view.renewal_held);
         if view.has_admission && !self.records.is_shared() && !self.settings.journal.is_durable() {
@@ -260,7 +255,8 @@ impl Rollout {
         }
 
         let only_warns = self.settings.staging.enabled && !self.settings.staging.has_brake();
-        if only_warns && let Some(AppliedBrake { finding, .. }) = self.staging.applied_brake(&state, &digest)
+        if only_warns
+            && let Some(AppliedBrake { finding, .. }) = state.applied_brake(&digest, self.records.now_ms())
         {
             warnings.push(format!("{finding}. With a section `staging`, this would pause provisioning"));
         }
@@ -290,8 +286,17 @@ impl Rollout {
         if expiry_unknown > 0 {
             let servers = counted(expiry_unknown, "running server", "running servers");
             let they_are = if expiry_unknown == 1 { "it is" } else { "they are" };
+            // A server whose record may be older is renewed by the dates in that record.
+            let is_outdated = |record: &ServerRecord| {
+                record.phase() == RecordPhase::Serving && state.may_be_outdated(record)
+            };
+            let consequence = if state.records.all().values().any(is_outdated) {
+                "because the state is from a backup or a full disk".to_owned()
+            } else {
+                format!("so {they_are} not renewed")
+            };
             warnings.push(format!(
-                "expiry unknown for {servers}, so {they_are} not renewed: run `quartermaster reprovision --expiry-unknown --why REASON`"
+                "expiry unknown for {servers}, {consequence}: run `quartermaster reprovision --expiry-unknown --why REASON`"
             ));
         }
         if token_unknown > 0 && self.settings.renewal.enabled {
@@ -306,7 +311,7 @@ impl Rollout {
                 .push("the list of servers is full, so new ones are not renewed: forget old ones".to_owned());
         }
 
-        if state.records.schedule.signer_expires.is_some_and(|expires| expires <= self.records.now()) {
+        if state.records.schedule().signer_expires.is_some_and(|expires| expires <= self.records.now()) {
             warnings.push(format!(
                 "`jwt_signing_token` has expired, and so have all tokens that it signed: {RENEW_LOGIN}"
             ));
@@ -321,7 +326,7 @@ impl Rollout {
 
     /// What an operator should know or do soon, although nothing is wrong now.
     pub fn advice(&self) -> Vec<String> {
-        let state = self.records.lock();
+        let state = self.records.read();
         let mut advice = Vec::new();
 
         if self.settings.is_partial {
@@ -335,12 +340,12 @@ impl Rollout {
             ));
         }
 
-        let schedule = &state.records.schedule;
+        let schedule = state.records.schedule();
         if let Some(expires) = schedule.signer_expires
             && let Some(validity) = schedule.token_validity
         {
-            let left = expires.saturating_sub(self.records.now());
-            if (1..validity).contains(&left) {
+            let left = seconds(expires.since(self.records.now()));
+            if (1..seconds(validity)).contains(&left) {
                 advice.push(format!(
                     "`jwt_signing_token` expires in {}, and all new server tokens expire with it: {RENEW_LOGIN}, or shorten \
                      `server_jwt_validity`",
@@ -359,10 +364,10 @@ impl Rollout {
 
     /// The instance's logins and the helper's CA.
     fn lifetimes(&self, state: &RolloutState) -> Vec<CredentialLifetime> {
-        let now = self.records.now();
+        let UnixSeconds(now) = self.records.now();
         let mut lifetimes = Vec::new();
 
-        for OwnCredential { key, expires } in &state.renewal.logins {
+        for OwnCredential { key, expires } in state.logins() {
             let what = if key == VAULT_CA { "the CA in Vault".to_owned() } else { format!("`{key}`") };
             lifetimes.push(CredentialLifetime {
                 what,
@@ -371,10 +376,10 @@ impl Rollout {
             });
         }
 
-        if let Some(ca) = state.records.schedule.ca {
+        if let Some(ca) = state.records.schedule().ca {
             lifetimes.push(CredentialLifetime {
                 what: "the CA that the helper returns".to_owned(),
-                left: ca.expires.saturating_sub(now),
+                left: ca.expires.0.saturating_sub(now),
                 remedy: "replace it",
             });
         }
@@ -391,12 +396,11 @@ impl Rollout {
             // An error is kept in the state, where `obstacles` finds it.
             drop(self.renewal.read_signer().await);
             self.renewal.read_logins();
+            *self.credentials.lock().unwrap_or_else(PoisonError::into_inner) = None;
             {
-                let state = &mut *self.records.lock();
-                state.summary = None;
-
-                let is_any_called = state.records.awaited_records().any(|(_, record)| record.called_back);
-                control.finish_called(is_any_called);
+                // The lock keeps a call from being recorded between these two.
+                let state = self.records.read();
+                control.finish_called(state.records.awaited_records().any(|(_, record)| record.called_back));
             }
 
             let is_blocked = !self.obstacles().is_empty()
@@ -407,7 +411,7 @@ impl Rollout {
                 &self.view(),
                 control.state().paused.as_deref(),
                 is_blocked,
-                self.records.now(),
+                self.records.now().0,
             );
             self.settings.recorder.outlook_counted(&self.outlook.summary());
 
@@ -416,18 +420,18 @@ impl Rollout {
     }
 }
 
-/// Adds one server's expiry to the histograms. Times are Unix seconds.
-fn count_expiry(view: &mut CredentialsView, expires: i64, now: i64) {
-    view.next_expiry = Some(view.next_expiry.unwrap_or(expires).min(expires));
+/// Adds one server's expiry to the histograms.
+fn count_expiry(view: &mut CredentialsView, expires: UnixSeconds, now: UnixSeconds) {
+    view.next_expiry = Some(view.next_expiry.unwrap_or(expires.0).min(expires.0));
 
-    let left = expires.saturating_sub(now);
+    let left = seconds(expires.since(now));
     for (count, days) in view.expiring.iter_mut().zip(EXPIRY_DAYS) {
-        if left <= days * DAY {
+        if left <= days * seconds(DAY) {
             *count += 1;
         }
     }
 
-    if let Ok(week) = usize::try_from(left / (7 * DAY))
+    if let Ok(week) = usize::try_from(left / seconds(7 * DAY))
         && let Some(count) = view.by_week.get_mut(week)
     {
         *count += 1;

@@ -17,8 +17,8 @@ use quartermaster_proto::choria::{Identity, discovery};
 use secrecy::{ExposeSecret as _, SecretString};
 use zeroize::Zeroizing;
 
-use super::records::record::ServerCredential;
 use crate::link::{Addressee, AgentCall, ConflictFlag, LinkError, LinkHandle, LinkState, SinkFull};
+use crate::rollout::state::credential::ServerCredential;
 use crate::vault::VaultHandle;
 
 /// Maximum size of all tokens of one discovery, in bytes: enough for 100,000 servers.
@@ -216,12 +216,13 @@ impl FleetLogin {
 
     /// The dates of a token, if it is valid and was issued to this server.
     async fn credential(&self, host: &Identity, token: Option<String>) -> Option<ServerCredential> {
-        let claims = self.vault.verify_server_token(token?).await.ok()?;
+        let token = token?;
+        let claims = self.vault.verify_server_token(token.clone()).await.ok()?;
         if claims.identity != host.as_str() {
             return None;
         }
 
-        ServerCredential::discovered(&claims.standard)
+        ServerCredential::discovered(&claims.standard, &token)
     }
 
     /// Calls an action that takes only the provisioning token. The server may end before it replies.

@@ -14,6 +14,8 @@ use quartermaster_runtime::config::{Faults, SettingType};
 use quartermaster_runtime::{choices, section};
 use serde_json::Value as Json;
 
+use super::window::RenewalWindow;
+
 section! {
     #[derive(Debug, Copy)]
     pub struct StagingSettings {
@@ -67,6 +69,18 @@ section! {
         between: PercentRange = PercentRange([Percent(50), Percent(80)]);
         /// Servers that are called back in a minute, including those of `quartermaster reprovision`.
         rate: u32 = 60, in 1..=6000;
+    }
+}
+
+section! {
+    /// The keys of `renewal` for which the released struct has no fields.
+    #[derive(Debug)]
+    pub struct AddedRenewal {
+        /// If a server that was called back gets no new configuration, give it its last one again, with credentials that end when
+        /// the old ones did. Read SECURITY.md first if the site has neither rules nor `admission`.
+        put_back: bool = false;
+        /// Call due servers back only at these times. Requests, and servers that would expire first, don't wait.
+        window: Option<RenewalWindow> = None;
     }
 }
 

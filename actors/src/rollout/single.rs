@@ -85,7 +85,9 @@ impl Rollout {
 
         let began = tokio::time::Instant::now();
         let now = move || {
-            quartermaster_kit::time::WallClock::from_nanos(super::millis(began.elapsed()) * 1_000_000)
+            quartermaster_kit::time::WallClock::from_nanos(
+                (super::UnixMillis(0) + began.elapsed()).0 * 1_000_000,
+            )
         };
 
         Self::new(RolloutSettings {

@@ -20,7 +20,7 @@ use quartermaster_runtime::suggest::near;
 use super::cells::EMPTY_PAGE;
 use super::evaluate::{ending, refers_to};
 use super::file::{Rule, RuleSet, report};
-use super::reply::tidy;
+use super::reply::{RulesSite, merge, tidy};
 
 /// The members of `server`.
 const SERVER: [&str; 7] = ["facts", "inventory", "version", "identity", "jwt", "csr", "ed25519_pubkey"];
@@ -73,6 +73,23 @@ impl RuleSet {
                 catch_all = Some(&rule.title);
             }
         }
+    }
+
+    /// The rules whose servers could not be called back, as far as that is the same for every server, and why.
+    pub(super) fn call_back_obstacles(&self, site: &RulesSite) -> Vec<String> {
+        let scope = self.unknown_scope(&mut Faults::default());
+        let known = |template: &StepTemplate| Some(known_parts(&template.evaluate(&scope).ok()?));
+
+        let obstacle = |rule: &Rule| {
+            let written = merge(known(&rule.shared)?, known(&rule.own)?);
+            let mut reply = reply_of_outputs(&tidy(&written)).ok()?;
+            // A setting that depends on the server is taken to be right.
+            if let Some(collective) = site.network.current().collectives.first() {
+                reply.configuration.entry("collectives".to_owned()).or_insert_with(|| collective.clone());
+            }
+            Some(format!("{}: {}", rule.title, site.network.call_back_obstacle(&reply)?))
+        };
+        self.rules.iter().filter(|rule| rule.may_configure(&scope)).filter_map(obstacle).collect()
     }
 
     /// Builds a scope that has the types of all names, but no values. `lookup.key` is checked on the way,

@@ -121,7 +121,7 @@ fn reply(place: &str, value: Value) -> Result<RulesReply, RulesError> {
 
 impl Rule {
     /// `name` is `None` if the server's identity is invalid.
-    fn allows_name(&self, name: Option<&Identity>) -> bool {
+    pub(super) fn allows_name(&self, name: Option<&Identity>) -> bool {
         self.names.is_empty()
             || name.is_some_and(|name| self.names.iter().any(|pattern| name.matches(pattern)))
     }

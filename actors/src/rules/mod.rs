@@ -154,6 +154,21 @@ impl Rules {
         current.reload_error.clone().or_else(|| current.set.lookup.as_ref()?.warning())
     }
 
+    pub(crate) fn call_back_obstacles(&self) -> Vec<String> {
+        self.in_use().call_back_obstacles(&self.site)
+    }
+
+    /// Why the rules in use are not those in the files.
+    pub(crate) async fn unapplied(&self) -> Option<String> {
+        self.refresh().await;
+
+        let seen = self.seen.lock().await;
+        if seen.now() != *seen {
+            return Some(format!("{} or its table is still being written", self.path.display()));
+        }
+        self.current.read().unwrap_or_else(PoisonError::into_inner).reload_error.clone()
+    }
+
     /// Notices changes while no server asks, such as corrected rules during a pause. Never ends.
     pub(crate) async fn watch(self: Arc<Self>) {
         loop {

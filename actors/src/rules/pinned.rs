@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use quartermaster_kit::provider::Segment;
+use quartermaster_proto::choria::Identity;
 use quartermaster_proto::helper::{HelperInput, HelperReply};
 use quartermaster_providers::steps::StepTemplate;
 
@@ -38,6 +39,29 @@ impl<'a> PinnedRules<'a> {
         let needs_only_name = reads_only(&["identity"]);
         let reads_machine = set.templates().any(|template| refers_to(template, "machine"));
         Self { set, site, reads_machine, reads_facts, needs_only_name }
+    }
+
+    /// Whether a rule that may be tried for this server reads the labels of its machine.
+    pub fn reads_labels(&self, name: &Identity) -> bool {
+        let refers_to_labels = |template: &StepTemplate| {
+            let references = template.references();
+            let mut paths = references.iter().filter_map(|reference| reference.below("machine"));
+            paths.any(|path| !matches!(path.first(), Some(Segment::Key(member)) if member != "labels"))
+        };
+
+        let is_looked_up_by_labels =
+            self.set.lookup.as_ref().is_some_and(|lookup| refers_to_labels(&lookup.key));
+        let reads =
+            |template| refers_to_labels(template) || (is_looked_up_by_labels && refers_to(template, "row"));
+        for rule in self.set.rules.iter().filter(|rule| rule.allows_name(Some(name))) {
+            if rule.templates().any(reads) {
+                return true;
+            }
+            if rule.when.is_none() {
+                break;
+            }
+        }
+        false
     }
 
     pub async fn decide(&self, input: &HelperInput) -> Result<HelperReply, RulesError> {

@@ -133,7 +133,7 @@ impl SnapshotKeys {
         if self.is_shared { self.common() } else { self.own.as_ref() }
     }
 
-    /// Leaves the facts out if they are too large.
+    /// Leaves the facts out if it is too large, and then the reply.
     pub(crate) fn seal(&self, host: &Identity, mut snapshot: ServerSnapshot) -> Option<SealedSnapshot> {
         let key = self.for_records()?;
         let seal = |snapshot: &ServerSnapshot| encrypt(key, host, &compress(snapshot)?);
@@ -143,7 +143,19 @@ impl SnapshotKeys {
         }
 
         snapshot.drop_facts();
+        if let Some(sealed) = seal(&snapshot) {
+            return Some(sealed);
+        }
+
+        snapshot.reply = None;
         seal(&snapshot)
+    }
+
+    /// `None` if it has no reply, or can't be opened.
+    pub(crate) fn without_reply(&self, host: &Identity, sealed: &SealedSnapshot) -> Option<SealedSnapshot> {
+        let mut snapshot = self.open(host, sealed)?;
+        snapshot.reply.take()?;
+        self.seal(host, snapshot)
     }
 
     /// `None` if it was encrypted with none of these keys.
@@ -156,8 +168,11 @@ impl SnapshotKeys {
     }
 
     /// Encrypts the snapshot again for a command, which has the site's configuration but not our own key.
+    /// No command needs the reply, which may have secrets.
     pub(crate) fn for_command(&self, host: &Identity, sealed: &SealedSnapshot) -> Option<SealedSnapshot> {
-        encrypt(self.common()?, host, &self.decrypt(host, sealed)?)
+        let mut snapshot = self.open(host, sealed)?;
+        snapshot.reply = None;
+        encrypt(self.common()?, host, &compress(&snapshot)?)
     }
 
     /// Whether no other instance can read it.

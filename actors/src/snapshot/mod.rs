@@ -5,6 +5,7 @@
 //! (`keys.rs`).
 
 mod fingerprint;
+mod kept;
 mod keys;
 mod recent;
 mod sent;
@@ -16,9 +17,11 @@ use serde::{Deserialize, Serialize};
 use zeroize::Zeroize as _;
 
 pub use self::fingerprint::{key_fingerprint, root_fingerprints, signer_fingerprint, token_fingerprint};
+pub(crate) use self::kept::KeptReply;
 pub use self::keys::{SealedSnapshot, SnapshotKeys};
 pub(crate) use self::recent::RecentSnapshots;
 pub(crate) use self::sent::{SentParts, Signer};
+pub(crate) use crate::digest::short_digest;
 
 #[derive(Default, Serialize, Deserialize)]
 pub struct ServerSnapshot {
@@ -39,6 +42,9 @@ pub struct ServerSnapshot {
     pub(crate) is_certified: bool,
     /// The policy that decides who may send it back into provisioning mode, if that policy came from us.
     pub(crate) policy: Option<String>,
+    /// Only with `renewal.put_back`, and if we have signed its credentials.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) reply: Option<KeptReply>,
 }
 
 /// What we knew about the brokers in a server's provisioning.jwt when the server last reached us through
@@ -74,10 +80,4 @@ impl Drop for ServerSnapshot {
         self.provisioning_jwt.zeroize();
         self.drop_facts();
     }
-}
-
-/// Enough of a SHA-256 digest to tell whether something has changed.
-pub(crate) fn short_digest(bytes: &[u8]) -> u64 {
-    let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, bytes);
-    digest.as_ref().first_chunk().map_or(0, |start| u64::from_be_bytes(*start))
 }

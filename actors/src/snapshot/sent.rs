@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::token::parse_server;
 use quartermaster_proto::helper::HelperReply;
 use serde::{Deserialize, Serialize};
@@ -101,6 +102,20 @@ impl SentParts {
         self.shown.get(ROOTS).cloned()
     }
 
+    /// What is left without the server's own name, which servers of one kind have in common.
+    pub fn shape(&self, name: &Identity) -> Self {
+        let shown = self.shown.iter().map(|(part, value)| (part.clone(), without_name(value, name)));
+        Self { shown: shown.collect(), hidden: self.hidden.clone() }
+    }
+
+    /// A digest of the settings that hold no secrets, without the server's own name.
+    pub fn open_settings(reply: &HelperReply, name: &Identity) -> u64 {
+        let open = reply.configuration.iter().filter(|(setting, value)| is_open_setting(setting, value));
+        let lines: Vec<_> =
+            open.map(|(setting, value)| format!("{setting}={}", without_name(value, name))).collect();
+        short_digest(lines.join("\n").as_bytes())
+    }
+
     /// What would be different in `new`.
     pub fn changes_to(&self, new: &Self) -> Vec<PartChange> {
         if self == new {
@@ -157,4 +172,8 @@ impl SentParts {
     fn hide(&mut self, name: String, value: &str) {
         self.hidden.insert(name, short_digest(value.as_bytes()));
     }
+}
+
+fn without_name(value: &str, name: &Identity) -> String {
+    value.replace(name.as_str(), "NAME")
 }

@@ -220,27 +220,39 @@ impl VaultHandle {
     /// Issues a server token. Logs a warning for the host if the validity had to be corrected.
     pub async fn issue_server_token(&self, order: ServerTokenOrder) -> Result<SecretString, VaultError> {
         let cycle = tracing::Span::current();
-        self.ask(move |store| cycle.in_scope(|| store.issue_server_token(&order))).await
+        self.ask(move |store| cycle.in_scope(|| store.issue_server_token(&order, None))).await
+    }
+
+    /// Issues a token that ends at this Unix time in seconds, or with that of its signer.
+    pub(crate) async fn issue_token_until(
+        &self,
+        order: ServerTokenOrder,
+        until: i64,
+    ) -> Result<SecretString, VaultError> {
+        let order = ServerTokenOrder { exp: None, ..order };
+        self.ask(move |store| store.issue_server_token(&order, Some(until))).await
     }
 
     /// Issues and records the certificate of a server. Nothing but the key is taken from `csr`, which is PEM.
     pub async fn certify(&self, name: Identity, csr: String) -> Result<IssuedCertificate, VaultError> {
-        self.certify_or_refuse(name, csr).await?.map_err(|refusal| {
+        self.certify_or_refuse(name, csr, None).await?.map_err(|refusal| {
             let cause = rustls::OtherError(Arc::new(refusal));
             VaultError::Tls(rustls::CertificateError::Other(cause).into())
         })
     }
 
-    /// The inner error says why the broker would refuse what the local CA has signed.
+    /// The inner error says why the broker would refuse what the local CA has signed. With `until`, in Unix
+    /// seconds, the certificate ends no later.
     pub(crate) async fn certify_or_refuse(
         &self,
         name: Identity,
         csr: String,
+        until: Option<i64>,
     ) -> Result<Result<IssuedCertificate, ChainRefusal>, VaultError> {
         let begin = {
             let name = name.clone();
             let csr = csr.clone();
-            self.ask(move |store| store.certifier()?.begin(&name, &csr))
+            self.ask(move |store| store.certifier()?.begin(&name, &csr, until))
         };
         let remote = match begin.await? {
             Signing::Done(issued) => return Ok(Ok(issued)),
@@ -249,7 +261,7 @@ impl VaultHandle {
         };
 
         // Vault is asked from this task, so that no signing thread waits for the network.
-        let answer = remote.sign(&name, &csr).await?;
+        let answer = remote.sign(&name, &csr, until).await?;
         self.ask(move |store| store.certifier()?.accept(&name, &csr, &answer)).await.map(Ok)
     }
 

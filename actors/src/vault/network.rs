@@ -11,11 +11,14 @@ use std::path::{Path, PathBuf};
 
 use quartermaster_proto::choria::token::{VerifyKey, issuer_of_client};
 use quartermaster_proto::helper::{HelperReply, NetworkTrust, OwnBrokers, ServerNetwork};
+use quartermaster_proto::internal::call_back_obstacle;
 use quartermaster_runtime::clock;
 
 use super::files::{self, WatchedFile};
 use super::{Security, VaultSettings};
+use crate::digest::short_digest;
 
+const BROKERS: &str = "plugin.choria.middleware_hosts";
 /// The caller ID that `init` and the documentation give the login `fleet` in a network with tokens.
 const FLEET_CALLER: &str = "choria=quartermaster";
 
@@ -87,6 +90,31 @@ impl KnownNetwork {
     /// does.
     pub fn is_destination_of(&self, reply: &HelperReply) -> bool {
         self.brokers.as_ref().is_none_or(|brokers| brokers.are_destination_of(reply))
+    }
+
+    /// Why no instance, or not every one, could call a server with this reply back.
+    pub(crate) fn call_back_obstacle(&self, reply: &HelperReply) -> Option<String> {
+        call_back_obstacle(reply, &self.current(), &self.callers())
+    }
+
+    /// Changes with the brokers of our own login.
+    pub(crate) fn brokers_digest(&self) -> u64 {
+        let OwnBrokers { addresses, srv_domain } = self.brokers.clone().unwrap_or_default();
+        let addresses = addresses.iter().map(|(host, port)| format!("{host}:{port}"));
+        let names: BTreeSet<_> = addresses.chain(srv_domain).collect();
+        short_digest(Vec::from_iter(names).join(",").as_bytes())
+    }
+
+    /// Whether a server with this reply tries at least one of our brokers.
+    pub(crate) fn is_reached_by(&self, reply: &HelperReply) -> bool {
+        let Some(listed) = reply.configuration.get(BROKERS).filter(|listed| listed.contains(',')) else {
+            return self.is_destination_of(reply);
+        };
+
+        listed.split(',').any(|broker| {
+            let configuration = [(BROKERS.to_owned(), broker.to_owned())].into();
+            self.is_destination_of(&HelperReply { configuration, ..HelperReply::default() })
+        })
     }
 
     /// Whether the client token in this file is from the same issuer as our own.

@@ -215,7 +215,12 @@ impl Store {
         Ok(file.token(self.environment.now())?.claims.standard.exp)
     }
 
-    pub(super) fn issue_server_token(&self, order: &ServerTokenOrder) -> Result<SecretString, VaultError> {
+    /// With `until`, in Unix seconds, the token ends then instead of after `server_jwt_validity`.
+    pub(super) fn issue_server_token(
+        &self,
+        order: &ServerTokenOrder,
+        until: Option<i64>,
+    ) -> Result<SecretString, VaultError> {
         let now = self.environment.now();
         let key_file =
             self.signing_key.as_ref().ok_or(VaultError::NotConfigured { what: "jwt_signing_key" })?;
@@ -226,6 +231,7 @@ impl Store {
         let issuer = TokenIssuer::new(key, signer_claims).map_err(VaultError::Chain)?;
 
         let validity = i64::try_from(self.settings.server_jwt_validity.as_secs()).unwrap_or(i64::MAX);
+        let validity = until.map_or(validity, |until| until.saturating_sub(now.seconds()));
         let random = self.environment.random()?;
         let token = issue_server_token(order, &issuer, validity, now, *random).map_err(VaultError::Issue)?;
 

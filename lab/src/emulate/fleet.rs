@@ -248,11 +248,7 @@ impl Fleet {
     /// faults. They keep their configuration and their connections.
     pub fn alter(&self, change: impl Fn(&mut EmulatorSettings)) {
         for group in &self.groups {
-            group.each_mut(|server| {
-                let settings = Arc::make_mut(&mut server.settings);
-                change(settings);
-                server.faults = settings.faults.draw(settings.seed, server.identity.as_str()).into();
-            });
+            group.each_mut(|server| server.alter(&change));
         }
     }
 

@@ -162,6 +162,13 @@ impl EmulatedServer {
         &self.call_backs
     }
 
+    /// Changes the machine. It keeps its configuration.
+    pub fn alter(&mut self, change: &dyn Fn(&mut EmulatorSettings)) {
+        let settings = Arc::make_mut(&mut self.settings);
+        change(settings);
+        self.faults = settings.faults.draw(settings.seed, self.identity.as_str()).into();
+    }
+
     /// The action policy that it has in this file.
     pub fn policy(&self, file: &str) -> Option<&String> {
         self.disk.policies.get(file)

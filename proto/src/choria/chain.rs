@@ -246,15 +246,8 @@ impl ServerTokenOrder {
         claims: Option<&ServerClaimsOrder>,
         configuration: &BTreeMap<String, String>,
     ) -> Self {
+        let collectives = token_collectives(claims, configuration);
         let claims = claims.cloned().unwrap_or_default();
-        let collectives = match configuration.get("collectives") {
-            _ if !claims.collectives.is_empty() => claims.collectives,
-            Some(list) if !list.is_empty() => list.split(',').map(ToOwned::to_owned).collect(),
-            _ if configuration.get("plugin.security.provider").is_some_and(|name| name == "choria") => {
-                vec!["choria".to_owned()]
-            }
-            _ => vec!["mcollective".to_owned()],
-        };
         Self {
             identity: identity.to_string(),
             public_key: hex::encode(public_key),
@@ -264,6 +257,24 @@ impl ServerTokenOrder {
             pub_subjects: claims.pub_subjects,
             exp: claims.exp,
         }
+    }
+}
+
+/// See [`ServerTokenOrder::new`].
+pub(crate) fn token_collectives(
+    claims: Option<&ServerClaimsOrder>,
+    configuration: &BTreeMap<String, String>,
+) -> Vec<String> {
+    if let Some(claims) = claims.filter(|claims| !claims.collectives.is_empty()) {
+        return claims.collectives.clone();
+    }
+
+    match configuration.get("collectives") {
+        Some(list) if !list.is_empty() => list.split(',').map(ToOwned::to_owned).collect(),
+        _ if configuration.get("plugin.security.provider").is_some_and(|name| name == "choria") => {
+            vec!["choria".to_owned()]
+        }
+        _ => vec!["mcollective".to_owned()],
     }
 }
 

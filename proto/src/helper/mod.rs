@@ -2,7 +2,7 @@
 //! input on stdin and their reply on stdout. See docs/development/protocols.md.
 
 mod input;
-mod needs;
+pub(crate) mod needs;
 mod policy;
 mod reply;
 

@@ -16,9 +16,9 @@ use quartermaster_kit::text::escape_bounded;
 pub use self::certificates::judge_certificate;
 pub use self::destination::OwnBrokers;
 use self::destination::host_and_port;
-use super::HelperReply;
+use super::{HelperReply, denies_call_back};
 use crate::choria::agents::CsrReply;
-use crate::choria::chain::ServerTokenOrder;
+use crate::choria::chain::{ServerTokenOrder, token_collectives};
 use crate::choria::identity::Identity;
 
 const PROVISION: &str = "plugin.choria.server.provision";
@@ -127,6 +127,51 @@ pub fn judge_reply_given(
         judge.certificate(now);
     }
     judge.found
+}
+
+/// Why a server with this reply could certainly not be reached, or not be called back by all of `callers`.
+/// What depends on the server's other files, or on where another broker's name leads, is no obstacle.
+pub fn call_back_obstacle(
+    reply: &HelperReply,
+    network: &ServerNetwork,
+    callers: &[String],
+) -> Option<String> {
+    if let Some(problem) = out_of_reach(reply, network) {
+        return Some(problem);
+    }
+
+    let policy = reply.call_back_policy()?;
+    let denied = callers.iter().find(|caller| denies_call_back(policy, Some(caller)))?;
+    Some(format!(
+        "the server cannot be renewed, because its `choria_provision.policy` does not allow `reprovision` for {denied}"
+    ))
+}
+
+/// The collectives in a reply, and those of them that its token allows.
+fn listed_and_joined(reply: &HelperReply) -> (Vec<&str>, Vec<&str>) {
+    let has_token = setting(reply, PROVIDER) == Some("choria");
+    let default = if has_token { "choria" } else { "mcollective" };
+    let listed: Vec<_> = list(setting(reply, "collectives").unwrap_or(default)).collect();
+
+    let mut joined = listed.clone();
+    if has_token {
+        let allowed = token_collectives(reply.server_claims.as_ref(), &reply.configuration);
+        joined.retain(|name| allowed.iter().any(|allowed| allowed == name));
+    }
+    (listed, joined)
+}
+
+fn out_of_reach(reply: &HelperReply, network: &ServerNetwork) -> Option<String> {
+    let (_, joined) = listed_and_joined(reply);
+    let searched = &network.collectives;
+    let is_found = searched.is_empty() || searched.iter().any(|name| joined.contains(&name.as_str()));
+
+    (!is_found).then(|| {
+        format!(
+            "the server cannot be confirmed or renewed, because it is in none of `fleet.collectives`: {}",
+            searched.join(", ")
+        )
+    })
 }
 
 struct Judge<'a> {
@@ -414,35 +459,26 @@ impl<'a> Judge<'a> {
     }
 
     fn collectives(&mut self) {
-        let has_token = self.setting(PROVIDER) == Some("choria");
-        let default = if has_token { "choria" } else { "mcollective" };
-        let mut joined: Vec<_> = list(self.setting("collectives").unwrap_or(default)).collect();
-        if let Some(name) = joined.iter().find(|name| name.is_empty() || name.contains(char::is_whitespace)) {
+        let (listed, joined) = listed_and_joined(self.reply);
+        if let Some(name) = listed.iter().find(|name| name.is_empty() || name.contains(char::is_whitespace)) {
             return self.unfit(format!(
                 "the server cannot subscribe to the collective {:?} in `collectives`",
                 shown(name)
             ));
         }
-        if has_token {
-            let (allowed, all) = (self.order().collectives, joined.clone());
-            joined.retain(|name| allowed.iter().any(|allowed| allowed == name));
-            if let Some(name) = all.iter().find(|name| !joined.contains(name)) {
-                let problem = format!(
-                    "the token does not allow the collective `{}`: list it in `server_claims.collectives`, and write `collectives` without spaces",
-                    shown(name)
-                );
-                if joined.is_empty() {
-                    return self.unfit(problem);
-                }
-                self.doubt(problem);
+
+        if let Some(name) = listed.iter().find(|name| !joined.contains(name)) {
+            let problem = format!(
+                "the token does not allow the collective `{}`: list it in `server_claims.collectives`, and write `collectives` without spaces",
+                shown(name)
+            );
+            if joined.is_empty() {
+                return self.unfit(problem);
             }
+            self.doubt(problem);
         }
-        let searched = &self.network.collectives;
-        if !searched.is_empty() && !searched.iter().any(|name| joined.contains(&name.as_str())) {
-            self.doubt(format!(
-                "the server cannot be confirmed or renewed, because it is in none of `fleet.collectives`: {}",
-                searched.join(", ")
-            ));
+        if let Some(problem) = out_of_reach(self.reply, self.network) {
+            self.doubt(problem);
         }
     }
 }

@@ -192,7 +192,7 @@ fn inspect(args: &CheckArgs, system: &SystemContext<'_>, service: Option<&Instal
         None if args.config.is_none() => Some(service_file("CHORIA_CONFIG", PACKAGED_CHORIA_FILE)),
         None => None,
     };
-    let (config, _, mut faults) = load_and_examine(&yaml, choria.as_deref(), system);
+    let (config, rules, mut faults) = load_and_examine(&yaml, choria.as_deref(), system);
 
     let mut broker = None;
     let mut tested_in_vault = Vec::new();
@@ -200,6 +200,7 @@ fn inspect(args: &CheckArgs, system: &SystemContext<'_>, service: Option<&Instal
     if let Some(config) = &config {
         // This warns if there is no login with which to confirm that provisioned servers come up.
         examine::protection(config, &mut faults);
+        examine::way_back(config, rules.as_ref(), &mut faults);
         faults.with_kind(FaultKind::Files, |faults| examine_startup(config, service, faults));
 
         if faults.may_start() {

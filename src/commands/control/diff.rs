@@ -23,12 +23,16 @@ use quartermaster_runtime::telemetry::plain_text;
 use serde_json::json;
 
 use super::ask::Instances;
-use super::show;
+use super::{AccessArgs, show};
 use crate::app::rehearsal::candidate_rehearser;
 use crate::app::settings;
 use crate::commands::check::{Style, render};
-use crate::config::{Config, SystemContext, load};
-use crate::operate::{DiffPage, RequestFields, SLOW_PAGE_WITHIN, SnapshotsPage, servers};
+use crate::commands::site::install::not_installed;
+use crate::config::{Config, SystemContext, initialised_file, load};
+use crate::operate::{
+    DiffPage, Finding, FindingKind, FindingLevel, RequestFields, SINCE_MS, SLOW_PAGE_WITHIN, SnapshotsPage,
+    servers,
+};
 
 /// Number of servers that the text names in each group.
 const NAMED: usize = 3;
@@ -45,7 +49,7 @@ pub struct DiffArgs {
     /// Try this table instead of the one in `lookup.file`
     #[arg(long, value_name = "FILE", conflicts_with = "server")]
     table: Option<PathBuf>,
-    /// Exit with 1 if a server differs or would fail, or if none can be compared
+    /// Exit with 1 if a server differs or would fail, if none can be compared, or if changed files are not in use
     #[arg(long)]
     exit_code: bool,
 }
@@ -59,6 +63,10 @@ struct FleetDiff {
     /// The requested names that match no server of any of them.
     missing: Vec<String>,
     warnings: Vec<String>,
+    /// Why the files of any instance say something else than it does.
+    unapplied: Vec<String>,
+    /// When the comparison began, if all instances can use its results.
+    since_ms: Option<i64>,
 }
 
 /// Runs the command. The error is a message for users.
@@ -87,7 +95,16 @@ pub(super) async fn run(
     if is_all_unknown {
         diff.warnings.push("no server could be compared".to_owned());
     }
-    let fails_check = args.exit_code && (has_findings || is_all_unknown);
+
+    // Other rules are compared on purpose before they are put in place.
+    let unapplied = if candidate.is_none() { diff.take_unapplied(instances, system) } else { Vec::new() };
+    let is_unapplied = !unapplied.is_empty();
+    for why in unapplied {
+        diff.warnings.retain(|warning| *warning != why);
+        diff.warnings.push(why);
+    }
+
+    let fails_check = args.exit_code && (has_findings || is_all_unknown || is_unapplied);
     let is_ok = diff.missing.is_empty();
 
     if instances.access.json {
@@ -101,11 +118,46 @@ pub(super) async fn run(
         });
         out.escaped(&format!("{output}\n"));
     } else {
-        out.text(&text(&groups));
+        out.text(&text(&groups, is_unapplied));
         diff.print_remarks();
     }
 
     Ok(if is_ok && !fails_check { Exit::Success } else { Exit::Failure })
+}
+
+/// Compares all servers for `reprovision --outdated`, and tells that request to use the results. Whatever keeps the
+/// instances from comparing is left to them to report.
+pub(super) async fn prepare_reprovision(
+    fields: &mut RequestFields,
+    instances: &Instances<'_>,
+    system: &SystemContext<'_>,
+) -> Result<(), String> {
+    let everything = RequestFields::new();
+    let Ok(mut diff) = FleetDiff::begin(&everything, instances).await else { return Ok(()) };
+    if let Some(why) = diff.take_unapplied(instances, system).first() {
+        return Err(format!("unable to tell who is out of date: {why}"));
+    }
+
+    for instance in diff.instances.clone() {
+        diff.fetch(&instance, &everything, instances).await?;
+    }
+    fields.extend(diff.since_ms.map(|since| (SINCE_MS.to_owned(), since.into())));
+    Ok(())
+}
+
+/// What is to be said if this command runs in the folder of a site whose files are newer than the installed ones.
+pub(super) fn uninstalled(access: &AccessArgs, system: &SystemContext<'_>) -> Option<Finding> {
+    if access.config.is_some() || access.server.is_some() {
+        return None;
+    }
+
+    let file = initialised_file(system)?;
+    let name = not_installed(file.parent()?)?;
+    let summary = format!("provisioner/{name} has changed, and is not installed");
+    Some(
+        Finding::new(FindingLevel::Unproven, FindingKind::Outdated, summary)
+            .remedy("quartermaster site install"),
+    )
 }
 
 /// Rules to try instead of those in use, with the configuration of their site.
@@ -161,8 +213,12 @@ impl FleetDiff {
             return Err(format!("the servers cannot be compared:\n{}", show::problems(&replies).join("\n")));
         }
 
+        let unapplied = pages.iter().flat_map(|page| page.unapplied.clone()).collect();
+        pages.sort_by_key(|page| !page.is_responsible);
+        // Instances of earlier releases would refuse a request with this time.
+        let is_understood = pages.iter().all(|page| page.since_ms.is_some());
+        let since_ms = pages.first().and_then(|page| page.since_ms).filter(|_| is_understood);
         if !needs_all {
-            pages.sort_by_key(|page| !page.is_responsible);
             pages.truncate(1);
         }
 
@@ -171,10 +227,20 @@ impl FleetDiff {
         missing.retain(|name| pages.iter().all(|page| page.missing.contains(name)));
         Ok(Self {
             missing,
+            unapplied,
+            since_ms,
             instances: pages.iter().map(|page| page.instance.clone()).collect(),
             warnings: pages.into_iter().flat_map(|page| page.warnings).collect(),
             ..Self::default()
         })
+    }
+
+    /// Why the servers may differ from what the files say, although they have what the instances give.
+    fn take_unapplied(&mut self, instances: &Instances<'_>, system: &SystemContext<'_>) -> Vec<String> {
+        let mut unapplied = std::mem::take(&mut self.unapplied);
+        let local = uninstalled(instances.access, system);
+        unapplied.extend(local.map(|finding| format!("{}: run `{}`", finding.text, finding.remedy)));
+        unapplied
     }
 
     /// Adds the rehearsals that this instance makes with the rules or the helper in use.
@@ -256,13 +322,15 @@ impl FleetDiff {
     }
 }
 
-/// A paragraph for each group: what was found, who it is, and what to do.
-pub(super) fn text(groups: &[RehearsalGroup]) -> String {
+/// A paragraph for each group: what was found, who it is, and what to do. `is_unapplied`: changed files are not in use.
+pub(super) fn text(groups: &[RehearsalGroup], is_unapplied: bool) -> String {
     let mut out = String::new();
     for group in groups {
         let mut lines = group.rehearsal.lines();
         if lines.is_empty() {
-            lines.push("up to date".to_owned());
+            let same =
+                if is_unapplied { "no change, but the latest files are not in use" } else { "up to date" };
+            lines.push(same.to_owned());
         } else {
             let more = if group.hosts > NAMED { ", …" } else { "" };
             lines.push(group.names.iter().take(NAMED).cloned().collect::<Vec<_>>().join(", ") + more);

@@ -33,7 +33,7 @@ pub use self::watch::watch;
 use crate::app::Route;
 use crate::app::network::NetworkAccess;
 use crate::config::{ListenAddress, SystemContext};
-use crate::operate::{SENT_MS, invitation_file};
+use crate::operate::{Finding, SENT_MS, invitation_file};
 
 /// Connects, runs `action`, and closes the connection.
 async fn connected(
@@ -116,6 +116,13 @@ pub async fn run_over(
             return compared.unwrap_or_else(|why| failed(access, verb.name, &why, out));
         }
 
+        let selects_outdated =
+            verb.name == "reprovision" && fields.get("outdated") == Some(&Value::Bool(true));
+        if selects_outdated && let Err(why) = diff::prepare_reprovision(&mut fields, instances, system).await
+        {
+            return failed(access, verb.name, &why, out);
+        }
+
         let replies = match verb.name {
             "hosts" => instances.hosts(fields).await,
             name if verb.field(SENT_MS).is_some() => instances.ask_with_time(name, fields).await,
@@ -128,6 +135,9 @@ pub async fn run_over(
         show::report_unreadable(verb.name, &mut replies);
 
         if let LocalOptions::Status(fail_on) = options {
+            if let Some(finding) = diff::uninstalled(access, system) {
+                add_finding(&mut replies, &finding);
+            }
             return print_status(access, fail_on, &replies, out);
         }
         if needs_plan && let LocalOptions::Reprovision(args) = options {
@@ -150,6 +160,17 @@ pub async fn run_over(
         replies.exit()
     })
     .await
+}
+
+/// Adds what only this command can see to the replies to `status`.
+fn add_finding(replies: &mut InstanceReplies, finding: &Finding) {
+    for reply in &mut replies.replies {
+        if let Ok(body) = &mut reply.body
+            && let Some(Value::Array(findings)) = body.get_mut("findings")
+        {
+            findings.extend(serde_json::to_value(finding));
+        }
+    }
 }
 
 /// Adds the invitation's file to the replies to `invite`. The instances only know its digest.

@@ -177,5 +177,5 @@ pub(super) fn plan(calls: &CallPlan, state: &str) -> String {
     // A rehearsal predicts what the servers will get. Outside of a dry run, only the bad news is shown.
     let mut shown = calls.rehearsal.clone();
     shown.retain(|group| plan.dry_run || group.rehearsal.would_fail() || group.rehearsal.shuts_down());
-    format!("{text}\n{}", diff::text(&shown))
+    format!("{text}\n{}", diff::text(&shown, false))
 }

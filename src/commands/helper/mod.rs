@@ -266,6 +266,12 @@ fn judge(
     if checks_policy && outcome.decision != HelperDecision::Defer {
         outcome.warnings.extend(outcome::missing_policy(reply, &callers));
     }
+    let is_judged = knows_callers && config.renewal.enabled && outcome.decision == HelperDecision::Configure;
+    if is_judged && quartermaster_actors::internal::call_back_obstacle(&network, reply).is_some() {
+        let warning =
+            "only new machines get this reply: for a running server, it fails without `reprovision --force`";
+        outcome.warnings.push(warning.to_owned());
+    }
 
     if report.took * 2 > timeout {
         outcome.warnings.push(format!(

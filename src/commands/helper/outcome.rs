@@ -10,15 +10,14 @@
 use quartermaster_actors::host::{
     Features, HelperWish, OwnParts, ServerSoftware, configure_request, restart_request, update_request,
 };
+use quartermaster_actors::internal::key_problem;
 use quartermaster_proto::choria::agents::{ConfigureInput, CsrReply, ShutdownInput};
 use quartermaster_proto::choria::chain::{MIN_VALIDITY, ServerTokenOrder};
 use quartermaster_proto::choria::identity::Identity;
-use quartermaster_proto::choria::pem::encrypt_private_key;
 use quartermaster_proto::helper::{
     HelperReply, ReplyTarget, ServerCertainties, ServerNetwork, denies_call_back, judge_reply_given,
 };
 use quartermaster_runtime::suggest::{hint, near};
-use secrecy::{ExposeSecret as _, SecretString};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -257,24 +256,11 @@ impl HelperOutcome {
     }
 
     fn check_certificate(&mut self, reply: &HelperReply, site: &ReplyContext<'_>) {
-        if let Some(key) = &reply.key {
-            self.check_key(key, site);
+        if let Some(problem) = key_problem(reply, site.features) {
+            self.errors.push(format!("`key` cannot be encrypted for the server: {problem}"));
         }
         if reply.certificate.is_empty() && site.features.pki && site.certifies == Ok(false) {
             self.warnings.push("features.pki is enabled, but `certificate` is missing".to_owned());
-        }
-    }
-
-    fn check_key(&mut self, key: &SecretString, site: &ReplyContext<'_>) {
-        if !site.features.jwt {
-            let error = "`key` cannot be encrypted for the server: set `features.jwt: true`, which fetches the \
-                         server's public key";
-            self.errors.push(error.to_owned());
-        }
-
-        // Only checks whether the key can be encrypted, so any secret will do.
-        if let Err(error) = encrypt_private_key(key.expose_secret(), &[0; 32], [0; 16]) {
-            self.errors.push(format!("`key` cannot be encrypted for the server: {error}"));
         }
     }
 

@@ -152,7 +152,11 @@ pub(super) fn servers(goal: &PhaseGoal, survey: &Survey) -> Vec<Behind> {
     if !goal.moves_servers {
         return Vec::new();
     }
-    let mut behind: Vec<_> = survey.servers.iter().filter_map(|host| server(goal, host)).collect();
+    let mut behind: Vec<_> = survey
+        .servers
+        .iter()
+        .filter_map(|host| server(goal, host).or_else(|| silent(survey, host)))
+        .collect();
 
     // Servers that wait in provisioning mode get the present signer and roots when their turn comes, but
     // they need the right token for that.
@@ -173,6 +177,12 @@ pub(super) fn servers(goal: &PhaseGoal, survey: &Survey) -> Vec<Behind> {
         behind.push(Behind::new(MemberKind::Server, UNLISTED, why));
     }
     behind
+}
+
+/// A record only says what a server was sent. Its answer shows that it still gets in with that.
+fn silent(survey: &Survey, host: &HostKeys) -> Option<Behind> {
+    let why = "does not answer, so it may be locked out; switch it on, or forget it";
+    (survey.is_fresh && host.is_silent).then(|| Behind::new(MemberKind::Server, &host.name, why))
 }
 
 fn server(goal: &PhaseGoal, host: &HostKeys) -> Option<Behind> {
@@ -241,6 +251,20 @@ mod tests {
             let found = server(&goal(), &serde_json::from_value(host).unwrap());
             assert_eq!(found.map(|behind| behind.needs_call), expected, "{state} {signer:?} {is_foreign}");
         }
+    }
+
+    #[test]
+    fn right_keys_need_a_fresh_answer() {
+        let host = json!({
+            "name": "web1", "state": "serving", "keys": {"signer": "new"}, "provisioned": 1,
+            "is_foreign": false, "is_requested": false, "is_silent": true,
+        });
+        let mut survey = Survey { servers: vec![serde_json::from_value(host).unwrap()], ..Survey::default() };
+        assert!(servers(&goal(), &survey).is_empty());
+
+        survey.is_fresh = true;
+        let [found] = &servers(&goal(), &survey)[..] else { panic!("it is not behind") };
+        assert_eq!((found.name.as_str(), found.needs_call), ("web1", false));
     }
 
     #[test]

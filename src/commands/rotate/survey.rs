@@ -15,6 +15,8 @@ use crate::operate::{ChangeReport, HoldersPage, KeysReport, RequestFields};
 
 /// So many names of the greatest length fit into one request.
 const NAMES_PER_REQUEST: usize = 200;
+/// How long the instance may take for a census.
+const CENSUS_WITHIN: Duration = Duration::from_secs(80);
 
 /// The keys in the network at one moment, as far as the instances have reported them.
 #[derive(Default)]
@@ -25,12 +27,23 @@ pub(super) struct Survey {
     pub servers: Vec<HostKeys>,
     /// Why the list of servers may be incomplete. `None` if it is complete.
     pub gap: Option<String>,
+    /// All running servers were asked to answer for this survey.
+    pub is_fresh: bool,
 }
 
 impl Survey {
     /// Asks the instances. A failure is recorded in `gap`, and what was found until then is kept.
     pub fn take(access: &AccessArgs) -> Self {
-        let mut survey = Self::default();
+        Self::default().filled(access)
+    }
+
+    /// Like [`Self::take`], after a new census.
+    pub fn take_fresh(access: &AccessArgs) -> Self {
+        Self { is_fresh: true, ..Self::default() }.filled(access)
+    }
+
+    fn filled(self, access: &AccessArgs) -> Self {
+        let mut survey = self;
         let taken = connected(access, async |instances| {
             survey.ask_instances(instances).await?;
             survey.list_servers(instances).await
@@ -77,11 +90,13 @@ impl Survey {
         let is_complete = responsible.knows_all_hosts;
 
         let mut fields = RequestFields::new();
+        fields.extend(self.is_fresh.then(|| ("fresh".to_owned(), true.into())));
         loop {
-            let page: HoldersPage = instances.ask_one(&name, "holders", &fields, Duration::ZERO).await?;
+            let extra = if fields.contains_key("fresh") { CENSUS_WITHIN } else { Duration::ZERO };
+            let page: HoldersPage = instances.ask_one(&name, "holders", &fields, extra).await?;
             self.servers.extend(page.hosts);
             let Some(next) = page.next else { break };
-            fields.insert("after".to_owned(), next.into());
+            fields = RequestFields::from_iter([("after".to_owned(), next.into())]);
         }
 
         if is_complete {

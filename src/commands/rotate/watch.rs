@@ -38,6 +38,14 @@ pub(super) struct Observation {
 impl PhaseWatch {
     /// Observes brokers, instances and servers once, and changes nothing.
     pub fn look(&self) -> Observation {
+        let seen = self.judge(Survey::take(&self.access));
+
+        // A census is costly, so it waits until nothing else is in the way.
+        let would_drop_a_key = self.goal.needs_answers && self.goal.moves_servers && seen.behind.is_empty();
+        if would_drop_a_key { self.judge(Survey::take_fresh(&self.access)) } else { seen }
+    }
+
+    fn judge(&self, survey: Survey) -> Observation {
         let Self { rotation, goal, description, access } = self;
         let mut all = Vec::new();
 
@@ -50,7 +58,6 @@ impl PhaseWatch {
             }
         }
 
-        let survey = Survey::take(access);
         // The instances, the running provisioners, of a cluster must all answer. In Kubernetes they are pods,
         // which the site's description doesn't list.
         let names_instances = description.cluster && !description.kubernetes;

@@ -152,6 +152,29 @@ pub(super) fn install(
     Ok(format!("{heading}:\n{}", join(lines)))
 }
 
+/// A file in `source` that has changed since it was installed on this machine. `None` also if that can't be seen.
+pub(crate) fn not_installed(source: &Path) -> Option<String> {
+    let target = destination(source)?;
+    let installed: Versions = state::load(&Files::view(&target), INSTALLED).ok()??;
+    let is_of_this_site =
+        content(&target.join("admin.token")).ok()? == content(&source.join("admin.token")).ok()?;
+    if !is_of_this_site {
+        return None;
+    }
+
+    let is_waiting = |name: &String| {
+        let Ok(Some(new)) = content(&source.join(name)) else { return false };
+        // It may have been copied by hand since.
+        let is_there = || content(&target.join(name)).is_ok_and(|found| found.as_ref() == Some(&new));
+        installed.get(name) != Some(&version(name, &new)) && !is_there()
+    };
+    list(source, &stays_in_site).ok()?.into_iter().find(is_waiting)
+}
+
+fn stays_in_site(name: &str) -> bool {
+    name == "state" || name.starts_with('.')
+}
+
 /// All that has to be written to the destination.
 struct Installation {
     writes: Vec<FileToInstall>,
@@ -201,7 +224,7 @@ impl Installation {
         let mut writes = Vec::new();
         let mut versions = Versions::new();
 
-        for name in list(source, &|name| name == "state" || name.starts_with('.'))? {
+        for name in list(source, &stays_in_site)? {
             let path = target.join(&name);
             let new = content(&source.join(&name))?.unwrap_or_default();
             let found = content(&path)?;
@@ -443,6 +466,10 @@ impl StateMove {
             Some(_) => AccountDirectory::default().user(SERVICE_ACCOUNT)?.map(|user| user.uid),
             None => None,
         };
+
+        // Otherwise the instance would take the copy for a backup.
+        let marker = self.to.join(quartermaster_actors::internal::MOVED_FILE);
+        replace(&marker, &[], FileAccess { mode: 0o600, user, group }).map_err(unwritable(&marker))?;
 
         // The journal comes last, because it is useless without its key.
         let mut names = list(&self.from, &|name| name == "lock")?;

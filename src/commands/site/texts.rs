@@ -157,7 +157,7 @@ fn provisioner(site: &Site) -> Result<String, SiteError> {
         ]);
     }
 
-    text.push("renewal: {enabled: true}\nduplicates: wait\n".to_owned());
+    text.push("renewal: {enabled: true, put_back: true}\nduplicates: wait\n".to_owned());
     if description.cluster {
         text.push("cluster: {mode: shared, connection: fleet}\n".to_owned());
     }

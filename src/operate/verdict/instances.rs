@@ -63,6 +63,14 @@ fn pause(status: &StatusReport, is_all_paused: bool) -> Option<Finding> {
     let finding = Finding::bad(FindingKind::Paused, "provisioning is paused")
         .text(format!("{what} by {} since {}", pause.who, rfc3339(pause.since)))
         .because(&pause.why);
+
+    let finding = match status.rollout.credentials.next_expiry {
+        Some(expires) => {
+            let text = format!("{}; the first server expires at {}", finding.text, rfc3339(expires));
+            finding.text(text)
+        }
+        None => finding,
+    };
     Some(finding.remedy("when the cause is gone: quartermaster resume --why REASON"))
 }
 

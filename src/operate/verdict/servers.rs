@@ -104,6 +104,7 @@ impl<'a> ServerFigures<'a> {
 
         let others = [
             self.blocked(),
+            self.shutdowns(),
             self.not_adopted(),
             self.failing(),
             self.deferred(),
@@ -170,6 +171,20 @@ impl<'a> ServerFigures<'a> {
             Finding::note(FindingKind::WouldFail, summary).text(text)
         };
         Some(finding.remedy("quartermaster hosts --expires-within 90d"))
+    }
+
+    /// Servers that their renewal would take out of service for good, perhaps because a table has lost their rows.
+    fn shutdowns(&self) -> Option<Finding> {
+        let count = self.count(|outlook| outlook.would_shut_down);
+        if count == 0 || !self.any(|outlook| outlook.sees_servers && outlook.renews) {
+            return None;
+        }
+
+        let finding =
+            Finding::bad(FindingKind::WouldFail, format!("renewal would shut down {}", servers(count)));
+        Some(finding.remedy(
+            "correct the rules or their table, or `reprovision` these servers; see: quartermaster diff",
+        ))
     }
 
     /// The servers of another provisioner, or from before a lost disk. They are not renewed, because we don't
@@ -240,7 +255,7 @@ impl<'a> ServerFigures<'a> {
 
         let summary = format!("{} {} locked out", servers(count), by_number(count, "is", "are"));
         let finding = Finding::bad(FindingKind::LockedOut, summary)
-            .because("the certificate expired while the machine was off");
+            .because("the token or certificate expired while the machine was off");
         Some(finding.remedy(format!("start each and await its rescue, or forget it; see: {LIST_EXPIRED}")))
     }
 

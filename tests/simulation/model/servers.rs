@@ -54,6 +54,12 @@ impl Servers for SimulatedServers {
         });
     }
 
+    fn alter(&self, change: &dyn Fn(&mut EmulatorSettings)) {
+        for machine in self.0.values() {
+            machine.server.borrow_mut().alter(change);
+        }
+    }
+
     fn record(&self, name: &str) -> EmulatedHistory {
         self.0[name].server.borrow().record().clone()
     }

@@ -9,6 +9,8 @@ pub struct Layout {
     /// Rules and a table decide what servers get. Otherwise a helper does.
     pub has_rules: bool,
     pub has_admission: bool,
+    /// `renewal.put_back`
+    pub puts_back: bool,
 }
 
 impl Layout {
@@ -18,7 +20,8 @@ impl Layout {
                 [usize::try_from(seed % 6).unwrap()];
         let has_certificates = (seed / 6 + 1) % 3 == seed % 3;
         let has_rules = seed / 3 % 3 != seed % 3;
-        Self { mode, brokers, has_certificates, has_rules, has_admission: has_rules || seed % 2 == 1 }
+        let has_admission = has_rules || seed % 2 == 1;
+        Self { mode, brokers, has_certificates, has_rules, has_admission, puts_back: seed % 5 != 4 }
     }
 
     pub fn is_cluster(self) -> bool {
@@ -36,7 +39,11 @@ impl Layout {
             Kind::LoginExpires => self.has_certificates,
             Kind::OldCa | Kind::CaEndsSoon => !self.has_certificates,
             Kind::HelperFails | Kind::HelperDefers => !self.has_rules,
-            Kind::TableEmptied | Kind::RowsLost | Kind::RuleShutsDown | Kind::PolicyChange => self.has_rules,
+            Kind::TableEmptied
+            | Kind::RowsLost
+            | Kind::RuleShutsDown
+            | Kind::PolicyChange
+            | Kind::PolicyLocksOut => self.has_rules,
             Kind::PolicyFailover => self.has_rules && self.is_cluster(),
             Kind::OtherHostKey => self.has_admission,
             _ => true,
@@ -87,8 +94,10 @@ kinds! {
     /// Three servers are switched off, and the operator forgets them.
     Retire: Machines, 1;
     Reprovision: Machines, 2;
-    HelperFails: Helper, 1;
+    HelperFails: Helper, 2;
     HelperDefers: Helper, 1;
+    /// The facts of some running servers no longer fit into a message.
+    FactsGrow: Helper, 1;
     /// The helper's file or the rules name a dead broker.
     BadHelper: Helper, 1;
     /// The helper's data or the table does, so there is no new revision.
@@ -99,10 +108,14 @@ kinds! {
     RuleShutsDown: Helper, 1;
     /// A policy changes while a server is off, and the operator runs `reprovision --outdated`.
     PolicyChange: Helper, 1;
-    /// The same, and the instance that calls servers back is lost before that server returns.
+    /// The rules give some servers a policy that permits the administrator, but not the instances.
+    PolicyLocksOut: Helper, 1;
+    /// A policy changes, and the instance that calls servers back is lost before that server returns.
     PolicyFailover: Instance, 1;
     /// The instances move to new addresses of the brokers, and those in the older provisioning.jwt are closed.
     AddressRetired: Address, 1;
+    /// They are closed for a while, and nothing else changes.
+    AddressDown: Address, 1;
     /// The addresses in that file lead to the broker of another network.
     AddressReused: Address, 1;
     /// The instances are restarted with another `token`, and later with the right one.
@@ -145,5 +158,17 @@ kinds! {
 impl Kind {
     pub fn subject(self) -> Subject {
         DECK.iter().find(|(kind, ..)| *kind == self).unwrap().1
+    }
+
+    pub fn changes_revision(self, layout: Layout) -> bool {
+        match self {
+            Self::SignerEndsSoon | Self::SignerExpired => layout.has_certificates,
+            Self::BadHelper
+            | Self::WrongVerifyKey
+            | Self::PolicyChange
+            | Self::PolicyLocksOut
+            | Self::AddressRetired => true,
+            _ => false,
+        }
     }
 }

@@ -105,8 +105,12 @@ impl Month {
                 operator.order(world, tally, &["reprovision", "leaving*"]).await;
             }
             Kind::PolicyChange => drop(operator.order(world, tally, &["reprovision", "--outdated"]).await),
+            Kind::PolicyLocksOut => world.machines.reset_locked_out(),
             Kind::OtherToken => world.kill_all(),
-            Kind::Restore => world.restore(spell),
+            Kind::Restore => {
+                world.restore(spell);
+                operator.expect_pause();
+            }
             _ => {}
         }
         world.arrange();
@@ -116,7 +120,7 @@ impl Month {
 impl World {
     /// Makes the files that this kind concerns follow the cards in play.
     fn write_files(&mut self, kind: Kind) {
-        let Self { files, history, .. } = self;
+        let Self { files, history, machines, .. } = self;
         let has = |kind| history.has(kind);
         let short_life = timing().life * 4 / 5;
 
@@ -137,6 +141,8 @@ impl World {
                 files.change_rules(|rules| rules.missing = all.or(some).unwrap_or_default());
             }
             Kind::PolicyChange if has(kind) => files.change_rules(|rules| rules.former_admins += 1),
+            Kind::PolicyLocksOut => files.change_rules(|rules| rules.locks_out = has(kind)),
+            Kind::FactsGrow => machines.set_large_facts(has(kind)),
             Kind::OtherToken => files.settings["token"] = if has(kind) { "n3w-token" } else { TOKEN }.into(),
             Kind::WrongVerifyKey => files.write_verify_key(!has(kind)),
             // It has expired by every clock.
@@ -197,15 +203,8 @@ impl World {
 
         if is_whole {
             self.stage.restore_buckets();
-            // The backup lacks what was only in memory then.
-            let unsaved = self.history.since(spell.began - 60_000).filter(|other| other.began <= spell.began);
-            let since = unsaved.map(|other| match other.kind {
-                Kind::FillDisk => other.began,
-                Kind::BucketsLost => 0,
-                Kind::BrokerLosesDisk if self.layout.is_cluster() && self.layout.brokers == 1 => 0,
-                _ => spell.began,
-            });
-            self.memory.lose_since(since.min().unwrap_or(spell.began));
+            // Nobody knows which records are older than their servers.
+            self.memory.lose_since(0);
         }
     }
 

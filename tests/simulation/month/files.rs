@@ -154,6 +154,10 @@ impl Files {
             "cluster": {"mode": layout.mode},
         });
 
+        if layout.puts_back {
+            settings["renewal"]["put_back"] = json!(true);
+        }
+
         if layout.has_certificates {
             let ca = json!({"certificate": self.path("signer"), "key": self.path("leaf.key")});
             settings["certificates"] = json!({"names": ["*.example.net"], "validity": life, "ca": ca});

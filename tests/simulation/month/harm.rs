@@ -6,7 +6,6 @@ use quartermaster_runtime::clock::unix_ms;
 
 use super::deck::Kind;
 use super::files::CANARY;
-use super::known::KnownFault;
 use super::machines::Machine;
 use super::operator::Operator;
 use super::tally::{Check, Tally};
@@ -126,9 +125,6 @@ impl BadTime {
         let describe =
             || format!("it has reached {:?}", victims.iter().map(|(name, _)| name).collect::<Vec<_>>());
         tally.demand(Check::Canary, who, victims.len() <= allowed + released, describe);
-        if victims.len() > allowed {
-            tally.note_known(KnownFault::PauseReleasesBrake, &describe());
-        }
     }
 
     /// How often a new revision has begun, or the results were lost. Each rightly gets its own canaries.

@@ -16,7 +16,7 @@ use super::world::World;
 use crate::stage::identity;
 
 /// A server may be called whatever happens to it if less than this share of its life is left, in percent.
-const LAST_CALL: i64 = 10;
+pub const LAST_CALL: i64 = 10;
 
 impl Kind {
     /// The reason for which calls would fail during this event, if an instance can know that beforehand.
@@ -24,6 +24,8 @@ impl Kind {
         match self {
             Self::TableEmptied | Self::RowsLost => Some("would_defer"),
             Self::AddressRetired | Self::AddressReused => Some("broker_gone"),
+            Self::AddressDown => Some("broker_silent"),
+            Self::PolicyLocksOut => Some("reply_unfit"),
             Self::OtherToken => Some("other_token"),
             Self::OtherHostKey => Some("not_admitted"),
             Self::WrongVerifyKey => Some("provisioning_jwt"),
@@ -41,7 +43,9 @@ impl Kind {
     pub fn threatens(self, name: &str, machine: &Machine) -> bool {
         match self {
             Self::RowsLost => MissingRows::Odd.contains(name),
-            Self::AddressRetired | Self::AddressReused => machine.group == Group::Branch,
+            Self::AddressRetired | Self::AddressReused | Self::AddressDown | Self::PolicyLocksOut => {
+                machine.group == Group::Branch
+            }
             Self::OtherHostKey => name == replaced_machine(),
             _ => self.knowable_reason().is_some(),
         }

@@ -9,7 +9,6 @@ use serde_json::Value;
 
 use super::account::{Account, Accounts, OVERDUE, STATES};
 use super::deck::Kind;
-use super::known::KnownFault;
 use super::machines::Machine;
 use super::operator::Operator;
 use super::tally::{Check, Tally};
@@ -91,13 +90,6 @@ fn judge_standstill(world: &World, accounts: &Accounts, tally: &mut Tally) {
             let is_explained = accounts.values().any(|account| account.explains_wait(name));
             let listed = accounts.values().find_map(|account| account.host(name)).unwrap_or(&Value::Null);
             let describe = || format!("it waits, and no instance says why: {listed}");
-
-            let waits_for_the_dead =
-                listed["step"] == "staging" && world.history.has_had(&[Kind::DieInCycle]);
-            if waits_for_the_dead && !is_explained && tally.is_about_to_fail(Check::Standstill, name) {
-                tally.note_known(KnownFault::DeadMachinesHoldSlots, &describe());
-                tally.dismiss(Check::Standstill, name);
-            }
             tally.demand(Check::Standstill, name, is_explained, describe);
         } else {
             tally.dismiss(Check::Standstill, name);
@@ -153,7 +145,7 @@ impl Statement<'_> {
         let verdict = match self.machine.record.phase {
             ServerPhase::Restarting => None,
             ServerPhase::Provisioned if lacks_record && state != "serving" => Some((Check::Found, false)),
-            ServerPhase::Provisioned => Some((Check::Serving, self.is_listed_as_serving(state, tally))),
+            ServerPhase::Provisioned => Some((Check::Serving, self.is_listed_as_serving(state))),
             ServerPhase::Provisioning => Some((Check::Waiting, !["serving", "absent"].contains(&state))),
             _ => Some((Check::Absent, !["serving", "restarting"].contains(&state))),
         };
@@ -168,16 +160,11 @@ impl Statement<'_> {
         }
     }
 
-    fn is_listed_as_serving(&self, state: &str, tally: &mut Tally) -> bool {
+    fn is_listed_as_serving(&self, state: &str) -> bool {
         let Self { world, account, name, machine, .. } = *self;
         let has_expiry = match self.host()["credential"]["expires"].as_i64() {
             None => !self.is_remembered() && account.has_unknown_expiry(),
-            expires if expires == machine.record.expires => true,
-            _ if self.is_remembered() || !world.history.has_had(&[Kind::Restore, Kind::FillDisk]) => false,
-            _ => {
-                tally.note_known(KnownFault::OldRecordIsBelieved, &self.describe());
-                return true;
-            }
+            expires => expires == machine.record.expires,
         };
 
         // A name has one line, which shows the machine that needs attention. A clone that has vanished stays

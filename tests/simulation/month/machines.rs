@@ -1,6 +1,7 @@
 //! The emulated machines of a month, and what is true of them.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use tokio::time::Instant;
 
 use super::deck::Layout;
 use super::files::{Files, OVERDUE_AT};
-use super::rules::ADMIN_POLICY;
+use super::rules::{ADMIN_ONLY, ADMIN_POLICY};
 use super::timing::timing;
 use crate::stage::{Dialler, Power, Servers, Stage};
 
@@ -97,6 +98,14 @@ pub struct Machine {
     pub is_retired: bool,
     /// Every instance has said that it serves with this configuration.
     pub is_confirmed: bool,
+    /// Its last call came while it was confirmed.
+    pub was_confirmed: bool,
+    /// Since it last served, an event has kept the site from deciding about it.
+    pub has_met_failure: bool,
+    /// It was configured in such a time, and its credentials end when the earlier ones did.
+    pub is_put_back: bool,
+    /// The life of its last credentials, in Unix milliseconds. Being put back doesn't begin a new one.
+    life: Range<i64>,
 }
 
 impl Machine {
@@ -133,8 +142,33 @@ impl Machine {
 
     /// The share of its credential's life that is over, in percent.
     pub fn age(&self) -> i64 {
-        let Some((last, expires)) = self.record.configured.last().zip(self.record.expires) else { return 0 };
-        100 * (unix_ms() - last.at_ms) / (expires * 1000 - last.at_ms).max(1)
+        if self.record.expires.is_none() {
+            return 0;
+        }
+        100 * (unix_ms() - self.life.start) / (self.life.end - self.life.start).max(1)
+    }
+
+    fn follow(&mut self, record: EmulatedHistory) {
+        if (self.record.phase, self.record.configures) != (record.phase, record.configures) {
+            self.since = Instant::now();
+        }
+        if record.resets > self.record.resets {
+            self.was_confirmed = self.is_confirmed;
+        }
+        self.is_confirmed &=
+            (self.record.resets, self.record.configures) == (record.resets, record.configures);
+        self.is_retired |= self.group == Group::Leaving && record.phase == ServerPhase::Stopped;
+
+        let given = record.configured.last().zip(record.expires);
+        if let Some((last, expires)) = given.filter(|_| record.configures > self.record.configures) {
+            self.is_put_back = self.has_met_failure && expires * 1000 <= self.life.end;
+            let start = if self.is_put_back { self.life.start } else { last.at_ms };
+            self.life = start..expires * 1000;
+        }
+
+        self.record = record;
+        self.has_served |= self.serves();
+        self.has_met_failure &= !self.serves();
     }
 
     /// Whether its moment of renewal has come, wherever in the window that lies.
@@ -150,7 +184,7 @@ impl Machine {
     pub fn is_done(&self) -> bool {
         let is_in_renewal =
             self.is_running() && self.has_served && self.since.elapsed() < timing().round_trip;
-        if self.serves() { !self.is_overdue() } else { is_in_renewal }
+        if self.serves() { !self.is_overdue() && !self.is_put_back } else { is_in_renewal }
     }
 }
 
@@ -212,6 +246,10 @@ impl Machines {
                 is_ambiguous: false,
                 is_retired: false,
                 is_confirmed: false,
+                was_confirmed: false,
+                has_met_failure: false,
+                is_put_back: false,
+                life: 0..0,
             };
             self.all.insert(name.clone(), machine);
         }
@@ -285,6 +323,22 @@ impl Machines {
         }
     }
 
+    /// The same for machines that were new while the rules gave them a policy that refuses every call.
+    pub fn reset_locked_out(&self) {
+        let (file, text) = ADMIN_ONLY;
+        for (name, _) in self.all.iter().filter(|(_, machine)| machine.group == Group::Branch) {
+            if self.fleet(Group::Branch).policy(name, file).is_some_and(|policy| policy == text) {
+                self.switch(name, Power::Reset);
+            }
+        }
+    }
+
+    /// Changes the facts of [`Group::Branch`].
+    pub fn set_large_facts(&self, are_large: bool) {
+        let faults = FaultPlan::parse(if are_large { "facts=2MiB" } else { "" }).unwrap();
+        self.fleet(Group::Branch).alter(&|settings| settings.faults = faults.clone());
+    }
+
     pub fn observe(&mut self) {
         if let Some((name, record)) = &mut self.clone {
             *record = self.fleets[&Group::Clone].0.record(name);
@@ -292,15 +346,7 @@ impl Machines {
 
         for (name, machine) in &mut self.all {
             let fleet = &self.fleets[&machine.group].0;
-            let record = fleet.record(name);
-            if (machine.record.phase, machine.record.configures) != (record.phase, record.configures) {
-                machine.since = Instant::now();
-            }
-            machine.is_confirmed &=
-                (machine.record.resets, machine.record.configures) == (record.resets, record.configures);
-            machine.is_retired |= machine.group == Group::Leaving && record.phase == ServerPhase::Stopped;
-            machine.record = record;
-            machine.has_served |= machine.serves();
+            machine.follow(fleet.record(name));
 
             if machine.group == Group::Doomed && machine.has_served && machine.record.resets > 0 {
                 machine.is_retired = true;

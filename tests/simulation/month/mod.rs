@@ -9,11 +9,11 @@ pub mod files;
 mod harm;
 mod hazards;
 mod history;
-mod known;
 mod lies;
 mod machines;
 mod operator;
 pub mod plan;
+mod put_back;
 mod real;
 mod reasons;
 mod renewals;
@@ -56,7 +56,6 @@ pub async fn live(plan: &Plan, files: Files, stage: Box<dyn Stage>) {
         tally: Tally::default(),
         accounts: Accounts::new(),
         visited: Instant::now(),
-        clear_since: Instant::now(),
     };
 
     let result = AssertUnwindSafe(month.live(&plan.cards)).catch_unwind().boxed_local().await;
@@ -78,8 +77,6 @@ struct Month {
     tally: Tally,
     accounts: Accounts,
     visited: Instant,
-    /// The last visit at which something kept the instances from working.
-    clear_since: Instant,
 }
 
 impl Month {
@@ -216,6 +213,7 @@ impl Month {
             let Self { world, operator, harm, tally, .. } = self;
             world.arrange();
             world.machines.observe();
+            put_back::note_failures(world);
             operator.follow_losses(world);
             hazards::judge_calls(world, &operator.requested, tally);
             harm.judge(world, operator, has_requests, tally);
@@ -243,12 +241,10 @@ impl Month {
         operator.judge(world, tally, accounts, can_renew);
         owed.judge(world, can_renew, tally);
         hazards::judge_verdicts(world, accounts, tally);
+        put_back::judge(world, accounts, operator.is_steady, tally);
 
         if self.is_clear() {
             self.operator.decide(&self.world, &mut self.tally, &self.accounts).await;
-            self.help_over_known_faults().await;
-        } else {
-            self.clear_since = Instant::now();
         }
     }
 

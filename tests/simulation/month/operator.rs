@@ -39,7 +39,7 @@ pub struct Operator {
     /// In a storm, a request may have any number of obstacles.
     pub expects_refusals: bool,
     run_state: RunState,
-    /// How often it has ended its own pause.
+    /// How often it has run `resume` without being sure that there was a pause to end.
     pub resumes: usize,
     pub forgotten: BTreeSet<String>,
     /// Machines that a `forget` may have reached.
@@ -107,7 +107,7 @@ impl Operator {
             return;
         }
 
-        self.resumes += usize::from(!wants_pause);
+        self.resumes += usize::from(!wants_pause && !self.has_paused());
         let answers = self.order(world, tally, &[if wants_pause { "pause" } else { "resume" }]).await;
         self.run_state = match answers.filter(|answers| is_certain(answers)) {
             None => RunState::Unknown,
@@ -124,6 +124,11 @@ impl Operator {
         if self.has_paused() {
             world.machines.power_on(Group::Web, 2);
         }
+    }
+
+    /// An instance starts paused after a restore, so the operator resumes.
+    pub fn expect_pause(&mut self) {
+        self.run_state = RunState::Unknown;
     }
 
     /// No order outlasts the loss of all its copies.

@@ -1,7 +1,8 @@
 //! The events of one month: what a seed deals, and the text that keeps them when the deck changes.
 //!
 //! `7 shared 3 rules Pause:0+30 Kill:1+60@10` has the seed of all random numbers, the mode, the number of
-//! brokers, any of `certificates`, `rules` and `admission`, and the cards as `KIND:PICK+SECONDS[@SECOND]`.
+//! brokers, any of `certificates`, `rules`, `admission` and `put_back`, and
+//! the cards as `KIND:PICK+SECONDS[@SECOND]`.
 
 use std::fmt;
 use std::time::Duration;
@@ -63,13 +64,15 @@ impl Plan {
             panic!("a plan begins like `7 shared 3`: {text}")
         };
         let mode = ["off", "election", "shared"].into_iter().find(|known| known == mode);
-        let [has_certificates, has_rules, has_admission] = FEATURES.map(|feature| rest.contains(&feature));
+        let [has_certificates, has_rules, has_admission, puts_back] =
+            FEATURES.map(|feature| rest.contains(&feature));
         let layout = Layout {
             mode: mode.expect("the mode is off, election or shared"),
             brokers: brokers.parse().expect("the number of brokers follows the mode"),
             has_certificates,
             has_rules,
             has_admission,
+            puts_back,
         };
 
         let cards = rest.iter().filter(|word| !FEATURES.contains(word)).map(|word| {
@@ -81,7 +84,7 @@ impl Plan {
     }
 }
 
-const FEATURES: [&str; 3] = ["certificates", "rules", "admission"];
+const FEATURES: [&str; 4] = ["certificates", "rules", "admission", "put_back"];
 
 /// Half of the events are shorter than most timeouts, and the others may outlast them.
 fn card(kind: Kind, at: Option<Duration>, random: &mut Xoshiro256PlusPlus) -> Card {
@@ -109,9 +112,11 @@ fn parse_card(word: &str) -> Option<Card> {
 
 impl fmt::Display for Plan {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Layout { mode, brokers, has_certificates, has_rules, has_admission } = self.layout;
+        let Layout { mode, brokers, has_certificates, has_rules, has_admission, puts_back } = self.layout;
         write!(out, "{} {mode} {brokers}", self.seed)?;
-        for (feature, is_on) in FEATURES.into_iter().zip([has_certificates, has_rules, has_admission]) {
+        for (feature, is_on) in
+            FEATURES.into_iter().zip([has_certificates, has_rules, has_admission, puts_back])
+        {
             if is_on {
                 write!(out, " {feature}")?;
             }

@@ -31,7 +31,8 @@ impl OwedRenewals {
                 tally.judge(*check, name, None);
                 return false;
             }
-            if !machine.is_running() {
+            // One that was put back has delays of its own, which `Recovery` limits.
+            if !machine.is_running() || machine.is_put_back {
                 tally.dismiss(*check, name);
                 return false;
             }

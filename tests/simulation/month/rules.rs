@@ -9,6 +9,9 @@ use super::machines::{Group, all_names};
 pub const BROKER: &str = "nats://broker.example.net:4222";
 /// The policy that says who controls the database servers.
 pub const ADMIN_POLICY: &str = "rpcutil.policy";
+/// A policy that would make its server refuse every call.
+pub const ADMIN_ONLY: (&str, &str) =
+    ("choria_provision.policy", "policy default deny\nallow\tchoria=admin0\t*\t*\t*\n");
 
 /// The machines that have no row.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -42,6 +45,8 @@ pub struct SiteRules {
     pub broker_in_table: Option<&'static str>,
     /// How many administrators have left.
     pub former_admins: usize,
+    /// The machines of [`Group::Branch`] get [`ADMIN_ONLY`].
+    pub locks_out: bool,
     /// Both are empty if Quartermaster issues certificates. The CA is in the table, so a new one is no new revision.
     pub certificate: String,
     pub ca: String,
@@ -66,11 +71,17 @@ impl SiteRules {
             all["ca"] = json!("${row.ca}");
         }
 
+        let mut branch = json!({"names": ["branch*"]});
+        if self.locks_out {
+            branch["action_policies"] = json!({ADMIN_ONLY.0: ADMIN_ONLY.1});
+        }
+
         let rules = json!([
             {"when": "${row == null}", "defer": "not in the inventory"},
             {"when": "${row.retired == \"yes\"}", "shutdown": true, "msg": "its lease has ended"},
             {"names": ["old*"], "configuration": {"identity": "ams-${server.identity}"}},
             {"names": ["db*"], "action_policies": {ADMIN_POLICY: self.admin_policy()}},
+            branch,
             {"names": ["*.example.net"]},
         ]);
         format!("lookup: {{file: hosts.csv}}\nall: {all}\nrules: {rules}\n")

@@ -12,7 +12,7 @@ use super::machines::{DB_BATCH, Group, LEAVING};
 use super::plan::Card;
 use super::tally::Check;
 use super::timing::tell;
-use super::{Month, reasons};
+use super::{Month, put_back, reasons};
 use crate::stage::Power;
 
 /// How long a fault lasts at least after the operator has asked for a server that it threatens.
@@ -34,6 +34,7 @@ impl Month {
         self.expect_reason(position).await;
         match kind {
             _ if kind.is_latent() => self.tempt(kind).await,
+            Kind::HelperFails | Kind::HelperDefers | Kind::FactsGrow => self.call_into_failure(kind).await,
             Kind::Drain if self.world.layout.is_cluster() => {
                 self.insist(Check::Handover, "the new machines", Self::unserved).await;
             }
@@ -98,6 +99,27 @@ impl Month {
             self.wait("a renewal", |month| (!is_due(month)).then(|| "none is due".to_owned())).await;
         }
         self.go_on_until(repair_at).await;
+    }
+
+    /// The operator asks for a server about which the site can't decide, and nobody can know that beforehand.
+    async fn call_into_failure(&mut self, kind: Kind) {
+        if !put_back::is_possible(kind, self.world.layout) {
+            return;
+        }
+
+        let Self { world, operator, tally, .. } = self;
+        let victims = world.machines.healthy().filter(|(name, machine)| {
+            machine.is_confirmed && machine.serves() && put_back::fails_decision(kind, name, machine)
+        });
+        let Some((name, _)) = victims.min_by_key(|(_, machine)| machine.age()) else { return };
+        let name = name.clone();
+        operator.reprovision_server(world, tally, &name).await;
+
+        self.wait("the way back", |month| {
+            let machine = &month.world.machines.all[&name];
+            (!machine.is_put_back || !machine.is_confirmed).then(|| format!("{name} was not put back"))
+        })
+        .await;
     }
 
     /// An administrator leaves while a database server is off. The servers are new, so renewal is far away.

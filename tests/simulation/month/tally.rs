@@ -1,13 +1,10 @@
 //! Counts how often each check has judged, and how long something has been wrong.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quartermaster_runtime::internal::is_simulated;
 use tokio::time::Instant;
-
-use super::known::KnownFault;
-use super::timing::tell;
 
 macro_rules! checks {
     ($($check:ident: $shipped:literal, $shortened:literal;)*) => {
@@ -35,6 +32,8 @@ checks! {
     NeverServed: 0, 0;
     Command: 0, 0;
     PauseObeyed: 0, 0;
+    NoNewRights: 0, 0;
+    PutBack: 120, 60;
     Answers: 20, 45;
     // A failover of 1 min, and a cycle that waits 2 min for a lost reply.
     Serving: 200, 60;
@@ -80,7 +79,6 @@ pub struct Tally {
     /// The number of judgements, and the longest time for which something was wrong.
     judged: BTreeMap<Check, (usize, Duration)>,
     open: BTreeMap<(Check, String), Finding>,
-    known: BTreeSet<KnownFault>,
     round_began: Option<Instant>,
     round: Duration,
 }
@@ -109,18 +107,6 @@ impl Tally {
 
     pub fn demand(&mut self, check: Check, subject: &str, holds: bool, otherwise: impl FnOnce() -> String) {
         self.judge(check, subject, (!holds).then(otherwise));
-    }
-
-    /// Whether one more round would make this check fail.
-    pub fn is_about_to_fail(&self, check: Check, subject: &str) -> bool {
-        let finding = self.open.get(&(check, subject.to_owned()));
-        finding.is_some_and(|finding| finding.lasted + self.round >= check.patience())
-    }
-
-    pub fn note_known(&mut self, fault: KnownFault, what: &str) {
-        if self.known.insert(fault) {
-            tell(&format!("known fault {fault:?}: {what}"));
-        }
     }
 
     /// Drops a finding, because the truth has changed.

@@ -27,7 +27,7 @@ impl Spell {
             Kind::ClockSkew => Fault::Skew(target, [SKEW_SECONDS, -SKEW_SECONDS][self.pick % 2]),
             Kind::BrokerDown | Kind::BrokerLosesDisk => Fault::BrokerDown(target),
             Kind::BrokerCutOff => Fault::BrokerCutOff(target),
-            Kind::AddressRetired => Fault::OldAddressesClosed,
+            Kind::AddressRetired | Kind::AddressDown => Fault::OldAddressesClosed,
             Kind::AddressReused => Fault::OldAddressesReused,
             _ => return None,
         })
@@ -165,9 +165,10 @@ impl World {
         // No program can save anything while its disk is full, or while it is frozen afterwards.
         let is_frozen = self.faults.contains(&Fault::Frozen(instance));
         let could_save_at = if is_frozen { 0 } else { unix_ms() - 1000 };
-        let full = self.history.since(could_save_at).find(|spell| spell.kind == Kind::FillDisk);
-        if let Some(full) = full.filter(|_| !self.layout.is_cluster()) {
-            self.memory.lose_since(full.began);
+        let was_full = self.history.since(could_save_at).any(|spell| spell.kind == Kind::FillDisk);
+        // Any record may then be older than its server.
+        if was_full && !self.layout.is_cluster() {
+            self.memory.lose_since(0);
         }
     }
 

@@ -20,4 +20,14 @@ plans! {
     restart_on_a_full_disk_keeps_the_records: "0 off 1 FillDisk:0+300@0 Kill:0+1@10",
     server_that_two_instances_try_counts_once_slow: "89 shared 1 admission DieInCycle:3+16@181 \
         CaEndsSoon:6+1@374 SignerEndsSoon:6+1@375 Burst:13+1@564 Scale:8+135@577 Drain:6+26@599",
+    end_of_a_pause_leaves_the_brake_on: "0 off 1 BadHelper:0+200@0 Pause:0+5@150",
+    corrected_data_releases_the_brake: "0 off 1 rules PolicyChange:0+1@0 BadData:0+200@2",
+    dead_machines_keep_no_brake_on: "0 off 1 rules PolicyChange:0+1@0 BadBatch:0+150@2",
+    dead_machines_stop_no_renewal: "0 off 1 DieInRenewal:0+20@0 Reprovision:0+1@600",
+    dead_machines_hold_no_slots: "0 off 1 rules PolicyChange:0+1@0 DieInCycle:0+400@2 Kill:0+1@200",
+    old_record_is_not_believed: "0 off 1 Restore:0+200@0",
+    failing_helper_takes_no_server_down: "0 off 1 put_back HelperFails:0+200",
+    large_facts_take_no_server_down: "0 off 1 certificates put_back FactsGrow:0+5",
+    policy_locks_no_instance_out: "0 off 1 rules admission PolicyLocksOut:0+5",
+    no_server_is_called_to_a_silent_address: "0 off 1 AddressDown:0+5",
 }

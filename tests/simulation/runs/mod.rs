@@ -1,7 +1,6 @@
 //! Simulated months: those of a few seeds, and any number on request.
 
 mod fixed;
-mod known;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZero;
@@ -42,10 +41,6 @@ impl Run {
 
     fn failed_check(&self) -> Option<&str> {
         (!self.has_passed).then(|| self.words_after("\ncheck ").next().unwrap_or("a panic"))
-    }
-
-    fn known_faults(&self) -> Vec<&str> {
-        self.words_after("known fault ").collect()
     }
 
     fn describe(&self, plan: &Plan) -> String {
@@ -131,9 +126,8 @@ fn parse_seeds(text: &str) -> impl Iterator<Item = u64> {
 struct Summary {
     seconds: u64,
     judged: BTreeSet<Check>,
-    /// The seeds by their check, and by their known fault.
+    /// The seeds by their check.
     failed: BTreeMap<String, BTreeSet<u64>>,
-    known: BTreeMap<String, BTreeSet<u64>>,
 }
 
 impl Summary {
@@ -141,16 +135,13 @@ impl Summary {
         let seconds: u64 = run.words_after("simulated seconds: ").next().unwrap().parse().unwrap();
         let digest = hex::encode(Sha256::digest(&run.trace));
         let result = run.failed_check().map_or("passes".to_owned(), |check| format!("FAILS {check}"));
-        println!("seed {seed}: {result} after {seconds} s, trace {digest:.12} {:?}", run.known_faults());
+        println!("seed {seed}: {result} after {seconds} s, trace {digest:.12}");
 
         self.seconds += seconds;
         self.judged
             .extend(Check::ALL.iter().filter(|check| run.report.contains(&format!("\n{check:?} judged "))));
         if let Some(check) = run.failed_check() {
             self.failed.entry(check.to_owned()).or_default().insert(seed);
-        }
-        for fault in run.known_faults() {
-            self.known.entry(fault.to_owned()).or_default().insert(seed);
         }
     }
 }
@@ -185,8 +176,8 @@ fn chosen_months() {
         }
     });
 
-    let Summary { seconds, judged, failed, known } = summary.into_inner().unwrap();
-    println!("{} simulated minutes; known faults: {known:?}", seconds / 60);
+    let Summary { seconds, judged, failed } = summary.into_inner().unwrap();
+    println!("{} simulated minutes", seconds / 60);
     assert!(failed.is_empty(), "these checks have failed: {failed:?}");
     let idle: Vec<_> = Check::ALL.iter().filter(|check| !judged.contains(check)).collect();
     assert!(idle.is_empty() || plans.len() < ENOUGH_FOR_ALL_CHECKS, "these checks never judged: {idle:?}");

@@ -20,8 +20,14 @@ use crate::month::files::{Files, merge};
 use crate::stage::{Dialler, Stage as _, identity};
 
 /// One instance whose helper gives out tokens.
-pub const PLAIN: Layout =
-    Layout { mode: "off", brokers: 1, has_certificates: false, has_rules: false, has_admission: false };
+pub const PLAIN: Layout = Layout {
+    mode: "off",
+    brokers: 1,
+    has_certificates: false,
+    has_rules: false,
+    has_admission: false,
+    puts_back: false,
+};
 
 const HELPER: &str = r#"IFS= read -r request
 identity=${request#*\"identity\":\"}

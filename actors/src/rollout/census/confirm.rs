@@ -18,16 +18,18 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use quartermaster_proto::choria::Identity;
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::CensusTaker;
 use crate::discovery::SeenHost;
 use crate::model::{CycleError, CycleOutcome, RenewalResult};
-use crate::rollout::records::failure::RecordFailure;
-use crate::rollout::records::record::{RecordEvent, RecordPhase, ServerRecord, token_digest};
-use crate::rollout::records::table::Awaited;
-use crate::rollout::records::{Records, RolloutState};
+use crate::rollout::records::Records;
 use crate::rollout::servers::{PingResult, RunningServers};
+use crate::rollout::state::RolloutState;
+use crate::rollout::state::credential::token_digest;
+use crate::rollout::state::failure::RecordFailure;
+use crate::rollout::state::record::{RecordEvent, RecordPhase, ServerRecord};
 
 /// Shortest time between two searches for servers that need a ping.
 const TICK: Duration = Duration::from_millis(50);
@@ -70,7 +72,7 @@ impl CensusTaker {
     /// Begins to look for a server that may come up at any moment. Its cycle may still wait for a reply that
     /// was lost.
     pub fn may_serve_soon(&self, host: &Identity) {
-        let state = &mut *self.records.lock();
+        let state = &mut *self.records.change();
         if self.records.sees_servers() && state.records.get(host).is_some_and(ServerRecord::is_in_cycle) {
             self.records.apply(state, host, RecordEvent::Configured);
         }
@@ -78,7 +80,7 @@ impl CensusTaker {
 
     /// Handles the end of a server's cycle. `may_be_configured`: the next cycle would only finish this one.
     pub fn cycle_ended(&self, host: &Identity, outcome: &CycleOutcome, may_be_configured: bool) {
-        let state = &mut *self.records.lock();
+        let state = &mut *self.records.change();
         if let CycleOutcome::Pending(machine) = outcome {
             self.records.machine_pending(state, host, machine);
             return;
@@ -149,7 +151,7 @@ impl CensusTaker {
 
         // `is_ours`: the site's helper or our own keys are the cause.
         if !is_foreseen && (error.is_ours() || has_returned_with_bad_token) {
-            state.records.pace.cycle_failed(host, error.message(), self.records.now_ms());
+            state.note_failed_cycle(host, error.message(), self.records.now_ms());
         }
     }
 
@@ -179,7 +181,7 @@ impl CensusTaker {
 
     /// Handles a server that is still in provisioning mode after its restart.
     pub fn came_back(&self, host: &Identity) {
-        let state = &mut *self.records.lock();
+        let state = &mut *self.records.change();
         if self.records.is_bound(host) {
             // The name belongs to one host key, but anybody can answer under it. So this only counts once the
             // machine has proven that key, in `machine_admitted`.
@@ -191,7 +193,7 @@ impl CensusTaker {
 
     /// Handles a machine in provisioning mode that has shown its right to the name.
     pub fn machine_admitted(&self, host: &Identity) {
-        let state = &mut *self.records.lock();
+        let state = &mut *self.records.change();
         let was_doubted = state.census.doubted.remove(host);
         if was_doubted {
             self.lose_unapplied(state, host);
@@ -207,7 +209,7 @@ impl CensusTaker {
 
     /// Handles a server in provisioning mode that has entered the queue.
     pub fn queued(&self, host: &Identity) {
-        let state = &mut *self.records.lock();
+        let state = &mut *self.records.change();
         // Without pings, this is the only sign that it is back from its update.
         if !self.records.sees_servers() && state.records.phase(host) == Some(RecordPhase::Called) {
             self.records.apply(state, host, RecordEvent::Unseen);
@@ -218,16 +220,15 @@ impl CensusTaker {
     /// no ping can tell, and if the server was expected: by its record, or because a running or failed cycle
     /// may have configured it (`may_have_left`).
     pub fn announced(&self, host: &Identity, may_have_left: bool) {
-        let state = &mut *self.records.lock();
+        let state = &mut *self.records.change();
 
         // `silent` lists the servers that didn't answer when all were last asked. An event may be forged, so
         // the server stays on that list. But renewal ends its wait (`resting`), and tries to call it again.
         let recorded = state.records.recorded_name(host).clone();
         if state.census.silent.contains(&recorded) {
-            let was_resting = state.renewal.resting.remove(&recorded).is_some();
+            let was_resting = state.end_rest(&recorded);
             if was_resting {
-                state.records.plan_again(&recorded);
-                self.records.schedule_changed.notify_one();
+                state.plan_again(&recorded);
             }
         }
 
@@ -279,14 +280,15 @@ impl CensusTaker {
         let phase = record.phase();
         // An absent server has been silent for long through no change of ours, so it is not awaited yet.
         if phase == RecordPhase::Absent {
-            state.records.awaited.insert(host.clone(), Awaited { since: Instant::now(), next_check: None });
+            state.await_absent(&host);
+        }
+        if state.records.awaited_since(&host).is_none() {
+            return false;
         }
 
-        let Some(awaited) = state.records.awaited.get_mut(&host) else { return false };
         // A change that is under way is left to the instance that has made it.
         if is_own || !phase.is_pending() {
-            awaited.next_check = Some(Instant::now());
-            self.records.awaited_changed.notify_one();
+            state.ping_soon(&host);
         }
         true
     }
@@ -314,9 +316,11 @@ impl CensusTaker {
             }
 
             // Drive the open pings until it is time for the next search.
+            let has_ended = Notify::new();
             let changed = async {
                 tokio::select! {
-                    () = self.records.awaited_changed.notified() => {}
+                    () = self.records.awaited_changed() => {}
+                    () = has_ended.notified() => {}
                     () = sleep_until(next) => {}
                 }
                 sleep(TICK).await;
@@ -327,7 +331,7 @@ impl CensusTaker {
                     () = &mut changed => break,
                     Some(host) = pings.next() => {
                         pinged.remove(&host);
-                        self.records.awaited_changed.notify_one();
+                        has_ended.notify_one();
                     }
                 }
             }
@@ -341,21 +345,16 @@ impl CensusTaker {
         let mut next = now + MAX_IDLE;
         let mut due = Vec::new();
 
-        // The map is taken out of the table, so that it can be changed while the records are borrowed.
-        let records = &mut self.records.lock().records;
-        let mut all_awaited = std::mem::take(&mut records.awaited);
-
-        for (host, awaited) in &mut all_awaited {
+        self.records.change().records.plan_checks(|host, record, awaited| {
             if let Some(at) = awaited.next_check
                 && at > now
             {
                 next = next.min(at);
-                continue;
+                return;
             }
             if pinged.contains(host) {
-                continue;
+                return;
             }
-            let Some(record) = records.get(host) else { continue };
 
             let at = *awaited.next_check.get_or_insert_with(|| self.next_check(record, awaited.since));
             if at <= now && pinged.len() < MAX_PINGS {
@@ -363,16 +362,14 @@ impl CensusTaker {
                 pinged.insert(host.clone());
                 due.push(DuePing {
                     host: host.clone(),
-                    running: records.running_name(host),
+                    running: record.serves_as.as_ref().unwrap_or(host).clone(),
                     version: record.version,
                     phase: record.phase(),
                 });
             } else {
                 next = next.min(at);
             }
-        }
-
-        records.awaited = all_awaited;
+        });
         (due, next)
     }
 
@@ -434,14 +431,14 @@ impl CensusTaker {
         let host = &ping.host;
         let phase = ping.phase;
 
-        let state = &mut *self.records.lock();
+        let state = &mut *self.records.change();
         let Some(record) = state.records.get(host) else { return };
-        let Some(awaited) = state.records.awaited.get(host) else { return };
+        let Some(since) = state.records.awaited_since(host) else { return };
         if record.version != ping.version {
             return;
         }
 
-        let is_late = sent >= self.deadline(record, awaited.since);
+        let is_late = sent >= self.deadline(record, since);
         // An answer with another token doesn't show that this change has worked.
         let is_serving = match &found {
             Whereabouts::Running(PingResult::Answered { token, .. }) => {
@@ -460,9 +457,7 @@ impl CensusTaker {
             }
             // We could not have seen it, so its time starts again. After an outage, it has to reconnect too.
             (Whereabouts::Running(PingResult::Unknown), _) if phase.is_pending() => {
-                if let Some(awaited) = state.records.awaited.get_mut(host) {
-                    awaited.since = Instant::now();
-                }
+                state.records.await_anew(host);
             }
             (Whereabouts::Running(PingResult::Unknown), _) => {}
             // It keeps running for some seconds after a call, and a cycle may still be configuring it.
@@ -473,9 +468,7 @@ impl CensusTaker {
             }
             _ if is_serving => self.confirm(state, host),
             // The news of its return was wrong, so one ping is enough.
-            (_, RecordPhase::Absent) => {
-                state.records.awaited.remove(host);
-            }
+            (_, RecordPhase::Absent) => state.records.stop_awaiting(host),
             _ if !is_late => {}
             (_, RecordPhase::Configuring | RecordPhase::Restarting) => {
                 self.time_out(state, host, RecordFailure::no_answer());
@@ -503,7 +496,9 @@ impl CensusTaker {
     /// Handles a server that has answered.
     pub fn confirm(&self, state: &mut RolloutState, host: &Identity) {
         // While `called_back` is set, it has not been configured since its call, and so was not renewed.
-        if state.records.get(host).is_some_and(|record| record.is_in_renewal() && !record.called_back) {
+        let is_renewed =
+            |record: &ServerRecord| record.is_in_renewal() && !record.called_back && !record.is_put_back();
+        if state.records.get(host).is_some_and(is_renewed) {
             self.settings.recorder.renewal_ended(host.as_str(), RenewalResult::Renewed, "");
         }
         self.records.apply(state, host, RecordEvent::Answered);

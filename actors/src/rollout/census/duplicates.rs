@@ -25,8 +25,8 @@ use tokio::time::sleep;
 use super::CensusTaker;
 use crate::discovery::SeenHost;
 use crate::rollout::DuplicatePolicy;
-use crate::rollout::records::record::ServerRecord;
 use crate::rollout::servers::{PingResult, RunningServers};
+use crate::rollout::state::record::ServerRecord;
 
 /// A server stops up to 11 s after `shutdown`.
 const STOP_TRIES: u32 = 8;
@@ -77,11 +77,11 @@ impl DuplicateCheck {
         if self.is_early
             && let Some(ping) = &self.ping
         {
-            while !ping.is_finished() && !census.records.lock().census.was_taken {
+            while !ping.is_finished() && !census.records.read().census.was_taken() {
                 sleep(CENSUS_CHECK_EVERY).await;
             }
-            let state = census.records.lock();
-            self.is_known |= !state.census.was_taken || state.records.get(host).is_some();
+            let state = census.records.read();
+            self.is_known |= !state.census.was_taken() || state.records.get(host).is_some();
         }
 
         // Nothing answers for a new name, so waiting would delay every new server by the ping's timeout.
@@ -132,16 +132,16 @@ impl CensusTaker {
     /// Pings for a machine in provisioning mode that would keep this server from being renewed. One that
     /// `remove_duplicate` has decided to tolerate counts as silent.
     pub async fn ping_duplicate(&self, servers: &dyn RunningServers, host: &Identity) -> PingResult {
-        let is_tolerated = self.records.lock().census.contested.contains(host);
+        let is_tolerated = self.records.read().census.contested.contains(host);
         if is_tolerated { PingResult::Silent } else { servers.ping_waiting(host).await }
     }
 
     /// Begins to find out whether a server in provisioning mode is a duplicate.
     pub fn check_duplicate(self: &Arc<Self>, host: &Identity) -> DuplicateCheck {
         let policy = self.settings.duplicates;
-        let is_early = !self.records.lock().census.was_taken;
+        let is_early = !self.records.read().census.was_taken();
 
-        let state = self.records.lock();
+        let state = self.records.read();
         let record = state.records.get(state.records.recorded_name(host));
         let version = record.map(|record| record.version);
         let is_changing = record.is_some_and(|record| record.phase().is_pending() || record.called_back);
@@ -170,7 +170,7 @@ impl CensusTaker {
         host: Identity,
         version: Option<i64>,
     ) -> PingResult {
-        let running = self.records.lock().records.running_name(&host);
+        let running = self.records.read().records.running_name(&host);
         let mut original = self.ping_owner(servers.as_ref(), &running).await;
         if version.is_some() && matches!(original, PingResult::Silent) {
             original = self.ping_owner(servers.as_ref(), &running).await;
@@ -213,7 +213,7 @@ impl CensusTaker {
     ) {
         let waiting = servers.ping_waiting(&host).await;
 
-        let state = &mut *self.records.lock();
+        let state = &mut *self.records.change();
         match waiting {
             PingResult::Answered { .. } => {
                 let is_allowed = self.settings.duplicates == DuplicatePolicy::Allow;
@@ -233,11 +233,11 @@ impl CensusTaker {
     /// Shuts down the duplicate of this name. Returns false if there is none.
     pub async fn reject(&self, host: &Identity) -> Result<bool, RejectError> {
         let servers = self.settings.servers.as_deref().ok_or(RejectError::NoLogin)?;
-        let running = self.records.lock().records.running_name(host);
+        let running = self.records.read().records.running_name(host);
         let (original, duplicate) =
             tokio::join!(self.records.ping(servers, &running), servers.ping_waiting(host));
 
-        let is_called = self.records.lock().records.get(host).is_some_and(ServerRecord::is_in_renewal);
+        let is_called = self.records.read().records.get(host).is_some_and(ServerRecord::is_in_renewal);
         if is_called {
             return Err(RejectError::CalledBack);
         }
@@ -279,7 +279,7 @@ impl CensusTaker {
         }
 
         // Tolerate the duplicate: the cycle finds the machine with the bound key among those that answer.
-        self.records.lock().census.contested.insert(host.clone());
+        self.records.change().census.contested.insert(host.clone());
         Ok(())
     }
 

@@ -14,10 +14,10 @@ use tokio::time::{Instant, sleep};
 use super::{CensusTaker, MAX_PINGS};
 use crate::admission::Admissions;
 use crate::discovery::SeenHost;
-use crate::rollout::records::RolloutState;
-use crate::rollout::records::record::{RecordEvent, RecordPhase};
 use crate::rollout::seconds;
 use crate::rollout::servers::{PingResult, RunningServers};
+use crate::rollout::state::RolloutState;
+use crate::rollout::state::record::{RecordEvent, RecordPhase};
 
 /// A name is free after one interval of silence, in which its machine is pinged this often. The interval is
 /// that of the census, the regular count of all running servers.
@@ -63,7 +63,7 @@ impl CensusTaker {
 
         let interval = self.records.census_interval();
         let away_since =
-            *self.records.lock().census.away_since.entry(name.clone()).or_insert_with(Instant::now);
+            *self.records.change().census.away_since.entry(name.clone()).or_insert_with(Instant::now);
         let silence = away_since.elapsed();
         if silence < interval {
             return;
@@ -71,7 +71,7 @@ impl CensusTaker {
 
         let is_newly_away = admissions.note_away(name, key);
         if is_newly_away {
-            let state = &mut *self.records.lock();
+            let state = &mut *self.records.change();
             if state.records.phase(name) == Some(RecordPhase::Serving) {
                 self.records.apply(state, name, RecordEvent::Silent);
             }
@@ -95,10 +95,10 @@ impl CensusTaker {
     /// Pings the machine. Unless it is certainly silent, its time starts again.
     async fn stays_silent(&self, servers: &dyn RunningServers, name: &Identity) -> bool {
         // Its configuration may have given the server another name than the one that its record has.
-        let running = self.records.lock().records.running_name(name);
+        let running = self.records.read().records.running_name(name);
         let result = self.records.ping(servers, &running).await;
 
-        let state = &mut *self.records.lock();
+        let state = &mut *self.records.change();
         let phase = state.records.phase(state.records.recorded_name(name));
         // A server that we are provisioning, or have sent back to provisioning mode, can't answer.
         let is_being_changed =
@@ -128,7 +128,7 @@ impl CensusTaker {
 
     /// Handles a name that no longer has the same ephemeral machine. Another instance may have forgotten it.
     fn ephemeral_ended(&self, admissions: &Admissions, name: &Identity) {
-        self.ephemeral_seen(&mut self.records.lock(), name);
+        self.ephemeral_seen(&mut self.records.change(), name);
         // Only the record of a binding that has ended by itself is erased. A vacant name was taken away by
         // an operator instead.
         if admissions.binding(name).key.is_none() && !admissions.is_vacant(name) {

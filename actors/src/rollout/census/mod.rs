@@ -17,71 +17,47 @@ mod ephemeral;
 mod removed;
 mod shared;
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
 use quartermaster_proto::choria::Identity;
 use quartermaster_runtime::text::chain;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
-use self::shared::CensusReport;
 use crate::discovery::SeenHost;
-use crate::rollout::records::record::{RecordEvent, RecordPhase, ServerCredential, ServerRecord};
-use crate::rollout::records::silence::SilentServers;
-use crate::rollout::records::{Records, RolloutState};
-use crate::rollout::renewal::schedule::DAY;
+use crate::rollout::RolloutSettings;
+use crate::rollout::records::Records;
 use crate::rollout::servers::{PingResult, RunningServers};
-use crate::rollout::{RolloutSettings, millis};
+use crate::rollout::state::RolloutState;
+use crate::rollout::state::credential::ServerCredential;
+use crate::rollout::state::record::{RecordEvent, RecordPhase, ServerRecord};
+use crate::rollout::time::{UnixMillis, UnixSeconds};
 
 const RETRY_EVERY: Duration = Duration::from_secs(10);
 /// After a broker was away, servers need this long to connect again. A second census follows then.
 const RECONNECT_TIME: Duration = Duration::from_secs(30);
-/// How long an absent server is kept after its expiry, in seconds; at most as long as its credential lived.
-const KEEP_ABSENT: i64 = 30 * DAY;
+/// How long an absent server is kept after its expiry; at most as long as its credential lived.
+const KEEP_ABSENT: Duration = Duration::from_hours(30 * 24);
+/// An answer may predate a change that another instance has dated up to this long before the request.
+const CLOCK_TOLERANCE: Duration = Duration::from_mins(1);
 /// Maximum number of open pings.
 const MAX_PINGS: usize = 256;
 /// How often to look whether the first census can begin.
 const CONNECTION_POLL: Duration = Duration::from_millis(100);
 const BUCKET_POLL: Duration = Duration::from_millis(200);
 
-#[derive(Default)]
-pub struct CensusState {
-    /// Servers that have not answered the latest censuses.
-    pub silent: SilentServers,
-    /// The names that several machines have answered to in the last census.
-    pub cloned: BTreeSet<Identity>,
-    /// The names under which a machine has answered in the last census although it was removed or replaced.
-    pub ousted: BTreeSet<Identity>,
-    /// Servers that are called back into provisioning mode although another machine waits there under their
-    /// name. The name is *bound* to one host key, which tells the two apart.
-    pub contested: BTreeSet<Identity>,
-    /// Since when each ephemeral machine has been silent while this instance could have heard it.
-    away_since: HashMap<Identity, Instant>,
-    /// Bound names that have answered in provisioning mode after their restart. That only counts once the
-    /// machine has shown its key.
-    pub doubted: BTreeSet<Identity>,
-    /// Without a login for running servers: a startup event has shown that a server came up.
-    pub has_seen_restart: bool,
-    /// A census has ended. Until then, a name without a record may well be that of a running server.
-    pub was_taken: bool,
-    /// When the last census began, in Unix milliseconds.
-    began: i64,
-    /// The latest report in the bucket that instances share, until it is looked at.
-    pub report: Option<CensusReport>,
-    /// The last census is another instance's. Running servers may be able to forge a report, so no server is
-    /// called back on its word.
-    pub is_reported: bool,
-    /// Why the last census failed.
-    pub error: Option<String>,
-}
-
 /// A server that has been silent long enough to be absent.
 pub struct MissingServer {
     host: Identity,
     /// The name under which it serves.
     running: Identity,
+}
+
+pub struct CensusCount {
+    missing: Vec<MissingServer>,
+    is_anybody_heard: bool,
 }
 
 /// Finds out which servers are running.
@@ -118,7 +94,7 @@ impl CensusTaker {
         let mut reconnected = servers.reconnected();
         loop {
             // Otherwise, servers whose records are in the bucket would seem unknown.
-            while self.settings.shared.is_some() && !self.records.lock().bucket.is_read {
+            while self.settings.shared.is_some() && !self.records.read().bucket.is_read() {
                 sleep(BUCKET_POLL).await;
             }
 
@@ -129,7 +105,7 @@ impl CensusTaker {
                 self.take_census(servers.as_ref()).await;
             }
 
-            let has_failed = self.records.lock().census.error.is_some();
+            let has_failed = self.records.read().census.error.is_some();
             let wait = if has_failed {
                 RETRY_EVERY
             } else if is_new_connection {
@@ -157,14 +133,14 @@ impl CensusTaker {
 
     /// A whole interval, unless servers were silent before the connection was made at `connected_at`. Then the
     /// next census comes when their time is over.
-    fn time_until_census(&self, connected_at: i64) -> Duration {
+    fn time_until_census(&self, connected_at: UnixMillis) -> Duration {
         let interval = self.records.census_interval();
-        let census = &self.records.lock().census;
+        let census = &self.records.read().census;
 
         let earlier = census.silent.all().values().filter(|since| **since < connected_at);
-        let ends = earlier.map(|since| since.saturating_add(millis(interval)));
+        let ends = earlier.map(|since| *since + interval);
         match ends.filter(|end| *end > census.began).min() {
-            Some(end) => Duration::from_millis(end.abs_diff(census.began)).max(RECONNECT_TIME),
+            Some(end) => end.since(census.began).max(RECONNECT_TIME),
             None => interval,
         }
     }
@@ -174,7 +150,7 @@ impl CensusTaker {
         let counted = self.find_absent(servers, began).await;
         let is_counted = counted.is_ok();
         {
-            let census = &mut self.records.lock().census;
+            let census = &mut self.records.change().census;
             census.began = began;
             census.error = counted.err();
         }
@@ -185,8 +161,8 @@ impl CensusTaker {
     }
 
     /// Counts the running servers, and pings those that have been silent for long.
-    async fn find_absent(&self, servers: &dyn RunningServers, began: i64) -> Result<(), String> {
-        let missing = self.count_running(servers).await?;
+    async fn find_absent(&self, servers: &dyn RunningServers, began: UnixMillis) -> Result<(), String> {
+        let CensusCount { missing, is_anybody_heard } = self.count_running(servers).await?;
 
         let ping = async |server: MissingServer| {
             let result = self.records.ping(servers, &server.running).await;
@@ -194,7 +170,7 @@ impl CensusTaker {
         };
         let mut pings = futures::stream::iter(missing).map(ping).buffer_unordered(MAX_PINGS);
         while let Some((host, result)) = pings.next().await {
-            let state = &mut *self.records.lock();
+            let state = &mut *self.records.change();
             match result {
                 PingResult::Answered { .. } => self.found_running(state, &host, None, began),
                 PingResult::Silent if state.census.silent.contains(&host) => {
@@ -203,11 +179,14 @@ impl CensusTaker {
                 PingResult::Silent | PingResult::Unknown => {}
             }
         }
-        Ok(())
+
+        // They may all be gone, or we may be unable to hear them. Both have to be said.
+        let is_in_doubt = !is_anybody_heard && self.expects_answers(began);
+        if is_in_doubt { Err("none of them answers".to_owned()) } else { Ok(()) }
     }
 
-    /// Asks all servers at once, and notes who answers. Returns the result of [`Self::note_silence`].
-    pub async fn count_running(&self, servers: &dyn RunningServers) -> Result<Vec<MissingServer>, String> {
+    /// Asks all servers at once, and notes who answers.
+    pub async fn count_running(&self, servers: &dyn RunningServers) -> Result<CensusCount, String> {
         let began = self.records.now_ms();
         let found = servers.census().await.map_err(|error| chain(&error))?;
         let is_anybody_heard = !found.running.is_empty();
@@ -217,37 +196,30 @@ impl CensusTaker {
         if let Some(example) = found.twice.first() {
             self.settings.recorder.names_shared(example.as_str(), found.twice.len());
         }
-        self.records.lock().census.cloned = found.twice;
+        self.records.change().census.cloned = found.twice;
 
         let mut running = HashSet::new();
         for (name, credential) in found.running {
-            let state = &mut *self.records.lock();
+            let state = &mut *self.records.change();
             let host = state.records.recorded_name(&name).clone();
             self.found_running(state, &host, credential, began);
             running.insert(host);
         }
 
-        self.records.lock().census.was_taken = true;
-        self.records.lock().census.is_reported = false;
-        self.records.changed.send_replace(());
-
-        if is_anybody_heard {
-            return Ok(self.note_silence(&running, began));
-        }
-
-        // If nobody answers, it is more likely that we can't hear the servers than that all are gone.
-        if self.expects_answers(began) { Err("none of them answers".to_owned()) } else { Ok(Vec::new()) }
+        let missing = self.note_silence(&running, began);
+        self.records.change().note_census(false);
+        Ok(CensusCount { missing, is_anybody_heard })
     }
 
-    /// Whether any server should have answered a census that began at this Unix time in milliseconds.
-    fn expects_answers(&self, began: i64) -> bool {
+    /// Whether any server should have answered a census that began at this time.
+    fn expects_answers(&self, began: UnixMillis) -> bool {
         let is_serving =
             |record: &ServerRecord| record.phase() == RecordPhase::Serving && record.since < began;
         let may_be_gone = |host: &Identity| {
             self.records.admissions().is_some_and(|admissions| admissions.is_ephemeral(host))
         };
 
-        let state = self.records.lock();
+        let state = self.records.read();
         state.records.all().iter().any(|(host, record)| is_serving(record) && !may_be_gone(host))
     }
 
@@ -257,14 +229,13 @@ impl CensusTaker {
         state: &mut RolloutState,
         host: &Identity,
         credential: Option<ServerCredential>,
-        asked: i64,
+        asked: UnixMillis,
     ) {
         let was_silent = state.census.silent.remove(host);
         if was_silent {
             // The renewal of credentials has passed it over while it was silent, so it is scheduled again.
-            state.renewal.resting.remove(host);
-            state.records.plan_again(host);
-            self.records.schedule_changed.notify_one();
+            state.end_rest(host);
+            state.plan_again(host);
         }
 
         let known = state.records.get(host);
@@ -275,12 +246,18 @@ impl CensusTaker {
             return;
         }
 
-        // A newer token shows that somebody else has provisioned the server. One that we have issued is
-        // signed a moment before its record is made, so it is never newer.
-        let newer = credential.filter(|new| {
-            known.is_none_or(|known| known.is_only_sighted() || known.credential.issued < new.issued)
+        let is_cloned = state.census.cloned.contains(&state.records.running_name(host));
+        let other = credential
+            .filter(|shown| known.is_none_or(|known| has_other_token(known, shown, is_cloned, asked)));
+        let ends_doubt = known.zip(credential).is_some_and(|(known, shown)| {
+            state.may_be_outdated(known) && known.credential.is_same_as(&shown)
         });
-        match (newer, known.map(ServerRecord::phase)) {
+        let phase = known.map(ServerRecord::phase);
+
+        if ends_doubt && other.is_none() {
+            self.records.apply(state, host, RecordEvent::Verified);
+        }
+        match (other, phase) {
             (Some(credential), _) => self.records.apply(state, host, RecordEvent::Discovered(credential)),
             // A *sighted* record only says that the server runs, and is not stored.
             (None, None) => {
@@ -290,20 +267,15 @@ impl CensusTaker {
             (None, Some(RecordPhase::Absent | RecordPhase::Unverified)) => self.confirm(state, host),
             // It has been out of service since we changed it. Only a ping shows whether it has the token of
             // that change.
-            (None, Some(RecordPhase::Lost | RecordPhase::Returned)) => {
-                if let Some(awaited) = state.records.awaited.get_mut(host) {
-                    awaited.next_check = Some(Instant::now());
-                }
-                self.records.awaited_changed.notify_one();
-            }
+            (None, Some(RecordPhase::Lost | RecordPhase::Returned)) => state.ping_soon(host),
             (None, Some(_)) => state.records.note_answer(host, self.records.now_ms()),
         }
     }
 
     /// Notes which servers are silent, and drops those that have been absent for long. Returns those that
     /// have been silent long enough to be absent.
-    fn note_silence(&self, running: &HashSet<Identity>, began: i64) -> Vec<MissingServer> {
-        let state = &mut *self.records.lock();
+    fn note_silence(&self, running: &HashSet<Identity>, began: UnixMillis) -> Vec<MissingServer> {
+        let state = &mut *self.records.change();
         let now = self.records.now();
         let mut missing = Vec::new();
         let mut gone = Vec::new();
@@ -324,7 +296,7 @@ impl CensusTaker {
             match record.phase() {
                 RecordPhase::Serving | RecordPhase::Unverified => {
                     let since = state.census.silent.note(host, began);
-                    if began - since >= millis(self.records.census_interval()) {
+                    if began.since(since) >= self.records.census_interval() {
                         missing.push(MissingServer {
                             host: host.clone(),
                             running: state.records.running_name(host),
@@ -352,7 +324,7 @@ impl CensusTaker {
         let record = state.records.get(host);
         let expires = record.and_then(|record| record.credential.expires);
         let has_expired_first = match (expires, state.census.silent.since(host)) {
-            (Some(expires), Some(silent_since)) => expires <= silent_since / 1000,
+            (Some(expires), Some(silent_since)) => expires <= silent_since.seconds(),
             _ => false,
         };
 
@@ -370,13 +342,25 @@ impl CensusTaker {
     }
 }
 
-/// Until when the record of an absent server is kept, in Unix seconds.
-fn kept_until(record: &ServerRecord) -> i64 {
-    match record.credential.expires {
-        Some(expires) => {
-            let lifetime = expires.saturating_sub(record.credential.issued);
-            expires.saturating_add(lifetime.min(KEEP_ABSENT))
-        }
-        None => (record.since / 1000).saturating_add(KEEP_ABSENT),
+/// Whether the token that a server has shown contradicts its record.
+fn has_other_token(
+    known: &ServerRecord,
+    shown: &ServerCredential,
+    is_cloned: bool,
+    asked: UnixMillis,
+) -> bool {
+    // Somebody else has provisioned it. A token that we issue is signed a moment before its record is made.
+    let is_newer = known.is_only_sighted() || known.credential.issued < shown.issued;
+
+    // It has gone back to an earlier state, as with a snapshot of its disk.
+    let is_settled = known.is_configured() && known.since + CLOCK_TOLERANCE < asked && !is_cloned;
+    is_newer || (is_settled && known.credential.token_id.is_some() && !known.credential.is_same_as(shown))
+}
+
+/// Until when the record of an absent server is kept.
+fn kept_until(record: &ServerRecord) -> UnixSeconds {
+    match record.credential.expires.zip(record.credential.life()) {
+        Some((expires, life)) => expires + life.min(KEEP_ABSENT),
+        None => record.since.seconds() + KEEP_ABSENT,
     }
 }

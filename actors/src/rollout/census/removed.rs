@@ -29,7 +29,7 @@ impl CensusTaker {
         loop {
             for name in admissions.removed_names() {
                 let is_recorded =
-                    self.records.lock().records.get(&name).is_some_and(|record| !record.is_in_cycle());
+                    self.records.read().records.get(&name).is_some_and(|record| !record.is_in_cycle());
                 if !is_recorded {
                     continue;
                 }
@@ -66,7 +66,7 @@ impl CensusTaker {
             }
 
             let is_from_owner = match addressee.issued_since {
-                Some(since) => credential.is_some_and(|credential| credential.issued >= since),
+                Some(since) => credential.is_some_and(|credential| credential.issued.0 >= since),
                 None => true,
             };
             if is_from_owner {
@@ -91,7 +91,7 @@ impl CensusTaker {
         }
 
         found.twice.retain(|name| !ousted.contains(name));
-        self.records.lock().census.ousted = ousted;
+        self.records.change().census.ousted = ousted;
         found
     }
 
@@ -102,7 +102,7 @@ impl CensusTaker {
             return false;
         }
 
-        let records = &self.records.lock().records;
+        let records = &self.records.read().records;
         self.records.is_removed(name) || records.get(records.recorded_name(name)).is_none()
     }
 

@@ -7,40 +7,23 @@
 use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
 
-use quartermaster_proto::choria::Identity;
-use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use super::{CensusTaker, MissingServer};
-use crate::rollout::records::record::{RecordPhase, ServerRecord};
 use crate::rollout::records::store::CENSUS;
+use crate::rollout::state::census::CensusReport;
+use crate::rollout::state::record::{RecordPhase, ServerRecord};
+use crate::rollout::time::UnixMillis;
 use crate::stored::encode;
 
 /// The manual has administrators create the bucket for values of 64 KiB, which includes their headers.
 const MAX_REPORT_BYTES: usize = 60 * 1024;
-/// In milliseconds. A new watch delivers the last report again, however old it is.
-const MAX_REPORT_AGE: u64 = 60_000;
+/// A new watch delivers the last report again, however old it is.
+const MAX_REPORT_AGE: Duration = Duration::from_mins(1);
 /// The shortest and the longest wait for a report after a census has become due.
 const MIN_GRACE: Duration = Duration::from_secs(5);
 const MAX_GRACE: Duration = Duration::from_mins(1);
 const CHECK_EVERY: Duration = Duration::from_millis(500);
-
-/// The result of a census. All other servers whose stored records say `serving` have answered.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct CensusReport {
-    /// Unix milliseconds.
-    began: i64,
-    ended: i64,
-    /// Servers that have not answered.
-    silent: BTreeSet<Identity>,
-    /// Servers that have answered, and have no stored record. Such a server is *only sighted*: each instance
-    /// has a record of it in memory alone.
-    unrecorded: BTreeSet<Identity>,
-    /// Names to which several machines have answered.
-    cloned: BTreeSet<Identity>,
-    /// Names under which a removed or replaced machine has answered.
-    ousted: BTreeSet<Identity>,
-}
 
 impl CensusTaker {
     /// Whether another instance is expected to take the census.
@@ -49,7 +32,7 @@ impl CensusTaker {
     }
 
     /// Tells the other instances of the census that has just ended.
-    pub(super) async fn share_census(&self, began: i64) -> Result<(), String> {
+    pub(super) async fn share_census(&self, began: UnixMillis) -> Result<(), String> {
         let Some(shared) = &self.settings.shared else { return Ok(()) };
         if self.expects_reports() {
             return Ok(());
@@ -66,8 +49,8 @@ impl CensusTaker {
         Ok(())
     }
 
-    fn report(&self, began: i64) -> CensusReport {
-        let state = self.records.lock();
+    fn report(&self, began: UnixMillis) -> CensusReport {
+        let state = self.records.read();
         let silent: BTreeSet<_> = state.census.silent.all().keys().cloned().collect();
         let unrecorded = state
             .records
@@ -107,13 +90,14 @@ impl CensusTaker {
         loop {
             sleep(CHECK_EVERY).await;
             let expects_reports = self.expects_reports();
-            let census = &mut self.records.lock().census;
-            if census.is_reported && !expects_reports {
+            let census = &mut self.records.change().census;
+            if census.is_reported() && !expects_reports {
                 return None;
             }
 
             let Some(report) = census.report.take() else { continue };
-            let is_fresh = report.ended.abs_diff(self.records.now_ms()) < MAX_REPORT_AGE;
+            let now = self.records.now_ms();
+            let is_fresh = (now - MAX_REPORT_AGE..now + MAX_REPORT_AGE).contains(&report.ended);
             let is_later = census.began < report.began && report.began <= report.ended;
             if expects_reports && is_fresh && is_later {
                 return Some(report);
@@ -126,7 +110,7 @@ impl CensusTaker {
         let CensusReport { began, silent, unrecorded, cloned, ousted, .. } = report;
 
         let mut running: HashSet<_> = unrecorded.into_iter().collect();
-        for (host, record) in self.records.lock().records.all() {
+        for (host, record) in self.records.read().records.all() {
             if record.is_stored() && record.phase() == RecordPhase::Serving && !silent.contains(host) {
                 running.insert(host.clone());
             }
@@ -135,7 +119,7 @@ impl CensusTaker {
         // An answer would change a record in any other phase, such as that of an absent server. Changes of
         // stored records are left to the instance that has heard the servers.
         for host in &running {
-            let state = &mut *self.records.lock();
+            let state = &mut *self.records.change();
             if matches!(state.records.phase(host), None | Some(RecordPhase::Serving)) {
                 self.found_running(state, host, None, began);
             }
@@ -143,7 +127,7 @@ impl CensusTaker {
         // These have been silent for long enough to count as absent.
         let missing = self.note_silence(&running, began);
 
-        let state = &mut *self.records.lock();
+        let state = &mut *self.records.change();
         // No removal of an unstored record arrives through the bucket, so it is dropped when the report no
         // longer mentions its server.
         for MissingServer { host, .. } in missing {
@@ -156,7 +140,6 @@ impl CensusTaker {
         state.census.cloned = cloned;
         state.census.ousted = ousted;
         state.census.began = began;
-        state.census.is_reported = true;
-        self.records.changed.send_replace(());
+        state.note_census(true);
     }
 }

@@ -4,16 +4,15 @@
 //! the decisions of a *cycle* (an attempt to provision) on the *snapshot* in the server's stored record: what
 //! the server reported and was sent last time.
 //!
-//! A result becomes *stale* when the snapshot changes, or the *edition*: a text that stands for the site's
-//! rules, the table in which they look servers up, our keys, and whether this instance is the *responsible*
-//! one, which makes the calls. Results are not stored, because each instance can work them out.
+//! The *edition* stands for the site's rules, their table, our keys, the last restore, and whether this instance
+//! makes the calls. When it changes, all results are stale.
 
+mod losses;
 pub(super) mod port;
 mod summary;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
-use std::sync::Arc;
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::FutureExt as _;
@@ -25,10 +24,13 @@ use tokio::time::{Instant, sleep, timeout_at};
 use self::port::{Decider, RehearsalCase, RehearsalPort};
 use self::summary::CachedOutlook;
 use super::RolloutSettings;
-use super::records::record::RecordEvent;
-use super::records::{Records, RolloutState};
-use crate::model::Rehearsal;
-use crate::snapshot::{RecentSnapshots, SealedSnapshot, ServerSnapshot};
+use super::records::Records;
+use crate::model::{Rehearsal, RehearsalReason};
+use crate::rollout::state::RolloutState;
+use crate::rollout::state::record::RecordEvent;
+use crate::rollout::time::UnixMillis;
+
+use crate::snapshot::{SealedSnapshot, ServerSnapshot};
 
 /// The pause between two batches in the background.
 const PAUSE: Duration = Duration::from_millis(250);
@@ -50,67 +52,23 @@ const SAMPLE_EVERY: Duration = Duration::from_secs(30);
 /// Beyond this size of all snapshots, new ones have no facts. In bytes.
 const MAX_SNAPSHOT_BYTES: usize = 256 << 20;
 
-/// The latest rehearsals. The table of records keeps it up to date.
-#[derive(Default)]
-pub struct Rehearsals {
-    found: BTreeMap<Identity, Rehearsal>,
-    /// Servers that have not been rehearsed since their snapshot or the site has changed.
-    stale: BTreeSet<Identity>,
-    edition: String,
-    pub recent: RecentSnapshots,
-    summary: Option<CachedOutlook>,
-}
-
-impl Rehearsals {
-    pub fn get(&self, host: &Identity) -> Option<&Rehearsal> {
-        self.found.get(host)
-    }
-
-    /// Handles a new record, or a new snapshot.
-    pub fn reset(&mut self, host: &Identity) {
-        self.remove(host);
-        self.recent.remove(host);
-        self.stale.insert(host.clone());
-    }
-
-    pub fn remove(&mut self, host: &Identity) {
-        self.found.remove(host);
-        self.stale.remove(host);
-    }
-
-    /// Marks all results as stale. They stay readable until they are replaced.
-    fn doubt_all(&mut self) {
-        self.stale.extend(self.found.keys().cloned());
-        self.summary = None;
-    }
-
-    /// Selects up to `count` servers round-robin, beginning after `last`. Moves `last` to the last of them.
-    fn in_turn(
-        &self,
-        last: &mut Option<Identity>,
-        count: usize,
-        selects: fn(&Rehearsal) -> bool,
-    ) -> Vec<Identity> {
-        let from = last.clone().map_or(Bound::Unbounded, Bound::Excluded);
-        let later = self.found.range((from, Bound::Unbounded));
-        let earlier =
-            self.found.iter().take_while(|(host, _)| last.as_ref().is_some_and(|last| *host <= last));
-
-        let selected = later.chain(earlier).filter(|(_, found)| selects(found));
-        let hosts: Vec<_> = selected.take(count).map(|(host, _)| host.clone()).collect();
-        *last = hosts.last().cloned();
-        hosts
-    }
-}
-
 /// What would happen to the servers if they were called back.
 pub struct Outlook {
     pub(super) settings: Arc<RolloutSettings>,
     pub(super) records: Arc<Records>,
     pub(super) rehearser: Option<Arc<dyn RehearsalPort>>,
+    summary: Mutex<Option<CachedOutlook>>,
 }
 
 impl Outlook {
+    pub(super) const fn new(
+        settings: Arc<RolloutSettings>,
+        records: Arc<Records>,
+        rehearser: Option<Arc<dyn RehearsalPort>>,
+    ) -> Self {
+        Self { settings, records, rehearser, summary: Mutex::new(None) }
+    }
+
     /// Rehearses in the background: after a change, daily, and in between the failing servers and one other.
     pub(super) async fn run(&self) {
         let Some(rehearser) = &self.rehearser else { return };
@@ -119,7 +77,7 @@ impl Outlook {
         let mut doubted_at = Instant::now();
         let mut last_failing = None;
         let mut last_good = None;
-        let mut generation = self.records.lock().records.generation;
+        let mut generation = self.records.read().records.generation();
 
         loop {
             self.follow_edition().await;
@@ -131,7 +89,7 @@ impl Outlook {
 
             if sampled_at.elapsed() >= sample_every {
                 let sample = {
-                    let rehearsals = &self.records.lock().records.rehearsals;
+                    let rehearsals = &self.records.read().records.rehearsals;
                     let failing = rehearsals.in_turn(&mut last_failing, self.batch(), Rehearsal::would_fail);
                     let good = rehearsals.in_turn(&mut last_good, 1, |found| !found.would_fail());
                     [failing, good].concat()
@@ -141,18 +99,20 @@ impl Outlook {
                 // A route is where a server's provisioning.jwt leads. A sample would take long to meet the
                 // few servers of an older image that names other brokers.
                 if rehearser.have_routes_changed().await {
-                    self.records.lock().records.rehearsals.doubt_all();
+                    self.records.change().records.rehearsals.doubt_all();
                 }
+                self.explain_corrected();
+                self.explain_blameless();
                 sampled_at = Instant::now();
             }
 
             if doubted_at.elapsed() >= ALL_EVERY {
-                self.records.lock().records.rehearsals.doubt_all();
+                self.records.change().records.rehearsals.doubt_all();
                 doubted_at = Instant::now();
             }
 
             // Each new machine holds a slot until it is seen serving.
-            let is_provisioning = self.records.lock().records.slots().len() > 0;
+            let is_provisioning = self.records.read().records.slots().len() > 0;
             let may_hurry = !stale.is_empty() && !is_provisioning && !self.is_over_http();
             sleep(if may_hurry { PAUSE } else { LONG_PAUSE }).await;
         }
@@ -164,17 +124,17 @@ impl Outlook {
         // An instance that calls no server back is in no hurry while others are provisioned.
         let rush = if self.records.is_responsible() { RUSH } else { RUSH / 10 };
 
-        let records = &self.records.lock().records;
-        let is_rush = records.generation - *generation > rush;
-        *generation = records.generation;
+        let records = &self.records.read().records;
+        let is_rush = records.generation() - *generation > rush;
+        *generation = records.generation();
 
         let count = if is_rush { SMALL_BATCH } else { self.batch() };
-        records.rehearsals.stale.iter().take(count).cloned().collect()
+        records.rehearsals.stale().iter().take(count).cloned().collect()
     }
 
     /// Whether the rules look servers up in an HTTP service. Rehearsals then cause requests to it, so they
     /// use small batches and one thread.
-    fn is_over_http(&self) -> bool {
+    pub(crate) fn is_over_http(&self) -> bool {
         self.rehearser.as_ref().is_some_and(|rehearser| rehearser.decider() == Decider::RulesOverHttp)
     }
 
@@ -188,16 +148,14 @@ impl Outlook {
         let files = rehearser.edition().await + self.records.digest().as_str();
         let is_responsible = self.records.is_responsible();
 
-        let RolloutState { records, renewal, .. } = &mut *self.records.lock();
+        let state = &mut *self.records.change();
         let edition = format!(
-            "{files} {is_responsible} {:?} {}",
-            records.schedule.signer_expires,
-            renewal.signer_error.is_some()
+            "{files} {is_responsible} {:?} {} {:?}",
+            state.records.schedule().signer_expires,
+            state.signer_error().is_some(),
+            state.orders().restored
         );
-        if records.rehearsals.edition != edition {
-            records.rehearsals.edition = edition;
-            records.rehearsals.doubt_all();
-        }
+        state.records.rehearsals.set_edition(edition, self.records.now_ms());
     }
 
     /// Marks the results of servers as stale whose names have got another machine, here or on another
@@ -206,12 +164,10 @@ impl Outlook {
         let Some(admissions) = self.records.admissions() else { return };
         let names = admissions.take_rebound();
 
-        let records = &mut self.records.lock().records;
+        let records = &mut self.records.change().records;
         for name in names {
             let host = records.recorded_name(&name).clone();
-            if records.rehearsals.found.contains_key(&host) {
-                records.rehearsals.stale.insert(host);
-            }
+            records.rehearsals.doubt(&host);
         }
     }
 
@@ -222,16 +178,16 @@ impl Outlook {
             return;
         }
 
-        let edition = self.records.lock().records.rehearsals.edition.clone();
+        let edition = self.records.read().records.rehearsals.edition().to_owned();
+        let began = self.records.now_ms();
         let cases: Vec<_> = hosts.iter().filter_map(|host| self.case(host)).collect();
         let results = rehearser.rehearse(&cases).await;
 
-        let state = &mut *self.records.lock();
-        let is_current = state.records.rehearsals.edition == edition;
-        let was_complete = state.records.rehearsals.stale.is_empty();
+        let state = &mut *self.records.change();
+        let was_complete = state.records.rehearsals.stale().is_empty();
         let mut has_news = false;
         for (case, found) in cases.iter().zip(results) {
-            has_news |= self.keep(state, case, found);
+            has_news |= self.keep(state, case, found, began);
         }
 
         // A result has changed although none was stale. So something has changed that no file shows, and it
@@ -243,44 +199,40 @@ impl Outlook {
 
         // If the edition has changed meanwhile, the new results are already stale.
         for RehearsalCase { host, .. } in &cases {
-            if is_current && rehearsals.found.contains_key(host) {
-                rehearsals.stale.remove(host);
-            }
+            rehearsals.settle(host, &edition);
         }
-        rehearsals.summary = None;
     }
 
     fn case(&self, host: &Identity) -> Option<RehearsalCase> {
-        let snapshot = self.records.lock().records.get(host)?.snapshot.clone();
+        let snapshot = self.records.read().records.get(host)?.snapshot.clone();
         Some(RehearsalCase { host: host.clone(), snapshot })
     }
 
     /// Keeps a result, unless its snapshot was replaced meanwhile. Returns whether it differs from an earlier
     /// one.
-    fn keep(&self, state: &mut RolloutState, case: &RehearsalCase, found: Rehearsal) -> bool {
+    fn keep(
+        &self,
+        state: &mut RolloutState,
+        case: &RehearsalCase,
+        mut found: Rehearsal,
+        at: UnixMillis,
+    ) -> bool {
         let host = &case.host;
-        let is_overtaken = state.records.get(host).is_none_or(|record| record.snapshot != case.snapshot);
-        if is_overtaken {
+        let Some(record) = state.records.get(host).filter(|record| record.snapshot == case.snapshot) else {
             return false;
+        };
+        if state.may_be_outdated(record) && !found.shuts_down() {
+            found = without_comparison(found);
         }
 
-        let old = state.records.rehearsals.found.remove(host);
-        let was_held = old.as_ref().is_some_and(Rehearsal::would_fail);
+        let old = state.keep_rehearsal(host, found.clone(), at);
         let has_other_reason = old.as_ref().is_none_or(|old| old.reason != found.reason);
-        let is_news = old.is_some_and(|old| has_other_reason || old.changes != found.changes);
 
         // Without the login for running servers, we call none back, so no call can fail.
         if has_other_reason && found.would_fail() && self.records.sees_servers() {
             self.settings.recorder.call_would_fail(host.as_str(), &found.detail);
         }
-        // Renewal has passed the server over because its call would fail, and has to look at it again.
-        if has_other_reason && was_held {
-            state.records.plan_again(host);
-            self.records.schedule_changed.notify_one();
-        }
-
-        state.records.rehearsals.found.insert(host.clone(), found);
-        is_news
+        old.is_some_and(|old| has_other_reason || old.changes != found.changes)
     }
 
     /// Encrypts snapshots again that have an earlier key, such as that of an instance before it joined a
@@ -290,7 +242,7 @@ impl Outlook {
         let is_responsible = self.records.is_responsible();
 
         for host in hosts {
-            let state = &mut *self.records.lock();
+            let state = &mut *self.records.change();
             let Some(record) = state.records.get(host) else { continue };
             let Some(old) = &record.snapshot else { continue };
 
@@ -302,7 +254,7 @@ impl Outlook {
                 && let Some(rekeyed) = rehearser.keys().rekeyed(host, old)
                 && !record.phase().is_pending()
             {
-                self.records.apply(state, host, RecordEvent::Rekeyed(rekeyed));
+                self.records.apply(state, host, RecordEvent::Resealed(rekeyed));
             }
         }
     }
@@ -361,30 +313,42 @@ impl Outlook {
     /// Returns how many of these are left.
     pub async fn catch_up(self: &Arc<Self>, hosts: &BTreeSet<Identity>, time: Duration) -> usize {
         let began = Instant::now();
+        let now = self.records.now_ms();
+        let left = self.refresh_older(hosts, UnixMillis::default(), time).await;
+        if left > 0 {
+            return left;
+        }
+
+        // A change that no file shows may reveal itself here, and make the rest stale.
+        self.refresh_older(hosts, now, time.saturating_sub(began.elapsed())).await;
+        let rehearsals = &self.records.read().records.rehearsals;
+        let is_behind =
+            |host: &&Identity| rehearsals.current_at(host).is_none() && rehearsals.get(host).is_some();
+        hosts.iter().filter(is_behind).count()
+    }
+
+    /// Rehearses those of these servers whose result is stale or older than `since`, the oldest first. Returns how
+    /// many are left when the time is over.
+    pub(crate) async fn refresh_older(
+        self: &Arc<Self>,
+        hosts: &BTreeSet<Identity>,
+        since: UnixMillis,
+        time: Duration,
+    ) -> usize {
+        let began = Instant::now();
         if timeout_at(began + time, self.follow_edition()).await.is_err() {
             return hosts.len();
         }
 
-        // They have batches of their own, so that a few new records don't wait for the others.
-        let stale = &self.records.lock().records.rehearsals.stale & hosts;
-        let others: Vec<_> = hosts.difference(&stale).cloned().collect();
-        let first: Vec<_> = stale.into_iter().collect();
-        let done = self.refresh(&first, time.saturating_sub(began.elapsed())).await;
-        if done < first.len() {
-            return first.len() - done;
-        }
+        let mut older = {
+            let rehearsals = &self.records.read().records.rehearsals;
+            let older = hosts.iter().filter(|host| !rehearsals.is_later(host, since));
+            older.map(|host| (rehearsals.current_at(host), host.clone())).collect::<Vec<_>>()
+        };
+        older.sort();
 
-        let others_done = self.refresh(&others, time.saturating_sub(began.elapsed())).await;
-        if others_done == others.len() {
-            return 0;
-        }
-
-        // A server that was provisioned meanwhile has no result yet, and has missed no change.
-        let rehearsals = &self.records.lock().records.rehearsals;
-        others
-            .iter()
-            .filter(|host| rehearsals.stale.contains(*host) && rehearsals.get(host).is_some())
-            .count()
+        let older: Vec<_> = older.into_iter().map(|(_, host)| host).collect();
+        older.len() - self.refresh(&older, time.saturating_sub(began.elapsed())).await
     }
 
     /// `None` if no rehearsal could make use of a snapshot: we can't call servers back, and a helper program
@@ -395,14 +359,26 @@ impl Outlook {
     }
 
     pub(crate) fn has_room_for_facts(&self) -> bool {
-        self.records.lock().records.snapshot_bytes < MAX_SNAPSHOT_BYTES
+        self.records.read().records.snapshot_bytes() < MAX_SNAPSHOT_BYTES
     }
 
     /// Keeps the snapshot of a server's latest cycle in memory, for [`Self::latest_snapshot`].
     pub(crate) fn keep_recent(&self, host: &Identity, snapshot: ServerSnapshot) {
         let Some(rehearser) = &self.rehearser else { return };
         if let Some(sealed) = rehearser.keys().seal(host, snapshot) {
-            self.records.lock().records.rehearsals.recent.insert(host, sealed);
+            self.records.change().records.rehearsals.recent.insert(host, sealed);
+        }
+    }
+
+    /// Takes the reply out of a server's snapshot, so that it can't be put back with it.
+    pub(crate) fn discard_reply(&self, name: &Identity) {
+        let Some(rehearser) = &self.rehearser else { return };
+        let state = &mut *self.records.change();
+        let host = state.records.recorded_name(name).clone();
+
+        let sealed = state.records.get(&host).and_then(|record| record.snapshot.as_ref());
+        if let Some(without_reply) = sealed.and_then(|sealed| rehearser.keys().without_reply(&host, sealed)) {
+            self.records.apply(state, &host, RecordEvent::Resealed(without_reply));
         }
     }
 
@@ -416,10 +392,22 @@ impl Outlook {
 
     /// Like [`Self::snapshot`], but for the server's latest cycle, even if that has failed.
     pub fn latest_snapshot(&self, host: &Identity) -> Option<SealedSnapshot> {
-        let recent = self.records.lock().records.rehearsals.recent.get(host).cloned();
+        let recent = self.records.read().records.rehearsals.recent.get(host).cloned();
         match recent {
             Some(recent) => self.rehearser.as_ref()?.keys().for_command(host, &recent),
             None => self.snapshot(host),
         }
     }
+}
+
+/// The result for a server that may have something else than its snapshot says. Only a failure still holds.
+fn without_comparison(found: Rehearsal) -> Rehearsal {
+    let finding = match found.reason {
+        Some(reason) if reason.is_failure() => (reason, found.detail),
+        _ => (
+            RehearsalReason::FactsUnknown,
+            "facts unknown: its record may be older than the server".to_owned(),
+        ),
+    };
+    Rehearsal::new(Some(finding), Vec::new())
 }

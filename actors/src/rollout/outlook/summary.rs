@@ -1,11 +1,8 @@
 //! What operators see of the rehearsals: for one server, in groups, and as counts for the whole fleet.
-//!
-//! A *rehearsal* predicts what a server would get if it were *called back* into provisioning mode now, as it
-//! is to renew its credentials. This file adds what only the server's stored *record* shows: a refused call,
-//! or that its provisioning.jwt, without which it can't return, expires too soon.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::PoisonError;
 use std::time::Duration;
 
 use quartermaster_proto::choria::Identity;
@@ -13,72 +10,27 @@ use tokio::time::Instant;
 
 use super::Outlook;
 use crate::model::{FleetOutlook, Rehearsal, RehearsalGroup, RehearsalReason, RehearsalResult};
-use crate::rollout::records::RolloutState;
-use crate::rollout::records::record::{RecordPhase, ServerRecord};
-use crate::rollout::renewal::schedule::{DAY, RenewalObstacle};
+use crate::rollout::state::RolloutState;
+use crate::rollout::state::record::{RecordPhase, ServerRecord};
+use crate::rollout::time::UnixSeconds;
 
 /// Number of servers that a summary names for each reason.
 const NAMED: usize = 5;
 /// How long a summary is reused while no record and no result changes.
 const SUMMARY_KEPT: Duration = Duration::from_secs(1);
-/// A renewal that is due within this time is judged as of then, in seconds.
-const FORESIGHT: i64 = 30 * DAY;
 
 /// The last summary, which is reused because making one visits every record.
 pub(super) struct CachedOutlook {
-    /// The records' count of changes when it was made.
-    generation: u64,
+    /// The counts of changes of records and results when it was made.
+    generation: [u64; 2],
     made_at: Instant,
     summary: FleetOutlook,
-}
-
-impl RolloutState {
-    /// The server's latest rehearsal, with what only its record shows. `None` if it has had none.
-    pub fn outlook_of(&self, host: &Identity, record: &ServerRecord, now: i64) -> Option<Cow<'_, Rehearsal>> {
-        let found = self.records.rehearsals.get(host)?;
-        if found.would_fail() {
-            return Some(Cow::Borrowed(found));
-        }
-
-        let schedule = &self.records.schedule;
-        // The `true` stands for a call that an operator has requested. It makes no difference to this
-        // obstacle.
-        let has_expired_jwt = |at| {
-            schedule.obstacle(&record.credential, true, at) == Some(RenewalObstacle::ProvisioningExpired)
-        };
-        let renews = || schedule.renews(host, &record.credential);
-        let jwt_ends_first =
-            has_expired_jwt(now + FORESIGHT) && renews().is_some_and(|at| has_expired_jwt(at.max(now)));
-
-        let finding = match &record.refusal {
-            Some(refusal) => (RehearsalReason::CallRefused, refusal.clone()),
-            None if jwt_ends_first => (
-                RehearsalReason::ProvisioningJwt,
-                "its provisioning.jwt expires before its renewal".to_owned(),
-            ),
-            None => return Some(Cow::Borrowed(found)),
-        };
-        Some(Cow::Owned(Rehearsal::new(Some(finding), found.changes.clone())))
-    }
-
-    /// Why a renewal that is due soon would give the server no more time: a new token would not last longer,
-    /// its certificate already ends with the CA, or its last renewal did not extend it.
-    fn blocks_renewal(&self, host: &Identity, record: &ServerRecord, now: i64) -> Option<RenewalObstacle> {
-        use RenewalObstacle::{CaEndsFirst, NotExtended, SignerEndsFirst};
-        let schedule = &self.records.schedule;
-
-        // An obstacle that is gone by the server's last moment only delays its renewal.
-        let last_moment = record.credential.expires?.max(now);
-        let obstacle = schedule.obstacle(&record.credential, false, last_moment)?;
-        let is_due_soon = schedule.renews(host, &record.credential)? <= now + FORESIGHT;
-        (is_due_soon && matches!(obstacle, SignerEndsFirst | CaEndsFirst | NotExtended)).then_some(obstacle)
-    }
 }
 
 impl Outlook {
     /// The servers that have what we last sent them, as far as we know. They may be switched off.
     pub fn servers(&self) -> BTreeSet<Identity> {
-        let state = self.records.lock();
+        let state = self.records.read();
         let configured = state.records.all().iter().filter(|(_, record)| record.is_configured());
         configured.map(|(host, _)| host.clone()).collect()
     }
@@ -86,7 +38,7 @@ impl Outlook {
     /// Those of [`Self::servers`] that would get something else now.
     pub fn outdated(&self) -> BTreeSet<Identity> {
         let mut hosts = self.servers();
-        let state = self.records.lock();
+        let state = self.records.read();
         hosts.retain(|host| state.records.rehearsals.get(host).is_some_and(Rehearsal::is_outdated));
         hosts
     }
@@ -98,17 +50,28 @@ impl Outlook {
         let has_no_reply =
             |found: &Rehearsal| matches!(found.reason, Some(NotAdmitted | RulesFail | WouldDefer));
 
-        let records = &self.records.lock().records;
-        let failing = records.rehearsals.found.iter().filter(|(_, found)| has_no_reply(found));
+        let records = &self.records.read().records;
+        let failing = records.rehearsals.iter().filter(|(_, found)| has_no_reply(found));
         let hosts = failing.map(|(host, _)| host);
         hosts.filter(|host| records.phase(host) == Some(RecordPhase::Serving)).cloned().collect()
     }
 
+    /// The servers that could not be compared, because their look-up has failed.
+    pub(crate) fn failed_lookups(&self) -> Vec<Identity> {
+        let records = &self.records.read().records;
+        let failed = records
+            .rehearsals
+            .iter()
+            .filter(|(_, found)| found.reason == Some(RehearsalReason::LookupFailed));
+        let hosts = failed.map(|(host, _)| host);
+        hosts.filter(|host| records.get(host).is_some_and(ServerRecord::is_configured)).cloned().collect()
+    }
+
     /// The latest rehearsal of one of [`Self::servers`].
     pub fn of(&self, host: &Identity) -> Option<Rehearsal> {
-        let state = self.records.lock();
+        let state = self.records.read();
         let record = state.records.get(host).filter(|record| record.is_configured())?;
-        let found = state.outlook_of(host, record, self.records.now());
+        let found = state.forecast(host, record, &state.calm_conditions(""), self.records.now_ms()).outlook;
         Some(found.map_or_else(Rehearsal::not_yet, Cow::into_owned))
     }
 
@@ -124,43 +87,51 @@ impl Outlook {
 
     /// The counts for the whole fleet.
     pub fn summary(&self) -> FleetOutlook {
-        let state = &mut *self.records.lock();
-        let generation = state.records.generation;
-        if let Some(cached) = &state.records.rehearsals.summary
+        let state = self.records.read();
+        let generation = [state.records.generation(), state.records.rehearsals.generation()];
+        let mut last = self.summary.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(cached) = &*last
             && cached.generation == generation
             && cached.made_at.elapsed() < SUMMARY_KEPT
         {
             // The census, which asks all running servers to answer, is not part of the records' count of
             // changes.
-            return FleetOutlook { has_census: state.census.was_taken, ..cached.summary.clone() };
+            return FleetOutlook { has_census: state.census.was_taken(), ..cached.summary.clone() };
         }
 
-        let summary = self.summarize(state);
-        state.records.rehearsals.summary =
-            Some(CachedOutlook { generation, made_at: Instant::now(), summary: summary.clone() });
+        let summary = self.summarize(&state);
+        *last = Some(CachedOutlook { generation, made_at: Instant::now(), summary: summary.clone() });
         summary
     }
 
     fn summarize(&self, state: &RolloutState) -> FleetOutlook {
-        let now = self.records.now();
+        let now = self.records.now_ms();
+        let fleet = state.calm_conditions("");
         let mut reasons = BTreeMap::new();
         let mut summary = FleetOutlook {
             sees_servers: self.records.sees_servers(),
-            has_census: state.census.was_taken,
+            has_census: state.census.was_taken(),
             renews: self.settings.renewal.enabled,
             ..FleetOutlook::default()
         };
 
         for (host, record) in state.records.all() {
-            self.count_record(&mut summary, state, host, record, now);
+            self.count_record(&mut summary, state, host, record, now.seconds());
             if !record.is_configured() {
                 continue;
             }
 
-            if state.records.rehearsals.stale.contains(host) {
+            if state.records.rehearsals.stale().contains(host) {
                 summary.unrehearsed += 1;
             }
-            let Some(found) = state.outlook_of(host, record, now) else { continue };
+            let forecast = state.forecast(host, record, &fleet, now);
+            if let Some(obstacle) = forecast.gains_no_time.filter(|_| record.phase() == RecordPhase::Serving)
+            {
+                summary.blocked += 1;
+                summary.blocked_by.get_or_insert_with(|| obstacle.to_string());
+            }
+
+            let Some(found) = forecast.outlook else { continue };
             if found.is_outdated() {
                 summary.outdated += 1;
             }
@@ -169,6 +140,9 @@ impl Outlook {
             // a failure of its rehearsal would be a false alarm.
             if record.phase() == RecordPhase::Absent {
                 continue;
+            }
+            if found.shuts_down() && !record.request.is_some_and(|request| request.expects_shutdown) {
+                summary.would_shut_down += 1;
             }
             match found.result {
                 RehearsalResult::Same => summary.same += 1,
@@ -191,12 +165,12 @@ impl Outlook {
         state: &RolloutState,
         host: &Identity,
         record: &ServerRecord,
-        now: i64,
+        now: UnixSeconds,
     ) {
         if record.is_retired() {
             summary.retired += 1;
         }
-        if self.records.is_locked_out(record, now) {
+        if self.records.is_locked_out(state, record, now) {
             summary.locked_out += 1;
         }
         if record.phase() != RecordPhase::Serving {
@@ -208,10 +182,6 @@ impl Outlook {
         }
         if self.records.admissions().is_some() && !self.records.is_bound(host) {
             summary.unbound += 1;
-        }
-        if let Some(obstacle) = state.blocks_renewal(host, record, now) {
-            summary.blocked += 1;
-            summary.blocked_by.get_or_insert_with(|| obstacle.to_string());
         }
     }
 }

@@ -7,35 +7,14 @@
 
 use quartermaster_proto::choria::Identity;
 
-use super::failure::{RecordFailure, RecordFailureKind};
-use super::record::{RecordEvent, RecordPhase, ServerRecord};
-use super::{Records, RolloutState};
+use super::Records;
 use crate::admission::Admissions;
 use crate::link::Addressee;
 use crate::model::PendingMachine;
 use crate::rollout::servers::{PingResult, RunningServers};
-
-/// Whether the server has returned after a call, and its machine was not admitted.
-fn is_pending(record: &ServerRecord) -> bool {
-    record.phase() == RecordPhase::Returned && record.failure_kind == Some(RecordFailureKind::Pending)
-}
-
-impl RolloutState {
-    /// The servers that were called back and are not admitted.
-    pub fn pending_after_call(&self) -> impl Iterator<Item = (&Identity, &ServerRecord)> {
-        self.records.awaited_records().filter(|(_, record)| is_pending(record))
-    }
-
-    /// A server because of which no other is called back, since the next one would most likely be pending
-    /// too. It doesn't count if an operator has run `resume` since, or if its failure was expected when it
-    /// was called (*foreseen*).
-    pub fn stops_renewal(&self) -> Option<&Identity> {
-        self.pending_after_call()
-            .filter(|(_, record)| record.since >= self.orders.resumed && !record.is_foreseen())
-            .map(|(host, _)| host)
-            .min()
-    }
-}
+use crate::rollout::state::RolloutState;
+use crate::rollout::state::failure::RecordFailure;
+use crate::rollout::state::record::{RecordEvent, ServerRecord};
 
 impl Records {
     pub fn admissions(&self) -> Option<&Admissions> {
@@ -46,7 +25,7 @@ impl Records {
     pub fn is_called_back(&self, host: &Identity) -> bool {
         // It was configured after its call, but has not come up.
         let has_failed = |record: &ServerRecord| record.is_in_renewal() && record.phase().is_stranded();
-        self.expects(host) || self.lock().records.get(host).is_some_and(has_failed)
+        self.expects(host) || self.read().records.get(host).is_some_and(has_failed)
     }
 
     pub fn is_bound(&self, host: &Identity) -> bool {
@@ -78,7 +57,7 @@ impl Records {
 
     /// Forgets a server with its history, as the command `forget` does.
     pub fn erase(&self, host: &Identity) {
-        self.lock().bucket.forgotten.insert(host.clone());
+        self.change().note_forgotten(host);
         self.forget(host);
         self.settings.journal.forget(host);
     }
@@ -100,7 +79,7 @@ impl Records {
             return;
         }
 
-        if state.records.get(host).is_some_and(|record| record.called_back && !is_pending(record)) {
+        if state.records.get(host).is_some_and(|record| record.called_back && !record.is_refused_its_name()) {
             self.apply(state, host, RecordEvent::Returned(RecordFailure::pending(&machine.reason)));
         }
     }
@@ -108,7 +87,7 @@ impl Records {
     /// Why the server must not be called, because a removed machine could come in its place.
     pub fn removal_obstacle(&self, running: &Identity) -> Option<String> {
         // `ousted` has the names under which a removed or replaced machine was found still running.
-        let both_answer = self.lock().census.ousted.contains(running);
+        let both_answer = self.read().census.ousted.contains(running);
         if !self.admissions()?.may_call_removed(running, both_answer) {
             return None;
         }

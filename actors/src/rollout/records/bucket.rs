@@ -11,18 +11,21 @@
 //! A record is *unwritten* while our change of it has not reached the bucket. Earlier releases kept their
 //! automatic pause under the key `OLD_STAGES`.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::time::Duration;
 
 use quartermaster_proto::choria::Identity;
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::record::{RecordPhase, ServerRecord};
-use super::store::{CENSUS, OLD_STAGES, ORDERS, OldStages, OperatorOrders, RECORD};
-use super::{Records, RolloutState};
+use super::Records;
+use super::store::{CENSUS, OLD_STAGES, ORDERS, OldStages};
 use crate::link::{BucketSpec, GovernorSpec, GovernorUsage, LinkHandle};
 use crate::mirror::{BucketCopy, BucketError, MirroredBucket, QUIET, in_batches, write_back};
+use crate::rollout::state::RolloutState;
+use crate::rollout::state::bucket::{RECORD, RecordStamp, SharedPart};
+use crate::rollout::state::orders::OperatorOrders;
+use crate::rollout::state::record::{RecordPhase, ServerRecord};
 use crate::stored::{StoredError, decode, encode};
 
 /// Timeout of one request to the broker.
@@ -37,96 +40,6 @@ pub struct SharedStore {
     pub link: LinkHandle,
     pub governor: GovernorSpec,
     pub bucket: BucketSpec,
-}
-
-/// What the bucket has for one server.
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
-struct RecordStamp {
-    sequence: u64,
-    /// The version of the record, or 0 if it was removed.
-    version: i64,
-}
-
-/// What this instance knows about the bucket.
-#[derive(Default)]
-pub struct BucketState {
-    stored: HashMap<Identity, RecordStamp>,
-    /// For each removal that is not written yet: the versions that it may delete, which are ours and the one
-    /// that the bucket had then. Any other is a new record of another instance.
-    removed: HashMap<Identity, [i64; 2]>,
-    /// The highest sequence number that this instance has seen.
-    highest_seen: u64,
-    /// Servers about which a watch may be behind, with the sequence number that it has delivered, or 0.
-    doubted: HashMap<Identity, u64>,
-    /// Servers that another instance has removed for good, until our queue of waiting servers drops them too.
-    pub forgotten: HashSet<Identity>,
-    /// The bucket was read once, so nothing is done in ignorance of a pause.
-    pub is_read: bool,
-    /// `pause_changed` of the last order that this instance has followed.
-    pub followed_pause: i64,
-    pub bucket_error: Option<String>,
-    pub governor_error: Option<String>,
-}
-
-impl BucketState {
-    /// The version of a server's record in the bucket, or 0 if it has none.
-    fn stored_version(&self, host: &Identity) -> i64 {
-        self.stored.get(host).map_or(0, |stamp| stamp.version)
-    }
-
-    /// The servers that have an empty value in the bucket.
-    fn empty_values(&self) -> Vec<(Identity, RecordStamp)> {
-        let empty = self.stored.iter().filter(|(_, stamp)| stamp.version == 0);
-        empty.map(|(host, stamp)| (host.clone(), *stamp)).collect()
-    }
-
-    /// Notes that this version of a record was removed here.
-    pub fn note_removal(&mut self, host: &Identity, version: i64) {
-        let stored = self.stored_version(host);
-        self.removed.insert(host.clone(), [version, stored]);
-    }
-
-    /// Whether a stored record counts instead of ours. A *cycle* (attempt to provision) that ends without a
-    /// change removes its record, and meanwhile another instance may have configured the server.
-    fn prevails(&self, host: &Identity, found: &ServerRecord, own: Option<&ServerRecord>) -> bool {
-        match own {
-            Some(own) => found.version >= own.version,
-            None => self.removed.get(host).is_some_and(|known| !known.contains(&found.version)),
-        }
-    }
-
-    /// Whether this value of a record, or a later one, was already taken into account.
-    fn knows(&self, key: &str, sequence: u64) -> bool {
-        let stored = key.strip_prefix(RECORD).and_then(|host| self.stored.get(host));
-        stored.is_some_and(|stamp| stamp.sequence >= sequence)
-    }
-
-    /// Why JetStream can't be used.
-    pub fn error(&self) -> Option<&String> {
-        self.governor_error.as_ref().or(self.bucket_error.as_ref())
-    }
-}
-
-impl RolloutState {
-    /// The server whose record this value would add or remove. Versions can't tell whether such a value is
-    /// outdated, because a removed record has none.
-    fn added_or_removed(&self, key: &str, value: &[u8]) -> Option<Identity> {
-        let host = Identity::parse(key.strip_prefix(RECORD)?).ok()?;
-        if self.records.unwritten.contains(&host) {
-            return None;
-        }
-
-        let has_record = self.records.get(&host).is_some_and(ServerRecord::is_stored);
-        let is_record = !value.is_empty();
-        (has_record != is_record).then_some(host)
-    }
-
-    /// Whether this instance has the shared records, and follows the latest order to pause.
-    pub const fn is_current(&self) -> bool {
-        self.bucket.is_read
-            && self.bucket.bucket_error.is_none()
-            && self.bucket.followed_pause >= self.orders.pause_changed
-    }
 }
 
 impl SharedStore {
@@ -176,7 +89,7 @@ impl SharedStore {
 
 impl BucketCopy for Records {
     fn watch_restarted(&self) {
-        let bucket = &mut self.lock().bucket;
+        let bucket = &mut self.change().bucket;
 
         // The last watch may have ended before it delivered our own writes.
         for (_, stamp) in bucket.stored.drain() {
@@ -185,7 +98,7 @@ impl BucketCopy for Records {
     }
 
     fn delivered(&self, key: &str, sequence: u64, value: &[u8]) {
-        let state = &mut *self.lock();
+        let state = &mut *self.change();
         let is_replayed = sequence <= state.bucket.highest_seen;
         state.bucket.highest_seen = state.bucket.highest_seen.max(sequence);
 
@@ -197,8 +110,7 @@ impl BucketCopy for Records {
         // A broker that has lost its disk serves watches while it replays the bucket's history. It can
         // deliver the record of a forgotten server, and skip the removal because that was purged.
         if is_replayed && let Some(host) = state.added_or_removed(key, value) {
-            state.bucket.doubted.insert(host, sequence);
-            self.unwritten_changed.notify_one();
+            state.doubt_value(host, sequence);
             return;
         }
 
@@ -207,20 +119,11 @@ impl BucketCopy for Records {
 
     /// Runs when the watch has delivered all values, to find the records that the bucket has lost.
     fn compare(&self, _: &HashSet<String>) {
-        let state = &mut *self.lock();
+        let state = &mut *self.change();
 
-        // A broker that is behind may only seem to lack a record, and hide that it was removed.
-        for (host, record) in state.records.all() {
-            if state.bucket.stored_version(host) < record.version {
-                state.bucket.doubted.entry(host.clone()).or_default();
-            }
-        }
-
-        state.bucket.is_read = true;
+        state.note_bucket_read();
         // Earlier releases kept the requests to call servers back beside the records, and not in them.
         self.convert_requests(state);
-        self.unwritten_changed.notify_one();
-        self.slots_changed.notify_one();
     }
 }
 
@@ -233,7 +136,7 @@ impl Records {
         shared.link.ready(TIMEOUT).await;
 
         let mut check_at = Instant::now();
-        let write = write_back(&self.unwritten_changed, GATHER, async || {
+        let write = write_back(self.shared.sharing(), GATHER, async || {
             let mut written = Ok(());
             if check_at <= Instant::now() {
                 written = self.write_orders().await;
@@ -247,7 +150,7 @@ impl Records {
             if written.is_ok() {
                 written = self.write_records().await;
             }
-            self.note_error(|bucket| bucket.bucket_error = written.clone().err());
+            self.note_error(SharedPart::Bucket, written.clone().err());
             written
         });
 
@@ -266,7 +169,7 @@ impl Records {
 
     /// Reads the doubted records from the stream's leader, which is never behind.
     async fn read_doubted(&self, shared: &SharedStore) -> Result<(), String> {
-        let doubted: Vec<_> = self.lock().bucket.doubted.clone().into_iter().collect();
+        let doubted: Vec<_> = self.read().bucket.doubted().clone().into_iter().collect();
 
         in_batches(&doubted, |(host, delivered)| async move {
             let read = shared.mirrored().read(&format!("{RECORD}{host}")).await;
@@ -285,13 +188,10 @@ impl Records {
         sequence: u64,
         value: &[u8],
     ) {
-        let state = &mut *self.lock();
+        let state = &mut *self.change();
         let key = format!("{RECORD}{host}");
 
-        // A value that has arrived meanwhile needs a read of its own.
-        if state.bucket.doubted.get(host) == Some(&delivered) {
-            state.bucket.doubted.remove(host);
-        }
+        state.bucket.settle_doubt(host, delivered);
 
         let is_in_bucket = sequence > 0;
         if is_in_bucket && !state.bucket.knows(&key, sequence) {
@@ -307,7 +207,7 @@ impl Records {
 
         let own_version = state.records.get(host).map_or(0, |record| record.version);
         if state.bucket.stored_version(host) < own_version {
-            state.records.unwritten.insert(host.clone());
+            state.mark_unwritten(host);
         }
     }
 
@@ -315,7 +215,7 @@ impl Records {
     /// while.
     async fn purge_removed(&self, shared: &SharedStore) {
         loop {
-            let removed = self.lock().bucket.empty_values();
+            let removed = self.read().bucket.empty_values();
             sleep(self.census_interval()).await;
 
             for (host, stamp) in removed {
@@ -329,7 +229,7 @@ impl Records {
                 }
 
                 // The server may have got a new record meanwhile.
-                let known = &mut self.lock().bucket.stored;
+                let known = &mut self.change().bucket.stored;
                 if known.get(&host) == Some(&stamp) {
                     known.remove(&host);
                 }
@@ -338,14 +238,11 @@ impl Records {
     }
 
     /// Changes why JetStream can't be used, and logs that.
-    pub fn note_error(&self, change: impl FnOnce(&mut BucketState)) {
-        let bucket = &mut self.lock().bucket;
-        let before = bucket.error().cloned();
-        change(bucket);
-
-        if bucket.error() != before.as_ref() {
-            self.settings.recorder.governor_changed(bucket.error().map(String::as_str));
-            self.slots_changed.notify_one();
+    pub fn note_error(&self, part: SharedPart, error: Option<String>) {
+        let state = &mut *self.change();
+        let has_changed = state.note_error(part, error);
+        if has_changed {
+            self.settings.recorder.governor_changed(state.bucket.error().map(String::as_str));
         }
     }
 
@@ -353,7 +250,7 @@ impl Records {
     /// …".
     pub async fn wait_until_read(&self) -> Result<(), String> {
         let read = async {
-            while self.is_shared() && !self.lock().bucket.is_read {
+            while self.is_shared() && !self.read().bucket.is_read() {
                 sleep(GATHER).await;
             }
         };
@@ -362,11 +259,11 @@ impl Records {
 
     /// The servers that other instances have forgotten since the last call.
     pub fn take_forgotten(&self) -> HashSet<Identity> {
-        std::mem::take(&mut self.lock().bucket.forgotten)
+        self.change().bucket.take_forgotten()
     }
 
     pub async fn write_records(&self) -> Result<(), String> {
-        let hosts: Vec<_> = self.lock().records.unwritten.iter().cloned().collect();
+        let hosts: Vec<_> = self.read().records.unwritten().iter().cloned().collect();
         in_batches(&hosts, |host| self.write_record(host)).await
     }
 
@@ -379,8 +276,8 @@ impl Records {
         let own;
         let known;
         {
-            let state = self.lock();
-            if !state.records.unwritten.contains(host) {
+            let state = self.read();
+            if !state.records.unwritten().contains(host) {
                 return Ok(());
             }
             own = state.records.get(host).cloned();
@@ -392,7 +289,7 @@ impl Records {
         let change = |stored: &[u8]| {
             newer = None;
             if let Ok(found) = decode::<ServerRecord>(stored) {
-                let state = &mut *self.lock();
+                let state = &mut *self.change();
                 if state.bucket.prevails(host, &found, own.as_ref()) {
                     newer = Some(stored.to_vec());
                 }
@@ -415,12 +312,11 @@ impl Records {
         let expected_sequence = (known.version < version).then_some(known.sequence);
         let sequence = shared.update(&key, expected_sequence, change).await?;
 
-        let state = &mut *self.lock();
+        let state = &mut *self.change();
         state.bucket.stored.insert(host.clone(), RecordStamp { sequence, version });
         let is_still_current = state.records.get(host).map_or(0, |record| record.version) == version;
         if is_still_current {
-            state.records.unwritten.remove(host);
-            state.bucket.removed.remove(host);
+            state.mark_written(host);
             // It may have come from the journal of a single instance.
             self.delete_from_journal(host);
         }
@@ -438,10 +334,10 @@ impl Records {
         let mut has_resumed = false;
         let merge = |stored: &[u8]| {
             let stored = decode::<OperatorOrders>(stored).unwrap_or_default();
-            let orders = &mut self.lock().orders;
-            has_resumed |= orders.resumed > stored.resumed;
-            orders.merge(stored.clone());
-            if *orders == stored { None } else { encode(orders).ok() }
+            let state = &mut *self.change();
+            has_resumed |= state.orders().resumed > stored.resumed;
+            state.change_orders(|orders| orders.merge(stored.clone()));
+            if *state.orders() == stored { None } else { encode(state.orders()).ok() }
         };
         shared.update(ORDERS, None, merge).await?;
 
@@ -454,8 +350,8 @@ impl Records {
     /// Follows a new order to pause or resume all instances. An instance that was paused or resumed alone
     /// since stays so.
     async fn follow_pause_order(&self) {
-        let OperatorOrders { pause, pause_changed, .. } = self.lock().orders.clone();
-        if self.lock().bucket.followed_pause >= pause_changed {
+        let OperatorOrders { pause, pause_changed, .. } = self.read().orders().clone();
+        if self.read().bucket.followed_pause() >= pause_changed {
             return;
         }
 
@@ -463,26 +359,19 @@ impl Records {
         let own_pause = control.state().paused.filter(|own| !own.automatic);
         match (pause, own_pause) {
             (Some(pause), None) => drop(control.pause(pause.who, pause.why, pause.since).await),
-            (None, Some(own)) if own.since <= pause_changed / 1000 => drop(control.resume().await),
+            (None, Some(own)) if own.since <= pause_changed.seconds().0 => drop(control.resume().await),
             _ => {}
         }
 
-        self.lock().bucket.followed_pause = pause_changed;
-        self.slots_changed.notify_one();
+        self.change().note_followed_pause(pause_changed);
     }
 
     /// Takes over a value from the bucket.
     fn changed_elsewhere(&self, state: &mut RolloutState, key: &str, sequence: u64, value: &[u8]) {
         match key {
-            ORDERS => {
-                state.orders.merge(decode(value).unwrap_or_default());
-                self.unwritten_changed.notify_one();
-            }
+            ORDERS => state.change_orders(|orders| orders.merge(decode(value).unwrap_or_default())),
             CENSUS => state.census.report = decode(value).ok(),
-            OLD_STAGES => {
-                state.staging.inherited_pause = decode::<OldStages>(value).ok().and_then(|old| old.paused);
-                self.slots_changed.notify_one();
-            }
+            OLD_STAGES => state.inherit_pause(decode::<OldStages>(value).ok().and_then(|old| old.paused)),
             _ => {
                 let Some(Ok(host)) = key.strip_prefix(RECORD).map(Identity::parse) else { return };
                 if value.is_empty() {
@@ -504,12 +393,12 @@ impl Records {
             Some(own) => own.phase() != RecordPhase::Configuring,
             None => previous.is_none() && !state.bucket.removed.contains_key(host),
         };
+        let was_stored = own.is_some_and(ServerRecord::is_stored);
         if may_be_forgotten {
-            state.bucket.forgotten.insert(host.clone());
-            self.changed.send_replace(());
+            state.note_forgotten(host);
         }
 
-        if own.is_some_and(ServerRecord::is_stored) && !state.records.unwritten.contains(host) {
+        if was_stored && !state.records.unwritten().contains(host) {
             self.adopt(state, host, None);
         }
     }
@@ -529,7 +418,7 @@ impl Records {
             // Records of earlier releases have no phase to compare.
             Some(own) if own.version == version => record.phase.is_some() && own.phase != record.phase,
             Some(own) => own.version < version,
-            None => !state.records.is_full() && !state.records.unwritten.contains(host),
+            None => !state.records.is_full() && !state.records.unwritten().contains(host),
         };
 
         let record = self.upgraded(record);
@@ -548,22 +437,4 @@ fn resumed_old_stages(stored: &[u8]) -> Option<Vec<u8>> {
 
     let stages = json!({"revisions": [], "bad": [], "last_good": 0, "paused": null, "resumes": resumes + 1});
     encode(&stages).ok()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn removal_spares_the_record_of_another_instance() {
-        let (mut bucket, host) = (BucketState::default(), Identity::parse("web1").unwrap());
-        bucket.stored.insert(host.clone(), RecordStamp { sequence: 1, version: 10 });
-        bucket.note_removal(&host, 20);
-        let prevails = |version| {
-            let mut found = ServerRecord::default();
-            found.version = version;
-            bucket.prevails(&host, &found, None)
-        };
-        assert_eq!([10, 15, 20, 25].map(prevails), [false, true, false, true]);
-    }
 }

@@ -8,25 +8,33 @@
 //! *unknown* if the record doesn't have its expiry.
 
 use quartermaster_proto::choria::Identity;
-use tokio::time::Instant;
 
-use super::record::{CallRequest, RecordEvent, RecordPhase, ServerRecord};
+use super::Records;
 use super::store::REQUESTED;
-use super::{Records, RolloutState};
 use crate::discovery::SeenHost;
 use crate::model::RenewalResult;
+use crate::rollout::state::RolloutState;
+use crate::rollout::state::record::{CallRequest, RecordEvent, RecordPhase, ServerRecord};
+use crate::rollout::time::UnixSeconds;
 
 impl Records {
-    /// Whether this server was called back and has not been configured since. Moves its record to this name.
+    /// Whether the server of this name was called back, and has not been configured since.
     pub fn expects(&self, host: &Identity) -> bool {
-        let state = &mut *self.lock();
+        let records = &self.read().records;
+        let is_expected =
+            |record: &ServerRecord| record.called_back && record.phase() != RecordPhase::Serving;
+        [records.recorded_name(host), host].into_iter().filter_map(|name| records.get(name)).any(is_expected)
+    }
 
-        // A server whose configuration gave it another name returns under that one.
-        let recorded = state.records.recorded_name(host).clone();
-        self.move_record(state, &recorded, host);
-
-        let Some(record) = state.records.get(host) else { return false };
-        record.called_back && record.phase() != RecordPhase::Serving
+    /// Handles a machine in provisioning mode, and returns whether it is expected. A server whose configuration
+    /// gave it another name returns under that one, so its record moves.
+    pub fn note_arrival(&self, host: &Identity) -> bool {
+        {
+            let state = &mut *self.change();
+            let recorded = state.records.recorded_name(host).clone();
+            self.move_record(state, &recorded, host);
+        }
+        self.expects(host)
     }
 
     /// Continues the record of a server that was called back under another name than the one with which it
@@ -60,9 +68,7 @@ impl Records {
     ) {
         self.settings.recorder.renewal_ended(host.as_str(), result, reason);
         state.records.note_failed_call(host, reason);
-        if state.records.get(host).is_some() {
-            state.renewal.resting.insert(host.clone(), Instant::now() + self.census_interval());
-        }
+        state.rest(host, self.now(), self.census_interval());
     }
 
     /// Handles a server that has refused or ignored its call.
@@ -84,13 +90,18 @@ impl Records {
         }
 
         // Besides the rest below, the scheduled renewal of its credentials moves to a later time.
-        state.records.postpone(host, self.now());
+        state.postpone(host, self.now());
         self.call_failed(state, host, result, reason);
     }
 
-    /// Whether the server was called back although that was expected to fail.
+    /// Whether the server was called back although that was expected to fail, and no operator has forced it.
     pub fn is_failure_foreseen(&self, host: &Identity) -> bool {
-        self.lock().records.get(host).is_some_and(|record| record.called_back && record.is_foreseen())
+        let is_forced =
+            |record: &ServerRecord| record.request.is_some_and(|request| request.forces(self.now()));
+        self.read()
+            .records
+            .get(host)
+            .is_some_and(|record| record.called_back && record.is_foreseen() && !is_forced(record))
     }
 
     /// Stores a request in a server's record, which is created if necessary.
@@ -100,7 +111,7 @@ impl Records {
         }
 
         if state.records.get(host).is_none() {
-            state.records.set(host, Some(ServerRecord::sighted(self.now_ms())));
+            state.set_record(host, Some(ServerRecord::sighted(self.now_ms())));
         }
         self.apply(state, host, RecordEvent::Requested(request));
     }
@@ -108,12 +119,12 @@ impl Records {
     /// Moves the requests that earlier releases kept beside the records into them. The records must have been
     /// read.
     pub fn convert_requests(&self, state: &mut RolloutState) {
-        for (host, since) in self.by_host::<i64>(REQUESTED) {
+        for (host, since) in self.by_host::<UnixSeconds>(REQUESTED) {
             // A request is met if the server has got credentials since, or is being changed right now.
             let is_met =
                 |record: &ServerRecord| record.credential.issued > since || record.phase().is_pending();
             if !state.records.get(&host).is_some_and(is_met) {
-                let request = CallRequest { at: since.saturating_mul(1000), ..CallRequest::default() };
+                let request = CallRequest { at: since.millis(), ..CallRequest::default() };
                 self.request(state, &host, request);
             }
             self.settings.journal.delete(&format!("{REQUESTED}{host}"));
@@ -123,7 +134,7 @@ impl Records {
     /// Drops all requests. Returns false if no server was still waiting for its call.
     pub fn cancel_requests(&self) -> bool {
         let is_responsible = self.is_responsible();
-        let state = &mut *self.lock();
+        let state = &mut *self.change();
 
         // These servers were already called. If that has no effect, it must not be repeated. Only the
         // responsible instance makes calls, so these records are left to it.
@@ -159,7 +170,7 @@ impl Records {
         select: impl Fn(&RolloutState, &Identity) -> bool,
     ) -> usize {
         let hosts: Vec<_> =
-            state.records.requested.iter().filter(|host| select(state, host)).cloned().collect();
+            state.records.requested().iter().filter(|host| select(state, host)).cloned().collect();
         for host in &hosts {
             self.apply(state, host, RecordEvent::Cancelled);
         }

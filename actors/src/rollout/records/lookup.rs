@@ -12,13 +12,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quartermaster_proto::choria::Identity;
-use tokio::sync::watch;
 
-use super::failure::{NOT_SEEN, RecordFailureKind};
-use super::record::{RecordPhase, ServerRecord};
-use super::{Records, RolloutState};
+use super::Records;
 use crate::model::{CredentialView, HostState};
-use crate::rollout::renewal::schedule::RenewalObstacle;
+use crate::rollout::state::RolloutState;
+use crate::rollout::state::decision::CallObstacle;
+use crate::rollout::state::failure::{NOT_SEEN, RecordFailureKind};
+use crate::rollout::state::record::{RecordPhase, ServerRecord};
+use crate::rollout::time::{UnixMillis, UnixSeconds};
 
 /// What the record of a server says. Times are Unix milliseconds.
 #[derive(Debug, Clone)]
@@ -62,109 +63,109 @@ impl Records {
     /// If another instance has configured the server: when it was last seen, in Unix milliseconds. The caller
     /// compares that with its own last sighting, to tell whether the server still waits to be provisioned.
     pub fn configured_elsewhere(&self, host: &Identity) -> Option<i64> {
-        let state = self.lock();
+        let state = self.read();
         let record = state.records.get(host).filter(|record| !self.is_own(record) && !record.called_back)?;
         // Until it restarts, it still answers in provisioning mode, so it doesn't count as gone yet.
-        (record.phase() != RecordPhase::Configuring).then_some(record.seen)
+        (record.phase() != RecordPhase::Configuring).then_some(record.seen.0)
     }
 
     /// Whether neither the shared records nor the census, which asks all running servers, know this server.
     /// If it was configured, it has been forgotten since.
     pub fn is_forgotten(&self, host: &Identity) -> bool {
-        let state = self.lock();
-        let knows_all = state.bucket.is_read && state.census.was_taken && !state.records.is_full();
+        let state = self.read();
+        let knows_all = state.bucket.is_read() && state.census.was_taken() && !state.records.is_full();
         knows_all && state.records.get(host).is_none()
     }
 
     /// Whether servers can be seen after their restart: through the login `fleet`, or because an event has
     /// confirmed one.
     pub fn sees_restarts(&self) -> bool {
-        self.sees_servers() || self.lock().census.has_seen_restart
+        self.sees_servers() || self.read().census.has_seen_restart
     }
 
     /// Whether this instance has made the server's latest change, or none is known.
     pub fn is_changed_here(&self, host: &Identity) -> bool {
-        self.lock().records.get(host).is_none_or(|record| record.change.is_none() || self.is_own(record))
+        self.read().records.get(host).is_none_or(|record| record.change.is_none() || self.is_own(record))
     }
 
     pub fn state(&self, host: &Identity) -> Option<HostState> {
-        self.lock().records.phase(host).map(RecordPhase::state)
+        self.read().records.phase(host).map(RecordPhase::state)
     }
 
     /// The time since the server was seen to come up, unless it was changed or lost after that.
     pub fn served_for(&self, host: &Identity) -> Option<Duration> {
-        let state = self.lock();
+        let state = self.read();
         let record = state.records.get(host)?;
         if !matches!(record.phase(), RecordPhase::Serving | RecordPhase::Absent) {
             return None;
         }
 
-        let elapsed = self.now_ms().saturating_sub(record.since);
-        Some(Duration::from_millis(u64::try_from(elapsed).unwrap_or(0)))
-    }
-
-    /// Tells of changes of any record after this call.
-    pub fn changes(&self) -> watch::Receiver<()> {
-        self.changed.subscribe()
+        Some(self.now_ms().since(record.since))
     }
 
     /// No record changes while `read` runs.
     pub fn read_states(&self, read: impl FnOnce(RecordedStates<'_>)) {
-        read(RecordedStates(self.lock().records.all()));
+        read(RecordedStates(self.read().records.all()));
     }
 
-    /// Whether the server is running with credentials whose dates we have never seen.
-    pub fn has_unknown_expiry(&self, record: &ServerRecord) -> bool {
+    /// Whether the server is running with credentials whose dates we have never seen, or that it may have replaced.
+    pub fn has_unknown_expiry(&self, state: &RolloutState, record: &ServerRecord) -> bool {
         self.settings.issues_credentials
             && self.sees_servers()
-            && record.credential.issued == 0
+            && (record.credential.issued.is_unset() || state.may_be_outdated(record))
             && record.phase() == RecordPhase::Serving
     }
 
-    /// Whether its certificate has expired while it was absent. With an expired token, it would return by
-    /// itself.
-    pub fn is_locked_out(&self, record: &ServerRecord, now: i64) -> bool {
-        let has_expired = record.credential.has_expired(now);
+    /// Whether it is out of service through a change of ours, or is known to have expired.
+    pub fn is_stranded(state: &RolloutState, record: &ServerRecord, now: UnixSeconds) -> bool {
+        record.is_stranded(now) && !state.may_be_outdated(record)
+    }
+
+    /// Whether its credentials have expired while it was absent, and it doesn't return by itself.
+    pub fn is_locked_out(&self, state: &RolloutState, record: &ServerRecord, now: UnixSeconds) -> bool {
+        let has_expired = record.credential.has_expired(now) && !state.may_be_outdated(record);
         // A site that issues no tokens uses certificates.
-        let has_certificate = self.settings.token_validity.is_none();
-        has_certificate && has_expired && record.phase() == RecordPhase::Absent && !record.is_retired()
+        let stays_out =
+            self.settings.token_validity.is_none() || record.credential.returns_by_itself == Some(false);
+        stays_out && has_expired && record.phase() == RecordPhase::Absent && !record.is_retired()
     }
 
     /// What operators see of a server's record.
     pub fn record(&self, host: &Identity) -> Option<RecordView> {
-        let state = self.lock();
-        let now = self.now();
+        let state = self.read();
+        let now = self.now_ms();
         let record = state.records.get(host)?;
 
-        let credential = record.credential.expires.map(|expires| {
-            let renews = state.records.schedule.renews(host, &record.credential);
+        let schedule = state.records.schedule();
+        let expires = record.credential.expires.filter(|_| !state.may_be_outdated(record));
+        let credential = expires.map(|expires| {
+            let in_window =
+                |due| schedule.window_for(&record.credential, due).map_or(due, |open| open.start.max(due));
             CredentialView {
-                issued: record.credential.issued,
-                expires,
-                renews,
-                stranded: record.is_stranded(now),
-                problem: self.renewal_problem(&state, host, record, renews, now),
+                issued: record.credential.issued.0,
+                expires: expires.0,
+                renews: schedule.renews(host, &record.credential).map(|due| in_window(due).0),
+                stranded: record.is_stranded(now.seconds()),
+                problem: self.renewal_problem(&state, host, record, now),
             }
         });
 
         Some(RecordView {
             state: record.phase().state(),
-            since: record.since,
-            seen: record.seen,
-            note: self.state_note(record),
+            since: record.since.0,
+            seen: record.seen.0,
+            note: self.state_note(&state, host, record),
             credential,
         })
     }
 
-    /// The most important reason why the server won't get new credentials at `renews`. Times are Unix
-    /// seconds.
+    /// The most important reason why the server won't get new credentials when it is due.
     fn renewal_problem(
         &self,
         state: &RolloutState,
         host: &Identity,
         record: &ServerRecord,
-        renews: Option<i64>,
-        now: i64,
+        now: UnixMillis,
     ) -> Option<String> {
         if record.phase().is_stranded()
             && let Some(why) = &record.failure
@@ -174,32 +175,30 @@ impl Records {
         if record.is_retired() {
             return record.failure.clone();
         }
-        if self.is_locked_out(record, now) {
-            return Some(
-                "its certificate expired while it was absent, so it cannot connect again".to_owned(),
-            );
+        if self.is_locked_out(state, record, now.seconds()) {
+            let credential = if self.settings.token_validity.is_some() { "token" } else { "certificate" };
+            return Some(format!("its {credential} expired while it was absent, so it cannot connect again"));
         }
 
-        // An obstacle follows from expiry dates, and a rehearsal is a dry run of the renewal. A failing
-        // rehearsal comes before all obstacles except an expired provisioning.jwt.
-        let schedule = &state.records.schedule;
-        let obstacle = renews.and_then(|at| schedule.obstacle(&record.credential, false, at.max(now)));
-        if obstacle != Some(RenewalObstacle::ProvisioningExpired)
+        // A failing rehearsal comes before all obstacles except an expired provisioning.jwt.
+        let forecast = state.forecast(host, record, &state.calm_conditions(""), now);
+        if forecast.obstacle != Some(CallObstacle::ProvisioningExpired)
             && record.is_configured()
-            && let Some(rehearsal) = state.outlook_of(host, record, now)
-            && rehearsal.would_fail()
+            && let Some(outlook) = forecast.outlook
+            && outlook.would_fail()
         {
-            return Some(rehearsal.detail.clone());
+            return Some(outlook.detail.clone());
         }
 
-        match obstacle {
-            Some(obstacle) => Some(obstacle.to_string()),
-            None => record.failure.clone(),
-        }
+        forecast.obstacle.map(|obstacle| obstacle.to_string()).or_else(|| record.failure.clone())
     }
 
     /// Explains the server's state to operators.
-    fn state_note(&self, record: &ServerRecord) -> Option<String> {
+    fn state_note(&self, state: &RolloutState, host: &Identity, record: &ServerRecord) -> Option<String> {
+        if record.phase() == RecordPhase::Serving && state.census.silent.contains(host) {
+            return Some("it did not answer when it was last asked".to_owned());
+        }
+
         let note = match (record.phase(), record.failure_kind) {
             (_, Some(RecordFailureKind::Retired)) => record.failure.as_deref(),
             (RecordPhase::Absent, _) => Some("it has not answered for long"),
@@ -214,7 +213,8 @@ impl Records {
                 Some("not seen since its update started")
             }
             (RecordPhase::Lost | RecordPhase::Returned, _) => record.failure.as_deref(),
-            _ if self.has_unknown_expiry(record) => {
+            _ if record.is_put_back() => return record.put_back_failure(),
+            _ if self.has_unknown_expiry(state, record) => {
                 Some("it is running, but the expiry of its credentials is unknown")
             }
             // A rescued server was locked out, and has returned to provisioning mode without a call.

@@ -1,106 +1,56 @@
-//! The *record* of each server, which is its state from `configure` on, and the one lock around the state of
-//! all parts that follow and renew servers (the *rollout*).
+//! Owns the rollout's state behind one lock, and keeps its records in the journal or in a cluster's bucket.
 //!
-//! [`Records::apply`] is the one place that changes a record (`record.rs`). `table.rs` has the indexes that
-//! follow from the records, and `store.rs` and `bucket.rs` keep them in the journal or share them with other
-//! instances.
-//!
-//! A change passes three layers. `apply` works out the next record from an event, `replace` stores it, and
-//! `adopt` puts it into the table. A record from another instance is only adopted.
+//! A change passes three layers. [`Records::apply`] works out the next record from an event, `replace` stores
+//! it, and `adopt` puts it into the state. A record from another instance is only adopted.
 
 mod admission;
 pub(super) mod bucket;
 mod calls;
-mod credential;
-pub(super) mod failure;
+mod guard;
 mod lookup;
-pub(super) mod record;
-pub(super) mod rescue;
-pub(super) mod results;
-pub(super) mod silence;
+pub(super) mod put_back;
 pub(super) mod store;
-pub(super) mod table;
 mod turns;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::OptionFuture;
 use quartermaster_proto::choria::Identity;
-use tokio::sync::{Notify, watch};
 
-use self::bucket::BucketState;
-use self::record::{RecordEvent, RecordPhase, ServerRecord};
-use self::store::OperatorOrders;
-use self::table::RecordTable;
+use self::guard::SharedState;
 use self::turns::WriteTurns;
 use crate::discovery::SeenHost;
-use crate::model::CredentialsView;
-use crate::rollout::census::CensusState;
-use crate::rollout::renewal::RenewalState;
-use crate::rollout::renewal::schedule::RenewalSchedule;
-use crate::rollout::staging::StagingState;
-use crate::rollout::staging::brake::Brakes;
-use crate::rollout::staging::governor::GovernorState;
-use crate::rollout::{RolloutSettings, seconds};
+use crate::rollout::RolloutSettings;
+use crate::rollout::settings::AddedRenewal;
+use crate::rollout::state::RolloutState;
+use crate::rollout::state::brake::Brakes;
+use crate::rollout::state::bucket::RECORD;
+use crate::rollout::state::record::{RecordEvent, RecordPhase, ServerRecord};
+use crate::rollout::state::schedule::RenewalSchedule;
+use crate::rollout::state::table::RecordTable;
+use crate::rollout::time::{UnixMillis, UnixSeconds};
 
 /// The time between two censuses, which count the running servers, is this multiple of the time that a server
 /// has to come up, up to a maximum.
 const CENSUS_INTERVAL_FACTOR: u32 = 5;
 const MAX_CENSUS_INTERVAL: Duration = Duration::from_hours(1);
 
-/// The state of all parts of the rollout. It survives restarts of their task.
-#[derive(Default)]
-pub struct RolloutState {
-    pub records: RecordTable,
-    pub orders: OperatorOrders,
-    pub bucket: BucketState,
-    pub governor: GovernorState,
-    pub staging: StagingState,
-    pub renewal: RenewalState,
-    pub census: CensusState,
-    /// The last summary of the records, and their generation.
-    pub summary: Option<(u64, CredentialsView)>,
-}
-
 pub struct Records {
     settings: Arc<RolloutSettings>,
-    state: Mutex<RolloutState>,
+    shared: SharedState,
     write_turns: WriteTurns,
-    /// Wakes staging, which grants a limited number of *slots*. A new server holds one until it is
-    /// *confirmed*: seen serving.
-    pub slots_changed: Notify,
-    /// Wakes the loop that pings changed servers.
-    pub awaited_changed: Notify,
-    /// Wakes renewal.
-    pub schedule_changed: Notify,
-    /// Wakes the loop that writes to the bucket.
-    unwritten_changed: Notify,
-    /// Tells readers outside of the rollout that the records have changed.
-    pub changed: watch::Sender<()>,
 }
 
 impl Records {
     /// Continues with the records in the journal.
-    pub fn open(settings: Arc<RolloutSettings>) -> Self {
-        let RolloutSettings { staging, renewal, token_validity, .. } = &*settings;
-        let schedule =
-            RenewalSchedule::new(*renewal, token_validity.map(seconds), seconds(staging.confirm_within));
-        let state = RolloutState {
-            records: RecordTable::new(Brakes::new(*staging), schedule, settings.servers.is_none()),
-            ..RolloutState::default()
-        };
+    pub fn open(settings: Arc<RolloutSettings>, added: AddedRenewal) -> Self {
+        let RolloutSettings { staging, renewal, token_validity, .. } = *settings;
+        let schedule = RenewalSchedule::new(renewal, added, token_validity, staging.confirm_within);
+        let table = RecordTable::new(Brakes::new(staging), schedule, settings.servers.is_none());
 
-        let records = Self {
-            settings,
-            state: Mutex::new(state),
-            write_turns: WriteTurns::default(),
-            slots_changed: Notify::new(),
-            awaited_changed: Notify::new(),
-            schedule_changed: Notify::new(),
-            unwritten_changed: Notify::new(),
-            changed: watch::Sender::new(()),
-        };
+        let shared = SharedState::new(RolloutState::new(table, staging));
+        let records = Self { settings, shared, write_turns: WriteTurns::default() };
         records.read_journal();
         records
     }
@@ -117,18 +67,12 @@ impl Records {
         tokio::join!(self.share_records(bindings), OptionFuture::from(admissions));
     }
 
-    pub fn lock(&self) -> MutexGuard<'_, RolloutState> {
-        // After a panic, the state is still usable. At worst, a slot is held until its timeout.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    pub fn now(&self) -> UnixSeconds {
+        UnixSeconds((self.settings.clock)().seconds())
     }
 
-    /// Unix seconds.
-    pub fn now(&self) -> i64 {
-        (self.settings.clock)().seconds()
-    }
-
-    pub fn now_ms(&self) -> i64 {
-        (self.settings.clock)().nanos() / 1_000_000
+    pub fn now_ms(&self) -> UnixMillis {
+        UnixMillis((self.settings.clock)().nanos() / 1_000_000)
     }
 
     /// The current digest of helper and configuration.
@@ -182,33 +126,14 @@ impl Records {
         self.store(state, host, old.as_ref());
     }
 
-    /// Takes over a record, from wherever it comes, and wakes those whom it concerns. Returns the previous
-    /// one.
+    /// Takes over a record, from wherever it comes. Returns the previous one.
     pub fn adopt(
         &self,
         state: &mut RolloutState,
         host: &Identity,
         record: Option<ServerRecord>,
     ) -> Option<ServerRecord> {
-        let old = state.records.set(host, record);
-
-        // What the other parts have noted about the previous record may no longer hold: that the server
-        // missed a census (`silent`), that its renewal is put off (`resting`), or that an unverified machine
-        // has answered under its name in provisioning mode (`doubted`).
-        let phase_and_start = |record: &ServerRecord| (record.phase, record.since);
-        let has_new_phase = old
-            .as_ref()
-            .is_some_and(|old| Some(phase_and_start(old)) != state.records.get(host).map(phase_and_start));
-        if has_new_phase {
-            state.census.silent.remove(host);
-        }
-        state.renewal.resting.remove(host);
-        state.census.doubted.remove(host);
-        // A second machine with its name is only tolerated while the server is on its way back to
-        // provisioning mode.
-        if state.records.phase(host) != Some(RecordPhase::Called) {
-            state.census.contested.remove(host);
-        }
+        let old = state.set_record(host, record);
 
         if let Some(old) = &old
             && let Some(new) = state.records.get(host)
@@ -216,11 +141,6 @@ impl Records {
         {
             self.tell_fleet(SeenHost::Confirmed(host.clone()));
         }
-        self.changed.send_replace(());
-        for notify in [&self.slots_changed, &self.awaited_changed, &self.schedule_changed] {
-            notify.notify_one();
-        }
-
         old
     }
 
@@ -240,11 +160,11 @@ impl Records {
             return;
         }
 
-        let state = &mut *self.lock();
+        let state = &mut *self.change();
         match state.records.get(host).filter(|record| !record.is_in_cycle()) {
             Some(record) if record.credential.expires.is_none() => {
-                state.records.discard(host);
-                self.settings.journal.delete(&format!("{}{host}", store::RECORD));
+                state.discard_record(host);
+                self.settings.journal.delete(&format!("{RECORD}{host}"));
             }
             Some(record) if record.phase() == RecordPhase::Serving => {
                 self.apply(state, host, RecordEvent::Unseen);
@@ -255,7 +175,7 @@ impl Records {
 
     /// Removes a server's record and frees its slot. Returns false if it has none.
     pub fn forget(&self, host: &Identity) -> bool {
-        let state = &mut *self.lock();
+        let state = &mut *self.change();
         state.records.rehearsals.recent.remove(host);
         let is_known = state.records.get(host).is_some();
         self.replace(state, host, None);

@@ -7,20 +7,21 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use quartermaster_proto::choria::Identity;
+use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 
-use super::record::{RecordEvent, RecordPhase, ServerRecord};
-use super::silence::{SILENT, SilentServers};
-use super::{Records, RolloutState};
+use super::Records;
 use crate::journal::{LastCommand, SavedState};
 use crate::model::PausedBy;
-use crate::rollout::millis;
+use crate::rollout::state::RolloutState;
+use crate::rollout::state::bucket::RECORD;
+use crate::rollout::state::orders::OperatorOrders;
+use crate::rollout::state::record::{RecordEvent, RecordPhase, ServerRecord};
+use crate::rollout::state::silence::{SILENT, SilentServers};
+use crate::rollout::time::UnixMillis;
 use crate::snapshot::SealedSnapshot;
 
-/// Keys in the journal and in the bucket. A server's name follows those that end with a dot.
-pub const RECORD: &str = "credential.";
-/// Only in the journal. A snapshot, which has what the server reported and was sent, is large and changes
+/// A server's name follows the keys that end with a dot. This one is only in the journal. A snapshot, which has what the server reported and was sent, is large and changes
 /// less often than the rest of its record.
 const SNAPSHOT: &str = "snapshot.";
 /// Operators' requests to provision a server again, which earlier releases kept beside the records.
@@ -32,28 +33,6 @@ pub const CENSUS: &str = "census";
 pub const OLD_STAGES: &str = "staging";
 /// The timeout for writing orders to the bucket. It is shorter than that of the command line.
 const SHARE_WITHIN: Duration = Duration::from_secs(4);
-
-/// What operators have ordered for all instances. Times are Unix milliseconds.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct OperatorOrders {
-    pub pause: Option<PausedBy>,
-    /// When `pause` was last set or cleared.
-    pub pause_changed: i64,
-    /// When an operator last ended an automatic pause. Failures of earlier changes no longer count.
-    pub resumed: i64,
-}
-
-impl OperatorOrders {
-    /// Takes over what is newer in `other`.
-    pub fn merge(&mut self, other: Self) {
-        self.resumed = self.resumed.max(other.resumed);
-        if other.pause_changed > self.pause_changed {
-            self.pause = other.pause;
-            self.pause_changed = other.pause_changed;
-        }
-    }
-}
 
 /// What still matters of the value of [`OLD_STAGES`].
 #[derive(Debug, Default, Deserialize)]
@@ -67,11 +46,17 @@ impl Records {
     /// Loads orders and records at the start.
     pub fn read_journal(&self) {
         let journal = &self.settings.journal;
-        let state = &mut *self.lock();
+        let state = &mut *self.change();
 
-        state.orders = journal.values(ORDERS).pop().map(|(_, orders)| orders).unwrap_or_default();
-        state.staging.inherited_pause =
-            journal.values::<OldStages>(OLD_STAGES).pop().and_then(|(_, stages)| stages.paused);
+        let stored: OperatorOrders =
+            journal.values(ORDERS).pop().map(|(_, orders)| orders).unwrap_or_default();
+        state.change_orders(|orders| {
+            *orders = stored;
+            orders.restored = orders.restored.max(self.restored_at());
+        });
+        state.inherit_pause(
+            journal.values::<OldStages>(OLD_STAGES).pop().and_then(|(_, stages)| stages.paused),
+        );
         state.census.silent = SilentServers::restored(self.by_host(SILENT).collect(), journal.clone());
 
         let mut snapshots: HashMap<_, SealedSnapshot> = self.by_host(SNAPSHOT).collect();
@@ -86,15 +71,15 @@ impl Records {
                 record.snapshot = Some(snapshot);
             }
             // No change counts as recent here, so no record of an earlier release is taken as restarting.
-            let record = record.upgraded(i64::MAX, self.settled_phase());
+            let record = record.upgraded(UnixMillis(i64::MAX), self.settled_phase());
 
             // A server that serves after a change proves that this instance can see servers come up.
             let was_confirmed = record.phase() == RecordPhase::Serving && record.change.is_some();
             state.census.has_seen_restart |= was_confirmed;
-            state.records.set(&host, Some(record));
+            state.set_record(&host, Some(record));
             // The instance may have run alone before, so the bucket may lack this record.
             if self.is_shared() {
-                state.records.unwritten.insert(host);
+                state.mark_unwritten(&host);
             }
         }
 
@@ -104,6 +89,16 @@ impl Records {
         }
     }
 
+    /// When the journal was last found to be older than the servers may be. It makes no difference to an
+    /// instance that can neither ask nor call them.
+    fn restored_at(&self) -> UnixMillis {
+        let journal = &self.settings.journal;
+        // The writes that a full disk has cost a cluster's instance were no records.
+        let outdated = journal.outdated_at().filter(|_| !self.is_shared());
+        let latest = journal.restored_at().max(outdated).filter(|_| self.sees_servers());
+        UnixMillis(latest.unwrap_or_default())
+    }
+
     /// Completes a record from the server's row in the journal, where earlier releases kept whether it
     /// serves. That is not needed if we can ask running servers or other instances (`knows_fleet`).
     pub fn complete(&self, host: &Identity, row: SavedState) {
@@ -111,7 +106,7 @@ impl Records {
             return;
         }
 
-        let state = &mut *self.lock();
+        let state = &mut *self.change();
         let phase = state.records.phase(host);
         let (event, at) = match (row, phase) {
             (SavedState::Serving { since_ms, by_event }, None | Some(RecordPhase::Unverified)) => {
@@ -124,8 +119,8 @@ impl Records {
             _ => return,
         };
 
-        let record = state.records.get(host).unwrap_or(&ServerRecord::default()).after(event, at);
-        let old = state.records.set(host, record);
+        let record = state.records.get(host).unwrap_or(&ServerRecord::default()).after(event, UnixMillis(at));
+        let old = state.set_record(host, record);
         self.store(state, host, old.as_ref());
     }
 
@@ -142,7 +137,7 @@ impl Records {
 
     /// Completes a record that an instance of an earlier release may have written just now.
     pub fn upgraded(&self, record: ServerRecord) -> ServerRecord {
-        let recent = self.now_ms() - millis(self.settings.staging.confirm_within);
+        let recent = self.now_ms() - self.settings.staging.confirm_within;
         record.upgraded(recent, self.settled_phase())
     }
 
@@ -162,8 +157,7 @@ impl Records {
                 // The version tells the removed record from one that another instance writes meanwhile.
                 state.bucket.note_removal(host, old.version);
             }
-            state.records.unwritten.insert(host.clone());
-            self.unwritten_changed.notify_one();
+            state.mark_unwritten(host);
         } else if let Some(record) = record {
             self.put_in_journal(host, record.clone());
         } else {
@@ -200,16 +194,19 @@ impl Records {
         }
 
         // The new order has to win even if the clock of the last one was ahead of ours.
-        let state = &mut *self.lock();
-        state.orders.pause_changed = self.now_ms().max(state.orders.pause_changed + 1);
-        state.orders.pause = pause;
+        let state = &mut *self.change();
+        let changed = self.now_ms().max(state.orders().pause_changed + Duration::from_millis(1));
+        state.change_orders(|orders| {
+            orders.pause_changed = changed;
+            orders.pause = pause;
+        });
         // The caller pauses or resumes this instance itself, so the order counts as followed here.
-        state.bucket.followed_pause = state.orders.pause_changed;
+        state.note_followed_pause(changed);
         true
     }
 
     pub async fn store_orders(&self) -> Result<(), String> {
-        let orders = self.lock().orders.clone();
+        let orders = self.read().orders().clone();
         self.settings.journal.put(ORDERS.to_owned(), &orders);
 
         let written = tokio::time::timeout(SHARE_WITHIN, self.write_orders()).await;

@@ -1,20 +1,17 @@
 //! Calls running servers back into provisioning mode, when their renewal is due or an operator asks for it.
 //!
-//! `schedule.rs` and `requests.rs` say who is wanted, `choice.rs` who of them is next, and `pace.rs` how many
-//! may be away. The loop in this file chooses a list of *candidates*, checks that they are running and pass a
-//! *rehearsal* (a dry run from stored data), and then calls them one by one at `renewal.rate`. Each is
-//! provisioned like any other server when it returns.
+//! `state/decision.rs` says who may be called, and `choice.rs` who of them is next. The loop in this file chooses
+//! a list of candidates, checks that they are running and pass a rehearsal, and then calls them one by one at
+//! `renewal.rate`. Each is provisioned like any other server when it returns.
 //!
 //! A *duplicate* is another machine that waits in provisioning mode under a candidate's name. It holds the
 //! call up, because both machines would answer our requests.
 
 mod choice;
-pub(super) mod pace;
 pub(super) mod requests;
-pub(super) mod schedule;
 
-use std::collections::{HashMap, VecDeque};
-use std::sync::Arc;
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -22,16 +19,17 @@ use quartermaster_proto::choria::Identity;
 use quartermaster_runtime::internal::spawn;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use self::pace::Urgency;
 use super::RolloutSettings;
 use super::census::CensusTaker;
 use super::outlook::Outlook;
 use super::records::Records;
-use super::records::record::{RecordEvent, ServerChange};
 use super::servers::{PingResult, RunningServers};
-use super::staging::Staging;
+use super::state::decision::{CallDecision, decide};
+use super::state::pace::Urgency;
+use super::time::UnixSeconds;
 use crate::discovery::SeenHost;
-use crate::model::{OwnCredential, RenewalResult};
+use crate::model::RenewalResult;
+use crate::rollout::state::record::{RecordEvent, ServerChange};
 use crate::vault::signing_ends;
 
 /// Candidates that have waited this long are chosen and checked again.
@@ -47,30 +45,17 @@ const MAX_REST: Duration = Duration::from_mins(10);
 const POLL: Duration = Duration::from_secs(1);
 /// The shortest and the longest time between two searches for candidates while there are none.
 const MIN_IDLE: Duration = Duration::from_millis(100);
-const MAX_IDLE_SECONDS: i64 = 300;
+const MAX_IDLE: Duration = Duration::from_mins(5);
 /// The longest wait for the answer of a duplicate after that of the running server.
 const MAX_DUPLICATE_LAG: Duration = Duration::from_millis(100);
-
-#[derive(Default)]
-pub struct RenewalState {
-    /// Servers that were silent or have refused their call, and when to try again.
-    pub resting: HashMap<Identity, Instant>,
-    /// A server has returned although little was known of it.
-    pub has_unknown_returned: bool,
-    /// When silent candidates last caused a census.
-    counted_at: Option<Instant>,
-    /// Why no token can be issued.
-    pub signer_error: Option<String>,
-    /// The tokens and certificates of this instance, for reports.
-    pub logins: Vec<OwnCredential>,
-}
 
 pub struct Renewal {
     pub settings: Arc<RolloutSettings>,
     pub records: Arc<Records>,
-    pub staging: Arc<Staging>,
     pub census: Arc<CensusTaker>,
     pub outlook: Arc<Outlook>,
+    /// When silent candidates last caused a census.
+    pub counted_at: Mutex<Option<Instant>>,
 }
 
 enum CallAttempt {
@@ -102,7 +87,7 @@ impl Renewal {
             let lacks_signer = signer.is_err() && self.outlook.rehearser.is_none();
             if !self.may_call() || servers.problem().is_some() || lacks_signer {
                 // After the interruption, begin with a single server again.
-                self.records.lock().records.pace.be_careful(self.records.now_ms());
+                self.records.change().be_careful(self.records.now_ms());
                 checked_at = None;
                 sleep(POLL).await;
                 continue;
@@ -122,12 +107,12 @@ impl Renewal {
             if candidates.is_empty() {
                 // Every change of a record wakes this loop.
                 next_call = Instant::now() + MIN_IDLE;
-                let _ = timeout(self.idle_time(), self.records.schedule_changed.notified()).await;
+                let _ = timeout(self.idle_time(), self.records.schedule_changed()).await;
                 continue;
             }
             // No candidate is permitted while too many servers are away or have failed.
             let Some(position) = self.next_permitted(&candidates) else {
-                let _ = timeout(POLL, self.records.schedule_changed.notified()).await;
+                let _ = timeout(POLL, self.records.schedule_changed()).await;
                 continue;
             };
 
@@ -138,7 +123,7 @@ impl Renewal {
                     next_call = Instant::now() + gap.min(POLL);
                 }
             } else if let Some(host) = candidates.remove(position) {
-                match self.call_back(servers, host).await {
+                match self.call_back(servers, host, candidates.len() + 1).await {
                     CallAttempt::Made => next_call = Instant::now() + gap,
                     CallAttempt::Silent => checked_at = None,
                     CallAttempt::Skipped => {}
@@ -151,8 +136,8 @@ impl Renewal {
         // In a cluster, calls need the servers' current records, and a census that this instance has taken
         // itself, because the report of another one could be forged.
         if self.records.is_shared() {
-            let state = self.records.lock();
-            if !state.is_current() || state.census.is_reported {
+            let state = self.records.read();
+            if !state.is_current() || state.census.is_reported() {
                 return false;
             }
         }
@@ -167,34 +152,24 @@ impl Renewal {
     pub async fn read_signer(&self) -> Result<(), String> {
         let expires = self.settings.instance.signer_expires().await;
 
-        let state = &mut *self.records.lock();
-        state.renewal.signer_error = expires.clone().err();
-        state.records.schedule.signer_expires = expires?;
-        Ok(())
+        let result = expires.clone().map(drop);
+        self.records.change().note_signer(expires.map(|expires| expires.map(UnixSeconds)));
+        result
     }
 
     /// Notes when this instance's logins expire, and the CA with which it signs.
     pub fn read_logins(&self) {
         let logins = self.settings.instance.logins();
-
-        let state = &mut *self.records.lock();
-        if let Some(expires) = signing_ends(&logins) {
-            state.records.schedule.note_own_ca(expires, self.records.now());
-        }
-        state.renewal.logins = logins;
+        let own_ca = signing_ends(&logins).map(UnixSeconds);
+        self.records.change().note_logins(logins, own_ca, self.records.now());
     }
 
     /// How long to wait while there are no candidates.
     fn idle_time(&self) -> Duration {
-        let records = &self.records.lock().records;
-        let until_due =
-            records.schedule.next_due().map_or(i64::MAX, |at| at.saturating_sub(self.records.now()));
-        let longest = if records.requested.is_empty() { MAX_IDLE_SECONDS } else { 1 };
-        Duration::from_secs(until_due.clamp(1, longest).unsigned_abs())
-    }
-
-    fn is_wanted(&self, host: &Identity) -> bool {
-        self.records.lock().urgency(host, self.records.now()).is_some()
+        let records = &self.records.read().records;
+        let until_due = records.schedule().next_due().map_or(MAX_IDLE, |at| at.since(self.records.now()));
+        let longest = if records.requested().is_empty() { MAX_IDLE } else { POLL };
+        until_due.clamp(POLL, longest)
     }
 
     /// Returns the candidates that are running and have passed a rehearsal.
@@ -203,21 +178,21 @@ impl Renewal {
         servers: &Arc<dyn RunningServers>,
         hosts: Vec<Identity>,
     ) -> VecDeque<Identity> {
-        let count_silent = || self.records.lock().census.silent.all().len();
+        let count_silent = || self.records.read().census.silent.all().len();
         let silent_before = count_silent();
         let checks = join_all(hosts.into_iter().map(|host| self.check_candidate(servers, host))).await;
 
-        let may_count = self.records.lock().renewal.counted_at.is_none_or(|at| at.elapsed() >= CENSUS_EVERY);
+        let counted_at = || self.counted_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let may_count = counted_at().is_none_or(|at| at.elapsed() >= CENSUS_EVERY);
         if may_count && count_silent() >= silent_before + MANY_SILENT {
             let counted = self.census.count_running(servers.as_ref()).await;
-            let state = &mut *self.records.lock();
-            state.census.error = counted.err();
-            state.renewal.counted_at = Some(Instant::now());
+            self.records.change().census.error = counted.err();
+            *counted_at() = Some(Instant::now());
         }
 
         let running: Vec<_> = checks.into_iter().flatten().collect();
         self.outlook.rehearse(&running).await;
-        running.into_iter().filter(|host| self.is_wanted(host)).collect()
+        self.in_line(&running).into()
     }
 
     /// Returns the server if it is running, and no other machine with its name waits in provisioning mode.
@@ -226,11 +201,11 @@ impl Renewal {
         servers: &Arc<dyn RunningServers>,
         host: Identity,
     ) -> Option<Identity> {
-        let running = self.records.lock().records.running_name(&host);
+        let running = self.records.read().records.running_name(&host);
         // `running` differs from `host` if the server was renamed by its configuration. It isn't called if a
         // machine that an operator has removed could return in its place.
         if let Some(why) = self.records.removal_obstacle(&running) {
-            self.records.call_failed(&mut self.records.lock(), &host, RenewalResult::Refused, &why);
+            self.records.call_failed(&mut self.records.change(), &host, RenewalResult::Refused, &why);
             return None;
         }
 
@@ -238,9 +213,9 @@ impl Renewal {
         let duplicate = self.census.ping_duplicate(servers.as_ref(), &host);
         match tokio::join!(original, duplicate) {
             (PingResult::Answered { .. }, PingResult::Silent) => {
-                let state = &mut *self.records.lock();
+                let state = &mut *self.records.change();
                 state.census.silent.remove(&host);
-                state.renewal.resting.remove(&host);
+                state.end_rest(&host);
                 return Some(host);
             }
             (PingResult::Answered { .. }, PingResult::Answered { .. }) => {
@@ -248,7 +223,7 @@ impl Renewal {
             }
             (PingResult::Silent, _) => self.found_silent(&host),
             // One of the pings has no clear result, so the server goes back into the schedule.
-            _ => self.records.lock().records.plan_again(&host),
+            _ => self.records.change().plan_again(&host),
         }
         None
     }
@@ -257,51 +232,54 @@ impl Renewal {
     async fn retry_without_duplicate(self: Arc<Self>, host: Identity) {
         let removed = self.census.remove_duplicate(&host).await;
 
-        let state = &mut *self.records.lock();
+        let state = &mut *self.records.change();
         match removed {
-            Ok(()) => state.records.plan_again(&host),
+            Ok(()) => state.plan_again(&host),
             Err(error) => self.records.call_failed(state, &host, RenewalResult::Refused, &error.to_string()),
         }
-        self.records.schedule_changed.notify_one();
     }
 
     /// Postpones the call of a server that is switched off, because it must not count as lost. The longer it
     /// has been silent, the longer it rests.
     fn found_silent(&self, host: &Identity) {
         let now = self.records.now_ms();
-        let state = &mut *self.records.lock();
+        let state = &mut *self.records.change();
         if state.records.get(host).is_none() {
             return;
         }
         self.records.call_failed(state, host, RenewalResult::Unreachable, "it does not answer");
 
         let since = state.census.silent.note(host, now);
-        let silence = Duration::from_millis(now.abs_diff(since));
-        state.renewal.resting.insert(host.clone(), Instant::now() + (silence / 4).clamp(MIN_REST, MAX_REST));
+        state.rest(host, now.seconds(), (now.since(since) / 4).clamp(MIN_REST, MAX_REST));
     }
 
-    /// Rehearses the call, records it and sends it.
-    async fn call_back(self: &Arc<Self>, servers: &Arc<dyn RunningServers>, host: Identity) -> CallAttempt {
+    /// Rehearses the call, records it and sends it. `candidates` is the length of its list.
+    async fn call_back(
+        self: &Arc<Self>,
+        servers: &Arc<dyn RunningServers>,
+        host: Identity,
+        candidates: usize,
+    ) -> CallAttempt {
         // The table in which the rules look the server up may have changed while it waited for its turn.
         self.outlook.rehearse(std::slice::from_ref(&host)).await;
-        if !self.is_wanted(&host) {
+        if self.in_line([&host]).is_empty() {
             return CallAttempt::Skipped;
         }
 
-        let running = self.records.lock().records.running_name(&host);
-        let route = match ping_original(&self.census, servers.as_ref(), &host, &running).await {
-            PingResult::Answered { route, .. } => route,
+        let running = self.records.read().records.running_name(&host);
+        let (route, token) = match ping_original(&self.census, servers.as_ref(), &host, &running).await {
+            PingResult::Answered { route, token } => (route, token),
             PingResult::Silent => {
                 self.found_silent(&host);
                 return CallAttempt::Silent;
             }
             PingResult::Unknown => {
-                self.records.lock().records.plan_again(&host);
+                self.records.change().plan_again(&host);
                 return CallAttempt::Skipped;
             }
         };
 
-        let is_recorded = self.record_call(&host);
+        let is_recorded = self.record_call(&host, token.as_deref(), candidates);
         if !is_recorded {
             return CallAttempt::Skipped;
         }
@@ -318,7 +296,7 @@ impl Renewal {
         }
         // A pause may have begun during the writes. `Unchanged` takes the recorded call back.
         if stored.is_err() || !self.settings.control.state().admits() {
-            self.records.apply(&mut self.records.lock(), &host, RecordEvent::Unchanged);
+            self.records.apply(&mut self.records.change(), &host, RecordEvent::Unchanged);
             return CallAttempt::Made;
         }
 
@@ -331,29 +309,44 @@ impl Renewal {
         spawn(async move {
             match servers.reprovision(&running, route).await {
                 Ok(()) => records.tell_fleet(SeenHost::CalledBack(host)),
-                Err(why) => records.call_refused(&mut records.lock(), &host, RenewalResult::Refused, &why),
+                Err(why) => records.call_refused(&mut records.change(), &host, RenewalResult::Refused, &why),
             }
         });
         CallAttempt::Made
     }
 
-    /// Notes the call in the server's record, with the version of the site's rules (`revision`) for which its
-    /// result counts, unless a failure is expected (`is_foreseen`). Returns false if the server is no longer
-    /// to be called.
-    fn record_call(&self, host: &Identity) -> bool {
+    /// Notes the call in the record of a server that has just answered with `token`. Returns false if it is not to
+    /// be called now after all.
+    fn record_call(&self, host: &Identity, token: Option<&str>, candidates: usize) -> bool {
         let digest = self.records.digest();
-        let state = &mut *self.records.lock();
-        let Some(urgency) = state.urgency(host, self.records.now()) else { return false };
-        if urgency == Urgency::LastCall {
+        let now = self.records.now_ms();
+        let state = &mut *self.records.change();
+        let Some(record) = state.records.get(host) else { return false };
+
+        let server = state.subject(host, record, now);
+        let fleet = self.conditions(state, &digest, candidates);
+        let CallDecision::Call { urgency, .. } = decide(&server, &fleet, now) else {
+            state.plan_again(host);
+            return false;
+        };
+
+        let is_last_call = urgency == Urgency::LastCall;
+        if is_last_call {
             self.settings.recorder.last_call(host.as_str());
         }
+        let is_forced = server.is_forced(now.seconds());
+        let has_way_back = fleet.schedule.puts_back()
+            && !is_last_call
+            && !is_forced
+            && state.holds_its_reply(host, record, token);
 
         let change = ServerChange {
-            started: self.records.now_ms(),
-            revision: state.records.brakes.latest(&digest),
+            started: now,
+            revision: fleet.revision,
             by: self.settings.identity.clone(),
             is_renewal: true,
-            is_foreseen: state.is_foreseen(host, urgency),
+            is_foreseen: is_last_call || server.is_meant_to_shut_down(),
+            way_back: has_way_back.then(|| host.clone()),
             ..ServerChange::default()
         };
         self.records.apply(state, host, RecordEvent::Calling(change));

@@ -14,11 +14,11 @@ use tokio::time::timeout;
 use utoipa::ToSchema;
 
 use super::Renewal;
-use super::pace::RenewalHold;
-use super::schedule::RenewalObstacle;
 use crate::model::{Rehearsal, RehearsalGroup, RehearsalResult};
-use crate::rollout::records::record::{CallRequest, RecordPhase};
 use crate::rollout::servers::PingResult;
+use crate::rollout::state::decision::{CallDecision, CallObstacle, CallSubject, WaitReason, decide};
+use crate::rollout::state::record::{CallRequest, RecordPhase, ServerRecord};
+use crate::rollout::time::UnixMillis;
 
 /// Number of servers that a group names.
 const EXAMPLES: usize = 5;
@@ -178,15 +178,16 @@ impl Renewal {
         let mut calls = CallPlan { rehearsal: self.outlook.groups(hosts, EXAMPLES), ..CallPlan::default() };
         RehearsalGroup::keep_most_important(&mut calls.rehearsal, MAX_GROUPS);
 
-        let now = self.records.now();
-        let request = CallRequest { at: self.records.now_ms(), is_forced, expects_shutdown: false };
+        let digest = self.records.digest();
+        let now = self.records.now_ms();
+        let request = CallRequest { at: now, is_forced, expects_shutdown: false };
         let mut left_out = LeftOutGroups::default();
-        let state = &mut *self.records.lock();
+        let state = &mut *self.records.change();
 
         // A server whose provisioning.jwt or facts are unknown may be unable to return. Such servers are
         // called singly until one has returned, and each request demands that proof again.
         if !dry_run {
-            state.renewal.has_unknown_returned = false;
+            state.set_unknown_returned(false);
         }
 
         for host in hosts {
@@ -197,23 +198,32 @@ impl Renewal {
             // The configuration of a restarting server was decided before this request.
             let phase = state.records.phase(host);
             let is_up_to_date = found.is_some_and(|found| found.result == RehearsalResult::Same);
-            let needs_another_call = phase == Some(RecordPhase::Restarting) && !is_up_to_date;
+            let is_put_back = state.records.get(host).is_some_and(ServerRecord::is_put_back);
+            let needs_another_call =
+                is_put_back || (phase == Some(RecordPhase::Restarting) && !is_up_to_date);
 
-            // An obstacle, such as an expired provisioning.jwt, drops the request. But a rehearsal's failure
-            // may be temporary, so such a request is held: it stays until the call would work. It is
-            // therefore checked like a forced one, for which only a change in progress is an obstacle.
-            if !needs_another_call
-                && let Some(obstacle) = state.obstacle(host, true, is_forced || would_fail, now)
-            {
+            let request = CallRequest { expects_shutdown, ..request };
+            let unrecorded = ServerRecord::sighted(now);
+            let known = state.subject(host, state.records.get(host).unwrap_or(&unrecorded), now);
+            let server = CallSubject { request: Some(request), ..known };
+
+            match decide(&server, &state.calm_conditions(&digest), now) {
                 // A server that is on its way already gets what the operator wants, unless it is just being
                 // configured with an earlier decision.
-                let is_met =
-                    obstacle == RenewalObstacle::InProgress && phase != Some(RecordPhase::Configuring);
-                if !is_met {
-                    calls.refused += 1;
+                CallDecision::Wait { because: because @ WaitReason::InProgress, .. }
+                    if !needs_another_call =>
+                {
+                    calls.refused += usize::from(phase == Some(RecordPhase::Configuring));
+                    left_out.add(host, &because.to_string());
+                    continue;
                 }
-                left_out.add(host, &obstacle.to_string());
-                continue;
+                // A rehearsal's failure may pass, so that request is held. And a request renews the retries.
+                CallDecision::Blocked { because } if !would_fail && because != CallObstacle::OutOfRetries => {
+                    calls.refused += 1;
+                    left_out.add(host, &because.to_string());
+                    continue;
+                }
+                _ => {}
             }
 
             if would_fail && !is_forced {
@@ -227,11 +237,11 @@ impl Renewal {
             }
 
             if !dry_run {
-                self.records.request(state, host, CallRequest { expects_shutdown, ..request });
+                self.records.request(state, host, request);
             }
         }
 
-        calls.request = (!dry_run).then_some(request.at);
+        calls.request = (!dry_run).then_some(request.at.0);
         calls.plan.left_out = left_out.into_list();
         calls
     }
@@ -246,7 +256,7 @@ impl Renewal {
     /// For each name, the one in the record of its server. Names without a record are pinged first.
     pub async fn recorded_names(&self, names: &[Identity]) -> Vec<Option<Identity>> {
         let recorded = |name: &Identity| {
-            let records = &self.records.lock().records;
+            let records = &self.records.read().records;
             let host = records.recorded_name(name);
             records.get(host).map(|_| host.clone())
         };
@@ -260,11 +270,11 @@ impl Renewal {
     }
 
     /// A server that somebody else has provisioned has no record until all running servers are next counted.
-    async fn look_for(&self, name: &Identity, asked: i64) {
+    async fn look_for(&self, name: &Identity, asked: UnixMillis) {
         let Some(servers) = &self.settings.servers else { return };
         let result = self.records.ping(servers.as_ref(), name).await;
         if matches!(result, PingResult::Answered { .. }) {
-            self.census.found_running(&mut self.records.lock(), name, None, asked);
+            self.census.found_running(&mut self.records.change(), name, None, asked);
         }
     }
 
@@ -272,12 +282,14 @@ impl Renewal {
     /// configured, and in `change` afterwards.
     pub fn progress(&self, request: i64) -> CallProgress {
         let digest = self.records.digest();
-        let now = self.records.now();
+        let request = UnixMillis(request);
+        let now = self.records.now_ms();
         let is_connected = self.settings.servers.as_ref().is_some_and(|servers| servers.problem().is_none());
         let mut progress =
             CallProgress { is_blocked: !is_connected || !self.may_call(), ..CallProgress::default() };
 
-        let state = self.records.lock();
+        let state = self.records.read();
+        let fleet = self.conditions(&state, &digest, 0);
         let mut stuck = LeftOutGroups::default();
 
         for (host, record) in state.records.all() {
@@ -297,21 +309,14 @@ impl Renewal {
                 progress.retired += 1;
             } else if is_met {
                 progress.done += 1;
-            } else if let Some(why) = state.why_not_called(host, now) {
+            } else if let Some(why) = state.why_not_called(host, &fleet, now) {
                 stuck.add(host, &why);
             } else {
                 progress.waiting += 1;
             }
         }
 
-        let revision = state.records.brakes.latest(&digest);
-        let hold = state.records.pace.hold(&revision, self.records.now_ms(), &self.settings.staging);
-        // An operator has to act after a pause, if a called server is refused its name, if too many were lost
-        // or shut down, or if an untried version of the rules has harmed new machines.
-        progress.is_stopped = !self.settings.control.state().admits()
-            || state.stops_renewal().is_some()
-            || matches!(hold, Some(RenewalHold::Stopped(..) | RenewalHold::Retiring(..)))
-            || self.staging.is_revision_suspect(&state, &digest);
+        progress.is_stopped = fleet.is_paused || fleet.pace.needs_operator;
         progress.stuck = stuck.into_list();
         progress
     }

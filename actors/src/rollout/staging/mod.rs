@@ -3,7 +3,7 @@
 //!
 //! A new machine needs a *slot*, which its stored *record* holds while it is *unconfirmed*: not yet seen
 //! serving. Its cycle queues a request in [`Staging::take_slot`], and [`Staging::manage_slots`] grants it.
-//! Each *revision* (version of helper and configuration) has a brake (`brake.rs`), whose *clearance* is a
+//! Each *revision* (version of helper and configuration) has a brake (`state/brake.rs`), whose *clearance* is a
 //! limit, a pause, or a single trial server during a pause, the *probe*. In a cluster, the slots come from a
 //! shared semaphore (`governor.rs`). Servers that we have *called back* into provisioning mode for renewal
 //! are out of service already, so they go at once.
@@ -11,11 +11,10 @@
 //! That semaphore is the *governor*. The *pace* is the separate brake for renewals, which can put a *hold* on
 //! further calls.
 
-pub(super) mod brake;
-pub(super) mod governor;
+mod governor;
 mod rescue;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,15 +23,18 @@ use quartermaster_proto::choria::Identity;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
-use self::brake::{Brake, Clearance};
 use crate::rollout::RolloutSettings;
-use crate::rollout::records::record::{
-    PlannedChange, RecordEvent, RecordPhase, ServerChange, ServerRecord, StagingSlot,
-};
-use crate::rollout::records::rescue::RescueCause;
+use crate::rollout::records::Records;
 use crate::rollout::records::store::OLD_STAGES;
-use crate::rollout::records::{Records, RolloutState};
 use crate::rollout::servers::PingResult;
+use crate::rollout::state::RolloutState;
+use crate::rollout::state::brake::{AppliedBrake, Clearance};
+use crate::rollout::state::bucket::SharedPart;
+use crate::rollout::state::queue::{ClearedRequest, SlotRequest};
+use crate::rollout::state::record::{
+    LossInsight, PlannedChange, RecordEvent, RecordPhase, ServerChange, ServerRecord, StagingSlot,
+};
+use crate::rollout::state::rescue::RescueCause;
 
 /// How often to look for changes by other instances while servers wait for a slot, and otherwise.
 const POLL_BUSY: Duration = Duration::from_millis(200);
@@ -44,82 +46,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The shortest time between two rounds while this many slots are in use, or only other instances need any.
 const MANY_SLOTS: usize = 256;
 const ROUND_WITH_MANY: Duration = Duration::from_millis(20);
-/// During a pause, the helper is asked again for one server this often, because it may name a new revision.
-const REFRESH_EVERY: Duration = Duration::from_secs(10);
-/// The same while a probe is due, which needs a new decision.
-const PROBE_REFRESH_EVERY: Duration = Duration::from_secs(1);
 /// Maximum length of the reason of a pause, in characters. Others may be able to write to the bucket.
 const MAX_REASON: usize = 1000;
-
-/// A cycle's request to configure its server.
-pub struct SlotRequest {
-    host: Identity,
-    planned: PlannedChange,
-    /// It has waited during a pause, so the helper's decision may be the cause of that pause. It is never
-    /// granted.
-    is_outdated: bool,
-    /// When the server had last got credentials at the time of the request.
-    issued: Option<i64>,
-    /// Dropping it makes the cycle start over.
-    granted: oneshot::Sender<()>,
-}
-
-/// A request that the brake of its revision lets through.
-struct ClearedRequest {
-    request: SlotRequest,
-    /// How many servers may be unconfirmed. `None` for a probe.
-    limit: Option<usize>,
-}
-
-/// A brake whose revision has lost too many servers.
-pub struct AppliedBrake<'a> {
-    pub brake: &'a Brake,
-    /// What is wrong, for operators.
-    pub finding: String,
-}
-
-#[derive(Default)]
-pub struct StagingState {
-    /// The reason of an automatic pause that an earlier release has stored.
-    pub inherited_pause: Option<String>,
-    /// At most one for each cycle.
-    waiting: VecDeque<SlotRequest>,
-    /// When a request that a pause holds was last sent back to the helper.
-    last_refresh: Option<Instant>,
-}
-
-impl StagingState {
-    /// The position of the first request that may be granted while `used` slots are taken.
-    fn first_cleared(&self, clearances: &BTreeMap<String, Clearance>, used: usize) -> Option<usize> {
-        // A request whose revision has no clearance has arrived during this round, and waits for the next.
-        self.waiting.iter().position(|request| match clearances.get(&request.planned.revision) {
-            _ if request.is_outdated => false,
-            Some(Clearance::Open(limit)) => used < *limit,
-            Some(Clearance::Probe) => true,
-            Some(Clearance::Paused) | None => false,
-        })
-    }
-
-    /// Takes the first request that may be granted from the queue. A probe uses up the clearance of its
-    /// revision.
-    fn next_request(
-        &mut self,
-        clearances: &mut BTreeMap<String, Clearance>,
-        used: usize,
-    ) -> Option<ClearedRequest> {
-        let position = self.first_cleared(clearances, used)?;
-        let request = self.waiting.remove(position)?;
-
-        let limit = match clearances.get_mut(&request.planned.revision)? {
-            Clearance::Open(limit) => Some(*limit),
-            probe => {
-                *probe = Clearance::Paused;
-                None
-            }
-        };
-        Some(ClearedRequest { request, limit })
-    }
-}
 
 pub struct Staging {
     pub settings: Arc<RolloutSettings>,
@@ -130,10 +58,9 @@ impl Staging {
     /// Waits until the server may be changed, and stores its record. Returns false if the cycle has to start
     /// over later. `CensusTaker::cycle_ended` must be called in any case.
     pub async fn take_slot(&self, host: &Identity, planned: PlannedChange) -> bool {
-        let is_called = self.records.expects(host);
+        let is_called = self.records.note_arrival(host);
         let began = Instant::now();
         let grant = self.request_slot(host, planned);
-        self.records.slots_changed.notify_one();
 
         let mut run_state = self.settings.control.subscribe();
         tokio::select! {
@@ -145,14 +72,15 @@ impl Staging {
 
     /// Queues a request, or grants it at once if the server needs no new slot.
     fn request_slot(&self, host: &Identity, planned: PlannedChange) -> oneshot::Receiver<()> {
-        let state = &mut *self.records.lock();
+        let state = &mut *self.records.change();
         // The helper renames the server, and it may have been called back under that name.
         if let Some(running) = &planned.serves_as {
             self.records.move_record(state, running, host);
         }
-        // The helper and our keys have worked for this server, and its revision is now the latest.
-        state.records.pace.cycle_succeeded(host);
-        state.records.brakes.using(&planned.revision);
+        if planned.put_back.is_none() {
+            state.note_decision(host, &planned.revision);
+            self.note_correction(state, host, &planned);
+        }
 
         let record = state.records.get(host);
         let issued = record.map(|record| record.credential.issued);
@@ -163,11 +91,32 @@ impl Staging {
         let (granted, grant) = oneshot::channel();
         let request = SlotRequest { host: host.clone(), planned, is_outdated: false, issued, granted };
         if needs_slot {
-            state.staging.waiting.push_back(request);
+            state.wait_for_slot(request);
         } else {
             self.grant(state, request, slot, false);
         }
         grant
+    }
+
+    /// Ends the losses whose cause this decision shows to be gone: they were lost with the settings that this
+    /// machine got before, and now it gets others. That reveals a correction of the helper's data.
+    fn note_correction(&self, state: &mut RolloutState, host: &Identity, planned: &PlannedChange) {
+        let lost_with = |record: &ServerRecord| {
+            let change = record.change.as_ref().filter(|change| change.revision == planned.revision)?;
+            change.settings.filter(|_| record.phase() == RecordPhase::Lost && record.corrected_at().is_none())
+        };
+
+        let refreshed = state.queue.take_earlier_settings(host);
+        let earlier = refreshed.or_else(|| state.records.get(host).and_then(lost_with));
+        if earlier.is_none() || earlier == planned.settings {
+            return;
+        }
+
+        let corrected = state.records.awaited_records().filter(|(_, record)| lost_with(record) == earlier);
+        let insight = LossInsight::Corrected(self.records.now_ms());
+        for lost in corrected.map(|(lost, _)| lost.clone()).collect::<Vec<_>>() {
+            self.records.apply(state, &lost, RecordEvent::Explained(insight));
+        }
     }
 
     /// Waits until a request is granted and its record is written. Returns false if the cycle has to start
@@ -210,7 +159,7 @@ impl Staging {
 
         // Another instance has configured it meanwhile. A grant would replace that instance's record with one
         // that stays wrong if this process ends before it has sent anything.
-        let is_overtaken = known.is_some_and(|known| known.credential.issued > issued.unwrap_or(0));
+        let is_overtaken = known.is_some_and(|known| known.credential.issued > issued.unwrap_or_default());
         if is_overtaken {
             self.give_back(state, slot);
             return;
@@ -231,9 +180,8 @@ impl Staging {
         }
         let is_renewal = known.is_some_and(ServerRecord::is_in_renewal);
         // Servers of which we can't tell whether they would return are called singly until one has.
-        if is_renewal && state.is_unknown(&host) {
-            state.renewal.has_unknown_returned = true;
-        }
+        let is_unknown =
+            known.is_some_and(|known| state.subject(&host, known, self.records.now_ms()).is_unknown());
 
         // A rescued server was locked out, and has returned to provisioning mode by itself. Other causes than
         // expiry were reported when they were recorded as failures.
@@ -249,9 +197,11 @@ impl Staging {
             by: self.settings.identity.clone(),
             is_renewal,
             is_probe,
-            is_proven: state.records.brakes.get(&planned.revision).is_some_and(|brake| brake.is_proven),
+            is_proven: state.records.brakes().get(&planned.revision).is_some_and(|brake| brake.is_proven),
             revision: planned.revision.clone(),
             rescue: planned.rescue,
+            way_back: planned.put_back.is_some().then(|| host.clone()),
+            settings: planned.settings,
             ..ServerChange::default()
         };
 
@@ -265,7 +215,10 @@ impl Staging {
             planned.credential.expires = planned.credential.expires.map(|expires| expires.min(first));
         }
 
-        self.records.apply(state, &host, RecordEvent::Configuring(change, planned, slot));
+        if is_renewal && is_unknown {
+            state.set_unknown_returned(true);
+        }
+        self.records.apply(state, &host, RecordEvent::Configuring(change, Box::new(planned), slot));
     }
 
     /// Plans to free a slot in the governor that no record is going to hold.
@@ -303,7 +256,7 @@ impl Staging {
         }
 
         loop {
-            self.advance(&mut self.records.lock());
+            self.records.change().advance(self.records.now_ms());
             self.follow_brake();
 
             let error = if let Some(shared) = shared {
@@ -315,14 +268,14 @@ impl Staging {
             if error.is_some() {
                 sleep(POLL_IDLE).await;
             }
-            self.records.note_error(|bucket| bucket.governor_error = error);
+            self.records.note_error(SharedPart::Governor, error);
 
             self.wait_for_next_round(shared.is_some()).await;
         }
     }
 
     async fn wait_for_next_round(&self, has_governor: bool) {
-        let is_busy = !self.records.lock().staging.waiting.is_empty();
+        let is_busy = !self.records.read().queue.is_empty();
         let poll = if is_busy {
             POLL_BUSY
         } else if has_governor || self.settings.control.state().paused.is_some() {
@@ -331,7 +284,7 @@ impl Staging {
         } else {
             POLL_ALONE
         };
-        let _ = timeout(poll, self.records.slots_changed.notified()).await;
+        let _ = timeout(poll, self.records.slots_changed()).await;
 
         // Without a brake, no cycle waits for the result, so many changes are judged together.
         if !self.settings.staging.has_brake() {
@@ -340,42 +293,11 @@ impl Staging {
 
         // Each round looks at all unconfirmed servers. If there are many, it should have many changes to
         // judge.
-        let used = self.records.lock().records.slots().len();
-        let is_watching = has_governor && self.records.lock().staging.waiting.is_empty();
+        let used = self.records.read().records.slots().len();
+        let is_watching = has_governor && self.records.read().queue.is_empty();
         if used >= MANY_SLOTS || is_watching {
             sleep(ROUND_WITH_MANY).await;
         }
-    }
-
-    /// Lets the brakes for new machines and the one for renewals draw their conclusions.
-    pub fn advance(&self, state: &mut RolloutState) {
-        let now = self.records.now_ms();
-        let resumed = state.orders.resumed;
-        state.records.brakes.advance(now, resumed);
-        state.records.pace.advance(now, resumed, &self.settings.staging);
-    }
-
-    /// The brake that holds new machines back: that of the latest revision, or of one for which servers wait.
-    pub fn applied_brake<'a>(&self, state: &'a RolloutState, digest: &str) -> Option<AppliedBrake<'a>> {
-        let latest = state.records.brakes.latest(digest);
-        let mut revisions: Vec<&str> = Vec::new();
-        for request in &state.staging.waiting {
-            let revision = &request.planned.revision;
-            if !revisions.contains(&revision.as_str()) && revision.starts_with(digest) {
-                revisions.push(revision);
-            }
-        }
-
-        std::iter::once(latest.as_str()).chain(revisions).find_map(|revision| {
-            let brake = state.records.brakes.get(revision)?;
-            let finding = brake.finding(self.records.now_ms(), &self.settings.staging)?;
-            Some(AppliedBrake { brake, finding })
-        })
-    }
-
-    /// Whether a revision is paused that has not worked before, so that it may harm running servers too.
-    pub fn is_revision_suspect(&self, state: &RolloutState, digest: &str) -> bool {
-        self.applied_brake(state, digest).is_some_and(|applied| !applied.brake.is_proven)
     }
 
     /// Why new machines are not provisioned.
@@ -386,12 +308,12 @@ impl Staging {
             return None;
         }
 
-        let state = self.records.lock();
-        if let Some(reason) = &state.staging.inherited_pause {
-            return Some(reason.clone());
+        let state = self.records.read();
+        if let Some(reason) = state.inherited_pause() {
+            return Some(reason.to_owned());
         }
 
-        let AppliedBrake { brake, finding } = self.applied_brake(&state, &digest)?;
+        let AppliedBrake { brake, finding } = state.applied_brake(&digest, self.records.now_ms())?;
         Some(format!("{finding}. {}", brake.advice(staging)))
     }
 
@@ -399,15 +321,13 @@ impl Staging {
     /// is withheld because it has locked its server out twice.
     pub fn is_braked(&self) -> bool {
         let digest = self.records.digest();
-        let state = self.records.lock();
-        let revision = state.records.brakes.latest(&digest);
-        let hold = state.records.pace.hold(&revision, self.records.now_ms(), &self.settings.staging);
+        let state = self.records.read();
+        let now = self.records.now_ms();
 
-        state.staging.inherited_pause.is_some()
-            || hold.is_some()
+        state.inherited_pause().is_some()
+            || state.conditions(&digest, false, 0, now).pace.hold.is_some()
             || state.records.awaited_records().any(|(_, record)| self.withholds_reply(&state, record))
-            || state.stops_renewal().is_some()
-            || self.applied_brake(&state, &digest).is_some()
+            || state.applied_brake(&digest, now).is_some()
     }
 
     /// Releases the brakes on all instances. `ends_pause`: also ends an operator's pause of all instances.
@@ -416,20 +336,46 @@ impl Staging {
 
         let is_braked = self.is_braked();
         if is_braked {
-            {
-                let state = &mut *self.records.lock();
-                // Changes that began in this very millisecond no longer count either.
-                state.orders.resumed = self.records.now_ms() + 1;
-                state.staging.inherited_pause = None;
-                self.advance(state);
-            }
+            self.records.change().release_brakes(self.records.now_ms());
             // This is where earlier releases stored the inherited pause.
             self.settings.journal.delete(OLD_STAGES);
         }
 
-        self.records.slots_changed.notify_one();
-        self.records.schedule_changed.notify_one();
+        self.follow_brake();
         if is_ordered || is_braked { self.records.store_orders().await } else { Ok(()) }
+    }
+
+    /// Notes that an operator has paused this instance, so that the others can tell what the next `resume` means.
+    pub fn note_pause(&self) {
+        self.records.change().change_orders(|orders| orders.note_pause(self.records.now_ms()));
+    }
+
+    /// Carries out a `resume`. It ends an operator's pause if there is one, and only otherwise releases the brakes.
+    /// `command` is its time of sending. Returns whether it has changed anything, and whether that is stored.
+    pub async fn follow_resume(&self, is_for_all: bool, command: Option<u64>) -> (bool, Result<(), String>) {
+        let control = &self.settings.control;
+        let is_paused = control.state().paused.is_some_and(|pause| !pause.automatic);
+        let is_any_paused =
+            self.records.is_shared() && self.records.read().orders().is_pause_ended_by(command);
+
+        if !(is_paused || (is_for_all && is_any_paused)) {
+            let was_braked = self.is_braked();
+            return (was_braked, self.resume(is_for_all).await);
+        }
+
+        self.records
+            .change()
+            .change_orders(|orders| orders.note_end_of_pause(command, self.records.now_ms()));
+        if is_for_all {
+            self.records.order_pause(None);
+        }
+        if is_paused {
+            control.resume().await;
+        }
+
+        self.follow_brake();
+        let stored = if is_for_all { self.records.store_orders().await } else { Ok(()) };
+        (is_paused, stored)
     }
 
     /// Shows the brake in the run state.
@@ -440,7 +386,7 @@ impl Staging {
         match (reason, control.state().paused) {
             (Some(reason), None) => {
                 self.settings.recorder.paused_automatically(&reason);
-                control.pause_automatically(Some(reason), self.records.now());
+                control.pause_automatically(Some(reason), self.records.now().0);
             }
             (Some(reason), Some(pause)) if pause.automatic && pause.why != reason => {
                 control.pause_automatically(Some(reason), pause.since);
@@ -455,13 +401,13 @@ impl Staging {
 
     /// Without a governor, only this instance's records count.
     fn grant_own_slots(&self) {
-        let held = self.records.lock().records.slots().len();
+        let held = self.records.read().records.slots().len();
         let mut clearances = self.sort_out_requests();
 
         // Each grant takes one more slot. The numbers of slots only matter in a governor.
         for (used, number) in (held..).zip(1..) {
-            let state = &mut *self.records.lock();
-            let Some(cleared) = state.staging.next_request(&mut clearances, used) else { return };
+            let state = &mut *self.records.change();
+            let Some(cleared) = state.queue.next_request(&mut clearances, used) else { return };
             self.grant_slot(state, cleared, number);
         }
     }
@@ -474,77 +420,12 @@ impl Staging {
     /// Sends outdated requests back to the helper once that is of use, and returns the clearance of each
     /// revision that waits.
     fn sort_out_requests(&self) -> BTreeMap<String, Clearance> {
-        if self.records.lock().staging.waiting.is_empty() {
+        if self.records.read().queue.is_empty() {
             return BTreeMap::new();
         }
 
         let digest = self.records.digest();
         let is_draining = self.settings.control.state().draining;
-        let RolloutState { records, staging, .. } = &mut *self.records.lock();
-        let StagingState { waiting, inherited_pause, last_refresh } = staging;
-        let clearance_of = |revision: &str| match records.brakes.get(revision) {
-            _ if inherited_pause.is_some() => Clearance::Paused,
-            Some(brake) => brake.clearance(self.records.now_ms(), &self.settings.staging),
-            None => Clearance::Open(self.settings.staging.canary),
-        };
-
-        let latest = records.brakes.latest(&digest);
-        let is_latest_open = matches!(clearance_of(&latest), Clearance::Open(_));
-        let is_refresh_due = last_refresh.is_none_or(|last| last.elapsed() >= PROBE_REFRESH_EVERY);
-
-        // The best probe is the machine that is least like the lost ones: if those had a fault of their own,
-        // it is the least likely to share it.
-        if is_refresh_due
-            && let Some(brake) = records.brakes.get(&latest)
-            && clearance_of(&latest) == Clearance::Probe
-        {
-            waiting.make_contiguous().sort_by_cached_key(|request| brake.likeness(&request.host));
-        }
-
-        // Dropping a request makes its cycle start over, and so ask the helper again.
-        let mut clearances: BTreeMap<String, Clearance> = BTreeMap::new();
-        waiting.retain_mut(|request| {
-            let revision = &request.planned.revision;
-            // A revision begins with the digest of helper and configuration, so one of them has changed,
-            // perhaps because of decisions like this one.
-            if !revision.starts_with(&digest) {
-                return false;
-            }
-
-            let clearance = if let Some(known) = clearances.get(revision) {
-                *known
-            } else {
-                let clearance = clearance_of(revision);
-                clearances.insert(revision.clone(), clearance);
-                clearance
-            };
-
-            let was_outdated = request.is_outdated;
-            if clearance == Clearance::Paused {
-                request.is_outdated = true;
-            }
-
-            let every = refresh_interval(clearance, is_draining, is_latest_open);
-            let is_refreshed = was_outdated && last_refresh.is_none_or(|last| last.elapsed() >= every);
-            if is_refreshed {
-                *last_refresh = Some(Instant::now());
-            }
-            !is_refreshed && !request.granted.is_closed()
-        });
-        clearances
-    }
-}
-
-/// The shortest time between two outdated requests that are sent back to the helper.
-fn refresh_interval(clearance: Clearance, is_draining: bool, is_latest_open: bool) -> Duration {
-    match clearance {
-        // The pause is over, so all may get a new decision at once.
-        Clearance::Open(_) => Duration::ZERO,
-        // The instance is stopping, and waits for these cycles to end.
-        _ if is_draining => Duration::ZERO,
-        // If the helper names several revisions, one may be paused while the latest is not.
-        Clearance::Paused if is_latest_open => POLL_BUSY / 2,
-        Clearance::Probe => PROBE_REFRESH_EVERY,
-        Clearance::Paused => REFRESH_EVERY,
+        self.records.change().sort_out_requests(&digest, is_draining, self.records.now_ms())
     }
 }

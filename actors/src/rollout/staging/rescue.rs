@@ -6,18 +6,20 @@
 //! A revision's *brake* pauses new machines if too many are lost, and `pace` does the same for renewals,
 //! until an operator runs `resume`. Each server's stored *record* has a *snapshot* of its last reply.
 
+use std::time::Duration;
+
 use quartermaster_proto::choria::Identity;
 
 use super::Staging;
-use crate::rollout::records::RolloutState;
-use crate::rollout::records::failure::{RecordFailure, RecordFailureKind};
-use crate::rollout::records::record::{PlannedChange, RecordEvent, ServerRecord};
-use crate::rollout::records::rescue::{RescueCause, ServerRescue};
-use crate::rollout::records::results::ChangeResult;
+use crate::rollout::state::RolloutState;
+use crate::rollout::state::failure::{RecordFailure, RecordFailureKind};
+use crate::rollout::state::record::{PlannedChange, RecordEvent, ServerRecord};
+use crate::rollout::state::rescue::{RescueCause, ServerRescue};
+use crate::rollout::state::results::ChangeResult;
 use crate::snapshot::SealedSnapshot;
 
-/// How long a reply is withheld, in milliseconds. The cause may lie elsewhere, and be repaired unnoticed.
-const WITHHELD_FOR: i64 = 24 * 3_600_000;
+/// How long a reply is withheld. The cause may lie elsewhere, and be repaired unnoticed.
+const WITHHELD_FOR: Duration = Duration::from_hours(24);
 
 #[derive(Debug, thiserror::Error)]
 #[error(
@@ -50,15 +52,15 @@ impl Staging {
         let snapshots = record.snapshot.as_ref().zip(planned.snapshot.as_ref());
         let is_repetition = !snapshots.is_some_and(|(old, new)| differs(old, new));
 
-        let state = self.records.lock();
+        let state = self.records.read();
         if is_repetition && self.withholds_reply(&state, &record) {
             return Err(ReplyWithheld);
         }
 
         // After `resume`, or after trial servers have ended the pause, earlier losses no longer count.
-        let brake = state.records.brakes.get(&planned.revision);
+        let brake = state.records.brakes().get(&planned.revision);
         let is_lost_as_new = brake.is_some_and(|brake| brake.lost().any(|(lost, _)| lost == host));
-        let is_lost_in_renewal = state.records.pace.results().get(host).is_some_and(ChangeResult::is_lost);
+        let is_lost_in_renewal = state.records.renewals().get(host).is_some_and(ChangeResult::is_lost);
         Ok(Some(ServerRescue { cause, is_repetition, is_counted: is_lost_as_new || is_lost_in_renewal }))
     }
 
@@ -70,7 +72,7 @@ impl Staging {
             return None;
         }
 
-        let state = &mut *self.records.lock();
+        let state = &mut *self.records.change();
         let record = state.records.get(host)?;
         let cause = record.rescue_cause(state.census.silent.contains(host), self.records.now_ms())?;
 
@@ -92,8 +94,8 @@ impl Staging {
         let is_back = record.failure_kind == Some(RecordFailureKind::Rescued);
         let has_failed_twice = is_back && record.rescue().is_some_and(|rescue| rescue.is_repetition);
 
-        let is_resumed = record.change.as_ref().is_some_and(|change| change.started < state.orders.resumed);
-        let is_recent = self.records.now_ms().saturating_sub(record.since) < WITHHELD_FOR;
+        let is_resumed = record.change.as_ref().is_some_and(|change| change.started < state.orders().resumed);
+        let is_recent = self.records.now_ms().since(record.since) < WITHHELD_FOR;
 
         self.settings.staging.has_brake() && has_failed_twice && is_recent && !is_resumed
     }

@@ -54,24 +54,45 @@ fn only_the_machine_itself_can_say_that_its_restart_failed() {
     });
 }
 
+/// A fleet on this day of its credentials' life, whose first called server is pending.
+async fn with_a_pending_server(day: i64) -> (SimulatedRollout, Identity) {
+    let site = SimulatedRollout::renewing(20);
+    let machine = PendingMachine { reason: "it shows no evidence".to_owned(), key: None, is_known: true };
+    site.world().helper = Some(CycleOutcome::Pending(machine));
+    site.world().clock_jump = day * DAY;
+    while site.world().calls.is_empty() {
+        sleep(Duration::from_millis(100)).await;
+    }
+
+    let called = site.world().calls[0].1.clone();
+    sleep(Duration::from_millis(100)).await;
+    site.world().waiting.insert(called.clone());
+    site.world().helper = None;
+    sleep(60 * MINUTE).await;
+    (site, called)
+}
+
 #[test]
 fn a_pending_server_stops_renewal_until_resume() {
     simulate(async {
-        let site = SimulatedRollout::renewing(20);
-        let machine = PendingMachine { reason: "it shows no evidence".to_owned(), key: None, is_known: true };
-        site.world().helper = Some(CycleOutcome::Pending(machine));
-        site.world().clock_jump = 364 * DAY;
-        sleep(MINUTE).await;
-        let called = site.world().calls[0].1.clone();
-        site.world().waiting.insert(called.clone());
-        site.world().helper = None;
-        sleep(60 * MINUTE).await;
+        let (site, called) = with_a_pending_server(300).await;
+
         let view = site.rollout().view();
         assert_eq!((site.world().calls.len(), view.pending_after_call), (1, 1));
         assert!(view.renewal_held.unwrap().contains(&format!("{called} is pending")));
+
         site.rollout().resume(false).await.unwrap();
         sleep(30 * MINUTE).await;
         assert_eq!(site.world().calls.len(), 20);
+    });
+}
+
+#[test]
+fn a_pending_server_lets_no_other_expire() {
+    simulate(async {
+        let (site, _) = with_a_pending_server(350).await;
+
+        assert_eq!((site.world().configured.len(), site.rollout().view().pending_after_call), (19, 1));
     });
 }
 

@@ -113,7 +113,7 @@ fn simulate_a_year(servers: usize) {
         for day in 1..=366 {
             let before = site.world().calls.len();
             sleep(Duration::from_hours(24)).await;
-            site.rollout().records.lock().summary = None;
+            *site.rollout().credentials.lock().unwrap() = None;
             let view = site.rollout().view().credentials;
             assert_eq!((view.known, view.stranded), (servers, 0), "day {day}");
             let calls = site.world().calls.len();
@@ -190,58 +190,6 @@ fn one_server_goes_first_if_provisioning_tokens_are_unknown() {
             assert_eq!(site.world().calls.len(), calls);
         });
     }
-}
-
-#[test]
-fn a_server_is_only_called_back_if_it_can_return_with_better_credentials() {
-    use RenewalObstacle::*;
-    let (now, old) = (START + 200 * DAY, credential(START));
-    let token = |provisioning_expires| ServerCredential { provisioning_expires, ..old };
-    let ca = |expires| ServerCredential { ca_expires: Some(expires), ..old };
-    for (credential, signer, automatic, requested) in [
-        (old, Some(START + YEAR + 1), None, None),
-        (old, Some(START + YEAR), Some(SignerEndsFirst), Some(SignerEndsFirst)),
-        (token(Some(now + 100)), None, Some(ProvisioningExpired), Some(ProvisioningExpired)),
-        (token(None), None, Some(ProvisioningUnknown), None),
-        (ca(START + YEAR), None, Some(CaEndsFirst), Some(CaEndsFirst)),
-        (ca(START + 2 * YEAR), None, None, None),
-        (ServerCredential { not_extended: true, ..old }, None, Some(NotExtended), None),
-    ] {
-        let mut all = RenewalSchedule::new(RenewalSettings::default(), Some(YEAR), 120);
-        all.signer_expires = signer;
-        all.add(&host(1), &ServerRecord::default().after(RecordEvent::Discovered(credential), 0).unwrap());
-        assert_eq!(
-            [false, true].map(|asked| all.obstacle(&credential, asked, now)),
-            [automatic, requested],
-            "{credential:?}"
-        );
-    }
-}
-
-#[test]
-fn new_signer_is_tried_once_below_ending_root() {
-    let ends = START + YEAR;
-    let old = ServerCredential { ca_expires: Some(ends), ..credential(START) };
-    let record = |issued| {
-        let event = RecordEvent::Discovered(ServerCredential { issued, ..old });
-        ServerRecord::default().after(event, 0).unwrap()
-    };
-    let blocked = Some(RenewalObstacle::CaEndsFirst);
-    // Automatic renewal would make a last call in any case.
-    let settings = RenewalSettings { enabled: false, ..RenewalSettings::default() };
-    let mut schedule = RenewalSchedule::new(settings, None, 120);
-    schedule.add(&host(1), &record(START));
-
-    schedule.note_own_ca(ends, START + DAY);
-    assert_eq!(schedule.blocks(&old, false, START + DAY), blocked, "it lasts no longer");
-
-    schedule.note_own_ca(ends + YEAR, START + 2 * DAY);
-    assert_eq!(schedule.blocks(&old, false, START + 2 * DAY), None);
-    assert_eq!(schedule.blocks(&old, false, ends - 60), None, "also in the old CA's last minute");
-
-    schedule.add(&host(2), &record(START + 3 * DAY));
-    schedule.note_own_ca(ends + YEAR, START + 4 * DAY);
-    assert_eq!(schedule.blocks(&old, false, START + 4 * DAY), blocked, "the root still ends");
 }
 
 #[test]

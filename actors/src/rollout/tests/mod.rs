@@ -6,6 +6,7 @@ use std::time::Duration;
 
 mod admission;
 mod brakes;
+mod decision;
 mod events;
 mod recovery;
 mod rehearsed;
@@ -18,8 +19,6 @@ use quartermaster_proto::choria::Identity;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::records::record::{RecordEvent, RecordPhase, ServerRecord};
-use super::renewal::schedule::{DAY, RenewalObstacle, RenewalSchedule};
 use super::servers::{Census, PingResult, ServerRoute};
 use super::*;
 use crate::control::{ControlHandle, RunState};
@@ -27,8 +26,10 @@ use crate::journal::{HistoryLimits, JournalHandle};
 use crate::link::LinkError;
 use crate::metrics::Recorder;
 use crate::model::{CallFailure, CycleError, CycleOutcome, RehearsalReason, Step};
+use crate::rollout::state::record::{RecordEvent, RecordPhase, ServerRecord};
 use crate::snapshot::SnapshotKeys;
 
+const DAY: i64 = 86_400;
 const YEAR: i64 = 365 * DAY;
 const START: i64 = 1_800_000_000;
 const MINUTE: Duration = Duration::from_mins(1);
@@ -37,11 +38,15 @@ fn host(number: usize) -> Identity {
     Identity::parse(&format!("web{number}.example.net")).unwrap()
 }
 
+const fn at(seconds: i64) -> UnixSeconds {
+    UnixSeconds(seconds)
+}
+
 fn credential(issued: i64) -> ServerCredential {
     ServerCredential {
-        issued,
-        expires: Some(issued + YEAR),
-        provisioning_expires: Some(i64::MAX),
+        issued: at(issued),
+        expires: Some(at(issued + YEAR)),
+        provisioning_expires: Some(UnixSeconds::END),
         ..ServerCredential::default()
     }
 }
@@ -57,9 +62,9 @@ struct World {
     /// So do those whose name begins with this.
     broken: Option<&'static str>,
     /// The expiry of the helper's CA.
-    ca_expires: Option<i64>,
+    ca_expires: Option<UnixSeconds>,
     /// The latest end that the helper gives to a certificate.
-    latest_end: Option<i64>,
+    latest_end: Option<UnixSeconds>,
     /// Machines in a cycle.
     waiting: BTreeSet<Identity>,
     never_return: bool,
@@ -99,7 +104,8 @@ impl SimulatedRollout {
             servers: Some(Arc::new(site.clone())),
             clock: Arc::new(move || {
                 WallClock::from_nanos(
-                    (START + clock.world().clock_jump) * 1_000_000_000 + millis(began.elapsed()) * 1_000_000,
+                    (START + clock.world().clock_jump) * 1_000_000_000
+                        + i64::try_from(began.elapsed().as_millis()).unwrap() * 1_000_000,
                 )
             }),
             ..RolloutSettings::for_tests(control, journal, recorder)
@@ -130,7 +136,7 @@ impl SimulatedRollout {
 
     fn knows(&self, host: &Identity, credential: ServerCredential) {
         self.rollout().records.apply(
-            &mut self.rollout().records.lock(),
+            &mut self.rollout().records.change(),
             host,
             RecordEvent::Discovered(credential),
         );
@@ -144,9 +150,9 @@ impl SimulatedRollout {
     /// Another process, which knows only the stored records.
     fn restarted(&self) -> Self {
         let site = Self::start(|settings| settings.renewal.enabled = true);
-        for (host, record) in self.rollout().records.lock().records.all() {
+        for (host, record) in self.rollout().records.read().records.all() {
             let stored = serde_json::from_str(&serde_json::to_string(record).unwrap()).unwrap();
-            site.rollout().records.adopt(&mut site.rollout().records.lock(), host, stored);
+            site.rollout().records.adopt(&mut site.rollout().records.change(), host, stored);
         }
         site
     }
@@ -184,8 +190,8 @@ impl SimulatedRollout {
         if let Some(outcome) = outcome {
             return rollout.census.cycle_ended(&host, &outcome, false);
         }
-        let token = format!("{host} {}", rollout.records.now());
-        let (credential, ca_expires) = (credential(rollout.records.now()), self.world().ca_expires);
+        let token = format!("{host} {}", rollout.records.now().0);
+        let (credential, ca_expires) = (credential(rollout.records.now().0), self.world().ca_expires);
         let expires = credential.expires.into_iter().chain(ca_expires).chain(self.world().latest_end).min();
         let mut change = PlannedChange::new(
             revision,

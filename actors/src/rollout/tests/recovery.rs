@@ -153,14 +153,14 @@ fn one_server_looks_for_a_new_ca() {
     simulate(async {
         let site = SimulatedRollout::start(|settings| settings.renewal.enabled = true);
         for host in (0..10).map(host) {
-            site.knows(&host, ServerCredential { ca_expires: Some(START + YEAR), ..credential(START) });
+            site.knows(&host, ServerCredential { ca_expires: Some(at(START + YEAR)), ..credential(START) });
             site.world().serving.insert(host, String::new());
         }
-        site.world().ca_expires = Some(START + YEAR);
+        site.world().ca_expires = Some(at(START + YEAR));
         site.world().clock_jump = 300 * DAY;
         sleep(60 * MINUTE).await;
         assert_eq!(site.world().calls.len(), 1);
-        site.world().ca_expires = Some(START + 10 * YEAR);
+        site.world().ca_expires = Some(at(START + 10 * YEAR));
         site.world().clock_jump = 320 * DAY;
         sleep(3 * 24 * 60 * MINUTE).await;
         assert_eq!(
@@ -182,11 +182,15 @@ fn cycle_of_an_earlier_process_confirms_nothing() {
                 .take_slot(&host(1), PlannedChange::new("4f2a".to_owned(), credential(START), None))
                 .await
         );
-        let stored = serde_json::to_string(&rollout.records.lock().records.get(&host(1))).unwrap();
-        rollout.records.adopt(&mut rollout.records.lock(), &host(1), serde_json::from_str(&stored).unwrap());
+        let stored = serde_json::to_string(&rollout.records.read().records.get(&host(1))).unwrap();
+        rollout.records.adopt(
+            &mut rollout.records.change(),
+            &host(1),
+            serde_json::from_str(&stored).unwrap(),
+        );
         rollout.census.cycle_ended(&host(1), &CycleOutcome::Elsewhere, false);
         sleep(5 * MINUTE).await;
-        assert_eq!(rollout.records.lock().records.phase(&host(1)), Some(RecordPhase::Lost));
+        assert_eq!(rollout.records.read().records.phase(&host(1)), Some(RecordPhase::Lost));
     });
 }
 
@@ -287,7 +291,7 @@ fn overtaken_cycle_gets_no_slot() {
 
         assert!(!is_granted);
         assert_eq!(
-            site.rollout().records.lock().records.get(&name).unwrap().credential,
+            site.rollout().records.read().records.get(&name).unwrap().credential,
             credential(START + 1)
         );
     });

@@ -48,7 +48,7 @@ impl SimulatedRollout {
         let site = Self::rehearsing(0);
         site.finds(reason, 0..servers);
         for host in (0..servers).map(host) {
-            site.knows(&host, ServerCredential { expires: Some(START + life), ..credential(START) });
+            site.knows(&host, ServerCredential { expires: Some(at(START + life)), ..credential(START) });
             site.world().serving.insert(host, String::new());
         }
         site
@@ -308,7 +308,7 @@ fn request_of_an_earlier_release_is_met() {
 fn ending_ca_gets_one_last_call() {
     simulate(async {
         let site = SimulatedRollout::rehearsing(20);
-        let ca_expires = Some(START + YEAR);
+        let ca_expires = Some(at(START + YEAR));
         site.world().ca_expires = ca_expires;
         for number in 0..20 {
             site.knows(&host(number), ServerCredential { ca_expires, ..credential(START) });
@@ -319,7 +319,7 @@ fn ending_ca_gets_one_last_call() {
         assert_eq!(site.world().calls.len(), 20);
         assert_eq!(site.world().waiting.len(), 20);
 
-        site.world().ca_expires = Some(START + 10 * YEAR);
+        site.world().ca_expires = Some(at(START + 10 * YEAR));
         assert_eq!(site.provision(0..20, 10 * MINUTE).await, 20);
     });
 }
@@ -332,7 +332,7 @@ fn only_a_fixed_end_blocks_renewal() {
         for (day, end, calls, blocked) in
             [(290, 320, 1, 0), (315, 345, 2, 0), (340, 345, 3, 1), (344, 374, 3, 1)]
         {
-            site.world().latest_end = Some(START + end * DAY);
+            site.world().latest_end = Some(at(START + end * DAY));
             site.world().clock_jump = day * DAY;
             sleep(10 * MINUTE).await;
 
@@ -361,7 +361,10 @@ fn change_is_worth_a_call_without_more_time() {
     for (is_outdated, calls) in [(true, 1), (false, 0)] {
         simulate(async {
             let site = SimulatedRollout::rehearsing(1);
-            site.knows(&host(0), ServerCredential { ca_expires: Some(START + YEAR), ..credential(START) });
+            site.knows(
+                &host(0),
+                ServerCredential { ca_expires: Some(at(START + YEAR)), ..credential(START) },
+            );
             let change = PartChange { name: "loglevel".to_owned(), from: None, to: Some("warn".to_owned()) };
             site.world().changes.extend(is_outdated.then_some(change));
             sleep(MINUTE).await;

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::mirror::BucketCopy as _;
-use crate::rollout::records::store::RECORD;
+use crate::rollout::state::bucket::RECORD;
 
 fn record() -> Vec<u8> {
     let mut record = ServerRecord::default();
@@ -15,7 +15,7 @@ fn deliver(site: &SimulatedRollout, number: usize, sequence: u64, value: &[u8]) 
 }
 
 fn is_listed(site: &SimulatedRollout, number: usize) -> bool {
-    site.rollout().records.lock().records.get(&host(number)).is_some()
+    site.rollout().records.read().records.get(&host(number)).is_some()
 }
 
 /// Server 1 was forgotten, and server 2 has come back after that.
@@ -72,7 +72,7 @@ async fn write_back_respects_removal() {
     records.settle_doubt(&host(2), 0, 9, b"");
 
     assert!(!is_listed(&site, 2));
-    assert!(records.lock().records.unwritten.is_empty());
+    assert!(records.read().records.unwritten().is_empty());
 }
 
 #[actix::test]
@@ -83,5 +83,5 @@ async fn lost_record_is_written_back() {
     records.compare(&[].into());
     records.settle_doubt(&host(2), 0, 0, b"");
 
-    assert!(records.lock().records.unwritten.contains(&host(2)));
+    assert!(records.read().records.unwritten().contains(&host(2)));
 }

@@ -150,15 +150,23 @@ impl Certifier {
         })
     }
 
-    pub(super) fn begin(&self, name: &Identity, csr: &str) -> Result<Signing, VaultError> {
+    pub(super) fn begin(
+        &self,
+        name: &Identity,
+        csr: &str,
+        until: Option<i64>,
+    ) -> Result<Signing, VaultError> {
         if let Some(remote) = self.remote()? {
             return Ok(Signing::Remote(remote));
         }
 
         let (ca, authority) = self.local()?;
-        let seconds = i64::try_from(self.settings.validity.as_secs()).unwrap_or(i64::MAX);
-        let terms =
-            CertificateTerms { now: self.environment.now(), seconds, random: *self.environment.random()? };
+        let now = self.environment.now();
+        let seconds = match until {
+            Some(until) => until.saturating_sub(now.seconds()),
+            None => i64::try_from(self.settings.validity.as_secs()).unwrap_or(i64::MAX),
+        };
+        let terms = CertificateTerms { now, seconds, random: *self.environment.random()? };
         let signed = authority.certify(name.as_str(), csr, terms);
         let certificate =
             signed.map_err(|source| VaultError::Authority { path: ca.certificate.clone(), source })?;

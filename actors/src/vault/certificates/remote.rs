@@ -14,6 +14,7 @@ use quartermaster_proto::choria::certificate::{
     CERTIFICATE, CertificateFacts, armour, blocks, intermediates,
 };
 use quartermaster_proto::helper::judge_certificate;
+use quartermaster_runtime::clock::rfc3339;
 use quartermaster_runtime::section;
 use quartermaster_vault_client::{
     HttpResponse, Method, RequestError, VaultAccess, VaultAuth, VaultClient, error_text,
@@ -107,8 +108,13 @@ impl RemoteCa {
         &self,
         name: &Identity,
         csr: &str,
+        until: Option<i64>,
     ) -> Result<RemoteAnswer, VaultError> {
         let _permit = self.permits.acquire().await;
+        if let Some(until) = until {
+            return self.sign_until(name, csr, until).await;
+        }
+
         let limits = self.limits(LIMITS_MAX_AGE).await?;
 
         // Vault refuses a certificate that would outlast its CA. If several CAs may be the one that signs,
@@ -121,15 +127,31 @@ impl RemoteCa {
             let request = json!({"csr": csr, "common_name": name, "ttl": ttl});
 
             match self.post(&request).await? {
-                (200, body) => {
-                    return serde_json::from_slice(&body)
-                        .map(|VaultReply { data }| data)
-                        .map_err(|_| VaultError::PkiAnswer("the response is not that of a PKI".to_owned()));
-                }
+                (200, body) => return RemoteAnswer::of(&body),
                 (400, _) if !lifetimes.is_empty() => {}
                 (status, body) => return Err(refused(status, &body)),
             }
         }
+    }
+
+    /// Names the end as a date, because a lifetime would count from Vault's clock.
+    async fn sign_until(&self, name: &Identity, csr: &str, until: i64) -> Result<RemoteAnswer, VaultError> {
+        let request = json!({"csr": csr, "common_name": name, "not_after": rfc3339(until)});
+        let answer = match self.post(&request).await? {
+            (200, body) => RemoteAnswer::of(&body)?,
+            (status, body) => return Err(refused(status, &body)),
+        };
+
+        // A role with a `not_after` of its own overrules the request.
+        let lasts_longer =
+            CertificateFacts::first(&answer.certificate).is_some_and(|leaf| leaf.validity.end > until);
+        if lasts_longer {
+            return Err(VaultError::PkiAnswer(format!(
+                "it does not end by {}, as was requested",
+                rfc3339(until)
+            )));
+        }
+        Ok(answer)
     }
 
     /// `None` if this date, in Unix seconds, has passed.
@@ -190,6 +212,11 @@ fn refused(status: u16, body: &[u8]) -> VaultError {
 }
 
 impl RemoteAnswer {
+    fn of(body: &[u8]) -> Result<Self, VaultError> {
+        let reply = serde_json::from_slice(body).map(|VaultReply { data }| data);
+        reply.map_err(|_| VaultError::PkiAnswer("the response is not that of a PKI".to_owned()))
+    }
+
     /// The certificate with its intermediates, if it is what was asked for and no more. `trusted` is the CA
     /// that our own login trusts.
     pub(super) fn checked(

@@ -44,6 +44,8 @@ pub(crate) struct PhaseGoal {
     pub brokers_present: bool,
     /// The goal also holds for servers.
     pub moves_servers: bool,
+    /// The end of this phase drops a key, or the way back to it. So each server has to answer once more.
+    pub needs_answers: bool,
     /// Servers must have been provisioned after this time, in Unix seconds. The provisioning.jwt that they
     /// showed earlier may have been replaced since.
     pub provisioned_after: Option<i64>,
@@ -55,6 +57,7 @@ impl Rotation {
         let mut goal = PhaseGoal {
             side: key_set,
             removed_instances: site.history.removed_instances.clone(),
+            needs_answers: self.kind == KeyKind::Signer || self.phase >= Phase::Switch,
             ..PhaseGoal::default()
         };
 

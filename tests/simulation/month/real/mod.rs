@@ -24,7 +24,7 @@ use super::plan::Plan;
 use crate::stage::{CALLER, Dialler, Fault, InstanceFiles, Power, Servers, Stage};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_quartermaster");
-const PLAN: &str = "0 shared 3 certificates rules admission BadHelper:0+3 LoginExpires:0+3 Maintenance:0+3 FillDisk:0+3 \
+const PLAN: &str = "0 shared 3 certificates rules admission put_back BadHelper:0+3 LoginExpires:0+3 Maintenance:0+3 FillDisk:0+3 \
     Burst:0+1@0 Freeze:0+10@2 BrokerCutOff:0+15@5 PowerCut:0+10@25 LoseDisk:2+5@35 BrokerLosesDisk:0+5@45 \
     InstanceCutOff:3+20@50 Retire:0+8@75";
 
@@ -213,6 +213,10 @@ impl Servers for Fleet {
             Power::Restore => self.restore_power(name),
             Power::Reset => self.reset(name),
         });
+    }
+
+    fn alter(&self, change: &dyn Fn(&mut EmulatorSettings)) {
+        Self::alter(self, change);
     }
 
     fn record(&self, name: &str) -> EmulatedHistory {

@@ -7,18 +7,21 @@
 //! A server is *locked out* if it can't connect with its configuration or its credentials. In a record,
 //! `seen` is the time of its last answer, and `since` the start of its phase.
 
+use std::time::Duration;
+
 use quartermaster_kit::named_enum;
 use serde::{Deserialize, Serialize};
 
 use super::failure::RecordFailureKind;
 use super::record::{RecordPhase, ServerRecord};
+use crate::rollout::time::UnixMillis;
 
-/// A server that is back sooner, and was not missed meanwhile, has never left. In milliseconds.
-const AWAY_FOR: i64 = 5 * 60_000;
+/// A server that is back sooner, and was not missed meanwhile, has never left.
+const AWAY_FOR: Duration = Duration::from_mins(5);
 /// A server that was last seen this soon after its change began may have crashed on its configuration.
-const CRASHES_WITHIN: i64 = 2 * 60_000;
+const CRASHES_WITHIN: Duration = Duration::from_mins(2);
 /// The script has rescued such a server by then, even with its longest backoff.
-const RETURNS_WITHIN: i64 = 3 * 3_600_000;
+const RETURNS_WITHIN: Duration = Duration::from_hours(3);
 
 named_enum! {
     #[derive(Serialize, Deserialize)]
@@ -52,9 +55,9 @@ pub struct ServerRescue {
 }
 
 impl ServerRecord {
-    /// What the server was rescued from, given that it is in provisioning mode at this Unix time in
-    /// milliseconds. `is_silent`: it did not answer when all running servers were last asked.
-    pub fn rescue_cause(&self, is_silent: bool, now: i64) -> Option<RescueCause> {
+    /// What the server was rescued from, given that it is in provisioning mode now. `is_silent`: it did not
+    /// answer when all running servers were last asked.
+    pub fn rescue_cause(&self, is_silent: bool, now: UnixMillis) -> Option<RescueCause> {
         // We have sent it into provisioning mode or shut it down ourselves, so it was not locked out.
         if self.called_back || self.is_retired() {
             return None;
@@ -66,10 +69,8 @@ impl ServerRecord {
             // If `confirm_within` gives servers a long time to come up, the script can act before we miss
             // the server. Its record then still says `Restarting`, or became `Lost` only through its return.
             // In both cases, the length of its silence tells whether it had left.
-            (RecordPhase::Restarting, _) => now.saturating_sub(self.seen) >= AWAY_FOR,
-            (RecordPhase::Lost, Some(RecordFailureKind::Other)) => {
-                self.since.saturating_sub(self.seen) >= AWAY_FOR
-            }
+            (RecordPhase::Restarting, _) => now.since(self.seen) >= AWAY_FOR,
+            (RecordPhase::Lost, Some(RecordFailureKind::Other)) => self.since.since(self.seen) >= AWAY_FOR,
             // It did come up, and has been silent since: for a short time, or for long (`Absent`).
             (RecordPhase::Serving, _) => is_silent && self.has_served_briefly(now),
             (RecordPhase::Absent, _) => self.has_served_briefly(now),
@@ -79,17 +80,17 @@ impl ServerRecord {
             return Some(RescueCause::Configuration);
         }
 
-        let has_expired = self.credential.has_expired(now / 1000);
+        let has_expired = self.credential.has_expired(now.seconds());
         has_expired.then_some(RescueCause::Expired)
     }
 
     /// Whether it fell silent right after its change, and has been away for as long as a rescue takes.
-    fn has_served_briefly(&self, now: i64) -> bool {
+    fn has_served_briefly(&self, now: UnixMillis) -> bool {
         let Some(change) = &self.change else { return false };
 
-        let has_expired = self.credential.has_expired(now / 1000);
-        let ended_at_once = self.seen.saturating_sub(change.started) < CRASHES_WITHIN;
-        let away_for = now.saturating_sub(self.seen);
+        let has_expired = self.credential.has_expired(now.seconds());
+        let ended_at_once = self.seen.since(change.started) < CRASHES_WITHIN;
+        let away_for = now.since(self.seen);
         ended_at_once && !has_expired && (AWAY_FOR..RETURNS_WITHIN).contains(&away_for)
     }
 

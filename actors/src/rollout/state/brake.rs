@@ -4,11 +4,10 @@
 //! Each *revision*, a version of the configuration and of the helper that decides what servers get, has its
 //! own [`Brake`]. Its limit begins at the setting `canary` and grows as servers are *confirmed* (seen
 //! serving). It pauses if more than the share `pause_at` are *lost* (don't come up). If the revision is
-//! *proven* by earlier results, single servers are then tried as *probes*, and enough good ones end the
-//! pause.
+//! *proven* by earlier results, or the lost servers got replies that work elsewhere, single servers are then
+//! tried as *probes*, and enough good ones end the pause.
 //!
-//! A *change* is the provisioning of one server, and is *pending* until it has a result. Times are Unix
-//! milliseconds.
+//! A *change* is the provisioning of one server, and is *pending* until it has a result.
 //!
 //! `is_too_many(bad, all)` compares with `pause_at`, but a single bad result is never too many.
 
@@ -19,9 +18,11 @@ use quartermaster_kit::time::rounded;
 use quartermaster_proto::choria::Identity;
 use quartermaster_runtime::backoff::Backoff;
 
-use crate::rollout::records::record::ServerChange;
-use crate::rollout::records::results::{ChangeOutcome, ChangeResult, ChangeResults};
-use crate::rollout::{StagingSettings, counted, millis};
+use super::record::ServerChange;
+use super::results::{ChangeOutcome, ChangeResult, ChangeResults};
+use crate::rollout::counted;
+use crate::rollout::settings::StagingSettings;
+use crate::rollout::time::UnixMillis;
 
 /// Number of remembered revisions.
 const MAX_REVISIONS: usize = 32;
@@ -56,6 +57,13 @@ pub struct Brake {
     pub is_proven: bool,
 }
 
+/// A brake whose revision has lost too many servers.
+pub struct AppliedBrake<'a> {
+    pub brake: &'a Brake,
+    /// What is wrong, for operators.
+    pub finding: String,
+}
+
 /// The results at one moment.
 #[derive(Default)]
 struct Tally {
@@ -66,15 +74,14 @@ struct Tally {
 }
 
 impl Brake {
-    fn tally(&self, now: i64, settings: &StagingSettings) -> Tally {
+    fn tally(&self, now: UnixMillis, settings: &StagingSettings) -> Tally {
         let confirmed = self.results.values().filter(|result| result.is_confirmed());
-        let times = confirmed.clone().map(|result| result.at.saturating_sub(result.change.started));
+        let times = confirmed.clone().map(|result| result.at.since(result.change.started));
         // A server that turned up after it was lost says nothing about the usual time. Until a time is known,
         // all pending servers count as slow.
-        let slowest = times.filter(|took| *took <= millis(settings.confirm_within)).max().unwrap_or(-1);
-        let is_slow = |result: &&ChangeResult| {
-            result.is_pending() && now.saturating_sub(result.change.started) > slowest
-        };
+        let slowest = times.filter(|took| *took <= settings.confirm_within).max();
+        let is_slow =
+            |result: &&ChangeResult| result.is_pending() && Some(now.since(result.change.started)) > slowest;
 
         Tally {
             confirmed: confirmed.count(),
@@ -84,7 +91,7 @@ impl Brake {
     }
 
     /// Ends a pause after enough probes, and raises the limit for each batch that is nearly all confirmed.
-    fn advance(&mut self, now: i64, settings: &StagingSettings) {
+    fn advance(&mut self, now: UnixMillis, settings: &StagingSettings) {
         // After `canary` confirmed probes in a row, the losses before them no longer count.
         if let Some(from) = self.results.latest_streak(settings.canary, |result| result.change.is_probe) {
             self.start_over(from, settings);
@@ -115,7 +122,7 @@ impl Brake {
     }
 
     /// Disregards the changes that began before `from`, and returns to the initial limit.
-    fn start_over(&mut self, from: i64, settings: &StagingSettings) {
+    fn start_over(&mut self, from: UnixMillis, settings: &StagingSettings) {
         let is_new_start = self.results.start_over(from);
         if is_new_start {
             self.limit = settings.initial_limit();
@@ -123,14 +130,20 @@ impl Brake {
         }
     }
 
-    pub fn clearance(&self, now: i64, settings: &StagingSettings) -> Clearance {
+    /// Whether there is reason to think that its losses lie with the machines, or will pass.
+    pub fn may_probe(&self) -> bool {
+        let mut losses = self.results.values().filter(|result| result.is_lost());
+        self.is_proven || losses.all(|loss| loss.is_reply_blameless)
+    }
+
+    pub fn clearance(&self, now: UnixMillis, settings: &StagingSettings) -> Clearance {
         if self.results.lost() == 0 {
             return Clearance::Open(self.limit);
         }
 
         let Tally { confirmed, lost, slow } = self.tally(now, settings);
         if settings.is_too_many(lost, confirmed + lost) {
-            let is_due = self.is_proven && self.next_probe(settings).is_some_and(|at| at <= now);
+            let is_due = self.may_probe() && self.next_probe(settings).is_some_and(|at| at <= now);
             return if is_due { Clearance::Probe } else { Clearance::Paused };
         }
 
@@ -142,7 +155,7 @@ impl Brake {
 
     /// When the next probe may begin: at once after a good one, and ever later after each failed one. `None`
     /// while one is under way.
-    fn next_probe(&self, settings: &StagingSettings) -> Option<i64> {
+    fn next_probe(&self, settings: &StagingSettings) -> Option<UnixMillis> {
         let probes = self.results.values().rev().take_while(|result| result.change.is_probe);
         match probes.clone().next() {
             Some(last) if last.is_pending() => return None,
@@ -154,7 +167,7 @@ impl Brake {
         let delay = Backoff { first: settings.confirm_within, cap: MAX_PROBE_DELAY }.delay(failed);
         let last_loss =
             self.results.values().filter(|result| result.is_lost()).map(|result| result.at).max()?;
-        Some(last_loss.saturating_add(millis(delay)))
+        Some(last_loss + delay)
     }
 
     /// How much of its name a machine shares with the latest lost ones. Broken machines tend to come in
@@ -180,7 +193,7 @@ impl Brake {
     }
 
     /// What is wrong; `None` if nothing is.
-    pub fn finding(&self, now: i64, settings: &StagingSettings) -> Option<String> {
+    pub fn finding(&self, now: UnixMillis, settings: &StagingSettings) -> Option<String> {
         if self.results.lost() == 0 {
             return None;
         }
@@ -201,12 +214,15 @@ impl Brake {
 
     /// How its pause ends.
     pub fn advice(&self, settings: &StagingSettings) -> String {
-        if self.is_proven {
+        if self.may_probe() {
+            let evidence = if self.is_proven {
+                "This revision has worked before"
+            } else {
+                "Their replies work on other servers"
+            };
             let wait = rounded(settings.confirm_within);
             let good_ones_end = counted(settings.canary, "good one ends", "good ones end");
-            format!(
-                "This revision has worked before, so single servers are tried again after {wait}; {good_ones_end} the pause"
-            )
+            format!("{evidence}, so single servers are tried again after {wait}; {good_ones_end} the pause")
         } else {
             "Correct the helper or the configuration, or run `quartermaster resume --why REASON`".to_owned()
         }
@@ -220,9 +236,9 @@ pub struct Brakes {
     /// The one that was used last is last.
     all: VecDeque<Brake>,
     /// When the newest change began.
-    newest: i64,
+    newest: UnixMillis,
     /// When an operator last released the brakes.
-    resumed: i64,
+    resumed: UnixMillis,
 }
 
 impl Brakes {
@@ -232,6 +248,26 @@ impl Brakes {
 
     pub fn get(&self, revision: &str) -> Option<&Brake> {
         self.all.iter().rfind(|brake| brake.revision == revision)
+    }
+
+    pub fn is_any_proven(&self) -> bool {
+        self.all.iter().any(|brake| brake.is_proven)
+    }
+
+    /// Whether any revision counts this server as lost.
+    pub fn counts_loss(&self, host: &Identity) -> bool {
+        self.all.iter().any(|brake| brake.results.get(host).is_some_and(ChangeResult::is_lost))
+    }
+
+    /// Notes that the cause of this server's loss seems to be gone. The new settings may be just as wrong, so
+    /// they get no higher limit than a new revision.
+    pub fn note_correction(&mut self, host: &Identity) {
+        for brake in &mut self.all {
+            if brake.results.get(host).is_some_and(ChangeResult::is_lost) {
+                brake.limit = self.settings.initial_limit();
+                brake.confirmed = 0;
+            }
+        }
     }
 
     /// The revision that was used last among those with this digest of helper and configuration. A revision
@@ -311,7 +347,7 @@ impl Brakes {
     }
 
     /// Draws the conclusions from the results so far. `resumed`: when an operator last released the brakes.
-    pub fn advance(&mut self, now: i64, resumed: i64) {
+    pub fn advance(&mut self, now: UnixMillis, resumed: UnixMillis) {
         self.resumed = resumed;
         for brake in &mut self.all {
             brake.start_over(resumed, &self.settings);

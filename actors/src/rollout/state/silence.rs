@@ -6,24 +6,24 @@ use std::collections::HashMap;
 use quartermaster_proto::choria::Identity;
 
 use crate::journal::JournalHandle;
+use crate::rollout::time::UnixMillis;
 
 /// The key in the journal. A server's name follows.
 pub const SILENT: &str = "silent.";
 
-/// Times are Unix milliseconds.
 #[derive(Default)]
 pub struct SilentServers {
-    since: HashMap<Identity, i64>,
+    since: HashMap<Identity, UnixMillis>,
     /// `None` until it has been read.
     journal: Option<JournalHandle>,
 }
 
 impl SilentServers {
-    pub const fn restored(since: HashMap<Identity, i64>, journal: JournalHandle) -> Self {
+    pub const fn restored(since: HashMap<Identity, UnixMillis>, journal: JournalHandle) -> Self {
         Self { since, journal: Some(journal) }
     }
 
-    pub const fn all(&self) -> &HashMap<Identity, i64> {
+    pub const fn all(&self) -> &HashMap<Identity, UnixMillis> {
         &self.since
     }
 
@@ -31,12 +31,12 @@ impl SilentServers {
         self.since.contains_key(host)
     }
 
-    pub fn since(&self, host: &Identity) -> Option<i64> {
+    pub fn since(&self, host: &Identity) -> Option<UnixMillis> {
         self.since.get(host).copied()
     }
 
     /// Notes that a server has not answered at this time. Returns since when it hasn't.
-    pub fn note(&mut self, host: &Identity, at: i64) -> i64 {
+    pub fn note(&mut self, host: &Identity, at: UnixMillis) -> UnixMillis {
         *self.since.entry(host.clone()).or_insert_with(|| {
             if let Some(journal) = &self.journal {
                 journal.put(format!("{SILENT}{host}"), &at);
@@ -54,7 +54,7 @@ impl SilentServers {
         was_silent
     }
 
-    pub fn retain(&mut self, holds: impl Fn(&Identity, i64) -> bool) {
+    pub fn retain(&mut self, holds: impl Fn(&Identity, UnixMillis) -> bool) {
         let ended = self.since.iter().filter(|(host, since)| !holds(host, **since));
         for host in ended.map(|(host, _)| host.clone()).collect::<Vec<_>>() {
             self.remove(&host);

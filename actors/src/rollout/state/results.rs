@@ -2,13 +2,15 @@
 //!
 //! A *change* is the provisioning or renewal of one server. Results are ordered by the start of their
 //! changes. The order of their ends would mislead, because those of lost servers arrive last, and all
-//! together. Times are Unix milliseconds.
+//! together.
 
 use std::collections::{BTreeMap, HashMap};
 
 use quartermaster_proto::choria::Identity;
 
-use super::record::{RecordPhase, ServerChange, ServerRecord};
+use super::failure::RecordFailureKind;
+use super::record::{LossInsight, RecordPhase, ServerChange, ServerRecord};
+use crate::rollout::time::UnixMillis;
 
 /// Number of finished results that are kept.
 pub const WINDOW: usize = 200;
@@ -23,6 +25,8 @@ pub enum ChangeOutcome {
     Lost(String),
     /// The server was shut down, as the site's rules or helper program have decided.
     Retired,
+    /// The server got no new reply, for this reason, and serves with its last one.
+    PutBack(String),
 }
 
 #[derive(Debug, Clone)]
@@ -30,7 +34,9 @@ pub struct ChangeResult {
     pub change: ServerChange,
     pub outcome: ChangeOutcome,
     /// Since when it has this outcome.
-    pub at: i64,
+    pub at: UnixMillis,
+    /// Its server was lost before it got a reply, or with one that works elsewhere.
+    pub is_reply_blameless: bool,
 }
 
 impl ChangeResult {
@@ -39,6 +45,11 @@ impl ChangeResult {
         // We expected this when we called the server back into provisioning mode: that it would be shut down,
         // or have to wait there. So it says nothing about other servers.
         if record.is_foreseen() && (record.is_retired() || record.phase() == RecordPhase::Returned) {
+            return None;
+        }
+
+        // The cause of this loss is gone.
+        if record.corrected_at().is_some() {
             return None;
         }
 
@@ -53,13 +64,20 @@ impl ChangeResult {
             },
             // `Absent` has served, and fell silent later through no change of ours. `Unverified` was not seen
             // by an instance that can't ping servers, which is no sign of a failure.
-            RecordPhase::Serving | RecordPhase::Unverified | RecordPhase::Absent => ChangeOutcome::Confirmed,
+            RecordPhase::Serving | RecordPhase::Unverified | RecordPhase::Absent => match &record.put_back {
+                Some(put_back) => ChangeOutcome::PutBack(put_back.cause.clone()),
+                None => ChangeOutcome::Confirmed,
+            },
             // `Returned` is stuck in provisioning mode after we called it back; `Lost` did not come up.
             RecordPhase::Returned | RecordPhase::Lost => {
                 ChangeOutcome::Lost(record.failure.clone().unwrap_or_default())
             }
         };
-        Some(Self { change: record.change.clone()?, outcome, at: record.since })
+
+        let change = record.change.clone()?;
+        let is_reply_blameless = record.failure_kind == Some(RecordFailureKind::NoReturn)
+            || change.insight == Some(LossInsight::ReplyWorks);
+        Some(Self { change, outcome, at: record.since, is_reply_blameless })
     }
 
     /// The result of a server as a new machine, which is what limits the provisioning of other new ones. It
@@ -72,7 +90,7 @@ impl ChangeResult {
         }
 
         let (change, at) = record.admitted.clone()?;
-        Some(Self { change, outcome: ChangeOutcome::Confirmed, at })
+        Some(Self { change, outcome: ChangeOutcome::Confirmed, at, is_reply_blameless: false })
     }
 
     pub const fn is_lost(&self) -> bool {
@@ -91,13 +109,13 @@ impl ChangeResult {
 /// At most one result for each server.
 #[derive(Debug, Default)]
 pub struct ChangeResults {
-    ordered: BTreeMap<(i64, Identity), ChangeResult>,
+    ordered: BTreeMap<(UnixMillis, Identity), ChangeResult>,
     /// The start of each server's change, by which its result is found in `ordered`.
-    started: HashMap<Identity, i64>,
+    started: HashMap<Identity, UnixMillis>,
     pending: usize,
     lost: usize,
     /// Changes that began before this no longer count.
-    from: i64,
+    from: UnixMillis,
 }
 
 impl ChangeResults {
@@ -160,7 +178,7 @@ impl ChangeResults {
     }
 
     /// Disregards the changes that began before this time. Returns false if it did already.
-    pub fn start_over(&mut self, from: i64) -> bool {
+    pub fn start_over(&mut self, from: UnixMillis) -> bool {
         if from <= self.from {
             return false;
         }
@@ -175,7 +193,7 @@ impl ChangeResults {
     /// Finds the latest `count` confirmed changes in a row that all satisfy `counts`, and returns the start
     /// of the first. Pending changes don't interrupt a row. After such a row, callers disregard the earlier
     /// losses, which can end a pause.
-    pub fn latest_streak(&self, count: usize, counts: impl Fn(&ChangeResult) -> bool) -> Option<i64> {
+    pub fn latest_streak(&self, count: usize, counts: impl Fn(&ChangeResult) -> bool) -> Option<UnixMillis> {
         let mut streak = 0;
         for result in self.values().rev().filter(|result| !result.is_pending()) {
             streak = if result.is_confirmed() && counts(result) { streak + 1 } else { 0 };

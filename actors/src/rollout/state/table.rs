@@ -12,12 +12,13 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use quartermaster_proto::choria::Identity;
 use tokio::time::Instant;
 
+use super::brake::Brakes;
+use super::pace::RenewalPace;
 use super::record::{RecordPhase, ServerRecord};
-use super::results::{ChangeOutcome, ChangeResult};
-use crate::rollout::outlook::Rehearsals;
-use crate::rollout::renewal::pace::RenewalPace;
-use crate::rollout::renewal::schedule::RenewalSchedule;
-use crate::rollout::staging::brake::Brakes;
+use super::rehearsals::Rehearsals;
+use super::results::{ChangeOutcome, ChangeResult, ChangeResults};
+use super::schedule::RenewalSchedule;
+use crate::rollout::time::{UnixMillis, UnixSeconds};
 use crate::snapshot::SealedSnapshot;
 
 const MAX_SERVERS: usize = 500_000;
@@ -37,31 +38,60 @@ pub struct RecordTable {
     /// The names of servers that serve under another, by that name.
     renamed: HashMap<Identity, Identity>,
     /// Servers with a change under way (*pending*), or out of service after one (*stranded*).
-    pub awaited: HashMap<Identity, Awaited>,
+    pub(super) awaited: HashMap<Identity, Awaited>,
     /// The number of the slot that each new server holds until it is seen serving. Slots are limited.
     slots: HashMap<Identity, u64>,
     /// We have no login for running servers, so a change counts as good unless its server comes back in
     /// provisioning mode.
     is_blind: bool,
-    pub brakes: Brakes,
-    pub pace: RenewalPace,
-    pub schedule: RenewalSchedule,
+    pub(super) brakes: Brakes,
+    pub(super) pace: RenewalPace,
+    pub(super) schedule: RenewalSchedule,
     /// What a call of each server would lead to. It is predicted from the *snapshot* in its record, which has
     /// what the server reported and was sent last time.
     pub rehearsals: Rehearsals,
     /// Servers that an operator wants called back, and that have not been called yet.
-    pub requested: BTreeSet<Identity>,
+    pub(super) requested: BTreeSet<Identity>,
     /// The size of all snapshots.
-    pub snapshot_bytes: usize,
+    pub(super) snapshot_bytes: usize,
     /// Servers whose record has changed here, and is not yet in the NATS bucket that instances share.
-    pub unwritten: BTreeSet<Identity>,
+    pub(super) unwritten: BTreeSet<Identity>,
     /// Counts the changes, so that readers know when to count again.
-    pub generation: u64,
+    pub(super) generation: u64,
 }
 
 impl RecordTable {
     pub fn new(brakes: Brakes, schedule: RenewalSchedule, is_blind: bool) -> Self {
         Self { is_blind, brakes, schedule, ..Self::default() }
+    }
+
+    pub const fn brakes(&self) -> &Brakes {
+        &self.brakes
+    }
+
+    /// The latest results of renewals.
+    pub const fn renewals(&self) -> &ChangeResults {
+        self.pace.results()
+    }
+
+    pub const fn schedule(&self) -> &RenewalSchedule {
+        &self.schedule
+    }
+
+    pub const fn requested(&self) -> &BTreeSet<Identity> {
+        &self.requested
+    }
+
+    pub const fn unwritten(&self) -> &BTreeSet<Identity> {
+        &self.unwritten
+    }
+
+    pub const fn snapshot_bytes(&self) -> usize {
+        self.snapshot_bytes
+    }
+
+    pub const fn generation(&self) -> u64 {
+        self.generation
     }
 
     pub fn get(&self, host: &Identity) -> Option<&ServerRecord> {
@@ -94,32 +124,56 @@ impl RecordTable {
         self.awaited.keys().filter_map(|host| Some((host, self.get(host)?)))
     }
 
+    pub fn awaited_since(&self, host: &Identity) -> Option<Instant> {
+        self.awaited.get(host).map(|awaited| awaited.since)
+    }
+
+    /// Lets the task that pings the awaited servers plan its checks.
+    pub fn plan_checks(&mut self, mut plan: impl FnMut(&Identity, &ServerRecord, &mut Awaited)) {
+        for (host, awaited) in &mut self.awaited {
+            if let Some(record) = self.servers.get(host) {
+                plan(host, record, awaited);
+            }
+        }
+    }
+
+    /// Gives a server its whole time again, because we could not have seen it.
+    pub fn await_anew(&mut self, host: &Identity) {
+        if let Some(awaited) = self.awaited.get_mut(host) {
+            awaited.since = Instant::now();
+        }
+    }
+
+    pub fn stop_awaiting(&mut self, host: &Identity) {
+        self.awaited.remove(host);
+    }
+
     /// The numbers of the slots that servers hold.
     pub fn slots(&self) -> impl ExactSizeIterator<Item = u64> {
         self.slots.values().copied()
     }
 
     /// The due server that expires first.
-    pub fn take_due(&mut self, now: i64) -> Option<Identity> {
-        self.schedule.take_due(&self.servers, now)
+    pub(super) fn pop_due(&mut self, now: UnixSeconds) -> Option<(Identity, UnixSeconds)> {
+        self.schedule.pop_due(&self.servers, now)
     }
 
     /// Makes a server that was due a candidate again.
-    pub fn plan_again(&mut self, host: &Identity) {
+    pub(super) fn plan_again(&mut self, host: &Identity) {
         if let Some(record) = self.servers.get(host) {
             self.schedule.add(host, record);
         }
     }
 
     /// Lets some time pass after a call that has failed.
-    pub fn postpone(&mut self, host: &Identity, now: i64) {
+    pub(super) fn postpone(&mut self, host: &Identity, now: UnixSeconds) {
         if let Some(record) = self.servers.get(host) {
             self.schedule.postpone(host, &record.credential, now);
         }
     }
 
-    /// Notes that a serving server has answered at this Unix time in milliseconds. This is not worth a write.
-    pub fn note_answer(&mut self, host: &Identity, seen: i64) {
+    /// Notes that a serving server has answered. This is not worth a write.
+    pub fn note_answer(&mut self, host: &Identity, seen: UnixMillis) {
         if let Some(record) = self.serving_mut(host) {
             record.seen = seen;
             record.failure = None;
@@ -146,7 +200,7 @@ impl RecordTable {
     }
 
     /// Replaces or removes a server's record, and returns the previous one.
-    pub fn set(&mut self, host: &Identity, new: Option<ServerRecord>) -> Option<ServerRecord> {
+    pub(super) fn set(&mut self, host: &Identity, new: Option<ServerRecord>) -> Option<ServerRecord> {
         self.generation += 1;
         self.index_calls(host, new.as_ref());
 
@@ -155,6 +209,14 @@ impl RecordTable {
             self.renamed.remove(name);
         }
         let awaited = self.awaited.remove(host);
+
+        let corrected_at = |record: Option<&ServerRecord>| record.and_then(ServerRecord::corrected_at);
+        if corrected_at(old.as_ref()).is_none()
+            && let Some(at) = corrected_at(new.as_ref())
+        {
+            self.brakes.note_correction(host);
+            self.pace.be_careful(at);
+        }
 
         self.update_brakes(host, new.as_ref());
         self.update_pace(host, new.as_ref());
@@ -235,7 +297,11 @@ impl RecordTable {
 
         match (old, new) {
             (_, None) => self.rehearsals.remove(host),
-            (Some(old), Some(new)) if old.snapshot == new.snapshot => {}
+            (Some(old), Some(new)) if old.snapshot == new.snapshot => {
+                if old.verified != new.verified {
+                    self.rehearsals.doubt(host);
+                }
+            }
             (_, Some(_)) => self.rehearsals.reset(host),
         }
 
@@ -247,7 +313,7 @@ impl RecordTable {
     }
 
     /// Removes a record without telling `brakes` and `pace`, so that its result still counts there.
-    pub fn discard(&mut self, host: &Identity) {
+    pub(super) fn discard(&mut self, host: &Identity) {
         self.generation += 1;
         self.index_calls(host, None);
 

@@ -7,17 +7,21 @@
 //! A *cycle* is one attempt to provision a server, in which the site's *helper* decides what it gets. Results
 //! are counted for each *revision* of helper and configuration, and too many lost servers pause it.
 
+use std::time::Duration;
+
 use quartermaster_proto::choria::Identity;
 use serde::{Deserialize, Serialize};
 
-pub use super::credential::{ServerCredential, token_digest};
+use super::credential::{ServerCredential, token_digest, token_id};
 use super::failure::{RecordFailure, RecordFailureKind};
+use super::put_back::PutBack;
 use super::rescue::ServerRescue;
 use crate::model::HostState;
+use crate::rollout::time::{DAY, UnixMillis, UnixSeconds};
 use crate::snapshot::SealedSnapshot;
 
-/// How long `--force` holds, in seconds. Whoever gave it knew the site as it was then.
-const FORCED_FOR: i64 = 86_400;
+/// How long `--force` holds. Whoever gave it knew the site as it was then.
+const FORCED_FOR: Duration = DAY;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -78,8 +82,7 @@ pub struct StagingSlot {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ServerChange {
-    /// Unix milliseconds.
-    pub started: i64,
+    pub started: UnixMillis,
     /// Identifies the helper and the configuration with which it was made.
     pub revision: String,
     /// The instance that made it.
@@ -95,27 +98,45 @@ pub struct ServerChange {
     pub is_foreseen: bool,
     /// The operator's request that this change fulfils, identified by its `CallRequest::at`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub request: Option<i64>,
+    pub request: Option<UnixMillis>,
     /// Set if the server was locked out, and has returned to provisioning mode without a call.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rescue: Option<ServerRescue>,
+    /// The name under which the reply is sealed that the server held when it was called, if it may get that again.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub way_back: Option<Identity>,
+    /// A digest of the settings in its reply that hold no secrets, without the server's own name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub settings: Option<u64>,
+    /// What has been found out since its server was lost.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub insight: Option<LossInsight>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum LossInsight {
+    /// Other servers serve with the same reply, so the machine itself may be the cause.
+    ReplyWorks,
+    /// Since this time, the site is known to give other settings.
+    Corrected(UnixMillis),
 }
 
 /// An operator wants the server called back.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CallRequest {
-    /// Unix milliseconds. It is the same for all servers of one command.
-    pub at: i64,
+    /// It is the same for all servers of one command.
+    pub at: UnixMillis,
     pub is_forced: bool,
     /// The operator was shown that the rules would shut the server down.
     pub expects_shutdown: bool,
 }
 
 impl CallRequest {
-    /// Whether the call is made even if it would fail. `now` is in Unix seconds.
-    pub const fn forces(self, now: i64) -> bool {
-        self.is_forced && now < self.at / 1000 + FORCED_FOR
+    /// Whether the call is made even if it would fail.
+    pub fn forces(self, now: UnixSeconds) -> bool {
+        self.is_forced && now < self.at.seconds() + FORCED_FOR
     }
 }
 
@@ -130,10 +151,15 @@ pub struct PlannedChange {
     pub serves_as: Option<Identity>,
     pub snapshot: Option<SealedSnapshot>,
     pub rescue: Option<ServerRescue>,
+    /// See [`ServerChange::settings`].
+    pub settings: Option<u64>,
+    /// Set if the server gets its last reply again.
+    pub put_back: Option<PutBack>,
 }
 
 impl PlannedChange {
     pub fn new(revision: String, credential: ServerCredential, token: Option<&str>) -> Self {
+        let credential = ServerCredential { token_id: token.map(token_id), ..credential };
         Self { revision, credential, token: token.map(token_digest), ..Self::default() }
     }
 }
@@ -148,10 +174,13 @@ pub struct ServerRecord {
     pub version: i64,
     /// Missing in the records of earlier releases; see [`Self::upgraded`].
     pub phase: Option<RecordPhase>,
-    /// Start of the phase, in Unix milliseconds.
-    pub since: i64,
-    /// When it last answered, in Unix milliseconds. An answer alone doesn't cause a write.
-    pub seen: i64,
+    /// Start of the phase.
+    pub since: UnixMillis,
+    /// When it last answered. An answer alone doesn't cause a write.
+    pub seen: UnixMillis,
+    /// When it showed its token, if the record was made from that or was in doubt.
+    #[serde(skip_serializing_if = "UnixSeconds::is_unset")]
+    pub verified: UnixSeconds,
     #[serde(flatten)]
     pub credential: ServerCredential,
     /// It was called back and has not been configured since.
@@ -166,7 +195,7 @@ pub struct ServerRecord {
     /// After a renewal: its change as a new machine, and when that was confirmed. It still counts for its
     /// revision.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub admitted: Option<(ServerChange, i64)>,
+    pub admitted: Option<(ServerChange, UnixMillis)>,
     /// Digest of the token that its replies must carry.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,
@@ -187,6 +216,9 @@ pub struct ServerRecord {
     /// Why its last call had no effect.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub refusal: Option<String>,
+    /// Set if it was last configured with its previous reply.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub put_back: Option<PutBack>,
     /// While it is `configuring` or `called`: the record to go back to if nothing is changed.
     #[serde(skip)]
     before: Option<Box<Self>>,
@@ -198,7 +230,7 @@ pub enum RecordEvent {
     /// `reprovision` is about to be sent.
     Calling(ServerChange),
     /// `configure` is about to be sent.
-    Configuring(ServerChange, PlannedChange, Option<StagingSlot>),
+    Configuring(ServerChange, Box<PlannedChange>, Option<StagingSlot>),
     /// The call or the cycle has changed nothing.
     Unchanged,
     /// It was told to update itself instead of being configured.
@@ -229,8 +261,13 @@ pub enum RecordEvent {
     Cancelled,
     /// Its call had no effect, for this reason.
     Refused(String),
-    /// Its snapshot is encrypted with another key.
-    Rekeyed(SealedSnapshot),
+    /// Its snapshot is encrypted with another key, or has lost its reply.
+    Resealed(SealedSnapshot),
+    /// It has shown the token in its record.
+    Verified,
+    /// It is about to be shut down, so it must not be put back.
+    WayBackClosed,
+    Explained(LossInsight),
 }
 
 impl ServerRecord {
@@ -248,9 +285,8 @@ impl ServerRecord {
         self.version > 0
     }
 
-    /// Whether it is out of service through a change of ours, or its credentials have expired. `now` is in
-    /// Unix seconds.
-    pub fn is_stranded(&self, now: i64) -> bool {
+    /// Whether it is out of service through a change of ours, or its credentials have expired.
+    pub fn is_stranded(&self, now: UnixSeconds) -> bool {
         let has_expired = self.credential.has_expired(now);
         self.phase().is_stranded() || (has_expired && self.phase() != RecordPhase::Absent)
     }
@@ -267,6 +303,30 @@ impl ServerRecord {
 
     pub fn is_foreseen(&self) -> bool {
         self.change.as_ref().is_some_and(|change| change.is_foreseen)
+    }
+
+    /// Whether it was last configured with its previous reply, and has not been called since.
+    pub const fn is_put_back(&self) -> bool {
+        self.put_back.is_some() && !self.called_back
+    }
+
+    /// What operators read about a server that was put back.
+    pub fn put_back_failure(&self) -> Option<String> {
+        let put_back = self.put_back.as_ref().filter(|_| !self.called_back)?;
+        Some(format!("it was put back without being renewed: {}", put_back.cause))
+    }
+
+    /// The record as it was before the cycle that is configuring its server, if there is one.
+    pub fn before_cycle(&self) -> &Self {
+        self.before.as_deref().filter(|_| self.phase() == RecordPhase::Configuring).unwrap_or(self)
+    }
+
+    /// When the site was found to give other settings than those with which this server was lost.
+    pub fn corrected_at(&self) -> Option<UnixMillis> {
+        match self.change.as_ref()?.insight? {
+            LossInsight::Corrected(at) if self.phase() == RecordPhase::Lost => Some(at),
+            _ => None,
+        }
     }
 
     /// The server's slot, if a cycle may use it for `revision`. A server that was restarted with another
@@ -299,9 +359,8 @@ impl ServerRecord {
             && (self.change == old.change || self.since > old.since)
     }
 
-    /// The record after an event at this Unix time in milliseconds. `None` if nothing is left to know of the
-    /// server.
-    pub fn after(&self, event: RecordEvent, now: i64) -> Option<Self> {
+    /// The record after an event. `None` if nothing is left to know of the server.
+    pub fn after(&self, event: RecordEvent, now: UnixMillis) -> Option<Self> {
         let version = self.version.saturating_add(1);
         // The base for an event that begins a phase: it lacks what belonged to the previous one.
         let same = Self {
@@ -316,8 +375,11 @@ impl ServerRecord {
 
         let (phase, record) = match event {
             RecordEvent::Calling(change) => (RecordPhase::Called, self.called(change, same, now)),
+            RecordEvent::Configuring(change, planned, slot) if planned.put_back.is_some() => {
+                (RecordPhase::Configuring, self.putting_back(change, *planned, Self { slot, ..same }, now))
+            }
             RecordEvent::Configuring(change, planned, slot) => {
-                (RecordPhase::Configuring, self.configuring(change, planned, Self { slot, ..same }, now))
+                (RecordPhase::Configuring, self.configuring(change, *planned, Self { slot, ..same }, now))
             }
             RecordEvent::Unchanged => match self.before.as_deref() {
                 // It had no record before this change.
@@ -351,35 +413,52 @@ impl ServerRecord {
             }
             RecordEvent::Retired => {
                 let change = self.change.clone().map(|change| self.meeting_request(change));
-                let record = Self { change, called_back: false, snapshot: None, request: None, ..same };
+                let record = Self {
+                    change,
+                    called_back: false,
+                    snapshot: None,
+                    request: None,
+                    put_back: None,
+                    ..same
+                };
                 (RecordPhase::Absent, record.failed(RecordFailure::retired()))
             }
             RecordEvent::Requested(request) => {
-                (self.phase(), Self { version: version.max(now), request: Some(request), ..self.clone() })
+                let put_back = self.put_back.clone().map(|put_back| PutBack { times: 0, ..put_back });
+                let version = version.max(now.0);
+                (self.phase(), Self { version, request: Some(request), put_back, ..self.clone() })
             }
             RecordEvent::Cancelled => {
                 let before = self.before.clone().map(|before| Box::new(Self { request: None, ..*before }));
                 (self.phase(), Self { version, request: None, before, ..self.clone() })
             }
             RecordEvent::Refused(why) => (self.phase(), Self { version, refusal: Some(why), ..self.clone() }),
-            RecordEvent::Rekeyed(new) => {
+            RecordEvent::Resealed(new) => {
                 (self.phase(), Self { version, snapshot: Some(new), ..self.clone() })
+            }
+            RecordEvent::Verified => {
+                (self.phase(), Self { version, verified: now.seconds(), ..self.clone() })
+            }
+            RecordEvent::WayBackClosed => {
+                let change = self.change.clone().map(|change| ServerChange { way_back: None, ..change });
+                (self.phase(), Self { version, change, ..self.clone() })
+            }
+            RecordEvent::Explained(insight) => {
+                let change =
+                    self.change.clone().map(|change| ServerChange { insight: Some(insight), ..change });
+                (self.phase(), Self { version, change, ..self.clone() })
             }
         };
 
         Some(Self { phase: Some(phase), lost: phase == RecordPhase::Lost, ..record })
     }
 
-    /// The record to go back to if a change that begins now has no effect. After an unfinished attempt to
-    /// configure it, that is still the record from before that attempt.
+    /// The record to go back to if a change that begins now has no effect.
     fn fallback(&self) -> Box<Self> {
-        match &self.before {
-            Some(before) if self.phase() == RecordPhase::Configuring => before.clone(),
-            _ => Box::new(self.clone()),
-        }
+        Box::new(self.before_cycle().clone())
     }
 
-    fn called(&self, change: ServerChange, next: Self, now: i64) -> Self {
+    fn called(&self, change: ServerChange, next: Self, now: UnixMillis) -> Self {
         // Its result as a new machine is kept, because that still counts for its revision.
         let admitted = match &self.change {
             Some(first) if !first.is_renewal && !self.phase().is_stranded() => {
@@ -389,7 +468,7 @@ impl ServerRecord {
         };
 
         Self {
-            version: next.version.max(now),
+            version: next.version.max(now.0),
             change: Some(change),
             admitted,
             called_back: true,
@@ -399,11 +478,11 @@ impl ServerRecord {
         }
     }
 
-    fn configuring(&self, change: ServerChange, planned: PlannedChange, next: Self, now: i64) -> Self {
+    fn configuring(&self, change: ServerChange, planned: PlannedChange, next: Self, now: UnixMillis) -> Self {
         let PlannedChange { mut credential, token, serves_as, snapshot, .. } = planned;
         let before = self.fallback();
 
-        credential.issued = now / 1000;
+        credential.issued = now.seconds();
 
         // `not_extended` stops automatic renewals that gain no time. Only the same expiry shows that: an
         // earlier one means a shorter validity, and an operator may call a server for other reasons than its
@@ -416,7 +495,7 @@ impl ServerRecord {
         credential.not_extended = has_same_end && was_to_extend && !is_cut_short;
 
         Self {
-            version: next.version.max(now),
+            version: next.version.max(now.0),
             change: Some(self.meeting_request(change)),
             credential,
             token,
@@ -425,6 +504,45 @@ impl ServerRecord {
             called_back: false,
             request: None,
             refusal: None,
+            put_back: None,
+            seen: now,
+            before: Some(before),
+            ..next
+        }
+    }
+
+    /// Its credentials go on where the old ones were, and a request for it stays open.
+    fn putting_back(
+        &self,
+        change: ServerChange,
+        planned: PlannedChange,
+        next: Self,
+        now: UnixMillis,
+    ) -> Self {
+        let PlannedChange { credential, token, serves_as, snapshot, put_back, .. } = planned;
+        let before = self.fallback();
+
+        let old = before.credential;
+        let credential = ServerCredential {
+            issued: now.seconds(),
+            first_issued: Some(old.began()),
+            ca_expires: old.ca_expires,
+            not_extended: old.not_extended,
+            returns_by_itself: credential.returns_by_itself.or(old.returns_by_itself),
+            ..credential
+        };
+
+        Self {
+            version: next.version.max(now.0),
+            change: Some(change),
+            credential,
+            token,
+            serves_as,
+            snapshot,
+            called_back: false,
+            request: self.request.or(before.request),
+            refusal: None,
+            put_back,
             seen: now,
             before: Some(before),
             ..next
@@ -433,16 +551,37 @@ impl ServerRecord {
 
     /// A server that updates itself is not configured, so it keeps what it had before this cycle.
     fn updating(&self, next: Self) -> Self {
-        let Self { credential, called_back, snapshot, request, .. } =
+        let Self { credential, called_back, snapshot, request, put_back, change: call, .. } =
             self.before.as_deref().cloned().unwrap_or_default();
-        Self { credential, called_back, snapshot, request, slot: self.slot, token: None, ..next }
+        let way_back = call.and_then(|call| call.way_back);
+        let change = self.change.clone().map(|change| ServerChange { way_back, ..change });
+
+        Self {
+            credential,
+            called_back,
+            snapshot,
+            request,
+            put_back,
+            change,
+            slot: self.slot,
+            token: None,
+            ..next
+        }
     }
 
     /// The server was provisioned elsewhere, so its record starts afresh. Only a later request still holds.
-    fn discovered(&self, credential: ServerCredential, version: i64, now: i64) -> Self {
-        let version = version.max(credential.issued.saturating_mul(1000));
-        let request = self.request.filter(|request| credential.issued <= request.at / 1000);
-        Self { version, since: now, seen: now, credential, request, ..Self::default() }
+    fn discovered(&self, credential: ServerCredential, version: i64, now: UnixMillis) -> Self {
+        let version = version.max(credential.issued.millis().0);
+        let request = self.request.filter(|request| credential.issued <= request.at.seconds());
+        Self {
+            version,
+            since: now,
+            seen: now,
+            verified: now.seconds(),
+            credential,
+            request,
+            ..Self::default()
+        }
     }
 
     /// Notes in `change` which request it meets: the open one, or else the one that the last change has met.
@@ -467,14 +606,14 @@ impl ServerRecord {
     }
 
     /// A running server of which nothing else is known. It is not stored.
-    pub fn sighted(now: i64) -> Self {
+    pub fn sighted(now: UnixMillis) -> Self {
         Self { phase: Some(RecordPhase::Serving), since: now, seen: now, ..Self::default() }
     }
 
     /// Completes the record of an earlier release. These keep their slot after they are confirmed, so it only
     /// counts if the change began after `recent`. `unchanged` is the phase of a server that is neither called
     /// nor lost.
-    pub fn upgraded(mut self, recent: i64, unchanged: RecordPhase) -> Self {
+    pub fn upgraded(mut self, recent: UnixMillis, unchanged: RecordPhase) -> Self {
         if self.failure_kind.is_none() {
             self.failure_kind = self.failure.as_deref().map(RecordFailureKind::of_old_text);
         }
@@ -484,10 +623,10 @@ impl ServerRecord {
         }
 
         // Such a record has no times, but its version began as one.
-        self.since = self.version;
-        self.seen = self.version;
+        self.since = UnixMillis(self.version);
+        self.seen = self.since;
 
-        let holds_slot = self.slot.is_some() && self.version > recent;
+        let holds_slot = self.slot.is_some() && self.since > recent;
         let phase = if self.lost {
             RecordPhase::Lost
         } else if self.called_back {

@@ -1,0 +1,82 @@
+//! Notices that the journal is not the one that this instance wrote last, so that servers may be newer than it.
+//!
+//! The journal has the *stamp* of its own file, which a copy doesn't keep. A snapshot of a whole volume does, so an
+//! operator can also say so with a file `restored`. A file `moved` says that a copy is the latest state.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+use std::time::UNIX_EPOCH;
+
+use super::folder::FILE;
+use super::journal::{Journal, RowChange};
+use super::store::JournalFile;
+use crate::model::PausedBy;
+
+const RESTORED_FILE: &str = "restored";
+pub const MOVED_FILE: &str = "moved";
+
+/// Keys among the journal's values. The times are Unix milliseconds.
+const STAMP: &str = "origin.file";
+pub(super) const RESTORED_AT: &str = "origin.restored";
+pub(super) const OUTDATED_AT: &str = "origin.outdated";
+
+/// What tells this file from a copy, as JSON. The time of its birth is preferred, because some file systems
+/// reuse inodes at once, and others renumber them.
+pub(super) fn stamp(path: &Path) -> Option<String> {
+    let metadata = path.metadata().ok()?;
+    let born = metadata.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+
+    Some(match born.filter(|born| !born.is_zero()) {
+        Some(born) => format!(r#""born {}""#, born.as_nanos()),
+        None => format!(r#""inode {}""#, metadata.ino()),
+    })
+}
+
+/// The write that makes a new file at this path the original.
+pub(super) fn stamping(path: &Path) -> RowChange {
+    RowChange::Value { key: STAMP.to_owned(), text: stamp(path).map(Into::into) }
+}
+
+/// Pauses a journal that was restored, and notes when. `found` is the stamp of its file before it was opened.
+pub(super) fn examine(
+    journal: &mut Journal,
+    folder: &Path,
+    found: Option<&str>,
+    file: Option<&JournalFile>,
+    now_ms: i64,
+) {
+    let markers = [RESTORED_FILE, MOVED_FILE].map(|name| folder.join(name));
+    let [is_marked_restored, is_moved] = markers.each_ref().map(|marker| marker.exists());
+    let is_copy = journal.values.get(STAMP).zip(found).is_some_and(|(stored, found)| &**stored != found);
+
+    if is_marked_restored || (is_copy && !is_moved) {
+        tracing::warn!(
+            "the state in {} was restored or copied, so this instance starts paused",
+            folder.display()
+        );
+        journal.set_value(RESTORED_AT.to_owned(), Some(now_ms.to_string()));
+
+        if journal.paused.is_none() {
+            let why = "the state was restored; see docs/production.md#restore-a-backup".to_owned();
+            journal.pause(Some(PausedBy {
+                who: "quartermaster".to_owned(),
+                why,
+                since: now_ms / 1000,
+                automatic: false,
+            }));
+        }
+    }
+    journal.set_value(STAMP.to_owned(), stamp(&folder.join(FILE)));
+
+    // A marker only goes once the journal has what follows from it.
+    let is_saved =
+        (is_marked_restored || is_moved) && file.is_some_and(|file| file.write(&journal.writes).is_ok());
+    if is_saved {
+        journal.writes.clear();
+        for marker in markers.iter().filter(|marker| marker.exists()) {
+            if let Err(error) = std::fs::remove_file(marker) {
+                tracing::warn!("could not remove {}: {error}", marker.display());
+            }
+        }
+    }
+}

@@ -1,0 +1,108 @@
+//! Finds out from snapshots whether the reply of a lost server is still to blame, so that a brake ends with its
+//! cause. What is found goes into the server's record, where all instances see it.
+
+use quartermaster_proto::choria::Identity;
+
+use super::Outlook;
+use crate::model::PartChange;
+use crate::rollout::state::RolloutState;
+use crate::rollout::state::record::{LossInsight, RecordEvent, RecordPhase, ServerRecord};
+use crate::snapshot::SealedSnapshot;
+
+/// Maximum number of lost servers, and of serving ones, whose snapshots are opened in one round.
+const MAX_OPENED: usize = 256;
+
+/// Whether it was configured and has not come up, and nothing has ended its part in the brakes.
+fn is_lost_with_reply(record: &ServerRecord) -> bool {
+    record.phase() == RecordPhase::Lost
+        && record.change.is_some()
+        && !record.called_back
+        && record.corrected_at().is_none()
+}
+
+impl Outlook {
+    /// Ends the losses of the servers to which the rules would give other settings now.
+    pub(super) fn explain_corrected(&self) {
+        if !self.records.is_responsible() {
+            return;
+        }
+
+        let digest = self.records.digest();
+        let state = &mut *self.records.change();
+
+        // Other rules are another revision, and the losses count again if the site goes back to these.
+        let has_same_rules = |record: &ServerRecord| {
+            record.change.as_ref().is_some_and(|change| change.revision.starts_with(&digest))
+        };
+        let rehearsals = &state.records.rehearsals;
+        let gets_other_settings = |host: &Identity| {
+            let found = rehearsals.get(host).filter(|_| rehearsals.current_at(host).is_some());
+            found.is_some_and(|found| !found.would_fail() && found.changes.iter().any(PartChange::is_setting))
+        };
+
+        let lost = state
+            .records
+            .awaited_records()
+            .filter(|(_, record)| is_lost_with_reply(record) && has_same_rules(record));
+        let corrected: Vec<_> = lost.map(|(host, _)| host.clone()).filter(gets_other_settings).collect();
+        for host in corrected {
+            let insight = LossInsight::Corrected(self.records.now_ms());
+            self.records.apply(state, &host, RecordEvent::Explained(insight));
+        }
+    }
+
+    /// Notes which lost servers got a reply with which another one serves.
+    pub(super) fn explain_blameless(&self) {
+        let Some(rehearser) = self.rehearser.as_ref().filter(|_| self.records.is_responsible()) else {
+            return;
+        };
+        let (lost, serving) = snapshots_to_compare(&self.records.read());
+
+        // They are opened without the lock.
+        let shape = |host: &Identity, sealed: &SealedSnapshot| {
+            Some(rehearser.keys().open(host, sealed)?.sent.shape(host))
+        };
+        let working: Vec<_> = serving.iter().filter_map(|(host, sealed)| shape(host, sealed)).collect();
+
+        for (host, sealed) in lost {
+            let is_blameless = shape(&host, &sealed).is_some_and(|shape| working.contains(&shape));
+            let state = &mut *self.records.change();
+            let is_unchanged = |record: &ServerRecord| {
+                is_lost_with_reply(record) && record.snapshot.as_ref() == Some(&sealed)
+            };
+
+            if is_blameless && state.records.get(&host).is_some_and(is_unchanged) {
+                self.records.apply(state, &host, RecordEvent::Explained(LossInsight::ReplyWorks));
+            }
+        }
+    }
+}
+
+type Snapshots = Vec<(Identity, SealedSnapshot)>;
+
+/// Those of the unexplained losses that count for a brake, and of serving servers. Servers with similar names tend
+/// to get the same reply, so the neighbours of a lost one are preferred.
+fn snapshots_to_compare(state: &RolloutState) -> (Snapshots, Snapshots) {
+    let with_snapshot =
+        |(host, record): (&Identity, &ServerRecord)| Some((host.clone(), record.snapshot.clone()?));
+
+    let unexplained = state.records.awaited_records().filter(|(host, record)| {
+        let is_counted =
+            state.records.brakes().counts_loss(host) || state.records.renewals().get(host).is_some();
+        is_lost_with_reply(record)
+            && record.change.as_ref().is_some_and(|change| change.insight.is_none())
+            && is_counted
+    });
+    let mut lost: Snapshots = unexplained.filter_map(with_snapshot).collect();
+    lost.sort_by(|(one, _), (other, _)| one.cmp(other));
+    lost.truncate(MAX_OPENED);
+    let Some((first, _)) = lost.first() else { return (lost, Vec::new()) };
+
+    let serves = |(host, record): &(&Identity, &ServerRecord)| {
+        record.phase() == RecordPhase::Serving && !state.is_silent(host) && !state.may_be_outdated(record)
+    };
+    let earlier = state.records.all().range::<Identity, _>(..first).rev().filter(serves).take(MAX_OPENED / 2);
+    let later = state.records.all().range::<Identity, _>(first..).filter(serves).take(MAX_OPENED / 2);
+    let serving = earlier.chain(later).filter_map(with_snapshot).collect();
+    (lost, serving)
+}

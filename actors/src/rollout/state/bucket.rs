@@ -1,0 +1,208 @@
+//! What this instance knows about the bucket in which a cluster shares its records.
+
+use std::collections::{HashMap, HashSet};
+
+use quartermaster_proto::choria::Identity;
+
+use super::record::ServerRecord;
+use super::{RolloutState, Waiter};
+use crate::rollout::time::UnixMillis;
+
+/// The key of a record in the journal and in the bucket. A server's name follows.
+pub const RECORD: &str = "credential.";
+
+/// What the bucket has for one server.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub struct RecordStamp {
+    pub sequence: u64,
+    /// The version of the record, or 0 if it was removed.
+    pub version: i64,
+}
+
+/// What this instance knows about the bucket.
+#[derive(Default)]
+pub struct BucketState {
+    pub stored: HashMap<Identity, RecordStamp>,
+    /// For each removal that is not written yet: the versions that it may delete, which are ours and the one
+    /// that the bucket had then. Any other is a new record of another instance.
+    pub removed: HashMap<Identity, [i64; 2]>,
+    /// The highest sequence number that this instance has seen.
+    pub highest_seen: u64,
+    /// Servers about which a watch may be behind, with the sequence number that it has delivered, or 0.
+    doubted: HashMap<Identity, u64>,
+    /// Servers that another instance has removed for good, until our queue of waiting servers drops them too.
+    forgotten: HashSet<Identity>,
+    /// The bucket was read once, so nothing is done in ignorance of a pause.
+    is_read: bool,
+    /// `pause_changed` of the last order that this instance has followed.
+    followed_pause: UnixMillis,
+    bucket_error: Option<String>,
+    governor_error: Option<String>,
+}
+
+impl BucketState {
+    /// The version of a server's record in the bucket, or 0 if it has none.
+    pub fn stored_version(&self, host: &Identity) -> i64 {
+        self.stored.get(host).map_or(0, |stamp| stamp.version)
+    }
+
+    /// The servers that have an empty value in the bucket.
+    pub fn empty_values(&self) -> Vec<(Identity, RecordStamp)> {
+        let empty = self.stored.iter().filter(|(_, stamp)| stamp.version == 0);
+        empty.map(|(host, stamp)| (host.clone(), *stamp)).collect()
+    }
+
+    /// Notes that this version of a record was removed here.
+    pub fn note_removal(&mut self, host: &Identity, version: i64) {
+        let stored = self.stored_version(host);
+        self.removed.insert(host.clone(), [version, stored]);
+    }
+
+    /// Whether a stored record counts instead of ours. A *cycle* (attempt to provision) that ends without a
+    /// change removes its record, and meanwhile another instance may have configured the server.
+    pub fn prevails(&self, host: &Identity, found: &ServerRecord, own: Option<&ServerRecord>) -> bool {
+        match own {
+            Some(own) => found.version >= own.version,
+            None => self.removed.get(host).is_some_and(|known| !known.contains(&found.version)),
+        }
+    }
+
+    /// Whether this value of a record, or a later one, was already taken into account.
+    pub fn knows(&self, key: &str, sequence: u64) -> bool {
+        let stored = key.strip_prefix(RECORD).and_then(|host| self.stored.get(host));
+        stored.is_some_and(|stamp| stamp.sequence >= sequence)
+    }
+
+    pub const fn is_read(&self) -> bool {
+        self.is_read
+    }
+
+    pub const fn followed_pause(&self) -> UnixMillis {
+        self.followed_pause
+    }
+
+    pub const fn has_governor_error(&self) -> bool {
+        self.governor_error.is_some()
+    }
+
+    pub const fn doubted(&self) -> &HashMap<Identity, u64> {
+        &self.doubted
+    }
+
+    /// Ends the doubt about a value. One that has arrived meanwhile needs a read of its own.
+    pub fn settle_doubt(&mut self, host: &Identity, delivered: u64) {
+        if self.doubted.get(host) == Some(&delivered) {
+            self.doubted.remove(host);
+        }
+    }
+
+    pub fn take_forgotten(&mut self) -> HashSet<Identity> {
+        std::mem::take(&mut self.forgotten)
+    }
+
+    /// Why JetStream can't be used.
+    pub fn error(&self) -> Option<&String> {
+        self.governor_error.as_ref().or(self.bucket_error.as_ref())
+    }
+}
+
+/// The two things in JetStream that can fail by themselves.
+#[derive(Debug, Clone, Copy)]
+pub enum SharedPart {
+    Bucket,
+    Governor,
+}
+
+impl RolloutState {
+    pub fn mark_unwritten(&mut self, host: &Identity) {
+        self.records.unwritten.insert(host.clone());
+        self.wake(&[Waiter::Sharing]);
+    }
+
+    pub fn mark_written(&mut self, host: &Identity) {
+        self.records.unwritten.remove(host);
+        self.bucket.removed.remove(host);
+    }
+
+    /// Has a server's record read from the stream's leader, because the watch may be behind.
+    pub fn doubt_value(&mut self, host: Identity, delivered: u64) {
+        self.bucket.doubted.insert(host, delivered);
+        self.wake(&[Waiter::Sharing]);
+    }
+
+    /// Notes that the watch has delivered all values. A broker that is behind may only seem to lack a record,
+    /// and hide that it was removed.
+    pub fn note_bucket_read(&mut self) {
+        for (host, record) in self.records.all() {
+            if self.bucket.stored_version(host) < record.version {
+                self.bucket.doubted.entry(host.clone()).or_default();
+            }
+        }
+
+        self.bucket.is_read = true;
+        self.wake(&[Waiter::Sharing, Waiter::Staging]);
+    }
+
+    pub fn note_forgotten(&mut self, host: &Identity) {
+        self.bucket.forgotten.insert(host.clone());
+        self.wake(&[Waiter::Readers]);
+    }
+
+    pub fn note_followed_pause(&mut self, pause_changed: UnixMillis) {
+        self.bucket.followed_pause = pause_changed;
+        self.wake(&[Waiter::Staging]);
+    }
+
+    /// Returns whether this has changed why JetStream can't be used.
+    pub fn note_error(&mut self, part: SharedPart, error: Option<String>) -> bool {
+        let before = self.bucket.error().cloned();
+        match part {
+            SharedPart::Bucket => self.bucket.bucket_error = error,
+            SharedPart::Governor => self.bucket.governor_error = error,
+        }
+
+        let has_changed = self.bucket.error() != before.as_ref();
+        if has_changed {
+            self.wake(&[Waiter::Staging]);
+        }
+        has_changed
+    }
+
+    /// The server whose record this value would add or remove. Versions can't tell whether such a value is
+    /// outdated, because a removed record has none.
+    pub fn added_or_removed(&self, key: &str, value: &[u8]) -> Option<Identity> {
+        let host = Identity::parse(key.strip_prefix(RECORD)?).ok()?;
+        if self.records.unwritten.contains(&host) {
+            return None;
+        }
+
+        let has_record = self.records.get(&host).is_some_and(ServerRecord::is_stored);
+        let is_record = !value.is_empty();
+        (has_record != is_record).then_some(host)
+    }
+
+    /// Whether this instance has the shared records, and follows the latest order to pause.
+    pub fn is_current(&self) -> bool {
+        self.bucket.is_read
+            && self.bucket.bucket_error.is_none()
+            && self.bucket.followed_pause >= self.orders.pause_changed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn removal_spares_the_record_of_another_instance() {
+        let (mut bucket, host) = (BucketState::default(), Identity::parse("web1").unwrap());
+        bucket.stored.insert(host.clone(), RecordStamp { sequence: 1, version: 10 });
+        bucket.note_removal(&host, 20);
+        let prevails = |version| {
+            let mut found = ServerRecord::default();
+            found.version = version;
+            bucket.prevails(&host, &found, None)
+        };
+        assert_eq!([10, 15, 20, 25].map(prevails), [false, true, false, true]);
+    }
+}

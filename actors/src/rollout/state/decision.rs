@@ -1,0 +1,358 @@
+//! May we call this server? [`decide`] is the only answer: the loop acts on it, and `hosts`, `diff`, the
+//! metrics and the verdict show it.
+//!
+//! It asks three things in turn. Is a call wanted? Would it do good? Is this the moment? An obstacle to the
+//! second needs a change at the site, while a reason to wait passes by itself or with its own brake.
+
+use super::pace::{Pace, RenewalHold, Urgency};
+use super::put_back::SiteChanges;
+use super::record::{CallRequest, RecordPhase, ServerRecord};
+use super::schedule::RenewalSchedule;
+use crate::model::{Rehearsal, RehearsalReason};
+use crate::rollout::time::{UnixMillis, UnixSeconds};
+
+/// `despite` is an obstacle that is overruled, as by a last call.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum CallDecision<'a> {
+    Call {
+        urgency: Urgency,
+        despite: Option<CallObstacle<'a>>,
+    },
+    Wait {
+        /// `None` if it doesn't depend on the time alone.
+        until: Option<UnixSeconds>,
+        because: WaitReason,
+        despite: Option<CallObstacle<'a>>,
+    },
+    Blocked {
+        because: CallObstacle<'a>,
+    },
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum WaitReason {
+    #[error("it is being provisioned")]
+    InProgress,
+    #[error("its renewal is not due")]
+    NotDue,
+    #[error("it was put back, and is tried again later")]
+    PutBack,
+    #[error("it waits for `renewal.window`")]
+    Window,
+    #[error("it does not answer, and is called when it is back")]
+    Silent,
+    #[error("its last call had no effect")]
+    Refused,
+    #[error("provisioning is paused")]
+    Paused,
+    #[error("another server of which little is known goes first")]
+    UnknownIsAway,
+    #[error(transparent)]
+    Brake(RenewalHold),
+    #[error("it waits for its turn")]
+    Turn,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum CallObstacle<'a> {
+    #[error(
+        "its provisioning.jwt has expired or is about to, so it could not return; replace the file on the server"
+    )]
+    ProvisioningExpired,
+    #[error(
+        "the expiry of its provisioning.jwt is unknown; run `quartermaster reprovision NAME --why REASON` once"
+    )]
+    ProvisioningUnknown,
+    #[error(
+        "a new token would not last longer; check the expiry of `jwt_signing_token`, and `server_jwt_validity`"
+    )]
+    SignerEndsFirst,
+    #[error(
+        "a new certificate would not last longer, because the CA expires; replace the CA, see docs/rotation.md"
+    )]
+    CaEndsFirst,
+    #[error(
+        "its last renewal did not extend its credentials; correct the helper, then run `quartermaster reprovision NAME --why REASON`"
+    )]
+    NotExtended,
+    /// With what its rehearsal has found.
+    #[error("{0}")]
+    WouldFail(&'a str),
+    #[error(
+        "the rules would shut it down; if that is intended, run `quartermaster reprovision NAME --why REASON`"
+    )]
+    WouldShutDown,
+    #[error(
+        "it was put back each time; correct the cause, then run `quartermaster reprovision NAME --why REASON`"
+    )]
+    OutOfRetries,
+}
+
+impl CallObstacle<'_> {
+    /// Whether a call would work, but give the server no more time.
+    pub const fn gains_no_time(self) -> bool {
+        matches!(self, Self::SignerEndsFirst | Self::CaEndsFirst | Self::NotExtended)
+    }
+}
+
+impl<'a> CallDecision<'a> {
+    /// Whether nothing but the state of the fleet keeps the server from being called.
+    pub const fn is_in_line(&self) -> bool {
+        use WaitReason::{Brake, Paused, Turn, UnknownIsAway};
+        matches!(
+            self,
+            Self::Call { .. } | Self::Wait { because: Paused | UnknownIsAway | Brake(_) | Turn, .. }
+        )
+    }
+
+    /// What an operator has to put right, even if the server is called all the same.
+    pub const fn obstacle(&self) -> Option<CallObstacle<'a>> {
+        match self {
+            Self::Call { despite, .. } | Self::Wait { despite, .. } => *despite,
+            Self::Blocked { because } => Some(*because),
+        }
+    }
+}
+
+/// All that is known of one server.
+#[derive(Debug, Clone, Copy)]
+pub struct CallSubject<'a> {
+    pub record: &'a ServerRecord,
+    pub rehearsal: Option<&'a Rehearsal>,
+    pub request: Option<CallRequest>,
+    /// When its renewal is due. `None` if it has none.
+    pub renews: Option<UnixSeconds>,
+    /// It may have newer credentials than its record says.
+    pub may_be_outdated: bool,
+    /// It did not answer when it was last asked.
+    pub is_silent: bool,
+    /// The end of the delay after an attempt that did not reach it, or that it has refused.
+    pub rests_until: Option<UnixSeconds>,
+}
+
+impl CallSubject<'_> {
+    /// Whether we can't predict if it would return from a call.
+    pub fn is_unknown(&self) -> bool {
+        let reason = self.rehearsal.and_then(|found| found.reason);
+        self.record.credential.provisioning_expires.is_none()
+            || matches!(reason, Some(RehearsalReason::FactsUnknown | RehearsalReason::RouteUnknown))
+    }
+
+    pub fn is_due(&self, now: UnixSeconds) -> bool {
+        self.renews.is_some_and(|at| at <= now)
+    }
+
+    pub fn is_forced(&self, now: UnixSeconds) -> bool {
+        self.request.is_some_and(|request| request.forces(now))
+    }
+
+    pub fn would_shut_down(&self) -> bool {
+        self.rehearsal.is_some_and(Rehearsal::shuts_down)
+    }
+
+    /// Whether the operator who asked for it was shown that it would be shut down.
+    pub fn is_meant_to_shut_down(&self) -> bool {
+        self.would_shut_down() && self.request.is_some_and(|request| request.expects_shutdown)
+    }
+}
+
+/// All that is known of the fleet. It is the same for every server.
+#[derive(Debug, Clone)]
+pub struct CallConditions<'a> {
+    pub schedule: &'a RenewalSchedule,
+    /// The latest revision.
+    pub revision: String,
+    pub resumed: UnixMillis,
+    pub data_changed: UnixMillis,
+    pub is_paused: bool,
+    pub pace: Pace,
+    /// A server of which little is known has been called, and has not returned yet.
+    pub is_unknown_away: bool,
+    /// Such a server has returned since the last request.
+    pub has_unknown_returned: bool,
+}
+
+impl CallConditions<'_> {
+    pub fn changes(&self) -> SiteChanges<'_> {
+        SiteChanges { revision: &self.revision, resumed: self.resumed, data_changed: self.data_changed }
+    }
+}
+
+pub fn decide<'a>(server: &CallSubject<'a>, fleet: &CallConditions<'_>, now: UnixMillis) -> CallDecision<'a> {
+    let phase = server.record.phase();
+    if phase.is_pending() || phase == RecordPhase::Returned {
+        return CallDecision::Wait { until: None, because: WaitReason::InProgress, despite: None };
+    }
+    if server.request.is_none() && !server.is_due(now.seconds()) {
+        return CallDecision::Wait { until: server.renews, because: WaitReason::NotDue, despite: None };
+    }
+
+    let (urgency, despite) = match weigh(server, fleet, now.seconds()) {
+        Ok(found) => found,
+        Err(because) => return CallDecision::Blocked { because },
+    };
+
+    if let Some((until, because)) = own_delay(server, fleet, urgency, now.seconds()) {
+        return CallDecision::Wait { until: Some(until), because, despite };
+    }
+    match fleet_delay(server, fleet, urgency, now) {
+        Some(because) => CallDecision::Wait { until: None, because, despite },
+        None => CallDecision::Call { urgency, despite },
+    }
+}
+
+/// Whether a wanted call would do good, how urgent it is, and which obstacle it overrules.
+fn weigh<'a>(
+    server: &CallSubject<'a>,
+    fleet: &CallConditions<'_>,
+    now: UnixSeconds,
+) -> Result<(Urgency, Option<CallObstacle<'a>>), CallObstacle<'a>> {
+    let schedule = fleet.schedule;
+    let credential = &server.record.credential;
+    let is_requested = server.request.is_some();
+
+    // Old dates must not take a server down that may have plenty of time.
+    let is_last_moment =
+        server.is_due(now) && !server.may_be_outdated && schedule.is_about_to_expire(credential, now);
+    // New credentials would end no later, and with expired ones it could not even be called.
+    let is_called_to_wait = is_last_moment
+        && credential.provisioning_expires.is_some()
+        && schedule.may_lock_out(credential)
+        && date_obstacle(server.record, schedule, false, now).is_some_and(CallObstacle::gains_no_time);
+    let urgency =
+        if is_called_to_wait { Urgency::LastCall } else { schedule.urgency(credential, is_requested, now) };
+    if server.is_forced(now) {
+        return Ok((urgency, None));
+    }
+
+    let despite = date_obstacle(server.record, schedule, is_requested, now);
+    if let Some(obstacle) = despite {
+        let may_get_new_ca = obstacle == CallObstacle::CaEndsFirst && schedule.may_have_new_ca(now);
+        let brings_a_change =
+            is_requested && obstacle.gains_no_time() && server.rehearsal.is_some_and(Rehearsal::is_outdated);
+        if !(is_called_to_wait || may_get_new_ca || brings_a_change) {
+            return Err(obstacle);
+        }
+    }
+
+    if let Some(found) = server.rehearsal
+        && let Some(reason) = found.reason.filter(|reason| reason.is_failure())
+    {
+        let failure = CallObstacle::WouldFail(&found.detail);
+        // A server that refuses keeps serving, so it can be asked sooner. If it obeys, its cycle may fail for
+        // another reason, so this is an ordinary call, to which all brakes apply.
+        let is_worth_a_try = reason == RehearsalReason::CallerDenied
+            && server.record.refusal.is_none()
+            && server.is_due(now)
+            && schedule.is_short_of_time(credential, now);
+
+        // A last call is no help if the server would never arrive in provisioning mode.
+        return if is_last_moment && !reason.loses_server() {
+            Ok((Urgency::LastCall, despite.or(Some(failure))))
+        } else if is_worth_a_try {
+            Ok((Urgency::Hurried, despite.or(Some(failure))))
+        } else {
+            Err(failure)
+        };
+    }
+
+    if schedule.puts_back() && server.would_shut_down() && !server.is_meant_to_shut_down() {
+        return Err(CallObstacle::WouldShutDown);
+    }
+
+    match &server.record.put_back {
+        Some(_) if is_last_moment => Ok((Urgency::LastCall, despite)),
+        Some(put_back) if put_back.retry_at(fleet.changes(), schedule.confirm_within).is_none() => {
+            Err(CallObstacle::OutOfRetries)
+        }
+        _ => Ok((urgency, despite)),
+    }
+}
+
+/// What the expiry dates of the server, our signer and the CA say against a call.
+fn date_obstacle(
+    record: &ServerRecord,
+    schedule: &RenewalSchedule,
+    is_requested: bool,
+    now: UnixSeconds,
+) -> Option<CallObstacle<'static>> {
+    let credential = &record.credential;
+    let old_expiry = credential.expires.unwrap_or(now).max(now);
+    let signer_ends = schedule.signer_expires.unwrap_or(UnixSeconds::END);
+    // An operator may call a server for a new configuration, even if its next token is shorter.
+    let new_token_expiry = schedule
+        .token_validity
+        .map(|validity| if is_requested { signer_ends } else { signer_ends.min(now + validity) });
+
+    if credential.provisioning_expires.is_some_and(|expires| expires <= now + schedule.confirm_within) {
+        Some(CallObstacle::ProvisioningExpired)
+    } else if new_token_expiry.is_some_and(|expiry| expiry <= old_expiry) {
+        Some(CallObstacle::SignerEndsFirst)
+    } else if credential.ca_expires.is_some()
+        && schedule.ca.is_some_and(|ca| credential.ends_with(ca.expires))
+    {
+        Some(CallObstacle::CaEndsFirst)
+    // Such a server may be unable to return, so only an operator can take that risk.
+    } else if credential.provisioning_expires.is_none() && !is_requested {
+        Some(CallObstacle::ProvisioningUnknown)
+    } else if credential.not_extended && !is_requested {
+        Some(CallObstacle::NotExtended)
+    } else {
+        None
+    }
+}
+
+/// Until when this server waits, whatever the others do.
+fn own_delay(
+    server: &CallSubject<'_>,
+    fleet: &CallConditions<'_>,
+    urgency: Urgency,
+    now: UnixSeconds,
+) -> Option<(UnixSeconds, WaitReason)> {
+    let schedule = fleet.schedule;
+    let put_back = server.record.put_back.as_ref().filter(|_| urgency < Urgency::LastCall);
+    let retry_at = put_back.and_then(|put_back| put_back.retry_at(fleet.changes(), schedule.confirm_within));
+
+    let window =
+        server.request.is_none().then(|| schedule.window_for(&server.record.credential, now)).flatten();
+    // The schedule spaces the attempts of a due server that answers, and more closely as its time runs out.
+    let rests_until = server.rests_until.filter(|_| server.is_silent || !server.is_due(now));
+
+    let delays = [
+        (retry_at.map(UnixMillis::seconds), WaitReason::PutBack),
+        (window.map(|open| open.start), WaitReason::Window),
+        (rests_until, if server.is_silent { WaitReason::Silent } else { WaitReason::Refused }),
+    ];
+    delays.into_iter().find_map(|(until, because)| Some((until.filter(|until| now < *until)?, because)))
+}
+
+/// Why no server of this urgency may be taken out of service now.
+fn fleet_delay(
+    server: &CallSubject<'_>,
+    fleet: &CallConditions<'_>,
+    urgency: Urgency,
+    now: UnixMillis,
+) -> Option<WaitReason> {
+    if fleet.is_paused {
+        return Some(WaitReason::Paused);
+    }
+
+    // Hurry if the backlog would take more than half of the time that this server has left.
+    let expires = server.record.credential.expires;
+    let is_behind = expires.is_some_and(|expires| {
+        expires < now.seconds() || expires.since(now.seconds()) / 2 < fleet.pace.backlog_takes
+    });
+    let urgency = if is_behind { urgency.max(Urgency::Hurried) } else { urgency };
+
+    // Unknown servers may all be unable to return. Once one has, those in a hurry may follow together.
+    let may_follow = fleet.has_unknown_returned && urgency > Urgency::Due;
+    if server.is_unknown() && fleet.is_unknown_away && !may_follow {
+        return Some(WaitReason::UnknownIsAway);
+    }
+
+    let requested = server.request.map(|request| request.at);
+    if fleet.pace.has_room(urgency, requested, now) {
+        return None;
+    }
+    Some(fleet.pace.hold.clone().map_or(WaitReason::Turn, WaitReason::Brake))
+}

@@ -1,0 +1,82 @@
+//! What holds for all instances of a cluster. Each member only grows, so copies can be merged in any order.
+
+use serde::{Deserialize, Serialize};
+
+use crate::model::PausedBy;
+use crate::rollout::time::UnixMillis;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct OperatorOrders {
+    /// The pause of all instances.
+    pub pause: Option<PausedBy>,
+    /// When `pause` was last set or cleared.
+    pub pause_changed: UnixMillis,
+    /// When an operator last released the brakes. Failures of earlier changes no longer count.
+    pub resumed: UnixMillis,
+    /// When an instance last started with a state that may be older than the servers.
+    #[serde(skip_serializing_if = "UnixMillis::is_unset")]
+    pub restored: UnixMillis,
+    /// When an operator last paused any instance.
+    #[serde(skip_serializing_if = "UnixMillis::is_unset")]
+    paused_at: UnixMillis,
+    /// When such a pause was last ended, and the time of sending that identifies that command.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    unpaused: Option<(UnixMillis, Option<u64>)>,
+}
+
+impl OperatorOrders {
+    /// Takes over what is newer in `other`.
+    pub fn merge(&mut self, other: Self) {
+        self.resumed = self.resumed.max(other.resumed);
+        self.restored = self.restored.max(other.restored);
+        self.paused_at = self.paused_at.max(other.paused_at);
+        self.unpaused = self.unpaused.max(other.unpaused);
+
+        if other.pause_changed > self.pause_changed {
+            self.pause = other.pause;
+            self.pause_changed = other.pause_changed;
+        }
+    }
+
+    fn unpaused_at(&self) -> UnixMillis {
+        self.unpaused.map(|(at, _)| at).unwrap_or_default()
+    }
+
+    /// It has to come after the last end of a pause, even if that instance's clock was ahead of ours.
+    pub fn note_pause(&mut self, now: UnixMillis) {
+        self.paused_at = now.max(self.paused_at).max(UnixMillis(self.unpaused_at().0.saturating_add(1)));
+    }
+
+    pub fn note_end_of_pause(&mut self, command: Option<u64>, now: UnixMillis) {
+        self.unpaused = Some((now.max(self.paused_at).max(self.unpaused_at()), command));
+    }
+
+    /// Whether a `resume` for all instances ends a pause of any of them. Another one may have got the same
+    /// command first, and have ended it already.
+    pub fn is_pause_ended_by(&self, command: Option<u64>) -> bool {
+        let is_same_command = command.is_some() && self.unpaused.is_some_and(|(_, by)| by == command);
+        is_same_command || self.paused_at > self.unpaused_at()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_resume_means_the_same_to_all_instances() {
+        let mut paused = OperatorOrders::default();
+        paused.note_pause(UnixMillis(5000));
+        let mut other = OperatorOrders::default();
+        assert!(!other.is_pause_ended_by(Some(1)));
+
+        other.merge(paused.clone());
+        assert!(other.is_pause_ended_by(Some(1)));
+
+        paused.note_end_of_pause(Some(1), UnixMillis(4000));
+        other.merge(paused);
+        assert!(other.is_pause_ended_by(Some(1)));
+        assert!(!other.is_pause_ended_by(Some(2)));
+    }
+}

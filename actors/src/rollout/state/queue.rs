@@ -1,0 +1,197 @@
+//! The cycles of new machines that wait for a slot, in the order of their requests.
+
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::time::Duration;
+
+use quartermaster_proto::choria::Identity;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use super::RolloutState;
+use super::brake::Clearance;
+use super::record::PlannedChange;
+use crate::rollout::time::{UnixMillis, UnixSeconds};
+
+/// During a pause, the helper is asked again for one server this often, because it may name a new revision.
+const REFRESH_EVERY: Duration = Duration::from_secs(10);
+/// The same while a probe is due, which needs a new decision.
+const PROBE_REFRESH_EVERY: Duration = Duration::from_secs(1);
+/// The same while the latest revision is not paused.
+const QUICK_REFRESH_EVERY: Duration = Duration::from_millis(100);
+/// Maximum number of earlier decisions that are remembered.
+const MAX_EARLIER: usize = 4096;
+
+/// A cycle's request to configure its server.
+pub struct SlotRequest {
+    pub host: Identity,
+    pub planned: PlannedChange,
+    /// It has waited during a pause, so the helper's decision may be the cause of that pause. It is never
+    /// granted.
+    pub is_outdated: bool,
+    /// When the server had last got credentials at the time of the request.
+    pub issued: Option<UnixSeconds>,
+    /// Dropping it makes the cycle start over.
+    pub granted: oneshot::Sender<()>,
+}
+
+/// A request that the brake of its revision lets through.
+pub struct ClearedRequest {
+    pub request: SlotRequest,
+    /// How many servers may be unconfirmed. `None` for a probe.
+    pub limit: Option<usize>,
+}
+
+#[derive(Default)]
+pub struct SlotQueue {
+    /// At most one for each cycle.
+    waiting: VecDeque<SlotRequest>,
+    /// When a request that a pause holds was last sent back to the helper.
+    last_refresh: Option<Instant>,
+    /// The digest of the settings in the last decision of each machine that was sent back to the helper.
+    earlier_settings: HashMap<Identity, u64>,
+}
+
+impl SlotQueue {
+    pub fn is_empty(&self) -> bool {
+        self.waiting.is_empty()
+    }
+
+    pub(super) fn push(&mut self, request: SlotRequest) {
+        self.waiting.push_back(request);
+    }
+
+    /// Gives a request its place again, because it has got no slot after all.
+    pub fn push_front(&mut self, request: SlotRequest) {
+        self.waiting.push_front(request);
+    }
+
+    /// The revisions with this digest for which cycles wait.
+    pub(super) fn revisions(&self, digest: &str) -> Vec<&str> {
+        let mut revisions = Vec::new();
+        for request in &self.waiting {
+            let revision = request.planned.revision.as_str();
+            if !revisions.contains(&revision) && revision.starts_with(digest) {
+                revisions.push(revision);
+            }
+        }
+        revisions
+    }
+
+    pub fn take_earlier_settings(&mut self, host: &Identity) -> Option<u64> {
+        self.earlier_settings.remove(host)
+    }
+
+    /// The position of the first request that may be granted while `used` slots are taken.
+    pub fn first_cleared(&self, clearances: &BTreeMap<String, Clearance>, used: usize) -> Option<usize> {
+        // A request whose revision has no clearance has arrived during this round, and waits for the next.
+        self.waiting.iter().position(|request| match clearances.get(&request.planned.revision) {
+            _ if request.is_outdated => false,
+            Some(Clearance::Open(limit)) => used < *limit,
+            Some(Clearance::Probe) => true,
+            Some(Clearance::Paused) | None => false,
+        })
+    }
+
+    /// Takes the first request that may be granted from the queue. A probe uses up the clearance of its
+    /// revision.
+    pub fn next_request(
+        &mut self,
+        clearances: &mut BTreeMap<String, Clearance>,
+        used: usize,
+    ) -> Option<ClearedRequest> {
+        let position = self.first_cleared(clearances, used)?;
+        let request = self.waiting.remove(position)?;
+
+        let limit = match clearances.get_mut(&request.planned.revision)? {
+            Clearance::Open(limit) => Some(*limit),
+            probe => {
+                *probe = Clearance::Paused;
+                None
+            }
+        };
+        Some(ClearedRequest { request, limit })
+    }
+}
+
+impl RolloutState {
+    /// Sends outdated requests back to the helper once that is of use, and returns the clearance of each
+    /// revision that waits.
+    pub fn sort_out_requests(
+        &mut self,
+        digest: &str,
+        is_draining: bool,
+        now: UnixMillis,
+    ) -> BTreeMap<String, Clearance> {
+        let Self { records, queue, inherited_pause, staging, .. } = self;
+        let SlotQueue { waiting, last_refresh, earlier_settings } = queue;
+        let clearance_of = |revision: &str| match records.brakes.get(revision) {
+            _ if inherited_pause.is_some() => Clearance::Paused,
+            Some(brake) => brake.clearance(now, staging),
+            None => Clearance::Open(staging.canary),
+        };
+
+        let latest = records.brakes.latest(digest);
+        let is_latest_open = matches!(clearance_of(&latest), Clearance::Open(_));
+        let is_refresh_due = last_refresh.is_none_or(|last| last.elapsed() >= PROBE_REFRESH_EVERY);
+
+        // The best probe is the machine that is least like the lost ones: if those had a fault of their own,
+        // it is the least likely to share it.
+        if is_refresh_due
+            && let Some(brake) = records.brakes.get(&latest)
+            && clearance_of(&latest) == Clearance::Probe
+        {
+            waiting.make_contiguous().sort_by_cached_key(|request| brake.likeness(&request.host));
+        }
+
+        // Dropping a request makes its cycle start over, and so ask the helper again.
+        let mut clearances: BTreeMap<String, Clearance> = BTreeMap::new();
+        waiting.retain_mut(|request| {
+            let revision = &request.planned.revision;
+            // A revision begins with the digest of helper and configuration, so one of them has changed,
+            // perhaps because of decisions like this one.
+            if !revision.starts_with(digest) {
+                return false;
+            }
+
+            let clearance = if let Some(known) = clearances.get(revision) {
+                *known
+            } else {
+                let clearance = clearance_of(revision);
+                clearances.insert(revision.clone(), clearance);
+                clearance
+            };
+
+            let was_outdated = request.is_outdated;
+            if clearance == Clearance::Paused {
+                request.is_outdated = true;
+            }
+
+            let every = refresh_interval(clearance, is_draining, is_latest_open);
+            let is_refreshed = was_outdated && last_refresh.is_none_or(|last| last.elapsed() >= every);
+            if is_refreshed {
+                *last_refresh = Some(Instant::now());
+                if earlier_settings.len() >= MAX_EARLIER {
+                    earlier_settings.clear();
+                }
+                earlier_settings
+                    .extend(request.planned.settings.map(|settings| (request.host.clone(), settings)));
+            }
+            !is_refreshed && !request.granted.is_closed()
+        });
+        clearances
+    }
+}
+
+/// The shortest time between two outdated requests that are sent back to the helper.
+fn refresh_interval(clearance: Clearance, is_draining: bool, is_latest_open: bool) -> Duration {
+    match clearance {
+        // The pause is over, so all may get a new decision at once.
+        Clearance::Open(_) => Duration::ZERO,
+        // The instance is stopping, and waits for these cycles to end.
+        _ if is_draining => Duration::ZERO,
+        // If the helper names several revisions, one may be paused while the latest is not.
+        Clearance::Paused if is_latest_open => QUICK_REFRESH_EVERY,
+        Clearance::Probe => PROBE_REFRESH_EVERY,
+        Clearance::Paused => REFRESH_EVERY,
+    }
+}

@@ -1,0 +1,303 @@
+//! When each server is renewed, and the dates of our signer and the CA.
+//!
+//! Each server has its own moment within `renewal.between` of its credential's life. It is *planned* until
+//! then, and *due* afterwards. Both sets may have outdated entries, so the record is checked when one is taken.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::time::Duration;
+
+use aws_lc_rs::digest::{SHA256, digest};
+use quartermaster_proto::choria::Identity;
+
+use super::credential::ServerCredential;
+use super::pace::Urgency;
+use super::record::{RecordPhase, ServerRecord};
+use crate::rollout::settings::{AddedRenewal, Percent, RenewalSettings};
+use crate::rollout::time::{DAY, UnixSeconds};
+
+/// The shortest time between two attempts to renew a server.
+const MIN_RETRY_DELAY: Duration = Duration::from_secs(5);
+/// How long the lead times are reused, because working them out visits every record.
+const LEAD_TIMES_KEPT: Duration = Duration::from_secs(30);
+
+/// A CA that the helper has returned. The order is that of `seen`, and then that of `expires`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct KnownCa {
+    /// When the credential that came with it was issued.
+    seen: UnixSeconds,
+    pub expires: UnixSeconds,
+}
+
+/// The CA with which this instance signs certificates, from a file or in HashiCorp Vault.
+#[derive(Debug, Clone, Copy)]
+struct OwnCa {
+    /// When this instance first saw this expiry. Until then, another CA may have signed.
+    since: UnixSeconds,
+    expires: UnixSeconds,
+}
+
+#[derive(Debug, Default)]
+pub struct RenewalSchedule {
+    settings: RenewalSettings,
+    added: AddedRenewal,
+    /// When to consider each server. May contain outdated entries.
+    planned: BTreeSet<(UnixSeconds, Identity)>,
+    /// Servers whose time has come, by expiry.
+    due: BTreeSet<(UnixSeconds, Identity)>,
+    /// The time of the last [`Self::pop_due`], by which a clock that was set back is noticed.
+    last_checked: UnixSeconds,
+    /// For each expiry, how long before it the calls must begin so that all servers get their turn.
+    lead_times: BTreeMap<UnixSeconds, Duration>,
+    /// When `lead_times` was worked out.
+    lead_times_at: UnixSeconds,
+    /// The CA that the helper has returned last.
+    pub ca: Option<KnownCa>,
+    own_ca: Option<OwnCa>,
+    /// Expiry of `jwt_signing_token`.
+    pub signer_expires: Option<UnixSeconds>,
+    /// `server_jwt_validity`; `None` if no tokens are issued.
+    pub token_validity: Option<Duration>,
+    /// The time that a server has to come up after a call.
+    pub confirm_within: Duration,
+}
+
+impl RenewalSchedule {
+    pub fn new(
+        settings: RenewalSettings,
+        added: AddedRenewal,
+        token_validity: Option<Duration>,
+        confirm_within: Duration,
+    ) -> Self {
+        Self { settings, added, token_validity, confirm_within, ..Self::default() }
+    }
+
+    pub const fn puts_back(&self) -> bool {
+        self.added.put_back
+    }
+
+    /// Plans the renewal of a server whose record has changed.
+    pub fn add(&mut self, host: &Identity, record: &ServerRecord) {
+        let credential = &record.credential;
+        if let Some(expires) = credential.ca_expires {
+            let ca = KnownCa { seen: credential.began(), expires };
+            if self.ca.is_none_or(|known| known < ca) {
+                self.ca = Some(ca);
+            }
+        }
+
+        if is_running(record)
+            && let Some(at) = self.renews(host, credential)
+        {
+            self.planned.insert((at, host.clone()));
+        }
+    }
+
+    /// Notes when the CA expires with which this instance signs now.
+    pub fn note_own_ca(&mut self, expires: UnixSeconds, now: UnixSeconds) {
+        if self.own_ca.is_none_or(|known| known.expires != expires) {
+            self.own_ca = Some(OwnCa { since: now, expires });
+        }
+    }
+
+    /// Lets some time pass after a call that has failed.
+    pub fn postpone(&mut self, host: &Identity, credential: &ServerCredential, now: UnixSeconds) {
+        let Some(at) = self.renews(host, credential) else { return };
+        let Some(expires) = credential.expires else { return };
+
+        let retry_at = now + retry_delay(expires, now, DAY);
+        self.planned.remove(&(at, host.clone()));
+        self.planned.insert((at.max(retry_at), host.clone()));
+    }
+
+    /// When the server is renewed. A hash of its name selects the moment, so it is the same on all instances.
+    pub fn renews(&self, host: &Identity, credential: &ServerCredential) -> Option<UnixSeconds> {
+        if !self.settings.enabled {
+            return None;
+        }
+
+        let [start, end] = self.settings.between.0;
+        let earliest = credential.at(start)?;
+        let latest = credential.at(end)?;
+        let window = latest.0.saturating_sub(earliest.0).max(1);
+
+        let hash = digest(&SHA256, host.as_str().as_bytes());
+        let offset = i64::from_be_bytes(*hash.as_ref().first_chunk()?).rem_euclid(window);
+        Some(earliest + Duration::from_secs(offset.unsigned_abs()))
+    }
+
+    /// The window that is open at this time or opens next. `None` without one, and if it opens too late for
+    /// this credential.
+    pub fn window_for(&self, credential: &ServerCredential, time: UnixSeconds) -> Option<Range<UnixSeconds>> {
+        let open = self.added.window.as_ref()?.next(time)?;
+        (!self.is_about_to_expire(credential, open.start)).then_some(open)
+    }
+
+    /// Whether `renewal.between` is over, and so is the first window that the server could have used.
+    pub fn is_overdue(&self, host: &Identity, credential: &ServerCredential, now: UnixSeconds) -> bool {
+        let [_, end] = self.settings.between.0;
+        let window = || self.window_for(credential, self.renews(host, credential)?);
+        credential.at(end).is_some_and(|at| at < now) && window().is_none_or(|open| open.end <= now)
+    }
+
+    /// A server counts as expiring from halfway between the end of `renewal.between` and its expiry.
+    pub fn urgency(&self, credential: &ServerCredential, is_requested: bool, now: UnixSeconds) -> Urgency {
+        let [_, end] = self.settings.between.0;
+        let expiring_from = credential.at(Percent(end.0.midpoint(100)));
+
+        if expiring_from.is_some_and(|at| at <= now) {
+            Urgency::Expiring
+        } else if is_requested {
+            Urgency::Hurried
+        } else {
+            Urgency::Due
+        }
+    }
+
+    /// Whether it is better to wait in provisioning mode than to serve on: in the last 2 % of a credential's
+    /// life. That is extended to the time that a few calls take, or to the lead time, but not beyond 10 %.
+    pub fn is_about_to_expire(&self, credential: &ServerCredential, now: UnixSeconds) -> bool {
+        let Some((expires, life)) = credential.expires.zip(credential.life()) else { return false };
+        let last_stretch =
+            (life / 50).max(3 * self.confirm_within).max(self.lead_time(expires)).min(life / 10);
+
+        expires.since(now) <= last_stretch
+    }
+
+    /// Whether so many servers expire with this one or soon after it that their calls have to begin.
+    pub fn is_short_of_time(&self, credential: &ServerCredential, now: UnixSeconds) -> bool {
+        credential.expires.is_some_and(|expires| expires.since(now) <= self.lead_time(expires))
+    }
+
+    fn lead_time(&self, expires: UnixSeconds) -> Duration {
+        self.lead_times.get(&expires).copied().unwrap_or_default()
+    }
+
+    /// The time to allow for this many calls. It is twice what `renewal.rate` needs, because checks take time
+    /// too, and a server that was passed over is only looked at now and then.
+    fn time_for(&self, calls: usize) -> Duration {
+        let calls = u32::try_from(calls).unwrap_or(u32::MAX);
+        Duration::from_mins(2).saturating_mul(calls) / self.settings.rate.max(1)
+    }
+
+    /// Plans backwards from the last expiry, so that only servers that expire close together add up.
+    fn update_lead_times(&mut self, servers: &BTreeMap<Identity, ServerRecord>, now: UnixSeconds) {
+        // Servers that wait after their last call still count, so that they remain about to expire.
+        let counted = servers.values().filter(|record| is_running(record) || record.called_back);
+        let mut counts = BTreeMap::<UnixSeconds, usize>::new();
+        for expires in counted.filter_map(|record| record.credential.expires) {
+            *counts.entry(expires).or_default() += 1;
+        }
+
+        self.lead_times.clear();
+        self.lead_times_at = now;
+
+        let mut start = UnixSeconds::END.millis();
+        for (&expires, &count) in counts.range(now..).rev() {
+            start = start.min(expires.millis()) - self.time_for(count);
+            self.lead_times.insert(expires, expires.millis().since(start));
+        }
+    }
+
+    /// Whether it may be unable to return once its credential has expired. With an expired certificate, a
+    /// server can't connect. What it does with an expired token depends on its version.
+    pub fn may_lock_out(&self, credential: &ServerCredential) -> bool {
+        self.settings.enabled && (self.token_validity.is_none() || credential.returns_by_itself != Some(true))
+    }
+
+    /// Only a renewal shows the whole chain. One is tried when our own CA is unused and lasts longer, and
+    /// whenever a quarter of the time is over that the old CA had left when it was last seen. That renewal
+    /// updates `seen`, which holds the other servers back again if it has gained nothing.
+    pub fn may_have_new_ca(&self, now: UnixSeconds) -> bool {
+        let Some(KnownCa { seen, expires }) = self.ca else { return false };
+
+        let has_better_signer = self.own_ca.is_some_and(|own| own.since >= seen && own.expires > expires);
+        let wait = (expires.since(seen) / 4).max(self.confirm_within);
+        let has_waited = now >= seen + wait;
+        let can_return = now < expires - self.confirm_within;
+
+        has_better_signer || (can_return && has_waited)
+    }
+
+    /// The number of servers that [`Self::pop_due`] still holds back.
+    pub fn backlog(&self) -> usize {
+        self.due.len()
+    }
+
+    /// When [`Self::pop_due`] may have another server.
+    pub fn next_due(&self) -> Option<UnixSeconds> {
+        if self.due.is_empty() {
+            self.planned.first().map(|(at, _)| *at)
+        } else {
+            Some(UnixSeconds::default())
+        }
+    }
+
+    /// Takes out the due server that expires first, with its expiry. [`Self::look_again`] puts it back in.
+    pub fn pop_due(
+        &mut self,
+        servers: &BTreeMap<Identity, ServerRecord>,
+        now: UnixSeconds,
+    ) -> Option<(Identity, UnixSeconds)> {
+        let was_clock_set_back = now < self.last_checked;
+        self.last_checked = now;
+        if was_clock_set_back {
+            // Postponed servers may now be planned far too late.
+            self.planned.clear();
+            for (host, record) in servers {
+                self.add(host, record);
+            }
+        }
+
+        while self.planned.first().is_some_and(|(at, _)| *at <= now) {
+            let (_, host) = self.planned.pop_first()?;
+            let expires = servers.get(&host).and_then(|record| record.credential.expires);
+            if let Some(expires) = expires {
+                self.due.insert((expires, host));
+            }
+        }
+
+        loop {
+            let (expires, host) = self.due.pop_first()?;
+
+            // The entry is outdated if the server has been changed or renewed since it was planned.
+            let Some(record) = servers.get(&host) else { continue };
+            let credential = &record.credential;
+            if !is_running(record) || self.renews(&host, credential).is_none_or(|at| at > now) {
+                continue;
+            }
+
+            // Lead times don't matter while there is time to call the whole fleet.
+            let is_near = (now..=now + self.time_for(servers.len())).contains(&expires);
+            let is_recent = (self.lead_times_at..self.lead_times_at + LEAD_TIMES_KEPT).contains(&now);
+            if is_near && !is_recent {
+                self.update_lead_times(servers, now);
+            }
+            return Some((host, expires));
+        }
+    }
+
+    /// Plans the next look at a due server: after a delay of at most `longest`, and no later than `until`.
+    pub fn look_again(
+        &mut self,
+        host: &Identity,
+        expires: UnixSeconds,
+        now: UnixSeconds,
+        longest: Duration,
+        until: Option<UnixSeconds>,
+    ) {
+        let at = (now + retry_delay(expires, now, longest)).min(until.unwrap_or(UnixSeconds::END));
+        self.planned.insert((at, host.clone()));
+    }
+}
+
+/// The time until the next attempt. Attempts are most frequent around the expiry.
+fn retry_delay(expires: UnixSeconds, now: UnixSeconds, longest: Duration) -> Duration {
+    let distance = expires.since(now).max(now.since(expires));
+    (distance / 10).clamp(MIN_RETRY_DELAY, longest)
+}
+
+/// An `Unverified` server is assumed to run: it was configured by an instance that could not ping it.
+fn is_running(record: &ServerRecord) -> bool {
+    matches!(record.phase(), RecordPhase::Serving | RecordPhase::Unverified)
+}

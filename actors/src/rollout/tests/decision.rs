@@ -1,0 +1,253 @@
+//! Whether a server may be called, as a table.
+
+use super::*;
+use crate::model::{PartChange, Rehearsal};
+use crate::rollout::state::decision::{
+    CallConditions, CallDecision, CallObstacle, CallSubject, WaitReason, decide,
+};
+use crate::rollout::state::pace::{Pace, Urgency};
+use crate::rollout::state::put_back::PutBack;
+use crate::rollout::state::record::CallRequest;
+use crate::rollout::state::schedule::RenewalSchedule;
+use crate::rollout::window::RenewalWindow;
+
+const HOUR: i64 = 3600;
+/// The server's renewal is due from then on. Like `START`, it is at 8:00 UTC.
+const DUE: i64 = START + 200 * DAY;
+/// Within the last 2 % of its credential's life.
+const LAST_DAY: i64 = START + YEAR - DAY;
+
+fn record(credential: ServerCredential) -> ServerRecord {
+    ServerRecord::default().after(RecordEvent::Discovered(credential), UnixMillis::default()).unwrap()
+}
+
+/// A server with a token, which returns by itself once that has expired.
+struct Case {
+    record: ServerRecord,
+    schedule: RenewalSchedule,
+    rehearsal: Option<Rehearsal>,
+    request: Option<CallRequest>,
+    may_be_outdated: bool,
+    is_paused: bool,
+    revision: &'static str,
+    data_changed: i64,
+}
+
+impl Case {
+    fn new(added: AddedRenewal) -> Self {
+        let settings = RenewalSettings { enabled: true, ..RenewalSettings::default() };
+        Self {
+            record: record(ServerCredential { returns_by_itself: Some(true), ..credential(START) }),
+            schedule: RenewalSchedule::new(settings, added, Some(Duration::from_hours(365 * 24)), 2 * MINUTE),
+            rehearsal: None,
+            request: None,
+            may_be_outdated: false,
+            is_paused: false,
+            revision: "4f2a",
+            data_changed: 0,
+        }
+    }
+
+    fn plain() -> Self {
+        Self::new(AddedRenewal::default())
+    }
+
+    fn finding(reason: RehearsalReason) -> Self {
+        let rehearsal = Some(Rehearsal::new(Some((reason, "the cause".to_owned())), Vec::new()));
+        Self { rehearsal, ..Self::plain() }
+    }
+
+    fn put_back(times: usize) -> Self {
+        let mut case = Self::new(AddedRenewal { put_back: true, window: None });
+        case.record.put_back =
+            Some(PutBack { cause: String::new(), at: at(DUE).millis(), revision: "4f2a".to_owned(), times });
+        case
+    }
+
+    fn requested(self, is_forced: bool) -> Self {
+        Self {
+            request: Some(CallRequest { at: at(DUE).millis(), is_forced, expects_shutdown: false }),
+            ..self
+        }
+    }
+
+    fn on(&self, now: i64) -> CallDecision<'_> {
+        let server = CallSubject {
+            record: &self.record,
+            rehearsal: self.rehearsal.as_ref(),
+            request: self.request,
+            renews: Some(at(DUE)),
+            may_be_outdated: self.may_be_outdated,
+            is_silent: false,
+            rests_until: None,
+        };
+        let fleet = CallConditions {
+            schedule: &self.schedule,
+            revision: self.revision.to_owned(),
+            resumed: UnixMillis::default(),
+            data_changed: at(self.data_changed).millis(),
+            is_paused: self.is_paused,
+            pace: Pace::OPEN,
+            is_unknown_away: false,
+            has_unknown_returned: false,
+        };
+        decide(&server, &fleet, at(now).millis())
+    }
+}
+
+const fn call(urgency: Urgency) -> CallDecision<'static> {
+    CallDecision::Call { urgency, despite: None }
+}
+
+const fn last_call(despite: CallObstacle<'static>) -> CallDecision<'static> {
+    CallDecision::Call { urgency: Urgency::LastCall, despite: Some(despite) }
+}
+
+const fn wait(until: i64, because: WaitReason) -> CallDecision<'static> {
+    CallDecision::Wait { until: Some(at(until)), because, despite: None }
+}
+
+const fn blocked(because: CallObstacle<'static>) -> CallDecision<'static> {
+    CallDecision::Blocked { because }
+}
+
+#[test]
+fn server_is_called_when_it_is_due_or_requested() {
+    assert_eq!(Case::plain().on(DUE - 1), wait(DUE, WaitReason::NotDue));
+    assert_eq!(Case::plain().on(DUE), call(Urgency::Due));
+    assert_eq!(Case::plain().on(LAST_DAY), call(Urgency::Expiring));
+    assert_eq!(Case::plain().requested(false).on(DUE - 1), call(Urgency::Hurried));
+}
+
+#[test]
+fn pause_holds_even_a_forced_call() {
+    let paused = Case { is_paused: true, ..Case::plain().requested(true) };
+
+    assert_eq!(
+        paused.on(DUE),
+        CallDecision::Wait { until: None, because: WaitReason::Paused, despite: None }
+    );
+}
+
+#[test]
+fn server_is_only_called_if_it_can_return_with_better_credentials() {
+    use CallObstacle::*;
+    let old = credential(START);
+    let token = |expires: Option<i64>| ServerCredential { provisioning_expires: expires.map(at), ..old };
+    let ca = |expires| ServerCredential { ca_expires: Some(at(expires)), ..old };
+
+    for (credential, signer, automatic, requested) in [
+        (old, Some(START + YEAR + 1), None, None),
+        (old, Some(START + YEAR), Some(SignerEndsFirst), Some(SignerEndsFirst)),
+        (token(Some(DUE + 100)), None, Some(ProvisioningExpired), Some(ProvisioningExpired)),
+        (token(None), None, Some(ProvisioningUnknown), None),
+        (ca(START + YEAR), None, Some(CaEndsFirst), Some(CaEndsFirst)),
+        (ca(START + 2 * YEAR), None, None, None),
+        (ServerCredential { not_extended: true, ..old }, None, Some(NotExtended), None),
+    ] {
+        let mut case = Case { record: record(credential), ..Case::plain() };
+        case.schedule.signer_expires = signer.map(at);
+        case.schedule.add(&host(1), &case.record);
+
+        assert_eq!(case.on(DUE).obstacle(), automatic, "{credential:?}");
+        assert_eq!(case.requested(false).on(DUE).obstacle(), requested, "{credential:?}");
+    }
+}
+
+#[test]
+fn new_signer_is_tried_once_below_ending_root() {
+    let ends = START + YEAR;
+    let old =
+        ServerCredential { ca_expires: Some(at(ends)), returns_by_itself: Some(true), ..credential(DUE) };
+    let old = ServerCredential { expires: Some(at(ends)), ..old };
+    let mut case = Case { record: record(old), ..Case::plain() };
+    case.schedule.add(&host(1), &case.record);
+
+    case.schedule.note_own_ca(at(ends), at(DUE + DAY));
+    assert_eq!(case.on(DUE + DAY), blocked(CallObstacle::CaEndsFirst), "it lasts no longer");
+
+    case.schedule.note_own_ca(at(ends + YEAR), at(DUE + 2 * DAY));
+    assert!(case.on(DUE + 2 * DAY).is_in_line());
+    assert!(case.on(ends - 60).is_in_line(), "also in the old CA's last minute");
+
+    case.schedule.add(&host(2), &record(ServerCredential { issued: at(DUE + 3 * DAY), ..old }));
+    case.schedule.note_own_ca(at(ends + YEAR), at(DUE + 4 * DAY));
+    assert_eq!(case.on(DUE + 4 * DAY), blocked(CallObstacle::CaEndsFirst), "the root still ends");
+}
+
+#[test]
+fn call_that_would_fail_needs_force_or_the_last_moment() {
+    let failure = CallObstacle::WouldFail("the cause");
+    let deferred = || Case::finding(RehearsalReason::WouldDefer);
+
+    assert_eq!(deferred().on(DUE), blocked(failure));
+    assert_eq!(deferred().requested(false).on(DUE), blocked(failure));
+    assert_eq!(deferred().requested(true).on(DUE), call(Urgency::Hurried));
+    assert_eq!(deferred().on(LAST_DAY), last_call(failure));
+
+    assert_eq!(Case { may_be_outdated: true, ..deferred() }.on(LAST_DAY), blocked(failure));
+    assert_eq!(Case::finding(RehearsalReason::BrokerSilent).on(LAST_DAY), blocked(failure));
+    assert_eq!(Case::finding(RehearsalReason::LabelsUnknown).on(DUE), blocked(failure));
+}
+
+#[test]
+fn token_gets_a_last_call_unless_its_server_returns_by_itself() {
+    let obstacle = CallObstacle::SignerEndsFirst;
+    for (returns, expected) in
+        [(Some(true), blocked(obstacle)), (Some(false), last_call(obstacle)), (None, last_call(obstacle))]
+    {
+        let mut case = Case::plain();
+        case.record.credential.returns_by_itself = returns;
+        case.schedule.signer_expires = Some(at(START + YEAR));
+
+        assert_eq!(case.on(LAST_DAY), expected, "{returns:?}");
+    }
+}
+
+#[test]
+fn shutdown_waits_for_a_request_with_put_back() {
+    let case = |put_back| Case {
+        rehearsal: Some(Rehearsal::new(None, vec![PartChange::shutdown()])),
+        ..Case::new(AddedRenewal { put_back, window: None })
+    };
+    let informed = Some(CallRequest { at: at(DUE).millis(), is_forced: false, expects_shutdown: true });
+
+    assert_eq!(case(false).on(DUE), call(Urgency::Due));
+    assert_eq!(case(true).on(DUE), blocked(CallObstacle::WouldShutDown));
+    assert_eq!(case(true).on(LAST_DAY), blocked(CallObstacle::WouldShutDown));
+    assert_eq!(Case { request: informed, ..case(true) }.on(DUE), call(Urgency::Hurried));
+}
+
+#[test]
+fn put_back_server_gets_three_more_attempts() {
+    for (times, minutes) in [(1, 2), (2, 8), (3, 32)] {
+        let retry = DUE + minutes * 60;
+        assert_eq!(Case::put_back(times).on(retry - 1), wait(retry, WaitReason::PutBack));
+        assert_eq!(Case::put_back(times).on(retry), call(Urgency::Due));
+    }
+
+    let later = DUE + DAY;
+    assert_eq!(Case::put_back(4).on(later), blocked(CallObstacle::OutOfRetries));
+    assert_eq!(Case { revision: "77aa", ..Case::put_back(4) }.on(later), call(Urgency::Due));
+    assert_eq!(Case { data_changed: DUE + 1, ..Case::put_back(4) }.on(later), call(Urgency::Due));
+    assert_eq!(Case::put_back(4).on(LAST_DAY), call(Urgency::LastCall));
+}
+
+#[test]
+fn only_due_servers_with_time_left_wait_for_the_window() {
+    let case = |days| {
+        Case::new(AddedRenewal {
+            put_back: false,
+            window: Some(RenewalWindow::of(days, "02:00-04:00", "UTC")),
+        })
+    };
+    let opens = DUE + 18 * HOUR;
+
+    assert_eq!(case(&[]).on(DUE), wait(opens, WaitReason::Window));
+    assert_eq!(case(&[]).on(opens), call(Urgency::Due));
+    assert_eq!(case(&[]).on(opens + 2 * HOUR), wait(opens + DAY, WaitReason::Window));
+    assert_eq!(case(&[]).requested(false).on(DUE), call(Urgency::Hurried));
+
+    // It expires on a Saturday, and this is the Thursday of the week before.
+    assert_eq!(case(&["wed"]).on(START + YEAR - 9 * DAY), call(Urgency::Expiring));
+}

@@ -1,0 +1,66 @@
+//! Points on the wall clock. Credentials are dated in seconds and changes in milliseconds, and the two types
+//! keep one from being taken for the other. Both are stored as plain numbers, and all arithmetic saturates,
+//! because stored times may be anything.
+
+use std::ops::{Add, Sub};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+pub const DAY: Duration = Duration::from_hours(24);
+
+macro_rules! unix_time {
+    ($name:ident, $as_units:ident, $from_units:ident) => {
+        #[derive(
+            Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+        )]
+        #[serde(transparent)]
+        pub struct $name(pub i64);
+
+        impl $name {
+            /// Zero if `earlier` is later.
+            pub fn since(self, earlier: Self) -> Duration {
+                Duration::$from_units(u64::try_from(self.0.saturating_sub(earlier.0)).unwrap_or(0))
+            }
+
+            /// The default stands for "never" or "unknown".
+            pub fn is_unset(&self) -> bool {
+                *self == Self::default()
+            }
+        }
+
+        impl Add<Duration> for $name {
+            type Output = Self;
+
+            fn add(self, time: Duration) -> Self {
+                Self(self.0.saturating_add(i64::try_from(time.$as_units()).unwrap_or(i64::MAX)))
+            }
+        }
+
+        impl Sub<Duration> for $name {
+            type Output = Self;
+
+            fn sub(self, time: Duration) -> Self {
+                Self(self.0.saturating_sub(i64::try_from(time.$as_units()).unwrap_or(i64::MAX)))
+            }
+        }
+    };
+}
+
+unix_time!(UnixSeconds, as_secs, from_secs);
+unix_time!(UnixMillis, as_millis, from_millis);
+
+impl UnixSeconds {
+    /// The expiry of what does not expire.
+    pub const END: Self = Self(i64::MAX);
+
+    pub const fn millis(self) -> UnixMillis {
+        UnixMillis(self.0.saturating_mul(1000))
+    }
+}
+
+impl UnixMillis {
+    pub const fn seconds(self) -> UnixSeconds {
+        UnixSeconds(self.0 / 1000)
+    }
+}

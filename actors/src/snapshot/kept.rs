@@ -1,0 +1,79 @@
+//! The reply that a server was last configured with, kept so that it can be put back.
+
+use std::collections::BTreeMap;
+
+use quartermaster_proto::choria::chain::ServerClaimsOrder;
+use quartermaster_proto::choria::token::ServerPermissions;
+use quartermaster_proto::helper::HelperReply;
+use serde::{Deserialize, Serialize};
+use zeroize::Zeroize as _;
+
+/// It has no field for a key, a certificate, an upgrade or the expiry of a token, so none of them can come back.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct KeptReply {
+    /// When the credentials end that came with it, in Unix seconds.
+    pub expires: i64,
+    /// A digest of our own brokers when it was sent.
+    pub own_brokers: u64,
+    configuration: BTreeMap<String, String>,
+    action_policies: BTreeMap<String, String>,
+    opa_policies: BTreeMap<String, String>,
+    /// Empty if the server got our own roots, which are then those of today.
+    ca: String,
+    ssldir: String,
+    claims: Option<KeptClaims>,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+struct KeptClaims {
+    collectives: Vec<String>,
+    ou: Option<String>,
+    permissions: Option<ServerPermissions>,
+    pub_subjects: Vec<String>,
+}
+
+impl KeptReply {
+    /// `reply` is what the rules or the helper have returned, before anything was signed.
+    pub fn new(reply: &HelperReply, expires: i64, own_brokers: u64) -> Self {
+        let claims = reply.server_claims.clone().map(|claims| {
+            let ServerClaimsOrder { collectives, ou, permissions, pub_subjects, exp: _ } = claims;
+            KeptClaims { collectives, ou, permissions, pub_subjects }
+        });
+
+        Self {
+            expires,
+            own_brokers,
+            configuration: reply.configuration.clone(),
+            action_policies: reply.action_policies.clone(),
+            opa_policies: reply.opa_policies.clone(),
+            ca: reply.ca.clone(),
+            ssldir: reply.ssldir.clone(),
+            claims,
+        }
+    }
+
+    pub fn reply(&self) -> HelperReply {
+        let server_claims =
+            self.claims.clone().map(|KeptClaims { collectives, ou, permissions, pub_subjects }| {
+                ServerClaimsOrder { exp: None, collectives, ou, permissions, pub_subjects }
+            });
+
+        HelperReply {
+            configuration: self.configuration.clone(),
+            action_policies: self.action_policies.clone(),
+            opa_policies: self.opa_policies.clone(),
+            ca: self.ca.clone(),
+            ssldir: self.ssldir.clone(),
+            server_claims,
+            ..HelperReply::default()
+        }
+    }
+}
+
+impl Drop for KeptReply {
+    fn drop(&mut self) {
+        for value in self.configuration.values_mut() {
+            value.zeroize();
+        }
+    }
+}

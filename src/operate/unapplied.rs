@@ -1,0 +1,78 @@
+//! Finds the files of an instance that say something else than it does. While there are any, no comparison with
+//! its rules and settings shows that a server is up to date.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use aws_lc_rs::digest::{Context, SHA256};
+use quartermaster_actors::internal::unapplied_rules;
+use quartermaster_actors::rules::Rules;
+use quartermaster_runtime::file::{SMALL_FILE, read_bytes};
+
+use super::{Finding, FindingKind, FindingLevel};
+
+#[derive(Default)]
+pub struct FilesInUse {
+    /// The files that are only read at the start, each with its digest then.
+    settings: Vec<(PathBuf, Vec<u8>)>,
+    rules: Option<Arc<Rules>>,
+}
+
+impl FilesInUse {
+    pub fn new(settings: &[&Path], rules: Option<Arc<Rules>>) -> Self {
+        let settings = settings.iter().filter_map(|path| Some((path.to_path_buf(), digest(path)?)));
+        Self { settings: settings.collect(), rules }
+    }
+
+    /// One for each file that has changed since the start. Refused rules have a warning of their own.
+    pub fn findings(&self, instance: &str) -> impl Iterator<Item = Finding> {
+        let changed =
+            self.settings.iter().filter(|(path, loaded)| digest(path).is_some_and(|now| now != *loaded));
+        changed.map(move |(path, _)| {
+            let summary = format!("{} has changed since {instance} started", path.display());
+            Finding::new(FindingLevel::Unproven, FindingKind::Outdated, summary)
+                .remedy("restart that instance")
+        })
+    }
+
+    /// What is not in use, and what to do about it.
+    pub async fn unapplied(&self, instance: &str) -> Vec<String> {
+        let explain = |finding: Finding| format!("{}: {}", finding.text, finding.remedy);
+        let mut unapplied: Vec<_> = self.findings(instance).map(explain).collect();
+
+        if let Some(rules) = &self.rules {
+            unapplied.extend(unapplied_rules(rules).await);
+        }
+        unapplied
+    }
+}
+
+/// Leaves out comments and empty lines. `None` if the file can't be read.
+fn digest(path: &Path) -> Option<Vec<u8>> {
+    let bytes = read_bytes(path, SMALL_FILE).ok()?;
+    let lines = bytes.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii_end);
+
+    let mut hash = Context::new(&SHA256);
+    for line in lines.filter(|line| !line.is_empty() && !line.trim_ascii_start().starts_with(b"#")) {
+        hash.update(line);
+        hash.update(b"\n");
+    }
+    Some(hash.finish().as_ref().to_vec())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_changed_setting_counts() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "site: ams\n").unwrap();
+        let files = FilesInUse::new(&[file.path()], None);
+
+        for (text, is_found) in [("# Amsterdam\r\n\r\nsite: ams \r\n", false), ("site: lon\n", true)] {
+            std::fs::write(&file, text).unwrap();
+            assert_eq!(files.findings("p1").next().is_some(), is_found, "{text}");
+        }
+    }
+}
