@@ -63,6 +63,7 @@ impl SupervisedJournal {
         for file in ["journal.redb", "journal.key"] {
             std::fs::copy(self.home.path().join(file), copy.path().join(file)).unwrap();
         }
+        std::fs::write(copy.path().join("moved"), "").unwrap();
         found(copy.path())
     }
 

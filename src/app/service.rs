@@ -170,7 +170,6 @@ pub(super) fn operator(config: &Config, parts: &AppParts, overseer: &OverseerHan
         overseer: overseer.clone(),
         warnings: warning_source(config, parts),
         advice: advice_source(parts.service.handle.clone()),
-        files: FilesInUse::new(&[&config.yaml_file, &config.choria_file], parts.rules.clone()),
         audit: Audit::new(config.state_dir.as_deref(), audit_publisher(config, &parts.service.link)),
         started: tokio::time::Instant::now().into_std(),
         change_lock: tokio::sync::Mutex::default(),
@@ -184,10 +183,13 @@ type StatusSource<T> = Arc<dyn Fn() -> T + Send + Sync>;
 fn cluster_source(config: &Config, parts: &AppParts) -> StatusSource<ClusterView> {
     let cluster = parts.cluster.clone();
     let logins = logins(config, &parts.link, &parts.fleet_links, Some(&parts.service.link));
+    let files = FilesInUse::new(&[&config.yaml_file, &config.choria_file]);
+    let instance = config.identity.clone();
 
     Arc::new(move || {
-        let findings = logins.findings(quartermaster_runtime::clock::now().seconds());
-        ClusterView { findings: findings.into_iter().map(|(_, finding)| finding).collect(), ..cluster.view() }
+        let of_logins = logins.findings(quartermaster_runtime::clock::now().seconds());
+        let findings = of_logins.into_iter().map(|(_, finding)| finding).chain(files.findings(&instance));
+        ClusterView { findings: findings.collect(), ..cluster.view() }
     })
 }
 

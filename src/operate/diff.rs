@@ -189,7 +189,7 @@ pub(super) fn json_size(value: &impl Serialize) -> usize {
 async fn diff(operator: Arc<Operator>, request: DiffRequest) -> Result<DiffPage, OperateError> {
     let rollout = &operator.rollout;
     let selection = Selection::of_configured(&operator, &request.names).await?;
-    let unapplied = operator.files.unapplied(&operator.instance).await;
+    let unapplied = operator.unapplied().await;
     let since_ms = Some(quartermaster_runtime::clock::unix_ms() - 1);
     let rest = selection.after(request.after.as_deref());
     let mut hosts: Vec<_> = rest.take(request.most.unwrap_or(MAX_PAGE)).cloned().collect();

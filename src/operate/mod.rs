@@ -102,7 +102,6 @@ pub struct Operator {
     pub warnings: Arc<dyn Fn() -> Vec<String> + Send + Sync>,
     /// Returns what an operator should improve, although nothing is wrong now.
     pub advice: Arc<dyn Fn() -> Vec<String> + Send + Sync>,
-    pub(crate) files: FilesInUse,
     pub audit: Audit,
     pub started: Instant,
     /// Serializes changes, so that a report only shows the effect of its own change.
@@ -161,7 +160,6 @@ impl Operator {
         let mut findings = cluster.findings;
         // A gap means that the broker doesn't deliver our requests, or that some peers don't answer.
         findings.extend(self.peers.as_ref().and_then(|peers| peers.gap()));
-        findings.extend(self.files.findings(&self.instance));
         for finding in &findings {
             let list = if finding.level == FindingLevel::Bad { &mut faults } else { &mut advice };
             list.push(finding.text.clone());

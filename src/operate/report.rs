@@ -77,7 +77,7 @@ pub struct ClusterView {
     pub claims: Option<ClaimsView>,
     /// The instances that no longer take part.
     pub missing: Vec<String>,
-    /// What is wrong with the connections to the brokers.
+    /// What is wrong with the connections to the brokers, and the settings that have changed since the start.
     pub findings: Vec<Finding>,
 }
 

@@ -133,7 +133,7 @@ async fn select_outdated(
     operator: &Operator,
     since_ms: Option<i64>,
 ) -> Result<BTreeSet<Identity>, OperateError> {
-    if let Some(unapplied) = operator.files.unapplied(&operator.instance).await.first() {
+    if let Some(unapplied) = operator.unapplied().await.first() {
         return Err(OperateError::not_now(format!("unable to tell who is out of date: {unapplied}")));
     }
 

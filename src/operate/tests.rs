@@ -39,7 +39,6 @@ pub fn parts(overseer: OverseerHandle) -> Operator {
         peers: None,
         overseer,
         warnings: Arc::new(Vec::new),
-        files: crate::operate::FilesInUse::default(),
         advice: Arc::new(Vec::new),
         audit: Audit::new(None, None),
         started: Instant::now(),

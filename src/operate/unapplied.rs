@@ -2,26 +2,22 @@
 //! its rules and settings shows that a server is up to date.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use aws_lc_rs::digest::{Context, SHA256};
 use quartermaster_actors::internal::unapplied_rules;
-use quartermaster_actors::rules::Rules;
 use quartermaster_runtime::file::{SMALL_FILE, read_bytes};
 
-use super::{Finding, FindingKind, FindingLevel};
+use super::{Finding, FindingKind, FindingLevel, Operator};
 
-#[derive(Default)]
 pub struct FilesInUse {
     /// The files that are only read at the start, each with its digest then.
     settings: Vec<(PathBuf, Vec<u8>)>,
-    rules: Option<Arc<Rules>>,
 }
 
 impl FilesInUse {
-    pub fn new(settings: &[&Path], rules: Option<Arc<Rules>>) -> Self {
+    pub fn new(settings: &[&Path]) -> Self {
         let settings = settings.iter().filter_map(|path| Some((path.to_path_buf(), digest(path)?)));
-        Self { settings: settings.collect(), rules }
+        Self { settings: settings.collect() }
     }
 
     /// One for each file that has changed since the start. Refused rules have a warning of their own.
@@ -34,15 +30,17 @@ impl FilesInUse {
                 .remedy("restart that instance")
         })
     }
+}
 
+impl Operator {
     /// What is not in use, and what to do about it.
-    pub async fn unapplied(&self, instance: &str) -> Vec<String> {
-        let explain = |finding: Finding| format!("{}: {}", finding.text, finding.remedy);
-        let mut unapplied: Vec<_> = self.findings(instance).map(explain).collect();
+    pub(super) async fn unapplied(&self) -> Vec<String> {
+        let findings = (self.cluster)().findings.into_iter();
+        let changed = findings.filter(|finding| finding.kind == FindingKind::Outdated);
 
-        if let Some(rules) = &self.rules {
-            unapplied.extend(unapplied_rules(rules).await);
-        }
+        let mut unapplied: Vec<_> =
+            changed.map(|found| format!("{}: {}", found.text, found.remedy)).collect();
+        unapplied.extend(unapplied_rules(&self.rollout).await);
         unapplied
     }
 }
@@ -68,7 +66,7 @@ mod tests {
     fn only_a_changed_setting_counts() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, "site: ams\n").unwrap();
-        let files = FilesInUse::new(&[file.path()], None);
+        let files = FilesInUse::new(&[file.path()]);
 
         for (text, is_found) in [("# Amsterdam\r\n\r\nsite: ams \r\n", false), ("site: lon\n", true)] {
             std::fs::write(&file, text).unwrap();

@@ -70,7 +70,7 @@ pub static VERBS: LazyLock<Vec<Verb>> = LazyLock::new(|| {
         ),
         Verb::change(
             "resume",
-            "Resume provisioning after a pause, and start a discovery",
+            "End an operator's pause or else release the brakes, and start a discovery",
             &["/resume"],
             Some(Button {
                 place: ButtonPlace::Paused,

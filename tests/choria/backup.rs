@@ -58,9 +58,15 @@ impl Service {
 }
 
 fn restore(option: &str, instances: usize) {
-    let [back_up, go_on, replace, end_revived, resume, empty] =
-        ["tar -czf", "is done", "tar -xzf", "uninvite", "--expiry-unknown", "stop quartermaster\nfind"]
-            .map(|words| block("production", words));
+    let [back_up, go_on, replace, end_revived, resume, empty] = [
+        "tar -czf",
+        "removed > removed.txt",
+        "tar -xzf",
+        "uninvite",
+        "--expiry-unknown",
+        "stop quartermaster\nfind",
+    ]
+    .map(|words| block("production", words));
     let mut site = AdmissionNetwork::start(option, ADMISSION);
     drop(site.folder.processes.pop());
     if instances > 1 {

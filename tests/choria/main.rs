@@ -33,6 +33,7 @@ mod slow {
     pub mod manual;
     pub mod mesh;
     pub mod networks;
+    pub mod put_back;
     pub mod rehearsal;
     pub mod removal;
     pub mod renewal;

@@ -181,3 +181,51 @@ fn failed(error: reqwest::Error) -> RequestError {
     // The URL may contain the name of a secret.
     RequestError(causes(&error.without_url()))
 }
+
+#[cfg(test)]
+mod tests {
+    use std::io::{BufRead as _, BufReader, Write as _};
+    use std::net::TcpListener;
+    use std::time::Instant;
+
+    use super::*;
+
+    /// A server that answers so, in turn. Its thread returns when each request came.
+    fn server(heads: &'static [&'static str]) -> (Url, std::thread::JoinHandle<Vec<Instant>>) {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = format!("http://{}/", listener.local_addr().unwrap()).parse().unwrap();
+
+        let answer = move |head| {
+            let (mut stream, _) = listener.accept().unwrap();
+            BufReader::new(&stream).lines().map(Result::unwrap).find(String::is_empty);
+            let came = Instant::now();
+            write!(stream, "HTTP/1.1 {head}\r\nconnection: close\r\ncontent-length: 0\r\n\r\n").unwrap();
+            came
+        };
+        (url, std::thread::spawn(|| heads.iter().map(answer).collect()))
+    }
+
+    fn client(url: &Url) -> HttpClient {
+        HttpClient::new(url, None, HttpLimits { timeout: Duration::from_secs(30), max_body: 100 }).unwrap()
+    }
+
+    #[tokio::test]
+    async fn limited_request_is_repeated_after_the_named_delay() {
+        let (url, server) = server(&["429 Slow down\r\nretry-after: 1", "200 OK"]);
+
+        let (status, _) = client(&url).send(Method::Get, &url, &[], None).await.unwrap();
+
+        assert_eq!(status, 200);
+        let came = server.join().unwrap();
+        assert!(came[1] - came[0] >= Duration::from_secs(1));
+    }
+
+    #[tokio::test]
+    async fn long_delay_holds_later_requests() {
+        let (url, _server) = server(&["429 Slow down\r\nretry-after: 120", "200 OK"]);
+        let client = client(&url);
+
+        assert_eq!(client.send(Method::Get, &url, &[], None).await.unwrap().0, 429);
+        assert!(client.send(Method::Get, &url, &[], None).await.is_err());
+    }
+}

@@ -96,8 +96,8 @@ pub fn failed_lookups(rollout: &Rollout) -> Vec<Identity> {
 }
 
 /// Why the rules in use are not those in the files.
-pub async fn unapplied_rules(rules: &Rules) -> Option<String> {
-    rules.unapplied().await
+pub async fn unapplied_rules(rollout: &Rollout) -> Option<String> {
+    rollout.outlook.rehearser_for_records()?.unapplied_rules().await
 }
 
 /// Why a server with this reply could not be called back.

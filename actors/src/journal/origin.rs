@@ -69,8 +69,7 @@ pub(super) fn examine(
     journal.set_value(STAMP.to_owned(), stamp(&folder.join(FILE)));
 
     // A marker only goes once the journal has what follows from it.
-    let is_saved =
-        (is_marked_restored || is_moved) && file.is_some_and(|file| file.write(&journal.writes).is_ok());
+    let is_saved = file.is_some_and(|file| file.write(&journal.writes).is_ok());
     if is_saved {
         journal.writes.clear();
         for marker in markers.iter().filter(|marker| marker.exists()) {

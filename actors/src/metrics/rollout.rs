@@ -56,7 +56,7 @@ impl RolloutMetrics {
         set(&self.outdated, outlook.outdated);
         set(&self.locked_out, outlook.locked_out);
 
-        for reason in RehearsalReason::ALL.into_iter().filter(|reason| reason.is_failure()) {
+        for reason in RehearsalReason::EVERY.iter().copied().filter(|reason| reason.is_failure()) {
             let group = outlook.reasons.iter().find(|group| group.rehearsal.reason == Some(reason));
             set(&self.would_fail.with_label_values(&[reason.name()]), group.map_or(0, |group| group.hosts));
         }

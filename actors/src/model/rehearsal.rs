@@ -30,18 +30,59 @@ named_enum! {
     }
 }
 
-named_enum! {
-    /// Why a call would fail, or why its result is unknown.
-    #[derive(PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
-    #[serde(rename_all = "snake_case")]
-    #[non_exhaustive]
-    pub enum RehearsalReason {
+/// Like `named_enum!`, but the length of `ALL` is a part of its released type, so later values are not in it.
+macro_rules! rehearsal_reasons {
+    (
+        added { $( $(#[$added_attribute:meta])* $added:ident = $added_text:expr, )+ }
+        released { $( $(#[$attribute:meta])* $variant:ident = $text:expr, )+ }
+    ) => {
+        /// Why a call would fail, or why its result is unknown.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+        #[serde(rename_all = "snake_case")]
+        #[non_exhaustive]
+        pub enum RehearsalReason {
+            $( $(#[$added_attribute])* $added, )+
+            $( $(#[$attribute])* $variant, )+
+        }
+
+        impl RehearsalReason {
+            /// The values of version 0.3.0. [`Self::EVERY`] has all.
+            pub const ALL: [Self; [$($text),+].len()] = [$(Self::$variant),+];
+            /// All values, in the order of their declaration.
+            pub const EVERY: &[Self] = &[$(Self::$added,)+ $(Self::$variant),+];
+
+            /// The text that stands for this value.
+            pub const fn name(self) -> &'static str {
+                match self {
+                    $( Self::$added => $added_text, )+
+                    $( Self::$variant => $text, )+
+                }
+            }
+
+            /// The value with exactly this name, if there is one.
+            pub fn from_name(name: &str) -> Option<Self> {
+                Self::EVERY.iter().copied().find(|value| value.name() == name)
+            }
+        }
+    };
+}
+
+rehearsal_reasons! {
+    added {
+        /// The brokers in its provisioning.jwt were once seen to be ours, and cannot be seen now.
+        BrokerSilent = "broker_silent",
+        /// Its rules read labels, and those of its machine are not known.
+        LabelsUnknown = "labels_unknown",
+        /// The inventory cannot be asked, or its answer cannot be used.
+        LookupFailed = "lookup_failed",
+        /// Its last renewal had no new reply, so it was put back with the one before.
+        PutBack = "put_back",
+    }
+    released {
         /// Its provisioning.jwt has expired or is no longer accepted.
         ProvisioningJwt = "provisioning_jwt",
         /// Its provisioning.jwt leads to no broker where this instance listens.
         BrokerGone = "broker_gone",
-        /// The brokers in its provisioning.jwt were once seen to be ours, and cannot be seen now.
-        BrokerSilent = "broker_silent",
         /// It expects another provisioning token.
         OtherToken = "other_token",
         /// Its policy does not allow this instance to call it back.
@@ -52,10 +93,6 @@ named_enum! {
         NotAdmitted = "not_admitted",
         /// Its name may not get a certificate.
         NameRefused = "name_refused",
-        /// Its rules read labels, and those of its machine are not known.
-        LabelsUnknown = "labels_unknown",
-        /// The inventory cannot be asked, or its answer cannot be used.
-        LookupFailed = "lookup_failed",
         /// A rule fails.
         RulesFail = "rules_fail",
         /// The rules would defer it.
@@ -64,8 +101,6 @@ named_enum! {
         ReplyUnfit = "reply_unfit",
         /// No token or certificate can be signed.
         CannotSign = "cannot_sign",
-        /// Its last renewal had no new reply, so it was put back with the one before.
-        PutBack = "put_back",
         /// Its facts are not stored, or cannot be read.
         FactsUnknown = "facts_unknown",
         /// Whether it can reach the broker cannot be seen from here.

@@ -83,6 +83,10 @@ impl RehearsalPort for Rehearser {
         Box::pin(self.site.own_keys())
     }
 
+    fn unapplied_rules(&self) -> BoxFuture<'_, Option<String>> {
+        Box::pin(async { self.site.rules.as_ref()?.unapplied().await })
+    }
+
     /// The keys that a server has according to its snapshot.
     fn keys_in(&self, snapshot: &ServerSnapshot) -> KeySet {
         self.site.keys_in(snapshot)

@@ -127,7 +127,7 @@ async fn headline_names_the_cause() {
     check(&json!({"rollout": late, "fleet": {"failed": 1}}), "✗ 1 of 10 servers needs attention");
     check(
         &json!({"rollout": late, "outlook": {"locked_out": 1}}),
-        "✗ 1 server is locked out: the certificate expired while the machine was off",
+        "✗ 1 server is locked out: the token or certificate expired while the machine was off",
     );
 }
 

@@ -25,7 +25,7 @@ pub(in crate::web) fn runbooks() -> Markup {
 /// predicted. Each is a heading in the manual.
 fn reasons() -> impl Iterator<Item = &'static str> {
     let failures = FailureReason::ALL.map(FailureReason::name);
-    let rehearsals = RehearsalReason::ALL.map(RehearsalReason::name);
+    let rehearsals = RehearsalReason::EVERY.iter().map(|reason| reason.name());
     failures.into_iter().chain(rehearsals)
 }
 

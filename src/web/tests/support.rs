@@ -222,7 +222,6 @@ impl TestServer {
             fleet: FleetHandle::new(Slot::new("fleet", 1), fleet),
             link: Arc::new(move || operate::link(link_read.lock().unwrap().clone())),
             warnings: Arc::new(|| vec![WARNING.to_owned()]),
-            files: crate::operate::FilesInUse::default(),
             ..operate::parts(overseer.clone())
         });
         let desk = Arc::new(FakeDesk::default());

@@ -1,7 +1,7 @@
 //! The CAs and the Vault of a company, judged by Go's verifier, a real broker and a real Vault.
 mod authorities;
 mod generated;
-mod vault;
+pub mod vault;
 
 use serde_json::Value;
 

@@ -29,7 +29,7 @@ fn new_site() -> Folder {
     folder
 }
 
-fn with_broker() -> Network {
+pub fn with_broker() -> Network {
     let mut network = Network::in_folder(new_site());
     network.restart_broker();
     network.folder.run("vault/setup.sh");

@@ -109,7 +109,9 @@ impl Instance {
         self.process.kill();
         drop(self);
         let _ = fs::remove_dir_all(&state);
-        fs::rename(copy, state).unwrap();
+        fs::rename(copy, &state).unwrap();
+        // This copy is no backup.
+        fs::File::create(state.join("moved")).unwrap();
     }
 
     pub async fn ask(&self, verb: &str, fields: Value) -> Option<Value> {
@@ -135,7 +137,8 @@ impl Instance {
 pub fn copy_folder(from: &Path, to: &Path) {
     let _ = fs::remove_dir_all(to);
     quartermaster_runtime::durable::create_private_folder(to).unwrap();
-    for file in fs::read_dir(from).into_iter().flatten().flatten() {
+    for file in fs::read_dir(from).into_iter().flatten().flatten().filter(|file| file.file_name() != "moved")
+    {
         fs::copy(file.path(), to.join(file.file_name())).unwrap();
     }
 }

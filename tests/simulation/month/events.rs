@@ -199,13 +199,14 @@ impl World {
             self.kill(instance);
             let state = self.files.state_of(instance);
             copy_folder(&state.with_extension("backup"), &state);
+            std::fs::File::create(state.join("restored")).unwrap();
         }
 
         if is_whole {
             self.stage.restore_buckets();
-            // Nobody knows which records are older than their servers.
-            self.memory.lose_since(0);
         }
+        // Nobody knows which records are older than their servers.
+        self.memory.lose_since(0);
     }
 
     fn change_machines(&mut self, Card { kind, pick, lasts, .. }: Card) {

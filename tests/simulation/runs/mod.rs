@@ -90,14 +90,14 @@ fn month_with_shared_work() {
 /// It plays those that the usual seeds only deal into a storm, where no reason is demanded.
 #[test]
 fn every_kind_is_played_alone() {
-    let plans: Vec<_> = (0..).map(Plan::of).take(ENOUGH_FOR_ALL_CHECKS).collect();
-    let dealt = || plans.iter().flat_map(|plan| plan.cards.iter().map(move |card| (plan, card)));
+    let dealt =
+        |kind, plan: Plan| plan.cards.iter().find(|card| card.kind == kind).map(|card| (*card, plan.clone()));
 
     for (kind, ..) in DECK {
-        let of_kind = dealt().filter(|(_, card)| card.kind == *kind);
-        let (plan, card) = of_kind.min_by_key(|(_, card)| card.at).unwrap();
-        if card.at.is_some() {
-            assert_passes(&Plan { cards: vec![Card { at: None, ..*card }], ..*plan });
+        let mut usual = (0..).take(ENOUGH_FOR_ALL_CHECKS).filter_map(|seed| dealt(*kind, Plan::of(seed)));
+        if usual.all(|(card, _)| card.at.is_some()) {
+            let (card, plan) = (0..).find_map(|seed| dealt(*kind, Plan::of(seed))).unwrap();
+            assert_passes(&Plan { cards: vec![Card { at: None, ..card }], ..plan });
         }
     }
 }

@@ -109,7 +109,8 @@ fn forget_takes_a_pattern_and_a_state() {
 #[test]
 fn dates_survive_a_full_disk() {
     simulate(async {
-        let (mut site, _) = Site::running(json!({}), 3, |_| ()).await;
+        let settings = json!({"server_jwt_validity": "10m", "renewal": {"enabled": true}});
+        let (mut site, fleet) = Site::running(settings, 3, |_| ()).await;
 
         site.stage.set(Fault::FullDisk(0), true);
         site.servers("db", 1).await.serves(SOON).await;
@@ -119,7 +120,11 @@ fn dates_survive_a_full_disk() {
         site.kill(0);
         site.stage.set(Fault::FullDisk(0), false);
         site.start(0).await;
-        assert_eq!(site.status(0).await["rollout"]["credentials"]["known"], 3);
+
+        // They may be older than their servers, so they are not shown, but they are used.
+        assert_eq!(site.status(0).await["rollout"]["credentials"]["known"], 0);
+        fleet.serves_after(LATER, 6).await;
+        site.shows(SOON, 0, "/rollout/credentials/known", 3).await;
     });
 }
 

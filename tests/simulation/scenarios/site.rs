@@ -95,6 +95,16 @@ impl Site {
         (site, fleet)
     }
 
+    /// Starts one instance of this site, and waits until it has confirmed so many web servers.
+    pub async fn serve(&mut self, count: usize) -> Fleet {
+        self.start(0).await;
+
+        let evidence = self.files.settings.get("admission").map(|_| Duration::ZERO);
+        let fleet = self.servers_with("web", count, |settings| settings.evidence = evidence).await;
+        self.counts(0, "serving", count).await;
+        fleet
+    }
+
     /// Makes the helper run this shell line, without beginning a revision. `$identity` is the server.
     pub fn set_helper_line(&self, line: &str) {
         self.files.write("mood", line);

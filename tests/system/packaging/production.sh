@@ -85,7 +85,7 @@ set_up_alerts() {
 back_up() {
   follow production 'tar -czf'
   eventually quartermaster status
-  follow production 'the backup is done'
+  follow production 'removed > removed.txt'
   eventually is_good
 }
 

@@ -93,6 +93,13 @@ drills! {
         rehearsals::rules_fail => ["rules_fail"],
         rehearsals::reply_unfit => ["reply_unfit"],
     }
+    failed_decisions in tokens {
+        rehearsals::lookup_failed => ["lookup_failed"],
+        names::labels_unknown => ["labels_unknown"],
+    }
+    way_back in plain {
+        rehearsals::put_back => ["put_back"],
+    }
     refused_calls in tokens {
         rehearsals::call_refused => ["call_refused"],
         rehearsals::caller_denied => ["caller_denied"],
@@ -105,6 +112,7 @@ drills! {
     }
     moved_broker in plain {
         routes::broker_gone => ["broker_gone"],
+        routes::broker_silent => ["broker_silent"],
         routes::route_unknown => ["route_unknown"],
     }
     lost_state_with_tokens in tokens {
@@ -149,7 +157,7 @@ const WITHOUT_DRILL: [&str; 2] = ["helper_decides", "not_rehearsed"];
 #[test]
 fn every_topic_has_a_runbook_and_a_drill() {
     let mut topics = BTreeSet::from(FailureReason::ALL.map(FailureReason::name));
-    topics.extend(RehearsalReason::ALL.map(RehearsalReason::name));
+    topics.extend(RehearsalReason::EVERY.iter().map(|reason| reason.name()));
     topics.extend(alerts::names());
     assert_eq!(advice::runbooks().into_keys().collect::<BTreeSet<_>>(), topics);
 

@@ -94,6 +94,22 @@ pub async fn not_admitted(scene: &mut Scene) {
     scene.recovers(&machine, 2).await;
 }
 
+pub async fn labels_unknown(scene: &mut Scene) {
+    scene.use_rules("rules: [{configuration: {plugin.site.role: '${machine.labels.role}'}}]");
+    scene.restart("admission: {new: invited}").await;
+    let machine = scene.boot(showing(1, None)).await;
+    scene.until("it is pending", || scene.host(&machine)["state"] == "pending").await;
+    let accept = scene.run(&format!("quartermaster host {}", machine.name)).await.command("accept");
+    scene.run(&format!("{accept} --label role=web")).await;
+    scene.serves(&machine, 1).await;
+    let key = scene.host(&machine)["machine"]["key"].take();
+
+    scene.lose_state().await;
+    let accept = is_spared(scene, &machine, "labels_unknown").await.command("accept");
+    scene.run(&accept.replace("KEY", key.as_str().unwrap()).replace("NAME=VALUE", "role=web")).await;
+    scene.recovers(&machine, 2).await;
+}
+
 pub async fn pending_after_call(scene: &mut Scene) {
     // No rehearsal can know that the machine has a new host key.
     let machine = admitted(scene).await;

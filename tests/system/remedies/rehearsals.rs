@@ -1,10 +1,14 @@
 //! Drills for running servers whose call would fail. Each must keep serving, and be renewed after the remedy.
 
 use serde_json::json;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpListener;
+use tokio::task::JoinSet;
 
 use super::advice::Advice;
 use super::machine::{Machine, image};
 use super::scene::{DAY, GOOD_RULES, Scene, after};
+use crate::support::free_port;
 
 /// Waits for the reason, and requests a call that must not be sent. Returns the remedy.
 pub async fn is_spared(scene: &mut Scene, machine: &Machine, reason: &'static str) -> Advice {
@@ -66,6 +70,54 @@ pub async fn rules_fail(scene: &mut Scene) {
 pub async fn reply_unfit(scene: &mut Scene) {
     let configuration = "{plugin.security.provider: '${server.facts.role}'}";
     correct_rules(scene, "reply_unfit", configuration, "plugin.security.provider").await;
+}
+
+/// Has a row for every server, until the result is shut down.
+async fn inventory(address: &str) -> JoinSet<()> {
+    let listener = TcpListener::bind(address).await.unwrap();
+    let answer = b"HTTP/1.0 200 OK\r\n\r\n{\"site\": \"london\"}";
+
+    let mut inventory = JoinSet::new();
+    inventory.spawn(async move {
+        while let Ok((mut client, _)) = listener.accept().await {
+            drop(client.read(&mut [0; 4096]).await);
+            drop(client.write_all(answer).await);
+        }
+    });
+    inventory
+}
+
+pub async fn lookup_failed(scene: &mut Scene) {
+    let address = format!("127.0.0.1:{}", free_port());
+    let mut first = inventory(&address).await;
+    scene.use_rules(&format!("lookup: {{url: 'http://{address}/{{key}}', format: row}}\n{GOOD_RULES}"));
+    let machine = scene.serving().await;
+
+    first.shutdown().await;
+    scene.exits_with(1, "quartermaster reprovision --outdated --why drill").await;
+    let remedy = is_spared(scene, &machine, "lookup_failed").await;
+    scene.exits_with(1, &remedy.command("helper test")).await.says(&address);
+
+    remedy.says("check the inventory");
+    let _second = inventory(&address).await;
+    scene.run(&Advice::runbook("lookup_failed").about(&machine.name).command("diff")).await;
+    scene.recovers(&machine, 2).await;
+}
+
+pub async fn put_back(scene: &mut Scene) {
+    scene.set("renewal: {enabled: true, rate: 600, put_back: true}\nstaging: {confirm_within: 1h}");
+    let machine = scene.serving().await;
+
+    scene.write("mood", "echo 'the database is down' >&2; exit 1");
+    let call = format!("quartermaster reprovision {} --wait --why drill", machine.name);
+    scene.exits_with(1, &call).await.says("the database is down");
+    let remedy = scene.reports("put_back").await;
+    scene.serves(&machine, 2).await;
+
+    remedy.says("correct the cause");
+    scene.write("mood", "");
+    scene.run(&remedy.command("reprovision")).await;
+    scene.recovers(&machine, 3).await;
 }
 
 pub async fn call_refused(scene: &mut Scene) {

@@ -64,9 +64,20 @@ pub async fn broker_gone(scene: &mut Scene) {
     scene.recovers(&machine, 2).await;
 }
 
-/// Only the instance has lost its way to that address.
+pub async fn broker_silent(scene: &mut Scene) {
+    let address = format!("127.0.0.1:{}", free_port());
+    let machine = behind_closed_address(scene, &address).await;
+
+    is_spared(scene, &machine, "broker_silent").await.says("start that broker");
+    let _forwarder = forward(scene, &address).await;
+    scene.recovers(&machine, 2).await;
+}
+
+/// Only the machine has a way to that address.
 pub async fn route_unknown(scene: &mut Scene) {
-    let machine = behind_closed_address(scene, &format!("127.0.0.1:{}", free_port())).await;
+    let urls = json!({"chu": format!("nats://127.0.0.1:{}", free_port())});
+    let machine = scene.boot(image(&scene.reissue("provisioning.jwt", &urls, "signer.seed"))).await;
+    scene.serves(&machine, 1).await;
 
     let remedy = scene.reports("route_unknown").await;
     scene.run(&remedy.command("reprovision")).await;

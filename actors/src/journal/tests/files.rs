@@ -254,7 +254,7 @@ fn a_new_file_takes_the_place_of_whatever_is_there() {
     let folder = StateFolder::take(home.path()).unwrap();
     std::fs::write(home.path().join(FILE), "no database").unwrap();
     drop(folder.renew(&some_writes()).unwrap());
-    assert_eq!(read(&folder.open().unwrap()).len(), some_writes().len());
+    assert_eq!(read(&folder.open().unwrap()).len(), some_writes().len() + 1, "with the stamp of the file");
     assert!(!home.path().join("journal.redb.new").exists());
 }
 

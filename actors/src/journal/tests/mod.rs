@@ -4,3 +4,4 @@ mod doubts;
 mod files;
 mod formats;
 mod history;
+mod origin;

@@ -213,14 +213,19 @@ impl CensusTaker {
 
     /// Whether any server should have answered a census that began at this time.
     fn expects_answers(&self, began: UnixMillis) -> bool {
-        let is_serving =
-            |record: &ServerRecord| record.phase() == RecordPhase::Serving && record.since < began;
+        let is_expected = |record: &ServerRecord| match record.phase() {
+            RecordPhase::Serving => record.since < began,
+            // They are only known to be silent, which they would also be if we could not hear them.
+            RecordPhase::Absent => !record.is_retired(),
+            RecordPhase::Lost => record.change.is_none(),
+            _ => false,
+        };
         let may_be_gone = |host: &Identity| {
             self.records.admissions().is_some_and(|admissions| admissions.is_ephemeral(host))
         };
 
         let state = self.records.read();
-        state.records.all().iter().any(|(host, record)| is_serving(record) && !may_be_gone(host))
+        state.records.all().iter().any(|(host, record)| is_expected(record) && !may_be_gone(host))
     }
 
     /// Handles an answer to a request that was sent at `asked`. `credential` is the token that has signed it.

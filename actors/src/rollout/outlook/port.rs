@@ -58,6 +58,11 @@ pub trait RehearsalPort: Send + Sync {
     /// A text that changes with the rules, their table and our login. Earlier rehearsals are then repeated.
     fn edition(&self) -> BoxFuture<'_, String>;
 
+    /// Why the rules in use are not those in the files.
+    fn unapplied_rules(&self) -> BoxFuture<'_, Option<String>> {
+        Box::pin(async { None })
+    }
+
     /// Returns one result for each case, in the same order.
     fn rehearse<'a>(&'a self, cases: &'a [RehearsalCase]) -> BoxFuture<'a, Vec<Rehearsal>>;
 }

@@ -15,12 +15,12 @@ use quartermaster_runtime::backoff::Backoff;
 use super::results::{ChangeOutcome, ChangeResult, ChangeResults};
 use crate::rollout::counted;
 use crate::rollout::settings::StagingSettings;
-use crate::rollout::time::{DAY, UnixMillis};
+use crate::rollout::time::UnixMillis;
 
-/// The longest delay between two servers that are put back. Each costs only a restart.
-const MAX_PUT_BACK_DELAY: Duration = Duration::from_hours(1);
-/// The longest delay between two probes that are lost.
-const MAX_PROBE_DELAY: Duration = DAY;
+/// The longest delay between two servers that test whether renewal works again.
+const MAX_DELAY: Duration = Duration::from_hours(1);
+/// After so many lost probes, the machines are no longer a likely cause.
+const MAX_FAILED_PROBES: usize = 2;
 /// Maximum number of servers of which it is remembered that their cycles fail.
 const MAX_FAILING: usize = 10_000;
 /// In a hurry, this many servers may be away for each one that was confirmed.
@@ -308,13 +308,15 @@ impl RenewalPace {
         if let Some((_, last_canary)) = lost.clone().nth(settings.canary.saturating_sub(1)) {
             let has_worked =
                 inputs.has_proven_revision || self.results.values().any(ChangeResult::is_confirmed);
-            if !has_worked || !lost.clone().all(|(_, loss)| loss.is_reply_blameless) {
+            let is_blameless = lost.clone().all(|(_, loss)| loss.is_reply_blameless);
+            failed_probes = lost.clone().filter(|(_, loss)| loss.change.started > last_canary.at).count();
+
+            if !has_worked || !is_blameless || failed_probes >= MAX_FAILED_PROBES {
                 return Some((RenewalHold::Stopped(lost.count(), latest.clone()), None));
             }
-            failed_probes = lost.filter(|(_, loss)| loss.change.started > last_canary.at).count();
         }
 
-        let delay = backoff(settings, MAX_PROBE_DELAY, failed_probes);
+        let delay = backoff(settings, MAX_DELAY, failed_probes);
         Some((RenewalHold::Probing(latest.clone()), Some(self.after_losses(inputs.revision, delay))))
     }
 
@@ -347,7 +349,7 @@ impl RenewalPace {
         let pairs = self.put_back(revision).zip(self.put_back(revision).skip(1));
         let repetitions =
             pairs.filter(|((_, later, _), (_, earlier, _))| later.change.started >= earlier.at).count();
-        let delay = backoff(settings, MAX_PUT_BACK_DELAY, (repetitions + 2).saturating_sub(settings.canary));
+        let delay = backoff(settings, MAX_DELAY, (repetitions + 2).saturating_sub(settings.canary));
 
         let from = latest.at + delay;
         (now < from).then(|| (RenewalHold::PuttingBack(host.clone(), cause.to_owned()), Some(from)))

@@ -92,7 +92,8 @@ fn a_pending_server_lets_no_other_expire() {
     simulate(async {
         let (site, _) = with_a_pending_server(350).await;
 
-        assert_eq!((site.world().configured.len(), site.rollout().view().pending_after_call), (19, 1));
+        let view = site.rollout().view();
+        assert_eq!((site.world().configured.len(), view.pending_after_call), (19, 1));
     });
 }
 

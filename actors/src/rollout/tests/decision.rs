@@ -186,7 +186,8 @@ fn call_that_would_fail_needs_force_or_the_last_moment() {
     assert_eq!(deferred().on(LAST_DAY), last_call(failure));
 
     assert_eq!(Case { may_be_outdated: true, ..deferred() }.on(LAST_DAY), blocked(failure));
-    assert_eq!(Case::finding(RehearsalReason::BrokerSilent).on(LAST_DAY), blocked(failure));
+    assert_eq!(Case::finding(RehearsalReason::BrokerGone).on(LAST_DAY), blocked(failure));
+    assert_eq!(Case::finding(RehearsalReason::BrokerSilent).on(DUE), blocked(failure));
     assert_eq!(Case::finding(RehearsalReason::LabelsUnknown).on(DUE), blocked(failure));
 }
 

@@ -124,3 +124,21 @@ fn released_server_keeps_only_its_expiry() {
         );
     });
 }
+
+#[test]
+fn only_its_own_token_shows_that_a_server_has_its_reply() {
+    simulate(async {
+        let site = SimulatedRollout::start(|_| ());
+        site.provision(0..1, MINUTE).await;
+        let own = site.world().serving[&host(0)].clone();
+        let holds_reply = |token| {
+            let state = site.rollout().records.read();
+            state.holds_its_reply(&host(0), state.records.get(&host(0)).unwrap(), token)
+        };
+
+        assert_eq!([Some(own.as_str()), Some("another"), None].map(holds_reply), [true, false, false]);
+
+        site.rollout().records.change().census.cloned.insert(host(0));
+        assert!(!holds_reply(Some(&own)));
+    });
+}

@@ -1,0 +1,54 @@
+//! Tests that a restored journal is told from the one that an instance wrote last.
+
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use crate::journal::{HistoryLimits, JournalHandle};
+
+/// Whether an instance starts paused with this folder.
+fn starts_paused(folder: &Path) -> bool {
+    let (_journal, restored) = JournalHandle::open(folder, HistoryLimits::STANDARD, 1000).unwrap();
+    restored.paused.is_some()
+}
+
+fn used_folder() -> tempfile::TempDir {
+    let folder = tempfile::tempdir().unwrap();
+    assert!(!starts_paused(folder.path()));
+    folder
+}
+
+fn copy_of(original: &Path) -> tempfile::TempDir {
+    // The clock of a file system is coarse.
+    std::thread::sleep(Duration::from_millis(50));
+
+    let copy = tempfile::tempdir().unwrap();
+    for file in fs::read_dir(original).unwrap().flatten() {
+        fs::copy(file.path(), copy.path().join(file.file_name())).unwrap();
+    }
+    copy
+}
+
+#[test]
+fn only_the_copy_starts_paused() {
+    let original = used_folder();
+    let copy = copy_of(original.path());
+
+    assert_eq!([&original, &copy].map(|folder| starts_paused(folder.path())), [false, true]);
+}
+
+#[test]
+fn marker_says_what_the_file_cannot() {
+    let original = used_folder();
+
+    for (folder, marker, is_paused) in
+        [(copy_of(original.path()), "moved", false), (original, "restored", true)]
+    {
+        let marker = folder.path().join(marker);
+        fs::write(&marker, "").unwrap();
+
+        assert_eq!(starts_paused(folder.path()), is_paused);
+        assert!(!marker.exists());
+        assert_eq!(starts_paused(folder.path()), is_paused);
+    }
+}

@@ -1,0 +1,69 @@
+//! A step fails for a real server that was called back, which no rehearsal can foresee.
+use std::fs;
+
+use quartermaster_proto::choria::certificate::expiry_dates;
+use quartermaster_proto::choria::token::parse_server;
+use serde_json::json;
+
+use super::rotation::network::{CERTIFICATES, Network, TOKENS};
+use super::trust::vault;
+
+const CONFIG: &str = "provisioner/provisioner.yaml";
+const REPROVISION: &str = "quartermaster reprovision web1.example.net --wait --why test";
+
+/// The server's token or certificate, and when that ends.
+fn credential(network: &Network) -> (String, i64) {
+    let read = |name| fs::read_to_string(network.folder.file(&format!("servers/web1.example.net/{name}")));
+    if let Ok(token) = read("server.jwt") {
+        let expires = parse_server(&token).unwrap().standard.exp.unwrap();
+        return (token, expires);
+    }
+
+    let certificate = read("ssl/certificate.pem").unwrap();
+    let expires = expiry_dates(&certificate).next().unwrap();
+    (certificate, expires)
+}
+
+fn is_put_back_and_renewed_later(mut network: Network) {
+    let step = |name: &str, script: &str| {
+        let script = format!("cd '{}'; {script}", network.folder.file("").display());
+        json!([{"name": name, "provider": "shell", "action": "run", "attrs": {"command": ["/bin/sh", "-c", script]}}])
+    };
+    let steps =
+        json!({"before": step("check", "test ! -e broken"), "after": step("count", "echo ran >> steps")});
+    let added = format!("providers: {{shell: {{source: builtin/exec}}}}\nsteps: {steps}\n");
+    fs::write(network.folder.file(CONFIG), network.folder.text(CONFIG) + &added).unwrap();
+    network.restart_instance();
+    network.serve(&["web1"]);
+    let (old, old_end) = credential(&network);
+
+    network.folder.run("touch broken; sleep 2");
+    let said = network.folder.run(&format!("! {REPROVISION}"));
+    assert!(said.contains("put back"), "{said}");
+    network.answers("client", &["web1"]);
+    let (again, same_end) = credential(&network);
+    assert!(again != old && same_end == old_end, "{same_end} instead of {old_end}");
+    assert_eq!(network.folder.text("steps"), "ran\n");
+    network.folder.run("! quartermaster status --fail-on bad");
+
+    network.folder.run(&format!("rm broken; {REPROVISION}"));
+    network.answers("client", &["web1"]);
+    assert!(credential(&network).1 > old_end);
+    assert_eq!(network.folder.text("steps"), "ran\nran\n");
+    network.folder.answer("status", |status| status["verdict"]["is_good"] == true);
+}
+
+#[test]
+fn with_tokens() {
+    is_put_back_and_renewed_later(Network::start(TOKENS, &[]));
+}
+
+#[test]
+fn with_the_local_ca() {
+    is_put_back_and_renewed_later(Network::start(CERTIFICATES, &[]));
+}
+
+#[test]
+fn with_vault() {
+    is_put_back_and_renewed_later(vault::with_broker());
+}
