@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use super::account::{Account, BLOCKED, BRAKED, DRAINING, NOT_CONNECTED, NOT_DURABLE, PAUSED};
 use super::deck::Kind;
 use super::hazards::threatened;
+use super::machines::Machine;
 use super::operator::WHY;
 use super::tally::{Check, Tally};
 use super::world::World;
@@ -114,6 +115,17 @@ fn shows_verdict(kind: Kind, account: &Account) -> Option<bool> {
     Some(account.is_bad() && causes.iter().any(|cause| account.verdict.contains(cause)))
 }
 
+/// Whether other instances have taken all new machines since the disk is full. Only bindings are in every journal.
+fn had_nothing_to_write(world: &World, instance: usize) -> bool {
+    let began = world.history.present().next().unwrap().began;
+    let is_left_to_others = |machine: &Machine| {
+        let mut requests = machine.record.configured.iter().filter(|request| request.at_ms >= began);
+        machine.has_served && requests.all(|request| request.by != identity(instance))
+    };
+
+    !world.layout.has_admission && world.machines.healthy().all(|(_, machine)| is_left_to_others(machine))
+}
+
 /// Returns whether this witness has shown the event, or no longer can.
 pub fn judge(kind: Kind, world: &World, instance: usize, account: &Account, tally: &mut Tally) -> bool {
     let subject = format!("{} during {kind:?}", identity(instance));
@@ -121,6 +133,7 @@ pub fn judge(kind: Kind, world: &World, instance: usize, account: &Account, tall
         Kind::Clone => world.machines.waiting_clone().is_none(),
         // It has moved to another broker.
         Kind::BrokerCutOff => !world.is_cut_off(instance),
+        Kind::FillDisk => !shows_reason(kind, world, account) && had_nothing_to_write(world, instance),
         _ => false,
     };
     if is_over {

@@ -310,7 +310,7 @@ async fn helper_names_the_roots(has_new_root: bool) {
 
     // The helper names our broker, and the roots.
     let broker = format!("broker={}", site.stage.urls(Dialler::Instance(0))[0]);
-    site.files.write("certificates", &format!("\"ca\": {},\n", Value::from(root.clone())));
+    site.files.write("certificates", &format!("\"ca\": {},\n", Value::from(root)));
     site.files.write("helper", &read(&site, "helper").replace(r#"[ -n "$certificates" ] || "#, ""));
     site.set_helper_line(&broker);
     let fleet = serve(&mut site).await;
@@ -320,7 +320,7 @@ async fn helper_names_the_roots(has_new_root: bool) {
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let new = params.self_signed(&KeyPair::from_pem(&read(&site, "leaf.key")).unwrap()).unwrap();
         site.files.write("signer", &new.pem());
-        site.files.write("root.pem", &format!("{root}{}", new.pem()));
+        site.files.write("root.pem", &new.pem());
         site.restart(0).await;
     }
     call(&site, &fleet, FAIL, "").await;

@@ -90,7 +90,8 @@ async fn inventory(address: &str) -> JoinSet<()> {
 pub async fn lookup_failed(scene: &mut Scene) {
     let address = format!("127.0.0.1:{}", free_port());
     let mut first = inventory(&address).await;
-    scene.use_rules(&format!("lookup: {{url: 'http://{address}/{{key}}', format: row}}\n{GOOD_RULES}"));
+    let rules = "rules: [{configuration: {plugin.site.name: '${row.site}'}}]";
+    scene.use_rules(&format!("lookup: {{url: 'http://{address}/{{key}}', format: row}}\n{rules}"));
     let machine = scene.serving().await;
 
     first.shutdown().await;

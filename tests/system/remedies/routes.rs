@@ -73,12 +73,15 @@ pub async fn broker_silent(scene: &mut Scene) {
     scene.recovers(&machine, 2).await;
 }
 
-/// Only the machine has a way to that address.
+/// Only the machine has a way to that address, and the instance moves to another one.
 pub async fn route_unknown(scene: &mut Scene) {
     let urls = json!({"chu": format!("nats://127.0.0.1:{}", free_port())});
     let machine = scene.boot(image(&scene.reissue("provisioning.jwt", &urls, "signer.seed"))).await;
     scene.serves(&machine, 1).await;
 
+    let address = scene.site.broker.address();
+    replace(&scene.path("choria.cfg"), &address, &address.replace("127.0.0.1", "localhost"));
+    scene.restart("").await;
     let remedy = scene.reports("route_unknown").await;
     scene.run(&remedy.command("reprovision")).await;
     scene.recovers(&machine, 2).await;

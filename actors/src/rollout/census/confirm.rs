@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::CensusTaker;
 use crate::discovery::SeenHost;
-use crate::model::{CycleError, CycleOutcome, RenewalResult};
+use crate::model::{CallFailure, CycleError, CycleOutcome, RenewalResult, Step};
 use crate::rollout::records::Records;
 use crate::rollout::servers::{PingResult, RunningServers};
 use crate::rollout::state::RolloutState;
@@ -139,7 +139,17 @@ impl CensusTaker {
             _ if is_configured => RecordEvent::Configured,
             _ => RecordEvent::Unchanged,
         };
+        let began = state.records.awaited_since(host);
         self.records.apply(state, host, event);
+
+        // A machine that has been silent since `configure` was sent gets no more time in which to hold its slot.
+        let is_silent = matches!(
+            outcome.error(),
+            Some(CycleError::Call { step: Step::Configure, kind: CallFailure::NoReply, .. })
+        );
+        if let Some(began) = began.filter(|_| is_silent && is_configured) {
+            state.records.await_from(host, began);
+        }
     }
 
     /// Tells renewal of a failed cycle if the next server that it calls back may fail in the same way. A
@@ -457,7 +467,7 @@ impl CensusTaker {
             }
             // We could not have seen it, so its time starts again. After an outage, it has to reconnect too.
             (Whereabouts::Running(PingResult::Unknown), _) if phase.is_pending() => {
-                state.records.await_anew(host);
+                state.records.await_from(host, Instant::now());
             }
             (Whereabouts::Running(PingResult::Unknown), _) => {}
             // It keeps running for some seconds after a call, and a cycle may still be configuring it.

@@ -137,10 +137,10 @@ impl RecordTable {
         }
     }
 
-    /// Gives a server its whole time again, because we could not have seen it.
-    pub fn await_anew(&mut self, host: &Identity) {
+    /// Sets when the time began that a server has to come up.
+    pub fn await_from(&mut self, host: &Identity, since: Instant) {
         if let Some(awaited) = self.awaited.get_mut(host) {
-            awaited.since = Instant::now();
+            awaited.since = since;
         }
     }
 
