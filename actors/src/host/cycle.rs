@@ -197,7 +197,13 @@ impl Cycle {
         }
         if self.is_unfinished {
             // The request may have worked without a reply, so begin to look for the running server.
-            self.context.rollout.census.may_serve_soon(&self.identity);
+            let census = &self.context.rollout.census;
+            match outcome.error() {
+                Some(CycleError::Call { step: Step::Configure, kind: CallFailure::NoReply, .. }) => {
+                    census.configure_unanswered(&self.identity);
+                }
+                _ => census.may_serve_soon(&self.identity),
+            }
         }
 
         // Once the claim has expired, another instance may have started over, so nothing is left to finish.

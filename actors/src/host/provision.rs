@@ -25,7 +25,7 @@ use quartermaster_proto::choria::csr::CheckedCsr;
 use quartermaster_proto::choria::evidence::{AdmissionFacts, FreshKey, MachineKey, MachineMark};
 use quartermaster_proto::choria::sign;
 use quartermaster_proto::choria::token::ProvisioningClaims;
-use quartermaster_proto::helper::{HelperInput, HelperReply, VerifiedMachine};
+use quartermaster_proto::helper::{HelperInput, HelperReply, VerifiedMachine, denies_call_back};
 use secrecy::{ExposeSecret as _, SecretString};
 use tracing::{Instrument as _, info_span};
 use zeroize::Zeroizing;
@@ -378,11 +378,25 @@ impl Cycle {
         // had its last call, and is safe in provisioning mode.
         if self.is_called
             && let Err(error) = settings.require_fit(decision, self.recipient(), now)
-            && (self.context.rollout.records.is_failure_foreseen(&self.identity) || self.can_be_put_back())
+            && (self.is_safe_after_last_call() || self.can_be_put_back())
         {
             return Err(error);
         }
         settings.check_reply(decision, self.recipient(), now)
+    }
+
+    /// A server that has obeyed although its policy seems to forbid that has refuted the reason for its last call.
+    fn is_safe_after_last_call(&self) -> bool {
+        let rollout = &self.context.rollout;
+        let caller = self.context.settings.replies.network.caller();
+        let has_refuted_it = || {
+            rollout
+                .outlook
+                .last_policy(&self.identity)
+                .is_some_and(|policy| denies_call_back(&policy, Some(&caller)))
+        };
+
+        rollout.records.is_failure_foreseen(&self.identity) && !has_refuted_it()
     }
 
     pub(super) fn recipient(&self) -> ReplyRecipient<'_> {

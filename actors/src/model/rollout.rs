@@ -44,7 +44,7 @@ pub struct RolloutView {
 /// Expiry of the hosts' tokens and certificates. Dates are Unix time in seconds.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct CredentialsView {
-    /// Number of hosts with a known expiry date.
+    /// Number of hosts with a stored expiry date. One that may be outdated also counts in `expiry_unknown`.
     pub known: usize,
     /// The earliest expiry in the future. Null if there is none.
     pub next_expiry: Option<i64>,

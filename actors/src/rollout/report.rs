@@ -133,11 +133,11 @@ impl Rollout {
             if self.records.has_unknown_expiry(state, record) {
                 view.expiry_unknown += 1;
             }
-            if state.may_be_outdated(record) {
-                continue;
-            }
             if credential.expires.is_some() {
                 view.known += 1;
+            }
+            if state.may_be_outdated(record) {
+                continue;
             }
 
             if record.is_stranded(now) {

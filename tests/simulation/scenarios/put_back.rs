@@ -131,13 +131,17 @@ fn unreadable_facts_stay_out_with_admission() {
     simulate(facts_grow(ADMISSION));
 }
 
+fn deny_calls(site: &Site) {
+    let policy = r#""action_policies": {"choria_provision.policy": "policy default deny"}, "#;
+    let members = fs::read_to_string(site.files.path("certificates")).unwrap();
+    site.files.write("certificates", &format!("{policy}{members}"));
+}
+
 #[test]
 fn reply_that_locks_us_out_needs_force() {
     simulate(async {
         let (site, fleet) = serving(TOKENS).await;
-        let policy = r#""action_policies": {"choria_provision.policy": "policy default deny"}, "#;
-        let members = fs::read_to_string(site.files.path("certificates")).unwrap();
-        site.files.write("certificates", &format!("{policy}{members}"));
+        deny_calls(&site);
 
         call(&site, &fleet, "", "").await;
         fleet.serves_after(SOON, 2).await;
@@ -147,6 +151,18 @@ fn reply_that_locks_us_out_needs_force() {
         call(&site, &fleet, "", "--force").await;
         fleet.serves_after(SOON, 3).await;
         assert!(fleet.servers.policy(WEB1, "choria_provision.policy").is_some());
+    });
+}
+
+#[test]
+fn server_that_obeys_despite_its_policy_gets_it_again() {
+    simulate(async {
+        let mut site = Site::of(TOKENS);
+        site.files.settings["server_jwt_validity"] = json!("10m");
+        deny_calls(&site);
+
+        // An emulated server obeys every caller.
+        serve(&mut site).await.serves_after(LATER + SOON, 2).await;
     });
 }
 

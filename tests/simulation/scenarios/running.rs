@@ -120,11 +120,11 @@ fn dates_survive_a_full_disk() {
         site.kill(0);
         site.stage.set(Fault::FullDisk(0), false);
         site.start(0).await;
+        assert_eq!(site.status(0).await["rollout"]["credentials"]["known"], 3);
 
         // They may be older than their servers, so they are not shown, but they are used.
-        assert_eq!(site.status(0).await["rollout"]["credentials"]["known"], 0);
+        assert!(site.host(0, WEB1).await["now"]["credential"]["expires"].is_null());
         fleet.serves_after(LATER, 6).await;
-        site.shows(SOON, 0, "/rollout/credentials/known", 3).await;
     });
 }
 

@@ -97,7 +97,7 @@ pub async fn lookup_failed(scene: &mut Scene) {
     first.shutdown().await;
     scene.exits_with(1, "quartermaster reprovision --outdated --why drill").await;
     let remedy = is_spared(scene, &machine, "lookup_failed").await;
-    scene.exits_with(1, &remedy.command("helper test")).await.says(&address);
+    scene.exits_with(1, &remedy.command("helper test")).await.says("the look-up failed");
 
     remedy.says("check the inventory");
     let _second = inventory(&address).await;

@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::CensusTaker;
 use crate::discovery::SeenHost;
-use crate::model::{CallFailure, CycleError, CycleOutcome, RenewalResult, Step};
+use crate::model::{CycleError, CycleOutcome, RenewalResult};
 use crate::rollout::records::Records;
 use crate::rollout::servers::{PingResult, RunningServers};
 use crate::rollout::state::RolloutState;
@@ -75,6 +75,17 @@ impl CensusTaker {
         let state = &mut *self.records.change();
         if self.records.sees_servers() && state.records.get(host).is_some_and(ServerRecord::is_in_cycle) {
             self.records.apply(state, host, RecordEvent::Configured);
+        }
+    }
+
+    /// The same for a machine that has been silent since its `configure`. That time counts, so that dead machines
+    /// don't hold their slots for twice as long.
+    pub fn configure_unanswered(&self, host: &Identity) {
+        let began = self.records.read().records.awaited_since(host);
+        self.may_serve_soon(host);
+
+        if let Some(began) = began.filter(|_| self.records.sees_servers()) {
+            self.records.change().records.await_from(host, began);
         }
     }
 
@@ -139,17 +150,7 @@ impl CensusTaker {
             _ if is_configured => RecordEvent::Configured,
             _ => RecordEvent::Unchanged,
         };
-        let began = state.records.awaited_since(host);
         self.records.apply(state, host, event);
-
-        // A machine that has been silent since `configure` was sent gets no more time in which to hold its slot.
-        let is_silent = matches!(
-            outcome.error(),
-            Some(CycleError::Call { step: Step::Configure, kind: CallFailure::NoReply, .. })
-        );
-        if let Some(began) = began.filter(|_| is_silent && is_configured) {
-            state.records.await_from(host, began);
-        }
     }
 
     /// Tells renewal of a failed cycle if the next server that it calls back may fail in the same way. A

@@ -109,7 +109,9 @@ impl CensusTaker {
     pub(super) fn adopt_report(&self, report: CensusReport) {
         let CensusReport { began, silent, unrecorded, cloned, ousted, .. } = report;
 
-        let mut running: HashSet<_> = unrecorded.into_iter().collect();
+        // The other instance may have lacked the record that has a renamed server's name.
+        let recorded = |name| self.records.read().records.recorded_name(&name).clone();
+        let mut running: HashSet<_> = unrecorded.into_iter().map(recorded).collect();
         for (host, record) in self.records.read().records.all() {
             if record.is_stored() && record.phase() == RecordPhase::Serving && !silent.contains(host) {
                 running.insert(host.clone());

@@ -370,6 +370,12 @@ impl Outlook {
         }
     }
 
+    /// The policy for calls that a server was last sent.
+    pub(crate) fn last_policy(&self, host: &Identity) -> Option<String> {
+        let sealed = self.records.read().records.get(host)?.before_cycle().snapshot.clone()?;
+        self.rehearser.as_ref()?.keys().open(host, &sealed)?.policy.clone()
+    }
+
     /// Takes the reply out of a server's snapshot, so that it can't be put back with it.
     pub(crate) fn discard_reply(&self, name: &Identity) {
         let Some(rehearser) = &self.rehearser else { return };
