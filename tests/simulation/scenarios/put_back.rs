@@ -162,7 +162,10 @@ fn server_that_obeys_despite_its_policy_gets_it_again() {
         deny_calls(&site);
 
         // An emulated server obeys every caller.
-        serve(&mut site).await.serves_after(LATER + SOON, 2).await;
+        let fleet = serve(&mut site).await;
+        let expires = fleet.servers.record(WEB1).expires;
+        fleet.serves_after(LATER + SOON, 2).await;
+        assert!(fleet.servers.record(WEB1).expires > expires);
     });
 }
 
