@@ -105,6 +105,8 @@ fn restore(option: &str, instances: usize) {
     site.folder.answer("hosts", |page| page["total"] == 3);
 
     site.folder.run(&end_revived);
+    let key = site.key_of(&later);
+    site.order(&format!("quartermaster accept web3.example.net --key {key} --label role=web --why restored"));
     site.folder.run(&resume);
     for other in &mut others {
         other.start(&mut site.folder);

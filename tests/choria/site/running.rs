@@ -175,6 +175,8 @@ fn growth(option: &str) {
     knows_everything(&folder, "--instance c");
     stop(second);
 
+    has(&fails(&folder, "quartermaster reprovision --outdated --why test"), "not installed");
+    folder.run("quartermaster site install");
     update_servers(&folder);
     has(&folder.text(SERVER_CONFIG), &format!("127.0.0.1:{}", ports[2]));
     folder.follow("quartermaster hosts");

@@ -44,7 +44,7 @@ pub(crate) struct PhaseGoal {
     pub brokers_present: bool,
     /// The goal also holds for servers.
     pub moves_servers: bool,
-    /// The end of this phase drops a key, or the way back to it. So each server has to answer once more.
+    /// The end of this phase may lock servers out, so each has to answer once more. A signer stays valid.
     pub needs_answers: bool,
     /// Servers must have been provisioned after this time, in Unix seconds. The provisioning.jwt that they
     /// showed earlier may have been replaced since.
@@ -57,7 +57,7 @@ impl Rotation {
         let mut goal = PhaseGoal {
             side: key_set,
             removed_instances: site.history.removed_instances.clone(),
-            needs_answers: self.kind == KeyKind::Signer || self.phase >= Phase::Switch,
+            needs_answers: self.phase >= Phase::Switch,
             ..PhaseGoal::default()
         };
 
