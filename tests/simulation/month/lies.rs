@@ -85,7 +85,10 @@ fn judge_standstill(world: &World, accounts: &Accounts, tally: &mut Tally) {
         accounts.iter().any(|(instance, account)| !world.is_cut_off(*instance) && !account.is_unable());
 
     for (name, machine) in &world.machines.all {
-        let waits = machine.record.phase == ServerPhase::Provisioning || machine.is_overdue();
+        // `Found` limits how long a running server whose record was lost may go unnoticed.
+        let is_known = world.memory.has(machine, unix_ms())
+            || accounts.values().any(|account| account.host(name).is_some());
+        let waits = machine.record.phase == ServerPhase::Provisioning || (machine.is_overdue() && is_known);
         if waits && can_work && !world.is_out_of_reach(name) {
             let is_explained = accounts.values().any(|account| account.explains_wait(name));
             let listed = accounts.values().find_map(|account| account.host(name)).unwrap_or(&Value::Null);
