@@ -385,7 +385,8 @@ impl Cycle {
         settings.check_reply(decision, self.recipient(), now)
     }
 
-    /// A server that has obeyed although its policy seems to forbid that has refuted the reason for its last call.
+    /// Whether the server had its last call, and should now wait in provisioning mode. It should not if we only
+    /// expected its policy to refuse the call, because it has obeyed.
     fn is_safe_after_last_call(&self) -> bool {
         let rollout = &self.context.rollout;
         let caller = self.context.settings.replies.network.caller();

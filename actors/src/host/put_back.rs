@@ -3,7 +3,8 @@
 //! This must admit no machine that a decision would have kept out, and give no right that the server didn't have
 //! when it was called. So the cycle has passed its checks of provisioning.jwt, key, admission and duplicates
 //! before it comes here, and the new credentials end when the old ones did. The record decides whether the call
-//! has a way back at all (`Records::way_back`), and [`Arrival::refusal`] whether this machine may take it.
+//! has a way back at all (`Records::way_back`), and [`ReturnedMachine::refusal`] whether this machine may
+//! take it.
 
 use std::sync::Arc;
 
@@ -41,7 +42,7 @@ enum PutBackRefusal {
 
 /// What is known of a machine that has returned under the name of a called server.
 #[derive(Clone, Copy)]
-struct Arrival<'a> {
+struct ReturnedMachine<'a> {
     name: &'a Identity,
     /// The name under which the snapshot was sealed.
     called_as: &'a Identity,
@@ -56,7 +57,7 @@ struct Arrival<'a> {
     now: UnixSeconds,
 }
 
-impl Arrival<'_> {
+impl ReturnedMachine<'_> {
     /// `None` if this machine may get the reply in `last`.
     fn refusal(self, last: &ServerSnapshot, network: &KnownNetwork) -> Option<PutBackRefusal> {
         let Some(kept) = &last.reply else { return Some(PutBackRefusal::NoReply) };
@@ -154,7 +155,7 @@ impl Cycle {
         let last =
             rollout.outlook.rehearser_for_records()?.keys().open(&way_back.name, &way_back.snapshot)?;
 
-        let arrival = Arrival {
+        let arrival = ReturnedMachine {
             name: &self.identity,
             called_as: &way_back.name,
             host_keys: &self.server.host_keys,
@@ -174,7 +175,7 @@ impl Cycle {
         Some(if fits { Ok(last) } else { Err(PutBackRefusal::Unfit) })
     }
 
-    /// Handles a cycle that would end with `stop`. It does so unless the server can be put back.
+    /// Puts the server back if it can be. Otherwise, the cycle ends with `stop`.
     pub(super) async fn put_back(&mut self, stop: CycleStop) -> Result<CycleOutcome, CycleStop> {
         let Some(failure) = failed_decision(&stop, self.is_committed()) else { return Err(stop) };
         let is_deferred = failure.error().is_none();
@@ -288,7 +289,7 @@ mod tests {
         let [name, renamed, other] = ["web1", "ams-web1", "db1"].map(|name| Identity::parse(name).unwrap());
         let (known, relabelled) = (machine(Some(key("A")), "web"), machine(Some(key("A")), "db"));
         let (own_keys, other_keys) = ([key("E"), key("A")], [key("E")]);
-        let good = Arrival {
+        let good = ReturnedMachine {
             name: &name,
             called_as: &name,
             host_keys: &own_keys,
@@ -302,15 +303,15 @@ mod tests {
 
         for (arrival, expected) in [
             (good, None),
-            (Arrival { restored: UnixSeconds(101), ..good }, Some(Restored)),
-            (Arrival { now: UnixSeconds(900), ..good }, Some(Expired)),
-            (Arrival { name: &renamed, ..good }, None),
-            (Arrival { name: &other, ..good }, Some(OtherName)),
-            (Arrival { machine: None, ..good }, Some(NotAdmitted)),
-            (Arrival { machine: Some(&relabelled), ..good }, Some(NotAdmitted)),
-            (Arrival { host_keys: &other_keys, ..good }, Some(OtherMachine)),
+            (ReturnedMachine { restored: UnixSeconds(101), ..good }, Some(Restored)),
+            (ReturnedMachine { now: UnixSeconds(900), ..good }, Some(Expired)),
+            (ReturnedMachine { name: &renamed, ..good }, None),
+            (ReturnedMachine { name: &other, ..good }, Some(OtherName)),
+            (ReturnedMachine { machine: None, ..good }, Some(NotAdmitted)),
+            (ReturnedMachine { machine: Some(&relabelled), ..good }, Some(NotAdmitted)),
+            (ReturnedMachine { host_keys: &other_keys, ..good }, Some(OtherMachine)),
             (
-                Arrival { host_keys: &[], has_admission: false, is_deferred: false, ..good },
+                ReturnedMachine { host_keys: &[], has_admission: false, is_deferred: false, ..good },
                 Some(OtherMachine),
             ),
         ] {
@@ -320,10 +321,10 @@ mod tests {
         assert_eq!(good.refusal(&last, &network("c")), Some(OtherBrokers));
         assert_eq!(good.refusal(&ServerSnapshot::default(), &network("a")), Some(NoReply));
 
-        let unproven = Arrival { host_keys: &[], machine: None, has_admission: false, ..good };
+        let unproven = ReturnedMachine { host_keys: &[], machine: None, has_admission: false, ..good };
         assert_eq!(unproven.refusal(&self::last(None), &network("a")), Some(OtherMachine));
         assert_eq!(
-            Arrival { is_deferred: false, ..unproven }.refusal(&self::last(None), &network("a")),
+            ReturnedMachine { is_deferred: false, ..unproven }.refusal(&self::last(None), &network("a")),
             None
         );
     }

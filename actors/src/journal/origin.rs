@@ -68,7 +68,7 @@ pub(super) fn examine(
     }
     journal.set_value(STAMP.to_owned(), stamp(&folder.join(FILE)));
 
-    // A marker only goes once the journal has what follows from it.
+    // Remove the markers only after the pause and the new stamp are on disk.
     let is_saved = file.is_some_and(|file| file.write(&journal.writes).is_ok());
     if is_saved {
         journal.writes.clear();
