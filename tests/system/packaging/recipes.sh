@@ -81,7 +81,8 @@ try_nginx() {
     assign nginx "$locations, $(cat nginx.json)"
     eventually reports nginx 'unknown directive.*retrun.*/etc/nginx/own/locations:1'
     cmp nginx.old /etc/nginx/nginx.conf
-    test ! -e /etc/nginx/own
+    # The client tries again by itself, and the folder holds the candidate during each validation.
+    eventually test ! -e /etc/nginx/own
 
     sed -i s/retrun/return/ templates/locations
     assign nginx "$locations, $(cat nginx.json)"
