@@ -45,7 +45,8 @@ fn folder_keeps_phase_keys_edits_and_operators() {
     run("site apply").ended(0);
 
     assert!(contents() == before);
-    assert!(site.read("rotation/provisioner/provisioner.yaml").contains("validity: 8y"));
+    let configuration = site.read("rotation/provisioner/provisioner.yaml");
+    assert!(configuration.contains("validity: 8y") && !configuration.contains("put_back"), "{configuration}");
     run("check").ended(0);
     run("site show").says(&["phase `reissue`", "admins: [admin, oncall]", "readers: [monitoring]"]);
     run("site add admin left --dry-run").says(&["was removed"]);

@@ -14,9 +14,10 @@ use zeroize::Zeroizing;
 
 use super::layout::{SERVICE_STATE, SiteOperator};
 use super::merge::join;
-use super::merge::yaml::flow;
+use super::merge::yaml::{self, flow};
 use super::report::quoted;
 use super::{Site, SiteError, callers, rotation};
+use crate::config::INITIALISED_FILE;
 
 /// The mount of the PKI in Vault.
 pub(super) const PKI: &str = "choria-pki";
@@ -157,7 +158,8 @@ fn provisioner(site: &Site) -> Result<String, SiteError> {
         ]);
     }
 
-    text.push("renewal: {enabled: true, put_back: true}\nduplicates: wait\n".to_owned());
+    let put_back = if began_with_put_back(site) { ", put_back: true" } else { "" };
+    text.push(format!("renewal: {{enabled: true{put_back}}}\nduplicates: wait\n"));
     if description.cluster {
         text.push("cluster: {mode: shared, connection: fleet}\n".to_owned());
     }
@@ -177,6 +179,12 @@ fn provisioner(site: &Site) -> Result<String, SiteError> {
     };
     text.push(state_and_log);
     Ok(join(text))
+}
+
+/// Only `init` turns `put_back` on. It changes who can get credentials, so an older site decides for itself.
+fn began_with_put_back(site: &Site) -> bool {
+    let Some(earlier) = site.history.generated.get(INITIALISED_FILE) else { return true };
+    yaml::values(&earlier.0).is_ok_and(|values| values.pointer("/renewal/put_back").is_some())
 }
 
 /// operators.json, from which instances know the role and the control key of each operator.
