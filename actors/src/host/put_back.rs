@@ -34,6 +34,8 @@ enum PutBackRefusal {
     NotAdmitted,
     #[error("it has not proven its earlier host key")]
     OtherMachine,
+    #[error("a running server has the same name")]
+    Duplicate,
     #[error("its reply names none of today's brokers")]
     OtherBrokers,
     #[error("its reply no longer fits this network")]
@@ -180,7 +182,14 @@ impl Cycle {
         let Some(failure) = failed_decision(&stop, self.is_committed()) else { return Err(stop) };
         let is_deferred = failure.error().is_none();
 
-        let last = match self.last_cycle(is_deferred) {
+        // The ping takes seconds, in which an operator may discard the reply. So that is read afterwards.
+        let rollout = &self.context.rollout;
+        let is_duplicate = rollout.records.way_back(&self.identity).is_some()
+            && self.unless_stopped(rollout.census.has_not_left(&self.identity)).await?;
+        let last =
+            if is_duplicate { Some(Err(PutBackRefusal::Duplicate)) } else { self.last_cycle(is_deferred) };
+
+        let last = match last {
             Some(Ok(last)) => last,
             Some(Err(refusal)) => {
                 tracing::warn!(host = %self.identity, "it cannot be put back: {refusal}");

@@ -250,6 +250,40 @@ fn other_machine_stays_out() {
 }
 
 #[test]
+fn duplicate_of_a_called_server_stays_out() {
+    simulate(async {
+        let (mut site, fleet) = serving(TOKENS).await;
+        fleet.servers.alter(&|settings| settings.restart_delay = Some(LATER));
+        site.set_helper_line(FAIL);
+        site.order(&format!("reprovision {WEB1}")).await;
+        until(SOON, "it is called", async || !fleet.servers.call_backs(WEB1).is_empty()).await;
+
+        let runs = site.helper_runs().len();
+        let clone = site.servers_with("web", 1, |settings| settings.seed = 2).await;
+        site.order("discover").await;
+        stays_out(&clone).await;
+        assert!(site.helper_runs().len() > runs);
+    });
+}
+
+#[test]
+fn original_does_not_get_the_reply_of_its_clone() {
+    simulate(async {
+        let mut site = Site::of(CERTIFICATES);
+        site.files.settings["duplicates"] = json!("allow");
+        let original = serve(&mut site).await;
+
+        let clone = site.servers_with("web", 1, |settings| settings.seed = 2).await;
+        clone.serves(LATER).await;
+        sleep(SOON).await;
+        clone.power_off(WEB1);
+
+        call(&site, &original, FAIL, "").await;
+        stays_out(&original).await;
+    });
+}
+
+#[test]
 fn refused_provisioning_jwt_stays_out() {
     simulate(async {
         let (site, fleet) = serving(TOKENS).await;

@@ -162,6 +162,15 @@ impl CensusTaker {
         DuplicateCheck { ping, is_known, is_early, census: Arc::clone(self), host: host.clone(), policy }
     }
 
+    /// Whether a server that was called back is still running, so that another machine waits under its name.
+    /// [`Self::check_duplicate`] can't tell, because it may ping just before that server leaves.
+    pub async fn has_not_left(&self, host: &Identity) -> bool {
+        let Some(servers) = &self.settings.servers else { return false };
+        let running = self.records.read().records.running_name(host);
+
+        matches!(self.ping_owner(servers.as_ref(), &running).await, PingResult::Answered { .. })
+    }
+
     /// Pings the name as a running server. `version` is that of its record; a name with a record gets two
     /// tries.
     async fn look_for_original(
