@@ -29,7 +29,7 @@ use crate::rollout::servers::{PingResult, RunningServers};
 use crate::rollout::state::RolloutState;
 use crate::rollout::state::credential::token_digest;
 use crate::rollout::state::failure::RecordFailure;
-use crate::rollout::state::record::{RecordEvent, RecordPhase, ServerRecord};
+use crate::rollout::state::record::{LossInsight, RecordEvent, RecordPhase, ServerRecord};
 
 /// Shortest time between two searches for servers that need a ping.
 const TICK: Duration = Duration::from_millis(50);
@@ -73,19 +73,31 @@ impl CensusTaker {
     /// was lost.
     pub fn may_serve_soon(&self, host: &Identity) {
         let state = &mut *self.records.change();
-        if self.records.sees_servers() && state.records.get(host).is_some_and(ServerRecord::is_in_cycle) {
+        let awaits_restart = |record: &ServerRecord| {
+            let is_resumed = record.phase() == RecordPhase::Restarting
+                && record.insight() == Some(LossInsight::NotRestarted);
+            record.is_in_cycle() || is_resumed
+        };
+
+        if self.records.sees_servers() && state.records.get(host).is_some_and(awaits_restart) {
             self.records.apply(state, host, RecordEvent::Configured);
         }
     }
 
     /// The same for a machine that has been silent since its `configure`. That time counts, so that dead machines
-    /// don't hold their slots for twice as long.
+    /// don't hold their slots for twice as long, and their loss is not blamed on the reply.
     pub fn configure_unanswered(&self, host: &Identity) {
-        let began = self.records.read().records.awaited_since(host);
-        self.may_serve_soon(host);
+        let state = &mut *self.records.change();
+        if !self.records.sees_servers() || !state.records.get(host).is_some_and(ServerRecord::is_in_cycle) {
+            return;
+        }
 
-        if let Some(began) = began.filter(|_| self.records.sees_servers()) {
-            self.records.change().records.await_from(host, began);
+        let began = state.records.awaited_since(host);
+        self.records.apply(state, host, RecordEvent::Configured);
+        self.records.apply(state, host, RecordEvent::Explained(LossInsight::NotRestarted));
+
+        if let Some(began) = began {
+            state.records.await_from(host, began);
         }
     }
 

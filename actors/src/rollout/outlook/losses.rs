@@ -89,9 +89,7 @@ fn snapshots_to_compare(state: &RolloutState) -> (Snapshots, Snapshots) {
     let unexplained = state.records.awaited_records().filter(|(host, record)| {
         let is_counted =
             state.records.brakes().counts_loss(host) || state.records.renewals().get(host).is_some();
-        is_lost_with_reply(record)
-            && record.change.as_ref().is_some_and(|change| change.insight.is_none())
-            && is_counted
+        is_lost_with_reply(record) && record.insight().is_none() && is_counted
     });
     let mut lost: Snapshots = unexplained.filter_map(with_snapshot).collect();
     lost.sort_by(|(one, _), (other, _)| one.cmp(other));

@@ -218,7 +218,7 @@ impl Brake {
             let evidence = if self.is_proven {
                 "This revision has worked before"
             } else {
-                "Their replies work on other servers"
+                "The machines seem to be the cause"
             };
             let wait = rounded(settings.confirm_within);
             let good_ones_end = counted(settings.canary, "good one ends", "good ones end");

@@ -108,7 +108,7 @@ pub struct ServerChange {
     /// A digest of the settings in its reply that hold no secrets, without the server's own name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub settings: Option<u64>,
-    /// What has been found out since its server was lost.
+    /// What is known about the cause, if its server is lost.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub insight: Option<LossInsight>,
 }
@@ -118,6 +118,8 @@ pub struct ServerChange {
 pub enum LossInsight {
     /// Other servers serve with the same reply, so the machine itself may be the cause.
     ReplyWorks,
+    /// It did not answer `configure`, so it was never told to restart with its reply.
+    NotRestarted,
     /// Since this time, the site is known to give other settings.
     Corrected(UnixMillis),
 }
@@ -321,9 +323,13 @@ impl ServerRecord {
         self.before.as_deref().filter(|_| self.phase() == RecordPhase::Configuring).unwrap_or(self)
     }
 
+    pub fn insight(&self) -> Option<LossInsight> {
+        self.change.as_ref()?.insight
+    }
+
     /// When the site was found to give other settings than those with which this server was lost.
     pub fn corrected_at(&self) -> Option<UnixMillis> {
-        match self.change.as_ref()?.insight? {
+        match self.insight()? {
             LossInsight::Corrected(at) if self.phase() == RecordPhase::Lost => Some(at),
             _ => None,
         }
@@ -391,7 +397,10 @@ impl ServerRecord {
                 None => (RecordPhase::Serving, Self { called_back: false, change: None, ..same }),
             },
             RecordEvent::Updating => (RecordPhase::Called, self.updating(same)),
-            RecordEvent::Configured => (RecordPhase::Restarting, Self { slot: self.slot, ..same }),
+            RecordEvent::Configured => {
+                let change = self.change.clone().map(|change| ServerChange { insight: None, ..change });
+                (RecordPhase::Restarting, Self { slot: self.slot, change, ..same })
+            }
             RecordEvent::Unseen => {
                 // In `Called`, it was only told to update itself, which says nothing about the revision.
                 let change = if self.phase() == RecordPhase::Called { None } else { self.change.clone() };

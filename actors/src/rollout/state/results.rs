@@ -35,7 +35,7 @@ pub struct ChangeResult {
     pub outcome: ChangeOutcome,
     /// Since when it has this outcome.
     pub at: UnixMillis,
-    /// Its server was lost before it got a reply, or with one that works elsewhere.
+    /// Its server was lost before it could use a reply, or with one that works elsewhere.
     pub is_reply_blameless: bool,
 }
 
@@ -76,7 +76,7 @@ impl ChangeResult {
 
         let change = record.change.clone()?;
         let is_reply_blameless = record.failure_kind == Some(RecordFailureKind::NoReturn)
-            || change.insight == Some(LossInsight::ReplyWorks);
+            || matches!(change.insight, Some(LossInsight::ReplyWorks | LossInsight::NotRestarted));
         Some(Self { change, outcome, at: record.since, is_reply_blameless })
     }
 
