@@ -121,7 +121,7 @@ impl Cycle {
     pub(super) fn reply_to_keep(&self, credential: &ServerCredential) -> Option<KeptReply> {
         let settings = &self.context.settings;
         let is_signed_here = self.server.is_certified || settings.features.ed25519;
-        if !is_signed_here || !self.context.rollout.records.puts_back() {
+        if !is_signed_here || !self.context.rollout.records.keeps_reply(&self.identity) {
             return None;
         }
 

@@ -258,11 +258,10 @@ fn duplicate_of_a_called_server_stays_out() {
         site.order(&format!("reprovision {WEB1}")).await;
         until(SOON, "it is called", async || !fleet.servers.call_backs(WEB1).is_empty()).await;
 
-        let runs = site.helper_runs().len();
         let clone = site.servers_with("web", 1, |settings| settings.seed = 2).await;
         site.order("discover").await;
         stays_out(&clone).await;
-        assert!(site.helper_runs().len() > runs);
+        assert!(site.host(0, WEB1).await.to_string().contains(r#""cause":"helper""#));
     });
 }
 

@@ -251,7 +251,7 @@ impl CensusTaker {
             return;
         }
 
-        let is_cloned = state.census.cloned.contains(&state.records.running_name(host));
+        let is_cloned = state.is_cloned(host);
         let other = credential
             .filter(|shown| known.is_none_or(|known| has_other_token(known, shown, is_cloned, asked)));
         let ends_doubt = known.zip(credential).is_some_and(|(known, shown)| {

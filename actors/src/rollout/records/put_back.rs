@@ -23,15 +23,22 @@ impl RolloutState {
     /// Whether a server that has just answered with this token is known to have what its record says.
     pub fn holds_its_reply(&self, host: &Identity, record: &ServerRecord, token: Option<&str>) -> bool {
         let has_its_token = record.credential.token_id.is_none_or(|id| token.map(token_id) == Some(id));
-        let is_cloned = self.census.cloned.contains(&self.records.running_name(host));
+        let is_serving = record.phase() == RecordPhase::Serving;
 
-        record.phase() == RecordPhase::Serving && has_its_token && !is_cloned && !self.may_be_outdated(record)
+        is_serving && has_its_token && !self.is_cloned(host) && !self.may_be_outdated(record)
+    }
+
+    /// Whether several machines are known to have this server's name.
+    pub fn is_cloned(&self, host: &Identity) -> bool {
+        self.census.cloned.contains(host) || self.census.cloned.contains(&self.records.running_name(host))
     }
 }
 
 impl Records {
-    pub fn puts_back(&self) -> bool {
-        self.read().records.schedule().puts_back()
+    /// Whether this server's new reply is to be stored. That of a clone is not, or its original could get it.
+    pub fn keeps_reply(&self, host: &Identity) -> bool {
+        let state = self.read();
+        state.records.schedule().puts_back() && !state.is_cloned(host)
     }
 
     /// `None` unless we have called the server, and it has not been given anything else since.

@@ -210,7 +210,7 @@ impl Staging {
         }
 
         // A clone and its original both answer a call, so the one that expires first decides when it is made.
-        let is_clone = !is_renewal && state.census.cloned.contains(&host);
+        let is_clone = !is_renewal && state.is_cloned(&host);
         if is_clone && let Some(first) = known.and_then(|known| known.credential.expires) {
             planned.credential.expires = planned.credential.expires.map(|expires| expires.min(first));
         }
