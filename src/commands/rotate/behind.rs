@@ -185,7 +185,7 @@ fn silent(survey: &Survey, host: &HostKeys) -> Option<Behind> {
     (survey.is_fresh && host.is_silent).then(|| Behind::new(MemberKind::Server, &host.name, why))
 }
 
-fn server(goal: &PhaseGoal, host: &HostKeys) -> Option<Behind> {
+pub(super) fn server(goal: &PhaseGoal, host: &HostKeys) -> Option<Behind> {
     let behind = |why: &str| Behind::new(MemberKind::Server, &host.name, why);
     if host.state == HostState::Restarting {
         return Some(behind("is being provisioned"));

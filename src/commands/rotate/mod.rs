@@ -167,7 +167,14 @@ impl RotateArgs {
         let Some(rotation) = Rotation::of(&site)? else { return Ok(None) };
 
         let goal = rotation.goal(&site)?;
-        Ok(Some(PhaseWatch { rotation, goal, access: self.access_to(&site), description: site.description }))
+        let access = self.access_to(&site);
+        Ok(Some(PhaseWatch {
+            rotation,
+            goal,
+            access,
+            description: site.description,
+            is_forced: self.force.is_some(),
+        }))
     }
 
     /// Starts a rotation of this key, or continues it if it is under way.
@@ -219,10 +226,13 @@ impl RotateArgs {
 
         let seen =
             if self.folder.dry_run { watch.look() } else { watch.catch_up(self.wait.unwrap_or_default()) };
+        let may_have_lost_all = seen.may_have_lost_all(&watch.goal);
         let may_end = match self.force {
             None => seen.behind.is_empty(),
             // An entry without a name stands for servers that could not be listed, which may be all of them.
-            Some(ForceScope::Servers) => seen.behind.iter().all(Behind::is_named_server),
+            Some(ForceScope::Servers) => {
+                seen.behind.iter().all(Behind::is_named_server) && !may_have_lost_all
+            }
             Some(ForceScope::All) => true,
         };
 
@@ -231,6 +241,9 @@ impl RotateArgs {
             outcome.show_phase(rotation);
             outcome.show_behind(seen.behind);
             outcome.show_left_behind(seen.left_behind, rotation);
+            if may_have_lost_all {
+                outcome.say("No server answers, so all of them may be locked out.");
+            }
             if self.force.is_some() {
                 outcome.say("--force only passes over named servers. --force=all can lock out every server.");
             }

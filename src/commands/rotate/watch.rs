@@ -26,6 +26,8 @@ pub(super) struct PhaseWatch {
     pub goal: PhaseGoal,
     pub description: Description,
     pub access: AccessArgs,
+    /// The phase may end although some are behind.
+    pub is_forced: bool,
 }
 
 pub(super) struct Observation {
@@ -35,18 +37,29 @@ pub(super) struct Observation {
     survey: Survey,
 }
 
+impl Observation {
+    /// Whether servers that should have the right keys are silent, and no other shows that these work.
+    pub fn may_have_lost_all(&self, goal: &PhaseGoal) -> bool {
+        let servers = &self.survey.servers;
+        self.survey.is_fresh
+            && servers.iter().all(|host| host.is_silent)
+            && servers.iter().any(|host| behind::server(goal, host).is_none())
+    }
+}
+
 impl PhaseWatch {
     /// Observes brokers, instances and servers once, and changes nothing.
     pub fn look(&self) -> Observation {
         let seen = self.judge(Survey::take(&self.access));
 
         // A census is costly, so it waits until nothing else is in the way.
-        let would_drop_a_key = self.goal.needs_answers && self.goal.moves_servers && seen.behind.is_empty();
+        let may_end = seen.behind.is_empty() || self.is_forced;
+        let would_drop_a_key = self.goal.needs_answers && self.goal.moves_servers && may_end;
         if would_drop_a_key { self.judge(Survey::take_fresh(&self.access)) } else { seen }
     }
 
     fn judge(&self, survey: Survey) -> Observation {
-        let Self { rotation, goal, description, access } = self;
+        let Self { rotation, goal, description, access, .. } = self;
         let mut all = Vec::new();
 
         // Brokers only matter if the phase is about the CA that they trust, or that their certificate is

@@ -222,6 +222,20 @@ fn ca_is_rolled_back_early() {
 }
 
 #[test]
+fn force_ends_no_phase_while_no_server_answers() {
+    let mut network = Network::start(CERTIFICATES, &["web1", "web2"]);
+    network.rotate("ca");
+    follow(&mut network, &["reissue", "switch", "retire"]);
+    network.switch_off("web2");
+    network.restart_broker();
+    network.is_held_by(&["web2"]);
+
+    network.switch_off("web1");
+    let said = network.folder.run("quartermaster rotate continue --force 2>&1 || echo refused");
+    assert!(["web1.example.net", "--force=all", "refused"].iter().all(|part| said.contains(part)), "{said}");
+}
+
+#[test]
 fn ca_is_forced_and_rolled_back() {
     let mut network = Network::start(CERTIFICATES, &["web1", "web2"]);
     network.switch_off("web2");
