@@ -11,7 +11,7 @@ use quartermaster_runtime::exit::Exit;
 use serde_json::Value;
 
 use super::ask::{InstanceReplies, InstanceReply, Instances};
-use super::{WatchArgs, connected, print, show, status, verdict};
+use super::{WatchArgs, add_finding, connected, diff, print, show, status, verdict};
 use crate::app::network::NetworkAccess;
 use crate::config::SystemContext;
 use crate::operate::RequestFields;
@@ -39,7 +39,7 @@ pub fn watch(args: &WatchArgs, system: &SystemContext<'_>, out: &mut Out) -> Exi
             loop {
                 tokio::select! {
                     _ = &mut interrupt => return Exit::Success,
-                    next = print_replies(args, instances, is_first, out) => {
+                    next = print_replies(args, instances, system, is_first, out) => {
                         if let ControlFlow::Break(exit) = next {
                             return exit;
                         }
@@ -64,6 +64,7 @@ pub fn watch(args: &WatchArgs, system: &SystemContext<'_>, out: &mut Out) -> Exi
 async fn print_replies(
     args: &WatchArgs,
     instances: &Instances<'_>,
+    system: &SystemContext<'_>,
     is_first: bool,
     out: &mut Out,
 ) -> ControlFlow<Exit> {
@@ -75,6 +76,12 @@ async fn print_replies(
 
     if let Ok(replies) = &mut replies {
         show::report_unreadable(verb, replies);
+        if args.name.is_none()
+            && let Some(finding) = diff::uninstalled(&args.access, system)
+        {
+            add_finding(replies, &finding);
+        }
+
         let is_unknown =
             replies.silent.is_empty() && replies.replies.iter().all(InstanceReply::is_unknown_host);
         let has_unreadable = replies.replies.iter().any(InstanceReply::is_unreadable);

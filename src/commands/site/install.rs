@@ -30,6 +30,8 @@ use crate::app::operators::{OperatorRole, read_operators};
 pub(super) const ORIGIN: &str = ".origin.json";
 /// In the destination: the files as they came from the site the last time.
 const INSTALLED: &str = ".installed.json";
+/// In the site: the same, for its owner, who may not read the destination.
+const LAST_INSTALLED: &str = ".site/installed.json";
 const SERVICE_ACCOUNT: &str = "quartermaster";
 const JOURNAL: &str = "journal.redb";
 /// Marks a version of which only the digest is kept.
@@ -143,6 +145,10 @@ pub(super) fn install(
             state.run(group)?;
         }
         installation.run(&target, group)?;
+
+        if args.source.is_none() && target == home {
+            installation.note_in_site(&options.dir)?;
+        }
     }
 
     if lines.is_empty() {
@@ -155,12 +161,10 @@ pub(super) fn install(
 /// A file in `source` that has changed since it was installed on this machine. `None` also if that can't be seen.
 pub(crate) fn not_installed(source: &Path) -> Option<String> {
     let target = destination(source)?;
-    let installed: Versions = state::load(&Files::view(&target), INSTALLED).ok()??;
-    let is_of_this_site =
-        content(&target.join("admin.token")).ok()? == content(&source.join("admin.token")).ok()?;
-    if !is_of_this_site {
-        return None;
-    }
+    let installed: Versions = match installed_from(source, &target) {
+        Ok(installed) => installed?,
+        Err(_) => state::load(&Files::view(source.parent()?), LAST_INSTALLED).ok()??,
+    };
 
     let is_waiting = |name: &String| {
         let Ok(Some(new)) = content(&source.join(name)) else { return false };
@@ -169,6 +173,14 @@ pub(crate) fn not_installed(source: &Path) -> Option<String> {
         installed.get(name) != Some(&version(name, &new)) && !is_there()
     };
     list(source, &stays_in_site).ok()?.into_iter().find(is_waiting)
+}
+
+/// The record in `target`. `None` if it has none, or belongs to another site.
+fn installed_from(source: &Path, target: &Path) -> Result<Option<Versions>, SiteError> {
+    let installed: Option<Versions> = state::load(&Files::view(target), INSTALLED)?;
+    let is_of_this_site = content(&target.join("admin.token"))? == content(&source.join("admin.token"))?;
+
+    Ok(installed.filter(|_| is_of_this_site))
 }
 
 fn stays_in_site(name: &str) -> bool {
@@ -256,6 +268,13 @@ impl Installation {
 
         conflicts.refuse()?;
         Ok(Self { writes, versions, log })
+    }
+
+    fn note_in_site(&self, site: &Path) -> Result<(), SiteError> {
+        let Some(access) = access_of(&site.join(state::STATE)) else { return Ok(()) };
+
+        let path = site.join(LAST_INSTALLED);
+        replace(&path, state::encode(&self.versions).as_bytes(), access).map_err(unwritable(&path))
     }
 
     fn run(&self, target: &Path, group: Option<u32>) -> Result<(), SiteError> {

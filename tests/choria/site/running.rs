@@ -176,6 +176,10 @@ fn growth(option: &str) {
     stop(second);
 
     has(&fails(&folder, "quartermaster reprovision --outdated --why test"), "not installed");
+    // The site's owner may not read the record of what root has installed.
+    folder.run("mv etc/.installed.json record && mkdir etc/.installed.json");
+    has(&fails(&folder, "quartermaster reprovision --outdated --why test"), "not installed");
+    folder.run("rmdir etc/.installed.json && mv record etc/.installed.json");
     folder.run("quartermaster site install");
     update_servers(&folder);
     has(&folder.text(SERVER_CONFIG), &format!("127.0.0.1:{}", ports[2]));
