@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use quartermaster_lab::emulate::FaultPlan;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
@@ -9,7 +10,7 @@ use super::fleet::WEB1;
 use super::site::{Site, log};
 use super::wait::{LATER, SOON, until, until_equal};
 use crate::model::launch::simulate;
-use crate::stage::{Fault, Stage as _};
+use crate::stage::{Fault, Stage as _, identity};
 
 const ORDERS: &str = "$KV.QUARTERMASTER_FLEET.orders";
 const RENEWALS: &str = "quartermaster_renewals_total";
@@ -86,6 +87,27 @@ fn pause_reaches_an_instance_with_a_new_disk() {
 
         site.order("resume").await;
         fleet.serves(Duration::from_mins(2)).await;
+    });
+}
+
+#[test]
+fn pause_that_ends_on_one_instance_first_leaves_the_brake_on() {
+    simulate(async {
+        let mut site = Site::shared(json!({}));
+        site.share(2).await;
+        let faults = FaultPlan::parse("no_return=all").unwrap();
+        let fleet = site.servers_with("web", 12, |settings| settings.faults = faults).await;
+        site.shows(LATER, 0, "/ready/role", "paused").await;
+
+        site.order("pause").await;
+        site.order(&format!("resume --instance {}", identity(0))).await;
+        sleep(SOON).await;
+        site.order("resume").await;
+        sleep(SOON).await;
+        assert_eq!(fleet.configures(), 5);
+
+        site.order("resume").await;
+        until(LATER, "the brake is released", async || fleet.configures() > 5).await;
     });
 }
 

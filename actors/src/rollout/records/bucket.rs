@@ -359,7 +359,10 @@ impl Records {
         let own_pause = control.state().paused.filter(|own| !own.automatic);
         match (pause, own_pause) {
             (Some(pause), None) => drop(control.pause(pause.who, pause.why, pause.since).await),
-            (None, Some(own)) if own.since <= pause_changed.seconds().0 => drop(control.resume().await),
+            (None, Some(own)) if own.since <= pause_changed.seconds().0 => {
+                control.resume().await;
+                self.change().change_orders(|orders| orders.note_followed_end(self.now_ms()));
+            }
             _ => {}
         }
 

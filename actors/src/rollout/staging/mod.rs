@@ -257,6 +257,7 @@ impl Staging {
 
         loop {
             self.records.change().advance(self.records.now_ms());
+            self.repeat_pause();
             self.follow_brake();
 
             let error = if let Some(shared) = shared {
@@ -350,6 +351,14 @@ impl Staging {
         self.records.change().change_orders(|orders| orders.note_pause(self.records.now_ms()));
     }
 
+    /// Notes this instance's pause again if that of another one has ended, or if it has started paused.
+    fn repeat_pause(&self) {
+        let is_paused = self.settings.control.state().paused.is_some_and(|pause| !pause.automatic);
+        if is_paused && self.records.is_shared() && !self.records.read().orders().has_pause() {
+            self.note_pause();
+        }
+    }
+
     /// Carries out a `resume`. It ends an operator's pause if there is one, and only otherwise releases the brakes.
     /// `command` is its time of sending. Returns whether it has changed anything, and whether that is stored.
     pub async fn follow_resume(&self, is_for_all: bool, command: Option<u64>) -> (bool, Result<(), String>) {
@@ -363,15 +372,16 @@ impl Staging {
             return (was_braked, self.resume(is_for_all).await);
         }
 
-        self.records
-            .change()
-            .change_orders(|orders| orders.note_end_of_pause(command, self.records.now_ms()));
         if is_for_all {
             self.records.order_pause(None);
         }
         if is_paused {
             control.resume().await;
         }
+        // Until now, `repeat_pause` would have undone this.
+        self.records
+            .change()
+            .change_orders(|orders| orders.note_end_of_pause(command, self.records.now_ms()));
 
         self.follow_brake();
         let stored = if is_for_all { self.records.store_orders().await } else { Ok(()) };

@@ -52,11 +52,21 @@ impl OperatorOrders {
         self.unpaused = Some((now.max(self.paused_at).max(self.unpaused_at()), command));
     }
 
+    /// The same for an instance that follows the stored order, because it has not got the command yet.
+    pub fn note_followed_end(&mut self, now: UnixMillis) {
+        self.note_end_of_pause(self.unpaused.and_then(|(_, command)| command), now);
+    }
+
+    /// Whether an operator's pause of some instance is known, and has not ended.
+    pub fn has_pause(&self) -> bool {
+        self.paused_at > self.unpaused_at()
+    }
+
     /// Whether a `resume` for all instances ends a pause of any of them. Another one may have got the same
     /// command first, and have ended it already.
     pub fn is_pause_ended_by(&self, command: Option<u64>) -> bool {
         let is_same_command = command.is_some() && self.unpaused.is_some_and(|(_, by)| by == command);
-        is_same_command || self.paused_at > self.unpaused_at()
+        is_same_command || self.has_pause()
     }
 }
 
