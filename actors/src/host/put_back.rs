@@ -69,8 +69,8 @@ impl ReturnedMachine<'_> {
         let has_its_labels = self.machine.zip(earlier).is_some_and(|(now, then)| now.labels == then.labels);
         // A helper may be the site's only gatekeeper, so only a proof overrules its `defer`.
         let is_same_machine = match earlier.and_then(|machine| machine.key.as_ref()) {
-            Some(key) => self.host_keys.contains(key),
-            None => !self.is_deferred,
+            Some(key) if !self.host_keys.is_empty() => self.host_keys.contains(key),
+            _ => !self.is_deferred,
         };
         let has_its_name = self.name == self.called_as || reply.serves_as().as_ref() == Some(self.name);
         // Brokers with other names than ours have worked until the call, and count while ours stay the same.
@@ -173,7 +173,7 @@ impl Cycle {
 
         let reply = last.reply.as_ref()?.reply();
         let can_sign = settings.features.ed25519 || settings.certifies(&self.identity, &reply) == Ok(true);
-        let fits = can_sign && settings.require_fit(&reply, self.recipient(), arrival.now.0).is_ok();
+        let fits = can_sign && settings.require_service(&reply, self.recipient(), arrival.now.0).is_ok();
         Some(if fits { Ok(last) } else { Err(PutBackRefusal::Unfit) })
     }
 
@@ -231,7 +231,7 @@ impl Cycle {
 
         // Only the certificate shows whether the reply's own roots still go with today's signer.
         let now = self.context.rollout.records.now();
-        self.context.settings.require_fit(&reply, self.recipient(), now.0)?;
+        self.context.settings.require_service(&reply, self.recipient(), now.0)?;
         Ok((reply, token))
     }
 
@@ -245,6 +245,9 @@ impl Cycle {
     ) -> Result<(), CycleStop> {
         let rollout = &self.context.rollout;
         let token = token.map(SecretString::expose_secret);
+        // A renamed server may have returned under its other name, which is also in its certificate request.
+        snapshot.input.identity = self.identity.to_string();
+        snapshot.input.csr.clone_from(&self.server.csr);
         snapshot.sent.set_roots(&reply.ca);
         snapshot.sent.set_signer(Signer::of_certificate(&reply.certificate));
         snapshot.sent.set_signer(token.and_then(Signer::of_token));
@@ -319,10 +322,9 @@ mod tests {
             (ReturnedMachine { machine: None, ..good }, Some(NotAdmitted)),
             (ReturnedMachine { machine: Some(&relabelled), ..good }, Some(NotAdmitted)),
             (ReturnedMachine { host_keys: &other_keys, ..good }, Some(OtherMachine)),
-            (
-                ReturnedMachine { host_keys: &[], has_admission: false, is_deferred: false, ..good },
-                Some(OtherMachine),
-            ),
+            (ReturnedMachine { host_keys: &other_keys, is_deferred: false, ..good }, Some(OtherMachine)),
+            (ReturnedMachine { host_keys: &[], has_admission: false, ..good }, Some(OtherMachine)),
+            (ReturnedMachine { host_keys: &[], has_admission: false, is_deferred: false, ..good }, None),
         ] {
             assert_eq!(arrival.refusal(&last, &network("a")), expected);
         }

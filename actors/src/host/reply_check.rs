@@ -96,14 +96,21 @@ impl CycleSettings {
         server: ReplyRecipient<'_>,
         now: i64,
     ) -> Result<(), CycleError> {
+        self.require_service(reply, server, now)?;
+        self.renewal_obstacle(reply).map_or(Ok(()), |problem| Err(CycleError::UnfitReply(problem)))
+    }
+
+    /// Only the first of these. That is enough for a reply with which the server has just obeyed a call.
+    pub(super) fn require_service(
+        &self,
+        reply: &HelperReply,
+        server: ReplyRecipient<'_>,
+        now: i64,
+    ) -> Result<(), CycleError> {
         if let Fitness::Unfit(problem) = self.fitness(reply, server, now)? {
             return Err(CycleError::UnfitReply(problem));
         }
-        if let Some(problem) = key_problem(reply, *self.features) {
-            return Err(CycleError::SealKey(problem));
-        }
-
-        self.renewal_obstacle(reply).map_or(Ok(()), |problem| Err(CycleError::UnfitReply(problem)))
+        key_problem(reply, *self.features).map_or(Ok(()), |problem| Err(CycleError::SealKey(problem)))
     }
 
     fn renewal_obstacle(&self, reply: &HelperReply) -> Option<String> {

@@ -49,6 +49,11 @@ impl SealedSnapshot {
         self.json.len().saturating_sub(r#""""#.len())
     }
 
+    /// Whether one record has room for both.
+    pub(crate) fn fits_beside(&self, other: &Self) -> bool {
+        self.size() + other.size() <= MAX_SEALED
+    }
+
     pub(crate) fn json(&self) -> Arc<str> {
         Arc::clone(&self.json)
     }

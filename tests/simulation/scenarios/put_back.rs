@@ -132,7 +132,11 @@ fn unreadable_facts_stay_out_with_admission() {
 }
 
 fn deny_calls(site: &Site) {
-    let policy = r#""action_policies": {"choria_provision.policy": "policy default deny"}, "#;
+    add_policy(site, "policy default deny");
+}
+
+fn add_policy(site: &Site, text: &str) {
+    let policy = format!(r#""action_policies": {}, "#, json!({"choria_provision.policy": text}));
     let members = fs::read_to_string(site.files.path("certificates")).unwrap();
     site.files.write("certificates", &format!("{policy}{members}"));
 }
@@ -166,6 +170,64 @@ fn server_that_obeys_despite_its_policy_gets_it_again() {
         let expires = fleet.servers.record(WEB1).expires;
         fleet.serves_after(LATER + SOON, 2).await;
         assert!(fleet.servers.record(WEB1).expires > expires);
+    });
+}
+
+#[test]
+fn new_caller_in_the_cluster_keeps_nobody_out() {
+    simulate(async {
+        let mut site = Site::of(TOKENS);
+        add_policy(&site, "policy default deny\nallow\t/p1/\t*\t*\t*\n");
+        let fleet = serve(&mut site).await;
+
+        site.files.settings["fleet"]["callers"] = json!(["choria=p2.mcollective"]);
+        site.restart(0).await;
+        call(&site, &fleet, FAIL, "").await;
+        fleet.serves_after(SOON, 2).await;
+    });
+}
+
+#[test]
+fn way_back_outlives_the_instance() {
+    simulate(async {
+        let mut site = Site::of(Layout { mode: "shared", ..TOKENS });
+        // It counts as lost before the lock of the first instance ends.
+        site.files.settings["staging"]["confirm_within"] = json!("30s");
+        site.share(1).await;
+        let fleet = site.servers("web", 1).await;
+        site.counts(0, "serving", 1).await;
+
+        fleet.servers.alter(&|settings| settings.faults = FaultPlan::parse("silence/configure=all").unwrap());
+        call(&site, &fleet, "", "").await;
+        site.shows(SOON, 0, "/overview/slowest_step/step", "configure").await;
+        site.kill(0);
+
+        fleet.servers.alter(&|settings| settings.faults = FaultPlan::default());
+        site.set_helper_line(FAIL);
+        site.launch(1);
+        fleet.serves_after(2 * TWO_MINUTES, 3).await;
+    });
+}
+
+#[test]
+fn renamed_server_is_renewed_after_it_was_put_back() {
+    simulate(async {
+        let mut site = Site::of(CERTIFICATES);
+        site.start(0).await;
+        let old = site.servers("old", 1).await;
+        site.counts(0, "serving", 1).await;
+
+        site.set_helper_line(FAIL);
+        site.order("reprovision --all").await;
+        old.reaches(SOON, ServerPhase::Restarting, 1).await;
+
+        // It returns under the name that its configuration gave it.
+        old.power_off("old1.example.net");
+        let renamed = site.servers("ams-old", 1).await;
+        renamed.serves(TWO_MINUTES).await;
+
+        site.set_helper_line("");
+        renamed.serves_after(LATER, 2).await;
     });
 }
 

@@ -378,6 +378,8 @@ impl Outlook {
 
     /// Takes the reply out of a server's snapshot, so that it can't be put back with it.
     pub(crate) fn discard_reply(&self, name: &Identity) {
+        self.records.close_way_back(name);
+
         let Some(rehearser) = &self.rehearser else { return };
         let state = &mut *self.records.change();
         let host = state.records.recorded_name(name).clone();

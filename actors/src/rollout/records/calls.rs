@@ -21,8 +21,11 @@ impl Records {
     /// Whether the server of this name was called back, and has not been configured since.
     pub fn expects(&self, host: &Identity) -> bool {
         let records = &self.read().records;
-        let is_expected =
-            |record: &ServerRecord| record.called_back && record.phase() != RecordPhase::Serving;
+        let is_expected = |record: &ServerRecord| {
+            // A cycle of another process may have ended before it has configured anything.
+            let record = if record.is_in_cycle() { record } else { record.before_cycle() };
+            record.called_back && record.phase() != RecordPhase::Serving
+        };
         [records.recorded_name(host), host].into_iter().filter_map(|name| records.get(name)).any(is_expected)
     }
 

@@ -23,9 +23,10 @@ impl RolloutState {
     /// Whether a server that has just answered with this token is known to have what its record says.
     pub fn holds_its_reply(&self, host: &Identity, record: &ServerRecord, token: Option<&str>) -> bool {
         let has_its_token = record.credential.token_id.is_none_or(|id| token.map(token_id) == Some(id));
-        let is_serving = record.phase() == RecordPhase::Serving;
+        let is_settled =
+            matches!(record.phase(), RecordPhase::Serving | RecordPhase::Absent) && !record.is_retired();
 
-        is_serving && has_its_token && !self.is_cloned(host) && !self.may_be_outdated(record)
+        is_settled && has_its_token && !self.is_cloned(host) && !self.may_be_outdated(record)
     }
 
     /// Whether several machines are known to have this server's name.
@@ -55,18 +56,18 @@ impl Records {
         }
 
         Some(WayBack {
-            name: record.change.as_ref()?.way_back.clone()?,
+            name: record.way_back()?.clone(),
             snapshot: record.snapshot.clone()?,
             restored: state.orders().restored.seconds(),
         })
     }
 
-    /// Keeps a server that is to be shut down from being put back, even if that request fails.
+    /// Keeps a server from being put back after its present call.
     pub fn close_way_back(&self, host: &Identity) {
         let state = &mut *self.change();
-        let change = state.records.get(host).and_then(|record| record.change.as_ref());
-        if change.is_some_and(|change| change.way_back.is_some()) {
-            self.apply(state, host, RecordEvent::WayBackClosed);
+        let host = state.records.recorded_name(host).clone();
+        if state.records.get(&host).is_some_and(|record| record.before_cycle().way_back().is_some()) {
+            self.apply(state, &host, RecordEvent::WayBackClosed);
         }
     }
 

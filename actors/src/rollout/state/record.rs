@@ -221,6 +221,10 @@ pub struct ServerRecord {
     /// Set if it was last configured with its previous reply.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub put_back: Option<PutBack>,
+    /// After a call with a way back, from the start of `configuring` until it is known to be configured: the
+    /// record of that call. Unlike `before`, it outlives this process.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    call: Option<Box<Self>>,
     /// While it is `configuring` or `called`: the record to go back to if nothing is changed.
     #[serde(skip)]
     before: Option<Box<Self>>,
@@ -267,7 +271,7 @@ pub enum RecordEvent {
     Resealed(SealedSnapshot),
     /// It has shown the token in its record.
     Verified,
-    /// It is about to be shut down, so it must not be put back.
+    /// It must not be put back, for example because it is about to be shut down.
     WayBackClosed,
     Explained(LossInsight),
 }
@@ -320,7 +324,22 @@ impl ServerRecord {
 
     /// The record as it was before the cycle that is configuring its server, if there is one.
     pub fn before_cycle(&self) -> &Self {
-        self.before.as_deref().filter(|_| self.phase() == RecordPhase::Configuring).unwrap_or(self)
+        let before = self.before.as_deref().filter(|_| self.phase() == RecordPhase::Configuring);
+        before.or(self.call.as_deref()).unwrap_or(self)
+    }
+
+    /// See [`ServerChange::way_back`].
+    pub fn way_back(&self) -> Option<&Identity> {
+        self.change.as_ref()?.way_back.as_ref()
+    }
+
+    fn without_way_back(&self) -> Self {
+        Self {
+            change: self.change.clone().map(|change| ServerChange { way_back: None, ..change }),
+            call: None,
+            before: self.before.as_ref().map(|before| Box::new(before.without_way_back())),
+            ..self.clone()
+        }
     }
 
     pub fn insight(&self) -> Option<LossInsight> {
@@ -375,6 +394,7 @@ impl ServerRecord {
             slot: None,
             failure: None,
             failure_kind: None,
+            call: None,
             before: None,
             ..self.clone()
         };
@@ -413,7 +433,9 @@ impl ServerRecord {
             RecordEvent::Discovered(credential) => {
                 (RecordPhase::Serving, self.discovered(credential, version, now))
             }
-            RecordEvent::Lost(why) => (RecordPhase::Lost, same.failed(why)),
+            RecordEvent::Lost(why) => {
+                (RecordPhase::Lost, Self { call: self.call.clone(), ..same }.failed(why))
+            }
             RecordEvent::Silent => (RecordPhase::Absent, same),
             RecordEvent::Expired => {
                 // No change of ours is the cause, so the loss must not count against a revision.
@@ -448,10 +470,7 @@ impl ServerRecord {
             RecordEvent::Verified => {
                 (self.phase(), Self { version, verified: now.seconds(), ..self.clone() })
             }
-            RecordEvent::WayBackClosed => {
-                let change = self.change.clone().map(|change| ServerChange { way_back: None, ..change });
-                (self.phase(), Self { version, change, ..self.clone() })
-            }
+            RecordEvent::WayBackClosed => (self.phase(), Self { version, ..self.without_way_back() }),
             RecordEvent::Explained(insight) => {
                 let change =
                     self.change.clone().map(|change| ServerChange { insight: Some(insight), ..change });
@@ -503,6 +522,11 @@ impl ServerRecord {
         let is_cut_short = credential.ca_expires.is_some_and(|ca| credential.ends_with(ca));
         credential.not_extended = has_same_end && was_to_extend && !is_cut_short;
 
+        let has_way_back = before.called_back && before.way_back().is_some();
+        let has_room =
+            before.snapshot.as_ref().zip(snapshot.as_ref()).is_none_or(|(old, new)| old.fits_beside(new));
+        let call = (has_way_back && has_room).then(|| Box::new(Self { before: None, ..*before.clone() }));
+
         Self {
             version: next.version.max(now.0),
             change: Some(self.meeting_request(change)),
@@ -515,6 +539,7 @@ impl ServerRecord {
             refusal: None,
             put_back: None,
             seen: now,
+            call,
             before: Some(before),
             ..next
         }
