@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quartermaster_actors::admission::NameBinding;
+use quartermaster_actors::internal;
 use quartermaster_actors::model::RehearsalGroup;
 use quartermaster_actors::snapshot::SealedSnapshot;
 use quartermaster_proto::choria::Identity;
@@ -272,10 +273,29 @@ pub(super) async fn outdated(
     let outlook = &operator.rollout.outlook;
     let all = Selection::of_configured(operator, &[]).await?.hosts;
 
-    match outlook.catch_up(&all, timeout).await {
-        0 => Ok(outlook.outdated()),
-        left => Err(still_rehearsing(left)),
+    let left = outlook.catch_up(&all, timeout).await;
+    if left > 0 {
+        return Err(still_rehearsing(left));
     }
+
+    // An empty list says that all are up to date.
+    let outdated = outlook.outdated();
+    if outdated.is_empty() {
+        require_applied(operator).await?;
+        if !internal::failed_lookups(&operator.rollout).is_empty() {
+            return Err(unable_to_tell("the look-up has failed; see `quartermaster diff`"));
+        }
+    }
+    Ok(outdated)
+}
+
+/// Fails while the instance doesn't use what its files say.
+pub(super) async fn require_applied(operator: &Operator) -> Result<(), OperateError> {
+    operator.unapplied().await.first().map_or(Ok(()), |why| Err(unable_to_tell(why)))
+}
+
+fn unable_to_tell(why: &str) -> OperateError {
+    OperateError::not_now(format!("unable to tell who is out of date: {why}"))
 }
 
 pub(super) fn still_rehearsing(left: usize) -> OperateError {

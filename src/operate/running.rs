@@ -27,8 +27,9 @@ use super::{OperateError, Operator, servers};
 const MAX_NAMED: usize = 5;
 /// The name of the field that says which results of `diff` a request may use.
 pub(crate) const SINCE_MS: &str = "since_ms";
-/// Without it, they may be this old, in milliseconds.
+/// Without it, they may be a minute old, and as much older as a slow `diff` takes. Both are in milliseconds.
 const MAX_RESULT_AGE_MS: i64 = 60_000;
+const SLOW_REHEARSAL_MS: i64 = 125;
 
 /// One of `names`, `outdated`, `all`, `expires_within`, `expiry_unknown` and `cancel`.
 #[derive(Debug, Default, Deserialize, ToSchema)]
@@ -133,13 +134,14 @@ async fn select_outdated(
     operator: &Operator,
     since_ms: Option<i64>,
 ) -> Result<BTreeSet<Identity>, OperateError> {
-    if let Some(unapplied) = operator.unapplied().await.first() {
-        return Err(OperateError::not_now(format!("unable to tell who is out of date: {unapplied}")));
-    }
+    super::diff::require_applied(operator).await?;
 
     let rollout = &operator.rollout;
-    let since_ms = since_ms.unwrap_or_else(|| quartermaster_runtime::clock::unix_ms() - MAX_RESULT_AGE_MS);
-    let left = internal::rehearse_since(rollout, &rollout.outlook.servers(), since_ms, REHEARSE_FOR).await;
+    let servers = rollout.outlook.servers();
+    let max_age_ms = MAX_RESULT_AGE_MS + SLOW_REHEARSAL_MS * i64::try_from(servers.len()).unwrap_or_default();
+    let since_ms = since_ms.unwrap_or_else(|| quartermaster_runtime::clock::unix_ms() - max_age_ms);
+
+    let left = internal::rehearse_since(rollout, &servers, since_ms, REHEARSE_FOR).await;
     if left > 0 {
         return Err(still_rehearsing(left));
     }

@@ -119,9 +119,9 @@ impl RehearsalReason {
         !matches!(self, Self::FactsUnknown | Self::RouteUnknown | Self::HelperDecides | Self::NotRehearsed)
     }
 
-    /// Whether the server would leave its network and never arrive here.
-    pub(crate) const fn loses_server(self) -> bool {
-        matches!(self, Self::ProvisioningJwt | Self::BrokerGone)
+    /// Whether the server might never arrive here, or get the configuration of another kind of machine.
+    pub(crate) const fn forbids_last_call(self) -> bool {
+        matches!(self, Self::ProvisioningJwt | Self::BrokerGone | Self::BrokerSilent | Self::LabelsUnknown)
     }
 
     /// What to do about this server and others with the same reason. A command comes last, for copying.
@@ -324,6 +324,9 @@ pub struct FleetOutlook {
     pub unknown: usize,
     /// Number of hosts that have not been rehearsed since the last change. Their earlier results still count above.
     pub unrehearsed: usize,
+    /// Of `same`, the number of hosts whose result is older than the last change of the rules, their table or the keys.
+    #[serde(default)]
+    pub same_before_change: usize,
     /// One group for each reason why a call would fail or its result is unknown, with the details of its first host.
     pub reasons: Vec<RehearsalGroup>,
     /// Number of serving hosts whose renewal is due within 30 days, and would not extend their credentials.

@@ -103,8 +103,7 @@ impl<'a> RehearsalBatch<'a> {
             self.check_signer(&server).await.err(),
         ];
 
-        // Failures sort before unknown results, and those that would lose the server sort first.
-        let finding = findings.into_iter().flatten().min();
+        let finding = gravest(findings.into_iter().flatten());
         let finding = finding.map(|(reason, detail)| (reason, without_name(&detail, server.name)));
         Rehearsal::new(finding, server.changes)
     }
@@ -464,4 +463,22 @@ fn without_name(detail: &str, name: &Identity) -> String {
     let replaced: String = detail.split_inclusive(|c| !is_part_of_name(c)).map(replace).collect();
 
     escape_bounded(&replaced, MAX_DETAIL)
+}
+
+/// Failures sort before unknown results. One that forbids even a last call must not be hidden by another.
+fn gravest(findings: impl Iterator<Item = Finding>) -> Option<Finding> {
+    findings.min_by_key(|(reason, _)| (!reason.forbids_last_call(), *reason))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_lookup_hides_nothing_that_loses_the_server() {
+        for graver in [Reason::ProvisioningJwt, Reason::BrokerGone, Reason::BrokerSilent] {
+            let findings = [Reason::LookupFailed, graver].map(|reason| (reason, String::new()));
+            assert_eq!(gravest(findings.into_iter()), Some((graver, String::new())));
+        }
+    }
 }

@@ -111,6 +111,7 @@ impl<'a> ServerFigures<'a> {
             self.absent(),
             self.locked_out(),
             self.outdated(),
+            self.uncompared(),
             self.unbound(),
         ];
         findings.extend(others.into_iter().flatten());
@@ -265,6 +266,15 @@ impl<'a> ServerFigures<'a> {
         (count > 0).then(|| {
             Finding::note(FindingKind::Outdated, format!("{count} outdated"))
                 .text(format!("{} {} out of date", servers(count), by_number(count, "is", "are")))
+                .remedy("quartermaster diff")
+        })
+    }
+
+    /// Servers that may be outdated, although their last result says otherwise.
+    fn uncompared(&self) -> Option<Finding> {
+        let count = self.count(|outlook| outlook.same_before_change);
+        (count > 0).then(|| {
+            Finding::note(FindingKind::Outdated, format!("{count} not compared since the last change"))
                 .remedy("quartermaster diff")
         })
     }

@@ -57,6 +57,10 @@ async fn good_needs_evidence() {
     check(&json!({"fleet": {"serving": 0}}), "? no server has been seen yet");
     check(&json!({"fleet": {"serving": 0, "waiting": 3}}), "? no server is known to serve");
     check(&json!({"outlook": {"has_census": false}}), "? the running servers have not been counted yet");
+    check(
+        &json!({"outlook": {"same_before_change": 8}}),
+        "✓ 9 servers serve and can be renewed; 8 not compared since the last change",
+    );
     check(&json!({"outlook": {"same": 0}}), "? renewal is not rehearsed yet for 9 servers");
     check(
         &json!({"outlook": {"unrehearsed": 1}}),

@@ -14,7 +14,7 @@ use crate::month::deck::Layout;
 const RULES: Layout = Layout { has_rules: true, ..PLAIN };
 
 async fn claims_nothing(site: &Site) {
-    for command in ["diff --exit-code", "reprovision --outdated --why test"] {
+    for command in ["diff --exit-code", "reprovision --outdated --why test", "hosts --outdated"] {
         let output = site.command(command).await;
         assert_eq!(output.code, 1, "{command}: {output:?}");
     }

@@ -145,7 +145,10 @@ impl Outlook {
                 summary.would_shut_down += 1;
             }
             match found.result {
-                RehearsalResult::Same => summary.same += 1,
+                RehearsalResult::Same => {
+                    summary.same += 1;
+                    summary.same_before_change += usize::from(state.records.rehearsals.predates_change(host));
+                }
                 RehearsalResult::WouldFail => summary.would_fail += 1,
                 RehearsalResult::Unknown => summary.unknown += 1,
                 // `outdated` has counted it above.

@@ -140,7 +140,7 @@ impl Records {
         let expires = record.credential.expires.filter(|_| !state.may_be_outdated(record));
         let credential = expires.map(|expires| {
             let in_window =
-                |due| schedule.window_for(&record.credential, due).map_or(due, |open| open.start.max(due));
+                |due| schedule.wait_for_window(&record.credential, due, now.seconds()).unwrap_or(due);
             CredentialView {
                 issued: record.credential.issued.0,
                 expires: expires.0,

@@ -150,6 +150,10 @@ impl CallSubject<'_> {
         self.rehearsal.is_some_and(Rehearsal::shuts_down)
     }
 
+    fn is_known_to_stay(&self) -> bool {
+        self.rehearsal.is_some_and(|found| found.reason.is_none() && !found.shuts_down())
+    }
+
     /// Whether the operator who asked for it was shown that it would be shut down.
     pub fn is_meant_to_shut_down(&self) -> bool {
         self.would_shut_down() && self.request.is_some_and(|request| request.expects_shutdown)
@@ -246,8 +250,7 @@ fn weigh<'a>(
             && server.is_due(now)
             && schedule.is_short_of_time(credential, now);
 
-        // A last call is no help if the server would never arrive in provisioning mode.
-        return if is_last_moment && !reason.loses_server() {
+        return if is_last_moment && !reason.forbids_last_call() {
             Ok((Urgency::LastCall, despite.or(Some(failure))))
         } else if is_worth_a_try {
             Ok((Urgency::Hurried, despite.or(Some(failure))))
@@ -313,14 +316,14 @@ fn own_delay(
     let put_back = server.record.put_back.as_ref().filter(|_| urgency < Urgency::LastCall);
     let retry_at = put_back.and_then(|put_back| put_back.retry_at(fleet.changes(), schedule.confirm_within));
 
-    let window =
-        server.request.is_none().then(|| schedule.window_for(&server.record.credential, now)).flatten();
+    let due = server.renews.filter(|_| server.request.is_none());
+    let window = due.and_then(|due| schedule.wait_for_window(&server.record.credential, due, now));
     // The schedule spaces the attempts of a due server that answers, and more closely as its time runs out.
     let rests_until = server.rests_until.filter(|_| server.is_silent || !server.is_due(now));
 
     let delays = [
         (retry_at.map(UnixMillis::seconds), WaitReason::PutBack),
-        (window.map(|open| open.start), WaitReason::Window),
+        (window, WaitReason::Window),
         (rests_until, if server.is_silent { WaitReason::Silent } else { WaitReason::Refused }),
     ];
     delays.into_iter().find_map(|(until, because)| Some((until.filter(|until| now < *until)?, because)))
@@ -351,7 +354,11 @@ fn fleet_delay(
     }
 
     let requested = server.request.map(|request| request.at);
-    if fleet.pace.has_room(urgency, requested, now) {
+    // Only a server that is known to be spared can show that the shutdowns have ended.
+    let is_poor_probe = matches!(fleet.pace.hold, Some(RenewalHold::Retiring(..)))
+        && urgency < Urgency::Expiring
+        && !server.is_known_to_stay();
+    if !is_poor_probe && fleet.pace.has_room(urgency, requested, now) {
         return None;
     }
     Some(fleet.pace.hold.clone().map_or(WaitReason::Turn, WaitReason::Brake))

@@ -77,6 +77,8 @@ pub struct PaceInputs<'a> {
     pub has_proven_revision: bool,
     /// The latest server that was refused its name after a call, and since when.
     pub pending: Option<(UnixMillis, &'a Identity)>,
+    /// When the rules' table or our keys last changed.
+    pub data_changed: UnixMillis,
     /// The number of servers that are due.
     pub backlog: usize,
 }
@@ -258,7 +260,7 @@ impl RenewalPace {
             self.pending(inputs).map(|hold| (hold, None)),
             many_losses,
             failure.map(|why| (RenewalHold::Failing(why.clone()), None)),
-            self.retiring(revision, settings).map(|hold| (hold, None)),
+            self.retiring(inputs, settings),
             few_losses,
         ];
         let mut holds: Vec<Hold> = graver.into_iter().flatten().collect();
@@ -268,8 +270,11 @@ impl RenewalPace {
 
         let needs_operator = has_lost_many
             || self.put_back(revision).count() >= settings.canary && !holds.is_empty()
-            || holds.iter().any(|(hold, _)| {
-                matches!(hold, RenewalHold::Pending(_) | RenewalHold::Retiring(..) | RenewalHold::Suspect)
+            || holds.iter().any(|hold| {
+                matches!(
+                    hold,
+                    (RenewalHold::Pending(_) | RenewalHold::Retiring(..) | RenewalHold::Suspect, None)
+                )
             });
         let is_hopeless = has_lost_many && failure.is_some();
         let latest_put_back = self.put_back(revision).map(|(_, result, _)| result.at).max();
@@ -356,16 +361,19 @@ impl RenewalPace {
     }
 
     /// A mistake in the rules or the helper must not shut the whole fleet down. So renewal is held if the
-    /// latest servers were all *retired*: shut down by the helper's decision instead of configured.
-    fn retiring(&self, revision: &str, settings: &StagingSettings) -> Option<RenewalHold> {
+    /// latest servers were all *retired*: shut down by the helper's decision instead of configured. A later
+    /// change of the data may have corrected the mistake.
+    fn retiring(&self, inputs: &PaceInputs<'_>, settings: &StagingSettings) -> Option<Hold> {
         let ended = self.results.iter().rev().filter(|(_, result)| !result.is_pending());
         let mut retired = ended.take_while(|(_, result)| {
-            result.outcome == ChangeOutcome::Retired && result.change.revision == revision
+            result.outcome == ChangeOutcome::Retired && result.change.revision == inputs.revision
         });
 
-        let (latest, _) = retired.next()?;
+        let (latest, result) = retired.next()?;
         let count = retired.count() + 1;
-        (count >= settings.canary.max(2)).then(|| RenewalHold::Retiring(count, latest.clone()))
+        let probes_from = (inputs.data_changed > result.at).then_some(inputs.data_changed);
+
+        (count >= settings.canary.max(2)).then(|| (RenewalHold::Retiring(count, latest.clone()), probes_from))
     }
 
     /// How many servers may be away at the same time while nothing is wrong.

@@ -46,6 +46,11 @@ impl Rehearsals {
         !self.stale.contains(host) || (!since.is_unset() && *at > self.edition_changed)
     }
 
+    /// Whether the server's result is of an earlier edition, and not only in doubt.
+    pub fn predates_change(&self, host: &Identity) -> bool {
+        self.stale.contains(host) && self.found.get(host).is_some_and(|(_, at)| *at <= self.edition_changed)
+    }
+
     pub const fn stale(&self) -> &BTreeSet<Identity> {
         &self.stale
     }

@@ -74,6 +74,7 @@ impl RolloutState {
             is_suspect: self.applied_brake(digest, now).is_some_and(|applied| !applied.brake.may_probe()),
             has_proven_revision: self.records.brakes.is_any_proven(),
             pending: refused.map(|(host, record)| (record.since, host)).max(),
+            data_changed: calm.data_changed,
             backlog: in_line + self.records.schedule.backlog(),
         };
 

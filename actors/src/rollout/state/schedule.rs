@@ -127,10 +127,31 @@ impl RenewalSchedule {
     }
 
     /// The window that is open at this time or opens next. `None` without one, and if it opens too late for
-    /// this credential.
-    pub fn window_for(&self, credential: &ServerCredential, time: UnixSeconds) -> Option<Range<UnixSeconds>> {
+    /// this credential or its provisioning.jwt.
+    fn window_for(&self, credential: &ServerCredential, time: UnixSeconds) -> Option<Range<UnixSeconds>> {
         let open = self.added.window.as_ref()?.next(time)?;
-        (!self.is_about_to_expire(credential, open.start)).then_some(open)
+        let could_return =
+            credential.provisioning_expires.is_none_or(|expires| open.start + self.confirm_within < expires);
+
+        (could_return && !self.is_about_to_expire(credential, open.start)).then_some(open)
+    }
+
+    /// Until when `renewal.window` holds a server that is due at this time. `None` if it doesn't.
+    pub fn wait_for_window(
+        &self,
+        credential: &ServerCredential,
+        due: UnixSeconds,
+        now: UnixSeconds,
+    ) -> Option<UnixSeconds> {
+        let earliest = due.max(now);
+        let mut until = self.window_for(credential, earliest)?.start;
+
+        // It may be switched off whenever the window is open.
+        let has_missed_one = self.window_for(credential, due).is_some_and(|first| first.end <= now);
+        if has_missed_one && let Some(expiring) = self.expiring_from(credential) {
+            until = until.min(expiring);
+        }
+        (earliest < until).then_some(until)
     }
 
     /// Whether `renewal.between` is over, and so is the first window that the server could have used.
@@ -141,11 +162,13 @@ impl RenewalSchedule {
     }
 
     /// A server counts as expiring from halfway between the end of `renewal.between` and its expiry.
-    pub fn urgency(&self, credential: &ServerCredential, is_requested: bool, now: UnixSeconds) -> Urgency {
+    fn expiring_from(&self, credential: &ServerCredential) -> Option<UnixSeconds> {
         let [_, end] = self.settings.between.0;
-        let expiring_from = credential.at(Percent(end.0.midpoint(100)));
+        credential.at(Percent(end.0.midpoint(100)))
+    }
 
-        if expiring_from.is_some_and(|at| at <= now) {
+    pub fn urgency(&self, credential: &ServerCredential, is_requested: bool, now: UnixSeconds) -> Urgency {
+        if self.expiring_from(credential).is_some_and(|at| at <= now) {
             Urgency::Expiring
         } else if is_requested {
             Urgency::Hurried

@@ -64,6 +64,11 @@ impl Case {
         case
     }
 
+    fn with_window(days: &[&str]) -> Self {
+        let window = Some(RenewalWindow::of(days, "02:00-04:00", "UTC"));
+        Self::new(AddedRenewal { put_back: false, window })
+    }
+
     fn requested(self, is_forced: bool) -> Self {
         Self {
             request: Some(CallRequest { at: at(DUE).millis(), is_forced, expects_shutdown: false }),
@@ -186,9 +191,11 @@ fn call_that_would_fail_needs_force_or_the_last_moment() {
     assert_eq!(deferred().on(LAST_DAY), last_call(failure));
 
     assert_eq!(Case { may_be_outdated: true, ..deferred() }.on(LAST_DAY), blocked(failure));
-    assert_eq!(Case::finding(RehearsalReason::BrokerGone).on(LAST_DAY), blocked(failure));
-    assert_eq!(Case::finding(RehearsalReason::BrokerSilent).on(DUE), blocked(failure));
-    assert_eq!(Case::finding(RehearsalReason::LabelsUnknown).on(DUE), blocked(failure));
+    for reason in [RehearsalReason::BrokerGone, RehearsalReason::BrokerSilent, RehearsalReason::LabelsUnknown]
+    {
+        assert_eq!(Case::finding(reason).on(DUE), blocked(failure));
+        assert_eq!(Case::finding(reason).on(LAST_DAY), blocked(failure));
+    }
 }
 
 #[test]
@@ -236,12 +243,7 @@ fn put_back_server_gets_three_more_attempts() {
 
 #[test]
 fn only_due_servers_with_time_left_wait_for_the_window() {
-    let case = |days| {
-        Case::new(AddedRenewal {
-            put_back: false,
-            window: Some(RenewalWindow::of(days, "02:00-04:00", "UTC")),
-        })
-    };
+    let case = Case::with_window;
     let opens = DUE + 18 * HOUR;
 
     assert_eq!(case(&[]).on(DUE), wait(opens, WaitReason::Window));
@@ -251,4 +253,21 @@ fn only_due_servers_with_time_left_wait_for_the_window() {
 
     // It expires on a Saturday, and this is the Thursday of the week before.
     assert_eq!(case(&["wed"]).on(START + YEAR - 9 * DAY), call(Urgency::Expiring));
+}
+
+#[test]
+fn server_that_misses_its_windows_is_called_in_the_last_tenth_of_its_life() {
+    let case = Case::with_window(&[]);
+    let last_tenth = START + YEAR / 10 * 9;
+
+    assert_eq!(case.on(last_tenth - HOUR), wait(last_tenth, WaitReason::Window));
+    assert_eq!(case.on(last_tenth), call(Urgency::Expiring));
+}
+
+#[test]
+fn server_does_not_wait_for_a_window_that_its_provisioning_jwt_will_not_see() {
+    let mut case = Case::with_window(&[]);
+    case.record.credential.provisioning_expires = Some(at(DUE + 17 * HOUR));
+
+    assert_eq!(case.on(DUE), call(Urgency::Due));
 }

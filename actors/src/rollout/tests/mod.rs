@@ -79,6 +79,8 @@ struct World {
     is_disconnected: bool,
     clock_jump: i64,
     revision: String,
+    /// Stands for data that rules read, which is no part of the revision.
+    table: String,
     /// What rehearsals find. The cycles of these servers are deferred if that is a failure, except for
     /// `CallerDenied`, which only concerns the call.
     findings: HashMap<Identity, RehearsalReason>,

@@ -22,7 +22,7 @@ impl RehearsalPort for Predictions {
     }
 
     fn edition(&self) -> BoxFuture<'_, String> {
-        Box::pin(async { self.0.world().revision.clone() })
+        Box::pin(async { self.0.world().table.clone() })
     }
 
     fn rehearse<'a>(&'a self, cases: &'a [RehearsalCase]) -> BoxFuture<'a, Vec<Rehearsal>> {
@@ -252,9 +252,12 @@ fn background_is_bounded_and_daily() {
         assert_eq!(site.rollout().outlook.summary().would_fail, 1);
 
         site.finds(RehearsalReason::WouldDefer, 998..999);
-        site.world().revision = "new".to_owned();
+        site.world().table = "new".to_owned();
+        sleep(MINUTE).await;
+        assert!((3400..3700).contains(&site.rollout().outlook.summary().same_before_change));
         sleep(10 * MINUTE).await;
-        assert_eq!(site.rollout().outlook.summary().would_fail, 2);
+        let summary = site.rollout().outlook.summary();
+        assert_eq!((summary.would_fail, summary.same_before_change), (2, 0));
     });
 }
 
@@ -273,6 +276,41 @@ fn only_shown_shutdowns_pass_the_brake() {
             assert_eq!(site.called().len(), expected);
         });
     }
+}
+
+#[test]
+fn corrected_data_ends_the_brake_on_shutdowns() {
+    simulate(async {
+        let site = SimulatedRollout::rehearsing(20);
+        let edit_table = |name: &str| site.world().table = name.to_owned();
+        sleep(MINUTE).await;
+        site.rollout().reprovision((0..20).map(host).collect(), false).await.unwrap();
+        site.world().changes = vec![PartChange::shutdown()];
+        site.world().helper = Some(CycleOutcome::ShutDown { message: String::new() });
+        sleep(10 * MINUTE).await;
+
+        edit_table("as wrong as before");
+        sleep(10 * MINUTE).await;
+        assert_eq!(site.called().len(), 5);
+
+        site.world().changes.clear();
+        site.world().helper = None;
+        edit_table("corrected");
+        sleep(10 * MINUTE).await;
+        assert_eq!(site.called().len(), 20);
+    });
+}
+
+#[test]
+fn absent_server_that_answers_holds_its_reply() {
+    simulate(async {
+        let site = SimulatedRollout::renewing(1);
+        let records = &site.rollout().records;
+        let state = &mut *records.change();
+        records.apply(state, &host(0), RecordEvent::Silent);
+
+        assert!(state.holds_its_reply(&host(0), state.records.get(&host(0)).unwrap(), None));
+    });
 }
 
 #[test]
