@@ -242,7 +242,8 @@ impl RotateArgs {
             outcome.show_behind(seen.behind);
             outcome.show_left_behind(seen.left_behind, rotation);
             if may_have_lost_all {
-                outcome.say("No server answers, so all of them may be locked out.");
+                outcome
+                    .say("No server with the keys of this phase answers, so all of them may be locked out.");
             }
             if self.force.is_some() {
                 outcome.say("--force only passes over named servers. --force=all can lock out every server.");

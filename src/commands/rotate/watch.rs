@@ -38,12 +38,11 @@ pub(super) struct Observation {
 }
 
 impl Observation {
-    /// Whether servers that should have the right keys are silent, and no other shows that these work.
+    /// Whether some servers should have the keys of the phase, and none of them answers.
     pub fn may_have_lost_all(&self, goal: &PhaseGoal) -> bool {
-        let servers = &self.survey.servers;
-        self.survey.is_fresh
-            && servers.iter().all(|host| host.is_silent)
-            && servers.iter().any(|host| behind::server(goal, host).is_none())
+        let mut caught_up =
+            self.survey.servers.iter().filter(|host| behind::server(goal, host).is_none()).peekable();
+        self.survey.is_fresh && caught_up.peek().is_some() && caught_up.all(|host| host.is_silent)
     }
 }
 
