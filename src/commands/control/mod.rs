@@ -116,9 +116,10 @@ pub async fn run_over(
             return compared.unwrap_or_else(|why| failed(access, verb.name, &why, out));
         }
 
-        let selects_outdated =
-            verb.name == "reprovision" && fields.get("outdated") == Some(&Value::Bool(true));
-        if selects_outdated && let Err(why) = diff::prepare_reprovision(&mut fields, instances, system).await
+        let selects_outdated = fields.get("outdated") == Some(&Value::Bool(true));
+        if selects_outdated
+            && verb.name == "reprovision"
+            && let Err(why) = diff::prepare_reprovision(&mut fields, instances, system).await
         {
             return failed(access, verb.name, &why, out);
         }
@@ -133,6 +134,16 @@ pub async fn run_over(
             Err(fault) => return failed(access, verb.name, &fault.to_string(), out),
         };
         show::report_unreadable(verb.name, &mut replies);
+
+        let lists_nobody = verb.name == "hosts" && replies.replies.iter().all(has_no_hosts);
+        if selects_outdated
+            && lists_nobody
+            && let Some(finding) = diff::uninstalled(access, system)
+        {
+            let why =
+                format!("unable to tell who is out of date: {}: run `{}`", finding.text, finding.remedy);
+            return failed(access, verb.name, &why, out);
+        }
 
         if let LocalOptions::Status(fail_on) = options {
             if let Some(finding) = diff::uninstalled(access, system) {
@@ -160,6 +171,13 @@ pub async fn run_over(
         replies.exit()
     })
     .await
+}
+
+fn has_no_hosts(reply: &ask::InstanceReply) -> bool {
+    reply
+        .body
+        .as_ref()
+        .is_ok_and(|body| body.get("hosts").and_then(Value::as_array).is_some_and(Vec::is_empty))
 }
 
 /// Adds what only this command can see to the replies to `status`.

@@ -146,8 +146,8 @@ pub(super) fn install(
         }
         installation.run(&target, group)?;
 
-        if args.source.is_none() && target == home {
-            installation.note_in_site(&options.dir)?;
+        if let Some(site) = source.parent().filter(|_| target == home) {
+            installation.note_in_site(site)?;
         }
     }
 
@@ -270,6 +270,7 @@ impl Installation {
         Ok(Self { writes, versions, log })
     }
 
+    /// Does nothing for a copy of `provisioner/` that lies in no site.
     fn note_in_site(&self, site: &Path) -> Result<(), SiteError> {
         let Some(access) = access_of(&site.join(state::STATE)) else { return Ok(()) };
 

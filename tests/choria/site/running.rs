@@ -184,6 +184,9 @@ fn growth(option: &str) {
     update_servers(&folder);
     has(&folder.text(SERVER_CONFIG), &format!("127.0.0.1:{}", ports[2]));
     folder.follow("quartermaster hosts");
+
+    folder.run("echo '# an edit' >> provisioner/rules.yaml");
+    has(&fails(&folder, "quartermaster hosts --outdated"), "not installed");
 }
 
 #[test]
