@@ -372,13 +372,14 @@ impl Staging {
             return (was_braked, self.resume(is_for_all).await);
         }
 
-        if is_for_all {
-            self.records.order_pause(None);
-        }
         if is_paused {
             control.resume().await;
         }
-        // Until now, `repeat_pause` would have undone this.
+
+        // Other instances must learn of both together, and until now `repeat_pause` would have undone the second.
+        if is_for_all {
+            self.records.order_pause(None);
+        }
         self.records
             .change()
             .change_orders(|orders| orders.note_end_of_pause(command, self.records.now_ms()));
