@@ -243,6 +243,11 @@ impl Rehearsal {
         self.changes == [PartChange::shutdown()]
     }
 
+    /// Whether the server would certainly serve again after a call.
+    pub(crate) fn is_known_to_stay(&self) -> bool {
+        self.reason.is_none() && !self.shuts_down()
+    }
+
     pub fn would_fail(&self) -> bool {
         self.result == RehearsalResult::WouldFail
     }

@@ -150,10 +150,6 @@ impl CallSubject<'_> {
         self.rehearsal.is_some_and(Rehearsal::shuts_down)
     }
 
-    fn is_known_to_stay(&self) -> bool {
-        self.rehearsal.is_some_and(|found| found.reason.is_none() && !found.shuts_down())
-    }
-
     /// Whether the operator who asked for it was shown that it would be shut down.
     pub fn is_meant_to_shut_down(&self) -> bool {
         self.would_shut_down() && self.request.is_some_and(|request| request.expects_shutdown)
@@ -357,7 +353,7 @@ fn fleet_delay(
     // Only a server that is known to be spared can show that the shutdowns have ended.
     let is_poor_probe = matches!(fleet.pace.hold, Some(RenewalHold::Retiring(..)))
         && urgency < Urgency::Expiring
-        && !server.is_known_to_stay();
+        && !server.rehearsal.is_some_and(Rehearsal::is_known_to_stay);
     if !is_poor_probe && fleet.pace.has_room(urgency, requested, now) {
         return None;
     }

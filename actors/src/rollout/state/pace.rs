@@ -77,8 +77,8 @@ pub struct PaceInputs<'a> {
     pub has_proven_revision: bool,
     /// The latest server that was refused its name after a call, and since when.
     pub pending: Option<(UnixMillis, &'a Identity)>,
-    /// When the rules' table or our keys last changed.
-    pub data_changed: UnixMillis,
+    /// When the rules' table or our keys last changed, if some server is known not to be shut down.
+    pub data_changed: Option<UnixMillis>,
     /// The number of servers that are due.
     pub backlog: usize,
 }
@@ -167,6 +167,10 @@ impl RenewalPace {
                 self.results.remove(host);
             }
         }
+    }
+
+    pub fn has_retired(&self) -> bool {
+        self.results.values().any(|result| result.outcome == ChangeOutcome::Retired)
     }
 
     pub const fn results(&self) -> &ChangeResults {
@@ -371,7 +375,7 @@ impl RenewalPace {
 
         let (latest, result) = retired.next()?;
         let count = retired.count() + 1;
-        let probes_from = (inputs.data_changed > result.at).then_some(inputs.data_changed);
+        let probes_from = inputs.data_changed.filter(|changed| *changed > result.at);
 
         (count >= settings.canary.max(2)).then(|| (RenewalHold::Retiring(count, latest.clone()), probes_from))
     }

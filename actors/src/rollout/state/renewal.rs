@@ -69,12 +69,15 @@ impl RolloutState {
         let refused = self.records.awaited_records().filter(|(_, record)| {
             record.is_refused_its_name() && record.since >= self.orders.resumed && !record.is_foreseen()
         });
+        let has_probe = self.records.pace.has_retired()
+            && self.records.rehearsals.iter().any(|(_, found)| found.is_known_to_stay());
+
         let inputs = PaceInputs {
             revision: &calm.revision,
             is_suspect: self.applied_brake(digest, now).is_some_and(|applied| !applied.brake.may_probe()),
             has_proven_revision: self.records.brakes.is_any_proven(),
             pending: refused.map(|(host, record)| (record.since, host)).max(),
-            data_changed: calm.data_changed,
+            data_changed: has_probe.then_some(calm.data_changed),
             backlog: in_line + self.records.schedule.backlog(),
         };
 
