@@ -7,6 +7,7 @@ use serde_json::json;
 
 use super::rotation::network::{CERTIFICATES, Network, TOKENS};
 use super::trust::vault;
+use crate::support::{PATIENCE, eventually_blocking_within};
 
 const CONFIG: &str = "provisioner/provisioner.yaml";
 const REPROVISION: &str = "quartermaster reprovision web1.example.net --wait --why test";
@@ -24,17 +25,21 @@ fn credential(network: &Network) -> (String, i64) {
     (certificate, expires)
 }
 
-fn is_put_back_and_renewed_later(mut network: Network) {
+/// Provisions web1 with this script as a step before `configure`, and a step afterwards that counts its runs.
+fn serve_with_steps(network: &mut Network, before: &str) {
     let step = |name: &str, script: &str| {
         let script = format!("cd '{}'; {script}", network.folder.file("").display());
         json!([{"name": name, "provider": "shell", "action": "run", "attrs": {"command": ["/bin/sh", "-c", script]}}])
     };
-    let steps =
-        json!({"before": step("check", "test ! -e broken"), "after": step("count", "echo ran >> steps")});
+    let steps = json!({"before": step("check", before), "after": step("count", "echo ran >> steps")});
     let added = format!("providers: {{shell: {{source: builtin/exec}}}}\nsteps: {steps}\n");
     fs::write(network.folder.file(CONFIG), network.folder.text(CONFIG) + &added).unwrap();
     network.restart_instance();
     network.serve(&["web1"]);
+}
+
+fn is_put_back_and_renewed_later(mut network: Network) {
+    serve_with_steps(&mut network, "test ! -e broken");
     let (old, old_end) = credential(&network);
 
     network.folder.run("touch broken; sleep 2");
@@ -66,4 +71,23 @@ fn with_the_local_ca() {
 #[test]
 fn with_vault() {
     is_put_back_and_renewed_later(vault::with_broker());
+}
+
+#[test]
+fn after_a_crash_during_a_step() {
+    let mut network = Network::start(TOKENS, &[]);
+    serve_with_steps(&mut network, "while [ -e slow ]; do touch waiting; sleep 0.2; done");
+    let (old, old_end) = credential(&network);
+
+    network.folder.run("touch slow; quartermaster reprovision web1.example.net --why test");
+    eventually_blocking_within(PATIENCE, "the step", || {
+        network.folder.file("waiting").exists().then_some(())
+    });
+    network.switch_off("instance");
+    network.folder.run("rm slow");
+    network.restart_instance();
+
+    network.answers("client", &["web1"]);
+    let (again, same_end) = credential(&network);
+    assert!(again != old && same_end == old_end, "{same_end} instead of {old_end}");
 }

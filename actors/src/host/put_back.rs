@@ -11,6 +11,7 @@ use std::sync::Arc;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::evidence::MachineKey;
 use quartermaster_proto::helper::{HelperReply, VerifiedMachine};
+use quartermaster_providers::steps::EntryState;
 use secrecy::{ExposeSecret as _, SecretString};
 
 use super::cycle::{Cycle, CycleStop};
@@ -143,6 +144,21 @@ impl Cycle {
             Err(stop) if !may_put_back(&stop) => Err(stop),
             facts => Ok(facts),
         }
+    }
+
+    /// The step that an earlier process has left without a result, if the server has a way back. Undoing it could
+    /// need an operator, and the server would wait for that out of service.
+    pub(super) fn step_to_put_back_after(&self) -> Option<CycleError> {
+        self.context.rollout.records.way_back(&self.identity)?;
+
+        let step = self.steps.look(|ledger| {
+            let sent = ledger.entries().iter().find(|entry| entry.state == EntryState::Sent);
+            sent.filter(|_| ledger.undo_reason().is_none()).map(|entry| entry.step.clone())
+        })?;
+        Some(CycleError::ProviderStepUnknown {
+            step,
+            error: "the instance ended before its result".to_owned(),
+        })
     }
 
     pub(super) fn can_be_put_back(&self) -> bool {

@@ -400,7 +400,8 @@ impl Rollout {
             {
                 // The lock keeps a call from being recorded between these two.
                 let state = self.records.read();
-                control.finish_called(state.records.awaited_records().any(|(_, record)| record.called_back));
+                let mut awaited = state.records.awaited_records();
+                control.finish_called(awaited.any(|(_, record)| record.before_cycle().called_back));
             }
 
             let is_blocked = !self.obstacles().is_empty()

@@ -187,26 +187,41 @@ fn new_caller_in_the_cluster_keeps_nobody_out() {
     });
 }
 
+/// The instance is killed so long after a `configure` without an answer, before which the helper ran this line.
+async fn way_back_outlives_the_instance(line: &str, killed_after: Duration) {
+    let mut site = Site::of(Layout { mode: "shared", ..TOKENS });
+    // It counts as lost before the lock of the first instance ends.
+    site.files.settings["staging"]["confirm_within"] = json!("30s");
+    site.share(1).await;
+    let fleet = site.servers("web", 1).await;
+    site.counts(0, "serving", 1).await;
+
+    fleet.servers.alter(&|settings| settings.faults = FaultPlan::parse("silence/configure=all").unwrap());
+    call(&site, &fleet, line, "").await;
+    site.shows(SOON, 0, "/overview/slowest_step/step", "configure").await;
+    sleep(killed_after).await;
+    site.kill(0);
+
+    let configures = fleet.configures();
+    fleet.servers.alter(&|settings| settings.faults = FaultPlan::default());
+    site.set_helper_line(FAIL);
+    site.launch(1);
+    fleet.serves_after(2 * TWO_MINUTES, configures + 1).await;
+}
+
 #[test]
-fn way_back_outlives_the_instance() {
-    simulate(async {
-        let mut site = Site::of(Layout { mode: "shared", ..TOKENS });
-        // It counts as lost before the lock of the first instance ends.
-        site.files.settings["staging"]["confirm_within"] = json!("30s");
-        site.share(1).await;
-        let fleet = site.servers("web", 1).await;
-        site.counts(0, "serving", 1).await;
+fn crash_during_configure_leaves_the_way_back() {
+    simulate(way_back_outlives_the_instance("", Duration::ZERO));
+}
 
-        fleet.servers.alter(&|settings| settings.faults = FaultPlan::parse("silence/configure=all").unwrap());
-        call(&site, &fleet, "", "").await;
-        site.shows(SOON, 0, "/overview/slowest_step/step", "configure").await;
-        site.kill(0);
+#[test]
+fn crash_after_an_unanswered_configure_leaves_the_way_back() {
+    simulate(way_back_outlives_the_instance("", TWO_MINUTES + SOON));
+}
 
-        fleet.servers.alter(&|settings| settings.faults = FaultPlan::default());
-        site.set_helper_line(FAIL);
-        site.launch(1);
-        fleet.serves_after(2 * TWO_MINUTES, 3).await;
-    });
+#[test]
+fn crash_while_putting_back_leaves_the_way_back() {
+    simulate(way_back_outlives_the_instance(FAIL, Duration::ZERO));
 }
 
 #[test]

@@ -93,8 +93,7 @@ impl CensusTaker {
         }
 
         let began = state.records.awaited_since(host);
-        self.records.apply(state, host, RecordEvent::Configured);
-        self.records.apply(state, host, RecordEvent::Explained(LossInsight::NotRestarted));
+        self.records.apply(state, host, RecordEvent::ConfigureUnanswered);
 
         if let Some(began) = began {
             state.records.await_from(host, began);

@@ -243,6 +243,8 @@ pub enum RecordEvent {
     Updating,
     /// It was configured, or may have been.
     Configured,
+    /// The same, but it has not answered `configure`, and so is not told to restart.
+    ConfigureUnanswered,
     /// Its time is over, and there is no way to ask it.
     Unseen,
     /// It waits in provisioning mode after a call, for this reason.
@@ -333,6 +335,14 @@ impl ServerRecord {
         self.change.as_ref()?.way_back.as_ref()
     }
 
+    /// What is to be `call` in a record with this snapshot.
+    fn to_store_beside(&self, snapshot: Option<&SealedSnapshot>) -> Option<Box<Self>> {
+        let has_way_back = self.called_back && self.way_back().is_some();
+        let has_room = self.snapshot.as_ref().zip(snapshot).is_none_or(|(old, new)| old.fits_beside(new));
+
+        (has_way_back && has_room).then(|| Box::new(Self { before: None, ..self.clone() }))
+    }
+
     fn without_way_back(&self) -> Self {
         Self {
             change: self.change.clone().map(|change| ServerChange { way_back: None, ..change }),
@@ -418,8 +428,11 @@ impl ServerRecord {
             },
             RecordEvent::Updating => (RecordPhase::Called, self.updating(same)),
             RecordEvent::Configured => {
-                let change = self.change.clone().map(|change| ServerChange { insight: None, ..change });
-                (RecordPhase::Restarting, Self { slot: self.slot, change, ..same })
+                (RecordPhase::Restarting, Self { slot: self.slot, change: self.change_with(None), ..same })
+            }
+            RecordEvent::ConfigureUnanswered => {
+                let change = self.change_with(Some(LossInsight::NotRestarted));
+                (RecordPhase::Restarting, Self { slot: self.slot, change, call: self.call.clone(), ..same })
             }
             RecordEvent::Unseen => {
                 // In `Called`, it was only told to update itself, which says nothing about the revision.
@@ -472,13 +485,15 @@ impl ServerRecord {
             }
             RecordEvent::WayBackClosed => (self.phase(), Self { version, ..self.without_way_back() }),
             RecordEvent::Explained(insight) => {
-                let change =
-                    self.change.clone().map(|change| ServerChange { insight: Some(insight), ..change });
-                (self.phase(), Self { version, change, ..self.clone() })
+                (self.phase(), Self { version, change: self.change_with(Some(insight)), ..self.clone() })
             }
         };
 
         Some(Self { phase: Some(phase), lost: phase == RecordPhase::Lost, ..record })
+    }
+
+    fn change_with(&self, insight: Option<LossInsight>) -> Option<ServerChange> {
+        self.change.clone().map(|change| ServerChange { insight, ..change })
     }
 
     /// The record to go back to if a change that begins now has no effect.
@@ -522,10 +537,7 @@ impl ServerRecord {
         let is_cut_short = credential.ca_expires.is_some_and(|ca| credential.ends_with(ca));
         credential.not_extended = has_same_end && was_to_extend && !is_cut_short;
 
-        let has_way_back = before.called_back && before.way_back().is_some();
-        let has_room =
-            before.snapshot.as_ref().zip(snapshot.as_ref()).is_none_or(|(old, new)| old.fits_beside(new));
-        let call = (has_way_back && has_room).then(|| Box::new(Self { before: None, ..*before.clone() }));
+        let call = before.to_store_beside(snapshot.as_ref());
 
         Self {
             version: next.version.max(now.0),
@@ -556,6 +568,8 @@ impl ServerRecord {
         let PlannedChange { credential, token, serves_as, snapshot, put_back, .. } = planned;
         let before = self.fallback();
 
+        let call = before.to_store_beside(snapshot.as_ref());
+
         let old = before.credential;
         let credential = ServerCredential {
             issued: now.seconds(),
@@ -578,6 +592,7 @@ impl ServerRecord {
             refusal: None,
             put_back,
             seen: now,
+            call,
             before: Some(before),
             ..next
         }
