@@ -26,6 +26,8 @@ plans! {
     dead_machines_stop_no_renewal: "0 off 1 DieInRenewal:0+20@0 Reprovision:0+1@600",
     unrestarted_machines_keep_no_brake_on_slow: "111 off 3 rules admission put_back Maintenance:4+181 \
         BrokerCutOff:2+139@88 LoseDisk:12+33@183 DieInCycle:5+9@246 BrokerDown:10+108@248",
+    dying_batch_holds_no_other_renewal_up_slow: "135 off 3 admission put_back FillDisk:18+84 HelperFails:5+27 \
+        BrokerDown:11+12@31 RepliesLost:15+27@78 DieInRenewal:18+20@80 Kill:5+38@389 Scale:1+21@516",
     dead_machines_hold_no_slots: "0 off 1 rules PolicyChange:0+1@0 DieInCycle:0+400@2 Kill:0+1@200",
     renamed_server_is_not_sighted_twice_slow: "101 shared 1 certificates rules admission put_back Retire:5+207 \
         LoginExpires:3+156 DieInCycle:5+54@23 Pause:11+9@43 Kill:8+122@60 BucketsLost:6+14@183",

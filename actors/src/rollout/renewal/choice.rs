@@ -9,9 +9,11 @@ use quartermaster_proto::choria::Identity;
 
 use super::Renewal;
 use crate::rollout::state::RolloutState;
+use crate::rollout::state::brake::common_prefix;
 use crate::rollout::state::credential::ServerCredential;
 use crate::rollout::state::decision::{CallConditions, CallDecision, WaitReason};
-use crate::rollout::time::UnixSeconds;
+use crate::rollout::state::pace::{RenewalHold, Urgency};
+use crate::rollout::time::{UnixMillis, UnixSeconds};
 
 /// A list of candidates lasts for ten seconds of calls at `renewal.rate`.
 const LISTS_PER_MINUTE: u32 = 6;
@@ -19,6 +21,25 @@ const LISTS_PER_MINUTE: u32 = 6;
 const MIN_CANDIDATES: usize = 64;
 /// At most this many silent servers are pinged along with them. They take no other server's place.
 const MAX_SILENT: usize = 64;
+
+/// The position of the candidate that is to test renewal after a loss, if one may now. Broken machines tend to come in
+/// batches, and each lost probe holds the others up for minutes. So it is the first one that is about to expire, or
+/// else the one whose name is least like that of the lost server.
+fn best_probe(
+    state: &RolloutState,
+    fleet: &CallConditions<'_>,
+    candidates: &VecDeque<Identity>,
+    now: UnixMillis,
+) -> Option<usize> {
+    let Some(RenewalHold::Probing(lost)) = &fleet.pace.hold else { return None };
+
+    let ranked = candidates.iter().enumerate().filter_map(|(position, host)| {
+        let CallDecision::Call { urgency, .. } = state.decision(host, fleet, now)? else { return None };
+        let likeness = (urgency < Urgency::Expiring).then(|| common_prefix(lost, host));
+        Some((likeness, position))
+    });
+    ranked.min().map(|(_, position)| position)
+}
 
 /// Those without a known expiry go last.
 fn sort_by_expiry(state: &RolloutState, hosts: &mut [Identity]) {
@@ -111,6 +132,9 @@ impl Renewal {
         let state = &mut *self.records.change();
         state.advance(now);
         let fleet = self.conditions(state, &digest, candidates.len());
+        if let Some(position) = best_probe(state, &fleet, candidates, now) {
+            return Some(position);
+        }
 
         for (position, host) in candidates.iter().enumerate() {
             match state.decision(host, &fleet, now) {

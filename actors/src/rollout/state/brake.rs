@@ -45,6 +45,12 @@ pub enum Clearance {
     Paused,
 }
 
+/// The number of bytes with which both names begin.
+pub fn common_prefix(one: &Identity, other: &Identity) -> usize {
+    let pairs = one.as_str().bytes().zip(other.as_str().bytes());
+    pairs.take_while(|(a, b)| a == b).count()
+}
+
 /// The results of one revision of helper and configuration.
 #[derive(Debug)]
 pub struct Brake {
@@ -175,11 +181,8 @@ impl Brake {
     pub fn likeness(&self, host: &Identity) -> usize {
         let mut likeness = 0;
         for (age, (lost, _)) in self.lost().take(NAMED).enumerate() {
-            let pairs = lost.as_str().bytes().zip(host.as_str().bytes());
-            let common_prefix = pairs.take_while(|(a, b)| a == b).count();
-
             // The latest loss weighs most.
-            likeness += common_prefix * (NAMED - age);
+            likeness += common_prefix(lost, host) * (NAMED - age);
         }
         likeness
     }
