@@ -27,8 +27,9 @@ use super::{OperateError, Operator, servers};
 const MAX_NAMED: usize = 5;
 /// The name of the field that says which results of `diff` a request may use.
 pub(crate) const SINCE_MS: &str = "since_ms";
-/// Without it, they may be a minute old, and as much older as a slow `diff` takes. Both are in milliseconds.
+/// Without it, they may be this old, in milliseconds.
 const MAX_RESULT_AGE_MS: i64 = 60_000;
+/// This is added for each server, so that the results of a slow `diff` are still recent when it ends.
 const SLOW_REHEARSAL_MS: i64 = 125;
 
 /// One of `names`, `outdated`, `all`, `expires_within`, `expiry_unknown` and `cancel`.

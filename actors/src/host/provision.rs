@@ -94,10 +94,10 @@ pub(super) struct ServerKey {
 impl Cycle {
     /// Provisions one server, or finishes what an earlier cycle left.
     pub(super) async fn provision(&mut self, resume: Option<Resume>) -> Result<CycleOutcome, CycleStop> {
-        let unknown_step = self.step_to_put_back_after();
+        let interrupted_step = self.interrupted_step();
         match resume {
             None => {}
-            Some(Resume::Undo) if unknown_step.is_some() => {}
+            Some(Resume::Undo) if interrupted_step.is_some() => {}
             Some(Resume::Undo) => return Ok(self.only_undo()),
             Some(Resume::Configure(material)) => return self.configure_and_restart(material).await,
             Some(Resume::Restart { sent }) => return self.finish_configured(sent).await,
@@ -131,7 +131,7 @@ impl Cycle {
         }
         self.refuse_duplicate(duplicate).await?;
 
-        let result = match (facts, unknown_step) {
+        let result = match (facts, interrupted_step) {
             (Ok(()), None) => self.decide_and_configure().await,
             (Ok(()), Some(error)) => Err(error.into()),
             (Err(stop), _) => Err(stop),

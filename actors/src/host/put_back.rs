@@ -146,9 +146,9 @@ impl Cycle {
         }
     }
 
-    /// The step that an earlier process has left without a result, if the server has a way back. Undoing it could
-    /// need an operator, and the server would wait for that out of service.
-    pub(super) fn step_to_put_back_after(&self) -> Option<CycleError> {
+    /// The failure of a step that an earlier process sent and got no result for. Undoing such a step may need an
+    /// operator, so the server is put back instead. `None` also if it has no way back.
+    pub(super) fn interrupted_step(&self) -> Option<CycleError> {
         self.context.rollout.records.way_back(&self.identity)?;
 
         let step = self.steps.look(|ledger| {
@@ -173,7 +173,7 @@ impl Cycle {
         let last =
             rollout.outlook.rehearser_for_records()?.keys().open(&way_back.name, &way_back.snapshot)?;
 
-        let arrival = ReturnedMachine {
+        let returned = ReturnedMachine {
             name: &self.identity,
             called_as: &way_back.name,
             host_keys: &self.server.host_keys,
@@ -183,13 +183,13 @@ impl Cycle {
             restored: way_back.restored,
             now: rollout.records.now(),
         };
-        if let Some(refusal) = arrival.refusal(&last, &settings.replies.network) {
+        if let Some(refusal) = returned.refusal(&last, &settings.replies.network) {
             return Some(Err(refusal));
         }
 
         let reply = last.reply.as_ref()?.reply();
         let can_sign = settings.features.ed25519 || settings.certifies(&self.identity, &reply) == Ok(true);
-        let fits = can_sign && settings.require_service(&reply, self.recipient(), arrival.now.0).is_ok();
+        let fits = can_sign && settings.require_to_come_up(&reply, self.recipient(), returned.now.0).is_ok();
         Some(if fits { Ok(last) } else { Err(PutBackRefusal::Unfit) })
     }
 
@@ -198,10 +198,10 @@ impl Cycle {
         let Some(failure) = failed_decision(&stop, self.is_committed()) else { return Err(stop) };
         let is_deferred = failure.error().is_none();
 
-        // The ping takes seconds, in which an operator may discard the reply. So that is read afterwards.
+        // Read the stored reply after the ping, because an operator may discard it in those seconds.
         let rollout = &self.context.rollout;
         let is_duplicate = rollout.records.way_back(&self.identity).is_some()
-            && self.unless_stopped(rollout.census.has_not_left(&self.identity)).await?;
+            && self.unless_stopped(rollout.census.original_still_runs(&self.identity)).await?;
         let last =
             if is_duplicate { Some(Err(PutBackRefusal::Duplicate)) } else { self.last_cycle(is_deferred) };
 
@@ -247,7 +247,7 @@ impl Cycle {
 
         // Only the certificate shows whether the reply's own roots still go with today's signer.
         let now = self.context.rollout.records.now();
-        self.context.settings.require_service(&reply, self.recipient(), now.0)?;
+        self.context.settings.require_to_come_up(&reply, self.recipient(), now.0)?;
         Ok((reply, token))
     }
 
@@ -329,7 +329,7 @@ mod tests {
         };
         let last = last(Some(known.clone()));
 
-        for (arrival, expected) in [
+        for (returned, expected) in [
             (good, None),
             (ReturnedMachine { restored: UnixSeconds(101), ..good }, Some(Restored)),
             (ReturnedMachine { now: UnixSeconds(900), ..good }, Some(Expired)),
@@ -342,7 +342,7 @@ mod tests {
             (ReturnedMachine { host_keys: &[], has_admission: false, ..good }, Some(OtherMachine)),
             (ReturnedMachine { host_keys: &[], has_admission: false, is_deferred: false, ..good }, None),
         ] {
-            assert_eq!(arrival.refusal(&last, &network("a")), expected);
+            assert_eq!(returned.refusal(&last, &network("a")), expected);
         }
         assert_eq!(good.refusal(&last, &network("b")), None);
         assert_eq!(good.refusal(&last, &network("c")), Some(OtherBrokers));

@@ -96,12 +96,13 @@ impl CycleSettings {
         server: ReplyRecipient<'_>,
         now: i64,
     ) -> Result<(), CycleError> {
-        self.require_service(reply, server, now)?;
+        self.require_to_come_up(reply, server, now)?;
         self.renewal_obstacle(reply).map_or(Ok(()), |problem| Err(CycleError::UnfitReply(problem)))
     }
 
-    /// Only the first of these. That is enough for a reply with which the server has just obeyed a call.
-    pub(super) fn require_service(
+    /// Fails if the server would certainly not come into service with this reply. A stored reply needs no more,
+    /// because its server has just obeyed a call with it.
+    pub(super) fn require_to_come_up(
         &self,
         reply: &HelperReply,
         server: ReplyRecipient<'_>,

@@ -163,8 +163,8 @@ impl CensusTaker {
     }
 
     /// Whether a server that was called back is still running, so that another machine waits under its name.
-    /// [`Self::check_duplicate`] can't tell, because it may ping just before that server leaves.
-    pub async fn has_not_left(&self, host: &Identity) -> bool {
+    /// [`Self::check_duplicate`] skips called servers, because they keep running for some seconds.
+    pub async fn original_still_runs(&self, host: &Identity) -> bool {
         let Some(servers) = &self.settings.servers else { return false };
         let running = self.records.read().records.running_name(host);
 

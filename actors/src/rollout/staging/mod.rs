@@ -372,11 +372,12 @@ impl Staging {
             return (was_braked, self.resume(is_for_all).await);
         }
 
+        // Resume first, or `repeat_pause` would note the pause again.
         if is_paused {
             control.resume().await;
         }
 
-        // Other instances must learn of both together, and until now `repeat_pause` would have undone the second.
+        // No await may come between these two changes, so that other instances get them together.
         if is_for_all {
             self.records.order_pause(None);
         }

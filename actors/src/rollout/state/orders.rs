@@ -52,7 +52,8 @@ impl OperatorOrders {
         self.unpaused = Some((now.max(self.paused_at).max(self.unpaused_at()), command));
     }
 
-    /// The same for an instance that follows the stored order, because it has not got the command yet.
+    /// Notes that an instance has resumed because of the stored order. The command's ID stays, so that its late
+    /// arrival releases no brake.
     pub fn note_followed_end(&mut self, now: UnixMillis) {
         self.note_end_of_pause(self.unpaused.and_then(|(_, command)| command), now);
     }

@@ -221,8 +221,8 @@ pub struct ServerRecord {
     /// Set if it was last configured with its previous reply.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub put_back: Option<PutBack>,
-    /// After a call with a way back, from the start of `configuring` until it is known to be configured: the
-    /// record of that call. Unlike `before`, it outlives this process.
+    /// The record of its call, kept until it is known to be configured. Unlike `before`, it is stored, so that
+    /// another process can still put the server back.
     #[serde(skip_serializing_if = "Option::is_none")]
     call: Option<Box<Self>>,
     /// While it is `configuring` or `called`: the record to go back to if nothing is changed.
@@ -335,8 +335,9 @@ impl ServerRecord {
         self.change.as_ref()?.way_back.as_ref()
     }
 
-    /// What is to be `call` in a record with this snapshot.
-    fn to_store_beside(&self, snapshot: Option<&SealedSnapshot>) -> Option<Box<Self>> {
+    /// This record as the `call` of its successor, which has `snapshot`. `None` without a way back, or if both
+    /// snapshots don't fit into one record.
+    fn as_stored_call(&self, snapshot: Option<&SealedSnapshot>) -> Option<Box<Self>> {
         let has_way_back = self.called_back && self.way_back().is_some();
         let has_room = self.snapshot.as_ref().zip(snapshot).is_none_or(|(old, new)| old.fits_beside(new));
 
@@ -537,7 +538,7 @@ impl ServerRecord {
         let is_cut_short = credential.ca_expires.is_some_and(|ca| credential.ends_with(ca));
         credential.not_extended = has_same_end && was_to_extend && !is_cut_short;
 
-        let call = before.to_store_beside(snapshot.as_ref());
+        let call = before.as_stored_call(snapshot.as_ref());
 
         Self {
             version: next.version.max(now.0),
@@ -568,7 +569,7 @@ impl ServerRecord {
         let PlannedChange { credential, token, serves_as, snapshot, put_back, .. } = planned;
         let before = self.fallback();
 
-        let call = before.to_store_beside(snapshot.as_ref());
+        let call = before.as_stored_call(snapshot.as_ref());
 
         let old = before.credential;
         let credential = ServerCredential {

@@ -146,7 +146,7 @@ impl RenewalSchedule {
         let earliest = due.max(now);
         let mut until = self.window_for(credential, earliest)?.start;
 
-        // It may be switched off whenever the window is open.
+        // A server that has missed a window may be switched off during all of them.
         let has_missed_one = self.window_for(credential, due).is_some_and(|first| first.end <= now);
         if has_missed_one && let Some(expiring) = self.expiring_from(credential) {
             until = until.min(expiring);
