@@ -142,28 +142,33 @@ async fn one_of_two_leads_and_the_other_takes_over_when_it_is_gone() {
 #[actix::test]
 async fn the_delete_marker_of_an_expired_value_is_replaced() {
     let broker = cluster().start();
-    create_bucket_with(&broker, TTL, Some(TTL)).await;
-    let client = as_choria(&broker).await;
-    let mut writes = client.subscribe("$KV.CHORIA_LEADER_ELECTION.provisioner").await.unwrap();
-    crate::support::link::settle(&client).await;
-    let first = Member::start(&broker, "p1.example.net").await;
-    eventually("the first one leads", || first.leads()).await;
-    first.stop().await;
-    let second = Member::start(&broker, "p2.example.net").await;
-    eventually("the second one leads", || second.leads()).await;
-    let mut last = 0;
-    loop {
-        let write = writes.next().await.unwrap();
-        let headers = write.headers.unwrap();
-        let after = headers.get("Nats-Expected-Last-Subject-Sequence").unwrap();
-        let after: u64 = after.as_str().parse().unwrap();
-        if write.payload.as_ref() == b"p1.example.net" {
-            last = after + 1;
-        } else if after > 0 {
-            assert_eq!(after, last + 1, "the marker comes right after the first leader's last write");
-            break;
-        }
+    let store = create_bucket_with(&broker, TTL, Some(TTL)).await;
+    let choria = jetstream::new(as_choria(&broker).await);
+
+    // The broker's own marker lasts for one TTL. This one stays, so nobody leads without replacing it.
+    let mut marker = async_nats::HeaderMap::new();
+    marker.insert("Nats-Marker-Reason", "MaxAge");
+    marker.insert("Nats-TTL", "never");
+    let key = "$KV.CHORIA_LEADER_ELECTION.provisioner";
+    choria.publish_with_headers(key, marker, "".into()).await.unwrap().await.unwrap();
+    let marker = store.entry("provisioner").await.unwrap().unwrap();
+    assert_eq!(marker.operation, kv::Operation::Purge);
+    let mut writes = choria.client().subscribe(key).await.unwrap();
+    crate::support::link::settle(&choria.client()).await;
+
+    let member = Member::start(&broker, "p1.example.net").await;
+    eventually("it leads", || member.leads()).await;
+
+    let mut next_replaced = async || -> u64 {
+        let headers = writes.next().await.unwrap().headers.unwrap();
+        headers.get("Nats-Expected-Last-Subject-Sequence").unwrap().as_str().parse().unwrap()
+    };
+    let mut replaced = next_replaced().await;
+    assert_eq!(replaced, 0, "at first it expects no key");
+    while replaced == 0 {
+        replaced = next_replaced().await;
     }
+    assert_eq!(replaced, marker.revision);
 }
 
 #[actix::test]
