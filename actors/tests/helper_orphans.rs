@@ -44,9 +44,10 @@ struct OrphaningHelper {
 #[cfg(test)]
 impl OrphaningHelper {
     fn start(orphans: Orphans) -> Self {
-        let mut script = script(KINDS).within(Duration::from_secs(3));
+        // The 50 runs that never end wait side by side, so the limit can be far beyond what the others need.
+        let mut script = script(KINDS).within(Duration::from_secs(10));
         script.settings.grace = Duration::from_millis(50);
-        script.settings.slots = NonZeroUsize::new(8).unwrap();
+        script.settings.slots = NonZeroUsize::new(58).unwrap();
         script.settings.queue = 1_000;
         let (state, run_state) = watch::channel(RunState::working());
         let recorder = Recorder::new("test").unwrap();

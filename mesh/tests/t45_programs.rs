@@ -288,10 +288,22 @@ fn change_a_unit(dir: &Path) {
         });
         assert_eq!(systemctl("is-active qm-app"), "active");
     }
-    // It fails at once, and stays failed in the report until a change cures it.
-    assert_eq!(set("LIFE=0"), [Done, Failed]);
-    assert_eq!(set("LIFE=0"), [Failed]);
-    assert_eq!(set("LIFE=1000"), [Done, Done]);
+    let time_of = |event: &str| -> u64 {
+        systemctl(&format!("show qm-app --value --property={event}TimestampMonotonic")).parse().unwrap()
+    };
+    // It fails at once, and stays failed in the report until a change cures it. The engine watches a unit for a
+    // second, so repeat if systemd says that a busy machine let it live longer.
+    let has_failed_at_once = (0..10).any(|_| {
+        let results = set("LIFE=0");
+        eventually_blocking("it has failed", || systemctl("is-active qm-app") == "failed");
+        let lived = time_of("InactiveEnter") - time_of("ExecMainStart");
+        let was_late = results == [Done, Done] && lived >= 1_000_000;
+        assert!(was_late || results == [Done, Failed], "{results:?} after {lived} µs");
+        assert_eq!(set("LIFE=0"), [Failed]);
+        assert_eq!(set("LIFE=1000"), [Done, Done]);
+        !was_late
+    });
+    assert!(has_failed_at_once);
     // It fails later.
     systemctl("kill qm-app --signal=KILL");
     eventually_blocking("it has failed", || systemctl("is-active qm-app") == "failed");

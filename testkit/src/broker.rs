@@ -8,7 +8,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use crate::require;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use tempfile::TempDir;
 
 use crate::authority::Authority;
@@ -324,8 +324,7 @@ impl Broker {
     }
 
     fn signal(&self, signal: Signal) {
-        let pid = self.pid().and_then(|pid| Pid::from_raw(i32::try_from(pid).unwrap())).expect("it runs");
-        kill_process(pid, signal).unwrap();
+        crate::internal::send_signal(self.child.as_ref().expect("it runs"), signal);
     }
 
     fn spawn(&mut self) {

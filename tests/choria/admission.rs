@@ -9,6 +9,8 @@ use super::support::{PATIENCE, eventually_blocking_within};
 
 pub const CONFIG: &str = "provisioner/provisioner.yaml";
 pub const ADMISSION: &str = "admission: {new: invited, machine_keys: required}";
+/// For tests in which the evidence must be in time for the first attempt.
+pub const PATIENT_ADMISSION: &str = "admission: {new: invited, machine_keys: required, evidence_within: 20s}";
 
 /// What a machine does besides running its Choria server.
 #[derive(Clone, Copy)]
@@ -252,7 +254,7 @@ fn known_names(option: &str) {
         [&web1, &web2, &web3].map(|machine| site.serves(machine)),
         [Value::Null, Value::Null, Value::Null]
     );
-    site.restart_with("# no admission", ADMISSION);
+    site.restart_with("# no admission", PATIENT_ADMISSION);
     // The killed instance may not have stored that they serve.
     site.serves(&web1);
     site.serves(&web2);

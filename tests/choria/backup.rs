@@ -1,7 +1,7 @@
 //! Runs the commands of docs/production.md with real servers, on one instance and on a cluster.
 use quartermaster_testkit::broker::free_port;
 
-use super::admission::{ADMISSION, AdmissionNetwork, CONFIG, Shows};
+use super::admission::{AdmissionNetwork, CONFIG, PATIENT_ADMISSION, Shows};
 use super::first_server::five_commands;
 use super::support::PATIENCE;
 use super::support::folder::{Folder, block};
@@ -67,7 +67,8 @@ fn restore(option: &str, instances: usize) {
         "stop quartermaster\nfind",
     ]
     .map(|words| block("production", words));
-    let mut site = AdmissionNetwork::start(option, ADMISSION);
+    // `reprovision --wait` fails if the evidence is too late for the first attempt.
+    let mut site = AdmissionNetwork::start(option, PATIENT_ADMISSION);
     drop(site.folder.processes.pop());
     if instances > 1 {
         site.folder

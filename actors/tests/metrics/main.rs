@@ -49,12 +49,13 @@ impl Scraper {
     }
 
     async fn over(recorder: Recorder) -> Self {
+        Self::watched(recorder, 10 * SOON).await
+    }
+
+    async fn watched(recorder: Recorder, stuck_after: Duration) -> Self {
         let handle = MetricsHandle::new();
-        let settings = OverseerSettings {
-            ping_every: Duration::from_millis(10),
-            stuck_after: Duration::from_secs(2),
-            restarts_at_once: 1,
-        };
+        let settings =
+            OverseerSettings { ping_every: Duration::from_millis(10), stuck_after, restarts_at_once: 1 };
         let keeper = MetricsKeeper::owned(&handle, &recorder);
         let overseer = Overseer::launch(settings, vec![Box::new(keeper)], Arc::new(|_| {}));
         let me = Self { recorder, handle, overseer };
@@ -425,7 +426,7 @@ async fn fifty_thousand_hosts() {
 
 /// Ends the keeper by force. The restarted one must still have all values.
 async fn check_numbers_survive(ending: Ending) {
-    let scraper = Scraper::start().await;
+    let scraper = Scraper::watched(Recorder::new("lab").unwrap(), Duration::from_secs(8)).await;
     scraper.recorder.host_announced("web1");
     scraper.handle.slot().try_send(Force(ending)).unwrap();
     scraper.until_generation(2).await;

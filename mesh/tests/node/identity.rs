@@ -28,10 +28,10 @@ async fn t58_whoever_runs_the_broker_reads_no_secret() {
     // The vault only replies to inboxes of machines, but whoever controls the broker can read those too.
     let inbox = "_INBOX_provisioner.web1.thief";
     let mut answers = site.bus.client.subscribe(inbox).await.unwrap();
-    let mut ask = async |headers: async_nats::HeaderMap, body: Vec<u8>| {
+    let mut ask = async |headers: async_nats::HeaderMap, body: Vec<u8>, limit: Duration| {
         let client = &site.bus.client;
         client.publish_with_reply_and_headers(subject, inbox, headers, body.into()).await.unwrap();
-        let reply = tokio::time::timeout(Duration::from_secs(2), answers.next()).await.ok()??;
+        let reply = tokio::time::timeout(limit, answers.next()).await.ok()??;
         Some(GetReply::read(&reply.payload).unwrap())
     };
     // This request asks for encryption with the attacker's key.
@@ -43,15 +43,19 @@ async fn t58_whoever_runs_the_broker_reads_no_secret() {
         ("another key", thief),
         ("another request", signature.clone()),
     ] {
-        let reply = ask(headers, body.clone()).await;
+        let reply = ask(headers, body.clone(), Duration::from_mins(1)).await;
         assert!(matches!(reply, Some(GetReply::Unproven { .. })), "{what}: {reply:?}");
     }
-    assert_eq!(ask(signature.clone(), heard.body.to_vec()).await, None, "heard and sent again");
-    let audit = std::fs::read_to_string(site.at("audit")).unwrap();
+    let replayed = ask(signature.clone(), heard.body.to_vec(), Duration::from_secs(2)).await;
+    assert_eq!(replayed, None, "heard and sent again");
+    let audit = eventually("the copy is dropped", || {
+        let audit = std::fs::read_to_string(site.at("audit")).unwrap();
+        audit.contains(r#""outcome":"dropped""#).then_some(audit)
+    })
+    .await;
     let AdminReply::Keys(keys) = site.admin(&AdminRequest::Keys) else { panic!("the vault tells no keys") };
     let sealed: Vec<&str> = audit.lines().filter(|line| line.contains(r#""outcome":"sealed""#)).collect();
     assert!(sealed.len() == 1 && sealed[0].contains(&keys[0].1), "{audit}");
-    assert!(audit.contains(r#""outcome":"dropped""#), "{audit}");
     site.check_secrets();
 }
 

@@ -9,7 +9,7 @@ use quartermaster_mesh::wire::key;
 use quartermaster_mesh::wire::signature::{HEADER, sign};
 use quartermaster_mesh::wire::vault::GetReply;
 
-use crate::support::{Fleet, Ready, Site, Team, eventually, never};
+use crate::support::{Fleet, Ready, Site, Team, eventually, eventually_equals, never};
 
 /// An unsigned removal has no effect. An old assignment that is replayed after a removal is rejected: no file
 /// comes back, and the vault doesn't return secrets that only the old plan names.
@@ -23,6 +23,11 @@ async fn t25_an_old_assignment_does_not_come_back_after_a_removal() {
     site.says("web1", "forge", "applied a=written").await;
     site.assign(&site.web1().module("forge").file("a", "new")).await;
     site.web1().holds("a", "new").await;
+    // The vault follows the assignments by itself, and must have seen the new one before it is stopped.
+    eventually_equals(true, || async {
+        matches!(site.get("web1", "own/forge/old").await, GetReply::Refused { .. })
+    })
+    .await;
 
     let subject = key::kv_subject(key::ASSIGNMENTS, "web1.forge");
     let value = old.assignment().to_string();

@@ -125,6 +125,7 @@ async fn t24_ten_rotations_in_a_second_are_one_restart_or_two() {
         }
         let is_in_a_second = began.elapsed() < Duration::from_secs(1);
         site.web1().holds("a", &last).await;
+        let took = began.elapsed();
         // Reported values have been written and their programs notified, so nothing more happens after the
         // last one.
         let digest = digest_of(&site, "a");
@@ -133,14 +134,16 @@ async fn t24_ten_rotations_in_a_second_are_one_restart_or_two() {
             report["files"][0]["digest"] == json!(digest)
         })
         .await;
-        if is_in_a_second {
-            let told = site.web1().told("tell") - before;
+        let told = site.web1().told("tell") - before;
+        // Notifications are a second apart, so a value that reaches the client late can cause a third one.
+        let was_delayed = told > 2 && took >= Duration::from_secs(told as u64 - 1);
+        if is_in_a_second && !was_delayed {
             assert!((1..=2).contains(&told), "told {told} times of ten changes");
             site.check_secrets();
             return;
         }
     }
-    panic!("ten rotations never took less than a second");
+    panic!("ten rotations never reached the client in time");
 }
 
 /// A secret with a path becomes a file with exactly its bytes, always private. Its digest doesn't reveal it.

@@ -32,6 +32,8 @@ async fn no_state_is_better_than_the_truth() {
     team.ok("apply site").await;
     let (_web1, web2) =
         (team.machines_in("machines", "web1", "").await, team.machines_in("machines", "web2", "").await);
+    // A module that is loading its templates is `waiting` too.
+    Fleet::until(true, async || team.run("status").await.out.contains("secret key")).await;
     shows(&team, ["waiting", "waiting"]).await;
     team.fails("status --fail-on waiting", "secret key").await;
     team.ok("vault set own/app/key < good").await;

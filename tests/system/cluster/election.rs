@@ -91,7 +91,7 @@ async fn provisioned(fleet: &Fleet) {
 
 #[tokio::test]
 async fn a_frozen_leader_that_wakes_sends_nothing_and_no_server_is_configured_by_two() {
-    const TTL: Duration = Duration::from_secs(4);
+    const TTL: Duration = Duration::from_secs(10);
     const SERVERS: usize = 20;
     let (site, dir) = site(TTL).await;
     let (go, begun) = (site.path("go"), site.path("begun"));

@@ -85,9 +85,13 @@ async fn only_old_instances_get_the_repeat() {
     instance.answers(&client).await;
     let old = old_instance(&client).await;
 
-    order(&site, "pause").await;
+    // The command waits a twentieth of its timeout for instances that it hasn't heard of.
+    let url = site.broker.url();
+    let ran = verb(&["pause", "--why=a move", "--json", "--timeout=100s", "--server", &url]).await;
 
-    assert_eq!(old.await.unwrap(), "quartermaster.pause.old.example.net");
+    assert_eq!(ran.code, Some(0), "{ran:?}");
+    let repeated = tokio::time::timeout(crate::support::site::PATIENCE, old).await.expect("it is repeated");
+    assert_eq!(repeated.unwrap(), "quartermaster.pause.old.example.net");
     assert_eq!(instance.audited().len(), 1);
 }
 

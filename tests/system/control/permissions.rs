@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use async_nats::ConnectOptions;
+use async_nats::{ConnectOptions, Request};
 use futures::StreamExt as _;
 use serde_json::{Value, json};
 
@@ -22,6 +22,11 @@ fn documented() -> String {
     block.to_owned()
 }
 
+/// A request that is expected to get no reply.
+fn unanswered() -> Request {
+    Request::new().timeout(Some(Duration::from_secs(2)))
+}
+
 async fn warnings(client: &async_nats::Client) -> Value {
     good(client, "quartermaster.status", json!({})).await["warnings"].clone()
 }
@@ -34,17 +39,15 @@ async fn the_documented_permissions_let_readers_read_and_operators_change() {
     let yaml = format!("control:\n  server: {url}\n  user: instance\n  password: secret1\n");
     let mut instance = Instance::start(&site, NAME, &yaml);
     let login = |user: &str, password: &str| {
-        ConnectOptions::with_user_and_password(user.to_owned(), password.to_owned())
-            .request_timeout(Some(Duration::from_secs(2)))
-            .connect(&url)
+        ConnectOptions::with_user_and_password(user.to_owned(), password.to_owned()).connect(&url)
     };
     let (reader, operator) =
         (login("reader", "secret2").await.unwrap(), login("operator", "secret3").await.unwrap());
     heard(&reader).await;
     assert_eq!(warnings(&reader).await, json!([]));
     for command in ["pause", "drain"] {
-        let refused =
-            reader.request(format!("quartermaster.{command}.{NAME}"), by("kim", "x").to_string().into());
+        let request = unanswered().payload(by("kim", "x").to_string().into());
+        let refused = reader.send_request(format!("quartermaster.{command}.{NAME}"), request);
         assert!(refused.await.is_err(), "a reader may not {command}");
     }
     let mut audit = operator.subscribe("quartermaster.audit").await.unwrap();
@@ -72,21 +75,18 @@ async fn a_broker_where_everybody_may_send_commands_is_warned_about_in_log_statu
     let mut instance = Instance::start(&site, NAME, "");
     instance.answers(&client).await;
     eventually("the log warns", || instance.log().contains(WARNING)).await;
-    let with_inbox = |prefix: &str| {
-        let options = ConnectOptions::new().custom_inbox_prefix(prefix);
-        options.request_timeout(Some(Duration::from_secs(2))).connect(site.broker.url())
-    };
+    let with_inbox =
+        |prefix: &str| ConnectOptions::new().custom_inbox_prefix(prefix).connect(site.broker.url());
     heard(&with_inbox("_INBOX_ann").await.unwrap()).await;
     let elsewhere = with_inbox("choria.lifecycle").await.unwrap();
     assert!(
-        elsewhere.request("quartermaster.ping", "".into()).await.is_err(),
+        elsewhere.send_request("quartermaster.ping", unanswered()).await.is_err(),
         "answered outside of an inbox"
     );
-    assert!(
-        instance.log().contains("Ignored a request whose reply subject is not an inbox"),
-        "{}",
-        instance.log()
-    );
+    eventually("the request is ignored", || {
+        instance.log().contains("Ignored a request whose reply subject is not an inbox")
+    })
+    .await;
     assert!(warnings(&client).await[0].as_str().unwrap().starts_with(WARNING));
     let (config, choria) = (instance.config.to_str().unwrap(), instance.choria.to_str().unwrap());
     let shown = verb(&["status", "--config", config, "--choria-config", choria]).await;

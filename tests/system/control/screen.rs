@@ -15,7 +15,7 @@ fn shown(site: &Site, line: &str, columns: usize) -> String {
     let mut command = Command::new(BINARY);
     command.args(line.split(' ')).args(["--server", &site.broker.url()]).env("NO_COLOR", "1");
     quartermaster_testkit::wait::eventually_blocking("the figures are there", || {
-        Some(on_terminal(&command, columns)).filter(|text| !text.contains("The figures of"))
+        Some(on_terminal(&command, columns)).filter(|text| !text.contains("did not answer"))
     })
 }
 

@@ -119,9 +119,14 @@ async fn what_happened_to_a_host_is_told_attempt_by_attempt() {
         (ran["answers"][0]["hosts"].as_array().unwrap().len(), ran["answers"][0]["next"].as_str()),
         (1, Some("web1.example.net"))
     );
-    let ran = verb(&["status", "--server", &url]).await;
-    assert!(ran.out.contains("1 server fails with cause `helper`, the first "), "{}", ran.out);
-    assert!(ran.out.contains(&format!("ago, for example {BAD}: ")), "{}", ran.out);
+    // `status` leaves out the failures of an instance that is too busy.
+    let status = eventually("the figures are there", || {
+        let out = Command::new(BINARY).args(["status", "--server", &url]).output().unwrap().stdout;
+        String::from_utf8(out).ok().filter(|out| !out.is_empty() && !out.contains("did not answer"))
+    })
+    .await;
+    assert!(status.contains("1 server fails with cause `helper`, the first "), "{status}");
+    assert!(status.contains(&format!("ago, for example {BAD}: ")), "{status}");
 
     let attempts = async |expected: usize| {
         eventually("the attempt is in the history", || {

@@ -354,8 +354,10 @@ async fn a_server_whose_helper_always_fails_is_tried_ever_more_rarely_and_alone_
     let tries = tries();
     let waits: Vec<u128> =
         tries.windows(2).map(|pair| pair.last().unwrap() - pair.first().unwrap()).collect();
-    // The second attempt may have waited for a worker, which only makes a wait longer.
-    assert!(waits.last().unwrap() >= &(2 * waits.iter().min().unwrap()), "waits do not grow: {waits:?}");
+    // The delay doubles from 500 ms, and jitter takes off a quarter at most. Load only adds to a wait.
+    for (wait, least) in waits.iter().zip([375, 750, 1500, 3000].map(Duration::from_millis)) {
+        assert!(*wait >= least.as_nanos(), "waits do not grow: {waits:?}");
+    }
     let bad1 = Identity::parse("bad1.example.net").unwrap();
     let view = inside.fleet.host(bad1).await.unwrap().expect("it is listed");
     let failure = view.failure.expect("with its last failure");

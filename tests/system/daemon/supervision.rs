@@ -43,7 +43,7 @@ where
     let site = Site::new();
     site.yaml("workers: 4");
     site.helper_also("sleep 0.2");
-    let inside = site.inside(|_| ()).await;
+    let inside = site.inside_with(watched_closely(), |_| ()).await;
     let slot = slot(&inside.positions);
     for ending in Ending::ALL {
         let fleet = site.servers(&format!("{name}-{ending:?}-").to_lowercase(), servers(), |_| ()).await;
@@ -104,7 +104,7 @@ async fn a_host_whose_actor_ends_in_any_way_fails_visibly_and_is_provisioned_lat
     // No cycle may end before one is forced to.
     let hold = site.path("hold");
     site.helper_also(&format!("while [ -e '{}' ]; do sleep 0.1; done; sleep 0.2", hold.display()));
-    let inside = site.inside(|_| ()).await;
+    let inside = site.inside_with(watched_closely(), |_| ()).await;
     for ending in Ending::ALL {
         std::fs::write(&hold, "").unwrap();
         let fleet = site.servers(&format!("host-{ending:?}-").to_lowercase(), servers(), |_| ()).await;
@@ -150,7 +150,7 @@ async fn every_server_is_provisioned_while_actors_end_all_over_the_place() {
     let site = Site::new();
     site.yaml("workers: 4");
     site.helper_also("sleep 0.1");
-    let inside = site.inside(|_| ()).await;
+    let inside = site.inside_with(watched_closely(), |_| ()).await;
     let at = inside.positions.clone();
     let fleet = site.servers("web", 150, |_| ()).await;
     in_flight(&inside).await;

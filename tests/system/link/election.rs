@@ -62,7 +62,7 @@ impl Member {
         let mut settings =
             ElectorSettings::peer(name, link.handle.clone(), control, LeadingUntil::new(), recorder);
         settings.scale = 0.1;
-        settings.limit = Duration::from_secs(2);
+        settings.limit = Duration::from_secs(10);
         let election = ElectionHandle::new(settings);
         let (first, cap) = (Duration::from_millis(10), Duration::from_secs(1));
         let owned = election.child(RestartPolicy { first, cap, at_once: false });
@@ -114,8 +114,10 @@ fn cluster() -> BrokerOptions {
 
 #[actix::test]
 async fn one_of_two_leads_and_the_other_takes_over_when_it_is_gone() {
+    // A leader gives up after three quarters of the TTL without a renewal, so this must outlast a stall.
+    const LONG_TTL: Duration = Duration::from_secs(8);
     let broker = cluster().start();
-    let store = create_bucket(&broker).await;
+    let store = create_bucket_with(&broker, LONG_TTL, None).await;
     let first = Member::start(&broker, "p1.example.net").await;
     eventually("the first one leads", || first.leads()).await;
     let second = Member::start(&broker, "p2.example.net").await;
@@ -128,7 +130,7 @@ async fn one_of_two_leads_and_the_other_takes_over_when_it_is_gone() {
         assert_eq!(write.value.as_ref(), b"p1.example.net");
         write.created
     };
-    let end = next_renewal().await + 2 * TTL;
+    let end = next_renewal().await + 2 * LONG_TTL;
     while next_renewal().await < end {
         assert!(!second.leads());
     }

@@ -64,7 +64,8 @@ pub async fn too_few_workers(scene: &mut Scene) {
 
     scene.alerts("SightingsDropped").await.says("Raise `queue`");
     scene.alerts("Stalled").await.says("the web page names the slowest step");
-    assert!(scene.process().get("/").unwrap().1.contains(&slow.name));
+    let page = || scene.process().get("/").unwrap().1;
+    scene.until("the page names the slowest server", || page().contains(&slow.name)).await;
     assert!(machines.iter().all(|machine| machine.configures() == 0));
 
     let runbook = scene.consult("QueueIsOld");

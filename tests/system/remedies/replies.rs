@@ -11,7 +11,7 @@ pub async fn helper(scene: &mut Scene) {
 
     scene.alerts("HelperFails").await.says("reasons.md#helper");
     let runbook = scene.alerts("ManyFailures").await;
-    scene.run(&runbook.command("status")).await.says("the inventory is down");
+    scene.run_status(&runbook.command("status")).await.says("the inventory is down");
     scene.exits_with(1, &test).await.says("the inventory is down");
 
     scene.write("mood", "");
@@ -34,12 +34,14 @@ pub async fn unfit_reply(scene: &mut Scene) {
 }
 
 pub async fn slow_helper(scene: &mut Scene) {
-    scene.write("mood", "sleep 2");
+    scene.write("mood", "sleep 600");
     scene.restart("helper_timeout: 200ms").await;
     let machine = scene.boot(|_| ()).await;
     scene.reports("helper").await;
 
     scene.consult("HelperIsSlow").says("`helper_timeout` if it needs that long");
+    // This still exceeds the old timeout.
+    scene.write("mood", "sleep 2");
     scene.restart("helper_timeout: 1m").await;
     scene.retry("helper").await;
     scene.recovers(&machine, 1).await;

@@ -10,6 +10,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ed25519_dalek::{Signer as _, SigningKey};
 use quartermaster_lab::emulate::EmulatorSettings;
+use quartermaster_testkit::wait::eventually_blocking;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -230,6 +231,19 @@ impl Scene {
         self.exits_with(0, line).await
     }
 
+    /// Runs a `status` command until it has the overview, which a busy instance leaves out.
+    pub async fn run_status(&self, line: &str) -> Advice {
+        let began = Instant::now();
+        loop {
+            let shown = self.run(line).await;
+            if !shown.has("did not answer") {
+                return shown;
+            }
+            assert!(began.elapsed() < TIMEOUT, "not within {TIMEOUT:?}: `{line}` has the overview");
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+    }
+
     pub async fn exits_with(&self, code: i32, line: &str) -> Advice {
         let ran = self.try_run(line).await;
         assert_eq!(ran.code, Some(code), "{line}");
@@ -260,7 +274,9 @@ impl Scene {
 
     /// The remedy that the status has for this reason, if a server has the reason.
     fn remedy(&self, reason: &str) -> Option<Advice> {
-        let status = self.process().status();
+        let status = eventually_blocking("the status has the overview", || {
+            Some(self.process().status()).filter(|status| status["overview"].is_object())
+        });
         let lists = [&status["overview"]["problems"], &status["outlook"]["reasons"]];
 
         let group = lists

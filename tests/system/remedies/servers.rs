@@ -38,7 +38,7 @@ pub async fn expired_jwt(scene: &mut Scene) {
     let machine = scene.boot(image(&jwt)).await;
     let remedy = scene.reports("expired_jwt").await;
     let runbook = scene.alerts("ServersRefused").await;
-    scene.run(&runbook.command("status")).await.says("expired");
+    scene.run_status(&runbook.command("status")).await.says("expired");
 
     remedy.says("replace provisioning.jwt in the image and on them; restart Choria");
     machine.replace_jwt(&scene.read("provisioning.jwt"));
@@ -100,7 +100,7 @@ pub async fn no_reply(scene: &mut Scene) {
     scene.until("both have failed", || scene.process().fleet("retrying") == 2).await;
     let remedy = scene.reports("no_reply").await;
     let runbook = scene.alerts("CallsFail").await;
-    scene.run(&runbook.command("status")).await.says("no reply");
+    scene.run_status(&runbook.command("status")).await.says("no reply");
 
     remedy.says("check that they are on");
     machine.repair();

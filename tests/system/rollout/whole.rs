@@ -31,8 +31,11 @@ async fn cluster() -> (Vec<Member>, [Fleet; 2], Site, TempDir) {
     let fleets = [site.servers("web", 4, |_| ()).await, site.servers("db", 12, |_| ()).await];
     for member in &mut members {
         eventually("each instance counts all servers", || {
-            let fleet = &member.process().status()["fleet"];
-            fleet["serving"] == 4 && fleet["retrying"] == 12 && fleet["own"]["retrying"] != 12
+            let status = member.process().status();
+            let fleet = &status["fleet"];
+            // An instance that was too busy for its overview is not asked again until it answers a ping.
+            let is_complete = !status["warnings"].to_string().contains("may be missing");
+            is_complete && fleet["serving"] == 4 && fleet["retrying"] == 12 && fleet["own"]["retrying"] != 12
         })
         .await;
     }
@@ -102,9 +105,13 @@ async fn dry_run_of_forget_covers_the_cluster() {
     let (_, body) = process.post("/api/v1/hosts/*/forget", TOKEN, request).unwrap();
     assert_eq!(serde_json::from_str::<Value>(&body).unwrap()["would_forget"]["hosts"], 16, "{body}");
 
-    let ran = members[1].command(&["forget", "*", "--dry-run"]).await;
-    assert!(ran.out.starts_with("would forget 16 servers\n  db1.example.net\n"), "{ran:?}");
-    assert_eq!(members[1].command(&["hosts"]).await.out.lines().count(), 16);
+    // A command leaves out an instance that is too slow even for its ping.
+    eventually_equals("would forget 16 servers\n  db1.example.net".to_owned(), || async {
+        let ran = members[1].command(&["forget", "*", "--dry-run"]).await;
+        ran.out.lines().take(2).collect::<Vec<_>>().join("\n")
+    })
+    .await;
+    eventually_equals(16, || async { members[1].command(&["hosts"]).await.out.lines().count() }).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

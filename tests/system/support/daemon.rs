@@ -8,7 +8,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
 use quartermaster_lab::emulate::NetworkFiles;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use serde_json::Value;
 
 use super::eventually;
@@ -113,7 +113,7 @@ impl Daemon {
     }
 
     pub fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(&self.child), signal).unwrap();
+        quartermaster_testkit::internal::send_signal(&self.child, signal);
     }
 
     pub async fn ended(&mut self) -> ExitStatus {

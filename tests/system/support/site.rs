@@ -16,7 +16,7 @@ use quartermaster_actors::fleet;
 use quartermaster_lab::emulate::{EmulatorSettings, Fleet, Network, NetworkFiles, PrepareSettings, prepare};
 use quartermaster_runtime::supervise::{OverseerHandle, OverseerSettings, release_blocked_threads};
 use quartermaster_testkit::files::write_program;
-use rustix::process::{Pid, Resource, Rlimit, Signal, kill_process, kill_process_group, prlimit};
+use rustix::process::{Pid, Resource, Rlimit, Signal, kill_process_group, prlimit};
 use serde_json::Value;
 use tempfile::TempDir;
 use tokio::sync::{mpsc, oneshot};
@@ -117,12 +117,21 @@ impl Site {
 
     /// Runs the provisioner inside the test process, on its own threads, with discovery and retries every few seconds.
     pub async fn inside(&self, change: impl FnOnce(&mut Config)) -> Inside {
+        self.inside_with(HeartbeatSettings::default(), change).await
+    }
+
+    /// Like [`Self::inside`], with other limits for actors that don't answer.
+    pub async fn inside_with(
+        &self,
+        heartbeats: HeartbeatSettings,
+        change: impl FnOnce(&mut Config),
+    ) -> Inside {
         let mut config = Self::inside_files(&self.files.config, &self.files.choria_config);
         config.roster.interval = Duration::from_secs(3);
         config.roster.retry.first = Duration::from_secs(1);
         config.roster.retry.cap = Duration::from_secs(2);
         change(&mut config);
-        Inside::start(config).await
+        Inside::start(config, heartbeats).await
     }
 
     /// The configuration in these files, for a provisioner that runs inside a test process.
@@ -185,7 +194,7 @@ impl Process {
     }
 
     pub fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(&self.child), signal).unwrap();
+        quartermaster_testkit::internal::send_signal(&self.child, signal);
     }
 
     /// With a limit on the size of its files, its disk is as good as full. It has to ignore SIGXFSZ.
@@ -317,12 +326,12 @@ pub struct Inside {
 }
 
 impl Inside {
-    async fn start(config: Config) -> Self {
+    async fn start(config: Config, heartbeats: HeartbeatSettings) -> Self {
         let (asks, mut asked) = mpsc::unbounded_channel();
         let (tell, told) = oneshot::channel();
         let thread = std::thread::spawn(move || {
             actix_rt::System::new().block_on(async move {
-                let options = RunOptions { heartbeats: watched_closely(), ..RunOptions::default() };
+                let options = RunOptions { heartbeats, ..RunOptions::default() };
                 let app = App::start(&config, &options).expect("it starts");
                 let parts = (app.slots().clone(), app.overseer().clone(), app.fleet().clone());
                 assert!(tell.send(parts).is_ok());

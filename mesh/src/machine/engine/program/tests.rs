@@ -3,6 +3,8 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::time::Duration;
 
+use quartermaster_testkit::wait::eventually;
+
 use super::*;
 use crate::wire::plan::OnChange;
 
@@ -106,14 +108,24 @@ async fn a_command_that_does_not_end_is_killed_with_what_it_started() {
     let pid_file = folder.path().join("pid");
     let body = format!("sleep 600 &\necho $! > {}\nwait", pid_file.display());
     let path = script(folder.path(), "hangs", &body);
-    let told = super::run(tokio::process::Command::new(path), Stdio::null(), Duration::from_secs(2)).await;
-    assert_eq!(told.unwrap_err().reason, "it was still running after 2 s");
-    let pid = fs::read_to_string(&pid_file).unwrap().trim().to_owned();
-    let is_gone = || {
+    let limit = Duration::from_mins(5);
+    let mut running = std::pin::pin!(super::run(tokio::process::Command::new(path), Stdio::null(), limit));
+    let started = eventually("the script has started its child", || {
+        Some(fs::read_to_string(&pid_file).ok()?.strip_suffix('\n')?.to_owned())
+    });
+    let pid = tokio::select! {
+        pid = started => pid,
+        _ = &mut running => panic!("the script has ended"),
+    };
+
+    tokio::time::pause();
+    tokio::time::advance(limit).await;
+    tokio::time::resume();
+
+    assert_eq!(running.await.unwrap_err().reason, "it was still running after 300 s");
+    eventually("the child is gone", || {
         let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
         stat.is_empty() || stat.contains(") Z ")
-    };
-    while !is_gone() {
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    })
+    .await;
 }
