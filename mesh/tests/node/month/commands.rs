@@ -7,6 +7,7 @@ use tokio::time::timeout;
 
 use super::deck::{Edit, Manner, Order};
 use super::model::{Change, Field};
+use super::status::READER;
 use super::tally::Check;
 use super::{Month, OPERATORS, TIMEOUT};
 use crate::support::Ran;
@@ -116,8 +117,16 @@ impl Month {
         let rollbacks_before = self.reported_rollbacks();
         let began = Instant::now();
         let running = timeout(limit, self.team.run(&command.line));
+        let looks = ["rollout status app", "status"]
+            .map(|line| self.team.command(&format!("{line} --site {READER}")));
         async move {
             let ran = running.await.ok();
+            let hangs = ran.is_none() && command.manner != Manner::Killed;
+            if hangs {
+                for mut look in looks {
+                    eprintln!("while `{}` hangs: {:?}", command.line, look.output().map(Ran::from));
+                }
+            }
             Finished { command, ran, began, ended: Instant::now(), rollbacks_before }
         }
     }
