@@ -72,10 +72,7 @@ fn an_interrupt_ends_the_whole_mesh() {
     assert!(!mentions(dir.path()).is_empty(), "the broker runs");
     kill_process(Pid::from_child(&child), Signal::INT).unwrap();
     assert_eq!(child.wait().unwrap().code(), Some(1));
-    // A command that was under way is killed, but nobody waits for its end.
-    quartermaster_testkit::wait::eventually_blocking("no process is left", || {
-        mentions(dir.path()).is_empty()
-    });
+    assert_eq!(mentions(dir.path()), Vec::<String>::new());
 }
 
 #[test]

@@ -148,11 +148,11 @@ async fn the_delete_marker_of_an_expired_value_is_replaced() {
     let choria = jetstream::new(as_choria(&broker).await);
 
     // The broker's own marker lasts for one TTL. This one stays, so nobody leads without replacing it.
-    let mut marker = async_nats::HeaderMap::new();
-    marker.insert("Nats-Marker-Reason", "MaxAge");
-    marker.insert("Nats-TTL", "never");
+    let mut headers = async_nats::HeaderMap::new();
+    headers.insert("Nats-Marker-Reason", "MaxAge");
+    headers.insert("Nats-TTL", "never");
     let key = "$KV.CHORIA_LEADER_ELECTION.provisioner";
-    choria.publish_with_headers(key, marker, "".into()).await.unwrap().await.unwrap();
+    choria.publish_with_headers(key, headers, "".into()).await.unwrap().await.unwrap();
     let marker = store.entry("provisioner").await.unwrap().unwrap();
     assert_eq!(marker.operation, kv::Operation::Purge);
     let mut writes = choria.client().subscribe(key).await.unwrap();

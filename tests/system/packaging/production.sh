@@ -11,8 +11,7 @@ eventually() {
   done
 }
 
-# follow PAGE WORDS [eventually]: runs the first `sh` block of a page that has these words. `eventually` only
-# suits a block of one command.
+# follow PAGE WORDS: runs the first `sh` block of a page that has these words.
 follow() {
   local block
   block=$(awk -v words="$2" '
@@ -25,7 +24,7 @@ follow() {
 
   block=${block//--broker choria.example.net/--broker localhost:$BROKER --listen 127.0.0.2:$WEB}
   block=${block//0.0.0.0:8322/127.0.0.1:$WEB}
-  ${3:+"$3"} eval "$block"
+  eval "$block"
   echo "$1" >>/srv/followed
 }
 
@@ -74,8 +73,7 @@ add_server() {
 set_up_alerts() {
   follow production read.token
   eventually is_good
-  # A busy instance leaves out its overview, which makes the verdict bad.
-  follow production --fail-on eventually
+  follow production --fail-on
 
   local address=http://127.0.0.1:$WEB token
   token=$(<provisioner/read.token)

@@ -105,13 +105,9 @@ async fn dry_run_of_forget_covers_the_cluster() {
     let (_, body) = process.post("/api/v1/hosts/*/forget", TOKEN, request).unwrap();
     assert_eq!(serde_json::from_str::<Value>(&body).unwrap()["would_forget"]["hosts"], 16, "{body}");
 
-    // A command leaves out an instance that is too slow even for its ping.
-    eventually_equals("would forget 16 servers\n  db1.example.net".to_owned(), || async {
-        let ran = members[1].command(&["forget", "*", "--dry-run"]).await;
-        ran.out.lines().take(2).collect::<Vec<_>>().join("\n")
-    })
-    .await;
-    eventually_equals(16, || async { members[1].command(&["hosts"]).await.out.lines().count() }).await;
+    let ran = members[1].command(&["forget", "*", "--dry-run"]).await;
+    assert!(ran.out.starts_with("would forget 16 servers\n  db1.example.net\n"), "{ran:?}");
+    assert_eq!(members[1].command(&["hosts"]).await.out.lines().count(), 16);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

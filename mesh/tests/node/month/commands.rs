@@ -117,14 +117,14 @@ impl Month {
         let rollbacks_before = self.reported_rollbacks();
         let began = Instant::now();
         let running = timeout(limit, self.team.run(&command.line));
-        let looks = ["rollout status app", "status"]
+        let diagnostics = ["rollout status app", "status"]
             .map(|line| self.team.command(&format!("{line} --site {READER}")));
         async move {
             let ran = running.await.ok();
             let hangs = ran.is_none() && command.manner != Manner::Killed;
             if hangs {
-                for mut look in looks {
-                    eprintln!("while `{}` hangs: {:?}", command.line, look.output().map(Ran::from));
+                for mut diagnostic in diagnostics {
+                    eprintln!("while `{}` hangs: {:?}", command.line, diagnostic.output().map(Ran::from));
                 }
             }
             Finished { command, ran, began, ended: Instant::now(), rollbacks_before }
