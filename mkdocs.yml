@@ -28,6 +28,7 @@ nav:
       - concepts.md
   - Set up:
       - operations.md
+      - switching.md
       - production.md
       - init.md
       - kubernetes.md

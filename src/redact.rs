@@ -65,7 +65,10 @@ fn is_secret(key: &str, value: &Value) -> bool {
     if text.is_empty() || text == KEY_PLACEHOLDER {
         return false;
     }
-    if SECRET_KEYS.contains(&key) {
+    // The address of a broker may begin with a password or a token.
+    let is_address =
+        key == "chu" || key.ends_with("middleware_hosts") || (text.contains("://") && !text.starts_with('{'));
+    if SECRET_KEYS.contains(&key) || (is_address && text.contains('@')) {
         return true;
     }
 
@@ -77,4 +80,18 @@ fn is_secret(key: &str, value: &Value) -> bool {
 
 fn holds_private_key(text: &str) -> bool {
     text.contains("PRIVATE KEY-----")
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn address_with_a_login_is_secret() {
+        let mut value = json!({"chu": "T0KEN@a:1", "x.middleware_hosts": "a:1", "url": "https://u:p,w@a"});
+        redact(&mut value);
+        assert_eq!(value, json!({"chu": REDACTED, "x.middleware_hosts": "a:1", "url": REDACTED}));
+    }
 }

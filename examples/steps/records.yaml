@@ -14,12 +14,15 @@ steps:
       provider: dns
       action: record_create
       attrs: {zone: example.test, name: "${server.facts.hostname}"}
+      once: true
     - name: alias
       provider: dns
       action: record_create
       attrs: {zone: example.test, name: "alias-of-${steps.address.fqdn}", ttl: 60}
+      once: true
     - name: mail
       provider: dns
       action: record_create
       attrs: {zone: example.test, name: mail}
       when: "${server.facts.role == \"mail\"}"
+      once: true

@@ -1,6 +1,7 @@
 #!/usr/bin/env python3
 """A sample provider for DNS records, certificates and inventory entries, which it stores in a JSON file. Each is stored under the key of
-its call, so that a repeated call has no effect and the provider can report the outcome of a call (x/lookup).
+its call, so that a repeated call has no effect and the provider can report the outcome of a call (x/lookup). A later call for the same
+name, as in a renewal, returns what exists.
 
     registry.py          starts the provider
     registry.py schema   prints its schema
@@ -81,9 +82,15 @@ def execute(params):
         answer = {"error": {"code": "denied", "message": "the inventory takes no more"}}
     else:
         thing = {"kind": action, "name": attrs["name"]}
-        things(lambda all: all.setdefault(key, thing))
-        note("done %s %s" % (action, key))
-        answer = {"result": made(key, thing)}
+        owner = next((known for known, other in things().items() if other == thing), key)
+        if owner == key:
+            things(lambda all: all.setdefault(key, thing))
+            note("done %s %s" % (action, key))
+            answer = {"result": made(key, thing)}
+        else:
+            # Without an undo, because this call has not made it.
+            note("found %s %s" % (action, owner))
+            answer = {"result": {"outputs": made(owner, thing)["outputs"]}}
     hold("after", action)
     return answer
 

@@ -18,6 +18,7 @@ steps:
       action: record_create
       attrs: {name: "${server.identity}", ttl: 60}
       tries: 3
+      once: true
     - name: certificate
       provider: ca
       action: sign
@@ -25,8 +26,10 @@ steps:
         name: "${server.identity}"
         record: "${steps.record.id}"
         secret: "${helper.configuration[\"plugin.choria.server.provision\"]}"
+      once: true
   after:
     - name: inventory
       provider: cmdb
       action: enter
       attrs: {name: "${server.identity}", certificate: "${steps.certificate.id}"}
+      once: true

@@ -4,3 +4,9 @@
 pub mod builtin;
 pub mod provider;
 pub mod steps;
+
+/// What our packages share only with each other. Any release may change or remove it.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::steps::reopen::reopen_failed_step;
+}

@@ -2,5 +2,12 @@
 
 pub use crate::child::directory::{AccountDirectory, GroupEntry, LookupError, UserEntry};
 pub use crate::config::added::{keys_of_both, read_both, show_both};
+use crate::config::yaml::{self, YamlDocument, YamlError};
+pub use crate::login::without_login;
 pub use crate::simulator::{Simulator, is_simulated, replace_simulator};
 pub use crate::threads::{ActorThread, cores, spawn, spawn_blocking};
+
+/// Reads the YAML of an inventory with up to this many values.
+pub fn parse_inventory(text: &str, max_nodes: usize) -> Result<YamlDocument, YamlError> {
+    yaml::parse_inventory(text, max_nodes)
+}

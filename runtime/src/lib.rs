@@ -14,6 +14,7 @@ pub mod http;
 mod init;
 #[doc(hidden)]
 pub mod internal;
+mod login;
 pub mod notify;
 pub mod page;
 pub mod port;

@@ -17,7 +17,7 @@ use quartermaster_actors::discovery::{Discoverer, DiscoverySettings, EventArrive
 use quartermaster_actors::fleet::{FleetHandle, FleetKeeper, FleetSettings, FleetSnapshot, SharedRoster};
 use quartermaster_actors::helper::{HelperHandle, HelperParts, HelperRunner};
 use quartermaster_actors::host::{CycleContext, ReplyCheck};
-use quartermaster_actors::internal;
+use quartermaster_actors::internal::{self, SitePrograms};
 use quartermaster_actors::journal::{HistoryLimits, JournalHandle, RestoredState, StateDirError};
 use quartermaster_actors::link::{BrokerLink, EventSubscription, LinkHandle, SinkFull};
 use quartermaster_actors::metrics::{MetricsError, MetricsHandle, MetricsKeeper, Recorder};
@@ -37,9 +37,9 @@ use tokio::sync::watch;
 use super::cluster::{self, ClusterActors};
 use super::network::NetworkAccess;
 use super::providers::ProviderFactory;
-use super::rehearsal::rehearser;
+use super::rehearsal::{SiteDecider, rehearser};
 use super::service::ControlService;
-use super::steps::{site, step_providers};
+use super::steps::{needed_for_renewal, site, step_providers};
 use super::{AppError, NetworkTimeouts, RunOptions, rollout, settings};
 use crate::config::{ClaimsConnection, ClusterMode, Config, HelperProtocol};
 use crate::redact::redact;
@@ -178,12 +178,14 @@ pub(super) fn build(
 
     let cycle = Arc::new(settings::cycle(config, site(config)?, link.reserved_names()));
     let bindings = admissions.clone().map(|all| -> BindingLookup { Box::new(move |name| all.binding(name)) });
+    let dry_runs = config.added().helper_dry_run.then(|| helper.clone());
+    let programs = SitePrograms::new(dry_runs, needed_for_renewal(config, &providers));
     // It predicts from stored facts what a running server would get if it were provisioned again.
     let rehearser = rehearser(
         config,
         network,
         Arc::clone(&cycle),
-        rules.clone(),
+        SiteDecider { rules: rules.clone(), programs },
         bindings,
         vault.clone(),
         config.state_dir.as_deref(),

@@ -201,6 +201,7 @@ impl OperatorGate {
         } else if is_command && operator.role == OperatorRole::Reader {
             let verb = request.endpoint;
             tracing::warn!(component = "control", "Refused the command `{verb}` of the reader {name}");
+            self.responder.note_refusal(verb, &fields, &name).await;
             self.refusal(&format!("{name} may only read: ask an admin to run `{verb}`"))
         } else {
             // The audit log gets the authenticated name, whatever the request says.

@@ -1,4 +1,4 @@
-//! Creates the [`Rehearser`], for an instance or for a command that tries other rules.
+//! Creates the [`Rehearser`], for an instance or for a command that tries other rules or another helper.
 //!
 //! A *rehearsal* works out what a running server would get if it were provisioned again, without contacting
 //! it. It uses the server's *snapshot*: its stored, encrypted facts.
@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use quartermaster_actors::host::{CycleSettings, SiteSteps};
-use quartermaster_actors::internal;
+use quartermaster_actors::internal::{self, SitePrograms};
 use quartermaster_actors::link::Servers;
 use quartermaster_actors::rehearsal::{BindingLookup, RehearsalSite, Rehearser};
 use quartermaster_actors::rules::Rules;
@@ -24,13 +24,19 @@ pub fn snapshot_keys(config: &Config, state_dir: Option<&Path>) -> SnapshotKeys 
     SnapshotKeys::new(config.facts_secrets.clone(), state_dir, config.staging.shared)
 }
 
+/// What a rehearsal asks about each server.
+pub struct SiteDecider {
+    pub rules: Option<Arc<Rules>>,
+    pub programs: SitePrograms,
+}
+
 /// `cycle` has the settings of a real provisioning attempt. `bindings` looks up which machine owns a name, on
 /// sites that check this (`admission`).
 pub(super) fn rehearser(
     config: &Config,
     network: &NetworkAccess,
     cycle: Arc<CycleSettings>,
-    rules: Option<Arc<Rules>>,
+    SiteDecider { rules, programs }: SiteDecider,
     bindings: Option<BindingLookup>,
     vault: VaultHandle,
     state_dir: Option<&Path>,
@@ -45,13 +51,13 @@ pub(super) fn rehearser(
         // Only the login `fleet` can send a running server back to provisioning mode.
         calls_back: config.fleet.is_some(),
     };
-    internal::rehearser(site, config.broker.servers.clone(), Arc::clone(&network.resolver))
+    internal::rehearser(site, programs, config.broker.servers.clone(), Arc::clone(&network.resolver))
 }
 
-/// The rehearser of a command, for rules that need not be in use yet. Requires a running actix system.
+/// The rehearser of a command, for rules or a helper that need not be in use yet. Requires a running actix system.
 pub fn candidate_rehearser(
     config: &Config,
-    rules: Arc<Rules>,
+    decider: SiteDecider,
     bindings: BindingLookup,
     state_dir: Option<&Path>,
 ) -> Rehearser {
@@ -66,5 +72,5 @@ pub fn candidate_rehearser(
 
     let cycle = Arc::new(settings::cycle(config, SiteSteps::default(), reserved_names));
     let vault = VaultKeeper::start_alone(settings::vault(config), VaultEnvironment::system());
-    rehearser(config, &NetworkAccess::real(), cycle, Some(rules), Some(bindings), vault, state_dir)
+    rehearser(config, &NetworkAccess::real(), cycle, decider, Some(bindings), vault, state_dir)
 }

@@ -11,7 +11,9 @@ use quartermaster_actors::service::{Endpoint, EndpointKind, EndpointReply, Endpo
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::operate::{OperateError, Operator, TypeSchema, VERBS, Verb, Via, find_verb, read_fields};
+use crate::operate::{
+    OperateError, Operator, RequestFields, TypeSchema, VERBS, Verb, Via, find_verb, read_fields,
+};
 
 /// The name of the NATS service.
 pub(crate) const SERVICE: &str = "quartermaster";
@@ -101,6 +103,13 @@ impl ControlResponder {
             let responder = responder.clone();
             Box::pin(async move { responder.respond(request).await })
         })
+    }
+
+    /// Audits a command of this reader.
+    pub(super) async fn note_refusal(&self, verb: &'static str, fields: &RequestFields, reader: &str) {
+        if let Some(operator) = self.operator.get() {
+            operator.note_refusal(verb, fields, reader, Via::Message).await;
+        }
     }
 
     pub(super) async fn respond(&self, request: EndpointRequest) -> EndpointReply {

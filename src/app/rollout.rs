@@ -36,7 +36,8 @@ const MAX_HASHED: u64 = 4 << 20;
 /// Length of a revision's digest, in hexadecimal digits.
 const DIGEST_LENGTH: usize = 8;
 /// Configuration keys that differ between the instances of a cluster and have no effect on servers.
-const KEYS_OUTSIDE_REVISION: [&str; 11] = [
+const KEYS_OUTSIDE_REVISION: [&str; 12] = [
+    "helper_dry_run",
     "identity",
     "files",
     "choria_config",
@@ -201,6 +202,16 @@ impl RevisionDigest {
                 settings.remove(key);
             }
         }
+
+        // A key that earlier releases lack must not change the revision while it has its default.
+        for list in ["/steps/before", "/steps/after"] {
+            let steps =
+                settings.pointer_mut(list).and_then(serde_json::Value::as_array_mut).into_iter().flatten();
+            for step in steps.filter_map(serde_json::Value::as_object_mut) {
+                step.retain(|key, value| key != "once" || *value == true);
+            }
+        }
+
         let mut base = Context::new(&SHA256);
         base.update(format!("{settings}{:?}", config.helper.arguments).as_bytes());
 

@@ -9,13 +9,14 @@
 //! and with `Security::Choria` they are tokens. `Generation` is the version of Choria's protocol.
 
 use std::num::NonZeroUsize;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use quartermaster_actors::fleet::RosterSettings;
 use quartermaster_actors::helper::{HelperSettings, allowed_environment};
 use quartermaster_actors::host::{CycleSettings, SiteSteps};
-use quartermaster_actors::internal::reply_check;
+use quartermaster_actors::internal::{self, reply_check};
 use quartermaster_actors::link::{
     ConnectHints, Hint, Inbox, LinkSettings, ReservedNames, ServerAddress, Servers,
 };
@@ -102,7 +103,14 @@ pub(crate) fn servers_join_own_network(config: &Config) -> bool {
 /// Reads the rules, if there are some and they have no errors.
 pub(crate) fn rules(config: &Config) -> (Option<Rules>, Faults) {
     let Some(path) = &config.rules else { return Default::default() };
-    Rules::open(path, rules_site(config))
+    open_rules(config, path, None)
+}
+
+/// Reads these rules, with `table` in place of their own if it is set.
+pub(crate) fn open_rules(config: &Config, path: &Path, table: Option<&Path>) -> (Option<Rules>, Faults) {
+    // Errors in steps are reported elsewhere.
+    let steps = super::steps::site(config).unwrap_or_default();
+    internal::open_rules(path, table, rules_site(config), &steps)
 }
 
 /// What the rules know about the site.

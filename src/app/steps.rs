@@ -8,9 +8,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quartermaster_actors::host::SiteSteps;
+use quartermaster_actors::internal::step_of_server;
 use quartermaster_actors::journal::RestoredState;
 use quartermaster_actors::metrics::MetricsError;
-use quartermaster_providers::steps::{Ledger, Providers, StepConfig, StepEntry, StepError, StepSpec};
+use quartermaster_providers::provider::ProviderHandle;
+use quartermaster_providers::steps::{
+    Ledger, OnFailure, Providers, StepConfig, StepEntry, StepError, StepSpec,
+};
 use serde_json::Value;
 
 use super::providers::ProviderFactory;
@@ -70,7 +74,29 @@ fn mask_values(part: &mut Value, is_value: bool) {
 /// # Errors
 /// A template or condition is invalid; `check` reports the same.
 pub fn site(config: &Config) -> Result<SiteSteps, StepError> {
-    let parse =
-        |steps: &[StepConfig]| steps.iter().map(StepConfig::spec).collect::<Result<Arc<[StepSpec]>, _>>();
+    read_steps(config, |step| config.runs_once(step))
+}
+
+/// The same without a fleet, where every server is new.
+pub(crate) fn for_new_server(config: &Config) -> Result<SiteSteps, StepError> {
+    read_steps(config, |_| false)
+}
+
+fn read_steps(config: &Config, runs_once: impl Fn(&StepConfig) -> bool) -> Result<SiteSteps, StepError> {
+    let parse = |steps: &[StepConfig]| {
+        let specs = steps.iter().map(|step| Ok(step_of_server(step.spec()?, runs_once(step))));
+        specs.collect::<Result<Arc<[StepSpec]>, StepError>>()
+    };
     Ok(SiteSteps { before: parse(&config.steps.before)?, after: parse(&config.steps.after)? })
+}
+
+/// Those of `providers` without which no renewal succeeds.
+pub(super) fn needed_for_renewal(config: &Config, providers: &[ProviderHandle]) -> Vec<ProviderHandle> {
+    let always_runs = |step: &&StepConfig| step.when.is_none() && !config.runs_once(step);
+    let steps = || config.steps.all().filter(always_runs).filter(|step| step.on_failure == OnFailure::Fail);
+    providers
+        .iter()
+        .filter(|provider| steps().any(|step| step.provider == provider.name()))
+        .cloned()
+        .collect()
 }

@@ -49,7 +49,7 @@ pub(crate) use self::sections::{
     Brokers, ClaimsConnection, ClusterMode, ControlConfig, HelperCommand, HelperProtocol, ListenTls,
 };
 use crate::account::{how_to_read, user_name};
-use quartermaster_actors::internal::AddedSettings;
+use quartermaster_actors::internal::{AddedSettings, AddedStep};
 use quartermaster_runtime::config::yaml::{YamlNode, YamlValue};
 use quartermaster_runtime::file::{NotUnicode, SMALL_FILE, decode, read_bytes};
 use quartermaster_runtime::internal::{read_both, show_both};
@@ -215,6 +215,18 @@ impl Config {
     /// The keys that have no field in a released struct.
     pub(crate) fn added(&self) -> &AddedSettings {
         &self.cluster.added
+    }
+
+    /// Whether this step has `once: true`.
+    pub(crate) fn runs_once(&self, step: &StepConfig) -> bool {
+        let added = &self.added().steps;
+        let has_once = |list: &str, steps: &[AddedStep]| {
+            steps
+                .iter()
+                .enumerate()
+                .any(|(index, added)| added.once && step.path == format!("steps.{list}[{index}]"))
+        };
+        has_once("before", &added.before) || has_once("after", &added.after)
     }
 
     /// The configuration in force, without secrets: the keys of the YAML file, `choria_config` with those of

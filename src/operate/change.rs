@@ -16,6 +16,7 @@ use futures::future::BoxFuture;
 use quartermaster_actors::admission::InvitationView;
 use quartermaster_actors::fleet::RetriedHosts;
 use quartermaster_actors::rollout::CallPlan;
+use quartermaster_kit::text::escape_bounded;
 use quartermaster_runtime::clock::rfc3339;
 use quartermaster_runtime::internal::{spawn, spawn_blocking};
 use serde::{Deserialize, Serialize};
@@ -161,6 +162,17 @@ pub struct ChangeReport {
     pub in_flight: usize,
 }
 
+/// The parts of an [`AuditRecord`] that come from the request.
+struct AuditedRequest {
+    verb: &'static str,
+    via: Via,
+    who: String,
+    why: String,
+    host: Option<String>,
+    cause: Option<String>,
+    detail: Option<String>,
+}
+
 impl Operator {
     /// Waits for the previous change, makes this one, and logs and audits the result.
     pub(super) async fn run_change(
@@ -193,6 +205,31 @@ impl Operator {
         }
 
         let detail = detail(fields, result.as_ref().ok());
+        self.note_request(AuditedRequest { verb, via, who, why, host: host.clone(), cause, detail }, outcome)
+            .await;
+
+        Ok(self.change_report(verb, host, result?))
+    }
+
+    /// Logs and audits a command that a known reader may not give. Nothing has checked its fields.
+    pub(crate) async fn note_refusal(&self, verb: &'static str, fields: &RequestFields, who: &str, via: Via) {
+        let bounded = |text: &str| escape_bounded(text, MAX_WHO);
+        let why = fields.get("why").and_then(Value::as_str).unwrap_or_default();
+
+        let request = AuditedRequest {
+            verb,
+            via,
+            who: bounded(who),
+            why: bounded(why),
+            host: selected_names(fields).as_deref().map(bounded),
+            cause: selection_cause(fields).as_deref().map(bounded),
+            detail: None,
+        };
+        self.note_request(request, "forbidden").await;
+    }
+
+    async fn note_request(&self, request: AuditedRequest, outcome: &'static str) {
+        let AuditedRequest { verb, via, who, why, host, cause, detail } = request;
         let id = uuid::Uuid::new_v4().to_string();
         let via = via.as_str();
         let run_state = run_state_view(&self.control.state()).says;
@@ -226,8 +263,6 @@ impl Operator {
             run_state,
         };
         self.audit.record(&record).await;
-
-        Ok(self.change_report(verb, record.host, result?))
     }
 
     fn change_report(&self, verb: &str, host: Option<String>, effect: ChangeEffect) -> ChangeReport {
@@ -392,7 +427,7 @@ pub struct AuditRecord {
     pub who: String,
     /// Reason for the change.
     pub why: String,
-    /// `done`, `nothing_to_do` or an error code.
+    /// `done`, `nothing_to_do` or an error code, such as `forbidden` for the command of a reader.
     pub outcome: &'static str,
     /// Run state after the change, as text.
     pub run_state: String,

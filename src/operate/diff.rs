@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use quartermaster_actors::admission::NameBinding;
 use quartermaster_actors::internal;
-use quartermaster_actors::model::RehearsalGroup;
+use quartermaster_actors::model::{RehearsalGroup, RehearsalReason};
 use quartermaster_actors::snapshot::SealedSnapshot;
 use quartermaster_proto::choria::Identity;
 use serde::{Deserialize, Serialize};
@@ -26,14 +26,22 @@ use super::{OperateError, Operator, RequestFields};
 
 /// The time that one request spends on rehearsals.
 pub(super) const REHEARSE_FOR: Duration = Duration::from_millis(1200);
-/// Rehearsals run in batches, and may look servers up in an external inventory. If not even one batch ends in
-/// that time, a page has this many servers, and waits this long for their look-ups.
+/// Rehearsals run in batches, and may ask an external inventory or the helper. If not even one batch ends in
+/// that time, a page has this many servers, and waits this long for their answers.
 const SLOW_PAGE: usize = 8;
 pub const SLOW_PAGE_WITHIN: Duration = Duration::from_secs(80);
 /// Maximum number of servers on a page.
 const MAX_PAGE: usize = 2048;
 /// Half of what brokers accept by default, in bytes.
 pub(super) const MAX_PAGE_BYTES: usize = 512 << 10;
+
+/// Failures of another program that leave a server without a reply to compare.
+pub(super) const UNCOMPARED: [(RehearsalReason, &str); 2] = [
+    (RehearsalReason::LookupFailed, "the look-up has failed"),
+    (RehearsalReason::HelperFails, "the helper has failed"),
+];
+const WITHOUT_DRY_RUNS: (RehearsalReason, &str) =
+    (RehearsalReason::HelperDecides, "a helper decides, and `helper_dry_run` is not set");
 
 pub(super) fn verbs() -> [Verb; 2] {
     let of_diff = "Show what running servers would get now, and whose call back would fail";
@@ -282,8 +290,10 @@ pub(super) async fn outdated(
     let outdated = outlook.outdated();
     if outdated.is_empty() {
         require_applied(operator).await?;
-        if !internal::failed_lookups(&operator.rollout).is_empty() {
-            return Err(unable_to_tell("the look-up has failed; see `quartermaster diff`"));
+        for (reason, why) in UNCOMPARED.into_iter().chain([WITHOUT_DRY_RUNS]) {
+            if !internal::servers_with_reason(&operator.rollout, reason).is_empty() {
+                return Err(unable_to_tell(&format!("{why}; see `quartermaster diff`")));
+            }
         }
     }
     Ok(outdated)

@@ -168,7 +168,8 @@ async fn remove(
         for target in &targets {
             names.add(&target.name);
         }
-        return Ok(ChangeEffect { would_remove: Some(names), ..ChangeEffect::default() });
+        let warning = left_by_steps(&operator).filter(|_| !targets.is_empty());
+        return Ok(ChangeEffect { would_remove: Some(names), warning, ..ChangeEffect::default() });
     }
 
     let mut order = RemovalOrder::default();
@@ -209,6 +210,9 @@ async fn remove_all(
     }
     if order.revokes {
         warnings.extend(ways_back(admissions, targets));
+    }
+    if names.hosts > 0 {
+        warnings.extend(left_by_steps(operator));
     }
 
     let warning = (!warnings.is_empty()).then(|| warnings.join("; "));
@@ -315,6 +319,20 @@ async fn add_target(
 
     targets.entry(name.as_str().to_ascii_lowercase()).or_insert(Target { name, key, expires });
     Ok(())
+}
+
+/// Names the site's steps, whose results outlive a server.
+fn left_by_steps(operator: &Operator) -> Option<String> {
+    let lists = ["/steps/before", "/steps/after"].into_iter();
+    let steps = lists.filter_map(|list| operator.config.pointer(list)?.as_array()).flatten();
+
+    let describe = |step: &serde_json::Value| {
+        let text = |key: &str| step.get(key)?.as_str().map(str::to_owned);
+        Some(format!("{} ({} {})", text("name")?, text("provider")?, text("action")?))
+    };
+    let steps: Vec<_> = steps.filter_map(describe).collect();
+    (!steps.is_empty())
+        .then(|| format!("what these steps have made stays until you delete it: {}", steps.join(", ")))
 }
 
 /// Stores the removal before it forgets the server. Otherwise the regular search for running servers could

@@ -106,7 +106,7 @@ pub(super) async fn reprovision(
     let mut calls = rollout.request_calls(&hosts, options).await;
     calls.missing = missing;
     if outdated {
-        leave_out_failed_lookups(&operator, &mut calls);
+        leave_out_uncompared(&operator, &mut calls);
     }
 
     let warning = reprovision_warning(&calls, unknown, unrehearsed, lacks_census);
@@ -116,18 +116,20 @@ pub(super) async fn reprovision(
 }
 
 /// Such a server is not known to be out of date, so it is not called. Nor is it known to be up to date.
-fn leave_out_failed_lookups(operator: &Operator, calls: &mut CallPlan) {
-    let hosts = internal::failed_lookups(&operator.rollout);
-    if hosts.is_empty() {
-        return;
-    }
+fn leave_out_uncompared(operator: &Operator, calls: &mut CallPlan) {
+    for (reason, why) in super::diff::UNCOMPARED {
+        let hosts = internal::servers_with_reason(&operator.rollout, reason);
+        if hosts.is_empty() {
+            continue;
+        }
 
-    calls.refused += hosts.len();
-    calls.plan.left_out.push(LeftOut {
-        reason: "the look-up failed, so nothing was compared; see `quartermaster diff`".to_owned(),
-        hosts: hosts.len(),
-        examples: hosts.iter().take(MAX_NAMED).map(Identity::to_string).collect(),
-    });
+        calls.refused += hosts.len();
+        calls.plan.left_out.push(LeftOut {
+            reason: format!("{why}, so nothing was compared; see `quartermaster diff`"),
+            hosts: hosts.len(),
+            examples: hosts.iter().take(MAX_NAMED).map(Identity::to_string).collect(),
+        });
+    }
 }
 
 /// The servers that `diff` has found to be out of date, and those for which the rules give no configuration.

@@ -9,6 +9,7 @@ use quartermaster_actors::service::EndpointKind;
 use serde_json::{Map, Value, json};
 
 use super::WebSite;
+use super::access::Denied;
 use super::routes::{ErrorView, denied, error, json, uncached};
 use crate::operate::{OperateError, RequestFields, TypeSchema, VERBS, Verb, read_fields};
 
@@ -47,6 +48,9 @@ async fn handle(
         EndpointKind::Query => site.access.reader(&request).await.map(drop),
     };
     if let Err(refusal) = allowed {
+        if matches!(refusal, Denied::ReadOnly) {
+            site.note_refusal(verb, &fields(verb, &request, &body).unwrap_or_default()).await;
+        }
         return denied(&refusal);
     }
 

@@ -295,7 +295,12 @@ pub(super) async fn change(
     let form = ChangeForm(inputs);
     let session = match site.access.form(&request, form.value("csrf")) {
         Ok(session) => session,
-        Err(denied) => return refusal_page(&site, &denied),
+        Err(denied) => {
+            if let (Denied::ReadOnly, Some(change)) = (&denied, form.request("")) {
+                site.note_refusal(change.verb, &change.fields).await;
+            }
+            return refusal_page(&site, &denied);
+        }
     };
     let Some(RequestedChange { verb, button, fields }) = form.request(&session.who) else {
         return invalid_form();

@@ -33,7 +33,7 @@ pub use self::access::MAX_TOKEN;
 pub(crate) use self::access::{AccessSettings, MIN_TOKEN, TokenFileError, TokenSource};
 use self::live::LivePages;
 use crate::config::ListenAddress;
-use crate::operate::{OperateError, Operator, RequestFields, Verb, VerbFuture, find_verb};
+use crate::operate::{OperateError, Operator, RequestFields, Verb, VerbFuture, Via, find_verb};
 
 /// Runs a *verb*, one of the operations that the instance offers to operators.
 pub type RunVerb = Arc<dyn Fn(&'static Verb, RequestFields) -> VerbFuture + Send + Sync>;
@@ -74,6 +74,13 @@ struct WebSite {
     pub state: WebState,
     pub access: AccessControl,
     pub live: LivePages,
+}
+
+impl WebSite {
+    /// Audits a change that was requested with the read token, which names nobody.
+    async fn note_refusal(&self, verb: &'static Verb, fields: &RequestFields) {
+        self.state.operator.note_refusal(verb.name, fields, "the read token", Via::Web).await;
+    }
 }
 
 /// Locks a mutex even if it is poisoned. The data in this module is consistent after every statement, so a

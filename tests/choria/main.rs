@@ -41,6 +41,8 @@ mod slow {
     pub mod rotation;
     pub mod samples;
     pub mod site;
+    pub mod steps;
+    pub mod switching;
     pub mod trouble;
     pub mod trust;
     pub mod upgrades;

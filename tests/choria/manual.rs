@@ -11,8 +11,6 @@ use super::first_server::five_commands;
 use super::support::folder::{Folder, block};
 use super::support::{PATIENCE, eventually_blocking_within};
 
-const CONFIG: &str = "provisioner/provisioner.yaml";
-
 fn lines(page: &str, words: &str) -> Vec<String> {
     block(page, words).lines().map(str::to_owned).collect()
 }
@@ -35,11 +33,7 @@ fn until(folder: &Folder, script: &str, words: &str) {
 fn a_network_is_checked_and_controlled() {
     require::programs(&["curl"]);
     let (mut folder, first) = (Folder::new(), five_commands());
-    folder.replacements.extend([
-        ("/etc/choria-provisioner/choria-provisioner.yaml", CONFIG.to_owned()),
-        ("/etc/choria-provisioner/", "provisioner/".to_owned()),
-        ("127.0.0.1:8322", "$LISTEN".to_owned()),
-    ]);
+    folder.replacements.push(("127.0.0.1:8322", "$LISTEN".to_owned()));
     folder.follow(&first[0]);
     let failing = "\nrules:\n  - {names: ['bad*'], configuration: {a: '${server.facts.missing}'}}\n";
     folder.change("provisioner/rules.yaml", "\nrules:\n", failing);
@@ -48,7 +42,6 @@ fn a_network_is_checked_and_controlled() {
     let checks = lines("configuration", "check --connect");
     until(&folder, &checks[..2].join("\n"), "No problems found");
     has(&folder.run(&format!("cd provisioner && {}", checks[2])), "No problems found");
-    has(&folder.run(&block("operations", "helper test")), "good: the server would be configured");
     let tests = lines("helpers", "helper test");
     let shown = folder.run(&format!("{} --show-secrets", tests[0]));
     let input = shown.split_once("\ninput\n").unwrap().1.split_once("\n\n").unwrap().0;

@@ -77,7 +77,7 @@ fn serve_and_renew(
     let signs = if network.file("ca.key").exists() { signs } else { "" };
     // A server whose credentials end with their signer is not called back.
     network.expire(if signs.is_empty() { "signer.jwt" } else { "ca.pem" }, "30000h");
-    let more = format!("strict: true\n{signs}{}", login(network, "fleet.jwt"));
+    let more = format!("strict: true\nhelper_dry_run: true\n{signs}{}", login(network, "fleet.jwt"));
     Provisioner::configure(network, "renewing.yaml", |yaml| change(yaml) + &more);
     let mut provisioner = Provisioner::start_with(network, "renewing.yaml");
     let count = f64::from(u8::try_from(renewed.len()).unwrap());
@@ -85,6 +85,9 @@ fn serve_and_renew(
     for server in renewed {
         provisioner.says(&["Confirmed", server]);
     }
+    let rehearsed = answered(network, &[&["reprovision", "--dry-run"], renewed].concat());
+    let first = &rehearsed["reprovision"]["rehearsal"][0];
+    assert!(first["result"] == "same" && first["hosts"] == renewed.len(), "{rehearsed}");
     answered(network, &[&["reprovision", "--why", "a test"], renewed].concat());
     provisioner.shows(&renewals("renewed"), count);
     for server in renewed {

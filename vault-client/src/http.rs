@@ -17,7 +17,6 @@ use crate::rate_limit::RateLimit;
 use crate::trust::trusting;
 use crate::{HttpLimits, HttpResponse, Method, RequestError, SetupError};
 
-const CONNECT_LIMIT: Duration = Duration::from_secs(2);
 /// Initial buffer size if the response has no content length.
 const USUAL_BODY: usize = 64 * 1024;
 
@@ -35,12 +34,8 @@ impl HttpClient {
         // Fails if another part of the process has already installed a provider.
         let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
         // A redirect would send the token to another server, and a proxy would learn the names of secrets.
-        let mut builder = Client::builder()
-            .redirect(Policy::none())
-            .referer(false)
-            .no_proxy()
-            .connect_timeout(CONNECT_LIMIT)
-            .timeout(limits.timeout);
+        let mut builder =
+            Client::builder().redirect(Policy::none()).referer(false).no_proxy().timeout(limits.timeout);
         if let Some(path) = ca {
             let name = || path.display().to_string();
             let pem = read_any_text(path, SMALL_FILE)

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quartermaster_runtime::clock;
+use quartermaster_runtime::internal::without_login;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
@@ -94,7 +95,8 @@ struct AppRole<'a> {
 impl VaultClient {
     /// Doesn't connect yet, but checks that the credential file can be read.
     pub fn new(access: VaultAccess) -> Result<Self, SetupError> {
-        let base = base(&access.address).ok_or_else(|| SetupError::Address(access.address.clone()))?;
+        let base =
+            base(&access.address).ok_or_else(|| SetupError::Address(without_login(&access.address)))?;
         if access.path.split('/').any(|part| matches!(part, "" | "." | "..")) {
             return Err(SetupError::Mount(access.path));
         }
@@ -153,7 +155,16 @@ impl VaultClient {
             .chain(token.map(|token| ("x-vault-token", token)))
             .chain(self.access.namespace.as_deref().map(|namespace| ("x-vault-namespace", namespace)))
             .collect();
-        self.http.send(method, url, &headers, body).await
+
+        let response = self.http.send(method, url, &headers, body).await?;
+        if (300..400).contains(&response.0) {
+            return Err(RequestError(format!(
+                "it redirects with status {}, as a standby does, and the token is not sent elsewhere: use the address \
+                 of the active node or of a load balancer, or let the standby forward requests",
+                response.0
+            )));
+        }
+        Ok(response)
     }
 
     /// Reads something that the token need not be allowed to read, so a refusal causes no new login.

@@ -75,6 +75,12 @@ impl FleetKeeper {
         let recorder = &self.settings.cycles.recorder;
         // A paused or stopping instance ignores new servers, but not those that we took out of service.
         if self.is_called(host) {
+            // Its next cycle settles the steps, so its start must not discard them.
+            let owes_steps = self.roster().get(host).is_some_and(RosterEntry::may_owe_steps);
+            if owes_steps {
+                self.roster().returned(host, now);
+                return true;
+            }
             self.roster().called_back(host, now);
         } else if !self.settings.cycles.run_state.borrow().admits() {
             return false;
@@ -130,18 +136,19 @@ impl FleetKeeper {
         }
 
         let took = self.roster().confirm(host, now);
-        let Some(took) = took else { return self.drop_if_serving(host) };
-
-        if saved_state(self) != before {
+        let has_changed = saved_state(self) != before;
+        if has_changed {
             self.save_server(host);
         }
+
+        let Some(took) = took else { return self.drop_if_serving(host) || has_changed };
         self.settings.cycles.recorder.host_confirmed(host.as_str(), took);
         true
     }
 
     /// Removes a server that has been confirmed, but is still in the queue or in a cycle.
     fn drop_if_serving(&mut self, host: &Identity) -> bool {
-        let state = self.roster().get(host).map(|entry| entry.state);
+        let state = self.roster().get(host).filter(|entry| !entry.may_owe_steps()).map(|entry| entry.state);
         if !matches!(state, Some(ServerState::Waiting { .. } | ServerState::Provisioning { .. })) {
             return false;
         }

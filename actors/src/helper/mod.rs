@@ -23,18 +23,22 @@ use std::time::Duration;
 
 use actix::Actor as _;
 use quartermaster_proto::choria::Identity;
-use quartermaster_proto::helper::HelperReply;
+use quartermaster_proto::helper::{HelperInput, HelperReply};
+use quartermaster_proto::internal::dry_run_json;
 use quartermaster_runtime::section;
 use quartermaster_runtime::supervise::{ChildSpec, RestartPolicy, Slot};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 use zeroize::Zeroizing;
 
-use self::runner::QueueRun;
+use self::runner::{QueueDryRun, QueueRun};
 
 // Paths of earlier releases.
 #[doc(hidden)]
 pub use quartermaster_runtime::child::RunEnding as Ending;
+
+/// Maximum number of dry runs at once.
+const MAX_DRY_RUNS: usize = 8;
 
 section! {
     #[derive(Debug)]
@@ -74,6 +78,11 @@ impl HelperSettings {
     pub fn new(program: impl Into<String>, arguments: Vec<String>) -> Self {
         let environment = allowed_environment(std::env::vars_os(), &["*"]);
         Self { program: program.into(), arguments, environment, ..Self::default() }
+    }
+
+    /// How many of the slots dry runs may have.
+    fn dry_slots(&self) -> usize {
+        (self.slots.get() / 2).clamp(1, MAX_DRY_RUNS)
     }
 }
 
@@ -173,6 +182,25 @@ impl HelperHandle {
         runner.do_send(QueueRun { identity: run.identity, input, since: Instant::now(), cycle, answer });
 
         self.slot.answer_of(&runner, answered).await.unwrap_or(Err(HelperError::Lost.into()))
+    }
+
+    /// Runs the helper for a rehearsal, behind real runs, and tells it so in its input.
+    pub(crate) async fn dry_run(
+        &self,
+        identity: Identity,
+        input: &HelperInput,
+    ) -> Result<HelperReply, HelperError> {
+        let _place = self.parts.dry_places.acquire().await;
+
+        let runner = self.slot.addr().ok_or(HelperError::Down)?;
+        let (answer, answered) = oneshot::channel();
+        runner.do_send(QueueDryRun { identity, input: Zeroizing::new(dry_run_json(input)), answer });
+
+        self.slot.answer_of(&runner, answered).await.unwrap_or(Err(HelperError::Lost))
+    }
+
+    pub(crate) fn dry_runs_at_once(&self) -> usize {
+        self.parts.settings.dry_slots()
     }
 
     /// The current state of the runner. Doesn't ask the actor and never waits for it.

@@ -110,12 +110,10 @@ pub fn longest(settings: &HelperSettings) -> Duration {
 }
 
 /// Asks the provider for the decision about one host. The timeout starts when the provider has received the
-/// call: if its process is being restarted, the host waits. If this instance is paused meanwhile, no process
-/// is started and the call fails.
+/// call: if its process is being restarted, the host waits.
 pub(super) async fn provision(
     settings: &HelperSettings,
     provider: &ProviderHandle,
-    run_state: &RunStateReceiver,
     host: &str,
     input: Zeroizing<Vec<u8>>,
 ) -> Result<HelperReply, HelperError> {
@@ -133,13 +131,7 @@ pub(super) async fn provision(
     });
     let call = ProviderCall { request, timeout: Some(settings.timeout), about: Some(host.into()) };
 
-    let answer = tokio::select! {
-        answer = provider.call(call, None) => answer,
-        () = paused_without_process(provider, run_state.clone()) => {
-            return Err(HelperError::Paused { program: settings.program.clone() });
-        }
-    };
-
+    let answer = provider.call(call, None).await;
     let done = answer.map_err(|error| failed(settings, error))?.executed().ok_or(HelperError::Lost)?;
     reply_of_outputs(&Value::Object(done.outputs)).map_err(|source| HelperError::Reply {
         program: settings.program.clone(),
@@ -149,7 +141,7 @@ pub(super) async fn provision(
 }
 
 /// Completes when this instance is paused and no process is running that could have received the call.
-async fn paused_without_process(provider: &ProviderHandle, mut run_state: RunStateReceiver) {
+pub(super) async fn paused_without_process(provider: &ProviderHandle, mut run_state: RunStateReceiver) {
     loop {
         if run_state.wait_for(|state| !state.starts_helpers()).await.is_err() {
             // The sender is gone because the process is shutting down. The owner will end this task.

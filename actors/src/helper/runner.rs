@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep};
 use tracing::Instrument as _;
 use zeroize::Zeroizing;
 
-use super::run::{HelperError, execute, provision};
+use super::run::{HelperError, execute, paused_without_process, provision};
 use super::{FailedRun, HelperRun, HelperSettings};
 use crate::control::RunStateReceiver;
 use crate::metrics::Recorder;
@@ -29,6 +29,12 @@ use crate::rules::{Rules, RulesDecision};
 /// How long to retry if a helper can't be started, since its file may be being replaced.
 const START_RETRY_LIMIT: Duration = Duration::from_secs(5);
 const START_RETRY_DELAY: Duration = Duration::from_millis(200);
+
+/// How long a dry run gives way to real ones. Then it queues like them, or a rush of new machines would hold up
+/// all renewals.
+const DRY_RUN_PATIENCE: Duration = Duration::from_secs(10);
+/// How often it looks for a slot that no real run wants.
+const DRY_RUN_POLL: Duration = Duration::from_millis(20);
 
 /// What a run does.
 enum HelperKind {
@@ -48,6 +54,8 @@ pub struct HelperParts {
     kind: HelperKind,
     /// One permit for each caller that runs or waits. Callers hold them, so they aren't lost with the runner.
     pub(super) places: Semaphore,
+    /// The same for dry runs, which may only have some of the slots.
+    pub(super) dry_places: Semaphore,
 }
 
 impl HelperParts {
@@ -60,6 +68,7 @@ impl HelperParts {
         let places = settings.slots.get().saturating_add(settings.queue).min(Semaphore::MAX_PERMITS);
 
         Self {
+            dry_places: Semaphore::new(settings.dry_slots()),
             settings,
             run_state,
             recorder,
@@ -108,6 +117,15 @@ pub struct QueueRun {
     /// The tracing span of the caller's attempt to provision the server.
     pub cycle: tracing::Span,
     pub answer: oneshot::Sender<Result<HelperRun, FailedRun>>,
+}
+
+/// A run for a rehearsal. It is neither counted nor logged, and a pause doesn't stop it.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub(super) struct QueueDryRun {
+    pub identity: Identity,
+    pub input: Zeroizing<Vec<u8>>,
+    pub answer: oneshot::Sender<Result<HelperReply, HelperError>>,
 }
 
 /// A fail point: the run for this host panics when its helper writes its first line to standard error, while
@@ -162,6 +180,24 @@ impl Handler<QueueRun> for HelperRunner {
         let parts = Arc::clone(&self.parts);
         let slots = Arc::clone(&self.slots);
         self.runs.spawn_local(wait_and_run(parts, slots, run, must_panic).instrument(cycle));
+    }
+}
+
+impl Handler<QueueDryRun> for HelperRunner {
+    type Result = ();
+
+    fn handle(&mut self, QueueDryRun { identity, input, mut answer }: QueueDryRun, _: &mut Self::Context) {
+        while self.runs.try_join_next().is_some() {}
+
+        let parts = Arc::clone(&self.parts);
+        let slots = Arc::clone(&self.slots);
+        self.runs.spawn_local(async move {
+            let reply = tokio::select! {
+                reply = dry_run(&parts, &slots, identity.as_str(), input) => reply,
+                () = answer.closed() => return,
+            };
+            let _ = answer.send(reply);
+        });
     }
 }
 
@@ -229,14 +265,39 @@ async fn perform(
         HelperKind::Process => run_process(parts, host, &input, must_panic).await,
         HelperKind::Provider(provider) => {
             fail_point(must_panic);
-            let reply = provision(settings, provider, &parts.run_state, host, input).await?;
-            Ok((reply, Vec::new()))
+            tokio::select! {
+                reply = provision(settings, provider, host, input) => Ok((reply?, Vec::new())),
+                () = paused_without_process(provider, parts.run_state.clone()) => {
+                    Err(HelperError::Paused { program: settings.program.clone() })
+                }
+            }
         }
         HelperKind::Rules(rules) => {
             let RulesDecision { verdicts, reply } = rules.decide(&input).await;
             let matched = verdicts.iter().filter(|verdict| verdict.matches).map(ToString::to_string);
             Ok((reply?.reply, matched.collect()))
         }
+    }
+}
+
+async fn dry_run(
+    parts: &HelperParts,
+    slots: &Semaphore,
+    host: &str,
+    input: Zeroizing<Vec<u8>>,
+) -> Result<HelperReply, HelperError> {
+    // The semaphore gives a freed slot to the runs that wait, so one is only available while there are none.
+    let patient_until = Instant::now() + DRY_RUN_PATIENCE;
+    while slots.available_permits() == 0 && Instant::now() < patient_until {
+        sleep(DRY_RUN_POLL).await;
+    }
+    let _slot = slots.acquire().await;
+
+    let settings = &parts.settings;
+    match &parts.kind {
+        HelperKind::Process => settings.reply_of(&execute(settings, &parts.orphans, &input, drop).await?),
+        HelperKind::Provider(provider) => provision(settings, provider, host, input).await,
+        HelperKind::Rules(rules) => Ok(rules.decide(&input).await.reply?.reply),
     }
 }
 

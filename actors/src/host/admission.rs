@@ -32,7 +32,7 @@ impl Cycle {
     /// decides what the server gets.
     pub(super) fn needs_evidence(&self) -> bool {
         let settings = &self.context.settings;
-        settings.features.admission || self.context.helper.reads_machine() || settings.steps.read_machine()
+        settings.features.admission || self.context.helper.reads_machine() || settings.steps.read("machine")
     }
 
     /// Fetches the facts with the evidence, and ends the cycle if the machine may not have its name.

@@ -69,8 +69,8 @@ pub(super) struct Cycle {
     /// We have taken the server out of service by calling it back into provisioning mode, so a pause doesn't
     /// stop the cycle.
     pub(super) is_called: bool,
-    /// `configure` has had no reply, or the server hasn't confirmed its restart. The next cycle then
-    /// continues with that request; without this flag, it starts over.
+    /// `configure` has had no reply, or the server is configured and hasn't confirmed its restart. The next
+    /// cycle then continues from there; without this flag, it starts over.
     pub(super) is_unfinished: bool,
     /// True if providers may have done something that must be undone if the cycle fails.
     pub(super) steps_open: bool,
@@ -189,7 +189,7 @@ impl Cycle {
     }
 
     fn finish(self, outcome: CycleOutcome) {
-        if let Some(timer) = self.contact_timer {
+        if let Some(timer) = &self.contact_timer {
             timer.abort();
         }
         if let CycleOutcome::ShutDown { message } = &outcome {
@@ -199,15 +199,25 @@ impl Cycle {
             // The request may have worked without a reply, so begin to look for the running server.
             let census = &self.context.rollout.census;
             match outcome.error() {
-                Some(CycleError::Call { step: Step::Configure, kind: CallFailure::NoReply, .. }) => {
+                Some(
+                    CycleError::Call { step: Step::Configure, kind: CallFailure::NoReply, .. }
+                    | CycleError::ProviderStep { .. }
+                    | CycleError::ProviderStepUnknown { .. },
+                ) => {
                     census.configure_unanswered(&self.identity);
                 }
                 _ => census.may_serve_soon(&self.identity),
             }
         }
 
-        // Once the claim has expired, another instance may have started over, so nothing is left to finish.
+        // Once the claim has expired, another instance may have started over, so only steps are left to finish.
         let has_expired = self.claim.as_ref().is_some_and(|claim| claim.has_expired());
+        let is_cut_short = matches!(outcome, CycleOutcome::Elsewhere | CycleOutcome::Interrupted);
+        let unfinished = if self.owes_steps() {
+            self.is_unfinished || is_cut_short
+        } else {
+            self.is_unfinished && !has_expired
+        };
         if let Some(claim) = self.claim {
             claim.end(claim_end(&outcome));
         }
@@ -218,7 +228,7 @@ impl Cycle {
         let is_reusable = outcome == CycleOutcome::Busy && !pki && !ed25519;
         let decision = if is_reusable { self.decision } else { None };
 
-        let end = CycleEnd { outcome, unfinished: self.is_unfinished && !has_expired, decision };
+        let end = CycleEnd { outcome, unfinished, decision };
         self.owner.do_send(CycleReport { cycle: self.number, event: CycleEvent::Ended(end) });
     }
 

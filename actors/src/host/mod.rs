@@ -10,7 +10,7 @@ mod cycle;
 mod decision;
 mod ports;
 mod progress;
-mod provider_steps;
+pub(crate) mod provider_steps;
 mod provision;
 mod put_back;
 pub(crate) mod reply_check;

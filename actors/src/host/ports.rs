@@ -4,11 +4,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quartermaster_kit::provider::Members;
 use quartermaster_kit::time::{rounded, whole_ms};
 use quartermaster_proto::choria::chain::ServerTokenOrder;
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::choria::token::{ProvisioningClaims, TokenError};
-use quartermaster_proto::helper::HelperReply;
+use quartermaster_proto::helper::{HelperInput, HelperReply};
 use quartermaster_providers::provider::CallOutcome;
 use quartermaster_providers::steps::Boxed;
 use quartermaster_runtime::text::chain;
@@ -45,6 +46,11 @@ pub trait HelperPort: Send + Sync {
     fn reads_machine(&self) -> bool {
         false
     }
+
+    /// Looks the server up in the inventory of the rules, and returns `row` as a root for steps.
+    fn look_up(&self, _input: HelperInput) -> Boxed<Result<Members, String>> {
+        Box::pin(async { Ok(Members::new()) })
+    }
 }
 
 /// Result of a helper run.
@@ -78,6 +84,14 @@ impl From<&HelperError> for HelperFailure {
 impl HelperPort for HelperHandle {
     fn reads_machine(&self) -> bool {
         self.rules().is_some_and(Rules::read_machine)
+    }
+
+    fn look_up(&self, input: HelperInput) -> Boxed<Result<Members, String>> {
+        let handle = self.clone();
+        Box::pin(async move {
+            let Some(rules) = handle.rules() else { return Ok(Members::new()) };
+            rules.row_roots(&input).await.map_err(|error| chain(&error))
+        })
     }
 
     fn run(&self, identity: Identity, input: Vec<u8>) -> Boxed<HelperAnswer> {

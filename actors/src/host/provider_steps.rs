@@ -1,8 +1,12 @@
 //! Runs and undoes the provider steps of a *cycle*, which is one attempt to provision a server.
 //!
 //! A *provider step* changes something outside of the server, such as a DNS record, before or after
-//! `configure`. Steps refer to values below the *roots* `server`, `helper` and `machine`. Each step is
+//! `configure`. Steps refer to values below the *roots* `server`, `helper`, `machine` and `row`. Each step is
 //! written to the server's *ledger*, so that it can be undone if provisioning fails, even by a later process.
+//!
+//! Nothing is undone that a server may rely on. One that holds its configuration can start at any moment, so its
+//! remaining steps are retried instead. For one that has been in service, an undo can't tell what this run has
+//! made from what the server had before.
 //!
 //! A cycle is *committed* once `configure` may have been sent. It has lost its *authority* if this instance's
 //! leadership or its claim on the server has expired. It must then do nothing more, not even undo, because
@@ -11,20 +15,23 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quartermaster_kit::provider::{Mask, Members, Value};
+use quartermaster_kit::provider::{Mask, Members, Segment, Value};
 use quartermaster_kit::text::escape_bounded;
+use quartermaster_providers::internal::reopen_failed_step;
 use quartermaster_providers::steps::{
-    Ledger, LedgerRecord, StepContext, StepReference, StepSpec, StepsOutcome, StopCheck, UndoResult,
-    WriteRecord, mask, pruned,
+    Ledger, LedgerRecord, StepContext, StepReference, StepSpec, StepTemplate, StepsOutcome, StopCheck,
+    UndoResult, WriteRecord, mask, pruned,
 };
 use rand::RngExt as _;
 use secrecy::ExposeSecret as _;
 use tokio::time::Instant;
 use tracing::{Instrument as _, info_span};
 
-use super::SiteSteps;
 use super::cycle::{Cycle, CycleStop};
-use crate::model::{CycleError, CycleOutcome, Step};
+use super::{Resume, SiteSteps};
+use crate::journal::is_open_setting;
+use crate::model::{CycleError, CycleOutcome, RetryRule, Step};
+use crate::rules::interpret_step;
 
 /// Number of attempts for each undo call per cycle.
 const UNDO_TRIES: u32 = 3;
@@ -33,6 +40,9 @@ const MAX_LEFT: usize = 300;
 /// Up to this many bytes, a cycle keeps all values of its server, so that an error can name those that exist.
 const KEPT_WHOLE: usize = 1 << 20;
 
+/// A root that steps can't write. It is true unless the server has been in service.
+const IS_NEW: &str = "new server";
+
 /// Whether provider steps are being executed or undone.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum StepDirection {
@@ -40,7 +50,69 @@ enum StepDirection {
     Undo,
 }
 
+/// A step as cycles run it. It reads the cells of `row` as rules do, and with `once` it is only for new servers.
+pub fn step_of_server(mut step: StepSpec, once: bool) -> StepSpec {
+    interpret_step(&mut step);
+
+    if once {
+        let is_new = StepTemplate::Reference(StepReference { path: vec![Segment::Key(IS_NEW.to_owned())] });
+        let own = step.when.take().unwrap_or_else(|| StepTemplate::Literal(true.into()));
+        step.when =
+            Some(StepTemplate::Conditional(Box::new([is_new, own, StepTemplate::Literal(false.into())])));
+    }
+    step
+}
+
 impl Cycle {
+    /// Gets the server's row, if a step reads it.
+    pub(super) async fn look_up_row(&mut self) -> Result<(), CycleStop> {
+        if !self.context.settings.steps.read("row") {
+            return Ok(());
+        }
+
+        let inventory = self.server.inventory.as_ref().map(|inventory| inventory.raw.get().to_owned());
+        let lookup = self.context.helper.look_up(self.server_input(inventory.unwrap_or_default())?);
+        let found = self.unless_stopped(lookup).await?;
+        self.server.row = found.map_err(|reason| CycleError::Helper { reason, retry: RetryRule::Backoff })?;
+        Ok(())
+    }
+
+    /// The server is configured, and the steps after that are not known to be done.
+    pub(super) fn owes_steps(&self) -> bool {
+        self.commitment.resume() == Some(Resume::Restart { sent: false })
+            && !self.context.settings.steps.after.is_empty()
+            && !self.context.rollout.records.is_put_back(&self.identity)
+    }
+
+    /// A server that was called back is out of service, so it doesn't wait for the steps that an earlier cycle has
+    /// left. They get one more try, and then it starts over, which may put it back.
+    pub(super) async fn without_owed_steps(
+        &mut self,
+        resume: Option<Resume>,
+    ) -> Result<Option<Resume>, CycleStop> {
+        if resume.is_none() || !self.owes_steps() || !self.is_called {
+            return Ok(resume);
+        }
+
+        match self.run_steps(Step::After).await {
+            Ok(()) => {}
+            Err(CycleStop::Failed(
+                error @ (CycleError::ProviderStep { .. } | CycleError::ProviderStepUnknown { .. }),
+            )) => {
+                let message = error.message();
+                tracing::warn!(host = %self.identity, "it starts over, so its remaining steps with `once` are never run: {message}");
+            }
+            Err(stop) => return Err(stop),
+        }
+
+        if !self.keep_steps().await {
+            return Err(CycleStop::Replaced);
+        }
+        self.commitment.set(None);
+        self.steps_open = false;
+        Ok(None)
+    }
+
     /// Runs the provider steps before or after `configure`.
     pub(super) async fn run_steps(&mut self, place: Step) -> Result<(), CycleStop> {
         if !self.context.settings.features.steps {
@@ -54,16 +126,18 @@ impl Cycle {
         let specs = if place == Step::Before { &steps.before } else { &steps.after };
         let specs = Arc::clone(specs);
 
-        // A cycle that continues an earlier one uses the values that were saved then.
-        let known = if self.server.inventory.is_some() { self.roots()? } else { self.saved_roots() };
-        let Some(context) = self.step_context(StepDirection::Forward, mask(&known)) else { return Ok(()) };
+        let known =
+            if self.server.inventory.is_some() { self.roots()? } else { self.resumed_roots().await? };
+        let Some(context) = self.step_context(StepDirection::Forward, self.secrets_of(&known)) else {
+            return Ok(());
+        };
 
         // Once per cycle, before any request to a provider: save the values that the steps after `configure`
         // need.
         if place == Step::Before || self.steps.look(|ledger| ledger.run().is_empty()) {
             let random = hex::encode(rand::rng().random::<[u8; 4]>());
             let run = format!("{}.{}.{random}", self.identity, self.number);
-            let scope = Some(pruned(&known, references(&self.context.settings.steps.after)));
+            let scope = Some(roots_to_save(&known, &self.context.settings.steps.after));
             let is_written = context.write(LedgerRecord::Began { run, scope }).await;
             // Only the server's latest cycle may write to the ledger.
             if !is_written {
@@ -71,7 +145,14 @@ impl Cycle {
             }
         }
 
-        match context.run(&specs, known).instrument(info_span!("step", step = place.name())).await {
+        let run = async {
+            // A step that has failed in an earlier cycle gets another try.
+            match reopen_failed_step(&context, &specs, UNDO_TRIES).await? {
+                StepsOutcome::AllDone => context.run(&specs, known).await,
+                failed => Some(failed),
+            }
+        };
+        match run.instrument(info_span!("step", step = place.name())).await {
             None => Err(CycleStop::Replaced),
             Some(StepsOutcome::AllDone) => Ok(()),
             Some(StepsOutcome::Stopped) if self.is_committed() => Err(CycleError::AuthorityLost.into()),
@@ -98,14 +179,28 @@ impl Cycle {
             // The server was configured with a token for the old key, so a restart alone is not enough in the
             // next cycle.
             self.set_unfinished(false);
+        } else if outcome.error().is_some()
+            && self.commitment.resume() == Some(Resume::Restart { sent: false })
+        {
+            self.set_unfinished(true);
         }
 
-        // A cycle is unfinished if `configure` or the restart had no reply. The next one then goes on from
-        // there, so the steps stay in effect.
+        // No later cycle continues this one, and the server may hold its configuration.
+        let has_expired = self.claim.as_ref().is_some_and(|claim| claim.has_expired());
+        if has_expired && self.is_unfinished && outcome.error().is_some() && !self.owes_steps() {
+            return self.keep_steps().await.then_some(outcome);
+        }
+
+        // A cycle is unfinished if `configure` or the restart had no reply, or a step between them has failed. The
+        // next one then goes on from there, so the steps stay in effect.
         let continues = self.is_unfinished && outcome.error().is_some();
         let needs_undo = self.steps_open && !continues && outcome != CycleOutcome::Provisioned;
         if !needs_undo || self.has_lost_authority() {
             return Some(outcome);
+        }
+
+        if self.context.rollout.records.has_served(&self.identity) {
+            return self.keep_steps().await.then_some(outcome);
         }
 
         self.progress.note(Step::Undo, 1, None, Instant::now().into_std());
@@ -126,10 +221,19 @@ impl Cycle {
         Some(CycleOutcome::Failed(error))
     }
 
+    /// Makes the steps final. Returns false if a newer cycle has replaced this one.
+    async fn keep_steps(&self) -> bool {
+        let context = self.step_context(StepDirection::Undo, Mask::default());
+        let Some(context) = context.filter(|_| !self.steps.look(Ledger::is_empty)) else { return true };
+
+        tracing::info!(host = %self.identity, "its steps are not undone, because it may rely on them");
+        context.write(LedgerRecord::Began { run: String::new(), scope: Some(Members::new()) }).await
+    }
+
     /// Returns `None` if a newer cycle has replaced this one.
     async fn undo(&self, why: &str) -> Option<UndoResult> {
         let known = self.saved_roots();
-        let Some(context) = self.step_context(StepDirection::Undo, mask(&known)) else {
+        let Some(context) = self.step_context(StepDirection::Undo, self.secrets_of(&known)) else {
             return Some(UndoResult { stopped: true, ..UndoResult::default() });
         };
 
@@ -207,6 +311,32 @@ impl Cycle {
         self.steps.look(|ledger| ledger.scope().cloned()).unwrap_or_default()
     }
 
+    /// The values for a cycle that continues an earlier one. The row may have been corrected since.
+    async fn resumed_roots(&mut self) -> Result<Members, CycleStop> {
+        let mut roots = self.saved_roots();
+        roots.entry(IS_NEW.to_owned()).or_insert_with(|| (!self.is_called).into());
+
+        let inventory = roots.get("server").and_then(|server| server.get("inventory"));
+        if let Some(inventory) = inventory.filter(|_| self.context.settings.steps.read("row")) {
+            let lookup = self.context.helper.look_up(self.server_input(inventory.to_json())?);
+            // The key of the look-up may need more than was saved.
+            let found = self.unless_stopped(lookup).await?.unwrap_or_default();
+            roots.extend(found.into_iter().filter(|(_, row)| *row != Value::Null));
+        }
+        Ok(roots)
+    }
+
+    /// Hides the values of the helper's reply, except for the server's name and the settings that operators may see.
+    fn secrets_of(&self, roots: &Members) -> Mask {
+        let mut helper = roots.get("helper").and_then(Value::as_object).cloned().unwrap_or_default();
+        if let Some(Value::Object(settings)) = helper.get_mut("configuration") {
+            settings.retain(|name, value| !value.as_str().is_some_and(|value| is_open_setting(name, value)));
+        }
+
+        let server = Value::object([("identity", self.identity.as_str().into())]);
+        mask(&Members::from([("helper".to_owned(), helper.into()), ("server".to_owned(), server)]))
+    }
+
     /// The values that steps can refer to.
     fn roots(&self) -> Result<Members, CycleError> {
         let mut roots = Members::from([("server".to_owned(), self.server_root()?)]);
@@ -216,6 +346,8 @@ impl Cycle {
         }
 
         roots.insert("helper".to_owned(), self.helper_root());
+        roots.insert(IS_NEW.to_owned(), (!self.context.rollout.records.has_served(&self.identity)).into());
+        roots.extend(self.server.row.clone());
         if let Some(machine) = &self.server.machine {
             roots.insert("machine".to_owned(), machine.value());
         }
@@ -259,12 +391,32 @@ impl Cycle {
 }
 
 impl SiteSteps {
-    /// Whether a step refers to `machine`.
-    pub(super) fn read_machine(&self) -> bool {
+    /// Whether a step refers to this root.
+    pub(super) fn read(&self, root: &str) -> bool {
         references(&self.before)
             .chain(references(&self.after))
-            .any(|reference| reference.below("machine").is_some())
+            .any(|reference| reference.below(root).is_some())
     }
+
+    pub(crate) fn templates(&self) -> impl Iterator<Item = &StepTemplate> {
+        self.before.iter().chain(&*self.after).flat_map(|step| std::iter::once(&step.attrs).chain(&step.when))
+    }
+}
+
+/// What the steps after `configure` may need in a later cycle. A step that fails may be corrected to read other
+/// values, so all are kept, except for a private key and for very large facts.
+fn roots_to_save(roots: &Members, after: &[StepSpec]) -> Members {
+    let needed = pruned(roots, references(after));
+    if after.is_empty() || roots.values().map(Value::footprint).sum::<usize>() > KEPT_WHOLE {
+        return needed;
+    }
+
+    let mut saved = roots.clone();
+    let needs_key = needed.get("helper").is_some_and(|helper| helper.get("key").is_some());
+    if !needs_key && let Some(Value::Object(helper)) = saved.get_mut("helper") {
+        helper.remove("key");
+    }
+    saved
 }
 
 fn references(specs: &[StepSpec]) -> impl Iterator<Item = &StepReference> {

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quartermaster_kit::json;
+use quartermaster_kit::provider::Members;
 use quartermaster_kit::text::escape_bounded;
 use quartermaster_proto::choria::agents::{
     ConfigureInput, CsrInput, CsrReply, Gen25519Input, Gen25519Reply, InventoryReply, JwtInput, JwtReply,
@@ -78,6 +79,8 @@ pub(super) struct ServerData {
     pub(super) host_keys: Vec<MachineKey>,
     /// A piece of the evidence, by which requests can single this machine out.
     pub(super) mark: Option<MachineMark>,
+    /// Its row in the inventory, as a root for steps. Empty unless one of them reads it.
+    pub(super) row: Members,
 }
 
 /// The key pair that the server created in this cycle.
@@ -94,6 +97,7 @@ pub(super) struct ServerKey {
 impl Cycle {
     /// Provisions one server, or finishes what an earlier cycle left.
     pub(super) async fn provision(&mut self, resume: Option<Resume>) -> Result<CycleOutcome, CycleStop> {
+        let resume = self.without_owed_steps(resume).await?;
         let interrupted_step = self.interrupted_step();
         match resume {
             None => {}
@@ -164,6 +168,7 @@ impl Cycle {
         if !upgrades {
             self.check_reply(&decision)?;
         }
+        self.look_up_row().await?;
         // Only now is the name tied to the host key, so a machine that the helper turns down takes none.
         self.bind_name(&decision).await?;
 
@@ -204,6 +209,11 @@ impl Cycle {
     async fn finish_configured(&mut self, restart_sent: bool) -> Result<CycleOutcome, CycleStop> {
         if !restart_sent && !self.context.rollout.records.is_put_back(&self.identity) {
             self.run_steps(Step::After).await?;
+
+            // It may have started by itself while one of them was failing.
+            if self.steps_open && self.context.rollout.records.served_for(&self.identity).is_some() {
+                return Ok(CycleOutcome::AlreadyServing);
+            }
         }
         self.restart(restart_sent).await
     }

@@ -102,16 +102,17 @@ fn failed_decision(stop: &CycleStop, is_committed: bool) -> Option<CycleOutcome>
 
     let is_about_the_decision = match error {
         // It was never sent.
-        CycleError::Call { step: Step::Configure, kind: CallFailure::TooLarge, .. } => true,
+        CycleError::Call { step: Step::Configure, kind: CallFailure::TooLarge, .. }
+        // After `configure`, the server would otherwise stay out of service until the step works.
+        | CycleError::ProviderStep { .. }
+        | CycleError::ProviderStepUnknown { .. } => true,
         CycleError::Call { step: Step::Inventory, .. }
         | CycleError::InvalidReply { step: Step::Inventory, .. }
         | CycleError::Helper { .. }
         | CycleError::EmptyConfiguration
         | CycleError::UnfitReply(_)
         | CycleError::SealKey(_)
-        | CycleError::Update { .. }
-        | CycleError::ProviderStep { .. }
-        | CycleError::ProviderStepUnknown { .. } => !is_committed,
+        | CycleError::Update { .. } => !is_committed,
         _ => false,
     };
     is_about_the_decision.then(|| CycleOutcome::Failed(error.clone()))
@@ -364,7 +365,7 @@ mod tests {
         for (error, before_configure, afterwards) in [
             (call(Step::Inventory, CallFailure::NoReply), true, false),
             (CycleError::UnfitReply(text()), true, false),
-            (CycleError::ProviderStep { step: text(), error: text() }, true, false),
+            (CycleError::ProviderStep { step: text(), error: text() }, true, true),
             (call(Step::Configure, CallFailure::TooLarge), true, true),
             (call(Step::Configure, CallFailure::NoReply), false, false),
             (call(Step::Shutdown, CallFailure::Refused), false, false),

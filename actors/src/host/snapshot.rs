@@ -36,7 +36,7 @@ impl Cycle {
 
     /// The snapshot for the record of a server that is about to get this reply and this token. `None` if no
     /// rehearsal could make use of it: we can't send servers back into provisioning mode, and a helper
-    /// program decides, which rehearsals never run.
+    /// program decides that rehearsals may not run.
     pub(super) async fn snapshot(
         &mut self,
         reply: &HelperReply,

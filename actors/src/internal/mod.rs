@@ -3,29 +3,49 @@
 mod settings;
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::helper::HelperReply;
+use quartermaster_runtime::config::Faults;
 use quartermaster_runtime::supervise::AskError;
 
 pub use self::settings::*;
 use crate::election::ElectionHandle;
 use crate::fleet::{FleetHandle, HostQuery};
-use crate::host::ReplyCheck;
+pub use crate::host::provider_steps::step_of_server;
 pub use crate::host::reply_check::key_problem;
+use crate::host::{ReplyCheck, SiteSteps};
 pub use crate::journal::origin::MOVED_FILE;
 use crate::link::Servers;
 pub use crate::link::seams::*;
+use crate::model::RehearsalReason;
+pub use crate::rehearsal::programs::SitePrograms;
 use crate::rehearsal::{RehearsalSite, Rehearser};
 use crate::rollout::{RehearsalPort, Rollout, RolloutSettings, UnixMillis};
-use crate::rules::Rules;
+use crate::rules::{Rules, RulesSite};
 use crate::vault::KnownNetwork;
 
-/// Like [`Rehearser::new`], with any resolver.
-pub fn rehearser(site: RehearsalSite, brokers: Servers, resolver: Arc<dyn SrvResolver>) -> Rehearser {
-    Rehearser::with_resolver(site, brokers, resolver)
+/// Like [`Rehearser::new`], with any resolver, and with the site's programs.
+pub fn rehearser(
+    site: RehearsalSite,
+    programs: SitePrograms,
+    brokers: Servers,
+    resolver: Arc<dyn SrvResolver>,
+) -> Rehearser {
+    Rehearser::with_resolver(site, programs, brokers, resolver)
+}
+
+/// Like [`Rules::open_with_table`], for a site with these steps, which may read `row` too.
+pub fn open_rules(
+    path: &Path,
+    table: Option<&Path>,
+    site: RulesSite,
+    steps: &SiteSteps,
+) -> (Option<Rules>, Faults) {
+    Rules::read(path, table, site, steps.templates().cloned().collect())
 }
 
 /// Like [`FleetHandle::forget_all`]. Also returns the servers that it has left out.
@@ -78,21 +98,22 @@ pub async fn count_running(rollout: &Rollout) -> Result<(), String> {
     rollout.count_running().await
 }
 
-/// Rehearses the servers whose result may be out of date, and returns how many are left when the time is over. An
-/// inventory behind HTTP changes unnoticed, so its results must be later than `since_ms`, in Unix milliseconds.
+/// Rehearses the servers whose result may be out of date, and returns how many are left when the time is over. A
+/// helper or an inventory behind HTTP changes unnoticed, so its results must be later than `since_ms`, in Unix milliseconds.
 pub async fn rehearse_since(
     rollout: &Rollout,
     hosts: &BTreeSet<Identity>,
     since_ms: i64,
     time: Duration,
 ) -> usize {
-    let since = if rollout.outlook.is_over_http() { UnixMillis(since_ms) } else { UnixMillis::default() };
+    let since =
+        if rollout.outlook.asks_another_program() { UnixMillis(since_ms) } else { UnixMillis::default() };
     rollout.outlook.refresh_older(hosts, since, time).await
 }
 
-/// The servers that could not be compared, because their look-up has failed.
-pub fn failed_lookups(rollout: &Rollout) -> Vec<Identity> {
-    rollout.outlook.failed_lookups()
+/// The servers whose rehearsal has this reason.
+pub fn servers_with_reason(rollout: &Rollout, reason: RehearsalReason) -> Vec<Identity> {
+    rollout.outlook.with_reason(reason)
 }
 
 /// Why the rules in use are not those in the files.

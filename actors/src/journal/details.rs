@@ -166,14 +166,16 @@ fn is_secret_name(name: &str) -> bool {
 
 /// Whether a value looks like a private key, a JWT, an address with a login or `password=…`.
 fn looks_secret(text: &str) -> bool {
-    let has_login = text.split_once('@').is_some_and(|(before, _)| before.contains(':'));
+    let has_login =
+        text.split_once('@').is_some_and(|(before, after)| before.contains(':') || after.contains(':'));
     let sets_secret = text.rsplit_once('=').is_some_and(|(before, _)| is_secret_name(before));
     has_login || sets_secret || text.contains("PRIVATE KEY") || text.contains("eyJ")
 }
 
 /// Whether operators may see this value of one of Choria's settings.
 pub fn is_open_setting(name: &str, value: &str) -> bool {
-    OPEN_SETTINGS.contains(&name) && !looks_secret(value)
+    // A token may precede the address of a broker.
+    OPEN_SETTINGS.contains(&name) && !looks_secret(value) && !value.contains('@')
 }
 
 /// Adds an entry if there is room, and redacts its value if that looks secret.

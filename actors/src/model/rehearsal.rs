@@ -71,10 +71,14 @@ rehearsal_reasons! {
     added {
         /// The brokers in its provisioning.jwt were once seen to be ours, and cannot be seen now.
         BrokerSilent = "broker_silent",
+        /// The helper fails in a dry run.
+        HelperFails = "helper_fails",
         /// Its rules read labels, and those of its machine are not known.
         LabelsUnknown = "labels_unknown",
         /// The inventory cannot be asked, or its answer cannot be used.
         LookupFailed = "lookup_failed",
+        /// A step needs a provider that cannot be started.
+        ProviderDown = "provider_down",
         /// Its last renewal had no new reply, so it was put back with the one before.
         PutBack = "put_back",
     }
@@ -105,7 +109,7 @@ rehearsal_reasons! {
         FactsUnknown = "facts_unknown",
         /// Whether it can reach the broker cannot be seen from here.
         RouteUnknown = "route_unknown",
-        /// A helper decides, and rehearsals run no helper.
+        /// A helper decides, and `helper_dry_run` is not set.
         HelperDecides = "helper_decides",
         /// It has not been rehearsed yet, or a later version has found a reason that this one does not know.
         #[serde(other)]
@@ -139,6 +143,10 @@ impl RehearsalReason {
                 "give it its labels again: quartermaster accept {host} --key KEY --label NAME=VALUE --why restored"
             }
             Self::LookupFailed => "check the inventory; see: quartermaster helper test --identity {host}",
+            Self::HelperFails => "correct the helper; see: quartermaster helper test --identity {host}",
+            Self::ProviderDown => {
+                "repair the provider unless its schema was meant to change, and restart Quartermaster; see: quartermaster check"
+            }
             Self::PutBack => "correct the cause, then: quartermaster reprovision {host} --why corrected",
             Self::OtherToken => {
                 "set `token` back, add the old one as `previous_token`, or replace its provisioning.jwt and \
@@ -157,13 +165,15 @@ impl RehearsalReason {
                 "change `certificates.names`, `cert_deny_list` or `allow_reserved_names`, or let the CA sign this name"
             }
             Self::RulesFail | Self::WouldDefer | Self::ReplyUnfit => {
-                "correct the rules or their table; see: quartermaster helper test --identity {host}"
+                "correct the rules, their table or the helper; see: quartermaster helper test --identity {host}"
             }
             Self::CannotSign => "quartermaster check --connect",
             Self::FactsUnknown | Self::RouteUnknown => {
                 "its next renewal shows it, or: quartermaster reprovision {host} --why check"
             }
-            Self::HelperDecides => "to run the helper: quartermaster helper test --identity {host}",
+            Self::HelperDecides => {
+                "set `helper_dry_run`, see docs/helpers.md#dry-runs; or run: quartermaster helper test --identity {host}"
+            }
             Self::NotRehearsed => "quartermaster diff {host}",
         };
         text.replace("{host}", host)

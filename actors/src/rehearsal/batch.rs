@@ -5,7 +5,7 @@
 //! cycle. Each check may give a [`Finding`]: a reason why the call would fail, or why its result is unknown.
 //!
 //! A *cycle* is one attempt to provision a server. What it gets (the *reply*) is decided by the site's
-//! *rules*, which a rehearsal evaluates, or by a *helper* program, which it never runs.
+//! *rules*, which a rehearsal evaluates, or by a *helper* program, which it only runs if the site allows that.
 //!
 //! A server's provisioning.jwt names the brokers that it uses in provisioning mode, and is its login there.
 //! `features` are the optional parts of a cycle: `jwt` checks that file, `pki` gives the server a
@@ -24,9 +24,11 @@ use quartermaster_runtime::text::chain;
 use secrecy::ExposeSecret as _;
 use tokio::sync::{Mutex, OnceCell};
 
+use super::programs::SitePrograms;
 use super::route::{Routes, brokers_of};
 use super::{Finding, RehearsalSite, Rehearser};
 use crate::admission::Applicant;
+use crate::helper::HelperHandle;
 use crate::host::{HelperWish, ReplyRecipient, ServerSoftware, update_request};
 use crate::model::{CycleError, PartChange, Rehearsal, RehearsalReason as Reason};
 use crate::rollout::RehearsalCase;
@@ -40,7 +42,11 @@ const MAX_DETAIL: usize = 400;
 /// What the rehearsals of several servers have in common is worked out once.
 pub(super) struct RehearsalBatch<'a> {
     site: &'a RehearsalSite,
+    programs: &'a SitePrograms,
     routes: &'a Routes,
+    is_before_call: bool,
+    /// Why the steps of every renewal would fail.
+    provider_failure: Option<Finding>,
     /// One version of the rules for the whole batch. `None` with a helper.
     rules: Option<PinnedRules<'a>>,
     /// The ID under which servers see our requests.
@@ -73,14 +79,17 @@ impl RehearsedServer<'_> {
 }
 
 impl<'a> RehearsalBatch<'a> {
-    pub async fn begin(Rehearser { site, routes }: &'a Rehearser) -> Self {
+    pub async fn begin(Rehearser { site, programs, routes }: &'a Rehearser, is_before_call: bool) -> Self {
         let rules = match &site.rules {
             Some(rules) => Some(rules.pin().await),
             None => None,
         };
         Self {
             site,
+            programs,
             routes,
+            is_before_call,
+            provider_failure: programs.check_providers(is_before_call).await,
             rules,
             caller: site.network.caller(),
             claims: Mutex::default(),
@@ -101,6 +110,7 @@ impl<'a> RehearsalBatch<'a> {
             self.check_name(&server),
             self.decide(&mut server).await.err(),
             self.check_signer(&server).await.err(),
+            self.provider_failure.clone().filter(|_| server.changes != [PartChange::shutdown()]),
         ];
 
         let finding = gravest(findings.into_iter().flatten());
@@ -202,11 +212,11 @@ impl<'a> RehearsalBatch<'a> {
     /// The steps of a cycle from the check of the machine's right to its name up to signing.
     async fn decide(&self, server: &mut RehearsedServer<'_>) -> Result<(), Finding> {
         let machine = self.admit(server, None)?;
-        let Some(rules) = &self.rules else { return self.sign_for_helper(server).await };
-
-        self.check_labels(server, rules)?;
-        let input = self.input(server, machine, rules).ok_or_else(|| server.unknown())?;
-        let reply = rules.decide(&input).await.map_err(|error| rules_failure(&error))?;
+        let (input, reply) = match (&self.rules, &self.programs.helper) {
+            (Some(rules), _) => self.ask_rules(server, machine, rules).await?,
+            (None, Some(helper)) => self.ask_helper(server, machine, helper).await?,
+            (None, None) => return self.sign_for_helper(server).await,
+        };
 
         match HelperWish::of(&reply).map_err(|error| failure(&error))? {
             HelperWish::Defer => {
@@ -221,7 +231,8 @@ impl<'a> RehearsalBatch<'a> {
 
         // A failure to sign is only returned later, so that the changes are still worked out.
         let mut sent = SentParts::of(&reply);
-        let signed = self.sign(server, &reply, &mut sent).await;
+        let helper_signs = self.helper_would_sign(server, &reply);
+        let signed = self.sign(server, &reply, helper_signs, &mut sent).await;
         let Some(snapshot) = &server.snapshot else {
             signed?;
             return Err(server.unknown());
@@ -231,7 +242,7 @@ impl<'a> RehearsalBatch<'a> {
         if let Some(upgrade) = self.upgrade(snapshot, &reply)? {
             server.changes.push(upgrade);
             // With its new version, it may get another reply.
-            if rules.reads_facts {
+            if self.rules.as_ref().is_none_or(|rules| rules.reads_facts) {
                 signed?;
                 return Err((Reason::FactsUnknown, "facts unknown after its upgrade".to_owned()));
             }
@@ -247,12 +258,63 @@ impl<'a> RehearsalBatch<'a> {
         };
         self.site
             .cycle
-            .require_fit(&reply, recipient, clock::now().seconds())
+            .require_fit_given(&reply, recipient, helper_signs, clock::now().seconds())
             .map_err(|error| failure(&error))?;
 
         // Check again, because only the reply tells whether the server gets another name.
         self.admit(server, reply.serves_as().as_ref())?;
         signed
+    }
+
+    async fn ask_rules(
+        &self,
+        server: &RehearsedServer<'_>,
+        machine: Option<VerifiedMachine>,
+        rules: &PinnedRules<'_>,
+    ) -> Result<(HelperInput, HelperReply), Finding> {
+        if self.has_lost_labels(server) && rules.reads_labels(server.name) {
+            return Err((
+                Reason::LabelsUnknown,
+                "its rules read labels, and its own are not known".to_owned(),
+            ));
+        }
+
+        let input = self.input(server, machine, rules).ok_or_else(|| server.unknown())?;
+        let reply = rules.decide(&input).await.map_err(|error| rules_failure(&error))?;
+        Ok((input, reply))
+    }
+
+    /// The helper may read anything, so it is only asked if all of its input is known.
+    async fn ask_helper(
+        &self,
+        server: &RehearsedServer<'_>,
+        machine: Option<VerifiedMachine>,
+        helper: &HelperHandle,
+    ) -> Result<(HelperInput, HelperReply), Finding> {
+        let stored = server.snapshot.as_ref().and_then(ServerSnapshot::helper_input);
+        let stored = stored.ok_or_else(|| server.unknown())?;
+
+        let has_admission = self.site.cycle.features.admission;
+        if has_admission && machine.is_none() {
+            return Err(server.unknown());
+        }
+
+        let machine = machine.filter(|_| has_admission);
+        let mut input = HelperInput { identity: server.name.to_string(), machine, ..stored };
+        let reply = self.site.dry_run(helper, server.name, &mut input).await?;
+        Ok((input, reply))
+    }
+
+    /// Whether the helper, which has signed the server's last certificate, has only left that out in its dry run.
+    fn helper_would_sign(&self, server: &RehearsedServer<'_>, reply: &HelperReply) -> bool {
+        let has_signed = |snapshot: &ServerSnapshot| {
+            let has_certificate = !self.site.cycle.features.ed25519 && snapshot.sent.signer().is_some();
+            has_certificate && !snapshot.is_certified
+        };
+        self.rules.is_none()
+            && reply.certificate.is_empty()
+            && self.site.cycle.certifies(server.name, reply) != Ok(true)
+            && server.snapshot.as_ref().is_some_and(has_signed)
     }
 
     /// Checks that the machine may have its name, and `serves_as` if the reply renames it. Returns what rules
@@ -287,20 +349,13 @@ impl<'a> RehearsalBatch<'a> {
     }
 
     /// Labels are kept with the binding of a name. Without that, the rules would decide as if there were none.
-    fn check_labels(&self, server: &RehearsedServer<'_>, rules: &PinnedRules<'_>) -> Result<(), Finding> {
-        let Some((_, binding_of)) = &self.site.admission else { return Ok(()) };
+    fn has_lost_labels(&self, server: &RehearsedServer<'_>) -> bool {
+        let Some((_, binding_of)) = &self.site.admission else { return false };
         let binding = binding_of(server.name);
         let shown = server.snapshot.as_ref().and_then(|snapshot| snapshot.input.machine.as_ref());
 
         let is_unbound = binding.key.is_none() && binding.labels.is_empty();
-        let may_have_had_labels = shown.is_none_or(|machine| !machine.labels.is_empty());
-        if is_unbound && may_have_had_labels && rules.reads_labels(server.name) {
-            return Err((
-                Reason::LabelsUnknown,
-                "its rules read labels, and its own are not known".to_owned(),
-            ));
-        }
-        Ok(())
+        is_unbound && shown.is_none_or(|machine| !machine.labels.is_empty())
     }
 
     /// The input for the rules. `None` if they read something that is not known.
@@ -353,10 +408,14 @@ impl<'a> RehearsalBatch<'a> {
         &self,
         server: &RehearsedServer<'_>,
         reply: &HelperReply,
+        helper_signs: bool,
         sent: &mut SentParts,
     ) -> Result<(), Finding> {
         let cycle = &self.site.cycle;
-        if cycle.features.pki && cycle.certifies(server.name, reply).map_err(|error| failure(&error))? {
+        if cycle.features.pki
+            && !helper_signs
+            && cycle.certifies(server.name, reply).map_err(|error| failure(&error))?
+        {
             let trial = self.trial_certificate(server.name).await?;
             sent.set_signer(Signer::of_certificate(&trial.certificate));
             if reply.ca.is_empty() {
@@ -383,7 +442,7 @@ impl<'a> RehearsalBatch<'a> {
             server.changes = snapshot.sent.changes_to(&sent);
         }
 
-        Err((Reason::HelperDecides, "a helper decides, and rehearsals don't run it".to_owned()))
+        Err((Reason::HelperDecides, "a helper decides, and `helper_dry_run` is not set".to_owned()))
     }
 
     /// Whether we can sign, even if the decision is unknown.
@@ -411,16 +470,21 @@ impl<'a> RehearsalBatch<'a> {
     async fn trial_certificate(&self, name: &Identity) -> Result<&TrialCertificate, Finding> {
         let sign = || async {
             let trial = self.site.vault.trial_certificate().await.map_err(|error| cannot_sign(&error))?;
-            match trial.limits.defects().first() {
+            match trial.limits.defect() {
                 Some(defect) => Err((Reason::CannotSign, format!("nothing can be signed: {defect}"))),
                 None => Ok(trial),
             }
         };
         let trial = self.certificate.get_or_init(sign).await.as_ref().map_err(Clone::clone)?;
 
-        match trial.limits.name_refusal(name) {
-            Some(why) => Err(failure(&CycleError::Csr(why))),
+        if let Some(why) = trial.limits.name_refusal(name) {
+            return Err(failure(&CycleError::Csr(why)));
+        }
+
+        match trial.ask_vault(name, self.is_before_call).await {
             None => Ok(trial),
+            Some(refusal) if refusal.is_bad_request() => Err(failure(&CycleError::Csr(refusal.to_string()))),
+            Some(refusal) => Err((Reason::CannotSign, format!("nothing can be signed: {refusal}"))),
         }
     }
 }

@@ -1,12 +1,13 @@
 //! Works out what would happen to a running server if it were *called back* into provisioning mode now.
 //!
 //! A rehearsal repeats the decisions of a *cycle* (an attempt to provision) from the server's *snapshot*:
-//! what it reported and was sent last time. It sends nothing to the server, and runs none of the site's
-//! programs. `batch.rs` has the sequence, and `route.rs` checks the *route*: whether the server's
+//! what it reported and was sent last time. It sends nothing to the server, and runs no step.
+//! `batch.rs` has the sequence, `programs.rs` asks the site's helper if that is allowed, and `route.rs` checks the *route*: whether the server's
 //! provisioning.jwt still leads to our brokers. See docs/diff.md.
 
 mod batch;
 mod keys;
+pub(crate) mod programs;
 mod route;
 
 use std::sync::Arc;
@@ -17,6 +18,7 @@ use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::token::ProvisioningClaims;
 
 use self::batch::RehearsalBatch;
+use self::programs::SitePrograms;
 use self::route::Routes;
 use crate::admission::{AdmissionSettings, NameBinding};
 use crate::host::CycleSettings;
@@ -55,21 +57,29 @@ pub struct RehearsalSite {
 /// Runs rehearsals for other parts, which know it as a `RehearsalPort`.
 pub struct Rehearser {
     site: RehearsalSite,
+    programs: SitePrograms,
     routes: Routes,
 }
 
 impl Rehearser {
     /// `brokers` are those where the site listens for servers in provisioning mode.
     pub fn new(site: RehearsalSite, brokers: Servers, resolver: SystemResolver) -> Self {
-        Self::with_resolver(site, brokers, Arc::new(resolver))
+        Self::with_resolver(site, SitePrograms::default(), brokers, Arc::new(resolver))
     }
 
     pub(crate) fn with_resolver(
         site: RehearsalSite,
+        programs: SitePrograms,
         brokers: Servers,
         resolver: Arc<dyn SrvResolver>,
     ) -> Self {
-        Self { site, routes: Routes::new(brokers, resolver) }
+        Self { site, programs, routes: Routes::new(brokers, resolver) }
+    }
+
+    async fn rehearse_batch(&self, cases: &[RehearsalCase], is_before_call: bool) -> Vec<Rehearsal> {
+        let batch = RehearsalBatch::begin(self, is_before_call).await;
+        let rehearsals: Vec<_> = cases.iter().map(|case| batch.rehearse(case)).collect();
+        futures::stream::iter(rehearsals).buffered(AT_ONCE).collect().await
     }
 }
 
@@ -93,10 +103,11 @@ impl RehearsalPort for Rehearser {
     }
 
     fn decider(&self) -> Decider {
-        match &self.site.rules {
-            None => Decider::Helper,
-            Some(rules) if rules.looks_up_over_http() => Decider::RulesOverHttp,
-            Some(_) => Decider::Rules,
+        match (&self.site.rules, &self.programs.helper) {
+            (None, None) => Decider::Helper,
+            (None, Some(helper)) => Decider::HelperWithDryRuns(helper.dry_runs_at_once()),
+            (Some(rules), _) if rules.looks_up_over_http() => Decider::RulesOverHttp,
+            (Some(_), _) => Decider::Rules,
         }
     }
 
@@ -123,10 +134,10 @@ impl RehearsalPort for Rehearser {
     }
 
     fn rehearse<'a>(&'a self, cases: &'a [RehearsalCase]) -> BoxFuture<'a, Vec<Rehearsal>> {
-        Box::pin(async move {
-            let batch = RehearsalBatch::begin(self).await;
-            let rehearsals: Vec<_> = cases.iter().map(|case| batch.rehearse(case)).collect();
-            futures::stream::iter(rehearsals).buffered(AT_ONCE).collect().await
-        })
+        Box::pin(self.rehearse_batch(cases, false))
+    }
+
+    fn rehearse_calls<'a>(&'a self, cases: &'a [RehearsalCase]) -> BoxFuture<'a, Vec<Rehearsal>> {
+        Box::pin(self.rehearse_batch(cases, true))
     }
 }

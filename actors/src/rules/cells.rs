@@ -7,7 +7,7 @@
 //! `CellFlag` takes `true`, `yes`, `on`, `y` and `1` as true, and their opposites as false.
 
 use quartermaster_kit::provider::{Segment, Value};
-use quartermaster_providers::steps::{BinaryOperator, StepFunction, StepReference, StepTemplate};
+use quartermaster_providers::steps::{BinaryOperator, StepFunction, StepReference, StepSpec, StepTemplate};
 
 use super::file::Rule;
 
@@ -38,6 +38,15 @@ impl Rule {
                 }
             }
         }
+    }
+}
+
+/// Rewrites the expressions of a step in the same way.
+pub(crate) fn interpret_step(step: &mut StepSpec) {
+    interpret(&mut step.attrs);
+    if let Some(condition) = &mut step.when {
+        interpret(condition);
+        read_as_flag(condition);
     }
 }
 

@@ -35,9 +35,9 @@ const CLAIMS: [&str; 5] = ["exp", "collectives", "ou", "permissions", "pub_subje
 const CLAIMED_PERMISSIONS: [&str; 4] = ["submission", "streams", "governor", "service_host"];
 
 impl RuleSet {
-    pub(super) fn check(&self, faults: &mut Faults) {
+    pub(super) fn check(&self, steps: &[StepTemplate], faults: &mut Faults) {
         let scope = self.unknown_scope(faults);
-        self.check_lookup(faults);
+        self.check_lookup(steps, faults);
 
         // A server only reaches a rule if no earlier one has matched, so their conditions count for it too.
         let mut is_selected_by_facts = false;
@@ -135,9 +135,15 @@ impl RuleSet {
     }
 
     /// Warns about a look-up that no rule uses, and about a table that has none of the rules' servers.
-    fn check_lookup(&self, faults: &mut Faults) {
+    fn check_lookup(&self, steps: &[StepTemplate], faults: &mut Faults) {
         let Some(lookup) = &self.lookup else { return };
-        if !self.rules.iter().flat_map(Rule::templates).any(|template| refers_to(template, "row")) {
+        if !self
+            .rules
+            .iter()
+            .flat_map(Rule::templates)
+            .chain(steps)
+            .any(|template| refers_to(template, "row"))
+        {
             let help =
                 "to admit only servers that have one, begin with `{when: '${row == null}', defer: unknown}`";
             faults.warning("lookup", "it has no effect, because no rule refers to `row`", help);

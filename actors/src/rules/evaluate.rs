@@ -66,10 +66,7 @@ impl RuleSet {
         verdicts: &mut Vec<RuleVerdict>,
     ) -> Result<RulesReply, RulesError> {
         let name = Identity::parse(&input.identity).ok();
-        let mut scope = Scope::known(Members::from([
-            ("server".to_owned(), self.server(input)?),
-            ("machine".to_owned(), input.machine.clone().unwrap_or_default().value()),
-        ]));
+        let mut scope = self.scope(input)?;
 
         for rule in &self.rules {
             let mut note =
@@ -83,7 +80,8 @@ impl RuleSet {
             let needs_row = !scope.roots.contains_key("row")
                 && rule.templates().any(|template| refers_to(template, "row"));
             if needs_row && let Some(lookup) = &self.lookup {
-                lookup.add_row(&mut scope).await?;
+                let found = lookup.roots(&scope).await?;
+                scope.roots.extend(found.into_iter().map(|(name, value)| (name, PartialValue::Known(value))));
             }
 
             if !rule.when_holds(&scope)? {
@@ -97,6 +95,19 @@ impl RuleSet {
 
         let deferral = Value::object([("defer", true.into()), ("msg", "no rule matches this server".into())]);
         reply("no rule", deferral)
+    }
+
+    fn scope(&self, input: &HelperInput) -> Result<Scope, RulesError> {
+        Ok(Scope::known(Members::from([
+            ("server".to_owned(), self.server(input)?),
+            ("machine".to_owned(), input.machine.clone().unwrap_or_default().value()),
+        ])))
+    }
+
+    /// The roots that the look-up of this server adds.
+    pub(super) async fn row_roots(&self, input: &HelperInput) -> Result<Members, RulesError> {
+        let Some(lookup) = &self.lookup else { return Ok(Members::new()) };
+        lookup.roots(&self.scope(input)?).await
     }
 
     pub(super) fn templates(&self) -> impl Iterator<Item = &StepTemplate> {

@@ -19,6 +19,7 @@ use quartermaster_runtime::config::{ConfigSchema, Faults, Severity};
 use serde_json::Value as Json;
 
 use super::SeenFiles;
+use super::evaluate::refers_to;
 use super::lookup::{LookupKeys, RowLookup};
 use super::table::CellAudit;
 use super::text::read_text;
@@ -140,7 +141,11 @@ impl SettingType for RuleKeys {
 impl RuleSet {
     /// Returns no rules if there are errors. `table` takes the place of `lookup.file`. The files that were
     /// read are returned in any case, so that the caller notices when they are corrected.
-    pub(super) fn read(path: &Path, table: Option<&Path>) -> (Option<Self>, Faults, SeenFiles) {
+    pub(super) fn read(
+        path: &Path,
+        table: Option<&Path>,
+        steps: &[StepTemplate],
+    ) -> (Option<Self>, Faults, SeenFiles) {
         let schema = ConfigSchema {
             unknown_key_help: "remove it; docs/rules.md lists the keys",
             ..ConfigSchema::default()
@@ -150,9 +155,9 @@ impl RuleSet {
         let mut seen = SeenFiles::default();
         seen.add(path);
 
-        let set = Self::parse(path, table, &mut faults, &mut seen);
+        let set = Self::parse(path, table, steps, &mut faults, &mut seen);
         if let Some(set) = &set {
-            set.check(&mut faults);
+            set.check(steps, &mut faults);
         }
         faults.sort();
 
@@ -160,7 +165,13 @@ impl RuleSet {
         (set, faults, seen)
     }
 
-    fn parse(path: &Path, table: Option<&Path>, faults: &mut Faults, seen: &mut SeenFiles) -> Option<Self> {
+    fn parse(
+        path: &Path,
+        table: Option<&Path>,
+        steps: &[StepTemplate],
+        faults: &mut Faults,
+        seen: &mut SeenFiles,
+    ) -> Option<Self> {
         let text = read_text(path, MAX_FILE, faults)?;
         let mut root = parse_yaml(path, &text, yaml::parse(&text), faults)?;
         prepare(&mut root, &text, path, faults);
@@ -205,10 +216,21 @@ impl RuleSet {
         }
 
         // While the inventory is read, this tries the rules' conditions on its values, to warn of misfits.
-        let audit = CellAudit::of(rules.iter().flat_map(Rule::templates));
+        let mut audit = CellAudit::of(rules.iter().flat_map(Rule::templates).chain(steps));
+        for reply in rules.iter().flat_map(|rule| [&rule.shared, &rule.own]) {
+            audit.check_insertions(reply);
+        }
+
         let folder = path.parent().unwrap_or(path);
         let lookup = match lookup {
             Some(keys) => Some(keys.open(folder, audit, faults, seen)?),
+            None if steps.iter().any(|template| refers_to(template, "row")) => {
+                return faults.reject(
+                    "lookup",
+                    "it is missing, but a step reads `row`",
+                    "see docs/inventories.md",
+                );
+            }
             None => None,
         };
 

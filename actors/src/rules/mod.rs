@@ -24,12 +24,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
-use quartermaster_proto::helper::HelperReplyError;
+use quartermaster_kit::provider::Members;
+use quartermaster_proto::helper::{HelperInput, HelperReplyError};
+use quartermaster_providers::steps::StepTemplate;
 use quartermaster_runtime::config::Faults;
 use quartermaster_runtime::internal::spawn_blocking;
 use tokio::sync::Mutex;
 use tokio::time::sleep;
 
+pub(crate) use self::cells::interpret_step;
 pub use self::evaluate::{RuleVerdict, RulesDecision, RulesReply};
 use self::file::RuleSet;
 pub(crate) use self::pinned::PinnedRules;
@@ -88,6 +91,8 @@ pub struct Rules {
     /// Takes the place of `lookup.file`.
     table: Option<PathBuf>,
     site: RulesSite,
+    /// The expressions of the site's steps, which may read `row` too.
+    steps: Arc<[StepTemplate]>,
     /// How often changed files have come into use.
     readings: AtomicU64,
     current: RwLock<ActiveRules>,
@@ -103,11 +108,21 @@ impl Rules {
 
     /// The same with another file for `lookup.file`.
     pub fn open_with_table(path: &Path, table: Option<&Path>, site: RulesSite) -> (Option<Self>, Faults) {
-        let (set, faults, seen) = RuleSet::read(path, table);
+        Self::read(path, table, site, Arc::default())
+    }
+
+    pub(crate) fn read(
+        path: &Path,
+        table: Option<&Path>,
+        site: RulesSite,
+        steps: Arc<[StepTemplate]>,
+    ) -> (Option<Self>, Faults) {
+        let (set, faults, seen) = RuleSet::read(path, table, &steps);
         let rules = set.map(|set| Self {
             path: path.to_owned(),
             table: table.map(Path::to_owned),
             site,
+            steps,
             readings: AtomicU64::new(0),
             current: RwLock::new(ActiveRules { set: Arc::new(set), reload_error: None }),
             seen: Mutex::new(seen),
@@ -119,6 +134,11 @@ impl Rules {
     pub async fn decide(&self, input: &[u8]) -> RulesDecision {
         self.refresh().await;
         self.in_use().decide(input, &self.site).await
+    }
+
+    /// Looks a server up for its steps.
+    pub(crate) async fn row_roots(&self, input: &HelperInput) -> Result<Members, RulesError> {
+        self.in_use().row_roots(input).await
     }
 
     /// The present version of the rules, which later changes of the files don't affect.
@@ -197,7 +217,8 @@ impl Rules {
 
         let path = self.path.clone();
         let table = self.table.clone();
-        let reading = spawn_blocking(move || RuleSet::read(&path, table.as_deref()));
+        let steps = Arc::clone(&self.steps);
+        let reading = spawn_blocking(move || RuleSet::read(&path, table.as_deref(), &steps));
         let Ok((set, faults, read)) = reading.await else { return };
         if read.now() != read {
             return;

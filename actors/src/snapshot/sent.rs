@@ -125,9 +125,7 @@ impl SentParts {
         let names: BTreeSet<_> = self.names().chain(new.names()).collect();
         let mut changes = Vec::new();
         for name in names {
-            let is_same =
-                self.shown.get(name) == new.shown.get(name) && self.hidden.get(name) == new.hidden.get(name);
-            if is_same {
+            if self.digest(name) == new.digest(name) {
                 continue;
             }
 
@@ -145,10 +143,17 @@ impl SentParts {
         self.shown.keys().chain(self.hidden.keys())
     }
 
+    fn digest(&self, name: &str) -> Option<u64> {
+        let of_shown = self.shown.get(name).map(|value| short_digest(value.as_bytes()));
+        of_shown.or_else(|| self.hidden.get(name).copied())
+    }
+
     /// What operators see of a part. `None` if there is no such part.
     fn text(&self, name: &str) -> Option<String> {
         if let Some(value) = self.shown.get(name) {
-            return Some(value.clone());
+            // An earlier release may have taken it for harmless.
+            let is_open = name.starts_with('(') || is_open_setting(name, value);
+            return Some(if is_open { value.clone() } else { REDACTED.to_owned() });
         }
         self.hidden.contains_key(name).then(|| REDACTED.to_owned())
     }

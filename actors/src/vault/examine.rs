@@ -446,7 +446,7 @@ impl VaultFaults {
             Some(ChainRefusal::Defect { defect: ChainDefect::NotYetValid(_), .. }) => VaultSeverity::Warn,
             _ => VaultSeverity::Refuse,
         };
-        for defect in limits.defects() {
+        if let Some(defect) = limits.defect() {
             self.add(severity, CA_CERTIFICATE, Some(path), defect);
         }
         for (severity, message) in limits.pattern_faults(&certificates.names) {

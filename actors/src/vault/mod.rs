@@ -19,6 +19,7 @@ mod network;
 mod presented;
 mod settings;
 mod store;
+pub(crate) mod throwaway;
 mod tls;
 mod verifier;
 mod workers;
@@ -270,12 +271,13 @@ impl VaultHandle {
         self.ask(|store| store.certifier().map_or(Ok(None), Certifier::remote)).await
     }
 
-    /// Checks that `certificates.vault`, if it is set, lets us ask for certificates. None is issued.
+    /// Checks that `certificates.vault`, if it is set, signs certificates. None is issued to a server.
     pub async fn probe_certificates(&self) -> Result<(), VaultError> {
-        match self.remote_ca().await? {
-            Some(remote) => remote.probe().await,
-            None => Ok(()),
-        }
+        let Some(remote) = self.remote_ca().await? else { return Ok(()) };
+        let limits = remote.limits(Duration::ZERO).await?;
+
+        remote.try_any_name(&limits, Duration::ZERO).await?;
+        Ok(())
     }
 
     /// Shows whether a token can be issued, with one for a key that nobody has.
@@ -292,15 +294,14 @@ impl VaultHandle {
         .await
     }
 
-    /// Shows whether a certificate can be issued. Vault is only asked whether it would let us.
+    /// Shows whether a local CA can sign. Of Vault, it only reads the CAs; see [`TrialCertificate::ask_vault`].
     pub(crate) async fn trial_certificate(&self) -> Result<TrialCertificate, VaultError> {
-        let mut vault_limits = None;
+        let mut vault = None;
         if let Some(remote) = self.remote_ca().await? {
-            remote.probe().await?;
-            vault_limits = Some(remote.limits(Duration::ZERO).await?);
+            vault = Some((remote.limits(Duration::ZERO).await?, remote));
         }
 
-        self.ask(move |store| store.certifier()?.try_signing(vault_limits)).await
+        self.ask(move |store| store.certifier()?.try_signing(vault)).await
     }
 
     /// Signs a token and drops it.
@@ -310,6 +311,7 @@ impl VaultHandle {
 
     /// Checks that a certificate could be signed. None is issued to a server.
     pub async fn check_certificate_signer(&self) -> Result<(), VaultError> {
+        self.probe_certificates().await?;
         self.trial_certificate().await.map(drop)
     }
 

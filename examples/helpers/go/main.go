@@ -2,6 +2,7 @@
 // upgrades old versions. A compiled helper starts in about a millisecond, which matters when thousands of servers start at once.
 //
 //	helper: /opt/helpers/issuer --brokers nats://broker.example.net:4222 --issuer PUBLIC_KEY --domain example.net --version 0.30.2
+//	helper_dry_run: true    # it has no side effects
 package main
 
 import (

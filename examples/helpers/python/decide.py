@@ -4,6 +4,7 @@
 It is for a network with certificates, which the section `certificates` signs, or for a plain one.
 
     helper: /opt/helpers/decide.py --site /etc/choria/site.json
+    helper_dry_run: true    # it has no side effects
 
 site.json: {"version": "0.30.2", "brokers": "nats://broker.example.net:4222", "servers": {"web1.example.net": {"state": "active"}}}
 States: active, hold (deferred), retired (shut down). "renewer" is the caller ID of the provisioner.

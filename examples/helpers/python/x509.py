@@ -2,6 +2,7 @@
 """Signs the server's certificate with a CA on this machine (OpenSSL 3), and returns action policies.
 
     helper: /opt/helpers/x509.py --ca /etc/choria/ca --domain example.net --brokers nats://broker.example.net:4222
+    helper_dry_run: true
 """
 import argparse
 import json
@@ -67,7 +68,8 @@ def main():
         ca = file.read()
 
     reply = {
-        "certificate": certify(options.ca, identity, server["csr"]["csr"]),
+        # Nothing is signed in a dry run. Leave out your other side effects in the same way.
+        "certificate": None if server.get("dry_run") else certify(options.ca, identity, server["csr"]["csr"]),
         "ca": ca,
         "ssldir": ssldir,
         # Every value is a string, numbers and booleans too.

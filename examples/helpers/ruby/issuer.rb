@@ -5,6 +5,7 @@
 # authorisation systems.
 #
 #   helper: /opt/helpers/issuer.rb --brokers nats://broker.example.net:4222 --issuer PUBLIC_KEY --domain example.net
+#   helper_dry_run: true    # it has no side effects
 require "json"
 require "optparse"
 

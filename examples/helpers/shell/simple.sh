@@ -2,6 +2,7 @@
 # A small helper for a network with certificates, which the section `certificates` signs, or for a plain one.
 # It defers machines without a known role. Needs jq.
 #   helper: /opt/helpers/simple.sh nats://broker.example.net:4222 example.net choria=provisioner.mcollective
+#   helper_dry_run: true    # it has no side effects
 set -eu
 brokers=${1:?"usage: simple.sh BROKERS [DOMAIN [CALLER ID OF THE PROVISIONER]]"}
 

@@ -13,7 +13,7 @@ SCHEMA = {
     "config": {"file": {"type": "string", "required": True, "description": "the file with the records"}},
     "actions": {
         "record_create": {
-            "description": "create one record",
+            "description": "create one record, unless it exists",
             "attrs": {"zone": {"type": "string", "required": True}, "name": {"type": "string", "required": True},
                       "ttl": {"type": "number", "default": 300}},
             "outputs": {"type": "object({fqdn=string})"}, "x_returns_undo": True},
@@ -38,8 +38,10 @@ def record_create(attrs):
     if not re.fullmatch(r"[\w-]+(\.[\w-]+)*", attrs["name"]):
         raise Failure("validation_failed", "name is not a host name")
     fqdn = attrs["name"] + "." + attrs["zone"]
+    # A renewal repeats the step. The record is older than this call, so there is nothing to undo.
     if fqdn in records():
-        raise Failure("conflict", fqdn + " is there already")
+        records(lambda all: all.update({fqdn: attrs["ttl"]}))
+        return {"fqdn": fqdn}
     records(lambda all: all.update({fqdn: attrs["ttl"]}))
     print("created " + fqdn, file=sys.stderr)
     return {"fqdn": fqdn}, ("record_delete", {"fqdn": fqdn})

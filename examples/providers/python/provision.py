@@ -13,7 +13,9 @@ SCHEMA = {
     "actions": {"provision": {
         "description": "decide what a server becomes",
         "attrs": {"identity": {"type": "string", "required": True}, "inventory": {"type": "string", "required": True},
-                  "csr": {"type": "any"}, "ed25519_pubkey": {"type": "any"}, "jwt": {"type": "any"}},
+                  "csr": {"type": "any"}, "ed25519_pubkey": {"type": "any"}, "jwt": {"type": "any"},
+                  # For `helper_dry_run`. This helper has no side effects, so it doesn't read the value.
+                  "dry_run": {"type": "bool"}},
         "outputs": {"type": "any"}, "x_idempotent": True}}}
 config = {}
 

@@ -8,8 +8,8 @@ use quartermaster_kit::provider::{ErrorCode, Execute, Executed, Members, Provide
 const SCHEMA: &str = r#"{"name":"site-helper","version":"1.0.0","protocol":"1",
 "config":{"brokers":{"type":"string","required":true}},
 "actions":{"provision":{"description":"decide what a server becomes","attrs":{"identity":{"type":"string","required":true},
-"inventory":{"type":"string","required":true},"csr":{"type":"any"},"ed25519_pubkey":{"type":"any"},"jwt":{"type":"any"}},
-"outputs":{"type":"any"},"x_idempotent":true}},"x_extensions":{"max_in_flight":64}}"#;
+"inventory":{"type":"string","required":true},"csr":{"type":"any"},"ed25519_pubkey":{"type":"any"},"jwt":{"type":"any"},
+"dry_run":{"type":"bool"}},"outputs":{"type":"any"},"x_idempotent":true}},"x_extensions":{"max_in_flight":64}}"#;
 
 /// The caller ID of the provisioner.
 const RENEWER: &str = "choria=provisioner.mcollective";

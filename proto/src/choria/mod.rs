@@ -19,6 +19,7 @@ pub mod pem;
 pub mod rpc;
 pub mod sign;
 pub mod subject;
+pub(crate) mod throwaway;
 pub mod token;
 pub mod trust;
 pub mod version;

@@ -175,6 +175,21 @@ impl HelperInput {
     }
 }
 
+/// The member that only the input of a dry run has.
+pub const DRY_RUN: &str = "dry_run";
+
+/// Like [`HelperInput::to_json`], with `"dry_run": true` at the end.
+pub fn dry_run_json(input: &HelperInput) -> Vec<u8> {
+    #[derive(Serialize)]
+    struct DryRunInput<'a> {
+        #[serde(flatten)]
+        input: &'a HelperInput,
+        dry_run: bool,
+    }
+
+    std::mem::take(&mut *json::to_secret_bytes(&DryRunInput { input, dry_run: true }))
+}
+
 /// The memory that the values of one server may take while steps or rules use them, in bytes.
 const MAX_FACTS_MEMORY: usize = 8 << 20;
 
@@ -202,8 +217,9 @@ pub fn schema_problems(schema: &Schema, features: Features) -> Vec<String> {
         return vec![format!("it does not declare the action `{PROVISION}`; declared actions: {known}")];
     };
     let mut problems = missing(action, &HelperInput::example(features).members(&Limits::PROVIDER));
-    let examples = examples();
-    for name in ATTRS {
+    let mut examples = examples();
+    examples.insert(DRY_RUN.to_owned(), true.into());
+    for name in ATTRS.into_iter().chain([DRY_RUN]) {
         let Some((attr, example)) = action.attrs.get(name).zip(examples.get(name)) else { continue };
         if let Err(complaints) = validate(&attr.ty, example) {
             problems.push(format!(
@@ -219,6 +235,9 @@ pub fn schema_problems(schema: &Schema, features: Features) -> Vec<String> {
 fn missing(action: &ActionSchema, always: &Members) -> Vec<String> {
     let required = action.attrs.iter().filter(|(_, attr)| attr.required && attr.default.is_none());
     let each = required.filter_map(|(name, _)| {
+        if name == DRY_RUN {
+            return Some(format!("it requires the attribute `{DRY_RUN}`, which real runs do not have"));
+        }
         if !ATTRS.contains(&name.as_str()) {
             let known = ATTRS.join(", ");
             return Some(format!(

@@ -1,7 +1,7 @@
 //! The interface of helpers, the programs with which a site decides how each server is configured: their
 //! input on stdin and their reply on stdout. See docs/development/protocols.md.
 
-mod input;
+pub(crate) mod input;
 pub(crate) mod needs;
 mod policy;
 mod reply;

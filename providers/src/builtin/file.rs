@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use quartermaster_kit::provider::{
     ErrorCode, Execute, Executed, Invocation, Members, Number, ProviderError, Value,
 };
+use quartermaster_runtime::internal::spawn_blocking;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, fstat, fsync, mkdirat, open, openat, renameat, unlinkat};
 use rustix::io::Errno;
 use tokio_util::sync::CancellationToken;
@@ -20,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 use super::AsyncProvider;
 
 pub const SCHEMA: &str = r#"{"name":"file","version":"1.0.0","protocol":"1",
-"config":{"root":{"type":"string","required":true,"description":"the folder for all files; it must exist"}},
+"config":{"root":{"type":"string","required":true,"path":true,"description":"the folder for all files; it must exist"}},
 "actions":{
 "write":{"description":"write a whole file, or replace it","attrs":{"path":{"type":"string","required":true,"description":"path below the root; missing folders are created"},
 "content":{"type":"string","required":true,"x_sensitive":true},"mode":{"type":"string","description":"octal, 0644 if left out"}},
@@ -60,7 +61,7 @@ impl AsyncProvider for Files {
     async fn execute(&self, call: Execute, _: CancellationToken) -> Result<Executed, ProviderError> {
         let root = Arc::clone(&self.root);
         let act = move || act(&root.lock().unwrap_or_else(PoisonError::into_inner), &call);
-        let done = tokio::task::spawn_blocking(act).await;
+        let done = spawn_blocking(act).await;
         done.unwrap_or_else(|error| Err(ProviderError::new(ErrorCode::InternalError, error.to_string())))
     }
 }

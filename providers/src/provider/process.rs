@@ -12,7 +12,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quartermaster_kit::provider::{Call, Cancel, Extension, HostCode, ProviderError, Schema, encode_cancel};
+use quartermaster_kit::provider::{
+    Call, Cancel, ErrorCode, Extension, HostCode, ProviderError, Schema, encode_cancel,
+};
 use quartermaster_kit::time::{rounded, whole_ms};
 use rustix::process::Signal;
 use tokio::sync::oneshot;
@@ -122,7 +124,7 @@ async fn serve(process: &Rc<Connection>, pool: &Rc<Pool>) -> Result<(), ProcessE
 }
 
 /// Asks for the schema (`describe`) and sends the configuration. `expected` is the schema of the provider's
-/// first process. This one has to declare the same, because a call may go to any of them.
+/// first process. This one has to declare the same except for its version, because a call may go to any of them.
 async fn handshake(process: &Connection, expected: Option<Arc<Schema>>) -> Result<(), CallError> {
     let settings = &process.parts.settings;
     let refused = |method: &str, mut error: ProviderError| {
@@ -134,7 +136,8 @@ async fn handshake(process: &Connection, expected: Option<Arc<Schema>>) -> Resul
     process.warn(&read.warnings);
     let schema = Arc::new(read.value.with_rules(settings.compat.value_rules()));
     if let Some(expected) = expected {
-        let changes = expected.differences(&schema);
+        let changes =
+            Schema { version: schema.version.clone(), ..Arc::unwrap_or_clone(expected) }.differences(&schema);
         if !changes.is_empty() {
             let what = format!("its schema has changed: {}", changes.join("; "));
             return Err(process.error(CallOutcome::NotSent, HostCode::SchemaChanged, &what));
@@ -324,6 +327,7 @@ async fn send(
     let written = process.write(&mut input, frame).await;
     drop(input);
     let lost = || process.error(CallOutcome::Unknown, HostCode::Exited, "ended without a reply");
+    let mut has_timed_out = false;
     // Unless this returns, the call is being given up. `grace` is how much longer its reply is awaited.
     let (why, grace) = match written {
         FrameWritten::Nothing => {
@@ -339,7 +343,10 @@ async fn send(
             let (why, reason) = tokio::select! {
                 biased;
                 reply = &mut replied => return Some(reply.unwrap_or_else(|_| Err(lost()))),
-                limit = deadline.passed() => (format!("did not finish within {}", rounded(limit)), "timeout"),
+                limit = deadline.passed() => {
+                    has_timed_out = true;
+                    (format!("did not finish within {}", rounded(limit)), "timeout")
+                }
                 () = queued.cancelled() => ("was cancelled and not answered".to_owned(), "cancelled"),
             };
             if process.has(Extension::Cancel) && process.status().phase != Phase::Ending {
@@ -358,12 +365,21 @@ async fn send(
             }
         }
     };
+    let what = format!("`{}` {why}", queued.call.name());
     // A late reply still counts.
     if let Ok(reply) = timeout(grace, &mut replied).await {
-        return Some(reply.unwrap_or_else(|_| Err(lost())));
+        let mut reply = reply.unwrap_or_else(|_| Err(lost()));
+        // The provider only knows that the call was cancelled.
+        if has_timed_out
+            && let Err(CallError { error, .. }) = &mut reply
+            && error.code == ErrorCode::Cancelled
+        {
+            error.code = HostCode::Timeout.into();
+            error.message = what;
+        }
+        return Some(reply);
     }
     // The action may still be running, and only the end of the process can stop it now.
-    let what = format!("`{}` {why}", queued.call.name());
     process.retire(&what);
     Some(Err(process.error(CallOutcome::Unknown, HostCode::Timeout, &what)))
 }

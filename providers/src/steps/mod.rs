@@ -13,6 +13,7 @@ mod expression;
 mod inserted;
 mod ledger;
 mod record;
+pub(crate) mod reopen;
 mod retry;
 mod scope;
 #[cfg(test)]
@@ -306,39 +307,46 @@ fn next_to_undo(
     given_up: &BTreeSet<(String, Option<usize>)>,
     tries: u32,
 ) -> Option<PendingCall> {
+    ledger.entries().iter().rev().find_map(|entry| undo_call(entry, given_up, tries))
+}
+
+/// The same for one step.
+fn undo_call(
+    entry: &StepEntry,
+    given_up: &BTreeSet<(String, Option<usize>)>,
+    tries: u32,
+) -> Option<PendingCall> {
     let is_open = |entry: &StepEntry, index| !given_up.contains(&(entry.step.clone(), index));
-    ledger.entries().iter().rev().find_map(|entry| {
-        let undos = match &entry.state {
-            EntryState::Sent => {
-                // The step may have to be repeated to find out its outcome. Then its undo is needed.
-                // With 0 tries, a step that turns out to have failed is not tried again.
-                let pending = || sent_earlier(entry, UndoRequest::Auto, None, 0);
-                return is_open(entry, None).then(pending);
-            }
-            EntryState::Done(_, undos) | EntryState::Failed { undo: undos, .. } => undos.as_ref()?,
-        };
-        // The undo calls of a step must run in order, so a failed one blocks the next ones.
-        let (index, undo) = undos.iter().enumerate().find(|(_, undo)| undo.state != UndoState::Done)?;
-        let call = StepCall {
-            step: entry.step.clone(),
-            provider: entry.provider.clone(),
-            action: undo.call.action.clone(),
-            attrs: undo.call.attrs.clone(),
-            undo: UndoRequest::Never,
-            is_undo: true,
-            key: format!("{}/undo/{index}", entry.key),
-            attempt: undo.attempts,
-            timeout: None,
-        };
-        let is_unknown = undo.state == UndoState::Sent;
-        let pending = PendingCall {
-            call,
-            undo_index: Some(index),
-            tries,
-            retry: StepRetry::DEFAULT,
-            is_unknown,
-            is_readable: true,
-        };
-        is_open(entry, Some(index)).then_some(pending)
-    })
+    let undos = match &entry.state {
+        EntryState::Sent => {
+            // The step may have to be repeated to find out its outcome. Then its undo is needed.
+            // With 0 tries, a step that turns out to have failed is not tried again.
+            let pending = || sent_earlier(entry, UndoRequest::Auto, None, 0);
+            return is_open(entry, None).then(pending);
+        }
+        EntryState::Done(_, undos) | EntryState::Failed { undo: undos, .. } => undos.as_ref()?,
+    };
+    // The undo calls of a step must run in order, so a failed one blocks the next ones.
+    let (index, undo) = undos.iter().enumerate().find(|(_, undo)| undo.state != UndoState::Done)?;
+    let call = StepCall {
+        step: entry.step.clone(),
+        provider: entry.provider.clone(),
+        action: undo.call.action.clone(),
+        attrs: undo.call.attrs.clone(),
+        undo: UndoRequest::Never,
+        is_undo: true,
+        key: format!("{}/undo/{index}", entry.key),
+        attempt: undo.attempts,
+        timeout: None,
+    };
+    let is_unknown = undo.state == UndoState::Sent;
+    let pending = PendingCall {
+        call,
+        undo_index: Some(index),
+        tries,
+        retry: StepRetry::DEFAULT,
+        is_unknown,
+        is_readable: true,
+    };
+    is_open(entry, Some(index)).then_some(pending)
 }

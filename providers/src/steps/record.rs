@@ -99,7 +99,7 @@ pub enum LedgerRecord {
         error: String,
     },
     /// The call of the last `Sent` or `UndoSent` was not sent, because the run was stopped while that record
-    /// was written.
+    /// was written. After `Failed`, it says that the step is to be sent again.
     NotSent {
         step: String,
         /// Position among the step's undo calls; `None` for the step itself.

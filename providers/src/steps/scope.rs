@@ -52,6 +52,9 @@ pub fn helper_secrets(roots: &Members) -> Vec<&Value> {
     if let Some(helper) = roots.get("helper") {
         collect(helper, &mut secrets);
     }
+
+    let name = roots.get("server").and_then(|server| server.get("identity"));
+    secrets.retain(|value| Some(*value) != name);
     secrets
 }
 
@@ -93,7 +96,7 @@ mod tests {
 
     #[test]
     fn values_of_the_helper_are_masked_except_short_ones() {
-        let roots = r#"{"server":{"identity":"web1.example.net"},"helper":{"key":"hunter2","msg":"yes","configuration":{"a":"s3cret"}}}"#;
+        let roots = r#"{"server":{"identity":"web1.example.net"},"helper":{"key":"hunter2","msg":"yes","configuration":{"a":"s3cret","identity":"web1.example.net"}}}"#;
         let Ok(Value::Object(roots)) = Value::from_json(roots, &Limits::PROVIDER) else { panic!() };
         assert_eq!(
             mask(&roots).text("hunter2 and s3cret for web1.example.net: yes"),

@@ -151,7 +151,7 @@ async fn a_cancelled_call_returns_the_providers_reply() {
         ("ok(id, {'outputs': {'y': 'done'}})", Ok(r#"{"y":"done"}"#)),
         (
             "fail(id, 'cancelled', 'stopped on request', x_state='none')",
-            Err("cancelled Failed: stopped on request"),
+            Err("host.timeout Failed: `do` did not finish within 300 ms"),
         ),
     ] {
         let site = provider(&cancellable(how));

@@ -56,15 +56,19 @@ async fn five_crashes_disable_the_provider() {
 async fn a_restarted_provider_must_declare_what_it_declared_before() {
     let text = r#"
 note("starts")
-schema = dict(LOOSE, version=str(os.path.getsize(os.path.join(here, "starts"))))
+starts = open(os.path.join(here, "starts")).read().count("\n")
+schema = dict(LOOSE, version=str(starts))
+if starts > 2: schema["config"] = {"added": {"type": "string"}}
 serve(schema, lambda id, params: os._exit(1))
 "#;
     let site = provider(text);
     let bench = site.run();
     assert_eq!(bench.act("1").await.unwrap_err().outcome, CallOutcome::Unknown);
-    let error = bench.act("2").await.unwrap_err();
+    // Another version alone is accepted, so the call is sent.
+    assert_eq!(bench.act("2").await.unwrap_err().outcome, CallOutcome::Unknown);
+    let error = bench.act("3").await.unwrap_err();
     assert_eq!((error.outcome, error.code().as_str()), (CallOutcome::NotSent, "host.schema_changed"));
-    assert!(error.message().contains("version"), "{error}");
+    assert!(error.message().contains("added"), "{error}");
     bench.close().await;
 }
 

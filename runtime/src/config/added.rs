@@ -32,7 +32,10 @@ pub fn keys_of_both<Released: SettingType, Added: SettingType>() -> Vec<KeyDefin
 
         let section = key.path.trim_end_matches(|character| character != '.');
         let last = keys.iter().rposition(|other| format!("{}.", other.path).starts_with(section));
-        keys.insert(last.map_or(0, |last| last + 1), key);
+        // One of the top level goes behind the keys that begin with the same word, if there are any.
+        let word = key.path.split('_').next().filter(|_| section.is_empty());
+        let relative = word.and_then(|word| keys.iter().rposition(|other| other.path.starts_with(word)));
+        keys.insert(relative.or(last).map_or(0, |last| last + 1), key);
     }
     keys
 }

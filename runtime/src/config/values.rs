@@ -95,7 +95,10 @@ impl SettingType for String {
 
 /// Removes the user and password from a URL. Returns other texts unchanged.
 fn without_login(text: &str) -> String {
-    let Ok(mut url) = url::Url::parse(text) else { return text.to_owned() };
+    let Ok(mut url) = url::Url::parse(text) else {
+        // A password with a slash makes the address invalid.
+        return if text.contains("://") { crate::login::without_login(text) } else { text.to_owned() };
+    };
     if url.username().is_empty() && url.password().is_none() {
         return text.to_owned();
     }

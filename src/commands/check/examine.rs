@@ -15,9 +15,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use quartermaster_actors::internal::call_back_obstacles;
 use quartermaster_actors::journal::StateDirError;
-use quartermaster_actors::rules::Rules;
 use quartermaster_actors::vault::Security;
 use quartermaster_actors::{journal, vault};
 use quartermaster_kit::provider::Schema;
@@ -208,46 +206,6 @@ fn caller(config: &Config, faults: &mut Faults) {
         what,
         &format!("set `identity = {name}`, or the variable MCOLLECTIVE_CERTNAME"),
     );
-}
-
-/// Warns if staging, which pauses provisioning when servers don't come up, has no login to ping them.
-pub(super) fn protection(config: &Config, faults: &mut Faults) {
-    if config.staging.enabled && config.fleet.is_none() {
-        let what = "it is not set, so restarts are not confirmed, duplicates go unnoticed, and servers that stay away cause no pause";
-        faults.warning("fleet", what, "add it, see docs/renewal.md");
-    }
-}
-
-/// Warns of what would keep a server from being renewed, or from being put back.
-pub(super) fn way_back(config: &Config, rules: Option<&Rules>, faults: &mut Faults) {
-    for obstacle in rules.filter(|_| config.renewal.enabled).map(call_back_obstacles).unwrap_or_default() {
-        faults.warning(
-            "rules",
-            obstacle,
-            "correct the rule; until then, no running server is called back for it",
-        );
-    }
-
-    let renewal = &config.added().renewal;
-    let signs = config.cycle.features.ed25519 || config.vault.certificates.is_some();
-    let can_put_back = config.fleet.is_some() && signs;
-    // A helper without admission may be the only check of who gets credentials, so that site has to decide.
-    let is_safe = config.rules.is_some() || config.admission.is_some();
-
-    if renewal.put_back && !can_put_back {
-        let what = "it has no effect unless Quartermaster calls servers back and signs their credentials";
-        faults.warning("renewal.put_back", what, "add `fleet`, and `certificates` or `features.ed25519`");
-    } else if config.renewal.enabled && can_put_back && is_safe && !faults.is_set("renewal.put_back") {
-        let what = "it is not set, so a server stays out of service if its renewal fails after the call";
-        faults.warning("renewal.put_back", what, "set it to true, see docs/renewal.md#put-a-server-back");
-    }
-    if renewal.window.is_some() && !config.renewal.enabled {
-        faults.warning(
-            "renewal.window",
-            "it has no effect, because requests don't wait for it",
-            "set `renewal.enabled`",
-        );
-    }
 }
 
 /// Checks that the current user can start the helper. `path` is the value of `PATH`.

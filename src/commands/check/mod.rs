@@ -4,6 +4,7 @@
 //! `--connect` logs in to the broker and to Vault. Run as root, it first takes on the user and the
 //! environment of the installed service (`service`), so that it finds what the service would find.
 
+mod advice;
 pub(crate) mod copy;
 mod examine;
 mod render;
@@ -77,6 +78,8 @@ struct ConfigReport {
     faults: Faults,
     /// A line for each successful test. Empty if there are errors.
     tested: Vec<String>,
+    /// A line for each feature that is off, with what turns it on. Empty if there are errors.
+    advice: Vec<String>,
     /// Describes which tests were not run, and how to run them.
     #[serde(skip)]
     untested: &'static str,
@@ -98,6 +101,7 @@ pub(crate) fn load_and_examine(
     faults.absorb(rule_faults);
 
     if let Some(config) = &mut config {
+        steps::require_rules_for_row(config, &mut faults);
         let mut schemas = faults.with_kind(FaultKind::Files, |faults| examine(config, system, faults));
         // Unless `strict` is set, an error in a setting that isn't used becomes a warning.
         config.excuse_unused(&mut faults);
@@ -198,9 +202,7 @@ fn inspect(args: &CheckArgs, system: &SystemContext<'_>, service: Option<&Instal
     let mut tested_in_vault = Vec::new();
     let mut untested = if args.connect { " Correct the errors to test the login to the broker." } else { "" };
     if let Some(config) = &config {
-        // This warns if there is no login with which to confirm that provisioned servers come up.
-        examine::protection(config, &mut faults);
-        examine::way_back(config, rules.as_ref(), &mut faults);
+        advice::warn(config, rules.as_ref(), &mut faults);
         faults.with_kind(FaultKind::Files, |faults| examine_startup(config, service, faults));
 
         if faults.may_start() {
@@ -219,11 +221,22 @@ fn inspect(args: &CheckArgs, system: &SystemContext<'_>, service: Option<&Instal
     }
 
     let ok = faults.may_start();
+    let advice =
+        config.as_ref().filter(|_| ok).map(|config| advice::next_steps(config, &faults)).unwrap_or_default();
     let tested = match config {
         Some(config) if ok => [tested(&config, &faults, broker.as_ref()), tested_in_vault].concat(),
         _ => Vec::new(),
     };
-    ConfigReport { ok, exit: exit_for(ok).code(), user: user_name(), faults, tested, untested, broker }
+    ConfigReport {
+        ok,
+        exit: exit_for(ok).code(),
+        user: user_name(),
+        faults,
+        tested,
+        advice,
+        untested,
+        broker,
+    }
 }
 
 /// Checks what else a start needs: the listener's port, the service's sandbox and the helper's schema.
@@ -296,6 +309,9 @@ impl ConfigReport {
         let mut text = String::new();
         for item in &self.tested {
             let _ = writeln!(text, "ok: {item}");
+        }
+        for line in &self.advice {
+            let _ = writeln!(text, "note: {line}");
         }
 
         let count = |number: usize, word: &str| match number {

@@ -50,6 +50,19 @@ pub fn examine(config: &Config, faults: &mut Faults) -> BTreeMap<String, Arc<Sch
     plan(config, &Members::new(), faults).schemas
 }
 
+/// Only rules look servers up.
+pub(super) fn require_rules_for_row(config: &Config, faults: &mut Faults) {
+    let reads_row =
+        |template: &StepTemplate| template.references().iter().any(|found| found.below("row").is_some());
+
+    for step in config.steps.all().filter(|_| config.rules.is_none()) {
+        if step.spec().is_ok_and(|spec| spec.when.iter().chain([&spec.attrs]).any(reads_row)) {
+            let help = "let the helper return the value, and read it as `helper.configuration[…]`";
+            faults.error(&step.path, "it reads `row`, which only a site with `rules` has", help);
+        }
+    }
+}
+
 /// Checks all steps and evaluates them as far as possible. `sample` has the values of `server` and `helper`
 /// (see `roots`) that are known.
 pub fn plan<'c>(config: &'c Config, sample: &Members, faults: &mut Faults) -> PlannedSteps<'c> {
@@ -192,7 +205,8 @@ fn provider_config(provider: &ProviderSettings, schema: &Schema, faults: &mut Fa
 }
 
 /// The types of the values that steps can refer to, which depend on the enabled features. `server` is what
-/// the server reports, `machine` has its verified host key and labels, and `helper` is the helper's reply.
+/// the server reports, `machine` has its verified host key and labels, `helper` is the helper's reply, and
+/// `row` is from the inventory of the rules.
 fn roots(config: &Config) -> BTreeMap<String, PartialValue> {
     let input = HelperInput::example(*config.cycle.features).members(&Limits::PROVIDER);
     let mut server: BTreeMap<_, _> = input.keys().map(|name| (name.as_str(), Type::Any)).collect();
@@ -218,7 +232,9 @@ fn roots(config: &Config) -> BTreeMap<String, PartialValue> {
     let machine = BTreeMap::from([("key", Type::Any), ("evidence", Type::Any), ("labels", texts())]);
 
     let roots = [("server", server), ("machine", machine), ("helper", helper)];
-    roots.map(|(name, fields)| (name.to_owned(), object(fields))).into()
+    let mut roots = BTreeMap::from(roots.map(|(name, fields)| (name.to_owned(), object(fields))));
+    roots.insert("row".to_owned(), PartialValue::Unknown(Type::Any));
+    roots
 }
 
 /// An object whose fields have known types and unknown values.

@@ -5,17 +5,15 @@
 //! are the file that decides a server's configuration, and may look it up in a *table*; a *helper* program
 //! can take their place.
 //!
-//! Other rules are tried in this process, with the encrypted facts from the instance. Rules can copy secrets
+//! Other rules or another helper are tried in this process, with the encrypted facts from the instance. Rules can copy secrets
 //! into what is shown, so only somebody who has the site's keys may run them.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::PathBuf;
-use std::sync::Arc;
 
 use quartermaster_actors::model::{Rehearsal, RehearsalGroup, RehearsalResult};
 use quartermaster_actors::rollout::{RehearsalCase, RehearsalPort as _};
-use quartermaster_actors::rules::Rules;
 use quartermaster_proto::choria::Identity;
 use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::exit::Exit;
@@ -23,12 +21,11 @@ use quartermaster_runtime::telemetry::plain_text;
 use serde_json::json;
 
 use super::ask::Instances;
+use super::candidate::Candidate;
 use super::{AccessArgs, show};
 use crate::app::rehearsal::candidate_rehearser;
-use crate::app::settings;
-use crate::commands::check::{Style, render};
 use crate::commands::site::install::not_installed;
-use crate::config::{Config, SystemContext, initialised_file, load};
+use crate::config::{SystemContext, initialised_file};
 use crate::operate::{
     DiffPage, Finding, FindingKind, FindingLevel, RequestFields, SINCE_MS, SLOW_PAGE_WITHIN, SnapshotsPage,
     servers,
@@ -38,7 +35,7 @@ use crate::operate::{
 const NAMED: usize = 3;
 /// The width of the column with the result and the number of servers.
 const INDENT: usize = 17;
-/// How many servers are rehearsed at once with other rules.
+/// How many servers are rehearsed at once with a candidate.
 const BATCH_SIZE: usize = 1024;
 
 #[derive(Debug, Clone, clap::Args)]
@@ -49,6 +46,9 @@ pub struct DiffArgs {
     /// Try this table instead of the one in `lookup.file`
     #[arg(long, value_name = "FILE", conflicts_with = "server")]
     table: Option<PathBuf>,
+    /// Try this helper, with its arguments, instead of the one in use; needs `helper_dry_run`
+    #[arg(long, value_name = "COMMAND", conflicts_with_all = ["server", "rules", "table"])]
+    helper: Option<String>,
     /// Exit with 1 if a server differs or would fail, if none can be compared, or if changed files are not in use
     #[arg(long)]
     exit_code: bool,
@@ -77,16 +77,13 @@ pub(super) async fn run(
     system: &SystemContext<'_>,
     out: &mut Out,
 ) -> Result<Exit, String> {
-    let candidate = candidate_rules(args, instances, system)?;
-    let mut diff = FleetDiff::begin(fields, instances).await?;
-    for instance in diff.instances.clone() {
-        match &candidate {
-            Some(CandidateRules { config, rules }) => {
-                diff.try_rules(config, rules, &instance, fields, instances).await?;
-            }
-            None => diff.fetch(&instance, fields, instances).await?,
-        }
+    let candidate = candidate(args, instances, system)?;
+    let has_candidate = candidate.is_some();
+    let compared = FleetDiff::compare(candidate.as_ref(), fields, instances).await;
+    if let Some(candidate) = candidate {
+        candidate.close().await;
     }
+    let mut diff = compared?;
 
     let groups = RehearsalGroup::collect(diff.found.iter().map(|(name, found)| (&**name, found)), usize::MAX);
     let has_findings = diff.found.values().any(|found| found.would_fail() || found.is_outdated());
@@ -96,8 +93,8 @@ pub(super) async fn run(
         diff.warnings.push("no server could be compared".to_owned());
     }
 
-    // Other rules are compared on purpose before they are put in place.
-    let unapplied = if candidate.is_none() { diff.take_unapplied(instances, system) } else { Vec::new() };
+    // A candidate is compared on purpose before it is put in place.
+    let unapplied = if has_candidate { Vec::new() } else { diff.take_unapplied(instances, system) };
     let is_unapplied = !unapplied.is_empty();
     for why in unapplied {
         diff.warnings.retain(|warning| *warning != why);
@@ -160,44 +157,36 @@ pub(super) fn uninstalled(access: &AccessArgs, system: &SystemContext<'_>) -> Op
     )
 }
 
-/// Rules to try instead of those in use, with the configuration of their site.
-struct CandidateRules {
-    config: Arc<Config>,
-    rules: Arc<Rules>,
-}
-
-/// Loads what `--rules` and `--table` name. `None` without these options.
-fn candidate_rules(
+/// Loads what `--rules`, `--table` or `--helper` name. `None` without these options.
+fn candidate(
     args: &DiffArgs,
     instances: &Instances<'_>,
     system: &SystemContext<'_>,
-) -> Result<Option<CandidateRules>, String> {
-    if args.rules.is_none() && args.table.is_none() {
-        return Ok(None);
+) -> Result<Option<Candidate>, String> {
+    let config = instances.config.clone();
+    match (&args.helper, args.rules.as_deref(), args.table.as_deref()) {
+        (Some(command), ..) => Candidate::helper(config, command, system).map(Some),
+        (None, None, None) => Ok(None),
+        (None, rules, table) => Candidate::rules(config, rules, table, system).map(Some),
     }
-    let config = instances.config.clone().ok_or("other rules need the site's configuration: use --config")?;
-
-    // Connecting has only checked the part of the configuration that the login needs.
-    if let Some(error) = load(&config.yaml_file, Some(&config.choria_file), system).faults.errors().next() {
-        return Err(format!("other rules need a valid configuration: {error}"));
-    }
-
-    let path = args
-        .rules
-        .as_ref()
-        .or(config.rules.as_ref())
-        .ok_or("this site has a helper, so --table needs --rules")?;
-    let table = args.table.as_ref().map(|table| system.cwd.join(table));
-
-    let (rules, faults) = Rules::open_with_table(path, table.as_deref(), settings::rules_site(&config));
-    if !faults.list().is_empty() {
-        say(&render(&faults, Style::of_terminal(false, system.env)));
-    }
-    let rules = rules.ok_or_else(|| format!("the rules in {} or their table have errors", path.display()))?;
-    Ok(Some(CandidateRules { config, rules: Arc::new(rules) }))
 }
 
 impl FleetDiff {
+    async fn compare(
+        candidate: Option<&Candidate>,
+        fields: &RequestFields,
+        instances: &Instances<'_>,
+    ) -> Result<Self, String> {
+        let mut diff = Self::begin(fields, instances).await?;
+        for instance in diff.instances.clone() {
+            match candidate {
+                Some(candidate) => diff.try_candidate(candidate, &instance, fields, instances).await?,
+                None => diff.fetch(&instance, fields, instances).await?,
+            }
+        }
+        Ok(diff)
+    }
+
     /// Finds out whom to ask. If the instances (the running daemons) share what they know about servers, one
     /// is enough, preferably the one that would provision them again (`is_responsible`). If each knows only
     /// its own servers (`is_partial`), all must answer.
@@ -262,11 +251,10 @@ impl FleetDiff {
         }
     }
 
-    /// Fetches the encrypted facts of this instance's servers, and rehearses them here with other rules.
-    async fn try_rules(
+    /// Fetches the encrypted facts of this instance's servers, and rehearses them here.
+    async fn try_candidate(
         &mut self,
-        config: &Config,
-        rules: &Arc<Rules>,
+        candidate: &Candidate,
         instance: &str,
         fields: &RequestFields,
         instances: &Instances<'_>,
@@ -288,7 +276,8 @@ impl FleetDiff {
         };
 
         let binding_of = Box::new(move |name: &Identity| bindings.get(name).cloned().unwrap_or_default());
-        let rehearser = candidate_rehearser(config, Arc::clone(rules), binding_of, state_dir.as_deref());
+        let rehearser =
+            candidate_rehearser(&candidate.config, candidate.decider(), binding_of, state_dir.as_deref());
 
         // One snapshot, the encrypted facts of one server, is enough to tell whether this user has the key.
         let first = cases.iter().find_map(|case| Some((&case.host, case.snapshot.as_ref()?)));

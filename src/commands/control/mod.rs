@@ -7,6 +7,7 @@
 mod admission;
 mod args;
 mod ask;
+mod candidate;
 mod diff;
 mod hosts;
 mod input;

@@ -6,16 +6,12 @@
 
 use std::collections::BTreeMap;
 
-use ed25519_dalek::{Signer as _, SigningKey};
 use quartermaster_actors::host::Features;
 use quartermaster_kit::json;
-use quartermaster_proto::choria::agents::{CsrReply, Gen25519Reply};
 use quartermaster_proto::choria::evidence::MachineKey;
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::helper::{HelperInput, VerifiedMachine};
-use rcgen::{
-    CertificateParams, DistinguishedName, DnType, KeyPair, PKCS_RSA_SHA256, PublicKeyData as _, RsaKeySize,
-};
+use quartermaster_proto::internal::{ThrowawayError, ThrowawayKey, throwaway_ed25519};
 use serde_json::json;
 use serde_json::value::{RawValue, to_raw_value};
 
@@ -29,14 +25,12 @@ const DAY: i64 = 24 * 60 * 60;
 /// Why the sample could not be created.
 #[derive(Debug, thiserror::Error)]
 pub enum SampleError {
-    #[error("failed to create a certificate request for the sample server")]
-    Request(#[from] rcgen::Error),
+    #[error(transparent)]
+    Key(#[from] ThrowawayError),
     #[error("failed to write the sample server's input")]
     Json(#[from] serde_json::Error),
     #[error("failed to sort the sample server's inventory")]
     Inventory(#[from] json::JsonError),
-    #[error("the system did not provide random bytes for the sample server's key")]
-    Randomness,
 }
 
 /// Creates the helper's input for a server with this name, with the parts that the enabled features add.
@@ -49,47 +43,15 @@ pub fn input(
 ) -> Result<HelperInput, SampleError> {
     let mut input = HelperInput::example(features);
     input.identity = identity.to_string();
-    input.csr = features.pki.then(|| request(identity)).transpose()?;
-    input.ed25519_pubkey = features.ed25519.then(public_key).transpose()?;
+    if features.pki {
+        input.csr = Some(ThrowawayKey::generate()?.request(&[identity.to_string()], SSLDIR)?);
+    }
+    input.ed25519_pubkey = features.ed25519.then(|| throwaway_ed25519(DIRECTORY)).transpose()?;
     input.inventory = inventory(features)?;
     input.jwt = features.jwt.then(|| claims(features, token, now)).transpose()?;
     input.machine =
         features.admission.then(|| VerifiedMachine::new(MachineKey::parse(HOST_KEY), BTreeMap::new()));
     Ok(input)
-}
-
-/// Creates a CSR like Choria servers do: a 2048-bit RSA key, and a PKCS#1 public key with the PEM label
-/// `PUBLIC KEY`.
-fn request(identity: &Identity) -> Result<CsrReply, SampleError> {
-    let key = KeyPair::generate_rsa_for(&PKCS_RSA_SHA256, RsaKeySize::_2048)?;
-    let mut params = CertificateParams::default();
-    params.distinguished_name = DistinguishedName::new();
-    params.distinguished_name.push(DnType::CommonName, identity.as_str());
-
-    let public = pem::Pem::new("PUBLIC KEY", key.der_bytes().to_vec());
-    Ok(CsrReply {
-        csr: params.serialize_request(&key)?.pem()?,
-        public_key: pem::encode_config(
-            &public,
-            pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF),
-        ),
-        ssldir: SSLDIR.to_owned(),
-    })
-}
-
-/// A new Ed25519 key, with the signature of a nonce by which a server proves that it has the key.
-fn public_key() -> Result<Gen25519Reply, SampleError> {
-    let mut seed = zeroize::Zeroizing::new([0; 32]);
-    let mut nonce = [0; 16];
-    aws_lc_rs::rand::fill(seed.as_mut()).map_err(|_| SampleError::Randomness)?;
-    aws_lc_rs::rand::fill(&mut nonce).map_err(|_| SampleError::Randomness)?;
-
-    let key = SigningKey::from_bytes(&seed);
-    Ok(Gen25519Reply {
-        public_key: hex::encode(key.verifying_key().as_bytes()),
-        directory: DIRECTORY.to_owned(),
-        signature: hex::encode(key.sign(hex::encode(nonce).as_bytes()).to_bytes()),
-    })
 }
 
 fn inventory(features: Features) -> Result<String, SampleError> {

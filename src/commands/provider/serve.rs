@@ -12,6 +12,7 @@ use std::num::NonZeroU32;
 use quartermaster_actors::helper::{HelperError, HelperSettings, execute};
 use quartermaster_kit::provider::{DoneState, ErrorCode, Execute, Executed, Members, ProviderError, Value};
 use quartermaster_proto::helper::{ATTRS, PROVISION};
+use quartermaster_proto::internal::DRY_RUN;
 use quartermaster_providers::builtin::{AsyncProvider, Builtin, Surroundings, serve};
 use quartermaster_runtime::child::Orphans;
 use quartermaster_runtime::cli::out::{Out, say};
@@ -114,7 +115,7 @@ fn schema(at_once: NonZeroU32) -> String {
         "inventory" => format!(r#""{name}":{{"type":"string"}}"#),
         _ => format!(r#""{name}":{{"type":"any"}}"#),
     });
-    let attrs = attrs.join(",");
+    let attrs = format!(r#"{},"{DRY_RUN}":{{"type":"bool"}}"#, attrs.join(","));
 
     format!(
         "{{\"name\":\"wrapped-helper\",\"version\":\"{}\",\"protocol\":\"1\",\"config\":{{}},\"actions\":{{\"{PROVISION}\":{{\
@@ -165,13 +166,15 @@ async fn provision(
 }
 
 /// Builds the helper's input: a JSON object with the members [`ATTRS`], in this order. Missing ones are
-/// `null`, except for `machine` (the verified host key), which a helper only gets with `admission`.
+/// `null`, except for `machine` (the verified host key), which a helper only gets with `admission`. A dry run
+/// also has its sign.
 fn input(attrs: &Members) -> Zeroizing<Vec<u8>> {
-    let names = ATTRS.iter().filter(|name| **name != "machine" || attrs.contains_key(**name));
+    let is_sent = |name: &&str| !["machine", DRY_RUN].contains(name) || attrs.contains_key(*name);
+    let names = ATTRS.into_iter().chain([DRY_RUN]).filter(is_sent);
 
     let mut text = Zeroizing::new(String::from("{"));
     for (index, name) in names.enumerate() {
-        let value = Zeroizing::new(attrs.get(*name).unwrap_or(&Value::Null).to_json());
+        let value = Zeroizing::new(attrs.get(name).unwrap_or(&Value::Null).to_json());
         let comma = if index == 0 { "" } else { "," };
         for part in [comma, "\"", name, "\":", &value] {
             text.push_str(part);

@@ -9,6 +9,7 @@ use clap::{Subcommand, ValueEnum};
 use quartermaster_actors::link::ServerAddress;
 use quartermaster_runtime::cli::out::Out;
 use quartermaster_runtime::exit::Exit;
+use quartermaster_runtime::internal::without_login;
 
 use super::description::{address, host, operator};
 use super::install::{InstallArgs, install};
@@ -94,9 +95,11 @@ pub fn run(args: &SiteArgs, out: &mut Out) -> Exit {
             change(args, |site| settings.iter().try_for_each(|setting| set(&mut site.description, setting)))
         }
         SiteCommand::Add(MemberArgs { kind, names }) => change(args, |site| {
+            refuse_logins(*kind, names)?;
             names.iter().try_for_each(|name| replace(&mut site.description, *kind, None, Some(name)))
         }),
         SiteCommand::Remove(MemberArgs { kind, names }) => change(args, |site| {
+            refuse_logins(*kind, names)?;
             names.iter().try_for_each(|name| replace(&mut site.description, *kind, Some(name), None))
         }),
         SiteCommand::Rename { kind, old, new } => change(args, |site| {
@@ -123,7 +126,7 @@ fn change(args: &SiteArgs, edit: impl FnOnce(&mut Site) -> Result<(), String>) -
 fn show(args: &FolderArgs) -> Result<String, SiteError> {
     let site = Site::open(&FolderArgs { dry_run: true, ..args.clone() })?;
 
-    let mut parts = vec![site.description.text(), renew::expiry_table(&site)?];
+    let mut parts = vec![site.description.text_with(&site.overrides()?), renew::expiry_table(&site)?];
     if let Some(line) = rotation::summary(&site)? {
         parts.push(line + "\n");
     }
@@ -136,8 +139,16 @@ fn show(args: &FolderArgs) -> Result<String, SiteError> {
 fn set(description: &mut Description, setting: &str) -> Result<(), String> {
     let (key, value) = setting
         .split_once('=')
-        .ok_or_else(|| format!("write KEY=VALUE, such as service=true, not {setting:?}"))?;
+        .ok_or_else(|| format!("write KEY=VALUE, such as service=true, not {:?}", without_login(setting)))?;
     description.set(&key.trim().replace('-', "_"), value).map_err(|error| error.to_string())
+}
+
+/// Names are split at commas, so the error about one of them could quote a part of a password.
+fn refuse_logins(kind: MemberKind, names: &[String]) -> Result<(), String> {
+    if matches!(kind, MemberKind::Broker) && names.iter().any(|name| name.contains('@')) {
+        return Err("write brokers as HOST or HOST:PORT, without user and password".to_owned());
+    }
+    Ok(())
 }
 
 /// Adds a member (only `new`), removes one (only `old`), or renames one (both).

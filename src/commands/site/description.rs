@@ -13,6 +13,7 @@ use std::time::Duration;
 use quartermaster_actors::link::ServerAddress;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::network::PEER_PORT_OFFSET;
+use quartermaster_proto::choria::trust::NameCoverage;
 use quartermaster_runtime::config::yaml::{self, YamlNode, YamlValue};
 use quartermaster_runtime::duration::{parse_duration, show_duration};
 use quartermaster_runtime::suggest::{hint, near};
@@ -20,6 +21,7 @@ use quartermaster_vault_client::is_confidential;
 use serde_json::{Value, json};
 
 use super::merge::yaml::flow;
+use super::overrides::Override;
 
 pub(crate) const DESCRIPTION: &str = "site.yaml";
 /// As `broker_folder`: the brokers run from the site's own folder.
@@ -147,19 +149,34 @@ impl Description {
 
     /// The text of site.yaml.
     pub(super) fn text(&self) -> String {
+        self.text_with(&[])
+    }
+
+    /// The same with the values that are in effect, each with a comment that says where it is set.
+    pub(super) fn text_with(&self, overrides: &[Override]) -> String {
         let mut lines =
             vec!["# After a change, run `quartermaster site apply`. See docs/site.md.".to_owned()];
         for (comment, key, value) in self.entries() {
             if !comment.is_empty() {
                 lines.push(format!("\n# {comment}"));
             }
-            lines.push(format!("{key}: {}", flow(&value)));
+            lines.push(match overrides.iter().find(|found| found.key == key) {
+                Some(Override { value: real, file, .. }) => {
+                    format!("{key}: {}    # set in {file}; {DESCRIPTION} has {}", flow(real), flow(&value))
+                }
+                None => format!("{key}: {}", flow(&value)),
+            });
         }
         lines.join("\n") + "\n"
     }
 
     /// Reads the text of site.yaml. The error is a message for users, with the line if there is one.
     pub(super) fn parse(text: &str) -> Result<Self, String> {
+        Self::default().edited(text)
+    }
+
+    /// The same, but a key that the text lacks keeps its present value. A line may have been lost by accident.
+    pub(super) fn edited(&self, text: &str) -> Result<Self, String> {
         let document = yaml::parse(text).map_err(|error| format!("line {}: {error}", error.place.line))?;
         if let Some(second) = document.second {
             return Err(format!("line {}: a second document begins; keep only one", second.line));
@@ -176,7 +193,7 @@ impl Description {
             );
         };
 
-        let mut description = Self::default();
+        let mut description = self.clone();
         let mut seen = BTreeSet::new();
         for (key, node) in &entries {
             let line = key.place.line;
@@ -237,6 +254,30 @@ impl Description {
     pub(crate) fn parse_validity(text: &str) -> Result<Duration, String> {
         let validity = parse_duration(text).map_err(|error| error.to_string())?;
         if validity.as_secs() == 0 { Err("it must be at least a second".to_owned()) } else { Ok(validity) }
+    }
+
+    /// The ways in which this protects the site less than `before`.
+    pub(super) fn weakenings(&self, before: &Self) -> Vec<String> {
+        let mut found = Vec::new();
+        if before.admission && !self.admission {
+            found.push("admission ends, so any machine with provisioning.jwt can take any name".to_owned());
+        }
+
+        let was_allowed = |pattern: &&String| NameCoverage::of(pattern, &before.names) == NameCoverage::All;
+        for pattern in self.names.iter().filter(|pattern| !was_allowed(pattern)) {
+            found.push(format!("servers may also join under the names {pattern}"));
+        }
+
+        for name in self.admins.iter().filter(|name| before.readers.contains(name)) {
+            found.push(format!("the reader {name} becomes an admin"));
+        }
+        if before.listen.ip().is_loopback() && !self.listen.ip().is_loopback() {
+            found.push(format!("other machines can reach the web page at {}", self.listen));
+        }
+        if self.validity > before.validity {
+            found.push("new logins last longer, and can't be revoked".to_owned());
+        }
+        found
     }
 
     /// Checks what concerns several values.
@@ -402,7 +443,7 @@ fn folder(text: &str) -> Result<String, String> {
 }
 
 fn vault(text: &str) -> Result<String, String> {
-    if !text.parse().is_ok_and(|url| is_confidential(&url)) {
+    if text.contains('@') || !text.parse().is_ok_and(|url| is_confidential(&url)) {
         return Err("write https://HOST:PORT, or http:// for one on this machine".to_owned());
     }
     Ok(text.to_owned())

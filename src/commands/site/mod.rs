@@ -20,6 +20,7 @@ mod layout;
 mod logins;
 mod merge;
 mod operators;
+mod overrides;
 pub(crate) mod renew;
 pub(crate) mod report;
 pub(crate) mod rotation;
@@ -254,7 +255,7 @@ impl Site {
         site.applied_token = site.shared.token.clone();
 
         site.description = match site.files.get(DESCRIPTION)? {
-            Some(text) => Description::parse(&text).map_err(|why| unusable(Path::new(DESCRIPTION), why))?,
+            Some(text) => site.applied.edited(&text).map_err(|why| unusable(Path::new(DESCRIPTION), why))?,
             None => site.applied.clone(),
         };
         Ok(site)

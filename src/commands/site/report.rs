@@ -21,7 +21,9 @@ use quartermaster_proto::choria::network::PEER_PORT_OFFSET;
 
 use super::description::{this_machine, written};
 use super::logins::IMAGE_TOKEN;
+use super::merge::yaml::flow;
 use super::operators::RULES;
+use super::overrides::Override;
 use super::texts::PKI;
 use super::{Site, SiteError};
 
@@ -46,6 +48,10 @@ pub(crate) struct Report {
     is_dry_run: bool,
     /// A line for each file that differs.
     files: Vec<String>,
+    /// How the change protects the site less.
+    weakenings: Vec<String>,
+    /// A line for each key of the description that an edit has overruled.
+    overrides: Vec<String>,
     steps: Vec<OperatorStep>,
     notes: Vec<String>,
 }
@@ -76,7 +82,13 @@ impl Report {
         steps.instances();
         steps.servers_and_operators();
 
+        let overrides = site.overrides()?.into_iter();
+        let overrides =
+            overrides.map(|Override { key, value, file }| format!("`{key}` is {} in {file}", flow(&value)));
+
         Ok(Self {
+            weakenings: site.description.weakenings(&site.applied),
+            overrides: overrides.collect(),
             is_dry_run: site.args.dry_run,
             files: files.collect(),
             steps: steps.list,
@@ -91,7 +103,22 @@ impl Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.files.is_empty() {
+        for weakening in &self.weakenings {
+            writeln!(f, "This weakens the site: {weakening}.")?;
+        }
+        if !self.overrides.is_empty() {
+            writeln!(f, "Your edits overrule the description. To follow it, take them out:")?;
+        }
+        for line in &self.overrides {
+            writeln!(f, "  {line}")?;
+        }
+        if !self.weakenings.is_empty() || !self.overrides.is_empty() {
+            writeln!(f)?;
+        }
+
+        if self.files.is_empty() && !self.overrides.is_empty() {
+            writeln!(f, "No file has to change.")?;
+        } else if self.files.is_empty() {
             writeln!(f, "All files match the description.")?;
         } else if self.is_dry_run {
             writeln!(f, "Nothing was written. These files would differ:")?;

@@ -44,7 +44,7 @@ use self::output::{RunOutput, StepsView, to_json, to_text};
 use self::record::{RecordError, RunHeader, RunRecord, RunSecrets};
 use self::session::{RunProviders, Schemas, StepsSession};
 use self::undo::{UndoOptions, undo};
-use crate::app::steps::site;
+use crate::app::steps::for_new_server;
 use crate::app::trace::{TraceError, TraceFile};
 use crate::commands::check::steps::{PlannedStep, PlannedSteps, complain, plan};
 use crate::commands::check::{Style, render};
@@ -201,7 +201,7 @@ async fn apply(args: &ApplyArgs) -> Result<Exit, StepsError> {
     report_faults(&faults)?;
 
     // The daemon configures the server between these two lists. Here there is none, so they run as one.
-    let SiteSteps { before, after } = site(&config)?;
+    let SiteSteps { before, after } = for_new_server(&config)?;
     let specs: Vec<StepSpec> = before.iter().chain(after.iter()).cloned().collect();
     refuse_unknown_values(&specs, &sample)?;
 
@@ -339,8 +339,8 @@ fn sample(args: &InputArgs) -> Result<(Members, RunSecrets), StepsError> {
     let mut sample = Members::new();
     if let Some(file) = &args.server {
         let mut input = read(file)?;
-        // Steps refer to `machine` directly, and not as a member of `server`.
-        sample.extend(input.remove_entry("machine"));
+        // Steps refer to these directly, and not as members of `server`.
+        sample.extend(["machine", "row"].into_iter().filter_map(|root| input.remove_entry(root)));
         sample.insert("server".to_owned(), server(input, file)?);
     }
     if let Some(file) = &args.helper {

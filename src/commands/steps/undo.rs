@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use quartermaster_kit::provider::Schema;
 use quartermaster_providers::provider::has_schema_digest;
 use quartermaster_providers::steps::{UndoResult, UnresolvedReason, UnresolvedStep};
 use quartermaster_runtime::exit::Exit;
@@ -136,7 +137,10 @@ fn load_providers(file: &Path, needed: &BTreeSet<String>) -> Result<Config, Step
 fn refuse_changes(header: &RunHeader, schemas: &Schemas) -> Result<(), StepsError> {
     for (name, schema) in schemas {
         if let Some(RecordedProvider { version, schema_sha256 }) = header.providers.get(name)
-            && !has_schema_digest(schema, schema_sha256)
+            && !has_schema_digest(
+                &Schema { version: version.clone(), ..Schema::clone(schema) },
+                schema_sha256,
+            )
         {
             return Err(StepsError::Input(format!(
                 "the schema of the provider `{name}` has changed (version {}, then {version}): check the changes, then use \

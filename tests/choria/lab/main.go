@@ -19,6 +19,7 @@ lab broker DIR                            run the network's broker
 lab choria-broker FILE                    run a Choria broker with this configuration, for measurements
 lab server [--disable-tls] DIR/servers/NAME   run a server: provisioning mode until server.cfg says otherwise
 lab choria-server FILE                    the same with this configuration file and the machine's own name
+lab jwt keys|client ...                   stand in for these commands of choria
 lab tap DIR                               print what passes, a JSON object a line, the first being {"ready":true}
 lab stranger DIR NAME                     take NAME's provisioning lock as somebody else (plain networks)
 lab candidate DIR NAME                    take part in the provisioners' election as NAME, print won and lost
@@ -63,6 +64,10 @@ func run(args []string) error {
 	case command == "choria-server":
 		ctx, _ := signal.NotifyContext(context.Background(), syscall.SIGINT, syscall.SIGTERM)
 		return runServerAs(ctx, args[0], "", false)
+	case command == "jwt" && args[0] == "keys" && len(args) == 3:
+		return jwtKeys(args[1], args[2])
+	case command == "jwt" && args[0] == "client" && len(args) >= 4:
+		return jwtClient(args[1], args[2], args[3], args[4:])
 	case command == "tap":
 		return tap(untilOrphaned(), args[0])
 	case command == "stranger" && len(args) == 2:

@@ -351,3 +351,42 @@ fn kubernetes_needs_no_edits() {
 fn joining_warns_of_puppet() {
     has(&site("").run(&format!("{INIT} --dir joined --ca offline/ca.pem")), "manage_server_config: false");
 }
+
+#[test]
+fn missing_line_keeps_its_value() {
+    let folder = site("--admission");
+    let before = folder.text(CONFIG);
+
+    folder.run("sed -i '/^admission:/d' site.yaml; quartermaster site apply");
+    assert_eq!(folder.text(CONFIG), before);
+    has(&folder.run("quartermaster site show"), "admission: true");
+    has(&folder.run("quartermaster site set admission=false --dry-run"), "This weakens the site");
+}
+
+#[test]
+fn show_has_the_value_in_effect() {
+    let folder = site("");
+    let shown =
+        folder.run(&format!("echo 'admission: {{new: invited}}' >> {CONFIG}; quartermaster site show"));
+
+    has(&shown, "admission: true    # set in provisioner/provisioner.yaml; site.yaml has false");
+    lacks(&shown, "All files match");
+}
+
+#[test]
+fn no_output_has_a_part_of_a_password() {
+    let folder = site("--vault https://vault.example.net:8200");
+    folder.change(CONFIG, "https://vault", "https://bob:Zqa,Zqb@vault");
+    folder.change("provisioner/choria.cfg", "nats://", "nats://bob:Zqa@");
+
+    let login = "nats://bob:Zqa,Zqb@b.example.net:4222";
+    for command in [
+        "site show".to_owned(),
+        "check".to_owned(),
+        "site set brokers=b.example.net --force --dry-run".to_owned(),
+        format!("site add broker {login}"),
+        format!("site set {login}"),
+    ] {
+        lacks(&folder.run(&format!("quartermaster {command} || true")), "Zq");
+    }
+}

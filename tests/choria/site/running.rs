@@ -94,6 +94,7 @@ fn operators(option: &str, collective: &str) {
     for command in ["pause --why x", "forget web1.example.net --why x", "invite web2.example.net"] {
         has(&fails(&folder, &format!("quartermaster {command} {reader}")), "monitoring may only read");
     }
+    assert_eq!(folder.run("grep forbidden provisioner/state/audit.log | grep -c monitoring"), "3\n");
     folder.run(&format!("quartermaster status --fail-on paused,broker {reader}"));
 
     let discover = "cd laptops/oncall; quartermaster discover --why";

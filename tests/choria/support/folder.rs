@@ -18,7 +18,10 @@ const PROGRAMS: [(&str, &str); 4] = [
         "quartermaster",
         r#"case "$*" in init*--names*) set -- "$@" --listen "$LISTEN" ;; esac; exec "$QUARTERMASTER" "$@""#,
     ),
-    ("choria", r#"test "$1 $2 $3" = "broker run --config" && exec "$LAB" choria-broker "$4""#),
+    (
+        "choria",
+        r#"case "$*" in "broker run --config "*) exec "$LAB" choria-broker "$4" ;; "jwt "*) exec "$LAB" "$@" ;; *) exit 1 ;; esac"#,
+    ),
     (
         "scp",
         r#"server="$HOME/servers/${2%:/etc/choria/}.example.net"; mkdir -p "$server" && cp "$1" "$server""#,
@@ -39,7 +42,7 @@ pub struct Folder {
 }
 
 /// Language and text of each code block of a page of the documentation.
-fn code(page: &str) -> Vec<(String, String)> {
+pub fn code(page: &str) -> Vec<(String, String)> {
     let text = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(page)).unwrap();
     let parts = text.split("```").skip(1).step_by(2).map(|block| block.split_once('\n').unwrap());
     parts.map(|(language, text)| (language.to_owned(), text.to_owned())).collect()

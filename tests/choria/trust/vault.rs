@@ -1,4 +1,6 @@
 //! Token, role, CA and setup.sh with `vault server -dev`.
+use std::io::{Read as _, Write as _};
+
 use quartermaster_proto::choria::certificate::expiry_dates;
 use quartermaster_runtime::clock;
 use quartermaster_testkit::broker::free_port;
@@ -91,6 +93,7 @@ fn roles_are_judged_as_vault_does() {
     let network = with_broker();
     let folder = &network.folder;
     folder.run("openssl req -new -newkey rsa:2048 -nodes -subj /CN=web1.example.net -keyout key -out csr");
+    let mut wrong = Vec::new();
     let usual = json!({"allowed_domains": "example.net", "allow_subdomains": true, "server_flag": false});
 
     for (changes, words) in [
@@ -102,15 +105,15 @@ fn roles_are_judged_as_vault_does() {
             json!({"allowed_domains": "web*.example.net", "allow_glob_domains": true}),
             "only some of the names",
         ),
-        (json!({"key_bits": 4096}), "key_bits=2048"),
-        (json!({"key_type": "ec"}), "key_type=rsa"),
-        (json!({"server_flag": true}), "server_flag=false"),
-        (json!({"ext_key_usage": "ServerAuth"}), "ext_key_usage"),
-        (json!({"client_flag": false}), "client_flag=true"),
-        (json!({"allowed_domains": "example.org"}), "none of the names"),
-        (json!({"allowed_domains": "*.example.net"}), "none of the names"),
-        (json!({"allow_subdomains": false, "allow_bare_domains": true}), "none of the names"),
-        (json!({"cn_validations": "email"}), "cn_validations"),
+        (json!({"key_bits": 4096}), "4096-bit key"),
+        (json!({"key_type": "ec"}), "status 400"),
+        (json!({"server_flag": true}), "could pose as a broker"),
+        (json!({"ext_key_usage": "ServerAuth"}), "could pose as a broker"),
+        (json!({"client_flag": false}), "the certificate from Vault cannot be used"),
+        (json!({"allowed_domains": "example.org"}), "not allowed by this role"),
+        (json!({"allowed_domains": "*.example.net"}), "not allowed by this role"),
+        (json!({"allow_subdomains": false, "allow_bare_domains": true}), "not allowed by this role"),
+        (json!({"cn_validations": "email"}), "not allowed by this role"),
         (json!({"not_after": clock::rfc3339(clock::now().seconds() + 86_400)}), "not_after"),
         (json!({"issuer_ref": "gone"}), "gone"),
     ] {
@@ -125,8 +128,43 @@ fn roles_are_judged_as_vault_does() {
             uses[0]["value"] == true && uses[1]["error"].is_string()
         };
         let (is_passed, text) = outcome(folder, CHECK);
-        assert!(is_passed == is_usable && text.contains(words), "{changes}, usable: {is_usable}: {text}");
+        if is_passed != is_usable || !text.contains(words) {
+            wrong.push(format!("{changes}, usable: {is_usable}: {text}"));
+        }
     }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[test]
+fn policies_are_judged_by_vault() {
+    let mut network = with_broker();
+    network.restart_instance();
+    network.serve(&["web1"]);
+    let allow = |limits: &str| network.folder.run(&SIGN_ONLY.replace("] }", &format!("] {limits} }}")));
+
+    // A request without these parameters is refused, but a real one has them.
+    allow(r#"required_parameters = ["csr", "common_name"]"#);
+    says(&network.folder, CHECK, "ok: trial certificate from Vault");
+    network.folder.run("quartermaster reprovision web1.example.net --wait --why test");
+
+    allow(r#"denied_parameters = { "csr" = [] }"#);
+    fails(&network.folder, CHECK, "a trial certificate has failed");
+}
+
+#[test]
+fn redirect_of_a_standby_is_explained() {
+    let network = with_broker();
+    let standby = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = standby.local_addr().unwrap();
+    std::thread::spawn(move || {
+        for mut client in standby.incoming().flatten() {
+            drop(client.read(&mut [0; 4096]));
+            drop(client.write_all(b"HTTP/1.0 307 Temporary Redirect\r\nLocation: /active\r\n\r\n"));
+        }
+    });
+
+    network.folder.run(&format!("sed -i -E '/vault/s|http://[0-9.:]+|http://{address}|' {CONFIG}"));
+    fails(&network.folder, CHECK, "as a standby does");
 }
 
 #[test]
@@ -134,7 +172,7 @@ fn check_names_what_it_cannot_see() {
     let network = with_broker();
     let folder = &network.folder;
     folder.run(SIGN_ONLY);
-    says(folder, CHECK, "were not checked: allow the token to read `choria-pki/roles/server`");
+    says(folder, CHECK, "ok: trial certificate from Vault");
     says(folder, CHECK, "ok: CA in Vault");
 
     for (options, words) in [

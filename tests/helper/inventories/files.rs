@@ -79,6 +79,56 @@ fn defect_fails_only_its_server() {
 }
 
 #[test]
+fn unread_part_makes_no_server_unknown() {
+    let site = InventoryFolder::new();
+    for (name, content) in [
+        ("h.csv", "name,site\n,b.net\na.net,ams\n"),
+        ("h.csv", "site,name\nb.net\nams,a.net\n"),
+        ("h.json", r#"[{"name":"a.net","site":"ams"},{"nmae":"b.net"}]"#),
+        ("h.yaml", "- {name: a.net, site: ams}\n- b.net\n"),
+        ("h.csv", "name,site\nx.net,lon,b.net,fra\na.net,ams\n"),
+        ("h.csv", "name,site\nb.net fra\na.net,ams\n"),
+        ("h.csv", "name,host,site\nb.net,esx.net,fra\nx,a.net,ams\n"),
+        ("h.yaml", "a.net:\n  site: ams\n  b.net:\n    site: fra\n"),
+        ("h.ini", "a.net site=ams\nx.net b.net site=fra\n"),
+        ("h.ini", "[web]\na.net\n[web:vars]\nsite=ams\nb.net site=fra\n"),
+        ("h.ini", "a.net site=ams\nb[1-3].net\n"),
+    ] {
+        println!("{content}");
+        site.table(name, content, BY_SITE);
+        site.decides("a.net", "in ams");
+        site.decides("c.net", "unknown");
+        site.fails("b.net", name);
+    }
+}
+
+#[test]
+fn check_names_a_short_row() {
+    let site = InventoryFolder::new();
+    site.table("h.csv", "name,rack,site\na.net,r1,ams\nb.net,fra\n", BY_SITE);
+    site.check_says(0, "h.csv:3");
+}
+
+#[test]
+fn check_names_a_cell_that_a_rule_would_refuse() {
+    let site = InventoryFolder::new();
+    let rules = "[{names: ['*.net'], configuration: {collectives: [choria, '${row.more}']}}]";
+    site.table("h.csv", "name,more\na.net,db\nb.net,\"db,eu\"\n", rules);
+    site.check_says(0, "h.csv:3");
+}
+
+#[test]
+fn unread_aliases_are_not_expanded() {
+    let site = InventoryFolder::new();
+    let level = |depth: usize| format!("v{depth}: &v{depth} [{}]\n", format!("*v{}, ", depth - 1).repeat(10));
+    site.write("group_vars/all.yml", "v0: &v0 x\n".to_owned() + &(1..5).map(level).collect::<String>());
+
+    // Copied for each host, they would have 4 GB.
+    site.table("h.ini", "[web]\nweb[1:90000].net site=ams\n", BY_SITE);
+    site.decides("web7.net", "in ams");
+}
+
+#[test]
 fn failed_exports_are_refused() {
     let site = InventoryFolder::new();
     for (name, content, expected) in [
@@ -87,6 +137,7 @@ fn failed_exports_are_refused() {
         ("h.json", r#"[{"name":"a.net"},"#, "EOF while parsing"),
         ("h.yaml", "a.net: {}\n---\nb.net: {}", "a second document"),
         ("h.yaml", "---\n", "the file is empty"),
+        ("h.csv", "name,site,rack\na.net,x,y\nname,rack,site\nb.net,y,x", "another header"),
         ("h.csv", "PK\x03\x04\x14\0", "a workbook as CSV"),
         ("h.ini", "[web]\na.net\n[wbe:vars]\nsite=x", "this group is not defined"),
         ("h.ini", "[a:children]\nb\n[b:children]\na", "contain each other"),

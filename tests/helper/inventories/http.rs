@@ -72,7 +72,7 @@ fn foreman(request: &Request) -> String {
         |(name, build, group)| {
             json!({
                 "name": format!("{name}.example.net"), "build": build, "managed": true, "comment": null,
-                "location_name": "Paris", "hostgroup_title": group, "capabilities": ["build"],
+                "location_name": if name == "web1" { "Default Location" } else { "Paris" }, "hostgroup_title": group, "capabilities": ["build"],
             })
         },
     );
@@ -96,7 +96,7 @@ fn foreman_recipe() {
 
     site.check_says(0, "No problems found");
     site.decides("db1", "paris true");
-    site.decides("web1", "paris false");
+    site.decides("web1", "default-location false");
     site.decides("new", "it is still being installed");
     site.decides("stranger", "not in Foreman");
 }
@@ -256,4 +256,58 @@ fn next_page_keeps_the_origin() {
     site.rules(&inventory.lookup(""), BY_SITE);
     site.decides("a.net", "in ams");
     site.fails("b.net", "on another host");
+}
+
+#[test]
+fn own_list_makes_no_server_unknown() {
+    let site = InventoryFolder::new();
+    let ask = |body: &'static str, value: &str| {
+        let origin = Inventory::start(move |_| ok(body)).origin;
+        let rules = format!("[{{when: '${{row == null}}', defer: is unknown}}, {{defer: 'is {value}'}}]");
+        site.rules(&format!("url: '{origin}/hosts/{{key}}', timeout: 1m"), &rules);
+    };
+
+    for (body, value, expected) in [
+        (r#"{"status":"active","interfaces":[{"name":"eth0"}]}"#, "known", "known"),
+        (r#"{"data":{"status":"up","roles":[{"name":"web"}]}}"#, "${row.data.status}", "up"),
+        (
+            r#"{"total":1,"page":1,"results":[{"name":"site","value":"ams"}]}"#,
+            "${row.results[0].value}",
+            "ams",
+        ),
+        (r#"{"servers":[{"host":"b1.example.net"}]}"#, "${row.servers[0].host}", "b1.example.net"),
+        (r#"{"count":0,"results":[]}"#, "known", "unknown"),
+    ] {
+        ask(body, value);
+        site.decides("web1", &format!("is {expected}"));
+    }
+
+    // This may be a search that has found another server.
+    ask(r#"{"count":1,"results":[{"name":"web10.example.net"}]}"#, "known");
+    site.fails("web1", "`lookup.rows`");
+}
+
+#[test]
+fn doubtful_replies_are_errors() {
+    let site = InventoryFolder::new();
+    for (path, keys, body) in [
+        ("d?q={key}", "", r#"{"success":false,"message":"down","data":[]}"#),
+        ("d?q={key}", "rows: results", r#"{"status":"error","results":[]}"#),
+        ("d?q={key}", "rows: results", r#"{"count":1,"results":[]}"#),
+        ("d?q={key}", "rows: results", r#"{"results":[{"name":"x.net"}],"pagination":{"total":2}}"#),
+        ("d?q={key}", "rows: results", r#"{"results":[{"name":"x.net"},{"fqdn":null,"name":"a.net"}]}"#),
+        ("d?q={key}", "", r#"{"id":7,"count":1,"nics":[{"name":"eth0"}]}"#),
+        ("d?q={key}", "", r#"{"total":1,"results":[{"name":"site","value":"ams"}]}"#),
+        ("{key}", "rows: data", r#"{"code":401,"data":null}"#),
+        ("{key}", "rows: data", r#"{"data":{"site":"ams","rack":"r1"}}"#),
+        ("{key}", "", r#"{"status":"active","devices":[]}"#),
+        ("{key}", "", r#"{"site":"ams","results":[]}"#),
+        ("{key}", "column: name", r#"{"status":"active","nics":[{"name":"eth0"}]}"#),
+        ("{key}", "format: csv", "<html><body>Please log in</body></html>"),
+    ] {
+        let origin = Inventory::start(move |_| ok(body)).origin;
+        site.rules(&format!("url: '{origin}/{path}', timeout: 1m, {keys}"), GATE);
+        println!("{body}");
+        site.fails("a.net", "the look-up failed");
+    }
 }

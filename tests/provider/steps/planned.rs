@@ -94,7 +94,7 @@ fn errors_name_their_line() {
         "`steps.before[1].attrs.size`: expected number, found list",
         "`steps.before[1].attrs.tags`: `steps.c.id`: no earlier step has this name; known: a",
         "`steps.before[2].action`: provider \"things\" has no action \"mak\"; known: make, silent, unmake",
-        "`steps.before[3].attrs.name`: there is no `var`; known: server, machine, helper, steps",
+        "`steps.before[3].attrs.name`: there is no `var`; known: server, machine, helper, row, steps",
     ]);
     assert_eq!(site.asked("start"), 0);
 }

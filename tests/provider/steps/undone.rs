@@ -67,10 +67,19 @@ fn a_failed_undo_is_retried() {
 fn a_changed_schema_must_be_accepted() {
     let site = two();
     site.run(&["steps", "apply", "steps.yaml"]).ended(0);
-    site.says("more", r#"{"version":"2.0.0"}"#);
+    site.says("more", r#"{"version":"2.0.0","x_extensions":{"max_in_flight":7}}"#);
     site.undo().ended(1).says(&["has changed (version 2.0.0, then 1.0.0)"]);
     assert_eq!(site.things().len(), 2);
     site.run(&["steps", "undo", site.record().to_str().unwrap(), "--accept-changes"]).ended(0);
+    assert!(site.things().is_empty());
+}
+
+#[test]
+fn a_new_version_alone_is_no_change() {
+    let site = two();
+    site.run(&["steps", "apply", "steps.yaml"]).ended(0);
+    site.says("more", r#"{"version":"2.0.0"}"#);
+    site.undo().ended(0);
     assert!(site.things().is_empty());
 }
 

@@ -11,6 +11,10 @@ pub struct Layout {
     pub has_admission: bool,
     /// `renewal.put_back`
     pub puts_back: bool,
+    /// `helper_dry_run`
+    pub has_dry_runs: bool,
+    /// One step before `configure`, and one afterwards that runs only once.
+    pub has_steps: bool,
 }
 
 impl Layout {
@@ -21,7 +25,16 @@ impl Layout {
         let has_certificates = (seed / 6 + 1) % 3 == seed % 3;
         let has_rules = seed / 3 % 3 != seed % 3;
         let has_admission = has_rules || seed % 2 == 1;
-        Self { mode, brokers, has_certificates, has_rules, has_admission, puts_back: seed % 5 != 4 }
+        Self {
+            mode,
+            brokers,
+            has_certificates,
+            has_rules,
+            has_admission,
+            puts_back: seed % 5 != 4,
+            has_dry_runs: !has_rules && seed % 11 >= 5,
+            has_steps: seed % 7 >= 4,
+        }
     }
 
     pub fn is_cluster(self) -> bool {
@@ -39,6 +52,8 @@ impl Layout {
             Kind::LoginExpires => self.has_certificates,
             Kind::OldCa | Kind::CaEndsSoon => !self.has_certificates,
             Kind::HelperFails | Kind::HelperDefers => !self.has_rules,
+            Kind::HelperBroken => self.has_dry_runs,
+            Kind::StepFails => self.has_steps,
             Kind::TableEmptied
             | Kind::RowsLost
             | Kind::RuleShutsDown
@@ -94,8 +109,13 @@ kinds! {
     /// Three servers are switched off, and the operator forgets them.
     Retire: Machines, 1;
     Reprovision: Machines, 2;
+    /// These two only happen in real runs.
     HelperFails: Helper, 2;
     HelperDefers: Helper, 1;
+    /// It fails in dry runs too.
+    HelperBroken: Helper, 2;
+    /// The step after `configure` does.
+    StepFails: Helper, 3;
     /// The facts of some running servers no longer fit into a message.
     FactsGrow: Helper, 1;
     /// The helper's file or the rules name a dead broker.

@@ -12,6 +12,7 @@ use super::history::Spell;
 use super::machines::{Group, LEAVING, SPOT};
 use super::plan::Card;
 use super::rules::MissingRows;
+use super::steps;
 use super::timing::{tell, timing};
 use super::world::World;
 use crate::model::instance::copy_folder;
@@ -125,15 +126,19 @@ impl World {
         let short_life = timing().life * 4 / 5;
 
         match kind {
-            Kind::HelperFails | Kind::HelperDefers | Kind::BadData => {
+            Kind::HelperFails | Kind::HelperDefers | Kind::HelperBroken | Kind::BadData => {
                 let fails = has(Kind::HelperFails).then_some("echo 'the database is down' >&2; exit 1");
                 let defers =
                     has(Kind::HelperDefers).then_some(r#"echo '{"defer": true, "msg": "not yet"}'; exit"#);
+                let in_real_runs =
+                    fails.or(defers).map(|line| format!("case $request in *dry_run*) ;; *) {line} ;; esac"));
+                let always = has(Kind::HelperBroken).then(|| "exit 2".to_owned());
                 files.set_data(
-                    fails.or(defers).unwrap_or_default(),
+                    &in_real_runs.into_iter().chain(always).collect::<Vec<_>>().join("\n"),
                     has(Kind::BadData).then_some(DEAD_BROKER),
                 );
             }
+            Kind::StepFails => steps::set_broken(files, has(kind)),
             Kind::BadHelper => files.set_broker_in_code(has(kind).then_some(DEAD_BROKER)),
             Kind::TableEmptied | Kind::RowsLost => {
                 let all = has(Kind::TableEmptied).then_some(MissingRows::All);
@@ -229,6 +234,7 @@ impl World {
             // Give the fault something to act on.
             Kind::HelperFails
             | Kind::HelperDefers
+            | Kind::StepFails
             | Kind::BadData
             | Kind::WrongVerifyKey
             | Kind::CaEndsSoon

@@ -14,6 +14,7 @@ use time::OffsetDateTime;
 
 use super::deck::Layout;
 use super::rules::SiteRules;
+use super::steps;
 use super::timing::timing;
 use crate::stage::{Dialler, InstanceFiles, Stage, identity};
 
@@ -156,6 +157,13 @@ impl Files {
 
         if layout.puts_back {
             settings["renewal"]["put_back"] = json!(true);
+        }
+
+        if layout.has_dry_runs {
+            settings["helper_dry_run"] = json!(true);
+        }
+        if layout.has_steps {
+            merge(&mut settings, steps::prepare(self));
         }
 
         if layout.has_certificates {

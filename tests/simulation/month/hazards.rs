@@ -26,6 +26,7 @@ impl Kind {
             Self::AddressRetired | Self::AddressReused => Some("broker_gone"),
             Self::AddressDown => Some("broker_silent"),
             Self::PolicyLocksOut => Some("reply_unfit"),
+            Self::HelperBroken => Some("helper_fails"),
             Self::OtherToken => Some("other_token"),
             Self::OtherHostKey => Some("not_admitted"),
             Self::WrongVerifyKey => Some("provisioning_jwt"),

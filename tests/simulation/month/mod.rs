@@ -18,6 +18,7 @@ mod real;
 mod reasons;
 mod renewals;
 mod rules;
+pub mod steps;
 mod stories;
 pub mod tally;
 pub mod timing;
@@ -241,6 +242,7 @@ impl Month {
         operator.judge(world, tally, accounts, can_renew);
         owed.judge(world, can_renew, tally);
         hazards::judge_verdicts(world, accounts, tally);
+        steps::judge(world, operator.is_steady, tally);
         put_back::judge(world, accounts, operator.is_steady, tally);
 
         if self.is_clear() {
@@ -310,8 +312,15 @@ impl Month {
 
     /// What keeps the fleet from being in order.
     fn unfinished(&self) -> Option<String> {
-        let checks =
-            [Check::Serving, Check::Waiting, Check::Absent, Check::Stranded, Check::PauseKept, Check::Forget];
+        let checks = [
+            Check::Serving,
+            Check::Waiting,
+            Check::Absent,
+            Check::Stranded,
+            Check::PauseKept,
+            Check::Forget,
+            Check::StepsDone,
+        ];
         let mut open = self.tally.open(&checks);
         for (name, machine) in &self.world.machines.all {
             let is_in_order = machine.is_done() && (!machine.serves() || self.is_confirmed(name));

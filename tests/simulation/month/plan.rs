@@ -1,7 +1,7 @@
 //! The events of one month: what a seed deals, and the text that keeps them when the deck changes.
 //!
 //! `7 shared 3 rules Pause:0+30 Kill:1+60@10` has the seed of all random numbers, the mode, the number of
-//! brokers, any of `certificates`, `rules`, `admission` and `put_back`, and
+//! brokers, any of `certificates`, `rules`, `admission`, `put_back`, `dry_runs` and `steps`, and
 //! the cards as `KIND:PICK+SECONDS[@SECOND]`.
 
 use std::fmt;
@@ -64,7 +64,7 @@ impl Plan {
             panic!("a plan begins like `7 shared 3`: {text}")
         };
         let mode = ["off", "election", "shared"].into_iter().find(|known| known == mode);
-        let [has_certificates, has_rules, has_admission, puts_back] =
+        let [has_certificates, has_rules, has_admission, puts_back, has_dry_runs, has_steps] =
             FEATURES.map(|feature| rest.contains(&feature));
         let layout = Layout {
             mode: mode.expect("the mode is off, election or shared"),
@@ -73,6 +73,8 @@ impl Plan {
             has_rules,
             has_admission,
             puts_back,
+            has_dry_runs,
+            has_steps,
         };
 
         let cards = rest.iter().filter(|word| !FEATURES.contains(word)).map(|word| {
@@ -84,7 +86,7 @@ impl Plan {
     }
 }
 
-const FEATURES: [&str; 4] = ["certificates", "rules", "admission", "put_back"];
+const FEATURES: [&str; 6] = ["certificates", "rules", "admission", "put_back", "dry_runs", "steps"];
 
 /// Half of the events are shorter than most timeouts, and the others may outlast them.
 fn card(kind: Kind, at: Option<Duration>, random: &mut Xoshiro256PlusPlus) -> Card {
@@ -112,11 +114,25 @@ fn parse_card(word: &str) -> Option<Card> {
 
 impl fmt::Display for Plan {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Layout { mode, brokers, has_certificates, has_rules, has_admission, puts_back } = self.layout;
+        let Layout {
+            mode,
+            brokers,
+            has_certificates,
+            has_rules,
+            has_admission,
+            puts_back,
+            has_dry_runs,
+            has_steps,
+        } = self.layout;
         write!(out, "{} {mode} {brokers}", self.seed)?;
-        for (feature, is_on) in
-            FEATURES.into_iter().zip([has_certificates, has_rules, has_admission, puts_back])
-        {
+        for (feature, is_on) in FEATURES.into_iter().zip([
+            has_certificates,
+            has_rules,
+            has_admission,
+            puts_back,
+            has_dry_runs,
+            has_steps,
+        ]) {
             if is_on {
                 write!(out, " {feature}")?;
             }

@@ -14,7 +14,7 @@ use super::world::World;
 /// Whether the site has no usable reply for this machine during this event.
 pub fn fails_decision(kind: Kind, name: &str, machine: &Machine) -> bool {
     match kind {
-        Kind::HelperFails | Kind::HelperDefers => true,
+        Kind::HelperFails | Kind::HelperDefers | Kind::HelperBroken => true,
         Kind::FactsGrow => machine.group == Group::Branch,
         Kind::TableEmptied | Kind::RowsLost | Kind::PolicyLocksOut => kind.threatens(name, machine),
         _ => false,

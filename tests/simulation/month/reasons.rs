@@ -19,6 +19,7 @@ pub fn witnesses(kind: Kind, target: usize, world: &World) -> BTreeSet<usize> {
         | Kind::BadBatch
         | Kind::HelperFails
         | Kind::HelperDefers
+        | Kind::StepFails
         | Kind::BadHelper
         | Kind::BadData
         | Kind::WrongVerifyKey
@@ -56,6 +57,7 @@ fn shows_reason(kind: Kind, world: &World, account: &Account) -> bool {
         Kind::Clone if world.layout.has_admission => says("another host key") || says("duplicate"),
         Kind::Clone => says("duplicate"),
         Kind::HelperFails => says("the database is down"),
+        Kind::StepFails => says("entries"),
         Kind::HelperDefers => account.status["fleet"]["deferred"].as_u64() > Some(0),
         Kind::BadData => world
             .machines
@@ -104,7 +106,7 @@ fn shows_verdict(kind: Kind, account: &Account) -> Option<bool> {
         Kind::Pause | Kind::Maintenance | Kind::BadHelper | Kind::BadBatch => {
             &["not connected", "not ready", "paused"]
         }
-        Kind::Clone | Kind::HelperFails | Kind::WrongVerifyKey => &["servers need"],
+        Kind::Clone | Kind::HelperFails | Kind::StepFails | Kind::WrongVerifyKey => &["servers need"],
         _ if kind.is_latent() => &["no instance leads", "paused", "cannot be renewed"],
         // It is no fault once the others have taken over.
         Kind::Kill | Kind::LoseDisk => {

@@ -33,6 +33,7 @@ checks! {
     Command: 0, 0;
     PauseObeyed: 0, 0;
     NoNewRights: 0, 0;
+    StepsKept: 0, 0;
     PutBack: 120, 60;
     Answers: 20, 45;
     // A failover of 1 min, and a cycle that waits 2 min for a lost reply.
@@ -65,6 +66,8 @@ checks! {
     Retired: 60, 60;
     Released: 180, 60;
     NotDelayed: 180, 60;
+    // The longest delay between two attempts, and a failover.
+    StepsDone: 1200, 200;
     // As long as for `Absent`. The delay between two attempts is shorter, at most 15 min.
     Recovery: 1500, 200;
 }

@@ -35,5 +35,7 @@ plans! {
     failing_helper_takes_no_server_down: "0 off 1 put_back HelperFails:0+200",
     large_facts_take_no_server_down: "0 off 1 certificates put_back FactsGrow:0+5",
     policy_locks_no_instance_out: "0 off 1 rules admission PolicyLocksOut:0+5",
+    broken_helper_is_foreseen: "0 off 1 dry_runs HelperBroken:0+5",
+    failing_step_takes_nothing_from_a_server: "0 off 1 steps StepFails:0+100",
     no_server_is_called_to_a_silent_address: "0 off 1 AddressDown:0+5",
 }

@@ -27,6 +27,8 @@ pub const PLAIN: Layout = Layout {
     has_rules: false,
     has_admission: false,
     puts_back: false,
+    has_dry_runs: false,
+    has_steps: false,
 };
 
 const HELPER: &str = r#"IFS= read -r request

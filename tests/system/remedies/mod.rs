@@ -100,6 +100,10 @@ drills! {
     way_back in plain {
         rehearsals::put_back => ["put_back"],
     }
+    rehearsed_programs in plain {
+        rehearsals::helper_fails => ["helper_fails"],
+        steps::provider_down => ["provider_down"],
+    }
     refused_calls in tokens {
         rehearsals::call_refused => ["call_refused"],
         rehearsals::caller_denied => ["caller_denied"],

@@ -42,7 +42,7 @@ pub async fn would_defer(scene: &mut Scene) {
     let listed = scene.run(&runbook.command("diff")).await;
     scene.run(&listed.command("helper test")).await.says("not in the inventory");
 
-    remedy.says("correct the rules or their table");
+    remedy.says("correct the rules, their table or the helper");
     scene.write("hosts.csv", table);
     scene.recovers(&machine, 2).await;
 }
@@ -102,6 +102,20 @@ pub async fn lookup_failed(scene: &mut Scene) {
     remedy.says("check the inventory");
     let _second = inventory(&address).await;
     scene.run(&Advice::runbook("lookup_failed").about(&machine.name).command("diff")).await;
+    scene.recovers(&machine, 2).await;
+}
+
+pub async fn helper_fails(scene: &mut Scene) {
+    scene.set("helper_dry_run: true");
+    let machine = scene.serving().await;
+
+    scene.write("mood", "echo 'the database is down' >&2; exit 1");
+    scene.exits_with(1, "quartermaster diff --exit-code").await.says("the database is down");
+    let remedy = is_spared(scene, &machine, "helper_fails").await;
+    scene.exits_with(1, &remedy.command("helper test")).await.says("the database is down");
+
+    remedy.says("correct the helper");
+    scene.write("mood", "");
     scene.recovers(&machine, 2).await;
 }
 

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use super::advice::Advice;
 use super::machine::Machine;
+use super::rehearsals::is_spared;
 use super::scene::Scene;
 use crate::support::replace;
 
@@ -101,6 +102,28 @@ pub async fn journal(scene: &mut Scene) {
     assert_eq!(registered(scene), ["record_create"]);
     scene.run(&remedy.command("retry")).await;
     recovers(scene, &machine).await;
+}
+
+pub async fn provider_down(scene: &mut Scene) {
+    scene.stop().await;
+    let machine = boot_with_faults(scene, "").await;
+    scene.serves(&machine, 1).await;
+
+    // Its process ends in a call, and the program has been replaced by then.
+    let program = scene.path("registry.py");
+    replace(&program, r#""record_create": {"#, r#""extra": {"attrs": {}}, "record_create": {"#);
+    scene.write("faults", "crash");
+    let other = scene.boot(|_| ()).await;
+    scene.until("the call has failed", || scene.host(&other)["failures"].as_u64() > Some(0)).await;
+    scene.write("faults", "");
+
+    scene.exits_with(1, &format!("quartermaster reprovision {} --wait --why drill", machine.name)).await;
+    let remedy = is_spared(scene, &machine, "provider_down").await;
+
+    remedy.says("repair the provider");
+    replace(&program, r#""extra": {"attrs": {}}, "#, "");
+    scene.restart("").await;
+    scene.recovers(&machine, 2).await;
 }
 
 fn damage_row(scene: &Scene, host: &str) {

@@ -10,14 +10,14 @@ use crate::support::site::PATIENCE;
 
 #[tokio::test]
 async fn a_builtin_provider_keeps_a_list_and_a_confined_one_runs_confined() {
-    let steps = Steps::new();
+    let steps = Steps::new().all_before_configure();
     let folder = steps.path("hold").parent().unwrap().to_owned();
     let config = fs::read_to_string(&steps.site.files.config).unwrap();
-    let files =
-        format!("  files:\n    source: builtin/file\n    config: {{root: {}}}\n\nsteps:\n", folder.display());
+    // The root is relative to the configuration.
+    let files = "  files:\n    source: builtin/file\n    config: {root: ../registry}\n\nsteps:\n";
     let listed = "    - name: listed\n      provider: files\n      action: line_add\n      attrs: {path: list, line: \"${server.identity}\"}\n    - name: inventory\n";
     let config = config
-        .replace("\nsteps:\n", &files)
+        .replace("\nsteps:\n", files)
         .replace("    - name: inventory\n", listed)
         .replace("  dns:\n", "  dns:\n    confine: {no_new_privileges: true, open_files: 77}\n");
     fs::write(&steps.site.files.config, config).unwrap();

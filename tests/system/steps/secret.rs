@@ -14,7 +14,7 @@ const SECRET: &str = "hunter2-of-the-site";
 
 /// A site whose helper returns a secret that is passed to two attributes of steps: one declared as sensitive, one not.
 fn secretive() -> Steps {
-    let steps = Steps::new();
+    let steps = Steps::new().all_before_configure();
     let text = fs::read_to_string(&steps.site.files.helper).unwrap();
     let told = text.replace(
         r#"\"configuration\": {"#,

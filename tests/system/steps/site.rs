@@ -8,8 +8,8 @@ use std::path::PathBuf;
 use quartermaster_testkit::require;
 use serde_json::Value;
 
-use crate::support::eventually;
 use crate::support::site::Site;
+use crate::support::{eventually, replace};
 
 const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/steps");
 
@@ -36,6 +36,12 @@ impl Steps {
         let more = format!("state_dir: {}\nretry: {{first: 1s, cap: 2s}}\n", state.display());
         fs::write(&site.files.config, format!("{text}\n{more}\n{yaml}")).unwrap();
         Self { site }
+    }
+
+    /// Moves the inventory entry before `configure`, where its failure undoes the other steps.
+    pub fn all_before_configure(self) -> Self {
+        replace(&self.site.files.config, "  after:\n", "");
+        self
     }
 
     pub fn path(&self, name: &str) -> PathBuf {
@@ -82,8 +88,9 @@ impl Steps {
         .await;
     }
 
-    /// Checks that all resources of this server exist exactly once.
+    /// Checks that all resources of this server exist exactly once, and that none is left from an earlier attempt.
     pub fn assert_complete(&self, server: &str) {
+        assert!(!self.log().iter().any(|line| line.starts_with("found")), "{:#?}", self.log());
         for provider in ["dns", "ca", "cmdb"] {
             let things = self.things(provider);
             assert_eq!(

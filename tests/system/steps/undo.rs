@@ -1,4 +1,4 @@
-//! Tests steps before and after `configure` in a complete site: they are undone if the cycle fails later, even if the provisioner
+//! Tests steps before and after `configure` in a complete site: they are undone if the cycle fails before that, even if the provisioner
 //! is killed in between.
 
 use rustix::process::Signal;
@@ -10,7 +10,7 @@ use crate::support::site::{PATIENCE, Process};
 #[tokio::test]
 async fn a_server_gets_its_record_and_certificate_before_it_is_configured_and_a_failure_later_takes_exactly_those_back()
  {
-    let steps = Steps::new();
+    let steps = Steps::new().all_before_configure();
     steps.refuse(true);
     let mut process = steps.site.run();
     process.ready().await;
@@ -35,7 +35,7 @@ async fn a_server_gets_its_record_and_certificate_before_it_is_configured_and_a_
     );
     let key = |line: &str| line.rsplit_once(' ').unwrap().1.to_owned();
     assert_eq!((key(&log[6]), key(&log[8])), (key(&log[3]), key(&log[1])), "newest first");
-    assert!(fleet.server(server).unwrap().record.configures >= 1);
+    assert_eq!(fleet.server(server).unwrap().record.configures, 0);
     steps.refuse(false);
     fleet.wait_until(PATIENCE, |stats| stats.provisioned == 1).await.unwrap();
     eventually("the cycle is over", || process.fleet("provisioning") == 0).await;
@@ -55,7 +55,7 @@ async fn a_server_gets_its_record_and_certificate_before_it_is_configured_and_a_
 
 /// Kills the provisioner while this action is blocked, before or after the provider has executed it.
 async fn killed_at(place: &str, action: &str, refuse: bool) {
-    let steps = Steps::new();
+    let steps = if refuse { Steps::new().all_before_configure() } else { Steps::new() };
     steps.refuse(refuse);
     steps.hold(place, action);
     let mut process = steps.site.run();

@@ -60,6 +60,7 @@ impl Roster {
             entry.decision = None;
             entry.announced_return = None;
             entry.is_confirmed = false;
+            entry.is_called = how == Departure::Told(LastCommand::Reprovision);
         }
         self.set_left(identity, how, began, now);
     }
@@ -115,6 +116,11 @@ impl Roster {
     /// it.
     pub(crate) fn confirm(&mut self, identity: &Identity, now: Instant) -> Option<Duration> {
         let entry = self.hosts.get_mut(identity)?;
+        if entry.may_owe_steps() && !matches!(entry.state, ServerState::Provisioning { .. }) {
+            self.finish_steps_in_service(identity, now);
+            return None;
+        }
+
         let must_undo = entry.must_undo();
         let may_have_left = entry.may_have_left();
         let was_confirmed = entry.is_confirmed && matches!(entry.state, ServerState::Left { .. });
@@ -172,19 +178,22 @@ impl Roster {
     }
 
     /// Handles a server that was called back and waits in provisioning mode. It is out of service, so it
-    /// skips its retry delay.
+    /// skips a wait from before its call. Later ones are short.
     pub(crate) fn returned(&mut self, identity: &Identity, now: Instant) {
         self.called_back(identity, now);
+        let was_called = self.hosts.get(identity).is_some_and(|entry| entry.is_called);
         self.change(identity, |entry| {
             entry.history.last_seen = now;
             entry.answered = true;
+            entry.is_called = true;
         });
 
         let Some(entry) = self.hosts.get(identity) else { return };
         match entry.state {
             ServerState::Provisioning { .. } => {}
             ServerState::Waiting { position, .. } if position.priority() <= Priority::Returned => {}
-            _ if entry.needs_operator() => {}
+            ServerState::Retrying { .. } if was_called => {}
+            _ if entry.needs_operator() && entry.must_undo() => {}
             // A machine that was just refused its name would otherwise be tried again after each ping.
             ServerState::Pending { .. }
                 if entry.refusal().is_some_and(|refusal| now < refusal.at + self.settings.retry.first) => {}
@@ -264,6 +273,8 @@ impl RosterEntry {
         let started_after = self.announced_return.map(|at| at.saturating_duration_since(since));
         // Its last cycle may have configured it, and it has not been gone for long.
         let is_unfinished = self.must_continue() && unseen_for < UNFINISHED_GRACE;
+        // It has not been seen to start again, so it may still come up with what its steps have made.
+        let may_need_steps = self.must_continue() && self.steps.is_some() && started_after.is_none();
 
         match (how, standing.served_for, started_after) {
             (Departure::Told(LastCommand::ShutDown), ..) => Leaving,
@@ -276,7 +287,7 @@ impl RosterEntry {
             (_, Some(_), _) | (Departure::Reported, ..) => New,
 
             // `Vanished`: it disappeared after a cycle that may have configured it.
-            (Departure::Vanished, ..) if is_unfinished => Continues,
+            (Departure::Vanished, ..) if is_unfinished || may_need_steps => Continues,
             (Departure::Vanished, ..) => New,
 
             // From here on, the server was told to restart and is not confirmed.

@@ -214,8 +214,7 @@ impl Roster {
             let Some(entry) = self.hosts.get_mut(&identity) else { continue };
 
             let gone = now.saturating_duration_since(entry.history.last_seen) >= 2 * self.settings.interval;
-            // Undoing steps only involves other systems, so that cycle runs even without the server.
-            if gone && !entry.must_undo() {
+            if gone && !entry.has_steps_due() {
                 // Discovery should have seen the server again by now. It is gone, and a call would only time
                 // out.
                 self.handle_vanished(&identity, now);
@@ -293,8 +292,10 @@ impl Roster {
 
         let mut gone = Vec::new();
         for identity in idle {
-            // It stays if this instance has to undo its provider steps later.
-            if self.resume_with_undo(&identity) {
+            // It stays if this instance has to finish or undo its provider steps later.
+            self.yield_cycle(&identity);
+            if self.get(&identity).is_some_and(RosterEntry::has_steps_due) || self.resume_with_undo(&identity)
+            {
                 self.set_retrying(&identity, now, self.settings.interval, now);
             } else {
                 self.remove(&identity);

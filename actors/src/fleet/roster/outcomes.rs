@@ -14,7 +14,7 @@ use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::helper::HelperReply;
 
 use super::queue::Priority;
-use super::timeouts::spread;
+use super::timeouts::{CALLED_CAP, spread};
 use super::{ContactPhase, Departure, RESTART_GRACE, Roster, ServerState};
 use crate::host::{CycleProgress, Resume};
 use crate::journal::{AttemptFailure, LastCommand};
@@ -83,7 +83,16 @@ impl Roster {
         self.update_steps(&identity, &outcome, serves);
 
         let Some(entry) = self.hosts.get_mut(&identity) else { return AfterCycle::Unknown };
+        let is_called = entry.is_called;
+        // It has started by itself, and its cycle is not over before its steps after `configure` are done.
+        let owes_steps = serves && entry.may_owe_steps();
+        let serves = serves && !owes_steps;
+
         match outcome {
+            CycleOutcome::Failed(_) if owes_steps && !entry.has_steps_due() => {
+                self.finish_steps_in_service(&identity, now);
+                AfterCycle::Requeued
+            }
             // Only a startup event says that the server is serving, and such events are easy to forge. Keep
             // the provider steps until the next discovery: if the server answers it, undo them.
             CycleOutcome::Failed(_) if serves && entry.has_steps_to_undo() => {
@@ -114,8 +123,8 @@ impl Roster {
                 self.enqueue(&identity, now, Priority::Retry);
                 AfterCycle::Requeued
             }
-            // Another instance is working on the server. Undo this instance's provider steps when it is done.
-            CycleOutcome::Elsewhere if entry.must_undo() => {
+            // Another instance is working on the server. This one's provider steps wait until it is done.
+            CycleOutcome::Elsewhere if entry.has_steps_due() => {
                 self.set_retrying(&identity, began, spread(self.settings.interval, random), now);
                 AfterCycle::Requeued
             }
@@ -126,7 +135,8 @@ impl Roster {
             CycleOutcome::Deferred { message } => {
                 entry.note_failure(AttemptFailure::new(AttemptFailure::DEFERRED, None, message, now));
 
-                let retry_in = spread(self.settings.interval, random);
+                let retry_in =
+                    spread(if is_called { CALLED_CAP / 2 } else { self.settings.interval }, random);
                 let until = now + retry_in;
                 let state = ServerState::Retrying { since: now, until, began, deferred: true };
                 self.set(&identity, state, Some(until));
@@ -146,8 +156,8 @@ impl Roster {
             CycleOutcome::Failed(error) => {
                 let failure = AttemptFailure::of(&error, now);
                 let retry_in = match error.retry() {
-                    // A retry would fail in the same way.
-                    RetryRule::Operator => {
+                    // A retry would fail in the same way. A renewal repeats its steps anyway.
+                    RetryRule::Operator if !is_called || entry.must_undo() => {
                         entry.fail(failure);
                         self.give_up(&identity, now);
                         None
@@ -160,9 +170,10 @@ impl Roster {
                         self.remove(&identity);
                         return AfterCycle::Gone;
                     }
-                    RetryRule::Backoff | RetryRule::NotItsFault | RetryRule::CycleLost => {
-                        self.fail(&identity, began, failure, random)
-                    }
+                    RetryRule::Backoff
+                    | RetryRule::NotItsFault
+                    | RetryRule::CycleLost
+                    | RetryRule::Operator => self.fail(&identity, began, failure, random),
                 };
                 AfterCycle::Retry { retry_in }
             }
@@ -230,7 +241,8 @@ impl Roster {
         entry.fail(failure);
 
         let failing_for = now.duration_since(entry.history.failing_since.unwrap_or(now));
-        let retry_in = self.settings.retry.delay(entry.history.failures, failing_for, random);
+        let policy = if entry.is_called { self.settings.retry.for_called() } else { self.settings.retry };
+        let retry_in = policy.delay(entry.history.failures, failing_for, random);
         if let Some(delay) = retry_in {
             self.set_retrying(identity, began, delay, now);
         } else {

@@ -12,7 +12,7 @@ use quartermaster_proto::choria::identity::Identity;
 use quartermaster_providers::steps::{Ledger, StepLog, UnresolvedStep};
 
 use super::queue::Priority;
-use super::{Roster, RosterEntry, ServerState};
+use super::{Departure, Roster, RosterEntry, ServerState};
 use crate::host::{Commitment, Resume};
 use crate::journal::{LastCommand, SavedState, UNREADABLE_CAUSE};
 use crate::model::{Counts, CycleOutcome};
@@ -35,9 +35,22 @@ impl RosterEntry {
         self.commitment.resume() == Some(Resume::Undo)
     }
 
-    /// Steps remain to be undone and retries have ended, so an operator must decide how to continue.
+    /// It may hold its configuration, and its steps after `configure` are not known to be done.
+    pub(crate) fn may_owe_steps(&self) -> bool {
+        let is_open =
+            matches!(self.commitment.resume(), Some(Resume::Configure(_) | Resume::Restart { sent: false }));
+        is_open && self.steps.is_some()
+    }
+
+    /// The next cycle begins with steps, which involve other systems only. So it doesn't need the server.
+    pub(super) fn has_steps_due(&self) -> bool {
+        let is_configured = self.commitment.resume() == Some(Resume::Restart { sent: false });
+        self.must_undo() || (is_configured && self.steps.is_some())
+    }
+
+    /// Steps remain to be undone or finished, and retries have ended, so an operator must decide how to continue.
     pub(super) fn needs_operator(&self) -> bool {
-        self.must_undo() && matches!(self.state, ServerState::Failed { .. })
+        self.has_steps_due() && matches!(self.state, ServerState::Failed { .. })
     }
 
     /// A row of the journal that may concern the server can't be read, so nothing but an operator's request
@@ -190,9 +203,40 @@ impl Roster {
         true
     }
 
-    /// Removes a server that has disappeared, unless its provider steps have to be undone first.
+    /// Handles a server that serves although it was never told to restart. Its remaining steps are still run.
+    pub(super) fn finish_steps_in_service(&mut self, identity: &Identity, now: Instant) {
+        let Some(entry) = self.hosts.get_mut(identity) else { return };
+        // After a failed step, the announced wait holds.
+        if entry.has_steps_due() && !matches!(entry.state, ServerState::Left { .. }) {
+            return;
+        }
+
+        entry.commitment.set(Some(Resume::Restart { sent: false }));
+        self.enqueue(identity, now, Priority::Unfinished);
+    }
+
+    /// Ends the interrupted cycle of a server that another instance may take over. Steps that follow `configure`
+    /// remain due, and nothing is undone while the server may hold its configuration.
+    pub(super) fn yield_cycle(&mut self, identity: &Identity) {
+        let Some(entry) = self.hosts.get_mut(identity) else { return };
+        if entry.has_steps_due() && !entry.must_undo() {
+            return;
+        }
+
+        let may_be_configured = entry.must_continue();
+        entry.commitment.set(None);
+        if may_be_configured {
+            self.abandon_steps(identity);
+        }
+    }
+
+    /// Removes a server that has disappeared, unless its provider steps have to be undone first. Those of a server
+    /// that may hold its configuration stay, because it may still start with it.
     pub(super) fn undo_or_age_out(&mut self, identity: &Identity, now: Instant) {
-        if self.resume_with_undo(identity) {
+        let configured = self.get(identity).filter(|entry| entry.must_continue() && entry.steps.is_some());
+        if let Some(since) = configured.map(|entry| entry.state.since()) {
+            self.set_left(identity, Departure::Vanished, since, now);
+        } else if self.resume_with_undo(identity) {
             self.enqueue(identity, now, Priority::Unfinished);
         } else {
             self.age_out(identity);

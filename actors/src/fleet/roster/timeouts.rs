@@ -11,6 +11,9 @@ use super::{Departure, RetryPolicy, Roster, ServerState, UNFINISHED_GRACE};
 
 /// Relative jitter, in both directions.
 const JITTER: f64 = 0.25;
+/// The shortest and the longest wait of a server that was called back.
+const CALLED_FIRST: Duration = Duration::from_secs(2);
+pub(super) const CALLED_CAP: Duration = Duration::from_secs(30);
 
 impl Roster {
     /// Handles up to `limit` expired timeouts, so that the actor can process other messages in between.
@@ -34,7 +37,12 @@ impl Roster {
         let is_there = now.saturating_duration_since(entry.history.last_seen) < 2 * self.settings.interval;
 
         match entry.state {
-            ServerState::Retrying { .. } if is_there => self.enqueue(identity, now, Priority::Retry),
+            ServerState::Retrying { .. } if entry.is_called => {
+                self.enqueue(identity, now, Priority::Returned);
+            }
+            ServerState::Retrying { .. } if is_there || entry.has_steps_due() => {
+                self.enqueue(identity, now, Priority::Retry);
+            }
             // It was refused the name that it claims. That may change, so it is asked again.
             ServerState::Pending { since, until } if is_there => {
                 self.ask_pending_again(identity, since, until, now);
@@ -44,8 +52,8 @@ impl Roster {
             // It is no longer retried, but stays listed for as long as it is seen.
             ServerState::Failed { .. } => {
                 let when = entry.history.last_seen + self.gone_after();
-                if entry.must_undo() {
-                    // Its changes on other systems, such as DNS, were not undone. So it stays until an
+                if entry.needs_operator() {
+                    // Its changes on other systems, such as DNS, are half done. So it stays until an
                     // operator decides.
                     self.schedule(identity, now + 2 * self.settings.interval);
                 } else if when > now {
@@ -84,6 +92,11 @@ impl Roster {
 }
 
 impl RetryPolicy {
+    /// The policy for a server that we have taken out of service. It is tried often, and never given up.
+    pub(super) fn for_called(self) -> Self {
+        Self { first: self.first.min(CALLED_FIRST), cap: self.cap.min(CALLED_CAP), give_up_after: None }
+    }
+
     /// The delay after failure number `failures` in a row (starting at 1), `failing_for` after the first one.
     /// `None` means that the server is given up. `random` is a random number in 0..1 for the jitter.
     pub fn delay(&self, failures: u32, failing_for: Duration, random: f64) -> Option<Duration> {

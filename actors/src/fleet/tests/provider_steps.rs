@@ -370,23 +370,24 @@ fn given_up_unanswered() -> (Roster, Instant) {
 }
 
 #[test]
-fn given_up_while_the_reply_to_its_configuration_was_lost_a_host_goes_on_serves_or_is_taken_back() {
+fn given_up_while_the_reply_to_its_configuration_was_lost_a_host_keeps_its_steps() {
     let (mut roster, now) = given_up_unanswered();
     roster.retry(&id(), now);
     assert!(matches!(roster.admit_unfinished(now).unwrap().commitment.resume(), Some(Resume::Configure(_))));
     assert!(roster.take_finished_steps().is_empty());
 
     let (mut roster, now) = given_up_unanswered();
-    assert!(roster.confirm(&id(), now).is_some());
-    assert_eq!(roster.get(&id()).unwrap().state.result(), Some(AttemptResult::Provisioned));
-    assert_eq!(roster.take_finished_steps(), [id()], "it serves: its steps are there to stay");
+    roster.confirm(&id(), now);
+    let remaining = roster.admit_unfinished(now).unwrap().commitment.resume();
+    assert_eq!(
+        remaining,
+        Some(Resume::Restart { sent: false }),
+        "it serves, and still needs the later steps"
+    );
 
     let (mut roster, now) = given_up_unanswered();
     let later = now + 20 * MINUTE;
     roster.handle_timeouts(later, 10);
-    assert_eq!(
-        roster.admit_unfinished(later).unwrap().commitment.resume(),
-        Some(Resume::Undo),
-        "it has gone"
-    );
+    assert!(roster.admit_unfinished(later).is_none(), "it has gone, but may start with its configuration");
+    assert!(roster.take_finished_steps().is_empty());
 }

@@ -35,11 +35,15 @@ fn without_the_feature_no_provider_is_asked() {
 }
 
 #[test]
-fn whatever_fails_later_steps_are_undone_and_then_the_cycle_fails() {
+fn steps_are_undone_unless_the_server_holds_its_configuration() {
     let mut failing = with_steps();
     failing.failing = Some(("steps_after", Fails::Surely));
     let story = failing.play();
-    assert_eq!(undone(&story.asked), ["steps_before"]);
+    assert!(
+        undone(&story.asked).is_empty() && story.reply_lost,
+        "the next cycle continues: {:?}",
+        story.asked
+    );
     assert_eq!(cause(&story), "step");
     assert!(error(&story).starts_with("step steps_after failed: "), "{}", error(&story));
     assert!(!story.asked.iter().any(|asked| asked.contains("#restart")));
@@ -74,12 +78,13 @@ fn a_pause_between_steps_undoes_them_and_leaves_the_server_as_it_was() {
 fn what_cannot_be_undone_is_the_failure() {
     for (fails, expected) in [(Fails::Surely, "undo"), (Fails::Perhaps, "step_unknown")] {
         let mut world = with_steps();
-        world.failing = Some(("steps_after", Fails::Surely));
+        world.steps[0].push("second");
+        world.failing = Some(("second", Fails::Surely));
         world.undo_fails = Some(fails);
         let story = world.play();
         assert_eq!(cause(&story), expected);
         let error = error(&story);
-        assert!(error.starts_with("step steps_after failed: ") && error.contains("not undone: "), "{error}");
+        assert!(error.starts_with("step second failed: ") && error.contains("not undone: "), "{error}");
     }
     let mut world = with_steps();
     world.failing = Some(("steps_before", Fails::Perhaps));

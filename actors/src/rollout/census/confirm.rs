@@ -84,7 +84,7 @@ impl CensusTaker {
         }
     }
 
-    /// The same for a machine that has been silent since its `configure`. That time counts, so that dead machines
+    /// The same for a machine that was not told to restart after its `configure`. That time counts, so that dead machines
     /// don't hold their slots for twice as long, and their loss is not blamed on the reply.
     pub fn configure_unanswered(&self, host: &Identity) {
         let state = &mut *self.records.change();

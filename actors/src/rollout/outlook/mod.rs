@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use futures::future::{RemoteHandle, join_all};
+use futures::future::{BoxFuture, RemoteHandle, join_all};
 use quartermaster_proto::choria::Identity;
 use quartermaster_runtime::internal::{cores, spawn, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout_at};
@@ -34,11 +34,11 @@ use crate::snapshot::{SealedSnapshot, ServerSnapshot};
 
 /// The pause between two batches in the background.
 const PAUSE: Duration = Duration::from_millis(250);
-/// The pause if nothing is stale, for look-ups over HTTP, and while servers are provisioned.
+/// The pause if nothing is stale, if another program is asked, and while servers are provisioned.
 const LONG_PAUSE: Duration = Duration::from_secs(1);
 /// Number of servers in one batch.
 const BATCH: usize = 128;
-/// The size of a batch for look-ups over HTTP, and during a rush.
+/// The size of a batch if another program is asked, and during a rush.
 const SMALL_BATCH: usize = 8;
 /// So many changes of records between two batches are a rush, in which provisioning needs the processors.
 const RUSH: u64 = 300;
@@ -51,6 +51,10 @@ const ALL_EVERY: Duration = Duration::from_hours(24);
 const SAMPLE_EVERY: Duration = Duration::from_secs(30);
 /// Beyond this size of all snapshots, new ones have no facts. In bytes.
 const MAX_SNAPSHOT_BYTES: usize = 256 << 20;
+
+/// One of the port's ways to rehearse.
+type Rehearse =
+    for<'a> fn(&'a (dyn RehearsalPort + 'static), &'a [RehearsalCase]) -> BoxFuture<'a, Vec<Rehearsal>>;
 
 /// What would happen to the servers if they were called back.
 pub struct Outlook {
@@ -113,7 +117,7 @@ impl Outlook {
 
             // Each new machine holds a slot until it is seen serving.
             let is_provisioning = self.records.read().records.slots().len() > 0;
-            let may_hurry = !stale.is_empty() && !is_provisioning && !self.is_over_http();
+            let may_hurry = !stale.is_empty() && !is_provisioning && !self.asks_another_program();
             sleep(if may_hurry { PAUSE } else { LONG_PAUSE }).await;
         }
     }
@@ -128,18 +132,26 @@ impl Outlook {
         let is_rush = records.generation() - *generation > rush;
         *generation = records.generation();
 
-        let count = if is_rush { SMALL_BATCH } else { self.batch() };
+        let count = if is_rush { SMALL_BATCH.min(self.batch()) } else { self.batch() };
         records.rehearsals.stale().iter().take(count).cloned().collect()
     }
 
-    /// Whether the rules look servers up in an HTTP service. Rehearsals then cause requests to it, so they
-    /// use small batches and one thread.
-    pub(crate) fn is_over_http(&self) -> bool {
-        self.rehearser.as_ref().is_some_and(|rehearser| rehearser.decider() == Decider::RulesOverHttp)
+    fn decider(&self) -> Option<Decider> {
+        self.rehearser.as_ref().map(|rehearser| rehearser.decider())
+    }
+
+    /// Whether each rehearsal asks an HTTP service or runs the helper. Their answers change unnoticed, and they are
+    /// spared with small batches and one thread.
+    pub(crate) fn asks_another_program(&self) -> bool {
+        matches!(self.decider(), Some(Decider::RulesOverHttp | Decider::HelperWithDryRuns(_)))
     }
 
     fn batch(&self) -> usize {
-        if self.is_over_http() { SMALL_BATCH } else { BATCH }
+        match self.decider() {
+            Some(Decider::HelperWithDryRuns(at_once)) => (2 * at_once).min(SMALL_BATCH),
+            Some(Decider::RulesOverHttp) => SMALL_BATCH,
+            _ => BATCH,
+        }
     }
 
     /// Marks all results as stale if the rules, their table, our keys or our role have changed.
@@ -173,6 +185,25 @@ impl Outlook {
 
     /// Rehearses these servers now, and keeps the results.
     pub(super) async fn rehearse(&self, hosts: &[Identity]) {
+        self.rehearse_with(hosts, RehearsalPort::rehearse).await;
+    }
+
+    /// The same for a server that is about to be called.
+    pub(super) async fn rehearse_call(&self, host: &Identity) {
+        self.rehearse_with(std::slice::from_ref(host), RehearsalPort::rehearse_calls).await;
+    }
+
+    /// The same for the servers that are called next. A helper would take longer than their calls, so it is only
+    /// asked about those without a result.
+    pub(super) async fn rehearse_candidates(&self, mut hosts: Vec<Identity>) {
+        if matches!(self.decider(), Some(Decider::HelperWithDryRuns(_))) {
+            let rehearsals = &self.records.read().records.rehearsals;
+            hosts.retain(|host| rehearsals.get(host).is_none());
+        }
+        self.rehearse(&hosts).await;
+    }
+
+    async fn rehearse_with(&self, hosts: &[Identity], rehearse: Rehearse) {
         let Some(rehearser) = &self.rehearser else { return };
         if hosts.is_empty() {
             return;
@@ -181,7 +212,7 @@ impl Outlook {
         let edition = self.records.read().records.rehearsals.edition().to_owned();
         let began = self.records.now_ms();
         let cases: Vec<_> = hosts.iter().filter_map(|host| self.case(host)).collect();
-        let results = rehearser.rehearse(&cases).await;
+        let results = rehearse(rehearser.as_ref(), &cases).await;
 
         let state = &mut *self.records.change();
         let was_complete = state.records.rehearsals.stale().is_empty();
@@ -284,7 +315,7 @@ impl Outlook {
     }
 
     fn threads(&self) -> usize {
-        if self.is_over_http() {
+        if self.asks_another_program() {
             return 1;
         }
         cores().min(MAX_THREADS)
@@ -352,7 +383,7 @@ impl Outlook {
     }
 
     /// `None` if no rehearsal could make use of a snapshot: we can't call servers back, and a helper program
-    /// decides, which rehearsals never run.
+    /// decides that rehearsals may not run.
     pub(crate) fn rehearser_for_records(&self) -> Option<&dyn RehearsalPort> {
         let rehearser = self.rehearser.as_deref()?;
         (self.records.sees_servers() || rehearser.decider() != Decider::Helper).then_some(rehearser)

@@ -21,6 +21,8 @@ pub enum Decider {
     Rules,
     /// Each decision is a request to somebody else's service.
     RulesOverHttp,
+    /// The site's own program, which rehearsals may run, so many at once.
+    HelperWithDryRuns(usize),
 }
 
 /// A server to rehearse, with the snapshot from its record.
@@ -65,4 +67,10 @@ pub trait RehearsalPort: Send + Sync {
 
     /// Returns one result for each case, in the same order.
     fn rehearse<'a>(&'a self, cases: &'a [RehearsalCase]) -> BoxFuture<'a, Vec<Rehearsal>>;
+
+    /// The same just before the servers are called. That is worth asking what is too costly to ask for a whole
+    /// fleet.
+    fn rehearse_calls<'a>(&'a self, cases: &'a [RehearsalCase]) -> BoxFuture<'a, Vec<Rehearsal>> {
+        self.rehearse(cases)
+    }
 }

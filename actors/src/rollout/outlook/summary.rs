@@ -56,14 +56,11 @@ impl Outlook {
         hosts.filter(|host| records.phase(host) == Some(RecordPhase::Serving)).cloned().collect()
     }
 
-    /// The servers that could not be compared, because their look-up has failed.
-    pub(crate) fn failed_lookups(&self) -> Vec<Identity> {
+    /// The servers whose rehearsal has this reason.
+    pub(crate) fn with_reason(&self, reason: RehearsalReason) -> Vec<Identity> {
         let records = &self.records.read().records;
-        let failed = records
-            .rehearsals
-            .iter()
-            .filter(|(_, found)| found.reason == Some(RehearsalReason::LookupFailed));
-        let hosts = failed.map(|(host, _)| host);
+        let matching = records.rehearsals.iter().filter(|(_, found)| found.reason == Some(reason));
+        let hosts = matching.map(|(host, _)| host);
         hosts.filter(|host| records.get(host).is_some_and(ServerRecord::is_configured)).cloned().collect()
     }
 

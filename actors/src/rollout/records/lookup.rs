@@ -103,6 +103,15 @@ impl Records {
         Some(self.now_ms().since(record.since))
     }
 
+    /// Whether a machine has ever been in service under this name.
+    pub fn has_served(&self, host: &Identity) -> bool {
+        let records = &self.read().records;
+        [records.recorded_name(host), host]
+            .into_iter()
+            .filter_map(|name| records.get(name))
+            .any(ServerRecord::has_served)
+    }
+
     /// No record changes while `read` runs.
     pub fn read_states(&self, read: impl FnOnce(RecordedStates<'_>)) {
         read(RecordedStates(self.read().records.all()));

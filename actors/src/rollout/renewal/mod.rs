@@ -191,7 +191,7 @@ impl Renewal {
         }
 
         let running: Vec<_> = checks.into_iter().flatten().collect();
-        self.outlook.rehearse(&running).await;
+        self.outlook.rehearse_candidates(running.clone()).await;
         self.in_line(&running).into()
     }
 
@@ -261,7 +261,7 @@ impl Renewal {
         candidates: usize,
     ) -> CallAttempt {
         // The table in which the rules look the server up may have changed while it waited for its turn.
-        self.outlook.rehearse(std::slice::from_ref(&host)).await;
+        self.outlook.rehearse_call(&host).await;
         if self.in_line([&host]).is_empty() {
             return CallAttempt::Skipped;
         }

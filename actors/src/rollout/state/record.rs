@@ -118,7 +118,7 @@ pub struct ServerChange {
 pub enum LossInsight {
     /// Other servers serve with the same reply, so the machine itself may be the cause.
     ReplyWorks,
-    /// It did not answer `configure`, so it was never told to restart with its reply.
+    /// It did not answer `configure`, or a step after it has failed. So it was never told to restart with its reply.
     NotRestarted,
     /// Since this time, the site is known to give other settings.
     Corrected(UnixMillis),
@@ -188,6 +188,9 @@ pub struct ServerRecord {
     /// It was called back and has not been configured since.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub called_back: bool,
+    /// It was in service before its present phase.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    served_before: bool,
     /// For earlier releases: the phase is `lost`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     lost: bool,
@@ -386,6 +389,14 @@ impl ServerRecord {
         self.called_back || (is_open && self.change.as_ref().is_some_and(|change| change.is_renewal))
     }
 
+    /// Whether a machine has ever been in service under its name.
+    pub fn has_served(&self) -> bool {
+        let is_in_service = matches!(self.phase, Some(RecordPhase::Serving | RecordPhase::Absent));
+        // Without a change, it was only told to update itself.
+        let is_assumed = self.phase == Some(RecordPhase::Unverified) && self.change.is_some();
+        is_in_service || is_assumed || self.served_before || self.is_in_renewal()
+    }
+
     /// Whether the server has come into service since `old`. A change that was cancelled only brings back an
     /// earlier record.
     pub fn confirms(&self, old: &Self) -> bool {
@@ -490,7 +501,8 @@ impl ServerRecord {
             }
         };
 
-        Some(Self { phase: Some(phase), lost: phase == RecordPhase::Lost, ..record })
+        let served_before = self.has_served() && !matches!(phase, RecordPhase::Serving | RecordPhase::Absent);
+        Some(Self { phase: Some(phase), lost: phase == RecordPhase::Lost, served_before, ..record })
     }
 
     fn change_with(&self, insight: Option<LossInsight>) -> Option<ServerChange> {

@@ -71,8 +71,6 @@ pub(super) struct HttpRows {
     token_file: Option<PathBuf>,
     scheme: String,
     layout: TableLayout,
-    /// The address is a search, which answers an unknown key with an empty list and not with status 404.
-    is_search: bool,
 }
 
 impl HttpRows {
@@ -123,9 +121,8 @@ impl HttpRows {
             Err(error) => return faults.reject("lookup", chain(&error), ""),
         };
 
-        // The rules expect a list of rows, and the key is in the query.
-        let is_search = layout.rows.is_some() && example.path() == other.path();
-        let rows = Self { client, url, token_file, scheme, layout, is_search };
+        let layout = TableLayout { has_key_in_path: example.path() != other.path(), ..layout };
+        let rows = Self { client, url, token_file, scheme, layout };
         match rows.login() {
             Ok(_) => Some(rows),
             Err(what) => faults.reject("lookup.token_file", what, ""),
@@ -170,8 +167,10 @@ impl HttpRows {
         let mut search = Search::new(key, &self.layout);
         for number in 1..=MAX_PAGES {
             let Some((table, link)) = self.get(&url, key).await? else {
-                // Here, status 404 means a wrong address, which must not make the server count as unknown.
-                if number > 1 || self.is_search {
+                // A search answers an unknown key with an empty list. There, status 404 means a wrong address, which
+                // must not make the server count as unknown.
+                let is_search = self.layout.rows.is_some() && !self.layout.has_key_in_path;
+                if number > 1 || is_search {
                     return Err(HttpLookupError::ListNotFound);
                 }
                 return Ok(FoundRow::None);
@@ -254,7 +253,7 @@ fn next_page(
     }
 
     // Beside an empty first page, a total counts all hosts and not the matches.
-    let lacks_rows = count > 0 && page.total.is_some_and(|total| total > count);
+    let lacks_rows = (count > 0 || page.is_emptied) && page.total.is_some_and(|total| total > count);
     if !lacks_rows && page.next.is_none() {
         return Ok(None);
     }

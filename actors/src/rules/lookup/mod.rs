@@ -9,9 +9,9 @@ mod search;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quartermaster_kit::provider::{ValidationError, Value};
+use quartermaster_kit::provider::{Members, ValidationError, Value};
 use quartermaster_proto::choria::Identity;
-use quartermaster_providers::steps::{PartialValue, Scope, StepReference, StepTemplate};
+use quartermaster_providers::steps::{Scope, StepReference, StepTemplate};
 use quartermaster_runtime::config::Faults;
 use quartermaster_runtime::section;
 
@@ -96,6 +96,8 @@ impl LookupKeys {
             rows: self.rows.clone(),
             column: self.column.clone(),
             wanted: audit.wanted(),
+            wants_all: audit.reads_whole_row,
+            has_key_in_path: false,
             is_by_name: key.references().into_iter().all(is_identity),
         };
         let source = match (&self.file, &self.url) {
@@ -161,9 +163,9 @@ impl RowLookup {
         }))
     }
 
-    /// Adds `row` to the scope. It is null if there is none. The hidden name `EMPTY_PAGE` makes `row == null`
+    /// The root `row`, which is null if there is none. The hidden name `EMPTY_PAGE` makes `row == null`
     /// true even if `row` is a response that lists no match.
-    pub(super) async fn add_row(&self, scope: &mut Scope) -> Result<(), RulesError> {
+    pub(super) async fn roots(&self, scope: &Scope) -> Result<Members, RulesError> {
         let found = self.find(scope).await?;
         let is_empty_page = matches!(found, FoundRow::EmptyPage(_));
         let row = match found {
@@ -171,9 +173,7 @@ impl RowLookup {
             FoundRow::Row(row) | FoundRow::EmptyPage(row) => row,
         };
 
-        scope.roots.insert("row".to_owned(), PartialValue::Known(row));
-        scope.roots.insert(EMPTY_PAGE.to_owned(), PartialValue::Known(is_empty_page.into()));
-        Ok(())
+        Ok(Members::from([("row".to_owned(), row), (EMPTY_PAGE.to_owned(), is_empty_page.into())]))
     }
 
     async fn find(&self, scope: &Scope) -> Result<FoundRow, RulesError> {

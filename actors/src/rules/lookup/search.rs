@@ -8,7 +8,7 @@
 use quartermaster_kit::provider::Value;
 
 use super::FoundRow;
-use crate::rules::table::{Page, Table, TableError, TableLayout, is_total, normal};
+use crate::rules::table::{Page, Table, TableError, TableLayout, Unmatched, is_total, normal};
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum RowSearchError {
@@ -20,6 +20,11 @@ pub(super) enum RowSearchError {
     TooDeep,
     #[error("the response has {rows}, but not with this key as the name; set `lookup.column`")]
     UnknownColumn { rows: &'static str },
+    #[error(
+        "the response may be the row of this server, or a list of others; set `lookup.format: row`, or else `lookup.rows` \
+         to the path of the list, or `lookup.column`"
+    )]
+    Unclear,
 }
 
 /// The search of an HTTP inventory for one key. Add each page, and then finish it.
@@ -33,6 +38,12 @@ pub(super) struct Search<'a> {
     example: Option<String>,
     /// Only if the rules read the page itself.
     first_page: Option<FirstPage>,
+    /// What the first response means if no row matches.
+    without_match: Unmatched,
+    /// That response, if it is then the server's row.
+    own_row: Option<Value>,
+    /// A part of a response that was not understood, and may be about the server.
+    doubt: Option<TableError>,
 }
 
 struct FirstPage {
@@ -46,15 +57,44 @@ struct FirstPage {
 
 impl<'a> Search<'a> {
     pub const fn new(key: &'a str, layout: &'a TableLayout) -> Self {
-        Self { key, layout, count: 0, found: None, example: None, first_page: None }
+        Self {
+            key,
+            layout,
+            count: 0,
+            found: None,
+            example: None,
+            first_page: None,
+            without_match: Unmatched::UnknownServer,
+            own_row: None,
+            doubt: None,
+        }
     }
 
     pub fn add(&mut self, table: &Table) -> Result<(), RowSearchError> {
-        if let Some(row) = table.row(&[self.key]).map_err(RowSearchError::Row)? {
+        if let Some(row) = table.listed_row(&[self.key]).map_err(RowSearchError::Row)? {
             if self.found.is_some() {
                 return Err(RowSearchError::SeveralRows);
             }
             self.found = Some(row);
+        }
+
+        if self.doubt.is_none() {
+            self.doubt = table.rule_out(&[self.key]).err();
+        }
+
+        if self.count == 0 {
+            // The address of one server may answer with a list of its own things.
+            let is_unclear_list =
+                self.layout.has_key_in_path && self.layout.column.is_none() && table.is_json_list();
+            self.without_match = match &table.page {
+                _ if table.has_loose_values() && !table.is_json_list() => Unmatched::Unclear,
+                Some(page) => page.without_match,
+                None if is_unclear_list && table.count > 0 => Unmatched::Unclear,
+                None => Unmatched::UnknownServer,
+            };
+            if self.without_match == Unmatched::OwnRow {
+                self.own_row = Some(table.whole().ok_or(RowSearchError::TooDeep)?);
+            }
         }
 
         if self.count == 0
@@ -74,6 +114,12 @@ impl<'a> Search<'a> {
     }
 
     pub fn finish(mut self) -> Result<FoundRow, RowSearchError> {
+        if self.found.is_none()
+            && let Some(row) = self.own_row.take()
+        {
+            return Ok(FoundRow::Row(row));
+        }
+
         // Rows without a match only prove that the server is unknown if the right column was compared. That
         // is so if the rules name the column, or if the key is a host name and the rows have a usual column
         // for that.
@@ -92,6 +138,14 @@ impl<'a> Search<'a> {
         if self.found.is_none() && self.count > 0 && !knows_column {
             let rows = if self.count > 1 { "several rows" } else { "a row" };
             return Err(RowSearchError::UnknownColumn { rows });
+        }
+
+        if self.found.is_none() && self.without_match == Unmatched::Unclear {
+            return Err(RowSearchError::Unclear);
+        }
+
+        if let (None, Some(doubt)) = (&self.found, self.doubt) {
+            return Err(RowSearchError::Row(doubt));
         }
 
         Ok(match (self.first_page, self.found) {

@@ -14,6 +14,7 @@ use quartermaster_providers::steps::{BinaryOperator, Scope, StepFunction, StepTe
 use super::TableError;
 use super::index::Span;
 use crate::rules::cells::column_of;
+use crate::rules::inserted;
 use crate::rules::reply::scalar_text;
 
 /// This many values of a column are remembered, so that they are only tried once.
@@ -27,12 +28,16 @@ pub(in crate::rules) struct CellAudit {
     columns: BTreeMap<String, ColumnAudit>,
     /// Each with the first row that has it.
     findings: BTreeMap<Finding, Span>,
+    /// An expression uses all of `row`, and doesn't only compare it with null.
+    pub reads_whole_row: bool,
 }
 
 #[derive(Default)]
 struct ColumnAudit {
     /// Expressions that read nothing but this column.
     probes: Vec<StepTemplate>,
+    /// Parts of replies into which a cell of this column is inserted.
+    insertions: Vec<StepTemplate>,
     /// Cells on which the probes have run already.
     tried: Vec<Value>,
     /// At least one row has this column.
@@ -52,8 +57,20 @@ impl CellAudit {
         let mut audit = Self::default();
         for template in templates {
             audit.collect(template);
+            audit.reads_whole_row |= reads_whole_row(template);
         }
         audit
+    }
+
+    /// Makes it also find the cells that would become syntax in this reply of a rule.
+    pub fn check_insertions(&mut self, reply: &StepTemplate) {
+        for (name, column) in &mut self.columns {
+            if let Some(part) = with_only(reply, name)
+                && !column.insertions.contains(&part)
+            {
+                column.insertions.push(part);
+            }
+        }
     }
 
     /// The columns that the rules refer to, in lower case.
@@ -89,7 +106,7 @@ impl CellAudit {
         let Some(column) = self.columns.get_mut(name) else { return };
         column.exists = true;
 
-        if column.probes.is_empty() || column.tried.contains(cell) {
+        if (column.probes.is_empty() && column.insertions.is_empty()) || column.tried.contains(cell) {
             return;
         }
         if column.tried.len() < MAX_REMEMBERED {
@@ -97,7 +114,9 @@ impl CellAudit {
         }
 
         let scope = Scope::known(Members::from([("row".to_owned(), Value::object([(name, cell.clone())]))]));
-        for finding in column.probes.iter().filter_map(|probe| examine(probe, &scope)) {
+        let misread = column.probes.iter().filter_map(|probe| examine(probe, &scope));
+        let refused = column.insertions.iter().filter_map(|reply| refusal(reply, &scope));
+        for finding in misread.chain(refused) {
             self.findings.entry(finding).or_insert(row);
         }
     }
@@ -110,6 +129,54 @@ impl CellAudit {
             self.findings.into_iter().map(|((what, help), row)| TableError::new(row.line(text), what, help));
         missing.chain(found)
     }
+}
+
+fn reads_whole_row(template: &StepTemplate) -> bool {
+    match template {
+        StepTemplate::Reference(reference) => reference.below("row").is_some_and(<[_]>::is_empty),
+        StepTemplate::Binary(_, sides) if sides.contains(&StepTemplate::Literal(Value::Null)) => false,
+        _ => template.parts().into_iter().any(reads_whole_row),
+    }
+}
+
+/// The parts of a reply that read this column, with a plain word for all other values. `None` if there are none.
+fn with_only(template: &StepTemplate, column: &str) -> Option<StepTemplate> {
+    let references = template.references();
+    let own = references.iter().filter(|reference| column_of(reference) == Some(column)).count();
+    if own == 0 {
+        return None;
+    }
+    if own == references.len() {
+        return Some(template.clone());
+    }
+
+    let or_word = |part: &StepTemplate| match with_only(part, column) {
+        Some(part) => part,
+        None if part.references().is_empty() => part.clone(),
+        None => StepTemplate::Literal("x".into()),
+    };
+    match template {
+        StepTemplate::Object(members) => {
+            let kept =
+                members.iter().filter_map(|(name, part)| Some((name.clone(), with_only(part, column)?)));
+            Some(StepTemplate::Object(kept.collect()))
+        }
+        StepTemplate::Text(parts) => Some(StepTemplate::Text(parts.iter().map(or_word).collect())),
+        StepTemplate::List(parts) => Some(StepTemplate::List(parts.iter().map(or_word).collect())),
+        _ => None,
+    }
+}
+
+/// Why the one cell that `scope` has may not be inserted into this reply.
+fn refusal(reply: &StepTemplate, scope: &Scope) -> Option<Finding> {
+    // A probe reports a cell that can't be evaluated.
+    reply.evaluate(scope).ok()?;
+
+    let error = inserted::check(reply, scope).err()?;
+    Some((
+        format!("a rule that is used for this row fails its server: {error}"),
+        "correct the value or the rule",
+    ))
 }
 
 /// Whether this kind of expression can fail on a cell, or misread it. `CellEquals` is `==` with a cell, and

@@ -14,6 +14,7 @@ use quartermaster_kit::provider::{Members, Value};
 use super::index::{EntryKind, RowDefect, Span};
 use super::json::{self, Member, Repeats};
 use super::page::{self, Page};
+use super::spreadsheet::is_host_name;
 use super::{KEY_COLUMNS, Reading, TableError, TableFormat, TableLayout};
 
 const SHAPES: &str = "write a map from names to rows or a list of rows, or set `lookup.rows` to their path";
@@ -38,10 +39,10 @@ impl<'t> Reading<'t> {
         };
 
         if let Some((path, rows)) = found {
-            if page::reports_error(&object) {
+            if page::is_failed_page(&object) {
                 return Err(self.error(document, "it reports an error", "see the log of the inventory"));
             }
-            self.page = Some(Page::new(&object, path, self.layout));
+            self.page = Some(Page::new(&object, path, rows, self.layout));
             return self.add_rows(rows);
         }
 
@@ -128,9 +129,19 @@ impl<'t> Reading<'t> {
             Err(defect) => EntryKind::Defect(defect),
         };
 
+        self.note_nested_hosts(&object, row);
         match key {
             Some(key) => self.add(key, row, kind),
             None => self.add_under_own_key(row, &object, kind),
+        }
+    }
+
+    /// A row of YAML that is indented too far becomes a member of the one before it.
+    pub(super) fn note_nested_hosts(&mut self, members: &[Member<'_>], row: &str) {
+        for (name, json) in members {
+            if (json.starts_with('{') || *json == "null") && is_host_name(name) {
+                self.unread.add_pattern(name, Span::of(row, self.text));
+            }
         }
     }
 
@@ -141,6 +152,14 @@ impl<'t> Reading<'t> {
         let named = object.iter().filter(|(name, _)| !column.is_empty() && name.eq_ignore_ascii_case(column));
         let others: Vec<_> =
             named.filter_map(|(_, json)| json::scalar(json)).filter(|other| *other != key).collect();
+
+        // The keys may be meant to be in another of the usual columns.
+        let is_guessed = self.layout.column.is_none();
+        for other in KEY_COLUMNS.into_iter().filter(|other| is_guessed && *other != column) {
+            if let Some(cell) = json::at(object, other).filter(|cell| cell.starts_with('"')) {
+                self.note_unread(cell);
+            }
+        }
 
         let kind = if others.is_empty() { kind } else { EntryKind::Defect(RowDefect::RepeatedMember) };
         for key in others.iter().chain([&key]) {
@@ -187,6 +206,11 @@ pub(super) fn add_lower_case(cells: &mut Members, layout: &TableLayout) {
 
 /// Decodes a row. Anything but an object, such as the null of a bare name, gives a row without cells.
 pub(super) fn row(text: &str, layout: &TableLayout) -> Result<Value, RowDefect> {
+    // Aliases of YAML can make a row huge, and cells that nobody reads must not fail their server.
+    if text.len() > json::MAX_VALUE && !layout.wants_all {
+        return wanted_cells(&json::members(text).unwrap_or_default(), layout).map(Value::from);
+    }
+
     // `wanted_cells` has already refused conflicting repetitions in the cells that rules read.
     let Value::Object(mut cells) = json::value(text, Repeats::LastCounts)? else { return Ok(Value::empty()) };
     add_lower_case(&mut cells, layout);

@@ -66,7 +66,7 @@ impl TableFile {
             }
         };
         if let RowDecoder::Ansible(inventory) = &mut table.decoder {
-            inventory.read_folders(path, &table.index, faults, seen);
+            inventory.read_folders(path, &table.index, layout, faults, seen);
         }
 
         let mut warnings = table.defects(&mut audit);
@@ -179,7 +179,7 @@ impl Table {
 
         // The variables of a host are only known when all of its groups have been read.
         if let (RowDecoder::Ansible(inventory), Some(first)) = (&self.decoder, entries.first()) {
-            let row = inventory.row(self, first, &entries)?;
+            let row = inventory.row(self, first, &entries, |name| self.layout.wants(name))?;
             for (name, value) in row.as_object().into_iter().flatten() {
                 audit.see(name, value, first.row);
             }

@@ -46,6 +46,7 @@ pub(super) enum RowDefect {
     NotAMap,
     RepeatedMember,
     TooDeep,
+    TooLarge,
     HostVariables,
 }
 
@@ -65,6 +66,9 @@ impl RowDefect {
             }
             Self::NotAMap => ("this row is not a map", "write a map from names to rows, or a list of rows"),
             Self::RepeatedMember => ("a value in this row is set twice", "remove one of the two"),
+            Self::TooLarge => {
+                ("a value that the rules read has more than 4 MiB", "make it smaller, or use fewer aliases")
+            }
             Self::TooDeep => ("this row is nested too deeply", "use fewer levels"),
             Self::HostVariables => {
                 ("the variables of this host cannot be read", "write `name=value`, and close all quotes")

@@ -12,6 +12,8 @@ use serde_json::value::RawValue;
 
 use super::index::RowDefect;
 
+/// Maximum length of a value that is decoded, in bytes. It takes many times that in memory.
+pub(super) const MAX_VALUE: usize = 4 << 20;
 const MAX_DEPTH: usize = Limits::PROVIDER.max_depth;
 
 /// A name, and the JSON of its value.
@@ -100,6 +102,9 @@ pub(super) enum Repeats {
 }
 
 pub(super) fn value(json: &str, repeats: Repeats) -> Result<Value, RowDefect> {
+    if json.len() > MAX_VALUE {
+        return Err(RowDefect::TooLarge);
+    }
     nested_value(json, repeats, 0)
 }
 

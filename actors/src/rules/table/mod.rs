@@ -17,6 +17,7 @@ mod json;
 mod page;
 mod records;
 mod spreadsheet;
+mod unread;
 mod yaml;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,8 +32,9 @@ pub(super) use self::audit::CellAudit;
 pub(super) use self::file::TableFile;
 pub(super) use self::index::normal;
 use self::index::{Entry, EntryKind, RowDefect, RowIndex, Span};
-pub(super) use self::page::{Page, is_total};
+pub(super) use self::page::{Page, Unmatched, is_total};
 use self::spreadsheet::Spreadsheet;
+use self::unread::UnreadParts;
 
 /// Without `lookup.column`, the first of these columns has the keys.
 const KEY_COLUMNS: [&str; 7] = ["identity", "fqdn", "hostname", "host name", "host", "server", "name"];
@@ -59,13 +61,22 @@ pub(super) struct TableLayout {
     pub column: Option<String>,
     /// The columns that rules refer to, in lower case.
     pub wanted: BTreeSet<String>,
+    /// They also use the row as a whole.
+    pub wants_all: bool,
     /// The keys come from the names of servers.
     pub is_by_name: bool,
+    /// Each key has an HTTP address of its own, and is not a term of a search.
+    pub has_key_in_path: bool,
 }
 
 impl TableLayout {
     fn wants(&self, column: &str) -> bool {
         self.wanted.contains(&column.trim().to_lowercase())
+    }
+
+    /// Whether a row must have this column.
+    fn keeps(&self, column: &str) -> bool {
+        self.wants_all || self.wants(column)
     }
 }
 
@@ -103,6 +114,7 @@ struct Reading<'t> {
     audit: &'t mut CellAudit,
     index: RowIndex,
     remarks: BTreeMap<Remark, RemarkedRows>,
+    unread: UnreadParts,
     page: Option<Page>,
     count: usize,
     last_row: Span,
@@ -113,9 +125,15 @@ impl Reading<'_> {
     fn add(&mut self, key: &str, row: &str, kind: EntryKind) {
         if key.trim().is_empty() {
             self.remark(row, NO_NAME);
+            self.note_unread(row);
         } else {
             self.index.add(key, Span::of(row, self.text), kind);
         }
+    }
+
+    /// Notes a part of the text in which a server may be listed without being found.
+    fn note_unread(&mut self, part: &str) {
+        self.unread.add(Span::of(part, self.text));
     }
 
     fn remark(&mut self, row: &str, remark: Remark) {
@@ -153,6 +171,7 @@ pub(super) struct Table {
     decoder: RowDecoder,
     index: RowIndex,
     remarks: BTreeMap<Remark, RemarkedRows>,
+    unread: UnreadParts,
     last_row: Span,
     /// What an API has said around the rows. If the text has several pages, this is the last one.
     pub page: Option<Page>,
@@ -188,6 +207,7 @@ impl Table {
             audit,
             index: RowIndex::default(),
             remarks: BTreeMap::new(),
+            unread: UnreadParts::default(),
             page: None,
             count: 0,
             last_row: Span::default(),
@@ -205,9 +225,9 @@ impl Table {
             }
         };
 
-        let Reading { mut index, remarks, page, count, last_row, .. } = reading;
+        let Reading { mut index, remarks, unread, page, count, last_row, .. } = reading;
         index.finish();
-        Ok(Self { text, layout: layout.clone(), decoder, index, remarks, last_row, page, count })
+        Ok(Self { text, layout: layout.clone(), decoder, index, remarks, unread, last_row, page, count })
     }
 
     /// The columns, if all rows have the same.
@@ -219,8 +239,24 @@ impl Table {
         self.index.entries().iter().map(|entry| self.index.key(entry))
     }
 
-    /// The row that has one of these keys.
+    /// The row that has one of these keys. `None` only if no unread part may be about them.
     pub fn row(&self, keys: &[&str]) -> Result<Option<Value>, TableError> {
+        match self.listed_row(keys)? {
+            None => self.rule_out(keys).map(|()| None),
+            found => Ok(found),
+        }
+    }
+
+    pub fn rule_out(&self, keys: &[&str]) -> Result<(), TableError> {
+        self.unread.rule_out(keys, &self.text)
+    }
+
+    /// Whether some of what was taken for rows are no maps, as the cells of a single row are.
+    pub fn has_loose_values(&self) -> bool {
+        self.index.entries().iter().any(|entry| entry.kind == EntryKind::Defect(RowDefect::NotAMap))
+    }
+
+    pub fn listed_row(&self, keys: &[&str]) -> Result<Option<Value>, TableError> {
         let entries = self.entries(keys)?;
         let Some(first) = entries.first() else { return Ok(None) };
 
@@ -230,7 +266,9 @@ impl Table {
             RowDecoder::Json => {
                 document::row(text, &self.layout).map_err(|defect| self.defect(first, defect))?
             }
-            RowDecoder::Ansible(inventory) => inventory.row(self, first, &entries)?,
+            RowDecoder::Ansible(inventory) => {
+                inventory.row(self, first, &entries, |name| self.layout.keeps(name))?
+            }
         };
         Ok(Some(row))
     }
@@ -239,6 +277,10 @@ impl Table {
     /// themselves, and rely on its search to have found the server.
     pub fn last_row(&self) -> Option<Value> {
         document::row(self.last_row.within(&self.text), &self.layout).ok()
+    }
+
+    pub fn is_json_list(&self) -> bool {
+        matches!(self.decoder, RowDecoder::Json) && self.text.trim_start().starts_with('[')
     }
 
     /// All JSON as one value.

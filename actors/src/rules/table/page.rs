@@ -21,6 +21,8 @@ const AMBIGUOUS_LISTS: &str = "hosts devices nodes servers";
 const OWN_LISTS: &str = "tags labels groups roles classes aliases collectives interfaces addresses disks";
 /// Names of the number of matches, the most exact first. Foreman's `total` counts all hosts.
 const TOTALS: &str = "subtotal totalcount totalresults totalelements totalsize odatacount total count";
+/// Members in which the total may be.
+const TOTAL_PLACES: [&str; 4] = ["meta", "pagination", "paging", "meta.pagination"];
 /// Other members that describe a response, and not a server.
 const ENVELOPE: &str = "next previous prev page pages perpage pagesize limit offset size search sort query meta \
                         metadata links pagination paging hasmore cursor nextcursor nextpagetoken nexttoken status \
@@ -50,15 +52,97 @@ pub(in crate::rules) struct Page {
     pub path: Vec<String>,
     /// The number of rows in all pages.
     pub total: Option<usize>,
+    /// It has no rows, although its `count` says that some match.
+    pub is_emptied: bool,
     /// The number of this page.
     pub number: Option<usize>,
     pub next: Option<String>,
     /// The rules refer to the page itself, as in `row.results[0]` or `row.count`.
     pub is_read_by_rules: bool,
+    /// What the response means if none of its rows is for the server.
+    pub without_match: Unmatched,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(in crate::rules) enum Unmatched {
+    /// It lists other servers, or none.
+    #[default]
+    UnknownServer,
+    /// It is the server's own row, which has a list.
+    OwnRow,
+    /// It may be either.
+    Unclear,
+}
+
+impl Unmatched {
+    /// For the list `rows` at `path`, which only its name and its surroundings have made a page.
+    fn of_guess(object: &[Member<'_>], path: &[String], rows: &str, layout: &TableLayout) -> Self {
+        let list = path.last().map_or("", String::as_str);
+        let is_usual = is_among(list, LISTS);
+        let is_counted = total(object).is_some();
+
+        // Something beside the list, within a wrapper such as `data`, may describe the server.
+        let inner =
+            path.split_last().and_then(|(_, above)| json::members(json::at(object, &above.join("."))?));
+        let parent = inner.as_deref().unwrap_or(object);
+        let neighbours =
+            || parent.iter().map(|(name, _)| name).filter(|name| *name != list && !is_total(name));
+        let may_be_cell = !is_usual || is_among(list, AMBIGUOUS_LISTS);
+        let may_describe_server = neighbours().any(|name| !is_envelope(name) || (may_be_cell && !is_counted));
+        let is_read = path.first().is_some_and(|first| layout.wants(first));
+
+        if is_empty(rows) {
+            return match (may_describe_server && total(parent) != Some(0), is_read && may_be_cell) {
+                (false, _) => Self::UnknownServer,
+                (true, true) => Self::OwnRow,
+                (true, false) => Self::Unclear,
+            };
+        }
+
+        let has_hosts = names_a_host(rows);
+        if layout.column.is_some() {
+            return if is_usual || has_hosts || !may_describe_server {
+                Self::UnknownServer
+            } else {
+                Self::Unclear
+            };
+        }
+
+        if !layout.has_key_in_path {
+            let is_result = !may_be_cell || (is_counted && !may_describe_server);
+            return if is_result && (has_hosts || !are_parameters(rows)) {
+                Self::UnknownServer
+            } else {
+                Self::Unclear
+            };
+        }
+
+        // The address is that of one server, unless it is a search that has found other servers.
+        let may_be_search = is_usual && (!is_read || (is_counted && has_hosts));
+        if may_be_search { Self::Unclear } else { Self::OwnRow }
+    }
+}
+
+/// Whether these rows are pairs of a name and a value, as the parameters of one server are.
+fn are_parameters(rows: &str) -> bool {
+    json::items(rows)
+        .into_iter()
+        .flatten()
+        .filter_map(json::members)
+        .all(|row| json::at(&row, "value").is_some())
+}
+
+/// Whether one of these rows has a name with a domain.
+fn names_a_host(rows: &str) -> bool {
+    let has_host_name = |row: Vec<Member<'_>>| {
+        let mut names = KEY_COLUMNS.into_iter().filter_map(|column| json::scalar(json::at(&row, column)?));
+        names.any(|name| name.contains('.'))
+    };
+    json::items(rows).into_iter().flatten().filter_map(json::members).any(has_host_name)
 }
 
 impl Page {
-    pub(super) fn new(object: &[Member<'_>], path: Vec<String>, layout: &TableLayout) -> Self {
+    pub(super) fn new(object: &[Member<'_>], path: Vec<String>, rows: &str, layout: &TableLayout) -> Self {
         let text = |path: &str| json::scalar(json::at(object, path)?);
         let next = NEXT.into_iter().filter_map(text).find(|next| !matches!(&**next, "" | "false" | "0"));
 
@@ -66,10 +150,17 @@ impl Page {
         let is_read = object.iter().any(|(name, _)| layout.wants(name) && is_structure(name));
 
         Self {
-            total: total(object).or_else(|| total(&json::members(json::at(object, "meta")?)?)),
+            total: total(object).or_else(|| {
+                TOTAL_PLACES.into_iter().find_map(|place| total(&json::members(json::at(object, place)?)?))
+            }),
+            is_emptied: is_empty(rows) && text("count").is_some_and(|count| count != "0"),
             number: text("page").and_then(|number| number.parse().ok()),
             next: next.map(Cow::into_owned),
             is_read_by_rules: is_read && layout.rows.is_none(),
+            without_match: match layout.rows {
+                Some(_) => Unmatched::UnknownServer,
+                None => Unmatched::of_guess(object, &path, rows, layout),
+            },
             path,
         }
     }
@@ -148,7 +239,9 @@ fn find_below<'t>(
 
         // The less the name says, the more other signs are needed: `results` needs any one, and a list beside
         // a total must have a usual name or be the only list. Without a total, it must be all of the content.
-        let is_page = if !is_list_of_maps(json) {
+        let is_page = if is_among(name, OWN_LISTS) {
+            false
+        } else if !is_list_of_maps(json) {
             is_usual && is_counted && !is_row && is_empty(json)
         } else if name == "results" {
             is_counted || content.len() == 1 || !is_row
@@ -220,4 +313,15 @@ fn is_empty_result(object: &[Member<'_>], depth: usize) -> bool {
 pub(super) fn reports_error(object: &[Member<'_>]) -> bool {
     let is_set = |json: &str| !is_empty(json) && !matches!(json, "false" | "0" | "\"\"");
     object.iter().any(|(name, json)| is_among(name, "error errors") && is_set(json))
+}
+
+/// The same for a page. In a row, these members may be about the server.
+pub(super) fn is_failed_page(object: &[Member<'_>]) -> bool {
+    let denies = |(name, json): &Member<'_>| {
+        let value = json::scalar(json).unwrap_or_default();
+        let is_failure = is_among(&value, "error fail failed failure")
+            || value.parse().is_ok_and(|status: u16| (400..600).contains(&status) && status != 404);
+        (is_among(name, "success ok") && *json == "false") || (is_among(name, "status code") && is_failure)
+    };
+    reports_error(object) || object.iter().any(denies)
 }

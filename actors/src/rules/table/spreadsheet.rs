@@ -26,6 +26,10 @@ const SHORT_ROW: Remark = (
     "this row ends before a column that the rules read, so that cell is empty",
     "add the missing delimiters",
 );
+const NARROW_ROW: Remark = (
+    "this row has fewer cells than the header, so they may be in the wrong columns",
+    "add the missing delimiters",
+);
 const LONG_ROW: Remark = (
     "this row has more delimiters than the header and other rows, so its cells may be in the wrong columns",
     "put a value that contains the delimiter in quotes",
@@ -49,6 +53,13 @@ impl Spreadsheet {
         let key = key_column(&header, reading)?;
 
         let sheet = Self { delimiter, header: header.cells().map(str::to_owned).collect(), key };
+        // The header may have been found too far down.
+        let titles =
+            Records::new(reading.text, delimiter).take_while(|row| row.text.as_ptr() < header.text.as_ptr());
+        for title in titles.filter(|title| !title.is_marked()) {
+            reading.note_unread(title.text);
+        }
+
         reading.index.reserve_lines(header.rest);
         sheet.add_rows(header.rest, reading)?;
         Ok(sheet)
@@ -75,9 +86,18 @@ impl Spreadsheet {
         let wanted: Vec<_> =
             columns.flat_map(|(position, name)| spellings(name).map(move |name| (position, name))).collect();
 
+        // The keys may be meant to be in another of the usual columns.
+        let keys = key_names(reading.layout);
+        let is_other_key = |(position, name): &(usize, &String)| {
+            *position != self.key && keys.contains(&name.to_lowercase())
+        };
+        let other_keys: Vec<_> =
+            self.header.iter().enumerate().filter(is_other_key).map(|(position, _)| position).collect();
+
         let mut open_quotes = 0;
         let mut has_exact_row = false;
         let mut long_row = None;
+        let mut narrow_row = None;
         for record in Records::new(text, self.delimiter) {
             if record.has_open_quote {
                 open_quotes += 1;
@@ -90,8 +110,17 @@ impl Spreadsheet {
                 continue;
             }
 
+            if self.is_other_header(&record) {
+                return Err(reading.error(
+                    record.text,
+                    "this is another header, with other columns",
+                    "give all parts the same columns",
+                ));
+            }
+
             reading.count += 1;
             if let Some(defect) = self.defect(&record) {
+                reading.note_unread(record.text);
                 self.add_defect(&record, defect, reading);
                 continue;
             }
@@ -105,6 +134,16 @@ impl Spreadsheet {
             }
             if wanted.iter().any(|(position, _)| *position >= record.width()) {
                 reading.remark(record.text, SHORT_ROW);
+            } else if record.width() < self.header.len() {
+                narrow_row.get_or_insert(record.text);
+            }
+            // Its key may have moved to another column, or have lost its delimiter.
+            let may_be_shifted = self.key > 0 || record.cell(self.key).contains(char::is_whitespace);
+            if may_be_shifted && record.width() != self.header.len() {
+                reading.note_unread(record.text);
+            }
+            for position in &other_keys {
+                reading.unread.add_pattern(record.cell(*position), Span::of(record.text, reading.text));
             }
             if record.is_marked() {
                 reading.remark(record.text, MARKED_ROW);
@@ -120,6 +159,9 @@ impl Spreadsheet {
         if has_exact_row && let Some(row) = long_row {
             reading.remark(row, LONG_ROW);
         }
+        if let Some(row) = narrow_row {
+            reading.remark(row, NARROW_ROW);
+        }
         Ok(())
     }
 
@@ -128,6 +170,20 @@ impl Spreadsheet {
         let repeats_header =
             self.header.len() > 1 && record.cells().eq(self.header.iter().map(String::as_str));
         self.is_comment(record) || record.cells().all(str::is_empty) || repeats_header
+    }
+
+    /// Whether the row has the title of the keys and another title, with at least one of them in a new place.
+    fn is_other_header(&self, record: &Record<'_>) -> bool {
+        let place = |title: &String| {
+            record.cells().position(|cell| !cell.is_empty() && cell.eq_ignore_ascii_case(title))
+        };
+        if self.header.get(self.key).and_then(place).is_none() {
+            return false;
+        }
+
+        let places: Vec<_> =
+            self.header.iter().enumerate().filter_map(|(old, title)| Some((old, place(title)?))).collect();
+        places.len() > 1 && places.iter().any(|(old, new)| old != new)
     }
 
     /// A *marked* line begins with `#`, but so may a first cell, as in `#12`. So unless the key has the `#`,
@@ -188,7 +244,10 @@ impl Spreadsheet {
             let key = cells.get(self.key).copied().unwrap_or_default();
             // A single word only counts as a server's name if this row's own key has no domain either.
             let is_short_name = || !record.cell(self.key).contains('.') && Identity::parse(key).is_ok();
-            if cells.len() == self.header.len() && (is_host_name(key) || is_short_name()) {
+            let has_all_cells = cells.len() == self.header.len();
+            if (cells.len() > 1 && is_host_name(key))
+                || (has_all_cells && (is_host_name(key) || is_short_name()))
+            {
                 reading.add(key, line, EntryKind::Quoted);
             }
         }
@@ -272,6 +331,12 @@ fn key_column(header: &Record<'_>, reading: &Reading<'_>) -> Result<usize, Table
         (None, None) => names.iter().position(|name| !name.is_empty()).unwrap_or_default(),
     };
 
+    // A page of HTML or a message would pass for a header without rows.
+    let has_known_name = found.is_some() || names.iter().any(|name| layout.wants(name));
+    if reading.requested.is_some() && !has_known_name && header.rest.trim().is_empty() {
+        return refuse("this is not the header of a table", NEEDS_HEADER);
+    }
+
     // A repeated name only matters for a column that is read.
     let mut known = BTreeSet::new();
     for name in names.iter().filter(|name| layout.wants(name) || names.get(key) == Some(*name)) {
@@ -294,7 +359,7 @@ fn is_delimiter(character: char) -> bool {
 }
 
 /// A full name, but not an address or a version.
-fn is_host_name(text: &str) -> bool {
+pub(super) fn is_host_name(text: &str) -> bool {
     text.rsplit_once('.').is_some_and(|(_, last)| last.starts_with(char::is_alphabetic))
         && Identity::parse(text).is_ok()
 }

@@ -10,6 +10,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use libyaml_safer::{EventData, Parser, ScalarStyle};
 use quartermaster_kit::provider::Value;
 use quartermaster_runtime::config::yaml::{self, YamlNode, YamlValue};
+use quartermaster_runtime::internal::parse_inventory;
 use zeroize::Zeroizing;
 
 use super::{TableError, json};
@@ -42,7 +43,7 @@ pub(super) fn to_json(text: &str, plain: PlainScalar) -> Result<Zeroizing<String
     }
 
     // The reader of configuration files explains what is wrong, or knows the syntax that libyaml lacks.
-    let document = yaml::parse_up_to(text, MAX_TREE_VALUES).map_err(|error| {
+    let document = parse_inventory(text, MAX_TREE_VALUES).map_err(|error| {
         let help =
             error.help.unwrap_or("indent with spaces, close all brackets, and put values with `*` in quotes");
         TableError::new(error.place.line, error.what, help)
@@ -299,5 +300,28 @@ mod tests {
             let json = to_json(&format!("{values}{comment}"), |text| format!("<{text}>").into()).unwrap();
             assert_eq!(json.replace('\n', ""), r#"["<no>","no","no","<010>","<1:30>"]"#, "{comment}");
         }
+    }
+
+    #[test]
+    fn another_row_changes_no_value() {
+        let rows = [
+            "{site: own, <<: {site: default, rack: 1}}",
+            "{<<: [{site: first}, {site: second}], rack: 2}",
+            "{a: &x 1.10, b: *x, c: &y no, d: *y, e: &z {f: 010, g: 0x1f}, h: *z}",
+            "{a: 1e3, b: .inf, c: 1_000, d: +1, e: 99999999999999999999, f: -0, g: 2001-01-01}",
+            "{a: ~, b: , c: '', d: Null, e: TRUE, f: 'true', g: y}",
+            "{a: !unsafe 12, b: !vault true, c: !!str 5, d: !!int '5', e: !!bool 'true'}",
+            "{1: a, 1.10: b, no: c, '<<': d}",
+        ];
+        let first = |text: &str| {
+            let json = to_json(text, as_written).unwrap();
+            json::value(json::items(&json).unwrap()[0], json::Repeats::LastCounts).unwrap()
+        };
+
+        for row in rows {
+            // libyaml lacks this syntax.
+            assert_eq!(first(&format!("- {row}\n")), first(&format!("- {row}\n- {{ips: [::1]}}\n")), "{row}");
+        }
+        assert_eq!(first(&format!("- {}\n- [::1]\n", rows[0])).to_json(), r#"{"rack":1,"site":"own"}"#);
     }
 }

@@ -1,22 +1,20 @@
 //! Predicts which servers can get a certificate that their broker accepts, without signing one.
 //!
-//! The signer is a local CA or the PKI of HashiCorp Vault. Two things limit it: the CA's chain, with its
-//! dates and name constraints, and in Vault the *role*, which says what may be signed. What is unknown limits
-//! nothing.
+//! The signer is a local CA or the PKI of HashiCorp Vault. It is limited by the CA's chain, with its dates and name
+//! constraints. What is unknown limits nothing. What else Vault allows, only a trial shows (`trial.rs`).
 
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::certificate::{CERTIFICATE, blocks, validity};
 use quartermaster_proto::choria::trust::{ChainRefusal, NameCoverage, SignerScope};
 
-use super::role::PkiRole;
 use crate::vault::VaultSeverity;
-
-const CHANGE_ROLE: &str = "change its `allowed_domains`, `allow_subdomains` or `enforce_hostnames`";
 
 #[derive(Debug, Default)]
 pub(crate) struct SignerLimits {
-    /// `None` for a local CA, and if Vault doesn't show it.
-    pub(super) role: Option<PkiRole>,
+    /// Changes with Vault's role and CAs, as far as it shows them.
+    pub(super) edition: u64,
+    /// The role's `allowed_domains`, which suggest names for a trial.
+    pub(super) domains: Vec<String>,
     /// Vault may not show which of its CAs signs. So a limit is only certain if all of these have it.
     pub(super) issuers: Vec<PossibleIssuer>,
 }
@@ -48,7 +46,7 @@ impl PossibleIssuer {
 impl SignerLimits {
     /// The limits of a CA on this machine. `chain` and `roots` are PEM.
     pub(in crate::vault) fn of_local(chain: &str, roots: &str, now: i64) -> Self {
-        Self { role: None, issuers: Vec::from_iter(PossibleIssuer::new(chain, roots, false, now)) }
+        Self { issuers: Vec::from_iter(PossibleIssuer::new(chain, roots, false, now)), ..Self::default() }
     }
 
     fn scopes(&self) -> impl Iterator<Item = &SignerScope> {
@@ -70,20 +68,12 @@ impl SignerLimits {
     }
 
     /// Why no server can get a usable certificate.
-    pub(crate) fn defects(&self) -> Vec<String> {
-        let of_role =
-            self.role.iter().flat_map(PkiRole::defects).map(|defect| format!("the role in Vault {defect}"));
-        let of_ca =
-            self.refusal().map(|why| format!("the broker would refuse every certificate of this CA: {why}"));
-        of_role.chain(of_ca).collect()
+    pub(crate) fn defect(&self) -> Option<String> {
+        self.refusal().map(|why| format!("the broker would refuse every certificate of this CA: {why}"))
     }
 
     /// Why this server gets no usable certificate, although others may.
     pub(crate) fn name_refusal(&self, name: &Identity) -> Option<String> {
-        if self.role.as_ref().is_some_and(|role| role.coverage(name.as_str()) == NameCoverage::None) {
-            return Some(format!("the role in Vault does not allow {name}: {CHANGE_ROLE}"));
-        }
-
         // It is enough that one of the CAs may sign the name.
         let verdict = self.scopes().map(|scope| scope.check_name(name.as_str())).reduce(Result::or)?;
         verdict.err().map(|refusal| format!("the CA {refusal}"))
@@ -96,25 +86,21 @@ impl SignerLimits {
         let mut messages = Vec::new();
 
         for pattern in patterns {
-            let of_role = self.role.as_ref().map_or(NameCoverage::All, |role| role.coverage(pattern));
-            let of_ca = self.scopes().map(|scope| scope.coverage(pattern)).max().unwrap_or(NameCoverage::All);
-            if of_role.min(of_ca) > NameCoverage::None {
+            let coverage =
+                self.scopes().map(|scope| scope.coverage(pattern)).max().unwrap_or(NameCoverage::All);
+            if coverage > NameCoverage::None {
                 severity = VaultSeverity::Warn;
             }
 
-            for (coverage, limit, remedy) in [
-                (of_role, "the role in Vault allows", CHANGE_ROLE),
-                (of_ca, "the name constraints of the CA allow", "use another CA"),
-            ] {
-                let share = match coverage {
-                    NameCoverage::All => continue,
-                    NameCoverage::Part => "only some",
-                    NameCoverage::None => "none",
-                };
-                messages.push(format!(
-                    "{limit} {share} of the names `{pattern}`: {remedy}, or correct `certificates.names`"
-                ));
-            }
+            let share = match coverage {
+                NameCoverage::All => continue,
+                NameCoverage::Part => "only some",
+                NameCoverage::None => "none",
+            };
+            messages.push(format!(
+                "the name constraints of the CA allow {share} of the names `{pattern}`: use another CA, or correct \
+                 `certificates.names`"
+            ));
         }
 
         messages.into_iter().map(|message| (severity, message)).collect()

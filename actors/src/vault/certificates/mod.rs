@@ -8,7 +8,7 @@ mod limits;
 mod mount;
 mod remote;
 mod review;
-mod role;
+mod trial;
 mod watch;
 
 use std::io::Write as _;
@@ -29,6 +29,7 @@ use self::remote::RemoteAnswer;
 pub(super) use self::remote::RemoteCa;
 pub use self::remote::VaultPki;
 pub use self::review::PkiReview;
+use self::trial::TrialRefusal;
 pub use self::watch::PkiWatch;
 use super::files::WatchedFile;
 use super::{KnownNetwork, VaultEnvironment, VaultError, VaultSettings};
@@ -83,11 +84,19 @@ pub struct IssuedCertificate {
 
 /// The result of a test of the signer, which no server gets. The certificates are PEM, and empty if only
 /// Vault knows them.
-#[derive(Debug)]
 pub(crate) struct TrialCertificate {
     pub certificate: String,
     pub ca: String,
     pub limits: Arc<SignerLimits>,
+    vault: Option<Arc<RemoteCa>>,
+}
+
+impl TrialCertificate {
+    /// Why Vault, if it is the signer, gives this name no usable certificate. `None` also if that is not known, which
+    /// it always is before a call.
+    pub async fn ask_vault(&self, name: &Identity, is_before_call: bool) -> Option<TrialRefusal> {
+        self.vault.as_ref()?.trial(name, &self.limits, is_before_call).await.err()
+    }
 }
 
 /// Verifies the certificate of a server as its broker will. Both texts are PEM.
@@ -182,18 +191,18 @@ impl Certifier {
     }
 
     /// Tests the signer, and finds its *limits*: which names it may sign, and until when. A local CA signs a
-    /// certificate that is not recorded. If Vault signs, the caller has asked it already and passes
-    /// `vault_limits`.
+    /// certificate that is not recorded. If Vault signs, the caller has read its limits already.
     pub(super) fn try_signing(
         &self,
-        vault_limits: Option<Arc<SignerLimits>>,
+        vault: Option<(Arc<SignerLimits>, Arc<RemoteCa>)>,
     ) -> Result<TrialCertificate, VaultError> {
         let trusted = self.network.trusted_ca();
-        if let Some(limits) = vault_limits {
+        if let Some((limits, remote)) = vault {
             return Ok(TrialCertificate {
                 certificate: String::new(),
                 ca: trusted.unwrap_or_default(),
                 limits,
+                vault: Some(remote),
             });
         }
 
@@ -209,7 +218,7 @@ impl Certifier {
 
         let roots = trusted.unwrap_or_else(|| authority.anchor());
         let limits = SignerLimits::of_local(&authority.chain(), &roots, terms.now.seconds());
-        Ok(TrialCertificate { certificate, ca: roots, limits: Arc::new(limits) })
+        Ok(TrialCertificate { certificate, ca: roots, limits: Arc::new(limits), vault: None })
     }
 
     /// Checks what Vault has returned for this request.

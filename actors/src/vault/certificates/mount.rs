@@ -9,10 +9,11 @@ use std::collections::BTreeMap;
 use quartermaster_vault_client::{RequestError, VaultClient};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 use url::Url;
 
 use super::limits::{PossibleIssuer, SignerLimits};
-use super::role::PkiRole;
+use crate::digest::short_digest;
 
 /// With more CAs that may sign, none is read.
 const MAX_ISSUERS: usize = 16;
@@ -59,7 +60,7 @@ impl PkiMount {
         Some(Self { mount: mount.join("/"), issuer: issuer.map(str::to_owned), role: role.to_owned() })
     }
 
-    pub fn role_path(&self) -> String {
+    fn role_path(&self) -> String {
         format!("{}/roles/{}", self.mount, self.role)
     }
 
@@ -70,27 +71,32 @@ impl PkiMount {
         trusted: Option<&str>,
         now: i64,
     ) -> Result<SignerLimits, RequestError> {
-        let role: Option<PkiRole> = read(client, &client.api_url(&[&self.role_path()])).await?;
-        // A chain may require an X.509 certificate policy. An unknown role may add one, so it is not refused.
-        let adds_policies = role.as_ref().is_none_or(PkiRole::adds_policies);
+        let role: Value = read(client, &client.api_url(&[&self.role_path()])).await?.unwrap_or_default();
+        let domains =
+            role.get("allowed_domains").and_then(|list| Vec::deserialize(list).ok()).unwrap_or_default();
 
         // Unless the path or the role names the issuer, any that has a key may be the one.
-        let names = match self.issuer.clone().or_else(|| role.as_ref()?.issuer_ref.clone()) {
-            Some(name) => vec![name],
+        let names = match self.issuer.as_deref().or_else(|| role.get("issuer_ref")?.as_str()) {
+            Some(name) => vec![name.to_owned()],
             None => self.issuers_with_key(client).await?,
         };
 
+        let mut seen = role.to_string();
         let mut issuers = Vec::new();
         for name in names {
             let url = client.api_url(&[&self.mount, "issuer", &name, "json"]);
             let Some(IssuerChain { ca_chain }) = read(client, &url).await? else {
                 // It may be the one that signs, so the others prove nothing.
-                return Ok(SignerLimits { role, issuers: Vec::new() });
+                issuers.clear();
+                break;
             };
+
             let chain = ca_chain.join("\n");
-            issuers.extend(PossibleIssuer::new(&chain, trusted.unwrap_or(&chain), adds_policies, now));
+            // The role may add an X.509 policy that the chain requires.
+            issuers.extend(PossibleIssuer::new(&chain, trusted.unwrap_or(&chain), true, now));
+            seen.push_str(&chain);
         }
-        Ok(SignerLimits { role, issuers })
+        Ok(SignerLimits { edition: short_digest(seen.as_bytes()), domains, issuers })
     }
 
     async fn issuers_with_key(&self, client: &VaultClient) -> Result<Vec<String>, RequestError> {

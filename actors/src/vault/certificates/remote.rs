@@ -4,6 +4,8 @@
 //! another name or pose as a broker, so such certificates are refused here.
 
 use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::{Read as _, Seek as _, SeekFrom};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,11 +23,13 @@ use quartermaster_vault_client::{
 };
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tokio::sync::{Mutex, Semaphore};
+use tokio::sync::{Mutex, Semaphore, watch};
 use tokio::time::Instant;
 
 use super::mount::{PkiMount, VaultReply};
+use super::trial::{TrialLog, TrialPlan, TrialRefusal, TrialResult};
 use super::{CertificateSettings, Certifier, IssuedCertificate, SignerLimits, verify_server};
+use crate::vault::throwaway::throwaway_request;
 use crate::vault::{KnownNetwork, VaultEnvironment, VaultError, is_closed_to_others};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -34,6 +38,12 @@ const LIMITS_MAX_AGE: Duration = Duration::from_secs(5);
 /// A certificate ends up to this long before its CA, because the request takes time and Vault's clock may be
 /// ahead.
 const END_MARGIN: Duration = Duration::from_mins(1);
+/// The life of a trial certificate. It allows for a difference between Vault's clock and ours.
+const TRIAL_VALIDITY: Duration = Duration::from_mins(10);
+/// Stands for `*` in the name of a trial that is not about one server.
+const TRIAL_LABEL: &str = "quartermaster-trial";
+/// Maximum number of names in such a trial.
+const MAX_TRIAL_NAMES: usize = 8;
 /// Maximum number of concurrent requests.
 const AT_ONCE: usize = 16;
 /// Maximum length of a name in messages, in characters.
@@ -73,12 +83,16 @@ pub(in crate::vault) struct RemoteCa {
     pub(super) client: VaultClient,
     pub(super) settings: CertificateSettings,
     /// Where role and CAs can be read. `None` if the configured path names no role.
-    pub(super) mount: Option<PkiMount>,
+    mount: Option<PkiMount>,
     network: Arc<KnownNetwork>,
     environment: VaultEnvironment,
     permits: Semaphore,
     /// When role and CA were last read, and the result.
     limits: Mutex<Option<(Instant, LimitsResult)>>,
+    /// Locked during a trial, so that only one runs at a time.
+    trials: Mutex<TrialLog>,
+    /// The last name that Vault has signed, when, and in which edition of the limits.
+    last_signed: watch::Sender<Option<(Identity, Instant, u64)>>,
 }
 
 type LimitsResult = Result<Arc<SignerLimits>, RequestError>;
@@ -101,6 +115,8 @@ impl RemoteCa {
             environment: certifier.environment.clone(),
             permits: Semaphore::new(AT_ONCE),
             limits: Mutex::default(),
+            trials: Mutex::default(),
+            last_signed: watch::Sender::new(None),
         })
     }
 
@@ -116,13 +132,32 @@ impl RemoteCa {
         }
 
         let limits = self.limits(LIMITS_MAX_AGE).await?;
+        let answer = self.sign_for(name, csr, self.settings.validity, &limits).await?;
 
+        self.last_signed.send_replace(Some((name.clone(), Instant::now(), limits.edition)));
+        // A server doesn't wait for a trial.
+        if let Ok(mut trials) = self.trials.try_lock() {
+            trials.note_issued(name);
+        }
+        Ok(answer)
+    }
+
+    async fn sign_for(
+        &self,
+        name: &Identity,
+        csr: &str,
+        validity: Duration,
+        limits: &SignerLimits,
+    ) -> Result<RemoteAnswer, VaultError> {
         // Vault refuses a certificate that would outlast its CA. If several CAs may be the one that signs,
         // try the lifetime that each allows, the longest first.
-        let mut lifetimes: BTreeSet<_> =
-            limits.issuers.iter().filter_map(|ca| self.lifetime_until(ca.expires)).collect();
+        let mut lifetimes: BTreeSet<_> = limits
+            .issuers
+            .iter()
+            .filter_map(|ca| Some(self.lifetime_until(ca.expires)?.min(validity)))
+            .collect();
         loop {
-            let lifetime = lifetimes.pop_last().unwrap_or(self.settings.validity);
+            let lifetime = lifetimes.pop_last().unwrap_or(validity);
             let ttl = format!("{}s", lifetime.as_secs().max(1));
             let request = json!({"csr": csr, "common_name": name, "ttl": ttl});
 
@@ -159,11 +194,11 @@ impl RemoteCa {
         u64::try_from(date.saturating_sub(self.environment.now().seconds())).ok().map(Duration::from_secs)
     }
 
-    /// The configured validity, shortened to end before the CA. The margin takes at most 5% of the time left.
+    /// The longest life that ends before the CA. The margin takes at most 5% of the time left.
     fn lifetime_until(&self, ca_expires: i64) -> Option<Duration> {
         let left = self.time_until(ca_expires)?;
         let margin = END_MARGIN.min(left / 20);
-        Some(left.saturating_sub(margin).min(self.settings.validity))
+        Some(left.saturating_sub(margin))
     }
 
     /// Reads the role and the CAs, unless that succeeded less than `max_age` ago. Callers that wait for the
@@ -188,11 +223,90 @@ impl RemoteCa {
         result.map_err(VaultError::PkiRequest)
     }
 
-    /// Sends an empty request. If token, path and role are right, Vault only complains that `csr` is missing.
-    pub(in crate::vault) async fn probe(&self) -> Result<(), VaultError> {
-        let (status, body) = self.post(&json!({})).await?;
-        let only_lacks_csr = status == 400 && error_text(&body).contains("csr");
-        if only_lacks_csr { Ok(()) } else { Err(refused(status, &body)) }
+    /// Whether Vault signs a usable certificate for this name, as far as the rate of trials lets us know.
+    pub(super) async fn trial(&self, name: &Identity, limits: &SignerLimits, is_urgent: bool) -> TrialResult {
+        let mut log = self.trials.lock().await;
+        log.follow(limits.edition);
+        if let TrialPlan::Use(result) = log.plan(name, is_urgent, Instant::now()) {
+            return result;
+        }
+
+        let result = match throwaway_request(vec![name.to_string()], String::new()).await {
+            Ok(request) => self.sign_trial(name, &request.csr, limits).await.map_err(TrialRefusal::from),
+            Err(error) => Err(TrialRefusal::of_request(&error)),
+        };
+        log.note_trial(name, &result, Instant::now());
+        result
+    }
+
+    async fn sign_trial(&self, name: &Identity, csr: &str, limits: &SignerLimits) -> Result<(), VaultError> {
+        let validity = self.settings.validity;
+        let answer = match self.sign_for(name, csr, TRIAL_VALIDITY.min(validity), limits).await {
+            // A policy may allow no other `ttl` than the real one.
+            Err(VaultError::PkiRefused { status: 403, .. }) => {
+                self.sign_for(name, csr, validity, limits).await?
+            }
+            answer => answer?,
+        };
+
+        let now = self.environment.now().seconds();
+        answer.checked(name, csr, self.network.trusted_ca(), now).map_err(VaultError::PkiAnswer)?;
+        self.last_signed.send_replace(Some((name.clone(), Instant::now(), limits.edition)));
+        Ok(())
+    }
+
+    /// Whether Vault signs for any server. A certificate from the last `max_age` shows that, unless role or CAs
+    /// have changed since. Returns the names that it has refused before it has signed one.
+    pub(in crate::vault) async fn try_any_name(
+        &self,
+        limits: &SignerLimits,
+        max_age: Duration,
+    ) -> Result<Vec<(Identity, TrialRefusal)>, TrialRefusal> {
+        let last_signed = self.last_signed.borrow().clone();
+        if last_signed
+            .as_ref()
+            .is_some_and(|(_, at, edition)| at.elapsed() < max_age && *edition == limits.edition)
+        {
+            return Ok(Vec::new());
+        }
+
+        let mut refused: Vec<(Identity, TrialRefusal)> = Vec::new();
+        for name in last_signed.map(|(name, ..)| name).into_iter().chain(self.trial_names(limits)) {
+            match self.trial(&name, limits, true).await {
+                Ok(()) => return Ok(refused),
+                Err(refusal) if refusal.may_depend_on_name() => refused.push((name, refusal)),
+                Err(refusal) => return Err(refusal),
+            }
+        }
+        refused.into_iter().next().map_or(Ok(Vec::new()), |(_, refusal)| Err(refusal))
+    }
+
+    /// Names that the site lets us sign: made from its patterns, from the role's domains, and the last real one.
+    fn trial_names(&self, limits: &SignerLimits) -> Vec<Identity> {
+        let patterns = &self.settings.names;
+        let of_role = limits.domains.iter().flat_map(|domain| [domain.clone(), format!("*.{domain}")]);
+        let texts = patterns.iter().cloned().chain(self.last_recorded()).chain(of_role);
+
+        let mut names = Vec::new();
+        for name in texts.filter_map(|text| Identity::parse(&text.replace('*', TRIAL_LABEL)).ok()) {
+            let is_allowed =
+                patterns.iter().any(|pattern| name.matches(pattern)) && limits.name_refusal(&name).is_none();
+            if is_allowed && !names.contains(&name) && names.len() < MAX_TRIAL_NAMES {
+                names.push(name);
+            }
+        }
+        names
+    }
+
+    /// The name in the last line of the record of issued certificates.
+    fn last_recorded(&self) -> Option<String> {
+        const TAIL: u64 = 1024;
+        let mut file = File::open(self.settings.record.as_ref()?).ok()?;
+        file.seek(SeekFrom::Start(file.metadata().ok()?.len().saturating_sub(TAIL))).ok()?;
+
+        let tail = std::io::read_to_string(file.take(TAIL)).ok()?;
+        let line: Value = serde_json::from_str(tail.lines().next_back()?).ok()?;
+        Some(line.get("name")?.as_str()?.to_owned())
     }
 
     async fn post(&self, request: &Value) -> Result<HttpResponse, VaultError> {

@@ -1,6 +1,6 @@
 //! What `quartermaster check --connect` says when HashiCorp Vault signs the certificates of servers.
 //!
-//! It examines our token for Vault, the *role* that says what may be signed, and the CA. Each is either
+//! It examines our token for Vault and the CA, and lets Vault sign a trial certificate. Each is either
 //! listed as tested, or gets a fault that says what to do.
 
 use std::time::Duration;
@@ -23,25 +23,25 @@ pub struct PkiReview {
 }
 
 impl VaultHandle {
-    /// Examines `certificates.vault`, if it is set. The token is renewed, but no certificate is issued.
+    /// Examines `certificates.vault`, if it is set. The token is renewed, and no server gets a certificate.
     pub async fn review_pki(&self) -> Result<PkiReview, VaultError> {
         let mut review = PkiReview::default();
         let Some(remote) = self.remote_ca().await? else { return Ok(review) };
-        remote.probe().await?;
 
         let token_life = remote.client.keep_alive().await.map_err(VaultError::PkiRequest)?;
         review.check_token(token_life);
 
         // Read role and CA afresh. A defect concerns all servers, and a pattern's fault some of their names.
         let limits = remote.limits(Duration::ZERO).await?;
-        for defect in limits.defects() {
+        if let Some(defect) = limits.defect() {
             review.add(VaultSeverity::Refuse, VAULT_CA, defect);
+        } else {
+            review.check_signing(&remote, &limits).await;
         }
         for (severity, message) in limits.pattern_faults(&remote.settings.names) {
             review.add(severity, VAULT_CA, message);
         }
 
-        review.check_role(&remote, &limits);
         review.check_issuer(&remote, &limits);
         Ok(review)
     }
@@ -76,21 +76,29 @@ impl PkiReview {
         self.add(VaultSeverity::Warn, VAULT_TOKEN, warning);
     }
 
-    fn check_role(&mut self, remote: &RemoteCa, limits: &SignerLimits) {
-        let unchecked = "the role's key size, usages (`server_flag`) and domains were not checked";
-        let warning = match (&remote.mount, &limits.role) {
-            (None, _) => format!("{unchecked}: use a path such as `pki/sign/ROLE`"),
-            (Some(mount), None) => format!("{unchecked}: allow the token to read `{}`", mount.role_path()),
-            (_, Some(role)) if role.has_unknown_names() => {
-                "the role's domains were not checked, because it has templates or `cn_validations=disabled`"
-                    .to_owned()
-            }
-            (Some(mount), Some(_)) => {
-                self.tested.push(format!("role {} in Vault", mount.role_path()));
-                return;
+    async fn check_signing(&mut self, remote: &RemoteCa, limits: &SignerLimits) {
+        let refused = match remote.try_any_name(limits, Duration::ZERO).await {
+            Ok(refused) => refused,
+            Err(refusal) => {
+                let help = if refusal.may_depend_on_name() {
+                    "; if Vault only signs for certain servers, put one of them first in `certificates.names`"
+                } else {
+                    ""
+                };
+                return self.add(
+                    VaultSeverity::Refuse,
+                    VAULT_CA,
+                    format!("a trial certificate has failed: {refusal}{help}"),
+                );
             }
         };
-        self.add(VaultSeverity::Warn, VAULT_CA, warning);
+
+        self.tested.push("trial certificate from Vault".to_owned());
+        if let Some((name, refusal)) = refused.first() {
+            let warning =
+                format!("Vault signs only some of the names in `certificates.names`; for {name}, {refusal}");
+            self.add(VaultSeverity::Warn, VAULT_CA, warning);
+        }
     }
 
     fn check_issuer(&mut self, remote: &RemoteCa, limits: &SignerLimits) {

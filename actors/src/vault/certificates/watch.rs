@@ -17,9 +17,10 @@ use super::remote::RemoteCa;
 use crate::model::{OwnCredential, VAULT_CA, VAULT_TOKEN};
 use crate::vault::{VaultError, VaultHandle};
 
-/// How often permission, role and CA are read while they are in order. Each request goes to Vault's audit
-/// log.
+/// How often role and CA are read while they are in order. Each request goes to Vault's audit log.
 const INSPECT_EVERY: Duration = Duration::from_mins(1);
+/// If Vault has signed nothing for this long, it gets a trial.
+const TRIAL_EVERY: Duration = Duration::from_mins(15);
 /// The delay when there is no client, for example because the token's file is missing.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 
@@ -33,7 +34,7 @@ struct PkiCondition {
     problem: Option<String>,
     token_expires: Option<i64>,
     ca_expires: Option<i64>,
-    /// When permission, role and CA were last read. A problem clears it, so that they are read again next
+    /// When role and CA were last read. A problem clears it, so that they are read again next
     /// time.
     inspected: Option<Instant>,
 }
@@ -103,21 +104,19 @@ impl PkiWatch {
             return Ok(());
         }
 
-        // Test that the token may ask for certificates. Then read the CA, and the role that says what it
-        // signs.
-        remote.probe().await.map_err(|error| chain(&error))?;
         // The argument is the maximum age of a cached answer.
         let limits = remote.limits(Duration::ZERO).await.map_err(|error| chain(&error))?;
+        if limits.defect().is_none() {
+            let max_age = if self.problem().is_some() { Duration::ZERO } else { TRIAL_EVERY };
+            remote.try_any_name(&limits, max_age).await.map_err(|refusal| refusal.to_string())?;
+        }
 
         let mut condition = self.condition();
         condition.token_expires = token_expires;
         condition.ca_expires = limits.expires();
         condition.inspected = Some(Instant::now());
 
-        match limits.defects().into_iter().next() {
-            Some(defect) => Err(defect),
-            None => Ok(()),
-        }
+        limits.defect().map_or(Ok(()), Err)
     }
 
     /// Stores the current problem, and logs it if it has changed.

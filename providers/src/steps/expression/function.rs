@@ -25,12 +25,15 @@ pub enum StepFunction {
     CellEquals,
     /// A cell of an inventory as true or false, or null if it is empty. Rules use it in conditions.
     CellFlag,
+    /// `slug(TEXT)`.
+    Slug,
 }
 
 impl StepFunction {
     pub(super) fn named(name: &str) -> Option<Self> {
         match name {
             "lower" => Some(Self::Lower),
+            "slug" => Some(Self::Slug),
             "split" => Some(Self::Split),
             "contains" => Some(Self::Contains),
             _ => None,
@@ -42,7 +45,7 @@ impl StepFunction {
         let is_valid = match (self, arguments.as_slice()) {
             // Splitting a constant by a reference suggests that the arguments are swapped.
             (Self::Split, [separator, StepTemplate::Literal(_)]) => separator.references().is_empty(),
-            (Self::Lower, [_]) | (Self::Split | Self::Contains, [_, _]) => true,
+            (Self::Lower | Self::Slug, [_]) | (Self::Split | Self::Contains, [_, _]) => true,
             _ => false,
         };
         if is_valid { Ok(StepTemplate::Call(self, arguments)) } else { Err(self.usage().to_owned()) }
@@ -51,6 +54,7 @@ impl StepFunction {
     const fn usage(self) -> &'static str {
         match self {
             Self::Lower => "write `lower(TEXT)`",
+            Self::Slug => "write `slug(TEXT)`",
             Self::Split => "write `split(SEPARATOR, TEXT)`",
             Self::Contains => "write `contains(LIST, VALUE)`",
             Self::Item(_) => "only a list has numbered items",
@@ -78,8 +82,8 @@ impl StepFunction {
         match self {
             Self::Contains if begins_with_text => Err(NEEDS_LIST),
             Self::Item(_) if begins_with_text => Err(self.usage()),
-            Self::Lower if begins_with_text => Ok(Type::String),
-            Self::Lower | Self::Item(_) => Ok(Type::Any),
+            Self::Lower | Self::Slug if begins_with_text => Ok(Type::String),
+            Self::Lower | Self::Slug | Self::Item(_) => Ok(Type::Any),
             Self::Split => Ok(Type::List(Box::new(Type::String))),
             Self::Contains | Self::CellEquals | Self::CellFlag => Ok(Type::Bool),
         }
@@ -103,6 +107,7 @@ impl StepFunction {
 
         match (self, values) {
             (Self::Lower, [value]) => lower(value),
+            (Self::Slug, [value]) => lower(value).map(slug),
             (Self::Split, [separator, value]) => split(separator, value),
             // `equals` takes the cell first. With a constant list that is the value, otherwise the item.
             (Self::Contains, [list, value]) if is_constant(0) => {
@@ -174,4 +179,16 @@ fn contains(
         }
     }
     result
+}
+
+/// Joins the words of a text, or of each text in a list, with hyphens.
+fn slug(value: Value) -> Value {
+    match &value {
+        Value::String(text) => {
+            let words = text.split(|letter: char| !letter.is_alphanumeric() && letter != '_');
+            words.filter(|word| !word.is_empty()).collect::<Vec<_>>().join("-").into()
+        }
+        Value::List(items) => items.iter().cloned().map(slug).collect(),
+        _ => value,
+    }
 }

@@ -98,7 +98,7 @@ impl StepTemplate {
     /// # Errors
     /// Returns every invalid string with its path. Contains no values, which may be secret.
     pub fn read(value: &Value) -> Checked<Self> {
-        Self::read_with(value, &["server", "machine", "helper", "steps"])
+        Self::read_with(value, &["server", "machine", "helper", "row", "steps"])
     }
 
     /// Like [`Self::read`], where references begin with one of these names.

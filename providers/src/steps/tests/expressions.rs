@@ -146,12 +146,15 @@ fn an_invalid_expression_is_explained_without_a_value() {
         ("${server.identity ? 1 : 2}", "expected true or false"),
         ("${server.facts.os < 3}", "expected a number"),
         ("${try()}", "`try` needs an argument"),
-        ("${try(server.gone, other.x)}", "there is no `other`; known: server, machine, helper, steps"),
-        ("${var.x}", "there is no `var`; known: server, machine, helper, steps"),
+        ("${try(server.gone, other.x)}", "there is no `other`; known: server, machine, helper, row, steps"),
+        ("${var.x}", "there is no `var`; known: server, machine, helper, row, steps"),
         ("${upper(server.identity)}", "the function `upper` is not supported"),
         ("${1 + 2}", "the operator `+` is not supported"),
         ("${-server.facts.cpus}", "the operator `-` is not supported"),
-        ("${[for x in server.facts.tags : x]}", "there is no `for`; known: server, machine, helper, steps"),
+        (
+            "${[for x in server.facts.tags : x]}",
+            "there is no `for`; known: server, machine, helper, row, steps",
+        ),
         ("${server.facts.tags.*}", "the operator `*` is not supported"),
         ("${server.facts.tags[*]}", "an index must be a number or a name in quotes"),
         ("${server.facts.tags[server.facts.cpus]}", "an index must be a number or a name in quotes"),
@@ -211,7 +214,7 @@ fn every_invalid_text_is_reported_with_its_path() {
     };
     let found = StepTemplate::read(&json(r#"{"a":["${x.y}"],"b":{"c":"${1 - 2}"}}"#)).unwrap_err();
     let expected = [
-        "`a[0]`: there is no `x`; known: server, machine, helper, steps",
+        "`a[0]`: there is no `x`; known: server, machine, helper, row, steps",
         "`b.c`: the operator `-` is not supported",
     ];
     assert_eq!(told(found), expected);

@@ -59,6 +59,7 @@ impl YamlNode {
         // An anchor or a tag may come first.
         if let Some(written) = written
             .and_then(|written| written.split_whitespace().next_back())
+            .map(|written| written.trim_matches(['"', '\'']))
             .filter(|written| !written.eq_ignore_ascii_case(&usual))
         {
             self.value = YamlValue::Text(written.to_owned());
@@ -145,6 +146,11 @@ pub fn parse_up_to(text: &str, max_nodes: usize) -> Result<YamlDocument, YamlErr
 /// override those of a merge key.
 pub fn parse_data(text: &str, max_nodes: usize) -> Result<YamlDocument, YamlError> {
     parse_in(Dialect::Data, text, max_nodes)
+}
+
+/// Like [`parse_data`], but it accepts unknown tags, such as those of Ansible.
+pub(crate) fn parse_inventory(text: &str, max_nodes: usize) -> Result<YamlDocument, YamlError> {
+    parse_in(Dialect::Inventory, text, max_nodes)
 }
 
 fn parse_in(dialect: Dialect, text: &str, max_nodes: usize) -> Result<YamlDocument, YamlError> {

@@ -19,6 +19,8 @@ pub(super) enum Dialect {
     Choria,
     /// For [`super::parse_data`]: unknown tags are errors, and a map's own entries override merged ones.
     Data,
+    /// For inventories: unknown tags are accepted, and a map's own entries override merged ones.
+    Inventory,
 }
 
 /// What both parsers report: the strict one, and the lenient one for files of the Choria Provisioner.
@@ -64,7 +66,7 @@ enum OpenNode {
     Map {
         entries: Vec<(YamlKey, YamlNode)>,
         key: Option<(YamlKey, bool)>,
-        /// From merge keys, with [`Dialect::Data`].
+        /// From merge keys, except with [`Dialect::Choria`].
         merged: Entries,
     },
 }
@@ -311,7 +313,7 @@ impl<'t> TreeBuilder<'t> {
         match self.open.last_mut() {
             Some((OpenNode::List(items), ..)) => items.push(node),
             Some((OpenNode::Map { entries, key, merged }, ..)) => match key.take() {
-                Some((_, true)) if self.dialect == Dialect::Data => {
+                Some((_, true)) if self.dialect != Dialect::Choria => {
                     // Reversed, because the first map takes precedence, and later entries of `merged` win.
                     merged.extend(merged_maps(node)?.into_iter().rev().flatten());
                 }

@@ -12,9 +12,9 @@ use quartermaster_runtime::config::{Fault, Faults, Severity};
 
 use super::{AnsibleInventory, is_encrypted, tree};
 use crate::rules::SeenFiles;
-use crate::rules::table::TableError;
 use crate::rules::table::file::MAX_FILE;
-use crate::rules::table::index::RowIndex;
+use crate::rules::table::index::{RowDefect, RowIndex};
+use crate::rules::table::{TableError, TableLayout};
 use crate::rules::text::read_text;
 
 /// The extensions that may follow the name of a group or host. Only the first that exists is read.
@@ -27,6 +27,7 @@ impl AnsibleInventory {
         &mut self,
         inventory: &Path,
         index: &RowIndex,
+        layout: &TableLayout,
         faults: &mut Faults,
         seen: &mut SeenFiles,
     ) {
@@ -38,7 +39,7 @@ impl AnsibleInventory {
         let files = list(&inventory.with_file_name("group_vars"), faults, seen);
         for group in self.groups.values_mut() {
             if let Some(path) = find(&files, &group.name) {
-                group.from_folder = read(path, 0, faults, seen);
+                group.from_folder = read(path, 0, layout, faults, seen);
             }
         }
 
@@ -53,7 +54,7 @@ impl AnsibleInventory {
             // An error in these files only fails their host, so it becomes a warning, and `None` marks the
             // host.
             let mut host_faults = Faults::default();
-            let variables = read(path, 0, &mut host_faults, seen);
+            let variables = read(path, 0, layout, &mut host_faults, seen);
             let is_valid = host_faults.may_start();
             self.from_folder.insert(host.to_owned(), is_valid.then_some(variables));
 
@@ -84,10 +85,16 @@ fn list(folder: &Path, faults: &mut Faults, seen: &mut SeenFiles) -> BTreeMap<St
 }
 
 /// A file, or the files of a folder in the order of their names.
-fn read(path: &Path, depth: usize, faults: &mut Faults, seen: &mut SeenFiles) -> Members {
+fn read(
+    path: &Path,
+    depth: usize,
+    layout: &TableLayout,
+    faults: &mut Faults,
+    seen: &mut SeenFiles,
+) -> Members {
     if !path.is_dir() || depth == MAX_DEPTH {
         seen.add(path);
-        return read_file(path, faults).unwrap_or_default();
+        return read_file(path, layout, faults).unwrap_or_default();
     }
 
     let mut variables = Members::new();
@@ -96,13 +103,13 @@ fn read(path: &Path, depth: usize, faults: &mut Faults, seen: &mut SeenFiles) ->
         let is_hidden = name.starts_with('.') || name.ends_with('~');
         let has_valid_ending = ending.is_empty() || (ENDINGS.contains(&ending) && !path.is_dir());
         if !is_hidden && has_valid_ending {
-            variables.extend(read(&path, depth + 1, faults, seen));
+            variables.extend(read(&path, depth + 1, layout, faults, seen));
         }
     }
     variables
 }
 
-fn read_file(path: &Path, faults: &mut Faults) -> Option<Members> {
+fn read_file(path: &Path, layout: &TableLayout, faults: &mut Faults) -> Option<Members> {
     let text = read_text(path, MAX_FILE, faults)?;
     if is_encrypted(&text) {
         let what = "it is encrypted, so the rules do not see its variables";
@@ -111,8 +118,14 @@ fn read_file(path: &Path, faults: &mut Faults) -> Option<Members> {
         return None;
     }
 
-    let invalid = |_| TableError::new(1, "it is not a map of variables", "write `name: value`");
-    let variables = tree::to_json(text).and_then(|json| tree::variables(json.trim()).map_err(invalid));
+    let invalid = |defect: RowDefect| {
+        let is_map = defect != RowDefect::NotAMap;
+        let (what, help) =
+            if is_map { defect.texts() } else { ("it is not a map of variables", "write `name: value`") };
+        TableError::new(1, what, help)
+    };
+    let decode = |json: &str| tree::variables(json.trim(), |name| layout.keeps(name)).map_err(invalid);
+    let variables = tree::to_json(text).and_then(|json| decode(&json));
     match variables {
         Ok(variables) => Some(variables),
         Err(error) => {

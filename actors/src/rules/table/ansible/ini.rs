@@ -83,6 +83,12 @@ impl AnsibleInventory {
                     let pattern = without_comment(line).split_whitespace().next().unwrap_or_default();
                     let pattern = pattern.trim_matches(['"', '\'']);
                     inventory.add_hosts(pattern, line, EntryKind::Member(group), reading);
+
+                    // A line break may be missing.
+                    let mut words = without_comment(line).split_whitespace().skip(1);
+                    if words.any(|word| !word.contains('=')) && host_variables(line).is_none() {
+                        reading.note_unread(line);
+                    }
                 }
                 Section::Variables => inventory.read_group_variable(group, line, reading)?,
                 Section::Children => {
@@ -113,6 +119,11 @@ impl AnsibleInventory {
             return Err(reading.error(line, "this is not a variable", "write `name=value`"));
         };
         let parsed = literal::python(value.trim());
+
+        // A host with a variable may have been appended to this section.
+        if name.trim().contains(char::is_whitespace) {
+            reading.note_unread(name);
+        }
 
         // A value that is no Python literal stays text, including what looks like a comment. Only warn about
         // variables that the rules read.

@@ -18,14 +18,15 @@ use quartermaster_kit::text::escape_bounded;
 pub(super) use self::ini::has_sections;
 pub(super) use self::tree::{is_inventory, is_yaml, to_json};
 use super::document::add_lower_case;
-use super::index::{Entry, EntryKind, RowDefect, narrow};
+use super::index::{Entry, EntryKind, RowDefect, Span, narrow};
 use super::{Reading, Remark, Table, TableError};
 use crate::rules::reply::scalar_text;
 
 // The numbers of the groups that always exist.
 const ALL: u32 = 0;
 const UNGROUPED: u32 = 1;
-/// Of a group that doesn't set `ansible_group_priority`.
+const PRIORITY: &str = "ansible_group_priority";
+/// Of a group that doesn't set it.
 const DEFAULT_PRIORITY: i64 = 1;
 /// Maximum nesting of groups.
 const MAX_DEPTH: usize = 64;
@@ -102,7 +103,7 @@ impl AnsibleInventory {
 
     fn set_variable(&mut self, group: u32, name: &str, value: Value) {
         let group = self.groups.entry(group).or_default();
-        if name == "ansible_group_priority" {
+        if name == PRIORITY {
             group.priority =
                 scalar_text(&value).and_then(|text| text.parse().ok()).unwrap_or(DEFAULT_PRIORITY);
         } else {
@@ -114,6 +115,7 @@ impl AnsibleInventory {
     fn add_hosts(&mut self, pattern: &str, row: &str, kind: EntryKind, reading: &mut Reading<'_>) {
         let (pattern, port) = patterns::split_port(pattern);
         let Some(hosts) = patterns::expand(pattern, MAX_EXPANDED.saturating_sub(self.expanded)) else {
+            reading.unread.add_pattern(pattern, Span::of(row, reading.text));
             return reading.remark(row, INVALID_HOST);
         };
 
@@ -174,15 +176,23 @@ impl AnsibleInventory {
         groups
     }
 
-    /// Builds the row of a host. `entries` are all places that list it, and `first` is the first of them.
-    pub fn row(&self, table: &Table, first: &Entry, entries: &[&Entry]) -> Result<Value, TableError> {
+    /// Builds the row of a host. `entries` are all places that list it, and `first` is the first of them. Only the
+    /// variables that `keeps` selects are copied.
+    pub fn row(
+        &self,
+        table: &Table,
+        first: &Entry,
+        entries: &[&Entry],
+        keeps: impl Fn(&str) -> bool,
+    ) -> Result<Value, TableError> {
         let host = table.index.key(first);
         let groups = self.groups_of(entries);
 
         // In Ansible's order of precedence: later variables replace earlier ones.
         let mut row = Members::new();
-        row.extend(groups.iter().flat_map(|group| group.variables.clone()));
-        row.extend(groups.iter().flat_map(|group| group.from_folder.clone()));
+        let of_groups = groups.iter().flat_map(|group| &group.variables);
+        let shared = of_groups.chain(groups.iter().flat_map(|group| &group.from_folder));
+        row.extend(shared.filter(|(name, _)| keeps(name)).map(|(name, value)| (name.clone(), value.clone())));
         row.extend(self.ports.get(host).map(|port| ("ansible_port".to_owned(), (*port).into())));
 
         for entry in entries {
@@ -190,7 +200,7 @@ impl AnsibleInventory {
             let own = if self.is_ini {
                 ini::host_variables(text).ok_or(RowDefect::HostVariables)
             } else {
-                tree::variables(text)
+                tree::variables(text, &keeps)
             };
             row.extend(own.map_err(|defect| table.defect(entry, defect))?);
         }

@@ -5,11 +5,11 @@
 
 use std::collections::HashMap;
 
-use quartermaster_kit::provider::{Members, Value};
+use quartermaster_kit::provider::Members;
 use zeroize::Zeroizing;
 
-use super::{ALL, AnsibleInventory, MAX_DEPTH, ini, literal};
-use crate::rules::table::index::{EntryKind, RowDefect};
+use super::{ALL, AnsibleInventory, MAX_DEPTH, PRIORITY, ini, literal};
+use crate::rules::table::index::{EntryKind, RowDefect, Span};
 use crate::rules::table::json::{self, Member, Repeats};
 use crate::rules::table::{Reading, Remark, TableError, TableLayout, invalid_json, yaml};
 
@@ -60,14 +60,14 @@ pub(in crate::rules::table) fn to_json(text: Zeroizing<String>) -> Result<Zeroiz
     if json::documents(&text).is_ok() { Ok(text) } else { yaml::to_json(&text, literal::yaml) }
 }
 
-pub(super) fn variables(text: &str) -> Result<Members, RowDefect> {
+/// Decodes the variables that `keeps` selects. The others may be large, and cost nothing.
+pub(super) fn variables(text: &str, keeps: impl Fn(&str) -> bool) -> Result<Members, RowDefect> {
     if text.is_empty() || text == "null" {
         return Ok(Members::new());
     }
-    match json::value(text, Repeats::LastCounts)? {
-        Value::Object(variables) => Ok(variables),
-        _ => Err(RowDefect::NotAMap),
-    }
+
+    let kept = json::members(text).ok_or(RowDefect::NotAMap)?.into_iter().filter(|(name, _)| keeps(name));
+    kept.map(|(name, value)| Ok((name.into_owned(), json::value(value, Repeats::LastCounts)?))).collect()
 }
 
 /// The members of a map, or the names in a list, each with an empty slice for its place. As in Ansible, a
@@ -144,6 +144,7 @@ impl AnsibleInventory {
             match &*key {
                 "hosts" => {
                     for (pattern, variables) in entries(value).ok_or_else(|| invalid(reading))? {
+                        reading.note_nested_hosts(&json::members(variables).unwrap_or_default(), variables);
                         self.add_hosts(&pattern, variables, EntryKind::Member(group), reading);
                     }
                 }
@@ -154,11 +155,17 @@ impl AnsibleInventory {
                     }
                 }
                 "vars" => {
-                    for (name, value) in variables(value).map_err(|_| invalid(reading))? {
+                    let keeps = |name: &str| name == PRIORITY || reading.layout.keeps(name);
+                    for (name, value) in variables(value, keeps).map_err(|_| invalid(reading))? {
                         self.set_variable(group, &name, value);
                     }
                 }
-                _ => reading.remark(value, UNKNOWN_KEY),
+                _ => {
+                    reading.remark(value, UNKNOWN_KEY);
+                    reading.note_unread(value);
+                    // It may be a host without `hosts` above it.
+                    reading.unread.add_pattern(&key, Span::of(value, reading.text));
+                }
             }
         }
         Ok(())

@@ -1,0 +1,75 @@
+//! What a rehearsal asks of the site's own programs: a dry run of the helper, and whether the providers of steps
+//! can be started. No step is run.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use quartermaster_proto::choria::Identity;
+use quartermaster_proto::helper::{HelperInput, HelperReply};
+use quartermaster_proto::internal::throwaway_ed25519;
+use quartermaster_providers::provider::ProviderHandle;
+use quartermaster_runtime::text::chain;
+
+use super::{Finding, RehearsalSite};
+use crate::helper::HelperHandle;
+use crate::model::RehearsalReason as Reason;
+use crate::vault::throwaway::throwaway_request;
+
+#[derive(Default)]
+pub struct SitePrograms {
+    /// `None` unless the site allows dry runs of it.
+    pub(super) helper: Option<HelperHandle>,
+    providers: Vec<ProviderHandle>,
+    /// One of the providers did not start when it was last tried.
+    has_failed: AtomicBool,
+}
+
+impl SitePrograms {
+    /// `providers` are those without which no renewal succeeds.
+    pub const fn new(helper: Option<HelperHandle>, providers: Vec<ProviderHandle>) -> Self {
+        Self { helper, providers, has_failed: AtomicBool::new(false) }
+    }
+
+    /// A provider that is idle may have stopped on purpose, so it is only started before a call or after a failure.
+    pub(super) async fn check_providers(&self, is_before_call: bool) -> Option<Finding> {
+        let is_disabled = |provider: &ProviderHandle| provider.snapshot().failure.is_some();
+        let is_in_doubt = self.has_failed.load(Ordering::Relaxed) || self.providers.iter().any(is_disabled);
+        if !is_before_call && !is_in_doubt {
+            return None;
+        }
+
+        for provider in &self.providers {
+            if let Err(error) = provider.start().await {
+                self.has_failed.store(true, Ordering::Relaxed);
+                return Some((Reason::ProviderDown, format!("a step would fail: {}", error.message())));
+            }
+        }
+
+        self.has_failed.store(false, Ordering::Relaxed);
+        None
+    }
+}
+
+impl RehearsalSite {
+    /// Gives `input` throwaway keys, so that nobody can use what the helper signs, and returns its reply.
+    pub(super) async fn dry_run(
+        &self,
+        helper: &HelperHandle,
+        name: &Identity,
+        input: &mut HelperInput,
+    ) -> Result<HelperReply, Finding> {
+        let failed = |why: String| (Reason::HelperFails, why);
+
+        if let Some(stored) = &mut input.csr {
+            // A request that today's settings refuse has a finding of its own.
+            let checked = self.cycle.check_csr(name, &stored.csr);
+            let names = checked.map_or_else(|_| vec![name.to_string()], |checked| checked.names);
+            let request = throwaway_request(names, stored.ssldir.clone()).await;
+            *stored = request.map_err(|error| failed(chain(&error)))?;
+        }
+        if let Some(stored) = &mut input.ed25519_pubkey {
+            *stored = throwaway_ed25519(&stored.directory).map_err(|error| failed(chain(&error)))?;
+        }
+
+        helper.dry_run(name.clone(), input).await.map_err(|error| failed(error.chain()))
+    }
+}

@@ -1,0 +1,48 @@
+//! The parts of an inventory that were skipped or may have been misread, such as a row without a name or a range of
+//! hosts with a typing mistake. A server that may be meant there gets an error, and doesn't count as unknown.
+
+use super::TableError;
+use super::index::{Span, normal};
+
+#[derive(Default)]
+pub(super) struct UnreadParts {
+    spans: Vec<Span>,
+    /// Patterns of hosts, each with its place.
+    patterns: Vec<(String, Span)>,
+}
+
+impl UnreadParts {
+    pub fn add(&mut self, part: Span) {
+        self.spans.push(part);
+    }
+
+    pub fn add_pattern(&mut self, pattern: &str, place: Span) {
+        self.patterns.push((pattern.to_owned(), place));
+    }
+
+    /// Fails if one of the parts of `text` may be about one of these keys.
+    pub fn rule_out(&self, keys: &[&str], text: &str) -> Result<(), TableError> {
+        let keys: Vec<_> = keys.iter().map(|key| normal(key)).collect();
+
+        let spans = self.spans.iter().map(|span| (span.within(text), span));
+        let mut parts = spans.chain(self.patterns.iter().map(|(pattern, place)| (pattern.as_str(), place)));
+        match parts.find(|(part, _)| may_name(part, &keys)) {
+            Some((_, place)) => {
+                let what = "this server may be meant here, but that cannot be read as its row";
+                Err(TableError::new(place.line(text), what, "see `quartermaster check`"))
+            }
+            None => Ok(()),
+        }
+    }
+}
+
+/// Whether a word of the text is one of the keys, or a range that begins like one.
+fn may_name(text: &str, keys: &[String]) -> bool {
+    let is_in_word = |letter: char| letter.is_alphanumeric() || matches!(letter, '.' | '-' | '_' | '[');
+
+    text.split(|letter| !is_in_word(letter)).map(normal).any(|word| match word.split_once('[') {
+        Some(("", rest)) => keys.iter().any(|key| key == rest),
+        Some((start, _)) => keys.iter().any(|key| key.starts_with(start)),
+        None => keys.contains(&word),
+    })
+}

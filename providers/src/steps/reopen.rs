@@ -1,0 +1,44 @@
+//! Lets a run go on after one of its steps has failed, instead of being undone.
+
+use std::collections::BTreeSet;
+
+use super::call::CallEnd;
+use super::{EntryState, Ledger, LedgerRecord, StepContext, StepSpec, StepsOutcome, undo_call};
+
+/// Takes the step at which the run has failed out of the ledger, so that [`StepContext::run`] sends it again. If
+/// the provider has returned calls that clean up after the failure, they come first, each up to `tries` times.
+/// The run can go on after `AllDone`. Returns `None` if another cycle owns the log now.
+pub async fn reopen_failed_step(
+    context: &StepContext,
+    specs: &[StepSpec],
+    tries: u32,
+) -> Option<StepsOutcome> {
+    let failure = |ledger: &Ledger, spec: &StepSpec| match &ledger.entry(&spec.name)?.state {
+        EntryState::Failed { clean, error, undo } if !spec.ignore_failure => {
+            Some((spec.name.clone(), error.clone(), !clean && undo.is_none()))
+        }
+        _ => None,
+    };
+    let Some((step, error, is_unreadable)) =
+        context.log.look(|ledger| specs.iter().find_map(|spec| failure(ledger, spec)))
+    else {
+        return Some(StepsOutcome::AllDone);
+    };
+    if is_unreadable {
+        return Some(StepsOutcome::Failed { step, error, unknown: true });
+    }
+
+    let next_cleanup = |ledger: &Ledger| undo_call(ledger.entry(&step)?, &BTreeSet::new(), tries);
+    while let Some(mut pending) = context.log.look(next_cleanup) {
+        match context.call(&mut pending).await? {
+            CallEnd::Done => {}
+            CallEnd::Stopped => return Some(StepsOutcome::Stopped),
+            CallEnd::Failed(error) => return Some(StepsOutcome::Failed { step, error, unknown: false }),
+            CallEnd::Unknown { why, later } => {
+                return Some(StepsOutcome::Failed { step, error: why, unknown: !later });
+            }
+        }
+    }
+
+    context.write(LedgerRecord::NotSent { step, index: None }).await.then_some(StepsOutcome::AllDone)
+}

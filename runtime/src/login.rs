@@ -1,0 +1,12 @@
+//! Keeps the login in an address out of messages.
+
+/// An address without what may be a user, a password or a token. These may contain any character.
+pub fn without_login(address: &str) -> String {
+    let Some((login, rest)) = address.rsplit_once('@') else { return address.to_owned() };
+
+    let scheme = login.split_once("://").map(|(scheme, _)| scheme);
+    match scheme.filter(|scheme| scheme.chars().all(|letter| letter.is_ascii_alphabetic())) {
+        Some(scheme) => format!("{scheme}://{rest}"),
+        None => rest.to_owned(),
+    }
+}

@@ -1,0 +1,138 @@
+//! What a site lacks so that its servers are confirmed, renewed and compared, with the lines to add. Nothing here
+//! keeps an instance from starting. docs/switching.md goes through the same in order.
+
+use quartermaster_actors::internal::call_back_obstacles;
+use quartermaster_actors::rules::Rules;
+use quartermaster_actors::vault::Security;
+use quartermaster_kit::provider::Segment;
+use quartermaster_providers::steps::{StepConfig, StepTemplate};
+use quartermaster_runtime::config::Faults;
+
+use crate::config::Config;
+
+/// Warns of settings that don't protect servers as the site may expect.
+pub(super) fn warn(config: &Config, rules: Option<&Rules>, faults: &mut Faults) {
+    protection(config, faults);
+    way_back(config, rules, faults);
+    if config.renewal.enabled {
+        steps_at_renewal(config, faults);
+    }
+}
+
+/// One line for each feature that a site with a helper could still turn on.
+pub(super) fn next_steps(config: &Config, faults: &Faults) -> Vec<String> {
+    if config.rules.is_some() {
+        return Vec::new();
+    }
+
+    let mut lines = Vec::new();
+    if config.fleet.is_none() {
+        lines.push(format!("to confirm servers, add `{}`", fleet_line(config)));
+    }
+
+    let features = config.cycle.features;
+    if (features.pki || features.ed25519) && !faults.is_set("renewal.enabled") {
+        let jwt = if features.jwt { "" } else { "`jwt: true` below `features`, `jwt_verify_cert: FILE`, " };
+        let fleet = if config.fleet.is_some() { "" } else { "`fleet`, " };
+        lines.push(format!(
+            "to renew servers, add {fleet}{jwt}`renewal: {{enabled: true}}`, and to the helper's reply the policy that \
+             `helper test` names"
+        ));
+    }
+
+    if !faults.is_set("helper_dry_run") {
+        let line = "for `diff`, add `helper_dry_run: true` if the helper has no side effects, or none when its input has \
+                    `\"dry_run\": true`";
+        lines.push(line.to_owned());
+    }
+    lines
+}
+
+fn fleet_line(config: &Config) -> String {
+    let login = match config.security {
+        Security::Choria { .. } => {
+            "token_file: /etc/quartermaster/fleet.jwt, seed_file: /etc/quartermaster/fleet.seed, "
+        }
+        Security::File { .. } | Security::Insecure => "",
+    };
+    format!("fleet: {{{login}collectives: [{}]}}", config.default_collective())
+}
+
+/// Warns if staging, which pauses provisioning when servers don't come up, has no login to ping them.
+fn protection(config: &Config, faults: &mut Faults) {
+    if config.staging.enabled && config.fleet.is_none() {
+        let what = "it is not set, so restarts are not confirmed, duplicates go unnoticed, and servers that stay away cause no pause";
+        faults.warning("fleet", what, "add it, see docs/switching.md");
+    }
+}
+
+/// Warns of what would keep a server from being renewed, or from being put back.
+fn way_back(config: &Config, rules: Option<&Rules>, faults: &mut Faults) {
+    for obstacle in rules.filter(|_| config.renewal.enabled).map(call_back_obstacles).unwrap_or_default() {
+        faults.warning(
+            "rules",
+            obstacle,
+            "correct the rule; until then, no running server is called back for it",
+        );
+    }
+
+    let renewal = &config.added().renewal;
+    let signs = config.cycle.features.ed25519 || config.vault.certificates.is_some();
+    let can_put_back = config.fleet.is_some() && signs;
+    // A helper without admission may be the only check of who gets credentials, so that site has to decide.
+    let is_safe = config.rules.is_some() || config.admission.is_some();
+
+    if renewal.put_back && !can_put_back {
+        let what = "it has no effect unless Quartermaster calls servers back and signs their credentials";
+        faults.warning("renewal.put_back", what, "add `fleet`, and `certificates` or `features.ed25519`");
+    } else if config.renewal.enabled && can_put_back && is_safe && !faults.is_set("renewal.put_back") {
+        let what = "it is not set, so a server stays out of service if its renewal fails after the call";
+        faults.warning("renewal.put_back", what, "set it to true, see docs/renewal.md#put-a-server-back");
+    }
+    if renewal.window.is_some() && !config.renewal.enabled {
+        faults.warning(
+            "renewal.window",
+            "it has no effect, because requests don't wait for it",
+            "set `renewal.enabled`",
+        );
+    }
+}
+
+/// Warns of steps that don't say whether a renewal repeats them, or that would fail there.
+fn steps_at_renewal(config: &Config, faults: &mut Faults) {
+    for step in config.steps.all() {
+        if !faults.is_set(&format!("{}.once", step.path)) {
+            let what = format!("each renewal runs the step {:?} again, as for a new server", step.name);
+            faults.warning(&step.path, what, "add `once: true`, or `once: false` if it can be repeated");
+        }
+
+        let mut earlier = config.steps.all().filter(|other| config.runs_once(other));
+        if !config.runs_once(step)
+            && let Some(skipped) = earlier.find(|other| needs_outputs(step, &other.name))
+        {
+            let what = format!(
+                "it fails at each renewal, which skips the step {:?} whose outputs it reads",
+                skipped.name
+            );
+            faults.warning(&step.path, what, "add `once: true` here too, or use `try`");
+        }
+    }
+}
+
+/// Whether a step reads a member of another one's outputs in each run, without a default.
+fn needs_outputs(step: &StepConfig, other: &str) -> bool {
+    fn reads(template: &StepTemplate, other: &str) -> bool {
+        match template {
+            StepTemplate::Reference(reference) => {
+                matches!(reference.below("steps"), Some([Segment::Key(name), _, ..]) if name == other)
+            }
+            StepTemplate::Try(_) | StepTemplate::Conditional(_) => false,
+            _ => template.parts().into_iter().any(|part| reads(part, other)),
+        }
+    }
+
+    step.spec().is_ok_and(|spec| match &spec.when {
+        Some(condition) => reads(condition, other),
+        None => reads(&spec.attrs, other),
+    })
+}

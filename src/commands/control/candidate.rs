@@ -1,0 +1,124 @@
+//! The rules or the helper that `diff` tries instead of those in use. They run in the command's process.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quartermaster_actors::control::RunState;
+use quartermaster_actors::helper::{HelperHandle, HelperParts};
+use quartermaster_actors::internal::SitePrograms;
+use quartermaster_actors::metrics::Recorder;
+use quartermaster_actors::rules::Rules;
+use quartermaster_providers::provider::{ProviderHandle, ProviderParts, ProviderSource};
+use quartermaster_runtime::child::Orphans;
+use quartermaster_runtime::cli::out::say;
+use quartermaster_runtime::shell;
+use quartermaster_runtime::text::chain;
+use tokio::sync::watch;
+
+use crate::app::rehearsal::SiteDecider;
+use crate::app::settings;
+use crate::commands::check::{Style, render};
+use crate::config::{Config, HelperProtocol, SystemContext, load};
+
+pub(super) struct Candidate {
+    pub config: Arc<Config>,
+    rules: Option<Arc<Rules>>,
+    helper: Option<HelperHandle>,
+    /// The helper's process, if it is a provider.
+    provider: Option<ProviderHandle>,
+}
+
+impl Candidate {
+    /// Without `path`, it is the site's own rules with another table.
+    pub fn rules(
+        config: Option<Arc<Config>>,
+        path: Option<&Path>,
+        table: Option<&Path>,
+        system: &SystemContext<'_>,
+    ) -> Result<Self, String> {
+        let config = valid(config, "other rules need", system)?;
+        let path =
+            path.or(config.rules.as_deref()).ok_or("this site has a helper, so --table needs --rules")?;
+        let table = table.map(|table| system.cwd.join(table));
+
+        let (rules, faults) = settings::open_rules(&config, path, table.as_deref());
+        if !faults.list().is_empty() {
+            say(&render(&faults, Style::of_terminal(false, system.env)));
+        }
+
+        let rules =
+            rules.ok_or_else(|| format!("the rules in {} or their table have errors", path.display()))?;
+        Ok(Self { config, rules: Some(Arc::new(rules)), helper: None, provider: None })
+    }
+
+    /// `command` is written like the key `helper`. All other settings of the helper are those of the site.
+    pub fn helper(
+        config: Option<Arc<Config>>,
+        command: &str,
+        system: &SystemContext<'_>,
+    ) -> Result<Self, String> {
+        let config = valid(config, "another helper needs", system)?;
+        if !config.added().helper_dry_run {
+            return Err("--helper runs it for each server, so the configuration must allow that with \
+                        `helper_dry_run: true`; see docs/helpers.md#dry-runs"
+                .to_owned());
+        }
+
+        let words = shell::split(command).map_err(|error| format!("--helper cannot be read: {error}"))?;
+        let (program, arguments) = words.split_first().ok_or("--helper has no program")?;
+
+        let mut runs = settings::helper(&config);
+        runs.program.clone_from(program);
+        runs.arguments = arguments.to_vec();
+
+        let recorder = Recorder::new(&config.site).map_err(|error| chain(&error))?;
+        let run_state = watch::Sender::new(RunState::working()).subscribe();
+        let mut parts = HelperParts::new(runs, run_state, recorder, Orphans::unadopted());
+
+        let is_provider = config.helper_protocol == HelperProtocol::Provider;
+        let provider = is_provider.then(|| start_provider(&config, program, arguments));
+        if let Some(provider) = &provider {
+            parts = parts.provided(provider.clone());
+        }
+        Ok(Self { config, rules: None, helper: Some(HelperHandle::start_alone(parts)), provider })
+    }
+
+    pub fn decider(&self) -> SiteDecider {
+        SiteDecider {
+            rules: self.rules.clone(),
+            programs: SitePrograms::new(self.helper.clone(), Vec::new()),
+        }
+    }
+
+    pub async fn close(self) {
+        if let Some(provider) = self.provider {
+            provider.close(Duration::ZERO).await;
+        }
+    }
+}
+
+fn start_provider(config: &Config, program: &str, arguments: &[String]) -> ProviderHandle {
+    let mut settings = settings::helper_provider(config);
+    settings.source = ProviderSource::Program(program.into());
+    settings.arguments = arguments.iter().map(Into::into).collect();
+    // The checksum is that of the program in use.
+    settings.sha256 = None;
+    "diff".clone_into(&mut settings.run);
+
+    ProviderHandle::start_alone(ProviderParts::new(settings, Arc::new(drop), Orphans::unadopted()))
+}
+
+/// Connecting has only checked the part of the configuration that the login needs. `needs` begins the error.
+fn valid(
+    config: Option<Arc<Config>>,
+    needs: &str,
+    system: &SystemContext<'_>,
+) -> Result<Arc<Config>, String> {
+    let config = config.ok_or_else(|| format!("{needs} the site's configuration: use --config"))?;
+
+    match load(&config.yaml_file, Some(&config.choria_file), system).faults.errors().next() {
+        Some(error) => Err(format!("{needs} a valid configuration: {error}")),
+        None => Ok(config),
+    }
+}

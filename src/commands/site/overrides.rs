@@ -1,0 +1,74 @@
+//! Finds the keys of site.yaml that an edit of a generated file has overruled, so that no command shows a value
+//! that is not in effect.
+
+use quartermaster_runtime::internal::without_login;
+use serde_json::Value;
+
+use super::merge::{settings, yaml};
+use super::{Site, SiteError};
+use crate::config::INITIALISED_FILE;
+
+const CHORIA_FILE: &str = "provisioner/choria.cfg";
+const BROKERS: &str = "plugin.choria.middleware_hosts";
+
+type ReadValue = fn(&Value) -> Value;
+
+/// Each key, and how to read it from provisioner.yaml.
+const IN_CONFIGURATION: [(&str, ReadValue); 5] = [
+    ("vault", |values| at(values, "/certificates/vault/address").as_str().map(without_login).into()),
+    ("names", |values| at(values, "/certificates/names")),
+    ("admission", |values| (!at(values, "/admission").is_null()).into()),
+    ("cluster", is_cluster),
+    ("listen", |values| at(values, "/listen")),
+];
+
+pub(super) struct Override {
+    pub key: &'static str,
+    /// The value that is in effect.
+    pub value: Value,
+    pub file: &'static str,
+}
+
+fn at(values: &Value, pointer: &str) -> Value {
+    values.pointer(pointer).cloned().unwrap_or_default()
+}
+
+fn is_cluster(values: &Value) -> Value {
+    let has_mode = at(values, "/cluster/mode").as_str().is_some_and(|mode| mode != "off");
+    (has_mode || at(values, "/leader_election") == true).into()
+}
+
+impl Site {
+    /// Compares the files, as they are staged, with what was generated for them.
+    pub(super) fn overrides(&self) -> Result<Vec<Override>, SiteError> {
+        let generated = |name: &str| self.history.generated.get(name).map(|text| text.0.as_str());
+        let mut found = Vec::new();
+
+        if let Some(edited) = self.files.get(INITIALISED_FILE)?
+            && let Ok(edited) = yaml::values(&edited)
+            && let Some(Ok(generated)) = generated(INITIALISED_FILE).map(yaml::values)
+        {
+            let differing = IN_CONFIGURATION.iter().filter(|(_, read)| read(&edited) != read(&generated));
+            found.extend(differing.map(|(key, read)| Override {
+                key,
+                value: read(&edited),
+                file: INITIALISED_FILE,
+            }));
+        }
+
+        if let Some(edited) = self.files.get(CHORIA_FILE)?
+            && let Some(generated) = generated(CHORIA_FILE)
+            && let Some(brokers) = settings::value(&edited, BROKERS)
+            && Some(brokers) != settings::value(generated, BROKERS)
+        {
+            // A login may contain commas, so all that precedes it is left out.
+            let addresses = brokers.rsplit('@').next().unwrap_or_default().split(',');
+            found.push(Override {
+                key: "brokers",
+                value: addresses.map(str::trim).collect(),
+                file: CHORIA_FILE,
+            });
+        }
+        Ok(found)
+    }
+}

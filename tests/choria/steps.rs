@@ -1,0 +1,67 @@
+//! The sample steps and the manual's first example, with a real server that is renewed ten times.
+use std::fs;
+
+use serde_json::{Value, json};
+
+use super::rotation::network::{Network, TOKENS};
+use super::support::folder::block;
+
+const CONFIG: &str = "provisioner/provisioner.yaml";
+const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/examples");
+
+/// Leaves the key `once` out, so that each renewal runs all steps.
+fn renew_ten_times(steps: &str) -> Network {
+    let mut network = Network::start(TOKENS, &[]);
+    let lines: String = steps.split_inclusive('\n').filter(|line| !line.contains("once:")).collect();
+    let lines = lines.replace("HOME", network.folder.file("").to_str().unwrap());
+    fs::write(network.folder.file(CONFIG), network.folder.text(CONFIG) + &lines).unwrap();
+    let checked = network.folder.attempt("quartermaster check").stdout;
+    assert!(String::from_utf8(checked).unwrap().contains("each renewal runs the step"));
+    network.restart_instance();
+    network.serve(&["web1"]);
+
+    for _ in 0..10 {
+        network.folder.run("quartermaster reprovision web1.example.net --wait --why test");
+    }
+    network.answers("client", &["web1"]);
+    network
+}
+
+fn sample(name: &str) -> String {
+    fs::read_to_string(format!("{EXAMPLES}/steps/{name}")).unwrap()
+}
+
+fn stored(network: &Network, file: &str) -> Value {
+    serde_json::from_str(&network.folder.text(file)).unwrap()
+}
+
+#[test]
+fn first_example_of_the_manual() {
+    let steps = block("steps", "providers:").replace("/usr/share/doc/quartermaster/examples", EXAMPLES);
+    let network = renew_ten_times(&steps.replace("/var/lib/quartermaster", "HOME"));
+
+    assert_eq!(stored(&network, "dns.json"), json!({"web1.example.net": 300}));
+    assert_eq!(network.folder.text("built.txt"), "web1.example.net\n");
+}
+
+#[test]
+fn records() {
+    let steps =
+        sample("records.yaml").replace("exec:..", &format!("exec:{EXAMPLES}")).replace("/tmp", "HOME");
+    let steps = steps
+        .replace("server.facts.hostname", "server.identity")
+        .replace("server.facts.role", "server.version");
+
+    let records = stored(&renew_ten_times(&steps), "records.json");
+    assert_eq!(records.as_object().unwrap().len(), 2, "{records}");
+}
+
+#[test]
+fn registry() {
+    let steps = sample("steps.yaml").replace("exec:", &format!("exec:{EXAMPLES}/steps/"));
+    let network = renew_ten_times(&steps.replace("/var/lib/registry", "HOME"));
+
+    for file in ["dns.json", "ca.json", "cmdb.json"] {
+        assert_eq!(stored(&network, file).as_object().unwrap().len(), 1, "{file}");
+    }
+}
