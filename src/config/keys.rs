@@ -122,7 +122,7 @@ section! {
         providers: BTreeMap<String, ProviderSettings> = BTreeMap::new();
         /// The programs that may be started as providers.
         allowed_providers as "": AllowedPrograms = AllowedPrograms::default();
-        /// (+) What providers do for a server, see docs/steps.md. If its provisioning fails, the steps are undone.
+        /// (+) What providers do for a server, see docs/steps.md.
         steps: StepsConfig = StepsConfig::default();
 
         /// `stdout`, `stderr`, `discard` or a file, which gets JSON lines and mode 0640. Log rotation works with or without

@@ -39,6 +39,8 @@ const UNDO_TRIES: u32 = 3;
 const MAX_LEFT: usize = 300;
 /// Up to this many bytes, a cycle keeps all values of its server, so that an error can name those that exist.
 const KEPT_WHOLE: usize = 1 << 20;
+/// In bytes of JSON.
+const MAX_SAVED_INVENTORY: usize = 64 << 10;
 
 /// A root that steps can't write. It is true unless the server has been in service.
 const IS_NEW: &str = "new server";
@@ -90,9 +92,11 @@ impl Cycle {
         &mut self,
         resume: Option<Resume>,
     ) -> Result<Option<Resume>, CycleStop> {
-        if resume.is_none() || !self.owes_steps() || !self.is_called {
+        let is_renewal = self.is_called || self.context.rollout.records.is_in_renewal(&self.identity);
+        if resume.is_none() || !self.owes_steps() || !is_renewal {
             return Ok(resume);
         }
+        self.is_called = true;
 
         match self.run_steps(Step::After).await {
             Ok(()) => {}
@@ -361,7 +365,15 @@ impl Cycle {
             .chain(references(&steps.after))
             .filter_map(|reference| reference.below("server"));
 
-        let server = self.server_input(String::new())?.server_value(inventory.unwrap_or_default(), paths);
+        // All of it is saved for the steps after `configure`, unless it is too large for that.
+        let input = self.server_input(String::new())?;
+        let inventory = inventory.unwrap_or_default();
+        let is_saved = !steps.after.is_empty() && inventory.len() <= MAX_SAVED_INVENTORY;
+        if is_saved && let Ok(whole) = input.server_value(inventory, [[].as_slice()]) {
+            return Ok(whole);
+        }
+
+        let server = input.server_value(inventory, paths);
         server.map_err(|error| CycleError::InvalidReply { step: Step::Inventory, reason: error.to_string() })
     }
 

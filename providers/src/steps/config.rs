@@ -48,7 +48,7 @@ section! {
         /// Maximum number of attempts. Only calls that surely did nothing are retried: the provider was down, or returned
         /// `unavailable` or `rate_limited`.
         tries: u32 = 1, in 1..=100;
-        /// `fail`: the attempt fails and all steps are undone. `ignore`: log the failure and continue.
+        /// `fail`: the attempt fails, see docs/steps.md#failures. `ignore`: log the failure and continue.
         on_failure: OnFailure = OnFailure::Fail;
     }
     and {

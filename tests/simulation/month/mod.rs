@@ -141,6 +141,12 @@ impl Month {
         self.wait("the fleet", Self::unfinished).await;
         tell("the fleet has recovered");
 
+        // The request that lets the rules shut servers down has missed those that were still new.
+        let is_left = |machine: &Machine| machine.group == Group::Leaving && machine.serves();
+        if self.world.files.rules.has_retired && self.world.machines.all.values().any(is_left) {
+            self.operator.order(&self.world, &mut self.tally, &["reprovision", "leaving*"]).await;
+        }
+
         self.world.machines.retire(|machine| machine.is_broken() || machine.group == Group::Doomed);
         self.tick().await;
         while self.operator.unforgotten(&self.world).next().is_some() {

@@ -37,5 +37,8 @@ plans! {
     policy_locks_no_instance_out: "0 off 1 rules admission PolicyLocksOut:0+5",
     broken_helper_is_foreseen: "0 off 1 dry_runs HelperBroken:0+5",
     failing_step_takes_nothing_from_a_server: "0 off 1 steps StepFails:0+100",
+    server_with_steps_on_two_instances_counts_once_slow: "41 shared 1 rules admission put_back steps \
+        AddressReused:7+10 AddressRetired:14+17 Freeze:16+9@68 BadData:1+189@70 Kill:12+15@218 Drain:8+26@251 \
+        OtherHostKey:19+47@294 SignerExpired:19+116@309 BrokerDown:13+43@309 BadBatch:17+139@439",
     no_server_is_called_to_a_silent_address: "0 off 1 AddressDown:0+5",
 }

@@ -124,12 +124,12 @@ fn failed_renewal_undoes_nothing_and_keeps_its_waits() {
 fn corrected_step_gets_other_values() {
     simulate(async {
         let mut site = Site::of(STEPS);
-        site.files.settings["steps"]["after"][0]["attrs"]["line"] = json!("${server.facts.missing}");
+        site.files.settings["steps"]["after"][0]["attrs"]["line"] = json!("${helper.configuration.missing}");
         let fleet = stuck_after_configure(&mut site).await;
 
         set_broken(&site.files, false);
         site.files.settings["steps"]["after"][0]["attrs"]["line"] =
-            json!("${server.version != \"\" ? \"made\" : \"\"}");
+            json!("${server.facts.role == \"web\" ? \"made\" : \"\"}");
         site.restart(0).await;
         fleet.serves_after(LATER, 1).await;
         assert_eq!(done(&site), [true, true]);
@@ -147,6 +147,23 @@ fn called_server_does_not_wait_for_an_owed_step() {
         site.order(&format!("reprovision {WEB1}")).await;
         fleet.serves_after(2 * SOON, 2).await;
         assert!(super::site::log(0).contains("steps with `once` are never run"));
+    });
+}
+
+#[test]
+fn renewal_starts_over_after_a_failed_later_step() {
+    simulate(async {
+        let mut site = Site::of(STEPS);
+        site.files.settings["steps"]["after"][0]["once"] = json!(false);
+        let fleet = site.serve(1).await;
+
+        set_broken(&site.files, true);
+        site.order(&format!("reprovision {WEB1}")).await;
+        until(2 * SOON, "a new attempt", async || fleet.configures() > 3).await;
+
+        set_broken(&site.files, false);
+        fleet.serves(2 * SOON).await;
+        site.counts(0, "serving", 1).await;
     });
 }
 

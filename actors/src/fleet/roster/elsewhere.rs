@@ -58,9 +58,12 @@ impl Roster {
     pub(crate) fn retried_elsewhere(&mut self, identity: &Identity) -> bool {
         let Some(entry) = self.hosts.get_mut(identity) else { return false };
         let has_left = matches!(entry.state, ServerState::Left { .. });
-        // An idle server waits for its next attempt. Only this instance knows of its steps to undo, so it has
-        // to keep showing them.
-        let can_hide = entry.is_idle() && !entry.is_hidden && !entry.must_undo() && !has_left;
+        // An idle server waits for its next attempt. Only this instance knows of an undo that has failed, so it
+        // has to keep showing that.
+        let has_begun_undo =
+            entry.steps.as_ref().is_some_and(|log| log.look(|ledger| ledger.undo_reason().is_some()));
+        let is_stuck = has_begun_undo || entry.needs_operator();
+        let can_hide = entry.is_idle() && !entry.is_hidden && !is_stuck && !has_left;
         if !can_hide {
             return false;
         }

@@ -126,6 +126,7 @@ impl Roster {
             // Another instance is working on the server. This one's provider steps wait until it is done.
             CycleOutcome::Elsewhere if entry.has_steps_due() => {
                 self.set_retrying(&identity, began, spread(self.settings.interval, random), now);
+                self.retried_elsewhere(&identity);
                 AfterCycle::Requeued
             }
             CycleOutcome::Elsewhere => {

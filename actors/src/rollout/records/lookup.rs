@@ -103,6 +103,11 @@ impl Records {
         Some(self.now_ms().since(record.since))
     }
 
+    /// Whether we have taken the server out of service, and it has not served since.
+    pub fn is_in_renewal(&self, host: &Identity) -> bool {
+        self.read().records.get(host).is_some_and(ServerRecord::is_in_renewal)
+    }
+
     /// Whether a machine has ever been in service under this name.
     pub fn has_served(&self, host: &Identity) -> bool {
         let records = &self.read().records;

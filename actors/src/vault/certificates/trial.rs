@@ -19,8 +19,6 @@ use crate::vault::VaultError;
 const FRESH: Duration = Duration::from_secs(30);
 /// The same for a certificate otherwise.
 const SIGNED_FRESH: Duration = Duration::from_hours(1);
-/// How long a refusal is used while the rate allows no trial.
-const REFUSAL_KEPT: Duration = Duration::from_mins(5);
 /// Apart from those before calls, Vault signs this many certificates at once, and then one in each period.
 const BURST: u16 = 16;
 const SIGNING_PERIOD: Duration = Duration::from_mins(5);
@@ -33,13 +31,15 @@ const ASKING_WINDOW: Duration = Duration::from_secs(10);
 pub(crate) struct TrialRefusal {
     /// `None` unless Vault has answered with an error.
     status: Option<u16>,
+    /// Vault has signed a certificate, but it can't be used.
+    is_signed: bool,
     message: String,
 }
 
 impl From<VaultError> for TrialRefusal {
     fn from(error: VaultError) -> Self {
         let status = if let VaultError::PkiRefused { status, .. } = error { Some(status) } else { None };
-        Self { status, message: chain(&error) }
+        Self { status, is_signed: matches!(error, VaultError::PkiAnswer(_)), message: chain(&error) }
     }
 }
 
@@ -51,7 +51,7 @@ impl From<TrialRefusal> for VaultError {
 
 impl TrialRefusal {
     pub(super) fn of_request(error: &ThrowawayError) -> Self {
-        Self { status: None, message: chain(error) }
+        Self { status: None, is_signed: false, message: chain(error) }
     }
 
     /// The role has refused it.
@@ -99,7 +99,8 @@ impl TrialLog {
     /// `is_urgent` is for callers that have a rate of their own.
     pub fn plan(&self, name: &Identity, is_urgent: bool, now: Instant) -> TrialPlan {
         if let Some((at, refusal)) = &self.outage {
-            return if now < *at + FRESH { TrialPlan::Use(Err(refusal.clone())) } else { TrialPlan::Ask };
+            let wait = if refusal.is_signed { SIGNING_PERIOD } else { FRESH };
+            return if now < *at + wait { TrialPlan::Use(Err(refusal.clone())) } else { TrialPlan::Ask };
         }
 
         let is_rate_exceeded = self.asked.len() >= usize::from(BURST)
@@ -110,12 +111,20 @@ impl TrialLog {
         match self.results.get(name) {
             Some((at, result)) if now < *at + FRESH => TrialPlan::Use(result.clone()),
             _ if is_urgent => TrialPlan::Ask,
-            Some((_, Err(_))) if !is_rate_exceeded => TrialPlan::Ask,
-            Some((at, Err(refusal))) if now < *at + REFUSAL_KEPT => TrialPlan::Use(Err(refusal.clone())),
+            // The more names are refused, the longer each waits, so that all get their turn.
+            Some((at, Err(_))) if !is_rate_exceeded && now >= *at + self.round() => TrialPlan::Ask,
+            Some((_, Err(refusal))) => TrialPlan::Use(Err(refusal.clone())),
             Some((at, Ok(()))) if now < *at + SIGNED_FRESH => TrialPlan::Use(Ok(())),
             _ if may_sign && !is_rate_exceeded => TrialPlan::Ask,
             _ => TrialPlan::Use(Ok(())),
         }
+    }
+
+    /// How long it takes to ask again about all names that were refused.
+    fn round(&self) -> Duration {
+        let refused = self.results.values().filter(|(_, result)| result.is_err()).count();
+        let windows = u32::try_from(refused / usize::from(BURST)).unwrap_or(u32::MAX);
+        ASKING_WINDOW.saturating_mul(windows).min(SIGNED_FRESH)
     }
 
     pub fn note_trial(&mut self, name: &Identity, result: &TrialResult, now: Instant) {
@@ -155,7 +164,7 @@ mod tests {
     }
 
     fn refusal(status: u16) -> TrialResult {
-        Err(TrialRefusal { status: Some(status), message: String::new() })
+        Err(TrialRefusal { status: Some(status), is_signed: false, message: String::new() })
     }
 
     /// How often Vault is asked if another server is rehearsed in each second.
@@ -176,6 +185,9 @@ mod tests {
         assert_eq!(trials_in_an_hour(&Ok(()), 1), 16 + 11);
         assert_eq!(trials_in_an_hour(&refusal(400), 4), 16 * 360);
         assert_eq!(trials_in_an_hour(&refusal(503), 1), 120);
+
+        let unusable = TrialRefusal { status: None, is_signed: true, message: String::new() };
+        assert_eq!(trials_in_an_hour(&Err(unusable), 1), 12);
     }
 
     #[test]
@@ -190,7 +202,14 @@ mod tests {
         assert_eq!(log.plan(&name(99), true, now), TrialPlan::Ask);
         assert_eq!(log.plan(&name(0), false, now + 30 * SECOND), TrialPlan::Ask);
 
+        // A refusal never turns into a success without an answer.
+        let later = now + 600 * SECOND;
+        for number in 100..116 {
+            log.note_trial(&name(number), &refusal(403), later);
+        }
+        assert_eq!(log.plan(&name(0), false, later), TrialPlan::Use(refusal(403)));
+
         log.follow(1);
-        assert_eq!(log.plan(&name(0), false, now + 10 * SECOND), TrialPlan::Ask);
+        assert_eq!(log.plan(&name(0), false, later + 10 * SECOND), TrialPlan::Ask);
     }
 }

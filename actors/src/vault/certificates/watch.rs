@@ -106,6 +106,7 @@ impl PkiWatch {
 
         // The argument is the maximum age of a cached answer.
         let limits = remote.limits(Duration::ZERO).await.map_err(|error| chain(&error))?;
+        self.condition().ca_expires = limits.expires();
         if limits.defect().is_none() {
             let max_age = if self.problem().is_some() { Duration::ZERO } else { TRIAL_EVERY };
             remote.try_any_name(&limits, max_age).await.map_err(|refusal| refusal.to_string())?;
@@ -113,7 +114,6 @@ impl PkiWatch {
 
         let mut condition = self.condition();
         condition.token_expires = token_expires;
-        condition.ca_expires = limits.expires();
         condition.inspected = Some(Instant::now());
 
         limits.defect().map_or(Ok(()), Err)
