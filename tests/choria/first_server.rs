@@ -104,7 +104,7 @@ fn readme_with_vault_slow() {
     folder.change(CONFIG, "sign/server", "sign/other");
     let check = String::from_utf8(folder.attempt("quartermaster check --connect").stdout).unwrap();
     assert!(
-        check.contains("`certificates.vault`: the request was refused by Vault with status 403"),
+        check.contains("a trial certificate has failed: the request was refused by Vault with status 403"),
         "{check}"
     );
 }

@@ -105,7 +105,7 @@ fn unread_part_makes_no_server_unknown() {
 #[test]
 fn check_names_a_short_row() {
     let site = InventoryFolder::new();
-    site.table("h.csv", "name,rack,site\na.net,r1,ams\nb.net,fra\n", BY_SITE);
+    site.table("h.csv", "name,site,rack\na.net,ams,r1\nb.net,r2\n", BY_SITE);
     site.check_says(0, "h.csv:3");
 }
 

@@ -115,8 +115,17 @@ impl Month {
         let name = name.clone();
         operator.reprovision_server(world, tally, &name).await;
 
+        let resets = self.world.machines.all[&name].record.resets;
+        let asked = Instant::now();
         self.wait("the way back", |month| {
             let machine = &month.world.machines.all[&name];
+
+            // An instance that has seen the helper fail for new machines rightly doesn't call it at all.
+            let is_braked =
+                month.accounts.values().any(|account| account.reasons().contains("while provisioning fails"));
+            if is_braked && machine.record.resets == resets && asked.elapsed() > Duration::from_mins(5) {
+                return None;
+            }
             (!machine.is_put_back || !machine.is_confirmed).then(|| format!("{name} was not put back"))
         })
         .await;

@@ -335,14 +335,22 @@ async fn minority_cannot_write_slow(mut broker: Candidate) {
         sleep(Duration::from_millis(200)).await;
     }
 
+    // A replica that stops before it has any entry may be unable to vote afterwards.
+    let is_written = async || connection.probe("$KV.B.a").await.is_ok_and(|reply| reply["error"].is_null());
+    while !is_written().await {
+        sleep(Duration::from_millis(200)).await;
+    }
+    sleep(Duration::from_secs(2)).await;
+
+    eprintln!("two brokers stop");
     broker.set(Fault::BrokerDown(1), true);
     broker.set(Fault::BrokerDown(2), true);
-    let is_written = async || connection.probe("$KV.B.a").await.is_ok_and(|reply| reply["error"].is_null());
     // Only a stream's leader listens. It stays silent until it steps down.
     while connection.probe("$KV.B.a").await != Err(RequestErrorKind::NoResponders) {
         assert!(!is_written().await);
     }
 
+    eprintln!("one of them returns");
     broker.set(Fault::BrokerDown(1), false);
     while !is_written().await {
         sleep(Duration::from_millis(200)).await;
