@@ -211,12 +211,11 @@ impl Cycle {
         }
 
         // Once the claim has expired, another instance may have started over, so only steps are left to finish.
-        let has_expired = self.claim.as_ref().is_some_and(|claim| claim.has_expired());
         let is_cut_short = matches!(outcome, CycleOutcome::Elsewhere | CycleOutcome::Interrupted);
         let unfinished = if self.owes_steps() {
             self.is_unfinished || is_cut_short
         } else {
-            self.is_unfinished && !has_expired
+            self.is_unfinished && !self.has_lost_claim()
         };
         if let Some(claim) = self.claim {
             claim.end(claim_end(&outcome));
@@ -289,8 +288,11 @@ impl Cycle {
     /// True if this instance must not even finish what it started, because another one may be working on the
     /// server.
     pub(super) fn has_lost_authority(&self) -> bool {
-        self.context.run_state.borrow().has_lapsed()
-            || self.claim.as_ref().is_some_and(|claim| claim.has_expired())
+        self.context.run_state.borrow().has_lapsed() || self.has_lost_claim()
+    }
+
+    pub(super) fn has_lost_claim(&self) -> bool {
+        self.claim.as_ref().is_some_and(|claim| claim.has_expired())
     }
 
     fn check_authority(&self) -> Result<(), CycleStop> {

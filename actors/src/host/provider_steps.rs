@@ -39,10 +39,10 @@ const UNDO_TRIES: u32 = 3;
 const MAX_LEFT: usize = 300;
 /// Up to this many bytes, a cycle keeps all values of its server, so that an error can name those that exist.
 const KEPT_WHOLE: usize = 1 << 20;
-/// In bytes of JSON.
+/// An inventory with up to this many bytes of JSON is saved whole for the steps after `configure`.
 const MAX_SAVED_INVENTORY: usize = 64 << 10;
 
-/// A root that steps can't write. It is true unless the server has been in service.
+/// The root that is true unless the server has been in service. Its space keeps a site's steps from naming it.
 const IS_NEW: &str = "new server";
 
 /// Whether provider steps are being executed or undone.
@@ -189,9 +189,8 @@ impl Cycle {
             self.set_unfinished(true);
         }
 
-        // No later cycle continues this one, and the server may hold its configuration.
-        let has_expired = self.claim.as_ref().is_some_and(|claim| claim.has_expired());
-        if has_expired && self.is_unfinished && outcome.error().is_some() && !self.owes_steps() {
+        // Without the claim, no later cycle continues this one. But the server may hold its configuration.
+        if self.has_lost_claim() && self.is_unfinished && outcome.error().is_some() && !self.owes_steps() {
             return self.keep_steps().await.then_some(outcome);
         }
 
@@ -365,7 +364,6 @@ impl Cycle {
             .chain(references(&steps.after))
             .filter_map(|reference| reference.below("server"));
 
-        // All of it is saved for the steps after `configure`, unless it is too large for that.
         let input = self.server_input(String::new())?;
         let inventory = inventory.unwrap_or_default();
         let is_saved = !steps.after.is_empty() && inventory.len() <= MAX_SAVED_INVENTORY;

@@ -419,6 +419,7 @@ impl Cycle {
             key: self.server.key.as_ref().map(|key| &key.reply),
             csr: self.server.csr.as_ref(),
             claims: self.server.claims.as_deref(),
+            helper_would_sign: false,
         }
     }
 

@@ -77,6 +77,8 @@ pub struct ReplyRecipient<'a> {
     pub csr: Option<&'a CsrReply>,
     /// The contents of its provisioning.jwt, with which it logs in to be provisioned.
     pub claims: Option<&'a ProvisioningClaims>,
+    /// The reply is from a dry run, and the real one would have a certificate.
+    pub helper_would_sign: bool,
 }
 
 enum Fitness {
@@ -96,18 +98,7 @@ impl CycleSettings {
         server: ReplyRecipient<'_>,
         now: i64,
     ) -> Result<(), CycleError> {
-        self.require_fit_given(reply, server, false, now)
-    }
-
-    /// The same. `helper_signs`: the reply is from a dry run, and the real one would have a certificate.
-    pub(crate) fn require_fit_given(
-        &self,
-        reply: &HelperReply,
-        server: ReplyRecipient<'_>,
-        helper_signs: bool,
-        now: i64,
-    ) -> Result<(), CycleError> {
-        self.require_service(reply, server, helper_signs, now)?;
+        self.require_to_come_up(reply, server, now)?;
         self.renewal_obstacle(reply).map_or(Ok(()), |problem| Err(CycleError::UnfitReply(problem)))
     }
 
@@ -119,17 +110,7 @@ impl CycleSettings {
         server: ReplyRecipient<'_>,
         now: i64,
     ) -> Result<(), CycleError> {
-        self.require_service(reply, server, false, now)
-    }
-
-    fn require_service(
-        &self,
-        reply: &HelperReply,
-        server: ReplyRecipient<'_>,
-        helper_signs: bool,
-        now: i64,
-    ) -> Result<(), CycleError> {
-        if let Fitness::Unfit(problem) = self.fitness(reply, server, helper_signs, now)? {
+        if let Fitness::Unfit(problem) = self.fitness(reply, server, now)? {
             return Err(CycleError::UnfitReply(problem));
         }
         key_problem(reply, *self.features).map_or(Ok(()), |problem| Err(CycleError::SealKey(problem)))
@@ -146,7 +127,7 @@ impl CycleSettings {
         server: ReplyRecipient<'_>,
         now: i64,
     ) -> Result<(), CycleError> {
-        let fitness = self.fitness(reply, server, false, now)?;
+        let fitness = self.fitness(reply, server, now)?;
         if let Fitness::Doubtful(doubt) = &fitness {
             tracing::info!(host = %server.identity, "if it does not come into service, this may be why: {doubt}");
         }
@@ -175,7 +156,6 @@ impl CycleSettings {
         &self,
         reply: &HelperReply,
         server: ReplyRecipient<'_>,
-        helper_signs: bool,
         now: i64,
     ) -> Result<Fitness, CycleError> {
         if reply.configuration.is_empty() {
@@ -187,7 +167,7 @@ impl CycleSettings {
             token_folder: server.key.map(|key| key.directory.as_str()),
             csr: server.csr,
             organisation: server.claims.map(|claims| claims.ou.as_str()),
-            will_be_certified: helper_signs || self.certifies(server.identity, reply)?,
+            will_be_certified: server.helper_would_sign || self.certifies(server.identity, reply)?,
         };
 
         let network = self.replies.network.current();

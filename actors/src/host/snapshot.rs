@@ -35,8 +35,8 @@ impl Cycle {
     }
 
     /// The snapshot for the record of a server that is about to get this reply and this token. `None` if no
-    /// rehearsal could make use of it: we can't send servers back into provisioning mode, and a helper
-    /// program decides that rehearsals may not run.
+    /// rehearsal could make use of it: we can't send servers back into provisioning mode, and the site
+    /// has a helper without dry runs.
     pub(super) async fn snapshot(
         &mut self,
         reply: &HelperReply,

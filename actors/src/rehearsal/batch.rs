@@ -255,10 +255,11 @@ impl<'a> RehearsalBatch<'a> {
             key: input.ed25519_pubkey.as_ref(),
             csr: input.csr.as_ref(),
             claims: server.claims.as_deref(),
+            helper_would_sign: helper_signs,
         };
         self.site
             .cycle
-            .require_fit_given(&reply, recipient, helper_signs, clock::now().seconds())
+            .require_fit(&reply, recipient, clock::now().seconds())
             .map_err(|error| failure(&error))?;
 
         // Check again, because only the reply tells whether the server gets another name.

@@ -2,8 +2,8 @@
 //!
 //! A rehearsal repeats the decisions of a *cycle* (an attempt to provision) from the server's *snapshot*:
 //! what it reported and was sent last time. It sends nothing to the server, and runs no step.
-//! `batch.rs` has the sequence, `programs.rs` asks the site's helper if that is allowed, and `route.rs` checks the *route*: whether the server's
-//! provisioning.jwt still leads to our brokers. See docs/diff.md.
+//! `batch.rs` has the sequence, `programs.rs` asks the site's helper if that is allowed, and `route.rs` checks
+//! the *route*: whether the server's provisioning.jwt still leads to our brokers. See docs/diff.md.
 
 mod batch;
 mod keys;

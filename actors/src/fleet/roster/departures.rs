@@ -274,7 +274,7 @@ impl RosterEntry {
         // Its last cycle may have configured it, and it has not been gone for long.
         let is_unfinished = self.must_continue() && unseen_for < UNFINISHED_GRACE;
         // It has not been seen to start again, so it may still come up with what its steps have made.
-        let may_need_steps = self.must_continue() && self.steps.is_some() && started_after.is_none();
+        let may_need_steps = self.may_rely_on_steps() && started_after.is_none();
 
         match (how, standing.served_for, started_after) {
             (Departure::Told(LastCommand::ShutDown), ..) => Leaving,

@@ -42,6 +42,11 @@ impl RosterEntry {
         is_open && self.steps.is_some()
     }
 
+    /// It may hold a configuration that relies on its steps.
+    pub(super) fn may_rely_on_steps(&self) -> bool {
+        self.must_continue() && self.steps.is_some()
+    }
+
     /// The next cycle begins with steps, which involve other systems only. So it doesn't need the server.
     pub(super) fn has_steps_due(&self) -> bool {
         let is_configured = self.commitment.resume() == Some(Resume::Restart { sent: false });
@@ -233,7 +238,7 @@ impl Roster {
     /// Removes a server that has disappeared, unless its provider steps have to be undone first. Those of a server
     /// that may hold its configuration stay, because it may still start with it.
     pub(super) fn undo_or_age_out(&mut self, identity: &Identity, now: Instant) {
-        let configured = self.get(identity).filter(|entry| entry.must_continue() && entry.steps.is_some());
+        let configured = self.get(identity).filter(|entry| entry.may_rely_on_steps());
         if let Some(since) = configured.map(|entry| entry.state.since()) {
             self.set_left(identity, Departure::Vanished, since, now);
         } else if self.resume_with_undo(identity) {

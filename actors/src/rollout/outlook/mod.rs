@@ -140,8 +140,8 @@ impl Outlook {
         self.rehearser.as_ref().map(|rehearser| rehearser.decider())
     }
 
-    /// Whether each rehearsal asks an HTTP service or runs the helper. Their answers change unnoticed, and they are
-    /// spared with small batches and one thread.
+    /// Whether each rehearsal asks an HTTP service or runs the helper. Their answers can change at any time.
+    /// To limit their load, batches are then small.
     pub(crate) fn asks_another_program(&self) -> bool {
         matches!(self.decider(), Some(Decider::RulesOverHttp | Decider::HelperWithDryRuns(_)))
     }
@@ -382,8 +382,8 @@ impl Outlook {
         older.len() - self.refresh(&older, time.saturating_sub(began.elapsed())).await
     }
 
-    /// `None` if no rehearsal could make use of a snapshot: we can't call servers back, and a helper program
-    /// decides that rehearsals may not run.
+    /// `None` if no rehearsal could make use of a snapshot: we can't call servers back, and the site has a
+    /// helper without dry runs.
     pub(crate) fn rehearser_for_records(&self) -> Option<&dyn RehearsalPort> {
         let rehearser = self.rehearser.as_deref()?;
         (self.records.sees_servers() || rehearser.decider() != Decider::Helper).then_some(rehearser)

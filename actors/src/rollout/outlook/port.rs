@@ -21,7 +21,7 @@ pub enum Decider {
     Rules,
     /// Each decision is a request to somebody else's service.
     RulesOverHttp,
-    /// The site's own program, which rehearsals may run, so many at once.
+    /// The site's own program, which allows dry runs. The number is how many may run at once.
     HelperWithDryRuns(usize),
 }
 
@@ -68,8 +68,8 @@ pub trait RehearsalPort: Send + Sync {
     /// Returns one result for each case, in the same order.
     fn rehearse<'a>(&'a self, cases: &'a [RehearsalCase]) -> BoxFuture<'a, Vec<Rehearsal>>;
 
-    /// The same just before the servers are called. That is worth asking what is too costly to ask for a whole
-    /// fleet.
+    /// The same just before the servers are called. It may add checks that are too costly for a whole
+    /// fleet, such as a trial certificate for each name.
     fn rehearse_calls<'a>(&'a self, cases: &'a [RehearsalCase]) -> BoxFuture<'a, Vec<Rehearsal>> {
         self.rehearse(cases)
     }

@@ -253,7 +253,7 @@ fn next_page(
     }
 
     // Beside an empty first page, a total counts all hosts and not the matches.
-    let lacks_rows = (count > 0 || page.is_emptied) && page.total.is_some_and(|total| total > count);
+    let lacks_rows = (count > 0 || page.lacks_counted_rows) && page.total.is_some_and(|total| total > count);
     if !lacks_rows && page.next.is_none() {
         return Ok(None);
     }

@@ -53,7 +53,7 @@ pub(in crate::rules) struct Page {
     /// The number of rows in all pages.
     pub total: Option<usize>,
     /// It has no rows, although its `count` says that some match.
-    pub is_emptied: bool,
+    pub lacks_counted_rows: bool,
     /// The number of this page.
     pub number: Option<usize>,
     pub next: Option<String>,
@@ -153,7 +153,7 @@ impl Page {
             total: total(object).or_else(|| {
                 TOTAL_PLACES.into_iter().find_map(|place| total(&json::members(json::at(object, place)?)?))
             }),
-            is_emptied: is_empty(rows) && text("count").is_some_and(|count| count != "0"),
+            lacks_counted_rows: is_empty(rows) && text("count").is_some_and(|count| count != "0"),
             number: text("page").and_then(|number| number.parse().ok()),
             next: next.map(Cow::into_owned),
             is_read_by_rules: is_read && layout.rows.is_none(),

@@ -92,8 +92,8 @@ pub(crate) struct TrialCertificate {
 }
 
 impl TrialCertificate {
-    /// Why Vault, if it is the signer, gives this name no usable certificate. `None` also if that is not known, which
-    /// it always is before a call.
+    /// Why Vault, if it is the signer, gives this name no usable certificate. `None` also if the rate of trials
+    /// allows no request now. That rate doesn't apply before a call.
     pub async fn ask_vault(&self, name: &Identity, is_before_call: bool) -> Option<TrialRefusal> {
         self.vault.as_ref()?.trial(name, &self.limits, is_before_call).await.err()
     }
