@@ -17,8 +17,8 @@ use crate::wire::key;
 /// The version that this program writes.
 pub(crate) const CURRENT: u64 = 2;
 /// The version of the engine's ledger, its record of the files that it has written on a machine. It has the
-/// old values of managed keys since 3, and replaced files since 4.
-pub(crate) const LEDGER: u64 = 4;
+/// old values of managed keys since 3, replaced files since 4, and those of removed modules since 5.
+pub(crate) const LEDGER: u64 = 5;
 /// The version of the state of a mesh with its own broker, and of its operator's folder. Since 3, the broker
 /// has the revocations, and the declaration and the rollouts are one record with its parts.
 pub(crate) const STATE: u64 = 3;
@@ -35,7 +35,8 @@ const PROGRESS: u64 = 4;
 pub(crate) const PROGRESS_KEYS: &str = "progress.";
 
 /// The version of the vault's store. Since 3, it has batches, values for groups, and a sum in its head row.
-pub(crate) const VAULT: u64 = 3;
+/// Since 4, the changes of a module's secrets are one record.
+pub(crate) const VAULT: u64 = 4;
 /// The version of the engine's copy of its assignments, which has the cause of each change since 3.
 pub(crate) const MIRROR: u64 = 3;
 /// The version of the files of members, which state it since 2.

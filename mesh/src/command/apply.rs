@@ -23,6 +23,7 @@ use super::file_changes::describe_files;
 use super::groups::describe;
 use super::rollout::{Following, follow_rollouts};
 use super::secret_changes::{SentSecrets, modules_with_group_secrets};
+use super::secret_effects::{SecretDiffArgs, describe_secret};
 use super::secrets::{SecretFile, ask_remote, read_secret_files, secret_file, start_rollouts};
 use super::site::{CommandResult, SiteArgs, counted, escaped, print, warn};
 use crate::control::members::{MemberRoll, members};
@@ -31,10 +32,11 @@ use crate::error::MeshError;
 use crate::lock;
 use crate::logged::OrLog as _;
 use crate::operator::folder::{Desired, Difference, MeshFacts, SiteFolder, VaultNames, differences};
-use crate::operator::preview::{Preview, PreviewFindings, SecretReaders};
-use crate::operator::{Change, Declared, EarlierJinjaFile, Intent, ModuleChange, Operator};
+use crate::operator::preview::{Preview, PreviewFindings, SecretEffect, SecretReaders};
+use crate::operator::{Change, Declared, EarlierJinjaFile, Intent, ModuleChange, Operator, Removal};
 use crate::vault::service::{AdminReply, AdminRequest};
 use crate::wire::plan::JinjaRules;
+use crate::wire::revision::module_of;
 use crate::wire::rollout::{StagedSecret, TextId};
 
 /// Changes are aligned up to this column.
@@ -50,7 +52,7 @@ pub struct FolderArgs {
     /// Also remove the groups, assignments and values that the folder doesn't have
     #[arg(long)]
     prune: bool,
-    /// Put back the files that removed modules replaced instead of deleting them, and notify their programs
+    /// Put back the files that modules replaced, also if --prune or an earlier command removes these modules
     #[arg(long)]
     restore: bool,
     /// Change all machines at once, without a rollout
@@ -71,6 +73,8 @@ pub struct DiffArgs {
     /// Show only the files of this machine
     #[arg(long, value_name = "NODE")]
     machine: Option<String>,
+    #[command(flatten)]
+    secrets: SecretDiffArgs,
 }
 
 #[derive(Debug, Clone, clap::Args)]
@@ -83,6 +87,9 @@ pub struct ApplyArgs {
     /// Give a secret the content of a file, in the same rollout; may be given more than once
     #[arg(long = "secret", value_name = "NAME=FILE", value_parser = secret_file)]
     secrets: Vec<SecretFile>,
+    /// Remove spaces and line breaks from the start and end of these secrets
+    #[arg(long, requires = "secrets")]
+    trim: bool,
     /// Wait for the rollouts and the machines; the exit code is 0 only if all of the change has arrived
     #[arg(long)]
     wait: bool,
@@ -130,7 +137,7 @@ struct ApplyAttempt {
 impl Proposal {
     /// Fills the files of all machines, and prints the warnings. `given` are the secrets that the command
     /// sets.
-    async fn review(&self, given: &[SecretFile]) -> Result<(Preview<'_>, PreviewFindings), MeshError> {
+    async fn review(&self, given: BTreeSet<String>) -> Result<(Preview<'_>, PreviewFindings), MeshError> {
         let connections = &self.operator.connections;
         let has_secrets =
             !self.site.secrets.is_empty() || !given.is_empty() || !SecretReaders::new(&self.after).is_empty();
@@ -145,7 +152,7 @@ impl Proposal {
             declared: self.snapshot.declared(),
             joined: joined.iter().map(|member| member.node().to_owned()).collect(),
             vault,
-            given: given.iter().map(|(name, _)| name.clone()).collect(),
+            given,
         };
 
         let archives = self.desired.archives(Some(&connections.mesh));
@@ -156,6 +163,34 @@ impl Proposal {
         Ok((preview, found))
     }
 
+    /// What setting and deleting these secrets would do together with the folder.
+    async fn secret_effects(
+        &self,
+        args: &SecretDiffArgs,
+        at_once: bool,
+        preview: &Preview<'_>,
+    ) -> Result<Vec<SecretEffect>, MeshError> {
+        if args.set.is_empty() && args.deleted.is_empty() {
+            return Ok(Vec::new());
+        }
+        let stored = secret_names(&self.operator).await.ok_or(MeshError::NoVault)?;
+        if let Some(name) = args.deleted.iter().find(|name| !stored.contains(*name)) {
+            return Err(MeshError::refused(format!("--without-secret: the vault has no {name}")));
+        }
+
+        let readers = SecretReaders::new(&self.after);
+        let changes =
+            args.set.iter().map(|name| (name, false)).chain(args.deleted.iter().map(|name| (name, true)));
+        let effects = changes.map(|(name, is_deleted)| {
+            let effect = readers.effect(name, is_deleted, &stored, preview);
+            // `apply` adds a new value to the rollout that it starts for the module anyway.
+            let is_started = self.planned.get(module_of(name)).is_some_and(|module| module.is_started);
+            let joins_rollout = is_started && !is_deleted && stored.contains(name);
+            SecretEffect { staged: (effect.staged || joins_rollout) && !at_once, ..effect }
+        });
+        Ok(effects.collect())
+    }
+
     /// What is declared but not in the folder.
     fn kept(&self) -> Vec<Difference> {
         differences(&self.after, &self.desired.declared, &BTreeMap::new())
@@ -163,7 +198,7 @@ impl Proposal {
 
     /// Refuses certain failures before anything is stored, and says what stays.
     async fn accept(&self, given: &[SecretFile]) -> Result<(), MeshError> {
-        let (_, found) = self.review(given).await?;
+        let (_, found) = self.review(given.iter().map(|(name, _)| name.clone()).collect()).await?;
         found.accept()?;
 
         let kept = self.kept();
@@ -192,9 +227,18 @@ impl FolderArgs {
         let snapshot = operator.store.load().await?;
         let desired =
             site.desired(Some(&operator.connections.mesh), &snapshot.declared(), JinjaRules::Ansible).await?;
-        let change = self.change(&desired, snapshot.declared());
-        let planned = change.plan(&snapshot);
+        let mut change = self.change(&desired, snapshot.declared());
+        let planned =
+            change.plan_with_items(&snapshot, desired.archives(Some(&operator.connections.mesh))).await;
         Ok(Proposal { operator, site, desired, members, snapshot, after: change.after, planned })
+    }
+
+    const fn removal(&self) -> Removal {
+        match (self.restore, self.prune) {
+            (true, _) => Removal::RestoreAll,
+            (false, true) => Removal::Delete,
+            (false, false) => Removal::Restore,
+        }
     }
 
     fn change(&self, desired: &Desired, current: DeclaredState) -> Change {
@@ -208,7 +252,7 @@ impl FolderArgs {
             // Machines get all that is declared for these modules, even where the declaration is unchanged.
             whole: desired.modules(),
             at_once: self.now,
-            restore: self.restore,
+            removal: self.removal(),
             what,
             ..Change::default()
         }
@@ -235,11 +279,13 @@ fn lines(found: &[Difference]) -> String {
     let width = texts.iter().map(|text| text.chars().count()).max().unwrap_or_default().min(MAX_WIDTH);
 
     let line = |(one, text): (&Difference, String)| {
-        format!(
-            "{text:width$}  ({}{})\n",
-            counted(one.machines, "machine"),
-            if one.staged { ", staged" } else { "" }
-        )
+        let pace = match (one.staged, one.at_once) {
+            (true, true) => ", partly staged",
+            (true, false) => ", staged",
+            (false, true) => ", at once",
+            (false, false) => "",
+        };
+        format!("{text:width$}  ({}{pace})\n", counted(one.machines, "machine"))
     };
     found.iter().zip(texts).map(line).collect::<Vec<_>>().concat()
 }
@@ -273,11 +319,11 @@ impl ApplyArgs {
 
 pub(super) async fn diff(
     site_args: &SiteArgs,
-    DiffArgs { folder, exit_code, machine }: &DiffArgs,
+    DiffArgs { folder, exit_code, machine, secrets }: &DiffArgs,
     out: &mut Out,
 ) -> CommandResult {
     let proposal = folder.open(site_args, Intent::Read).await?;
-    let (mut preview, mut findings) = proposal.review(&[]).await?;
+    let (mut preview, mut findings) = proposal.review(secrets.set.iter().cloned().collect()).await?;
     let before = proposal.snapshot.declared();
 
     let earlier_jinja = EarlierJinjaFile::all_in(&before);
@@ -296,12 +342,13 @@ pub(super) async fn diff(
 
     let modules = &proposal.planned;
     let found = differences(&before, &proposal.after, modules);
-    let files = preview.changes(folder.restore);
+    let files = preview.changes(folder.removal() != Removal::Delete);
+    let secrets = proposal.secret_effects(secrets, folder.now, &preview).await?;
     let kept = proposal.kept();
     let rejected = rolled_back(modules.iter().filter(|(_, module)| module.was_rolled_back));
     warn(&rejected);
 
-    let is_same = found.is_empty() && !modules.values().any(|module| module.is_new);
+    let is_same = found.is_empty() && secrets.is_empty() && !modules.values().any(|module| module.is_new);
     let mut text = if is_same { "no changes\n".to_owned() } else { lines(&found) };
     // The declaration is the same, but machines can still lack it, as after a rolled-back change of groups.
     if found.is_empty() && !is_same {
@@ -313,13 +360,14 @@ pub(super) async fn diff(
             text.push('\n');
         }
     }
+    text.extend(secrets.iter().map(describe_secret));
     text.extend(kept.iter().map(|one| format!("{}  (only with --prune)\n", escaped(&one.to_string()))));
     text.push_str(&describe_files(&files));
 
     let value = json!({
         "changes": found, "files": files, "only_with_prune": kept, "rolled_back": rejected,
         "faults": findings.faults, "warnings": findings.warnings, "missing": findings.missing,
-        "earlier_jinja": earlier_jinja,
+        "earlier_jinja": earlier_jinja, "secrets": secrets,
     });
     print(out, folder.json, &value, &text);
     findings.accept()?;
@@ -328,7 +376,7 @@ pub(super) async fn diff(
 
 pub(super) async fn apply(site_args: &SiteArgs, args: &ApplyArgs, out: &mut Out) -> CommandResult {
     let folder = &args.folder;
-    let values = read_secret_files(&args.secrets, false)?;
+    let values = read_secret_files(&args.secrets, args.trim)?;
     let proposal = folder.open(site_args, Intent::Change).await?;
     proposal.accept(&args.secrets).await?;
 
@@ -456,7 +504,7 @@ async fn wait(
     // So they do with secrets, which can affect machines that `changed` doesn't list.
     let is_whole = done.changed.values().all(BTreeSet::is_empty) || !args.secrets.is_empty();
     let arrival = Arrival {
-        changed: &done.changed,
+        changed: &done.affected,
         modules: if is_whole { modules } else { BTreeSet::new() },
         is_pruned: is_whole && args.folder.prune,
         allows_offline: args.allow_offline,

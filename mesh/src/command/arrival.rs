@@ -149,8 +149,8 @@ pub(super) async fn follow_active<'a>(
         return Ok(exit);
     }
 
-    let changed_modules = done.changed.keys().cloned().collect();
-    wait_until_settled(operator, &done.updated, &changed_modules, &done.changed).await
+    let affected_modules = done.affected.keys().cloned().collect();
+    wait_until_settled(operator, &done.updated, &affected_modules, &done.changed).await
 }
 
 /// Waits for the machines that get these secrets of modules without a rollout.

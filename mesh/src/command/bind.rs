@@ -4,7 +4,7 @@
 //! *provider*. Normally the provider's helper program answers with the values to use. This command writes
 //! that answer instead, with the helper's account.
 
-use quartermaster_runtime::cli::out::Out;
+use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::exit::Exit;
 use serde_json::json;
 
@@ -87,6 +87,7 @@ pub(super) async fn bind(site_args: &SiteArgs, args: &BindArgs, out: &mut Out) -
 
     let [provision, module, node] = [provision, module, node].map(|name| escaped(name));
     let text = format!("{provision} of {module} on {node} is {what}, as {account}\n");
+    say("note: this takes effect at once, without a rollout, like all that a provider serves\n");
     print(out, args.json, &value, &text);
     Ok(Exit::Success)
 }

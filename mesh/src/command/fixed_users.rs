@@ -26,8 +26,8 @@ use crate::error::MeshError;
 use crate::logged::OrLog as _;
 use crate::operator::preview::guard_direct;
 use crate::operator::{
-    AssignResult, OwnBroker, Selection, assign, assigned_plans, check_assignment, needs, remove_assignment,
-    set_config, unset_config,
+    AssignResult, OwnBroker, Removal, Selection, assign, assigned_plans, check_assignment, needs,
+    remove_assignment, set_config, unset_config,
 };
 use crate::wire::accounts::Account;
 use crate::wire::key::{CONFIG, ConfigKey};
@@ -94,7 +94,8 @@ impl Mesh for FixedUsersMesh<'_> {
         Box::pin(async move {
             refuse_group(target)?;
             let (site, bus) = self.site_args.connect(&Account::Controller).await?;
-            let revision = remove_assignment(&bus, &site.signer()?, target, module, change.restore).await?;
+            let restores = change.removal != Removal::Delete;
+            let revision = remove_assignment(&bus, &site.signer()?, target, module, restores).await?;
 
             let is_removed = revision.is_some();
             let value =

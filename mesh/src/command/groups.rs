@@ -21,7 +21,7 @@ use super::site::{CommandResult, SiteArgs, counted, escaped, print, warn};
 use crate::control::state::{ALL, DeclaredState, ModuleRolloutState, ModuleSetting};
 use crate::error::MeshError;
 use crate::operator::preview::doubtful_machines;
-use crate::operator::{Change, Declared, Operator, StartedRollout, check_names, unused_values};
+use crate::operator::{Change, Declared, Operator, Removal, StartedRollout, check_names, unused_values};
 use crate::wire::is_bucket_name;
 use crate::wire::join::NamePattern;
 
@@ -69,9 +69,9 @@ pub struct ChangeArgs {
     /// Print JSON
     #[arg(long)]
     pub json: bool,
-    /// Only `unassign` has this option.
+    /// Only `unassign` chooses this.
     #[arg(skip)]
-    pub restore: bool,
+    pub(super) removal: Removal,
 }
 
 fn group_name(text: &str) -> Result<String, &'static str> {
@@ -171,7 +171,7 @@ pub(super) async fn change_value(
         if value.is_some() {
             check_group_exists(&after, target)?;
         } else {
-            check_removal(&after, target, &setting, args.now)?;
+            check_removal(&after, target, &setting, args.now || args.removal == Removal::RestoreNamed)?;
         }
 
         after.set(&setting, target, value.as_deref());
@@ -181,7 +181,7 @@ pub(super) async fn change_value(
         };
         // The target's machines get a `named` setting even if it was declared before.
         let named = [(setting.clone(), target.to_owned())].into();
-        Ok(Change { after, named, at_once: args.now, restore: args.restore, what, ..Change::default() })
+        Ok(Change { after, named, at_once: args.now, removal: args.removal, what, ..Change::default() })
     };
     let done = operator.declare(edit, |_| Ok(())).await?;
 
@@ -208,7 +208,7 @@ fn check_removal(
     declared: &DeclaredState,
     target: &str,
     setting: &ModuleSetting,
-    at_once: bool,
+    may_repeat: bool,
 ) -> Result<(), MeshError> {
     let name = setting.config.as_ref().unwrap_or(&setting.module);
     let targets = declared.targets(target);
@@ -219,8 +219,8 @@ fn check_removal(
         Some((source, _)) if source != target => {
             Err(MeshError::refused(format!("{target} has {name} from {source}: change the group instead")))
         }
-        // With --now, the removal is written anyway, for machines that have missed it.
-        None if !at_once => Err(MeshError::refused(format!("{target} does not have {name}"))),
+        // A removal is repeated for machines that have missed it, or that are to get their originals back.
+        None if !may_repeat => Err(MeshError::refused(format!("{target} does not have {name}"))),
         _ => Ok(()),
     }
 }

@@ -24,6 +24,7 @@ mod render;
 mod reports;
 mod rollout;
 mod secret_changes;
+mod secret_effects;
 mod secrets;
 mod service;
 mod show;

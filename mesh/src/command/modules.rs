@@ -25,7 +25,7 @@ use crate::files::offline::{
     read_templates_for,
 };
 use crate::operator::folder::SiteFolder;
-use crate::operator::{NewAssignment, Published, bundle, object_name, publish_archive};
+use crate::operator::{NewAssignment, Published, Removal, bundle, object_name, publish_archive};
 use crate::wire::accounts::Account;
 use crate::wire::plan::{Digest, ModuleFile, Placement, Reference, read_module_file};
 use crate::wire::value::Json;
@@ -76,7 +76,8 @@ pub struct UnassignArgs {
     /// The module
     #[arg(value_name = "MODULE")]
     module: String,
-    /// Put back the files that the module replaced instead of deleting them, and notify their programs
+    /// Put back the files that the module replaced instead of deleting them, and notify their programs; this
+    /// also works after its removal
     #[arg(long)]
     restore: bool,
     #[command(flatten)]
@@ -221,7 +222,8 @@ fn module_file(path: &Path) -> Result<ModuleFile, MeshError> {
 }
 
 pub(super) async fn unassign(site_args: &SiteArgs, args: &UnassignArgs, out: &mut Out) -> CommandResult {
-    let change = ChangeArgs { restore: args.restore, ..args.change.clone() };
+    let removal = if args.restore { Removal::RestoreNamed } else { Removal::Delete };
+    let change = ChangeArgs { removal, ..args.change.clone() };
     site_args.mesh()?.unassign(&args.node, &args.module, &change, out).await
 }
 
@@ -240,6 +242,9 @@ pub struct CheckModulesArgs {
     /// With --template: allow filters in placeholders
     #[arg(long, requires = "template")]
     filters: bool,
+    /// Also fail for warnings and unknown members
+    #[arg(long)]
+    strict: bool,
     #[command(flatten)]
     jinja: JinjaArgs,
     /// Print JSON
@@ -249,7 +254,7 @@ pub struct CheckModulesArgs {
 
 pub(super) fn check(args: &CheckModulesArgs, out: &mut Out) -> Exit {
     if SiteFolder::is_at(&args.path) {
-        return block_on(check_site(&args.path, args.jinja, args.json, out));
+        return block_on(check_site(&args.path, args.jinja, args.strict, args.json, out));
     }
     if args.jinja.earlier_jinja {
         return fail(
@@ -261,7 +266,12 @@ pub(super) fn check(args: &CheckModulesArgs, out: &mut Out) -> Exit {
         Ok(found) if found.is_empty() => {
             fail(&format!("{} contains neither {MODULE} nor a folder with one", args.path.display()))
         }
-        Ok(found) => print_findings(&found, args.json, out),
+        Ok(mut found) => {
+            if args.strict {
+                found.iter_mut().for_each(make_strict);
+            }
+            print_findings(&found, args.json, out)
+        }
         Err(error) => failed(&error),
     }
 }
@@ -273,6 +283,12 @@ fn findings(args: &CheckModulesArgs) -> Result<Vec<Findings>, OfflineError> {
 
     let findings = check_template(&read_file(&args.path)?, args.filters);
     Ok(vec![Findings { file: args.path.clone(), ..findings }])
+}
+
+/// Turns warnings and unknown members into faults.
+fn make_strict(found: &mut Findings) {
+    found.faults.append(&mut found.warnings);
+    found.faults.extend(found.unknown.drain(..).map(|place| format!("{place}: unknown member")));
 }
 
 /// Prints the result of `check`. The `needs` are the values that the templates use; only faults fail it.
@@ -347,6 +363,7 @@ mod tests {
             templates: None,
             template: false,
             filters: false,
+            strict: false,
             jinja: JinjaArgs { earlier_jinja: false },
             json: false,
         };

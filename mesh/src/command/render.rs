@@ -80,13 +80,22 @@ impl OfflineSite {
     }
 }
 
-pub(super) async fn check_site(dir: &Path, jinja: JinjaArgs, is_json: bool, out: &mut Out) -> CommandResult {
+pub(super) async fn check_site(
+    dir: &Path,
+    jinja: JinjaArgs,
+    is_strict: bool,
+    is_json: bool,
+    out: &mut Out,
+) -> CommandResult {
     let (machines, found) = match OfflineSite::read(dir, jinja).await {
         Ok(site) => (site.desired.declared.machines(ALL).len(), site.review(&site.preview().await)),
         Err(MeshError::Refused(faults)) => (0, PreviewFindings { faults, ..PreviewFindings::default() }),
         Err(error) => return Err(error),
     };
-    let PreviewFindings { faults, warnings, missing } = found;
+    let PreviewFindings { mut faults, mut warnings, missing } = found;
+    if is_strict {
+        faults.append(&mut warnings);
+    }
 
     let mut lines: Vec<_> = faults.iter().map(|fault| format!("fault: {}\n", escaped(fault))).collect();
     lines.extend(warnings.iter().map(|warning| format!("warning: {}\n", escaped(warning))));

@@ -9,7 +9,7 @@ use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use quartermaster_runtime::cli::out::Out;
+use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::cli::{list, table};
 use quartermaster_runtime::exit::Exit;
 use serde_json::json;
@@ -31,6 +31,7 @@ use crate::vault::service::{
     AdminClient, AdminReply, AdminRequest, OperatorRequest, RevisionRequest, SOCKET, ask_sealed,
 };
 use crate::wire::accounts::Account;
+use crate::wire::revision::{group_of, split_target};
 use crate::wire::rollout::{ServiceReply, ServiceRequest, StagedSecret, StagingAction};
 use crate::wire::vault::{MAX_VALUE, SecretName};
 
@@ -243,10 +244,14 @@ impl SocketArgs {
         // central service, so that the command needs no connection to the broker.
         let starts_rollouts = !staged_names.is_empty() && (wait || operator.is_some());
         if !starts_rollouts {
+            if let Some(why) = why_at_once(&request, &reply) {
+                say(&format!("note: this takes effect at once, without a rollout: {why}\n"));
+            }
             out.text(&reply_text(reply, json));
             return match &request {
                 _ if !wait => Ok(Exit::Success),
-                OperatorRequest::Admin(AdminRequest::Rotate { name, .. }) => {
+                OperatorRequest::Admin(AdminRequest::Rotate { name, .. } | AdminRequest::Delete { name })
+                | OperatorRequest::Revision(RevisionRequest::Withdraw { name }) => {
                     wait_for_secrets(&site_args, &[name]).await
                 }
                 OperatorRequest::Revision(RevisionRequest::Undo { names, .. }) => {
@@ -284,6 +289,36 @@ impl SocketArgs {
         let in_site = self.site.join("vault/admin.sock");
         let may_exist = in_site.try_exists().unwrap_or_else(|_| !Path::new(SOCKET).exists());
         if may_exist { in_site } else { SOCKET.into() }
+    }
+}
+
+/// Says why no rollout policy applies to a change, unless the operator has asked for that.
+fn why_at_once(request: &OperatorRequest, reply: &AdminReply) -> Option<&'static str> {
+    let names: Vec<&str> = match (request, reply) {
+        (
+            OperatorRequest::Admin(AdminRequest::SetAll { at_once: false, .. }),
+            AdminReply::Changed { stored, .. },
+        ) => stored.iter().map(|(name, _)| name.as_str()).collect(),
+        (
+            OperatorRequest::Admin(
+                AdminRequest::Set { name, at_once: false, .. }
+                | AdminRequest::Rotate { name, at_once: false, .. },
+            )
+            | OperatorRequest::Revision(RevisionRequest::Withdraw { name }),
+            AdminReply::Version(_) | AdminReply::Deleted(_),
+        ) => vec![name],
+        _ => return None,
+    };
+
+    let is_for_one_machine = |name: &&str| split_target(name).1.is_some() && group_of(name).is_none();
+    let is_credential = |name: &&str| !matches!(name.parse(), Ok(SecretName::Own { .. }));
+    if names.iter().any(is_for_one_machine) {
+        Some("it is the secret of a single machine")
+    } else if names.iter().any(is_credential) {
+        Some("it is a credential")
+    } else {
+        let is_deletion = matches!(reply, AdminReply::Deleted(_));
+        is_deletion.then_some("no machine with a rollout policy gets another value in its place")
     }
 }
 

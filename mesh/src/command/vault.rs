@@ -140,6 +140,12 @@ pub enum VaultCommand {
     Delete {
         /// Its name
         name: String,
+        /// Wait for the change; exit with 1 if a rollout or machine fails, and warn of offline machines
+        #[arg(long)]
+        wait: bool,
+        /// Delete it for all machines at once, even if they get another value in its place
+        #[arg(long)]
+        now: bool,
         #[command(flatten)]
         socket: SocketArgs,
     },
@@ -265,7 +271,11 @@ pub fn vault(args: &VaultArgs, log: &LogArgs, out: &mut Out) -> Exit {
             let request = RevisionRequest::Undo { names: names.clone(), at_once: *now };
             return block_on(socket.ask(request.into(), false, *wait, out));
         }
-        Some(VaultCommand::Delete { name, socket }) => {
+        Some(VaultCommand::Delete { name, wait, now: false, socket }) => {
+            let request = RevisionRequest::Withdraw { name: name.clone() };
+            return block_on(socket.ask(request.into(), false, *wait, out));
+        }
+        Some(VaultCommand::Delete { name, socket, .. }) => {
             (socket, AdminRequest::Delete { name: name.clone() }, false)
         }
         Some(VaultCommand::Register { account, key, socket }) => {
@@ -280,7 +290,11 @@ pub fn vault(args: &VaultArgs, log: &LogArgs, out: &mut Out) -> Exit {
 
     let wait = matches!(
         args.command,
-        Some(VaultCommand::Set { wait: true, .. } | VaultCommand::Rotate { wait: true, .. })
+        Some(
+            VaultCommand::Set { wait: true, .. }
+                | VaultCommand::Rotate { wait: true, .. }
+                | VaultCommand::Delete { wait: true, .. }
+        )
     );
     block_on(socket.ask(request.into(), json, wait, out))
 }

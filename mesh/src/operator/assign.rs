@@ -222,7 +222,9 @@ pub(crate) async fn remove_assignment(
     let entries = read_entries(bus, key::ASSIGNMENTS, &own).await?;
     let selection = Selection { node: Some(node.to_owned()), module: Some(module.to_owned()) };
     let is_assigned = entries.iter().any(|row| row.value.is_some());
-    if !is_assigned && reports(bus, &selection).await?.is_empty() {
+    // An earlier removal may have left the originals in the engine's ledger.
+    let restores_earlier = restore && !entries.is_empty();
+    if !is_assigned && !restores_earlier && reports(bus, &selection).await?.is_empty() {
         return Ok(None);
     }
 

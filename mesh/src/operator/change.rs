@@ -13,14 +13,28 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::scopes::ScopedPlans;
 use crate::control::state::{
     ALL, DeclaredState, Groups, Inputs, ModuleRevisions, ModuleRolloutState, ModuleRollouts, ModuleSetting,
-    PLAN, Revision, Side, Snapshot, Values,
+    PLAN, Revision, Side, Snapshot, Values, read_plan,
 };
 use crate::wire::revision::BatchId;
-use crate::wire::rollout::StagedSecret;
+use crate::wire::rollout::{RolloutPolicy, StagedSecret};
 use crate::wire::transition::ChangeCause;
 
 /// Settings by machine.
 pub(crate) type Touched = BTreeMap<String, BTreeSet<String>>;
+
+/// What becomes of the files that a module has replaced on a machine that loses it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Removal {
+    /// They get their originals back, and their programs are notified.
+    #[default]
+    Restore,
+    /// They are deleted. Their originals stay in the engine's ledger.
+    Delete,
+    /// Like `Restore`, also where the named assignments were removed with `Delete` before.
+    RestoreNamed,
+    /// The same for all modules and machines.
+    RestoreAll,
+}
 
 /// What an operator wants.
 #[derive(Debug, Clone, Default)]
@@ -33,8 +47,10 @@ pub(crate) struct Change {
     pub whole: BTreeSet<String>,
     /// Without a rollout.
     pub at_once: bool,
-    /// Machines that lose a module get back the files that it replaced, and notify their programs.
-    pub restore: bool,
+    pub removal: Removal,
+    /// By module: the policy that it follows if it has none, because its items change the files of a module
+    /// with this one.
+    pub collector_policies: BTreeMap<String, RolloutPolicy>,
     /// The description of the change, which its rollouts show.
     pub what: String,
     /// New secrets that the vault holds back, so that this change's rollout gives them out machine by
@@ -58,6 +74,12 @@ pub(crate) struct ModuleChange {
     pub named: Touched,
     /// The machines that wait for their turn.
     pub staged: BTreeSet<String>,
+    /// The machines that get or lose the module at once, although it has a policy.
+    pub unstaged: BTreeSet<String>,
+    /// The machines that get back the originals which an earlier removal has deleted.
+    pub restored: BTreeSet<String>,
+    /// The machines on which its items change the files of other modules, by those modules.
+    pub collectors: BTreeMap<String, BTreeSet<String>>,
     /// A rollout begins.
     pub is_started: bool,
     /// There is something to store.
@@ -196,7 +218,8 @@ struct Planner<'a> {
 impl Change {
     /// Why a machine loses the module, if the operator has named its assignment.
     pub fn removal_cause(&self, module: &ModuleChange, node: &str) -> Option<ChangeCause> {
-        let cause = if self.restore { ChangeCause::Restore } else { ChangeCause::Ordinary };
+        let cause =
+            if self.removal == Removal::Delete { ChangeCause::Ordinary } else { ChangeCause::Restore };
         module.named.get(node)?.contains(PLAN).then_some(cause)
     }
 
@@ -224,6 +247,7 @@ impl Change {
             .chain(&self.whole)
             .chain(&self.group_secrets)
             .chain(self.batches.keys())
+            .chain(snapshot.modules.keys().filter(|_| self.removal == Removal::RestoreAll))
             .collect();
         modules.into_iter().map(|module| (module.clone(), planner.module(snapshot, module))).collect()
     }
@@ -361,12 +385,17 @@ impl Planner<'_> {
             let mut both = next.clone();
             both.base = Some(from.clone());
             both.target = patched.revision.clone();
-            both.policy_for(patched.changed.keys())
+
+            let borrowed = change.collector_policies.get(module).filter(|_| !both.staged(&[]).is_empty());
+            both.policy_for(patched.changed.keys()).or_else(|| borrowed.cloned())
         };
         let policy =
             policy_of(&current, &own).or_else(|| policy_of(other.as_ref()?, patched_other.as_ref()?));
 
+        let restored = self.restored(&next, &own);
+        let unstaged = self.unstaged(&next, &current, &own);
         let is_new = own.revision != current
+            || !restored.is_empty()
             || gets_group_secrets
             || batch.is_some()
             || !regrouped.is_empty()
@@ -383,7 +412,7 @@ impl Planner<'_> {
         };
 
         let Patched { revision, changed, mut named, .. } = own;
-        for node in regrouped {
+        for node in regrouped.into_iter().chain(restored.iter().cloned()) {
             named.entry(node).or_default().insert(PLAN.to_owned());
         }
 
@@ -426,10 +455,42 @@ impl Planner<'_> {
             changed,
             named,
             staged,
+            unstaged,
+            restored,
+            collectors: BTreeMap::new(),
             is_started,
             is_new,
             was_rolled_back,
         }
+    }
+
+    /// The machines whose earlier removal of the module is repeated, this time with its originals.
+    fn restored(&self, revisions: &ModuleRevisions, patched: &Patched) -> BTreeSet<String> {
+        let is_named = |node: &String| patched.named.get(node).is_some_and(|names| names.contains(PLAN));
+        let is_asked = |node: &&String| match self.change.removal {
+            Removal::RestoreAll => true,
+            Removal::RestoreNamed => is_named(node),
+            Removal::Restore | Removal::Delete => false,
+        };
+
+        let asked = revisions.machines().into_iter().filter(is_asked);
+        let without_module = asked.filter(|node| patched.revision.plan_of(node).is_none());
+        without_module.filter(|node| revisions.was_deleted_on(node)).cloned().collect()
+    }
+
+    /// The machines that get or lose a module with a policy. No rollout could take that back.
+    fn unstaged(&self, texts: &ModuleRevisions, current: &Revision, patched: &Patched) -> BTreeSet<String> {
+        let mut unstaged = BTreeSet::new();
+        let mut has_policy = BTreeMap::new();
+
+        for node in patched.changed.keys().filter(|_| !self.change.at_once) {
+            let Some(id) = current.plan_of(node).xor(patched.revision.plan_of(node)) else { continue };
+            let read = || read_plan(texts.text(id)).is_some_and(|plan| plan.contents.rollout.is_some());
+            if *has_policy.entry(id).or_insert_with(read) {
+                unstaged.insert(node.clone());
+            }
+        }
+        unstaged
     }
 
     /// Updates the groups in the plans where that needs no rollout. Returns the machines that must get them

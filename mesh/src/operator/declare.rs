@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::change::{Change, ModuleChange};
-use super::preview::guard;
+use super::preview::{Archives, guard, machine_names};
 use super::{Operator, keep_archives};
 use crate::control::state::{
     DeclaredState, ModuleRevisions, ModuleRollout, ModuleRollouts, ModuleSetting, PLAN, Scope, Side,
@@ -52,6 +52,8 @@ pub(crate) struct Declared {
     pub updated: BTreeSet<String>,
     /// All machines that get something new, by module.
     pub changed: BTreeMap<String, BTreeSet<String>>,
+    /// Those, and the modules whose files change because they collect another's items.
+    pub affected: BTreeMap<String, BTreeSet<String>>,
     pub rollouts: Vec<StartedRollout>,
     /// What machines will wait for, or fail with as they did before.
     pub warnings: Vec<String>,
@@ -72,8 +74,9 @@ impl Operator {
         let mut warnings;
         let (change, modules) = loop {
             let before = self.store.load().await?;
-            let change = edit(before.declared())?;
-            let mut modules = change.plan(&before);
+            let mut change = edit(before.declared())?;
+            let archives = Archives { bus: Some(&self.connections.mesh), known: &BTreeMap::new() };
+            let mut modules = change.plan_with_items(&before, archives).await;
 
             check_limits(&change, &modules)?;
             check(&modules)?;
@@ -149,7 +152,16 @@ impl Operator {
             let written = deliver(&self.connections, &self.store, &name, &scope).await?;
             let changed: BTreeSet<String> = module.changed.into_keys().collect();
             done.updated.extend(changed.difference(&module.staged).cloned().chain(written));
+            for (affected, nodes) in module.collectors.into_iter().chain([(name.clone(), changed.clone())]) {
+                done.affected.entry(affected).or_default().extend(nodes);
+            }
             done.changed.insert(name.clone(), changed);
+
+            if !module.unstaged.is_empty() {
+                let names = machine_names(&Vec::from_iter(module.unstaged));
+                done.warnings
+                    .push(format!("{name} is added or removed at once, without a rollout, on {names}"));
+            }
 
             if module.is_started
                 && let Some(rollout) = module.rollouts.last
@@ -246,7 +258,7 @@ fn machines_to_sign_again(
     old: &ModuleRevisions,
     may_be_old: bool,
 ) -> BTreeSet<String> {
-    let mut machines = BTreeSet::new();
+    let mut machines = module.restored.clone();
     for (node, settings) in &module.named {
         if change.at_once && settings.contains(PLAN) {
             machines.insert(node.clone());

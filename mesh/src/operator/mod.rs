@@ -40,7 +40,7 @@ pub(crate) use assign::{
 };
 pub use assign::{NewAssignment, assign, assign_unchecked, paths, unassign};
 pub use broker::OwnBroker;
-pub(crate) use change::{Change, ModuleChange};
+pub(crate) use change::{Change, ModuleChange, Removal};
 pub(crate) use declare::{Declared, StartedRollout};
 pub(crate) use jinja_rules::{EarlierJinjaFile, StoredPlans};
 pub(crate) use kind::MeshKind;

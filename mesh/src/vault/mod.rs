@@ -14,12 +14,14 @@
 //! value's *version* is that of its last change.
 
 mod audit;
-mod batches;
 mod denials;
 mod groups;
 mod identity;
 mod key;
+mod migrate;
 mod policy;
+mod record;
+mod restore;
 mod staging;
 mod store;
 
@@ -41,8 +43,9 @@ pub(crate) use policy::{AssignmentIndex, ReadAccess, Rules, RulesError, may_get,
 pub use store::SecretValue;
 pub(crate) use store::{Announcement, SecretStore, StorageError};
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::io;
+use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
@@ -50,6 +53,7 @@ use quartermaster_kit::time::WallClock;
 use zeroize::Zeroizing;
 
 use self::identity::RecentRequests;
+use self::record::ModuleChanges;
 use crate::sealed::{BoxKey, seal};
 use crate::wire::key::{SECRET_CHANGED, secret_changed_subject};
 use crate::wire::nkey::PublicNkey;
@@ -61,6 +65,8 @@ pub(crate) const GENERATED_BYTES: usize = 32;
 pub(crate) const MAX_RANDOM_BYTES: usize = 4 * 1024;
 /// The account name of operators in the audit log.
 const ADMIN: &str = "admin";
+/// The row that marks a store for external values. It is not a valid secret name, so it can't be requested.
+const EXTERNAL_ROW: &str = "kept-elsewhere";
 
 /// Why a request failed. Accounts get no reply and retry; operators get the message.
 #[derive(Debug, thiserror::Error)]
@@ -125,11 +131,17 @@ pub struct Vault {
     box_key: BoxKey,
     /// The last deposit of each value: the key that signed it, and its time by that machine's clock.
     deposits: HashMap<String, (PublicNkey, u64)>,
+    /// The records that were read from the store, by module.
+    records: HashMap<String, Arc<ModuleChanges>>,
+    /// The last change of each secret that the store was found to lack.
+    lost: BTreeMap<String, u64>,
 }
 
 impl Vault {
     /// Creates a vault with this store. A new store gets its key for deposits.
     pub fn new(mut store: SecretStore, audit: AuditLog, rules: Rules) -> Result<Self, StorageError> {
+        migrate::convert_changes(&mut store)?;
+
         Ok(Self {
             box_key: box_key(&mut store)?,
             store,
@@ -139,7 +151,14 @@ impl Vault {
             assignments_loaded: true,
             recent: RecentRequests::default(),
             deposits: HashMap::new(),
+            records: HashMap::new(),
+            lost: BTreeMap::new(),
         })
+    }
+
+    /// False if the values are in an external store, and this one only has their versions.
+    fn has_own_values(&self) -> bool {
+        !self.store.has(EXTERNAL_ROW)
     }
 
     /// The public key for encrypting deposits, in base64.
@@ -275,14 +294,21 @@ impl Vault {
 
     /// Stores a value with its announcements. Returns the number of the change.
     fn store_value(&mut self, name: &str, value: &SecretValue, now: WallClock) -> Result<u64, StorageError> {
-        let announcements = self.announcements(name, now);
+        let mut announcements = self.announcements(name, now);
+        announcements.extend(self.mark(name, self.store.next_change(now), true));
         self.store.put(name, value, now, &announcements)
     }
 
     /// Deletes a value and announces that. Returns false if it didn't exist.
     fn delete_value(&mut self, name: &str, now: WallClock) -> Result<bool, StorageError> {
-        let announcements = self.announcements(name, now);
-        self.store.delete(name, now, &announcements)
+        if !self.store.has(name) && !self.is_lost(name) {
+            return Ok(false);
+        }
+
+        let mut announcements = self.announcements(name, now);
+        announcements.extend(self.mark(name, self.store.next_change(now), false));
+        self.store.change_all(&[(name.to_owned(), None)], now, &announcements)?;
+        Ok(true)
     }
 
     /// The number of the last change of a value, including deletions.

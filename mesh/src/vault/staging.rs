@@ -1,9 +1,9 @@
 //! Staged values: during a rollout, some machines get the new value of a secret while the others keep the old
 //! one.
 //!
-//! The new value is in the vault's own store, as `staged/<name>`. A machine gets it while its row
+//! The row `changes/<module>` has the module's record, and `staged/<name>` each value that it lists as
+//! staged. They change in one transaction. A machine gets such a value while its row
 //! `rollout/<name>/<machine>` contains that value's version, so these rows needn't be deleted afterwards.
-//! Values that were staged together, a *batch*, have its ID as version, which is in `staged-in/<name>`.
 //!
 //! Machines request a secret by its *shared* name, `own/MODULE/NAME`. A value for one machine or group is
 //! stored under that name followed by `/MACHINE` or `/@GROUP`, and the most specific value wins.
@@ -11,21 +11,27 @@
 //! Every write or deletion of a row gets a rising number, which `change_of` returns; `version_among` is the
 //! highest of several rows. An *announcement* tells machines to request a secret again.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
 use quartermaster_kit::time::WallClock;
 
+use super::record::ModuleChanges;
 use super::{
-    ADMIN, AuditEntry, AuditOutcome, FoundValue, Operation, ReadAccess, SecretError, SecretValue,
-    StorageError, Vault, may_get,
+    ADMIN, AuditEntry, AuditOutcome, Operation, ReadAccess, SecretError, SecretValue, StorageError, Vault,
+    may_get,
 };
 use crate::wire::accounts::Account;
+use crate::wire::message::encode;
 use crate::wire::revision::{
-    BatchId, SecretContext, group_of, is_for_other_machine, module_of, secret_names, split_target,
+    SecretContext, group_of, is_for_other_machine, module_of, secret_names, split_target,
 };
 use crate::wire::rollout::StagedSecret;
 use crate::wire::survey::DENIED;
 use crate::wire::vault::SecretName;
 
-const STAGED: &str = "staged/";
+const RECORDS: &str = "changes/";
+pub(super) const STAGED: &str = "staged/";
 /// The row whose version is the time at which this vault took over from another. That one has numbered the
 /// changes differently.
 pub(super) const TAKEN_OVER: &str = "taken-over";
@@ -34,8 +40,8 @@ pub(super) fn staged_row(name: &str) -> String {
     format!("{STAGED}{name}")
 }
 
-fn batch_row(name: &str) -> String {
-    format!("staged-in/{name}")
+pub(super) fn record_row(module: &str) -> String {
+    format!("{RECORDS}{module}")
 }
 
 fn machine_row(name: &str, node: &str) -> String {
@@ -47,41 +53,134 @@ fn marker(version: u64, is_applied: bool) -> SecretValue {
     SecretValue::new(format!("{version} {is_applied}").into_bytes())
 }
 
-/// A staged value as it concerns one machine.
-struct StagedCandidate {
-    secret: StagedSecret,
-    /// The rollout has given the machine this value.
-    is_switched: bool,
+/// What a machine gets for a request.
+pub(super) enum SecretSource {
+    /// The first of these names that has a value.
+    Stored(Vec<String>),
+    Staged(SecretValue),
+    /// Nothing, because the store has an older state of its secret than it once had.
+    Lost,
 }
 
+/// The values that become staged, by name.
+pub(super) type StagedValues = BTreeMap<String, SecretValue>;
+
 impl Vault {
+    pub(super) fn changes_of(&mut self, module: &str) -> Result<Arc<ModuleChanges>, StorageError> {
+        if let Some(record) = self.records.get(module) {
+            return Ok(Arc::clone(record));
+        }
+
+        // Only stored records are kept, because a machine can ask for any module.
+        let Some(record) = self.store.get_json(&record_row(module))? else { return Ok(Arc::default()) };
+        let record = Arc::new(record);
+        self.records.insert(module.to_owned(), Arc::clone(&record));
+        Ok(record)
+    }
+
+    /// The records of all modules that have one.
+    pub(super) fn all_changes(&mut self) -> Result<BTreeMap<String, Arc<ModuleChanges>>, StorageError> {
+        let modules: Vec<_> = self.store.list_below(RECORDS).map(|(module, _)| module.to_owned()).collect();
+
+        let mut records = BTreeMap::new();
+        for module in modules {
+            let record = self.changes_of(&module)?;
+            records.insert(module, record);
+        }
+        Ok(records)
+    }
+
+    /// Stores a module's record together with the values that it newly stages, and deletes those that it no
+    /// longer has. `by` is the account for the audit log.
+    pub(super) fn save_changes(
+        &mut self,
+        module: &str,
+        record: Arc<ModuleChanges>,
+        mut values: StagedValues,
+        by: &str,
+        now: WallClock,
+    ) -> Result<(), SecretError> {
+        let before = self.changes_of(module)?;
+        if before == record {
+            return Ok(());
+        }
+
+        let version = self.store.next_change(now);
+        let mut rows = vec![(record_row(module), Some(SecretValue::new(encode(&*record))))];
+        let mut announcements = Vec::new();
+        let mut entries = Vec::new();
+
+        let version_in = |record: &ModuleChanges, name| record.staged.get(name).map(|staged| staged.version);
+        for name in
+            record.staged.keys().filter(|name| version_in(&before, *name) != version_in(&record, *name))
+        {
+            // A deletion has an empty row, of which only the number counts.
+            let value = values.remove(name).unwrap_or_else(|| SecretValue::new(Vec::new()));
+            rows.push((staged_row(name), Some(value)));
+            announcements.extend(self.announcements(&staged_row(name), now));
+            announcements.extend(self.mark(&staged_row(name), version, true));
+
+            let entry = AuditEntry::new(now, Operation::Stage, ADMIN, name, AuditOutcome::Stored);
+            entries.push(AuditEntry { version, ..entry });
+        }
+
+        // All readers are told, because some may still have the value.
+        for name in before.staged.keys().filter(|name| !record.staged.contains_key(*name)) {
+            rows.push((staged_row(name), None));
+            announcements.extend(self.announcements(name, now));
+            announcements.extend(self.mark(&staged_row(name), version, false));
+            entries.push(AuditEntry::new(now, Operation::Stage, by, name, AuditOutcome::Deleted));
+        }
+
+        self.store.change_all(&rows, now, &announcements)?;
+        self.records.insert(module.to_owned(), record);
+        entries.iter().try_for_each(|entry| self.record(entry))
+    }
+
     /// The names under which a module's secret may be stored for a machine, the most specific first.
     fn names_for(&self, shared: &str, node: &str) -> Vec<String> {
         let groups = self.assignments.groups(node, module_of(shared)).unwrap_or_default();
         secret_names(shared, node, groups)
     }
 
-    /// Whether this value must be rolled out: it isn't for a single machine, and one that would get it has
-    /// the module with a rollout policy.
-    pub(super) fn has_policy(&self, name: &str) -> bool {
-        let Ok(SecretName::Own { module, name: secret, node: target }) = name.parse() else { return false };
-        let is_for_one_machine = target.is_some() && group_of(name).is_none();
-        if is_for_one_machine {
-            return false;
-        }
+    /// Whether a new value for this name must be rolled out, because it would reach a machine with a policy.
+    pub(super) fn needs_turns(&self, name: &str) -> bool {
+        self.machines_with_policy(name).any(|node| self.would_get(node, name))
+    }
 
-        self.assignments.nodes_of(&module).any(|node| {
-            let Some(plan) = self.assignments.plan(node, &module) else { return false };
+    /// Whether deleting this value must be rolled out, because a machine with a policy would get another.
+    /// One that is left without a value keeps its files.
+    pub(super) fn deletion_needs_turns(&self, name: &str) -> bool {
+        let (shared, _) = split_target(name);
+
+        self.machines_with_policy(name).any(|node| {
+            let mut stored = self.names_for(shared, node);
+            stored.retain(|row| self.store.has(row));
+            matches!(stored.as_slice(), [first, _, ..] if first == name)
+        })
+    }
+
+    /// The machines whose plan has this secret and a rollout policy. A secret for a single machine has none,
+    /// because no rollout can be smaller than that.
+    fn machines_with_policy<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
+        let (shared, target) = split_target(name);
+        let is_for_one_machine = target.is_some() && group_of(name).is_none();
+        let (_, secret) = shared.rsplit_once('/').unwrap_or_default();
+        let module = module_of(name);
+
+        self.assignments.nodes_of(module).filter(move |node| {
+            let Some(plan) = self.assignments.plan(node, module) else { return false };
             let uses_secret = plan.contents.secrets.iter().any(|entry| entry.name == secret);
-            plan.contents.rollout.is_some() && uses_secret && self.would_get(node, &module, name)
+            !is_for_one_machine && plan.contents.rollout.is_some() && uses_secret
         })
     }
 
     /// Whether a machine would get a value that is stored as `name`, because it has no more specific one.
-    fn would_get(&self, node: &str, module: &str, name: &str) -> bool {
+    fn would_get(&self, node: &str, name: &str) -> bool {
         // An operator's command may just have added groups to the machine's assignment, which the vault
         // hasn't received yet. So a machine whose groups are unknown counts as a member of every group.
-        let may_be_member = group_of(name).is_some() && self.assignments.groups(node, module).is_none();
+        let may_be_member =
+            group_of(name).is_some() && self.assignments.groups(node, module_of(name)).is_none();
 
         let (shared, _) = split_target(name);
         let names = self.names_for(shared, node);
@@ -89,70 +188,8 @@ impl Vault {
         may_be_member || most_specific.is_some_and(|row| row == name)
     }
 
-    pub(super) fn staged(&self) -> Result<Vec<StagedSecret>, StorageError> {
-        self.staged_where(|_| true)
-    }
-
-    /// Lists the staged values with the wanted names. The rows of the others are not decrypted.
-    pub(super) fn staged_where(
-        &self,
-        is_wanted: impl Fn(&str) -> bool,
-    ) -> Result<Vec<StagedSecret>, StorageError> {
-        let names = self.store.list_below(STAGED).map(|(name, _)| name).filter(|name| is_wanted(name));
-        names
-            .map(|name| Ok(StagedSecret { name: name.to_owned(), version: self.staged_version(name)? }))
-            .collect()
-    }
-
-    /// The batch of a staged value, or else the number of its change.
-    pub(super) fn staged_version(&self, name: &str) -> Result<u64, StorageError> {
-        let change = self.change_of(&staged_row(name));
-
-        Ok(match self.read_row::<(u64, BatchId)>(&batch_row(name))? {
-            Some((noted, batch)) if noted == change => batch.0,
-            _ => change,
-        })
-    }
-
-    /// Records the batch of the value that is staged now. The record doesn't apply to one that is staged
-    /// later.
-    pub(super) fn note_staged_in(
-        &mut self,
-        name: &str,
-        batch: BatchId,
-        now: WallClock,
-    ) -> Result<(), StorageError> {
-        let change = self.change_of(&staged_row(name));
-        self.write_row(&batch_row(name), &(change, batch), now)
-    }
-
     pub(super) fn staged_value(&self, name: &str) -> Result<Option<SecretValue>, StorageError> {
         self.store.get(&staged_row(name))
-    }
-
-    /// Stages a value, in place of one that was staged before.
-    pub(super) fn stage(
-        &mut self,
-        name: &str,
-        value: &SecretValue,
-        now: WallClock,
-    ) -> Result<u64, SecretError> {
-        let version = self.store_value(&staged_row(name), value, now)?;
-
-        let record = AuditEntry::new(now, Operation::Stage, ADMIN, name, AuditOutcome::Stored);
-        self.record(&AuditEntry { version, ..record })?;
-        Ok(version)
-    }
-
-    /// Deletes the staged value, if there is one. All readers are told, because some may still have it.
-    pub(super) fn unstage(&mut self, by: &str, name: &str, now: WallClock) -> Result<(), SecretError> {
-        if !self.store.has(&staged_row(name)) {
-            return Ok(());
-        }
-
-        let announcements = self.announcements(name, now);
-        self.store.delete(&staged_row(name), now, &announcements)?;
-        self.record(&AuditEntry::new(now, Operation::Stage, by, name, AuditOutcome::Deleted))
     }
 
     /// Gives a machine the staged value (`is_applied`) or the old one. Returns the number of that change, or
@@ -218,42 +255,56 @@ impl Vault {
         self.store.version_among(&rows).max(self.change_of(TAKEN_OVER))
     }
 
-    /// The staged values that would replace what a machine gets from these names, the most specific first.
-    fn staged_for(&self, names: &[String], node: &str) -> Result<Vec<StagedCandidate>, StorageError> {
-        let mut staged = Vec::new();
+    fn is_switched(&self, name: &str, version: u64, node: &str) -> Result<bool, StorageError> {
+        Ok(self.store.get(&machine_row(name, node))? == Some(marker(version, true)))
+    }
+
+    /// Decides what a machine gets from these names, of which the most specific comes first.
+    pub(super) fn source(
+        &self,
+        record: &ModuleChanges,
+        names: &[String],
+        node: &str,
+    ) -> Result<SecretSource, StorageError> {
+        let mut remaining = names.to_vec();
 
         for name in names {
-            if self.store.has(&staged_row(name)) {
-                let version = self.staged_version(name)?;
-                let is_switched = self.store.get(&machine_row(name, node))? == Some(marker(version, true));
-                let secret = StagedSecret { name: name.clone(), version };
-                staged.push(StagedCandidate { secret, is_switched });
+            match record.staged.get(name) {
+                Some(staged) if self.is_switched(name, staged.version, node)? => {
+                    if !staged.is_deletion
+                        && let Some(value) = self.staged_value(name)?
+                    {
+                        return Ok(SecretSource::Staged(value));
+                    }
+                    remaining.retain(|other| other != name);
+                }
+                _ if self.is_lost(name) => return Ok(SecretSource::Lost),
+                // A stored value hides all less specific ones.
+                _ if self.store.has(name) => break,
+                _ => {}
             }
+        }
+        Ok(SecretSource::Stored(remaining))
+    }
 
-            // A stored value hides all less specific ones.
+    /// Whether a machine has switched to the active batch, if that has a value for one of these names.
+    fn has_switched_to_batch(
+        &self,
+        record: &ModuleChanges,
+        names: &[String],
+        node: &str,
+    ) -> Result<Option<bool>, StorageError> {
+        let version = record.active.target.0;
+
+        for name in names {
+            if record.staged.get(name).is_some_and(|staged| staged.version == version) {
+                return self.is_switched(name, version, node).map(Some);
+            }
             if self.store.has(name) {
                 break;
             }
         }
-        Ok(staged)
-    }
-
-    /// Replaces what was `found` under these names with the staged value, if the machine gets one.
-    pub(super) fn overlay(
-        &self,
-        names: &[String],
-        node: &str,
-        found: &mut Option<FoundValue>,
-    ) -> Result<(), StorageError> {
-        let switched = self.staged_for(names, node)?.into_iter().find(|candidate| candidate.is_switched);
-        if let Some(StagedCandidate { secret, .. }) = switched
-            && let Some(value) = self.staged_value(&secret.name)?
-        {
-            // The caller raises the version to `answer_version`.
-            *found = Some(FoundValue { value, version: 0 });
-        }
-
-        Ok(())
+        Ok(None)
     }
 
     /// Says with which *revisions* of a module an answer may be used. A revision is one version of its files
@@ -261,6 +312,7 @@ impl Vault {
     /// machine's module lists this secret.
     pub(super) fn context(
         &self,
+        record: &ModuleChanges,
         name: &SecretName,
         node: &str,
     ) -> Result<Option<SecretContext>, StorageError> {
@@ -268,14 +320,12 @@ impl Vault {
         let Some(plan) = self.assignments.plan(node, module) else { return Ok(None) };
 
         // The batches of the old and of the new revision. Outside of a rollout, they are the same.
-        let active = self.batches(module)?.active;
+        let active = record.active;
         let names = self.names_for(&name.to_string(), node);
-        let staged = self.staged_for(&names, node)?;
 
-        let in_rollout = staged.iter().find(|candidate| candidate.secret.version == active.target.0);
-        let batches = match in_rollout {
+        let batches = match self.has_switched_to_batch(record, &names, node)? {
             // The rollout changes this secret, but the machine has the old value.
-            Some(candidate) if !candidate.is_switched => vec![active.before],
+            Some(false) => vec![active.before],
             // No rollout changes this secret, so the value belongs to both revisions.
             None if !active.is_finishing => vec![active.before, active.target],
             // The machine has the new value, or the rollout is finishing and may have stored it for all.
@@ -287,6 +337,6 @@ impl Vault {
             (secret.name.clone(), self.version_for(&names, node))
         });
         let groups = self.assignments.groups(node, module).map(<[String]>::to_vec);
-        Ok(Some(SecretContext { batches, groups, versions: versions.collect() }))
+        Ok(Some(SecretContext { batches, groups, versions: versions.collect(), is_lost: false }))
     }
 }

@@ -8,6 +8,7 @@ use super::audit::{AuditLog, AuditOutcome, Operation};
 use super::identity::{Requester, RequesterError, SignedRequest};
 use super::key::StoreKey;
 use super::policy::{AssignmentIndex, Rules, may_get, readers};
+use super::service::AdminReply;
 use super::service::operations::VaultService;
 use super::store::{SecretStore, SecretValue};
 use super::{SecretError, Vault};
@@ -208,7 +209,7 @@ impl OfflineVault {
     }
 
     fn try_set(&self, name: &str, value: &str) -> Result<u64, SecretError> {
-        self.runtime.block_on(self.service.set(name, secret(value), NOW))
+        self.runtime.block_on(self.service.set(name, secret(value), true)).map(version_in)
     }
 
     fn set(&self, name: &str, value: &str) -> u64 {
@@ -216,11 +217,11 @@ impl OfflineVault {
     }
 
     fn rotate(&self, name: &str, bytes: usize) -> Result<u64, SecretError> {
-        self.runtime.block_on(self.service.rotate(name, bytes, NOW))
+        self.runtime.block_on(self.service.rotate(name, bytes, true)).map(version_in)
     }
 
     fn delete(&self, name: &str) -> Result<(), SecretError> {
-        self.runtime.block_on(self.service.delete(name, NOW))
+        self.runtime.block_on(self.service.delete(name, None)).map(drop)
     }
 
     fn audit(&self) -> String {
@@ -236,11 +237,18 @@ impl OfflineVault {
 
     fn all_unsent(&self) -> Vec<(String, u64)> {
         let unsent = self.vault().store.unsent("", 100).unwrap();
+        let is_mark = |subject: &str| subject.contains(".last.") && subject != LAST_CHANGE;
         unsent
             .into_iter()
+            .filter(|(_, entry)| !is_mark(&entry.subject))
             .map(|(_, entry)| (entry.subject, SecretChanged::read(&entry.payload).unwrap().version))
             .collect()
     }
+}
+
+fn version_in(reply: AdminReply) -> u64 {
+    let AdminReply::Version(version) = reply else { panic!("{reply:?}") };
+    version
 }
 
 fn secret(text: &str) -> SecretValue {

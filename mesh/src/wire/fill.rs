@@ -1,12 +1,15 @@
-//! The protocol of the engine's socket: one JSON object per line. Replies have the same order as requests.
+//! The protocol of the engine's socket: one JSON object per line. Replies have the same order as requests,
+//! unless the client's greeting allows any.
 //!
 //! Two programs run on each machine. The *client* fills a module's templates with values, and sends the
 //! resulting files over this socket. The *engine* checks them against its own copy of the module's *plan*,
 //! the list of files in its assignment, writes them, and notifies the programs that use them.
 
+mod greeting;
 mod notice;
 mod remaining;
 
+pub(crate) use greeting::Greeting;
 pub(crate) use notice::{NoticeRequest, RevisionId, RevisionNotice};
 pub(crate) use remaining::{RemainingModules, RemainingReply, RemainingRequest};
 

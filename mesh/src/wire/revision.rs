@@ -146,6 +146,9 @@ pub(crate) struct SecretContext {
     /// The versions that all secrets of the plan had at that moment, by their names in the plan. They show
     /// whether the machine's other secrets belong with this one.
     pub versions: BTreeMap<String, u64>,
+    /// The answer has no value, because the vault's store is from a backup that lacks the last one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_lost: bool,
 }
 
 impl SecretContext {

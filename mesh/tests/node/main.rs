@@ -34,6 +34,7 @@ mod replicas;
 mod restored;
 mod rights;
 mod rotation;
+mod safeguards;
 mod secrets;
 mod starting;
 mod states;

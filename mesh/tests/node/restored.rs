@@ -7,9 +7,12 @@ use std::time::Duration;
 use async_nats::HeaderMap;
 use quartermaster_mesh::wire::key;
 use quartermaster_mesh::wire::signature::{HEADER, sign};
+use quartermaster_mesh::wire::rollout::{ServiceReply, ServiceRequest};
 use quartermaster_mesh::wire::vault::GetReply;
+use rustix::process::Signal;
+use serde_json::json;
 
-use crate::support::{Fleet, Ready, Site, Team, eventually, eventually_equals, never};
+use crate::support::{Fleet, Ready, Site, Team, ask_vault, eventually, eventually_equals, never};
 
 /// An unsigned removal has no effect. An old assignment that is replayed after a removal is rejected: no file
 /// comes back, and the vault doesn't return secrets that only the old plan names.
@@ -201,4 +204,39 @@ async fn backup_from_before_a_total_loss_is_outdated_slow() {
     team.start("serve", "serve --state-dir serve");
     team.ok("config set @web app title newer").await;
     Fleet::all_have(&machine, "newer").await;
+}
+
+/// Neither a new machine nor a rollout that was under way during the backup brings an old secret back.
+#[tokio::test]
+async fn restored_vault_gives_nobody_an_old_secret_slow() {
+    let mut team = Team::running("").await;
+    team.write_app("site", "${secret:key}", json!({"max_parallel": 1, "min_healthy_time": "1h"}));
+    team.write_site("web[1-3]", "unused");
+    team.ok("vault set own/app/key < first").await;
+    team.ok("apply site").await;
+    let old = team.machines("web[1-2]", "first").await;
+
+    team.ok("vault set own/app/key < staged").await;
+    eventually("the rollout has begun", || old.count("staged") == 1).await;
+    team.programs["vault"].signal(Signal::STOP);
+    team.sh("cp mesh/vault/store backup");
+    team.programs["vault"].signal(Signal::CONT);
+
+    team.ok("vault set own/app/key --now < second").await;
+    Fleet::all_have(&old, "second").await;
+    team.kill("vault");
+    team.sh("cp backup mesh/vault/store");
+    team.start("vault", "vault");
+    team.logged("vault", "restored from a backup").await;
+
+    let new = team.machines_in("machines", "web3", "").await;
+    let has_answer = async || team.run("report web3").await.out.contains("outdated") || new.files() != [""];
+    Fleet::until(true, has_answer).await;
+    assert_eq!([old.files(), new.files()].concat(), ["second", "second", ""]);
+    let staged = ask_vault(&team.broker(), ServiceRequest::ListStaged).await;
+    assert!(matches!(&staged, Some(ServiceReply::Staged(secrets, _)) if secrets.is_empty()), "{staged:?}");
+
+    team.ok("vault set own/app/key --now < third").await;
+    Fleet::all_have(&old, "third").await;
+    Fleet::all_have(&new, "third").await;
 }

@@ -157,6 +157,107 @@ async fn unassign_restores_only_if_asked() {
 }
 
 #[tokio::test]
+async fn leaving_a_group_brings_the_originals_back() {
+    let site = OneMachineMesh::new().await;
+    site.module("web", &[("a", "one"), ("main", "ours")], json!({}));
+    let members = |names: &str| {
+        site.0.write("site/mesh.yaml", format!("groups: {{web: [{names}]}}\nassignments: {{'@web': [web]}}\n"));
+    };
+    members("spare, web1");
+    site.0.ok(APPLY).await;
+
+    members("spare");
+    let shown = site.0.json("diff site").await;
+    let action = |file: &Value| format!("{} {}", file["path"], file["action"]);
+    let actions: Vec<_> = shown["files"].as_array().unwrap().iter().map(action).collect();
+    assert_eq!(actions, [r#""/etc/a" "restore""#, r#""/etc/main" "restore""#]);
+
+    site.0.ok("apply site --wait").await;
+    site.reloaded(&["one ours", "packaged"]).await;
+}
+
+#[tokio::test]
+async fn original_outlives_its_deletion_slow() {
+    let mut site = OneMachineMesh::new().await;
+    site.module("web", &[("a", "one"), ("main", "ours")], json!({}));
+
+    for (removal, restore) in [
+        ("unassign web1 web", "unassign web1 web --restore"),
+        ("apply site --prune", "apply site --prune --restore"),
+    ] {
+        site.assign("web");
+        site.0.ok(APPLY).await;
+        site.assign("");
+        site.0.ok(&format!("{removal} --wait")).await;
+        assert_eq!(site.files(), "");
+
+        site.0.kill("web1");
+        site.start();
+        site.0.ok(restore).await;
+        eventually("the original is back", || site.files() == "packaged").await;
+    }
+
+    // Another module that takes the path inherits the original.
+    site.assign("web");
+    site.0.ok(APPLY).await;
+    site.0.ok("unassign web1 web --wait").await;
+    site.module("heir", &[("main", "theirs")], json!({}));
+    site.assign("heir");
+    site.0.ok(APPLY).await;
+    site.0.ok("unassign web1 heir --restore --wait").await;
+    assert_eq!(site.files(), "packaged");
+}
+
+#[tokio::test]
+async fn validator_sees_the_real_name_and_its_neighbours() {
+    let site = OneMachineMesh::new().await;
+    site.command("valid", r#"echo "${1##*/}" $(cat "$1" "${1%/*}/main") > ../../validated"#);
+    site.module("web", &[("a.service", "one")], json!({}));
+    site.assign("web");
+
+    site.0.ok(APPLY).await;
+    assert_eq!(fs::read_to_string(site.0.at("web1/validated")).unwrap(), "a.service one packaged\n");
+}
+
+#[tokio::test]
+async fn strict_check_fails_for_a_misspelled_safeguard() {
+    let site = OneMachineMesh::new().await;
+    site.module("web", &[("a", "${secret:pw}")], json!({"secrets": [{"name": "pw"}]}));
+    site.assign("web");
+    site.0.ok("check site --strict").await;
+    site.0.write("pw", "word\n");
+    site.0.ok("apply site --secret own/web/pw=pw --trim --wait").await;
+    assert_eq!(fs::read_to_string(site.0.at("web1/root/etc/a")).unwrap(), "word\n");
+
+    site.0.sh("sed -i s/validate/validat/ site/modules/web/module.json");
+    for path in ["site", "site/modules/web"] {
+        site.0.ok(&format!("check {path}")).await;
+        site.0.fails(&format!("check {path} --strict"), "validat").await;
+    }
+}
+
+/// It waits for the engine's time limit for a command, which is a minute.
+#[tokio::test]
+async fn hanging_program_fails_only_its_own_module_slow() {
+    let site = OneMachineMesh::new().await;
+    site.module("db", &[("a", "${config:word}")], json!({}));
+    site.module("web", &[("b", "${config:word}")], staged());
+    site.0.sh("sed -i s,commands/reload,commands/restart, site/modules/db/module.json");
+    site.command("restart", "grep -q one a || { touch ../../hangs; sleep 200; }");
+    let values = "values: {web1: {db: {word: one}, web: {word: one}}}";
+    site.0.write("site/mesh.yaml", format!("assignments: {{web1: [db, web]}}\n{values}\n"));
+    site.0.ok(APPLY).await;
+
+    site.0.ok("config set web1 db word two").await;
+    eventually("the program hangs", || site.0.at("web1/hangs").exists()).await;
+    site.0.ok("config set web1 web word two --wait").await;
+    assert_ne!(site.0.states().await[0], "failed", "the rollout has waited for the other module");
+
+    tokio::time::sleep(std::time::Duration::from_secs(50)).await;
+    Fleet::until(vec!["failed".to_owned(), "applied".to_owned()], async || site.0.states().await).await;
+}
+
+#[tokio::test]
 async fn rename_touches_no_file() {
     let site = OneMachineMesh::new().await;
     let mut versions = Vec::new();

@@ -1,7 +1,9 @@
 //! What our packages share only with each other. Any release may change or remove it.
 
 mod date;
+mod relay;
 mod signal;
 
 pub use date::clock_of_samples;
+pub use relay::Relay;
 pub use signal::send_signal;

@@ -84,8 +84,8 @@ pub(super) struct HealthObserver {
     last_reply: Duration,
     /// When the files were first seen applied.
     applied: Option<Duration>,
-    /// The first ID of each unit since then.
-    units: BTreeMap<String, String>,
+    /// The units that were active since then, each with its first ID since the files last changed.
+    units: BTreeMap<String, Option<String>>,
     has_passed_check: bool,
 }
 
@@ -107,7 +107,12 @@ impl HealthObserver {
         let programs = match health {
             None if now >= self.last_reply + SILENCE_LIMIT => return Err("it no longer responds".to_owned()),
             Some(ModuleHealth::Pending(reason)) if now >= APPLY_LIMIT + min_healthy => return Err(reason),
-            None | Some(ModuleHealth::Pending(_)) => return Ok(None),
+            None => return Ok(None),
+            Some(ModuleHealth::Pending(_)) => {
+                // Another module's item is changing its files, so the engine itself may restart the units.
+                self.units.values_mut().for_each(|id| *id = None);
+                return Ok(None);
+            }
             // It lacked values before too, so the change is not to blame.
             Some(ModuleHealth::Incomplete(_)) if before.was_incomplete => {
                 return Ok(Some(MachineState::Unchecked));
@@ -145,10 +150,10 @@ impl HealthObserver {
             let was_active = before.active_units.as_ref().map(|active| active.contains(&unit));
 
             if let Some(id) = id {
-                if first_id.is_some_and(|first| *first != id) {
+                if matches!(first_id, Some(Some(first)) if *first != id) {
                     return Err(format!("{unit} was restarted"));
                 }
-                self.units.insert(unit, id);
+                self.units.insert(unit, Some(id));
             } else if first_id.is_some() || was_active == Some(true) {
                 return Err(format!("{unit} has stopped"));
             } else if was_active.is_none() {
@@ -202,6 +207,7 @@ mod tests {
             ("!!!", "the check failed: no"),
             ("px", "a has stopped"),
             ("112", "a was restarted"),
+            ("1p2", "healthy"),
             ("11---", "it no longer responds"),
             ("1f", "failed"),
             ("i", "incomplete"),

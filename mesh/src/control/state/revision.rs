@@ -199,7 +199,15 @@ impl ModuleRevisions {
             base.machines.get(*node) != self.target.machines.get(*node)
                 || self.target.plan_of(node).is_some_and(|id| gets_secret(node, id))
         };
-        self.policies(&plans).into_keys().filter(is_changed).cloned().collect()
+        let with_policy = self.policies(&plans).into_keys().filter(is_changed);
+
+        // The revisions only differ if a rollout has begun, which may follow the policy of a collector.
+        let has_items = |id: &TextId| plans.get(id).is_some_and(|plan| !plan.contents.items.is_empty());
+        let contributors = self.target.machines.iter().filter(|(node, inputs)| {
+            let Some((old, new)) = base.plan_of(node).zip(inputs.get(PLAN)) else { return false };
+            (has_items(&old) || has_items(new)) && base.machines.get(*node) != Some(*inputs)
+        });
+        with_policy.chain(contributors.map(|(node, _)| node)).cloned().collect()
     }
 
     /// Keeps only the revision that machines have ended up with.

@@ -209,6 +209,15 @@ impl ModuleRevisions {
         }
     }
 
+    /// Whether a machine's last entry is a removal that leaves the originals of its files in the ledger.
+    pub fn was_deleted_on(&self, node: &str) -> bool {
+        let is_assigned =
+            [Side::Before, Side::Target].iter().any(|side| self.revision(*side).plan_of(node).is_some());
+        let transition = self.transition(Side::Target, node).and_then(Transition::read).unwrap_or_default();
+
+        self.signatures.contains_key(node) && !is_assigned && transition.cause == ChangeCause::Ordinary
+    }
+
     /// The machines and sides that have a signature from the change with this serial number.
     fn signed_with(&self, serial: u64) -> impl Iterator<Item = (&String, Side)> {
         let signed = self.signatures.iter().filter(move |(_, signatures)| signatures.serial == serial);

@@ -112,6 +112,13 @@ impl MachineEntries<'_> {
         self.row(name).is_some_and(|row| row.mark != self.mark)
     }
 
+    /// Whether the removal was signed again since it was written, for example to bring originals back.
+    fn has_older_removal(&self, side: Side) -> bool {
+        let stored = self.row(PLAN).and_then(|row| row.serial(&self.pin).ok());
+        let signed = self.revisions.signature(side, self.node);
+        stored.zip(signed).is_some_and(|(stored, (_, serial))| stored < serial)
+    }
+
     fn pending(&self, name: &str, value: Option<String>) -> Result<PendingWrite, MeshError> {
         let setting = ModuleSetting::new(self.module, name);
         let entry = EntryWrite::new(setting.bucket(), &setting.key(self.node)?, value, None);
@@ -140,7 +147,8 @@ impl MachineEntries<'_> {
         let is_missing = name == PLAN && self.row(name).is_none();
         let is_forced = self.scope.is_forced && self.named().is_none_or(|names| names.contains(name));
         let is_renewed = self.is_stale(name) && (value.is_some() || name == PLAN);
-        if self.has(name, value.as_deref()) && !is_missing && !is_forced && !is_renewed {
+        let is_repeated = name == PLAN && value.is_none() && self.has_older_removal(side);
+        if self.has(name, value.as_deref()) && !is_missing && !is_forced && !is_renewed && !is_repeated {
             return Ok(None);
         }
 

@@ -19,17 +19,17 @@ use crate::local::lines::{LineError, LineReader};
 use crate::lock;
 use crate::logged::OrLog as _;
 use crate::wire::fill::{
-    Body, Failure, NoticeRequest, Op, PROTOCOL, RemainingModules, RemainingReply, RemainingRequest, Reply,
-    Request, RequestCode, RevisionNotice, Write, Written,
+    Body, Failure, Greeting, NoticeRequest, Op, PROTOCOL, RemainingModules, RemainingReply, RemainingRequest,
+    Reply, Request, RequestCode, RevisionNotice, Write, Written,
 };
 use crate::wire::rollout::ProgramHealth;
 
 /// Capacity of the queue. When it is full, callers wait.
 const QUEUE: usize = 64;
 /// Maximum number of outstanding requests on the connection.
-const MAX_OPEN: usize = 32;
-/// Maximum number of connections for notices. The engine takes eight, and writes and checks need some too.
-const MAX_NOTICES: usize = 4;
+const MAX_OPEN: usize = 128;
+/// Maximum number of connections for notices. The engine takes 128, and writes and checks need some too.
+const MAX_NOTICES: usize = 32;
 /// Longest line from the engine, in bytes. Replies contain no file contents.
 const MAX_LINE: usize = 8 * 1024 * 1024;
 /// Timeout for connecting and the handshake.
@@ -192,7 +192,7 @@ struct InFlightWrite {
     deadline: Instant,
 }
 
-/// A connection after the handshake. Replies arrive in the order of the requests.
+/// A connection after the handshake. Replies may arrive in any order.
 struct EngineSession {
     lines: LineReader<OwnedReadHalf>,
     write: OwnedWriteHalf,
@@ -203,8 +203,8 @@ impl EngineSession {
     async fn open(socket: &Path, node: &str) -> Result<Self, SessionError> {
         let open = async {
             let (read, write) = UnixStream::connect(socket).await?.into_split();
-            let mut session = Self { lines: LineReader::new(read, MAX_LINE), write, next_id: 1 };
-            session.send(Op::Hello { protocol: PROTOCOL }).await?;
+            let mut session = Self { lines: LineReader::new(read, MAX_LINE), write, next_id: 2 };
+            session.write.write_all(&Greeting::unordered(1)).await?;
 
             match session.receive().await?.body {
                 Body::Hello(hello) if hello.protocol == PROTOCOL && hello.node == node => Ok(session),
@@ -279,7 +279,8 @@ impl EngineSession {
 
 /// Gives a reply to the caller that waits for it.
 fn hand_over(in_flight: &mut VecDeque<InFlightWrite>, reply: Reply) -> Result<(), SessionError> {
-    let Some(InFlightWrite { caller, .. }) = in_flight.pop_front_if(|oldest| oldest.id == reply.id) else {
+    let place = in_flight.iter().position(|sent| sent.id == reply.id);
+    let Some(InFlightWrite { caller, .. }) = place.and_then(|place| in_flight.remove(place)) else {
         return Err(SessionError::Invalid("a response to an unknown request".to_owned()));
     };
 

@@ -89,6 +89,12 @@ impl SecretContexts {
         }
     }
 
+    /// The version that the vault had of a secret when it last answered, even without a value.
+    pub fn version_of(&self, secret: &SecretName) -> Option<u64> {
+        let SecretName::Own { name, .. } = secret else { return None };
+        self.answers.get(secret)?.context.versions.get(name).copied()
+    }
+
     /// Those of a module's secrets whose answers don't fit the others, the batch or the machine's groups. A
     /// secret can have another value for each group.
     fn outdated(

@@ -30,6 +30,8 @@ pub(super) enum SecretEvent {
     Unwant(BTreeSet<SecretName>),
     /// The result of a request.
     Answered(SecretName, VaultReply),
+    /// The vault has answered that it only has an older state of the value than it once had.
+    Lost(SecretName),
     /// The vault announced this version of a value.
     Changed(SecretName, u64),
     /// The last answer doesn't fit the other inputs of a module.
@@ -64,6 +66,8 @@ pub(super) enum SecretEffect {
         /// Highest version used so far.
         held: u64,
     },
+    /// The vault has withheld such a response itself.
+    Lost(SecretName),
     /// This version is in use from now on.
     Use(SecretName, u64),
 }
@@ -146,7 +150,8 @@ impl SecretRequests {
         match event {
             SecretEvent::Want(wants) => self.want(&wants),
             SecretEvent::Unwant(names) => self.unwant(&names),
-            SecretEvent::Answered(name, answer) => self.answered(now, &name, answer, &mut effects),
+            SecretEvent::Answered(name, answer) => self.answered(now, &name, Some(answer), &mut effects),
+            SecretEvent::Lost(name) => self.answered(now, &name, None, &mut effects),
             SecretEvent::Changed(name, version) => self.changed(&name, version),
             SecretEvent::Again(name) => {
                 if let Some(entry) = self.entries.get_mut(&name).filter(|entry| entry.wanted) {
@@ -253,11 +258,12 @@ impl SecretRequests {
         }
     }
 
+    /// `answer` is `None` if the vault has lost the value.
     fn answered(
         &mut self,
         now: Moment,
         name: &SecretName,
-        answer: VaultReply,
+        answer: Option<VaultReply>,
         effects: &mut Vec<SecretEffect>,
     ) {
         let Some(entry) = self.entries.get_mut(name).filter(|entry| entry.open) else { return };
@@ -266,7 +272,7 @@ impl SecretRequests {
 
         // The announcement of a change may arrive after a response that already includes the change.
         let is_behind = match (&answer, entry.changed.take()) {
-            (VaultReply::Value(_, version), Some(changed)) => *version < changed,
+            (Some(VaultReply::Value(_, version)), Some(changed)) => *version < changed,
             (_, changed) => changed.is_some(),
         };
 
@@ -297,7 +303,7 @@ impl RequestState {
         &mut self,
         now: Moment,
         name: &SecretName,
-        answer: VaultReply,
+        answer: Option<VaultReply>,
         effects: &mut Vec<SecretEffect>,
     ) -> AnswerOutcome {
         // If the vault has nothing better, the held value stays in use, and so does one that was held
@@ -305,17 +311,24 @@ impl RequestState {
         let earlier = self.earlier.take();
         let has_fallback = earlier.is_some() || matches!(self.current, Some(ValueState::Here(_)));
 
+        let outdated = |earlier| {
+            if has_fallback {
+                return AnswerOutcome::done(earlier);
+            }
+            AnswerOutcome::retry(Some(ValueState::Missing(MissingReason::Outdated)), RetryDelays::ABSENT)
+        };
+        let Some(answer) = answer else {
+            effects.push(SecretEffect::Lost(name.clone()));
+            return outdated(earlier);
+        };
+
         match answer {
             VaultReply::Value(value, version) => {
                 if let Some(held) = self.version
                     && version < held
                 {
                     effects.push(SecretEffect::Older { name: name.clone(), version, held });
-                    if has_fallback {
-                        return AnswerOutcome::done(earlier);
-                    }
-                    let outdated = ValueState::Missing(MissingReason::Outdated);
-                    return AnswerOutcome::retry(Some(outdated), RetryDelays::ABSENT);
+                    return outdated(earlier);
                 }
 
                 if self.version != Some(version) {

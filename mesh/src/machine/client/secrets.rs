@@ -31,6 +31,8 @@ use crate::wire::vault::SecretName;
 
 /// Capacity of the channel for the vault's change notifications.
 const QUEUE: usize = 64;
+const OUTDATED: &str = "ignoring a value from the vault that is older than the one in use, because its store was \
+     restored from a backup: set the value again";
 
 /// The known secrets. What a module reads and what it wants change together, so a module never gets a value
 /// that was requested before it last started to want it.
@@ -160,13 +162,10 @@ impl Secrets {
                         changed.insert(name);
                     }
                 }
-                SecretEffect::Older { name, version, held } => tracing::warn!(
-                    %name,
-                    version,
-                    held,
-                    "ignoring a value from the vault that is older than the one in use, because its store \
-                     was restored from a backup: set the value again"
-                ),
+                SecretEffect::Older { name, version, held } => {
+                    tracing::warn!(%name, version, held, "{OUTDATED}");
+                }
+                SecretEffect::Lost(name) => tracing::warn!(%name, "{OUTDATED}"),
                 SecretEffect::Use(name, version) => self.seen.note_secret(&name.to_string(), version),
             }
         }
@@ -229,6 +228,8 @@ impl Node {
         let now = self.timers.now();
         let mut state = self.state();
 
+        let is_lost = context.as_ref().is_some_and(|context| context.is_lost);
+
         // Modules that wait for secrets that fit together must look again, even if only the context is new.
         if matches!(answer, VaultReply::Value(..) | VaultReply::Absent) {
             state.secrets.contexts.answered(&name, context);
@@ -237,7 +238,12 @@ impl Node {
                 reader.signals.input.notify_one();
             }
         }
-        state.vault_event(now, SecretEvent::Answered(name, answer));
+
+        let event = match answer {
+            VaultReply::Absent if is_lost => SecretEvent::Lost(name),
+            answer => SecretEvent::Answered(name, answer),
+        };
+        state.vault_event(now, event);
     }
 
     /// Asks for a secret although it has an answer. Returns false if an earlier request is still open.

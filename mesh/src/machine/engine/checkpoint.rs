@@ -12,11 +12,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::declaration::Declarations;
-use super::disk::{ExistingFile, FileAttributes, FilePath, FolderCache, OpenFolder};
-use super::job::{Job, JobResult, sync_files};
+use super::disk::{ExistingFile, FilePath, FolderCache, OpenFolder};
+use super::job::{Job, JobResult, NewContent, sync_files};
 use super::ledger::{Checkpoint, DisplacedFile, EarlierFile, FileState, LedgerError};
 use super::program::{reload_for, stop};
-use super::staging::new_folder_mode;
 use super::writer::{FileWriter, reply};
 use crate::wire::fill::{FileCode, FileFailure, FileReply, RevisionId};
 use crate::wire::plan::{OnChange, WriteMode};
@@ -196,7 +195,7 @@ impl FileWriter {
         let (entry, file) = self.store.recall(saved)?;
         let found = self.read_file(path)?;
 
-        let mut job = Job::new(path.clone(), self.ledger().entry(path));
+        let mut job = Job::new(self.ledger(), path.clone());
         job.next = Some(entry.clone());
         if found.as_ref() == Some(&file) {
             return Ok(job);
@@ -227,14 +226,11 @@ impl FileWriter {
         job.action = Action::Written;
         job.sha256 = file.sha256();
 
-        let mode = new_folder_mode(entry.record.is_private);
-        let folder = FolderCache::default().open_or_make(path, FileAttributes { mode, ..file.attributes })?;
-        job.unsynced = Some(self.store.stage_any(&folder, path, &file)?);
-        job.folder = Some(folder);
+        job.content = Some(NewContent { file, is_private: entry.record.is_private });
         // The *intent* is the entry that the ledger has while either version may be on disk, so that a crash
         // leaves no unknown file.
         job.intent.get_or_insert(entry);
-        Ok(job)
+        job.stage(&self.store, &mut FolderCache::default())
     }
 }
 

@@ -1,14 +1,16 @@
 //! The change of one file, from its staging to its place on disk. Writes and removals are both such jobs.
 //!
-//! *Staging* writes the new content into a temporary file beside the target. The jobs of a request then go
-//! through the same steps together: [`sync_files`], a record in the *ledger* (the engine's database),
-//! [`Job::place`], and [`sync_folders`].
+//! A job is *planned* without a change in the target's folder, so that it can be validated first. The jobs of
+//! a request then go through the same steps together: [`Job::stage`], which writes the new content into a
+//! temporary file, [`sync_files`], a record in the ledger, [`Job::place`], and [`sync_folders`].
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use super::disk::{FilePath, OpenFolder, StagedFile, UnsyncedFile, remove_file, sync_all};
-use super::ledger::FileEntry;
+use super::disk::{
+    FileAttributes, FilePath, FolderCache, OpenFolder, StagedFile, UnsyncedFile, remove_file, sync_all,
+};
+use super::ledger::{EngineLedger, FileEntry, FileHistory, FileState, LedgerStore};
 use super::removal::RemovalOutcome;
 use crate::wire::fill::FileFailure;
 use crate::wire::plan::OnChange;
@@ -25,6 +27,9 @@ pub(super) struct Job {
     pub intent: Option<FileEntry>,
     /// The entry after the job.
     pub next: Option<FileEntry>,
+    /// The original that the ledger keeps for the path while that has no entry: before the job, and after it.
+    pub kept: Option<FileHistory>,
+    pub kept_next: Option<FileHistory>,
     /// The restarts, reloads and commands that follow if the file changes.
     pub notifications: Vec<OnChange>,
     /// A remark for the module's report.
@@ -33,11 +38,19 @@ pub(super) struct Job {
     pub sha256: String,
     /// What becomes of a file that no module declares any more. Writes don't use it.
     pub removal: RemovalOutcome,
-    /// The folder and the new content, if the file has to be written.
+    /// What the file becomes, until it is staged.
+    pub content: Option<NewContent>,
+    /// The folder in which the file was found or staged, if it has to be written.
     pub folder: Option<Arc<OpenFolder>>,
-    pub unsynced: Option<UnsyncedFile>,
+    unsynced: Option<UnsyncedFile>,
     /// The new content after it was synced.
     staged: Option<StagedFile>,
+}
+
+pub(super) struct NewContent {
+    pub file: FileState,
+    /// Decides the mode of folders that are created for it.
+    pub is_private: bool,
 }
 
 /// A job, or why it can't be done.
@@ -45,17 +58,23 @@ pub(super) type JobResult = Result<Job, FileFailure>;
 
 impl Job {
     /// A job that changes nothing.
-    pub fn new(path: FilePath, previous: Option<FileEntry>) -> Self {
+    pub fn new(ledger: &EngineLedger, path: FilePath) -> Self {
+        let previous = ledger.entry(&path);
+        let kept = ledger.kept_original(&path).cloned();
+
         Self {
             path,
             action: Action::Kept,
             intent: previous.clone(),
             next: previous.clone(),
             previous,
+            kept_next: kept.clone(),
+            kept,
             notifications: Vec::new(),
             note: None,
             sha256: String::new(),
             removal: RemovalOutcome::Absent,
+            content: None,
             folder: None,
             unsynced: None,
             staged: None,
@@ -70,6 +89,22 @@ impl Job {
     pub fn new_folders(&self) -> impl Iterator<Item = FilePath> {
         let made = self.folder.iter().flat_map(|folder| &folder.made);
         made.filter_map(|made| FilePath::parse(made).ok())
+    }
+
+    /// Writes the new content into a temporary file, and creates the folders that it needs.
+    pub fn stage(mut self, store: &LedgerStore, folders: &mut FolderCache) -> JobResult {
+        let Some(NewContent { file, is_private }) = self.content.take() else { return Ok(self) };
+
+        // Programs must be able to reach the file, but other users can't list the folder of a secret.
+        let mode = if is_private { 0o711 } else { 0o755 };
+        let folder = match self.folder.take() {
+            Some(folder) => folder,
+            None => folders.open_or_make(&self.path, FileAttributes { mode, ..file.attributes })?,
+        };
+
+        self.unsynced = Some(store.stage_any(&folder, &self.path, &file)?);
+        self.folder = Some(folder);
+        Ok(self)
     }
 
     /// Changes the target. New content is only durable once the folder is synced.
@@ -87,7 +122,11 @@ impl Job {
         let is_created = staged.create()?;
         if !is_created {
             // Its program has created the file in the meantime.
-            *self = Self::new(self.path.clone(), self.previous.take());
+            self.action = Action::Kept;
+            self.next.clone_from(&self.previous);
+            self.kept_next.clone_from(&self.kept);
+            self.notifications.clear();
+            self.note = None;
         }
         Ok(())
     }

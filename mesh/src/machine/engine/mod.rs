@@ -9,6 +9,8 @@ mod checkpoint;
 mod declaration;
 mod job;
 mod masking;
+mod obstacles;
+mod originals;
 mod ownership;
 mod removal;
 mod staging;

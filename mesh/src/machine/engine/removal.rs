@@ -12,12 +12,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::declaration::{Declaration, Declarations};
-use super::disk::{ExistingFile, FilePath, OpenFolder, RemoveEffect, remove_folder};
-use super::job::{Job, JobResult, sync_files};
+use super::disk::{ExistingFile, FilePath, FolderCache, OpenFolder, RemoveEffect, remove_folder};
+use super::job::{Job, JobResult, NewContent, sync_files};
 use super::ledger::{DisplacedFile, FileEntry, FileRecord, FileState, LedgerChange, LedgerError, Original};
+use super::originals::kept_original;
 use super::program::{daemon_reload, reload_for, stop};
 use super::shared::damaged;
-use super::writer::{FileWriter, ModuleRequest, reply};
+use super::writer::{FileWriter, reply};
 use crate::files::managed;
 use crate::wire::fill::{FileFailure, FileReply};
 use crate::wire::plan::{OnChange, WriteMode};
@@ -84,12 +85,17 @@ impl FileWriter {
         (is_moved_back && declarations.keeps(former, path)).then_some(displaced)
     }
 
-    /// The files to remove without waiting for a request, by module.
+    /// The files to remove or to bring back without waiting for a request, by module.
     pub(super) fn abandoned(&self, declarations: &Declarations) -> BTreeMap<String, Vec<FilePath>> {
         let mut modules = BTreeMap::<_, Vec<_>>::new();
         for (path, record) in self.ledger().files() {
             if self.is_leaving(declarations, &record.module, path) {
                 modules.entry(record.module.clone()).or_default().push(path.clone());
+            }
+        }
+        for path in self.ledger().unrecorded() {
+            if let Some(module) = self.owes_original(declarations, path) {
+                modules.entry(module.clone()).or_default().push(path.clone());
             }
         }
 
@@ -116,19 +122,6 @@ impl FileWriter {
         let pending = gone.flat_map(|module| ledger.pending_of(module));
         let dropped = pending.filter(|pending| pending.action != daemon_reload()).collect();
         self.complete(dropped)
-    }
-
-    /// Removes old files where the plan turns a file into a folder, or a folder into a file.
-    pub(super) fn clear_way(&mut self, request: &ModuleRequest) -> Result<(), LedgerError> {
-        let Declaration { module, files, .. } = &*request.declaration;
-        let mut paths = self.leaving(&request.declarations, module);
-        paths.retain(|old| {
-            let mut declared = files.iter().flatten();
-            declared.any(|new| new.path.is_below(old.as_str()) || old.is_below(new.path.as_str()))
-        });
-
-        self.remove(&request.declarations, module, &paths)?;
-        Ok(())
     }
 
     /// Removes these files of a module, then the engine's empty folders. One failure doesn't hold back the
@@ -167,13 +160,22 @@ impl FileWriter {
         Ok(replies)
     }
 
-    /// Prepares the job that takes a module's file away. The file itself isn't changed yet.
     pub(super) fn stage_removal(&self, declarations: &Declarations, path: &FilePath) -> JobResult {
+        self.plan_removal(declarations, path)?.stage(&self.store, &mut FolderCache::default())
+    }
+
+    /// Works out the job that takes a module's file away.
+    pub(super) fn plan_removal(&self, declarations: &Declarations, path: &FilePath) -> JobResult {
         self.roots.admit(path)?;
 
-        let mut job = Job::new(path.clone(), self.ledger().entry(path));
+        let mut job = Job::new(self.ledger(), path.clone());
+        if self.owes_original(declarations, path).is_some() {
+            return self.plan_return(job);
+        }
+
         // `job.next` is the ledger's entry after the job, so taking it makes the ledger forget the file.
         let Some(mut entry) = job.next.take() else { return Ok(job) };
+        job.kept_next = kept_original(&entry);
         let Some(folder) = OpenFolder::open(path)?.map(Arc::new) else { return Ok(job) };
 
         let existing = ExistingFile::open(&folder, path.name())?;
@@ -201,6 +203,10 @@ impl FileWriter {
             self.remains(&entry, found.as_ref(), links, restores)?
         };
 
+        if matches!(remains, Remains::File(_, RemovalOutcome::Restored)) {
+            job.kept_next = None;
+        }
+
         match remains {
             Remains::Nothing => {
                 job.action = Action::Removed;
@@ -210,7 +216,7 @@ impl FileWriter {
                 job.action = Action::Written;
                 job.removal = outcome;
                 job.sha256 = file.sha256();
-                job.unsynced = Some(self.store.stage_any(&folder, path, &file)?);
+                job.content = Some(NewContent { file, is_private: false });
                 job.folder = Some(folder);
             }
             Remains::Untouched(outcome) | Remains::File(_, outcome) => {

@@ -1,4 +1,4 @@
-//! Decides what a requested file should become, and writes that beside its target.
+//! Decides what a requested file should become.
 //!
 //! There are three write modes: the engine controls all of an *owned* file, only some keys or a block of a
 //! *managed* file, and only the first content of a *seed*. The result is a [`Job`], with the new content and
@@ -11,9 +11,10 @@
 //! *Attributes* are a file's user, group and permissions.
 
 use super::declaration::{DeclaredAttributes, DeclaredFile};
-use super::disk::{ExistingFile, FileAttributes, FilePath, FolderCache};
-use super::job::{Job, JobResult};
+use super::disk::{ExistingFile, FileAttributes, FilePath, FolderCache, OpenFolder};
+use super::job::{Job, JobResult, NewContent};
 use super::ledger::{FileEntry, FileHistory, FileRecord, FileState, LedgerStore, Original};
+use super::obstacles::Obstacles;
 use super::ownership::PathAccess;
 use super::program::reload_for;
 use super::removal::{Remains, undo_action, without_our_part};
@@ -52,12 +53,6 @@ struct Wanted {
     note: Option<String>,
 }
 
-/// The mode of a folder that is created for a file. Programs must be able to reach the file, but other users
-/// can't list the folder of a secret.
-pub(super) const fn new_folder_mode(is_private: bool) -> u32 {
-    if is_private { 0o711 } else { 0o755 }
-}
-
 /// Records a file's new `on-change` action, and whether its unit was stopped, so that a rollback can stop it
 /// again.
 fn record_on_change(history: &mut FileHistory, file: &DeclaredFile, request: &ModuleRequest) {
@@ -71,12 +66,13 @@ fn record_on_change(history: &mut FileHistory, file: &DeclaredFile, request: &Mo
 }
 
 impl FileWriter {
-    /// Compares a file with the requested content and stages the new content if they differ.
-    pub(super) fn stage(
+    /// Compares a file with the requested content. The job has the new content if they differ.
+    pub(super) fn plan(
         &self,
         folders: &mut FolderCache,
         request: &ModuleRequest,
         requested: &FillFile,
+        obstacles: &Obstacles,
     ) -> JobResult {
         if digest(&requested.content) != requested.sha256 {
             return Err(FileFailure::new(FileCode::HashMismatch, "the content does not match its hash"));
@@ -84,7 +80,7 @@ impl FileWriter {
         let path = FilePath::parse(&requested.path)
             .map_err(|error| FileFailure::new(FileCode::PathRefused, error.to_string()))?;
 
-        let mut job = Job::new(path.clone(), self.ledger().entry(&path));
+        let mut job = Job::new(self.ledger(), path.clone());
         let holder = self.ledger().file(&path).map(|record| record.module.as_str());
         let file = match request.declarations.access(&request.declaration, &path, holder)? {
             PathAccess::Write(file) => file,
@@ -110,7 +106,10 @@ impl FileWriter {
             is_rewound: false,
         };
 
-        draft.read(folders)?;
+        let folder = if obstacles.freed.contains(&path) { None } else { folders.open(&path)? };
+        if let Some(folder) = &folder {
+            draft.read(folder)?;
+        }
         let on_disk = draft.found.clone();
         if let Some(previous) = &mut draft.previous {
             // A crash during a change of format may have left the entry ahead of the file.
@@ -146,10 +145,8 @@ impl FileWriter {
             job.notifications.extend(undo_action(&request.declarations, previous));
         }
 
-        let mode = new_folder_mode(draft.is_private());
-        let folder = folders.open_or_make(&path, FileAttributes { mode, ..wanted.attributes })?;
-        job.unsynced = Some(self.store.stage_any(&folder, &path, &wanted)?);
-        job.folder = Some(folder);
+        job.content = Some(NewContent { file: wanted, is_private: draft.is_private() });
+        job.folder = folder;
         Ok(job)
     }
 }
@@ -178,10 +175,9 @@ impl Draft<'_> {
     }
 
     /// Reads as much of the file on disk as its write mode needs.
-    fn read(&mut self, folders: &mut FolderCache) -> Result<(), FileFailure> {
+    fn read(&mut self, folder: &OpenFolder) -> Result<(), FileFailure> {
         let name = self.file.path.name();
-        let Some(folder) = folders.open(&self.file.path)? else { return Ok(()) };
-        let Some(existing) = ExistingFile::open(&folder, name)? else { return Ok(()) };
+        let Some(existing) = ExistingFile::open(folder, name)? else { return Ok(()) };
 
         let attributes = existing.attributes;
         self.existing = Some(attributes);
@@ -265,7 +261,7 @@ impl Draft<'_> {
             ..FileRecord::default()
         };
 
-        let mut history = self.previous.as_ref().map(|previous| previous.history.clone()).unwrap_or_default();
+        let mut history = self.history();
         // Remember what each attribute that is declared now had been before its first declaration, for a
         // rollback.
         let before_declaration = history.undeclared.restore(own.unwrap_or(attributes));
@@ -284,6 +280,19 @@ impl Draft<'_> {
 
         let file = FileState::new(self.requested.content.clone(), attributes);
         Ok(Wanted { entry, file: Some(file), note: None })
+    }
+
+    /// The history so far. A file that is created where an earlier one was deleted inherits its original.
+    fn history(&self) -> FileHistory {
+        if let Some(previous) = &self.previous {
+            return previous.history.clone();
+        }
+
+        let kept = self.store.ledger().kept_original(&self.file.path).filter(|_| self.existing.is_none());
+        FileHistory {
+            original: kept.map(|kept| kept.original.clone()).unwrap_or_default(),
+            ..FileHistory::default()
+        }
     }
 
     /// Saves what an owned file replaces.

@@ -1,16 +1,15 @@
 //! Shows the new content of a module to its `validate` commands.
 //!
-//! To *stage* a file is to write its new content into a temporary file beside the target. That is done twice:
-//! once for the commands, as *candidates*, and again for the write. So other modules needn't wait for a
-//! command, and a command can't change what is written. A *verdict* links the two by the hash of the accepted
-//! content.
+//! The commands get *candidates*: copies of the new files in hidden folders. The files are written anew
+//! afterwards, so other modules needn't wait for a command, and a command can't change what is written. A
+//! *verdict* links the two by the hash of the accepted content.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::disk::{FilePath, FolderCache, StagedFile, UnsyncedFile};
+use super::disk::{CandidateFolder, FilePath, FolderCache, first_entry};
 use super::job::Job;
-use super::ledger::{FileHistory, LedgerBatch, LedgerError};
-use super::writer::{FileWriter, ModuleRequest, new_folder};
+use super::ledger::{FileHistory, FileState, LedgerBatch, LedgerError};
+use super::writer::{FileWriter, ModuleRequest};
 use crate::wire::fill::{FileCode, FileFailure};
 use crate::wire::plan::CANDIDATE;
 
@@ -25,8 +24,14 @@ pub(super) struct Candidate {
     pub sha256: String,
     /// The command with its final arguments; empty if there is none.
     pub command: Vec<String>,
-    /// Dropping it removes the temporary file.
-    _file: Option<StagedFile>,
+}
+
+/// The files of a request that are about to change. Dropping this removes their candidates.
+#[derive(Default)]
+pub(super) struct Candidates {
+    pub files: Vec<Candidate>,
+    /// By the folder that each stands for.
+    pub folders: BTreeMap<String, CandidateFolder>,
 }
 
 impl ModuleRequest {
@@ -56,62 +61,81 @@ impl ModuleRequest {
 }
 
 impl FileWriter {
-    /// Puts the new content of each file beside its target, unless there is nothing to validate. A file for
-    /// which that fails gets the failure as its verdict.
-    pub(super) fn candidates(&mut self, request: &mut ModuleRequest) -> Result<Vec<Candidate>, LedgerError> {
-        // An old file may be where a new one needs a folder, or the reverse.
-        self.clear_way(request)?;
-
-        // The write reports the files that can't be staged.
+    /// Writes a candidate for each file that changes, unless there is nothing to validate. If that fails,
+    /// there are none, and the files get the failure as their verdict.
+    pub(super) fn candidates(&mut self, request: &mut ModuleRequest) -> Result<Candidates, LedgerError> {
+        // The write reports the files that can't be planned.
+        let obstacles = self.obstacles(request);
         let mut folders = FolderCache::default();
-        let stage = |requested| self.stage(&mut folders, request, requested).ok();
-        let mut jobs: Vec<Job> = request.files.iter().filter_map(stage).filter(Job::changes_file).collect();
-        self.record_candidates(&jobs)?;
-
+        let plan = |requested| self.plan(&mut folders, request, requested, &obstacles).ok();
+        let mut jobs: Vec<Job> = request.files.iter().filter_map(plan).filter(Job::changes_file).collect();
         if jobs.iter().all(|job| request.validator(job).is_none()) {
-            return Ok(Vec::new());
+            return Ok(Candidates::default());
         }
 
         // The commands also learn which files are going away.
-        for path in self.leaving(&request.declarations, &request.declaration.module) {
-            if let Ok(job) = self.stage_removal(&request.declarations, &path)
-                && job.changes_file()
-            {
-                jobs.push(job);
-            }
-        }
+        let leaving = self.leaving(&request.declarations, &request.declaration.module);
+        let removals = leaving.iter().filter_map(|path| self.plan_removal(&request.declarations, path).ok());
+        jobs.extend(removals.filter(Job::changes_file));
 
-        let mut candidates = Vec::new();
-        for mut job in jobs {
-            // `reveal` gives the temporary file a name, so that a command can read it. A deletion has none.
-            let (path, file) = match job.unsynced.take().map(UnsyncedFile::reveal) {
-                None => (String::new(), None),
-                Some(Ok((name, file))) => (format!("{}/{name}", job.path.folder()), Some(file)),
-                Some(Err(failure)) => {
-                    request.verdicts.insert(job.path, Err(failure));
-                    continue;
-                }
+        let entries: Vec<_> = jobs.iter().map(|job| first_entry(&job.path)).collect();
+        self.record_candidates(&entries)?;
+
+        Ok(self.write_candidates(request, &jobs, &entries).unwrap_or_else(|failure| {
+            request.verdicts.extend(jobs.into_iter().map(|job| (job.path, Err(failure.clone()))));
+            Candidates::default()
+        }))
+    }
+
+    /// `entries` has a path for each job, in whose folder its candidate is hidden.
+    fn write_candidates(
+        &self,
+        request: &ModuleRequest,
+        jobs: &[Job],
+        entries: &[FilePath],
+    ) -> Result<Candidates, FileFailure> {
+        let mut candidates = Candidates::default();
+        let mut deleted = BTreeSet::new();
+
+        for (job, entry) in jobs.iter().zip(entries) {
+            let path = if let Some(content) = &job.content {
+                let folder = candidates.folders.entry(entry.folder().to_owned());
+                let folder = folder.or_insert_with_key(|real| CandidateFolder::new(real));
+                self.write_candidate(folder, &job.path, &content.file)?
+            } else {
+                deleted.insert(job.path.as_str());
+                String::new()
             };
 
             let command =
-                request.validator(&job).map(|words| with_candidate(words, &path)).unwrap_or_default();
-            candidates.push(Candidate { target: job.path, path, sha256: job.sha256, command, _file: file });
+                request.validator(job).map(|words| with_candidate(words, &path)).unwrap_or_default();
+            let sha256 = job.sha256.clone();
+            candidates.files.push(Candidate { target: job.path.clone(), path, sha256, command });
+        }
+
+        for folder in candidates.folders.values() {
+            folder.link_others(&deleted)?;
         }
         Ok(candidates)
     }
 
-    /// Records the candidates and their new folders in the ledger, the engine's database, so that they are
-    /// found after a crash. For a new file, an empty history is enough to note its path.
-    fn record_candidates(&mut self, jobs: &[Job]) -> Result<(), LedgerError> {
-        let mut batch = LedgerBatch::default();
-        for job in jobs {
-            batch.changes.extend(job.new_folders().map(new_folder));
-            if self.ledger().history(&job.path).is_none() {
-                batch.histories.push((job.path.clone(), Some(FileHistory::default())));
-            }
-        }
+    fn write_candidate(
+        &self,
+        hidden: &CandidateFolder,
+        target: &FilePath,
+        file: &FileState,
+    ) -> Result<String, FileFailure> {
+        let (path, folder) = hidden.prepare(target.as_str())?;
+        self.store.stage_any(&folder, &path, file)?.reveal()?;
+        Ok(path.to_string())
+    }
 
-        self.store.write_batch(batch)
+    /// Records in the ledger where candidates are, so that they are found after a crash. For a new path, an
+    /// empty history is enough.
+    fn record_candidates(&mut self, entries: &[FilePath]) -> Result<(), LedgerError> {
+        let unknown = entries.iter().filter(|path| self.ledger().history(path).is_none());
+        let histories = unknown.map(|path| (path.clone(), Some(FileHistory::default()))).collect();
+        self.store.write_batch(LedgerBatch { histories, ..LedgerBatch::default() })
     }
 }
 

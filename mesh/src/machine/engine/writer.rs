@@ -4,7 +4,7 @@
 //! with the programs to notify, and only then *placed*. So after a crash, the ledger knows of every file that
 //! may have changed. Start reading at [`FileWriter::write`].
 //!
-//! A *candidate* is a temporary file that is only staged for a `validate` command. A *checkpoint* saves a
+//! A *candidate* is a temporary file that is only written for a `validate` command. A *checkpoint* saves a
 //! module's files as they were while it had a version that could not be written, for example for lack of a
 //! value. A rollback to that version has no other source for them.
 
@@ -15,6 +15,7 @@ use super::declaration::{Declaration, Declarations};
 use super::disk::{Accounts, FilePath, FolderCache, Roots, sweep};
 use super::job::{Job, JobResult, sync_files, sync_folders};
 use super::ledger::{EngineLedger, LedgerBatch, LedgerChange, LedgerError, LedgerStore, PendingAction};
+use super::obstacles::Obstacles;
 use super::program::stop;
 use super::removal::RemovedFile;
 use super::validation::Verdicts;
@@ -70,7 +71,7 @@ impl FileWriter {
     pub fn sweep(&self) -> usize {
         let mut swept = 0;
         let mut seen = BTreeSet::new();
-        for path in self.ledger().files().map(|(path, _)| path).chain(self.ledger().candidates()) {
+        for path in self.ledger().files().map(|(path, _)| path).chain(self.ledger().unrecorded()) {
             let is_new_folder = seen.insert(path.folder_parts());
             if !is_new_folder {
                 continue;
@@ -86,7 +87,9 @@ impl FileWriter {
 
     /// Forgets the files that an earlier run staged for validation, after [`Self::sweep`] has removed them.
     pub fn forget_candidates(&mut self) -> Result<(), LedgerError> {
-        let histories = self.ledger().candidates().map(|path| (path.clone(), None)).collect();
+        let candidates =
+            self.ledger().unrecorded().filter(|path| self.ledger().kept_original(path).is_none());
+        let histories = candidates.map(|path| (path.clone(), None)).collect();
         self.store.write_batch(LedgerBatch { histories, ..LedgerBatch::default() })?;
         self.remove_folders()
     }
@@ -102,16 +105,21 @@ impl FileWriter {
     /// [`LedgerError`]. Every file is recorded before it is placed.
     pub(super) fn write(&mut self, request: &ModuleRequest) -> Result<Vec<FileReply>, LedgerError> {
         let module = &request.declaration.module;
-        // An old file may be where a new one needs a folder, or the reverse.
-        self.clear_way(request)?;
-
         let mut folders = FolderCache::default();
-        let stage = |requested| self.stage(&mut folders, request, requested);
-        let mut jobs: Vec<JobResult> = request.files.iter().map(stage).collect();
+
+        let obstacles = self.obstacles(request);
+        let mut jobs = self.plan_valid(&mut folders, request, &obstacles);
+        if !obstacles.files.is_empty() && jobs.iter().all(Result::is_ok) {
+            self.remove(&request.declarations, module, &obstacles.files)?;
+            folders = FolderCache::default();
+            jobs = self.plan_valid(&mut folders, request, &Obstacles::default());
+        }
+
+        let stage = |job: JobResult| job?.stage(&self.store, &mut folders);
+        let mut jobs: Vec<_> = jobs.into_iter().map(stage).collect();
         drop(folders);
         let new_folders = jobs.iter().flatten().flat_map(Job::new_folders).collect();
 
-        reject_unvalidated(&mut jobs, request);
         sync_files(&mut jobs);
         hold_back_after_failure(&mut jobs, &request.files);
         self.commit(module, &mut jobs, new_folders)?;
@@ -133,6 +141,24 @@ impl FileWriter {
         Ok(replies)
     }
 
+    /// Plans the requested files. If one fails or wasn't accepted, so do all that would get new content.
+    fn plan_valid(
+        &self,
+        folders: &mut FolderCache,
+        request: &ModuleRequest,
+        obstacles: &Obstacles,
+    ) -> Vec<JobResult> {
+        let plan = |requested| {
+            let job = self.plan(folders, request, requested, obstacles)?;
+            request.check_verdict(&job)?;
+            Ok(job)
+        };
+
+        let mut jobs: Vec<_> = request.files.iter().map(plan).collect();
+        hold_back_after_failure(&mut jobs, &request.files);
+        jobs
+    }
+
     /// Records the jobs, changes their files, and then records what has really happened.
     pub(super) fn commit(
         &mut self,
@@ -149,12 +175,12 @@ impl FileWriter {
         for result in &mut *jobs {
             let Ok(job) = result else { continue };
             if let Err(failure) = job.place() {
-                corrections.set(self.ledger(), &job.path, job.previous.as_ref());
+                corrections.set(self.ledger(), &job.path, job.previous.as_ref(), job.kept.as_ref());
                 *result = Err(failure);
             } else {
                 // Notify the program even if the folder can't be synced: it already sees the new file.
                 needed.extend(job.notifications.iter().cloned());
-                corrections.set(self.ledger(), &job.path, job.next.as_ref());
+                corrections.set(self.ledger(), &job.path, job.next.as_ref(), job.kept_next.as_ref());
                 self.failed_removals.remove(&job.path);
             }
         }
@@ -179,7 +205,7 @@ impl FileWriter {
         for job in jobs.iter().flatten() {
             // A crash may come before or after the file is placed. The intent is an entry that is right in
             // both cases; `commit` replaces it with `next`, or after a failure with `previous`.
-            batch.set(self.ledger(), &job.path, job.intent.as_ref());
+            batch.set(self.ledger(), &job.path, job.intent.as_ref(), job.kept.as_ref());
             actions.extend(job.notifications.iter().cloned());
         }
         batch.changes.extend(new_folders.into_iter().map(new_folder));
@@ -205,17 +231,6 @@ impl FileWriter {
     /// [`LedgerError`]. The programs are then notified again.
     pub fn complete(&mut self, done: Vec<PendingAction>) -> Result<(), LedgerError> {
         self.store.write(done.into_iter().map(LedgerChange::Done).collect())
-    }
-}
-
-/// Fails the jobs whose content needs validation and wasn't accepted.
-fn reject_unvalidated(jobs: &mut [JobResult], request: &ModuleRequest) {
-    for result in jobs {
-        if let Ok(job) = result
-            && let Err(failure) = request.check_verdict(job)
-        {
-            *result = Err(failure);
-        }
     }
 }
 
@@ -245,7 +260,7 @@ pub(super) fn reply(path: &str, result: JobResult) -> FileReply {
 }
 
 /// Records a folder as created by the engine.
-pub(super) const fn new_folder(path: FilePath) -> LedgerChange {
+const fn new_folder(path: FilePath) -> LedgerChange {
     LedgerChange::Folder { path, is_ours: true }
 }
 

@@ -11,6 +11,7 @@ use serde::Serialize;
 
 use crate::control::state::{DeclaredState, MachineGroup, ModuleSetting, read_plan};
 use crate::operator::ModuleChange;
+use crate::operator::preview::machine_names;
 use crate::wire::join::NamePattern;
 use crate::wire::plan::read_validators;
 use crate::wire::value::{self, Json};
@@ -35,6 +36,8 @@ pub(crate) struct Difference {
     pub machines: usize,
     /// Some of them wait for their turn in a rollout.
     pub staged: bool,
+    /// Some of them get or lose a module at once, although it has a rollout policy.
+    pub at_once: bool,
 }
 
 impl Difference {
@@ -72,6 +75,22 @@ pub(crate) fn differences(
     for setting in settings {
         found.extend(setting_differences(before, after, setting, modules.get(&setting.module)));
     }
+
+    for (name, module) in modules.iter().filter(|(_, module)| !module.restored.is_empty()) {
+        let machines: Vec<_> = module.restored.iter().cloned().collect();
+        found.push(Difference {
+            change: '~',
+            target: machine_names(&machines),
+            module: Some(name.clone()),
+            key: None,
+            old: None,
+            new: None,
+            what: "restore the originals that its removal has deleted".to_owned(),
+            machines: module.restored.len(),
+            staged: false,
+            at_once: false,
+        });
+    }
     found
 }
 
@@ -103,6 +122,7 @@ fn group_differences(
             what,
             machines: moved.len(),
             staged,
+            at_once: modules.values().any(|module| !module.unstaged.is_disjoint(&moved)),
         });
     }
     found
@@ -131,7 +151,7 @@ fn setting_differences(
         }
 
         let declared = if new.is_some() { after } else { before };
-        let (machines, staged) = reach(declared, setting, target, module);
+        let reached = module.map(|module| reach(declared, setting, target, module)).unwrap_or_default();
         let what = if is_value {
             value_change(old.map(value::shown).as_deref(), new.map(value::shown).as_deref())
         } else {
@@ -146,23 +166,21 @@ fn setting_differences(
             old: if is_value { old.and_then(Json::read) } else { None },
             new: if is_value { new.and_then(Json::read) } else { None },
             what,
-            machines,
-            staged,
+            machines: reached.len(),
+            staged: module.is_some_and(|module| module.is_started && !reached.is_disjoint(&module.staged)),
+            at_once: !is_value && module.is_some_and(|module| !reached.is_disjoint(&module.unstaged)),
         });
     }
     found
 }
 
-/// The number of machines whose setting changes and comes from this target, and whether they wait for a
-/// rollout.
+/// The machines whose setting changes and comes from this target.
 fn reach(
     declared: &DeclaredState,
     setting: &ModuleSetting,
     target: &str,
-    module: Option<&ModuleChange>,
-) -> (usize, bool) {
-    let Some(module) = module else { return (0, false) };
-
+    module: &ModuleChange,
+) -> BTreeSet<String> {
     // Several targets may have the setting for one machine. Only the first source counts for it.
     let is_reached = |node: &String| {
         module.changed.get(node).is_some_and(|names| names.contains(setting.name()))
@@ -172,8 +190,7 @@ fn reach(
                 .is_some_and(|(source, _)| source == target)
     };
 
-    let reached: BTreeSet<String> = declared.machines(target).into_iter().filter(is_reached).collect();
-    (reached.len(), module.is_started && !reached.is_disjoint(&module.staged))
+    declared.machines(target).into_iter().filter(is_reached).collect()
 }
 
 /// Returns the description of a group's change, and the machines that it concerns.

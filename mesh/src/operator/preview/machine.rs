@@ -36,6 +36,8 @@ pub(crate) struct PreviewFile<'a> {
 pub(crate) struct MachinePreview<'a> {
     /// By path.
     pub files: BTreeMap<&'a str, PreviewFile<'a>>,
+    /// By module and collection; `None` if the templates weren't loaded.
+    pub(super) items: BTreeMap<(&'a str, &'a str), Option<Rc<PreviewText>>>,
     /// The modules that have a plan.
     pub(super) modules: BTreeSet<&'a str>,
     /// Each with its module.
@@ -94,6 +96,7 @@ impl<'a> MachinePreview<'a> {
             for source in sources.iter().filter(|source| source.is_item()) {
                 let text = machine.fill(placed.module, source, &known);
                 collections.entry(source.place.clone()).or_default().add(placed.module, &text);
+                machine.items.insert((placed.module, &source.place), Some(text));
             }
         }
 
@@ -127,6 +130,8 @@ impl<'a> MachinePreview<'a> {
     /// Adds the files of a plan. A path that two modules declare is shown with the first.
     fn declare(&mut self, Placed { module, inputs, .. }: Placed<'a>, plan: &'a Plan) {
         let contents = &plan.contents;
+        self.items.extend(contents.items.iter().map(|item| ((module, item.collection.as_str()), None)));
+
         // A secret, or the credential for another module's service, can be a whole file without a template.
         let secrets = contents.secrets.iter().map(|one| (&one.path, &one.attributes, &one.on_change));
         let credentials = contents.provisions.iter().map(|one| (&one.path, &one.attributes, &one.on_change));

@@ -8,6 +8,7 @@
 //! alters its plan or values there, or if the operator has set them again.
 
 mod changes;
+mod collectors;
 mod computed;
 mod guard;
 mod machine;
@@ -26,7 +27,7 @@ pub(crate) use machine::MachinePreview;
 pub(crate) use names::doubtful_machines;
 pub(crate) use plans::Archives;
 pub(crate) use problems::{PreviewFindings, machine_names};
-pub(crate) use secrets::SecretReaders;
+pub(crate) use secrets::{SecretEffect, SecretReaders};
 
 use std::collections::{BTreeMap, BTreeSet};
 

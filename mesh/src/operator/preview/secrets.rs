@@ -9,13 +9,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quartermaster_runtime::suggest::{hint, near};
+use serde::Serialize;
 
-use super::machine_names;
+use super::{Preview, machine_names};
 use crate::control::state::{ALL, DeclaredState, read_plan};
 use crate::files::check::binding;
 use crate::operator::change::Targets;
 use crate::wire::plan::{Credential, Plan};
-use crate::wire::revision::secret_names;
+use crate::wire::revision::{group_of, module_of, secret_names, split_target};
 use crate::wire::vault::{Binding, SecretName};
 
 pub(crate) struct SecretReaders<'a> {
@@ -23,14 +24,33 @@ pub(crate) struct SecretReaders<'a> {
     targets: Targets,
     /// Machines by `own/MODULE/NAME`. A module that is assigned to an empty group has none.
     own: BTreeMap<String, BTreeSet<String>>,
+    /// The general names and machines whose plan has a rollout policy.
+    with_policy: BTreeSet<(String, String)>,
     /// The credentials that modules need for their providers.
     credentials: BTreeSet<Binding>,
+}
+
+/// What setting or deleting a secret does. It is worked out from names, as if a value that is set were new.
+#[derive(Debug, Serialize)]
+pub(crate) struct SecretEffect {
+    pub name: String,
+    pub deleted: bool,
+    /// The machines that get another value, or are left without one.
+    pub machines: Vec<String>,
+    /// The secrets that take the place of a deleted one.
+    pub replacements: BTreeSet<String>,
+    /// The machines that are left without a value.
+    pub waiting: Vec<String>,
+    pub staged: bool,
+    /// The paths of the files that have the secret.
+    pub files: BTreeSet<String>,
 }
 
 impl<'a> SecretReaders<'a> {
     pub fn new(declared: &'a DeclaredState) -> Self {
         let targets = Targets::of(declared);
         let mut own = BTreeMap::<_, BTreeSet<_>>::new();
+        let mut with_policy = BTreeSet::new();
         let mut credentials = BTreeSet::new();
 
         for (setting, plans) in declared.values.iter().filter(|(setting, _)| setting.config.is_none()) {
@@ -44,6 +64,9 @@ impl<'a> SecretReaders<'a> {
 
                 for secret in &plan.contents.secrets {
                     let name = format!("own/{}/{}", setting.module, secret.name);
+                    if plan.contents.rollout.is_some() {
+                        with_policy.extend(machines.iter().map(|node| (name.clone(), node.clone())));
+                    }
                     own.entry(name).or_default().extend(machines.iter().cloned());
                 }
                 for entry in
@@ -53,7 +76,7 @@ impl<'a> SecretReaders<'a> {
                 }
             }
         }
-        Self { declared, targets, own, credentials }
+        Self { declared, targets, own, with_policy, credentials }
     }
 
     /// Says why no machine can get a secret, if that is so.
@@ -100,6 +123,62 @@ impl<'a> SecretReaders<'a> {
         let groups = self.targets.get(node).iter().filter(|target| *target != node && *target != ALL);
         let groups: Vec<_> = groups.cloned().collect();
         secret_names(general, node, &groups).into_iter().find(|name| stored.contains(name))
+    }
+
+    /// What happens if this name is set or deleted in a vault that has the `stored` ones.
+    pub fn effect(
+        &self,
+        name: &str,
+        deleted: bool,
+        stored: &BTreeSet<String>,
+        preview: &Preview<'_>,
+    ) -> SecretEffect {
+        let (general, target) = split_target(name);
+        let is_for_one_machine = target.is_some() && group_of(name).is_none();
+        let (_, short) = general.rsplit_once('/').unwrap_or_default();
+        let label = format!("<secret:{short}>");
+
+        let mut after = stored.clone();
+        if deleted {
+            after.remove(name);
+        } else {
+            after.insert(name.to_owned());
+        }
+
+        let mut effect = SecretEffect {
+            name: name.to_owned(),
+            deleted,
+            machines: Vec::new(),
+            replacements: BTreeSet::new(),
+            waiting: Vec::new(),
+            staged: false,
+            files: BTreeSet::new(),
+        };
+        for node in self.own.get(general).into_iter().flatten() {
+            let old = self.source(general, node, stored);
+            let new = self.source(general, node, &after);
+            let in_effect = if deleted { &old } else { &new };
+            if in_effect.as_deref() != Some(name) {
+                continue;
+            }
+
+            effect.machines.push(node.clone());
+            let Some(new) = new else {
+                effect.waiting.push(node.clone());
+                continue;
+            };
+
+            let has_policy = self.with_policy.contains(&(general.to_owned(), node.clone()));
+            effect.staged |= has_policy && old.is_some() && !is_for_one_machine;
+            effect.replacements.extend(deleted.then_some(new));
+            for (path, file) in preview.machine(node).files {
+                let has_secret = file.text.is_some_and(|text| text.stand_ins.contains(&label));
+                if has_secret && file.module == module_of(name) {
+                    effect.files.insert(path.to_owned());
+                }
+            }
+        }
+        effect
     }
 
     /// The secrets that machines would wait for, each with the names of those machines.

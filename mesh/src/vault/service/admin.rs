@@ -127,6 +127,8 @@ pub(crate) enum RevisionRequest {
     Prepare { module: String, values: Vec<(String, SecretValue)>, batch: BatchId, pace: SecretPace },
     /// Bring back the values that empty ones have replaced.
     Undo { names: Vec<String>, at_once: bool },
+    /// Delete a value, in a rollout if machines with a policy would get another in its place.
+    Withdraw { name: String },
 }
 
 /// Any request of an operator.

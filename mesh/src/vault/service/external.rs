@@ -16,10 +16,14 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use quartermaster_kit::time::WallClock;
 
 use super::operations::VaultService;
+use super::values::{SharedValues, ValueReply, ValueStore};
 use crate::vault::kv::wire::VersionOrder;
+use crate::vault::record::{NewValue, PreviousValues};
+use crate::vault::staging::staged_row;
 use crate::vault::{
-    ExternalError, ExternalMetadata, ExternalValue, ExternalVersion, FoundValue, GENERATED_BYTES, ReadAccess,
-    Requester, SecretError, SecretStore, SecretValue, StorageError, Vault, random_value, secret_name,
+    EXTERNAL_ROW, ExternalError, ExternalMetadata, ExternalValue, ExternalVersion, FoundValue,
+    GENERATED_BYTES, ReadAccess, Requester, SecretError, SecretStore, SecretValue, StorageError, Vault,
+    random_value, secret_name,
 };
 
 /// The reply of an external store.
@@ -49,9 +53,7 @@ pub trait ExternalStore: Send + Sync {
     }
 }
 
-/// The row that marks a store for external values. It is not a valid secret name, so it can't be requested.
-const EXTERNAL_ROW: &str = "kept-elsewhere";
-/// The content of that row.
+/// The content of the row that marks a store for external values.
 const KV: &[u8] = b"kv-v2";
 /// Number of attempts to read a value that isn't older than the last known one.
 const READ_TRIES: usize = 2;
@@ -63,6 +65,8 @@ const NAMES_AT_ONCE: usize = 8;
 const MAX_NAMES: usize = 100_000;
 /// The top-level folders with secrets.
 const FOLDERS: [&str; 3] = ["own", "provision", "pair"];
+/// The content of a staged deletion. Only its name counts.
+const DELETION: &[u8] = b"delete";
 
 /// The external store together with the vault, for one operation at the time `now`.
 pub(super) struct ExternalValues<'a> {
@@ -77,10 +81,94 @@ enum ReadValue {
     Absent(u64),
 }
 
+/// Where the external store has a staged change. Releases that can't stage a deletion don't look for one.
+fn shared_name(name: &str, is_deletion: bool) -> String {
+    if is_deletion { staged_row(&format!("deleted/{name}")) } else { staged_row(name) }
+}
+
+impl ValueStore for ExternalValues<'_> {
+    fn exists<'a>(&'a self, name: &'a str) -> ValueReply<'a, bool> {
+        Box::pin(async move { Ok(self.store.metadata(name).await?.version.is_some()) })
+    }
+
+    fn read<'a>(&'a self, name: &'a str) -> ValueReply<'a, Option<SecretValue>> {
+        Box::pin(async move {
+            Ok(match self.store.read(name).await? {
+                ExternalValue::Found { value, .. } => Some(value),
+                ExternalValue::Absent { .. } => None,
+            })
+        })
+    }
+
+    fn find<'a>(
+        &'a self,
+        requester: &'a Requester,
+        access: &'a ReadAccess,
+    ) -> ValueReply<'a, Option<FoundValue>> {
+        Box::pin(self.find_first(requester, access))
+    }
+
+    fn write<'a>(
+        &'a self,
+        name: &'a str,
+        value: &'a SecretValue,
+        deposit: Option<&'a Requester>,
+    ) -> ValueReply<'a, u64> {
+        Box::pin(self.write_latest(name, value, deposit))
+    }
+
+    fn delete<'a>(&'a self, name: &'a str) -> ValueReply<'a, bool> {
+        Box::pin(self.delete_versions(name))
+    }
+
+    fn refresh(&self) -> ValueReply<'_, ()> {
+        Box::pin(self.check_all())
+    }
+
+    fn before<'a>(&'a self, values: &'a [NewValue]) -> ValueReply<'a, PreviousValues> {
+        Box::pin(async move {
+            let mut previous = PreviousValues::new();
+            for new in values.iter().filter(|new| new.staged_in.is_none()) {
+                previous.push((new.name.clone(), self.read(&new.name).await?));
+            }
+            Ok(previous)
+        })
+    }
+
+    fn share<'a>(&'a self, name: &'a str, value: Option<&'a SecretValue>) -> ValueReply<'a, ()> {
+        Box::pin(async move {
+            let shared = shared_name(name, value.is_none());
+            let deletion = SecretValue::new(DELETION.to_vec());
+
+            let last = self.store.metadata(&shared).await?.last;
+            self.store.write(&shared, value.unwrap_or(&deletion), last).await?;
+            Ok(())
+        })
+    }
+
+    fn unshare<'a>(&'a self, name: &'a str, is_deletion: bool) -> ValueReply<'a, ()> {
+        Box::pin(async move { Ok(self.store.delete(&shared_name(name, is_deletion)).await?) })
+    }
+
+    fn shared(&self) -> ValueReply<'_, Option<SharedValues>> {
+        Box::pin(async move {
+            let mut shared = Vec::new();
+            // Only the modules' own secrets are staged.
+            for is_deletion in [false, true] {
+                for name in self.names(&shared_name("", is_deletion), &["own"]).await? {
+                    let Some(value) = self.read(&shared_name(&name, is_deletion)).await? else { continue };
+                    shared.push((name, (!is_deletion).then_some(value)));
+                }
+            }
+            Ok(Some(shared))
+        })
+    }
+}
+
 impl ExternalValues<'_> {
     /// Reads the first of `access.names` that exists; they are the names under which the requested secret
     /// may be stored. If none does, and it is a credential that the vault creates, it is generated.
-    pub(super) async fn find(
+    async fn find_first(
         &self,
         requester: &Requester,
         access: &ReadAccess,
@@ -88,7 +176,7 @@ impl ExternalValues<'_> {
         // The first name is the one to generate, and writing it needs the number of its last version.
         let mut first_absent = None;
         for name in &access.names {
-            match self.read(name, access).await? {
+            match self.read_noted(name, access).await? {
                 ReadValue::Found(found) => return Ok(Some(found)),
                 ReadValue::Absent(last) => first_absent = first_absent.or(Some((name, last))),
             }
@@ -128,7 +216,7 @@ impl ExternalValues<'_> {
             }
             // Two modules share such a credential, and the other one's request has generated it first. Use
             // that value.
-            Err(ExternalError::Conflict) => match self.read(name, access).await? {
+            Err(ExternalError::Conflict) => match self.read_noted(name, access).await? {
                 ReadValue::Found(found) => Ok(found),
                 ReadValue::Absent(_) => Err(ExternalError::Conflict.into()),
             },
@@ -137,7 +225,7 @@ impl ExternalValues<'_> {
     }
 
     /// Reads a value and records its version.
-    async fn read(&self, name: &str, access: &ReadAccess) -> Result<ReadValue, SecretError> {
+    async fn read_noted(&self, name: &str, access: &ReadAccess) -> Result<ReadValue, SecretError> {
         let now = self.now;
 
         // A value may have been read before a change that was recorded in the meantime, so an older one is
@@ -176,7 +264,7 @@ impl ExternalValues<'_> {
     /// Writes a value and returns the number of the change. `deposit` is the sender if a module stores a
     /// credential that it has issued. Requests can overtake each other, so that is only written if the sender
     /// hasn't signed a newer one.
-    pub(super) async fn write(
+    async fn write_latest(
         &self,
         name: &str,
         value: &SecretValue,
@@ -209,7 +297,7 @@ impl ExternalValues<'_> {
     }
 
     /// Deletes a value. Returns false if it didn't exist.
-    pub(super) async fn delete(&self, name: &str) -> Result<bool, SecretError> {
+    async fn delete_versions(&self, name: &str) -> Result<bool, SecretError> {
         let metadata = self.store.metadata(name).await?;
         if metadata.last > 0 {
             // Delete all versions. This includes values that were only marked as deleted and could be
@@ -227,8 +315,8 @@ impl ExternalValues<'_> {
     }
 
     /// Checks the store for changes made by others.
-    pub(super) async fn refresh(&self) -> Result<(), SecretError> {
-        let mut names = self.names().await?;
+    async fn check_all(&self) -> Result<(), SecretError> {
+        let mut names = self.names("", &FOLDERS).await?;
 
         // Also check the known names that are no longer listed. They may have been deleted.
         let known = self.service.on_vault(|vault| Ok(vault.list())).await?;
@@ -266,13 +354,13 @@ impl ExternalValues<'_> {
         noted.await
     }
 
-    /// Lists the names of all secrets in the store.
-    async fn names(&self) -> Result<BTreeSet<String>, SecretError> {
+    /// Lists the secrets in these folders, whose names have the `prefix` in front of them in the store.
+    async fn names(&self, prefix: &str, folders: &[&str]) -> Result<BTreeSet<String>, SecretError> {
         let mut names = BTreeSet::new();
-        let mut folders: Vec<String> = FOLDERS.iter().map(|&folder| folder.to_owned()).collect();
+        let mut folders: Vec<String> = folders.iter().map(|&folder| folder.to_owned()).collect();
 
         while let Some(folder) = folders.pop() {
-            for name in self.store.list(&folder).await? {
+            for name in self.store.list(&format!("{prefix}{folder}")).await? {
                 let path = format!("{folder}/{}", name.trim_end_matches('/'));
                 if name.ends_with('/') {
                     folders.push(path);

@@ -10,15 +10,18 @@
 //! credentials in the vault. *Assignments* say which machine has which module, and so who may read a secret.
 
 mod admin;
+mod announcements;
 mod batches;
-mod changes;
+mod editor;
 mod external;
 mod lease;
 pub(super) mod operations;
 mod requests;
+mod restore;
 mod rollouts;
 mod serve;
 mod undo;
+mod values;
 
 pub use admin::{AdminClient, AdminReply, AdminRequest};
 pub(crate) use admin::{OperatorRequest, RevisionRequest};
@@ -42,11 +45,13 @@ use quartermaster_runtime::supervise::Heartbeat;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 
-use self::changes::{announce_changes, follow_assignments};
+use self::announcements::{announce_changes, follow_assignments};
+use self::editor::keep_finishing;
 use self::external::{check_location, poll_external};
 use self::lease::{Lease, VaultRole, keep_lease};
 use self::operations::VaultService;
 use self::requests::serve_requests;
+use self::restore::{compare_with_broker, keep_marks};
 use self::serve::{ServeSide, answer_service};
 use crate::bus::assigned::AssignmentWatcher;
 use crate::bus::seen::Seen;
@@ -286,12 +291,18 @@ fn answering_tasks(
         let answer = async || {
             let assignments =
                 AssignmentWatcher::new(bus.clone(), None, pins.clone(), Seen::open(seen.clone()));
+
+            service.is_compared.send_replace(false);
+            let announce = async {
+                let unmarked = compare_with_broker(&service, &bus).await;
+                futures::join!(announce_changes(&service, &bus), keep_marks(&service, &bus, unmarked));
+            };
             futures::join!(
                 follow_assignments(&service, assignments),
                 serve_requests(&service, &bus),
-                announce_changes(&service, &bus),
+                announce,
                 poll_external(&service),
-                batches::finish_changes(&service),
+                keep_finishing(&service),
             );
             Ok(())
         };

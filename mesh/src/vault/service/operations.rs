@@ -5,25 +5,25 @@
 //! keys (`administrate`). A *staged* value is one that a rollout hands out machine by machine. A *refusal* is
 //! sent to the account with its reason; after any other error it gets no reply and retries.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Instant;
 
 use quartermaster_kit::time::WallClock;
 use quartermaster_runtime::clock::Clock;
 use quartermaster_runtime::text::causes;
-use tokio::sync::{Notify, RwLock, oneshot, watch};
+use tokio::sync::{Notify, oneshot, watch};
 
-use super::external::{ExternalStore, ExternalValues};
+use super::editor::ModuleLocks;
+use super::external::ExternalStore;
 use super::lease::VaultRole;
 use super::{AdminReply, AdminRequest, OperatorRequest, RevisionRequest, VaultMetrics};
+use crate::vault::record::{NewValue, WriteIntent};
+use crate::vault::staging::SecretSource;
 use crate::vault::{
-    ADMIN, AuditEntry, AuditOutcome, ExternalError, FoundValue, MAX_RANDOM_BYTES, Operation, ReadAccess,
-    Requester, SecretError, SecretValue, Vault, may_get, random_value, secret_name,
+    AuditEntry, AuditOutcome, ExternalError, FoundValue, MAX_RANDOM_BYTES, Operation, ReadAccess, Requester,
+    SecretError, SecretValue, Vault, may_get, random_value, secret_name,
 };
-use crate::wire::accounts::Account;
-use crate::wire::revision::{SecretAnswer, SecretContext, module_of};
+use crate::wire::revision::{BatchId, SecretAnswer, SecretContext, module_of};
 use crate::wire::vault::{GetReply, GetRequest, MAX_VALUE, PutReply, PutRequest};
 
 /// The vault's state. Restarted tasks share it, because the store can only be opened once.
@@ -49,14 +49,9 @@ pub(in crate::vault) struct VaultService {
     pub(super) is_restored: AtomicBool,
     /// Whether the mesh has a `quartermaster-mesh serve`.
     pub(super) has_rollouts: bool,
-    /// Locked for writing while a staged value changes, so that a reply never has an old value with a new
-    /// version.
-    pub(super) staging: RwLock<()>,
-    /// Since when the staged values with these names wait. The command that set them starts their rollout
-    /// itself, together with a change of its own.
-    pub(super) held: Mutex<BTreeMap<String, Instant>>,
-    /// The version of each staged value that is being rolled back.
-    pub(super) abandoned: Mutex<BTreeMap<String, u64>>,
+    /// The store was compared with the changes that the broker knows, as far as the broker allows it.
+    pub(super) is_compared: watch::Sender<bool>,
+    pub(super) locks: ModuleLocks,
     pub(super) role: watch::Sender<VaultRole>,
     /// Dropped last. Signals that the store is closed.
     _closing: oneshot::Sender<()>,
@@ -64,8 +59,8 @@ pub(in crate::vault) struct VaultService {
 
 /// What the vault determines about a request before it reads the value.
 struct CheckedSecretRequest {
-    /// The values that may answer it, or the reason for a refusal.
-    access: Result<ReadAccess, String>,
+    /// What may answer it, or the reason for a refusal.
+    access: Result<(ReadAccess, SecretSource), String>,
     /// The lowest version that the answer can have.
     version: u64,
     /// Lets the machine check that the value belongs with the module's other secrets and config values.
@@ -96,9 +91,8 @@ impl VaultService {
             is_unavailable: AtomicBool::new(false),
             is_restored: AtomicBool::new(false),
             has_rollouts: false,
-            staging: RwLock::default(),
-            held: Mutex::default(),
-            abandoned: Mutex::default(),
+            is_compared: watch::Sender::new(false),
+            locks: ModuleLocks::default(),
             role: watch::Sender::new(VaultRole::Active),
             _closing: closing,
         }
@@ -116,7 +110,7 @@ impl VaultService {
             Some("waiting for the assignments")
         } else if self.is_unavailable.load(Ordering::Relaxed) {
             Some("the key-value store is not available")
-        } else if self.is_restored.load(Ordering::Relaxed) {
+        } else if self.is_restored.load(Ordering::Relaxed) || self.vault().withholds_secret() {
             Some("running, but its store was restored from a backup: see the log")
         } else {
             None
@@ -149,10 +143,6 @@ impl VaultService {
         done.unwrap_or_else(|error| Err(SecretError::Lost(error.to_string())))
     }
 
-    fn external_values(self: &Arc<Self>, now: WallClock) -> Option<ExternalValues<'_>> {
-        self.external.as_deref().map(|store| ExternalValues { service: self, store, now })
-    }
-
     /// Answers a request for a value. Returns `None` while only some of its module's new values are stored,
     /// so that the machine gets no mixture of old and new ones.
     ///
@@ -164,39 +154,47 @@ impl VaultService {
         request: GetRequest,
         now: WallClock,
     ) -> Result<Option<SecretAnswer>, SecretError> {
-        let _lock = self.staging.read().await;
         let account = requester.account.clone();
         let name = request.name.clone();
+        let module = module_of(&name.to_string()).to_owned();
+        let _lock = self.locks.read(&module).await;
 
         // This comes before the value is read, so that an old value never gets a newer version or context.
         let checked = self.on_vault(move |vault| {
-            if vault.is_changing(module_of(&name.to_string())) {
+            let record = vault.changes_of(&module)?;
+            if record.writing.is_some() {
                 return Ok(None);
             }
 
             let node = account.node().unwrap_or_default();
-            Ok(Some(CheckedSecretRequest {
-                access: may_get(&vault.rules, &vault.assignments, &account, &name),
-                version: vault.answer_version(&name.to_string(), node),
-                context: vault.context(&name, node)?,
-            }))
+            let access = match may_get(&vault.rules, &vault.assignments, &account, &name) {
+                Ok(access) => {
+                    let source = vault.source(&record, &access.names, node)?;
+                    Ok((access, source))
+                }
+                Err(reason) => Err(reason),
+            };
+            let version = vault.answer_version(&name.to_string(), node);
+            Ok(Some(CheckedSecretRequest { access, version, context: vault.context(&record, &name, node)? }))
         });
-        let Some(CheckedSecretRequest { access, version, context }) = checked.await? else { return Ok(None) };
+        let Some(CheckedSecretRequest { access, version, mut context }) = checked.await? else {
+            return Ok(None);
+        };
 
         let found = match access {
-            Ok(access) => {
-                let found = self.find(&requester, access.clone(), now).await;
-                refusal(found)?.map(|found| (access, found))
+            Ok((access, SecretSource::Stored(names))) => {
+                refusal(self.values(now).find(&requester, &ReadAccess { names, ..access }).await)?
+            }
+            Ok((_, SecretSource::Staged(value))) => Ok(Some(FoundValue { value, version })),
+            Ok((_, SecretSource::Lost)) => {
+                context.get_or_insert_default().is_lost = true;
+                Ok(None)
             }
             Err(reason) => Err(reason),
         };
 
         let answer = self.on_vault(move |vault| match found {
-            Ok((access, mut found)) => {
-                // During a rollout, the machine may get a staged value instead.
-                if let Account::Provisioner { node } = &requester.account {
-                    vault.overlay(&access.names, node, &mut found)?;
-                }
+            Ok(mut found) => {
                 if let Some(found) = &mut found {
                     // Machines refuse a version lower than their last, so it must not fall after a rollback.
                     found.version = found.version.max(version);
@@ -230,14 +228,15 @@ impl VaultService {
         let sender = requester.clone();
         let deposit = self.on_vault(move |vault| Ok(vault.open_deposit(&sender, &request))).await?;
         let stored = match deposit {
-            Ok((name, value)) => {
-                refusal(self.store(&name, value, Some(requester.clone()), record, now).await)?
-            }
+            Ok((name, value)) => refusal(self.values(now).write(&name, &value, Some(&requester)).await)?,
             Err(reason) => Err(reason),
         };
 
         let reply = self.on_vault(move |vault| match stored {
-            Ok(version) => Ok(PutReply::Stored { version }),
+            Ok(version) => {
+                vault.record(&AuditEntry { version, ..record })?;
+                Ok(PutReply::Stored { version })
+            }
             Err(reason) => {
                 let reason = vault.refuse(&requester, Operation::Put, &secret, reason, now)?;
                 Ok(PutReply::Refused { reason })
@@ -258,11 +257,12 @@ impl VaultService {
             OperatorRequest::Admin(request) => self.carry_out(request).await,
             // These values are kept aside, and take effect together with the module's other changes.
             OperatorRequest::Revision(RevisionRequest::Prepare { module, values, batch, pace }) => {
-                self.prepare(module, values, batch, pace).await
+                self.prepare(&module, values, batch, pace).await
             }
             OperatorRequest::Revision(RevisionRequest::Undo { names, at_once }) => {
                 self.undo(names, at_once).await
             }
+            OperatorRequest::Revision(RevisionRequest::Withdraw { name }) => self.withdraw(name).await,
         };
 
         self.changed.notify_one();
@@ -274,39 +274,16 @@ impl VaultService {
 
     async fn carry_out(self: &Arc<Self>, request: AdminRequest) -> Result<AdminReply, SecretError> {
         let now = self.now();
-        if let AdminRequest::Set { name, .. }
-        | AdminRequest::Rotate { name, .. }
-        | AdminRequest::Delete { name } = &request
-        {
-            // An earlier change that is prepared or was interrupted must not overwrite this one later.
-            self.settle_earlier(name).await?;
-        }
 
         match request {
             AdminRequest::SetAll { values, at_once, is_held } => self.set_all(values, at_once, is_held).await,
-            AdminRequest::Set { name, value, at_once } => {
-                if !at_once && self.needs_rollout(&secret_name(&name)?).await? {
-                    let _lock = self.staging.write().await;
-                    self.stage(&name, value).await?;
-                    return Ok(AdminReply::Staged(name));
-                }
-
-                self.change_now(&name, self.set(&name, value, now)).await.map(AdminReply::Version)
+            AdminRequest::Set { name, value, at_once } => self.set(&name, value, at_once).await,
+            AdminRequest::Rotate { name, random, at_once } => self.rotate(&name, random, at_once).await,
+            AdminRequest::Delete { name } => self.delete(&name, None).await,
+            AdminRequest::List => {
+                self.values(now).refresh().await?;
+                Ok(AdminReply::Values(self.vault().list()))
             }
-            AdminRequest::Rotate { name, random, at_once } => {
-                if !at_once && self.needs_rollout(&secret_name(&name)?).await? && self.exists(&name).await? {
-                    let _lock = self.staging.write().await;
-                    self.stage(&name, generate(random)?).await?;
-                    return Ok(AdminReply::Staged(name));
-                }
-
-                self.change_now(&name, self.rotate(&name, random, now)).await.map(AdminReply::Version)
-            }
-            AdminRequest::Delete { name } => {
-                self.change_now(&name, self.delete(&name, now)).await?;
-                Ok(AdminReply::Deleted(name))
-            }
-            AdminRequest::List => self.list(now).await,
             AdminRequest::Key => Ok(AdminReply::BoxKey(self.vault().public_box_key())),
             AdminRequest::Register { account, key } => {
                 let key = key.parse().map_err(|_| SecretError::Key)?;
@@ -323,142 +300,76 @@ impl VaultService {
         }
     }
 
-    pub(super) async fn exists(self: &Arc<Self>, name: &str) -> Result<bool, SecretError> {
-        if let Some(external) = &self.external {
-            return Ok(external.metadata(name).await?.version.is_some());
-        }
-
-        let name = name.to_owned();
-        self.on_vault(move |vault| Ok(vault.store.get(&name)?.is_some())).await
-    }
-
-    /// Stores a value for an operator and returns its version.
     pub async fn set(
         self: &Arc<Self>,
         name: &str,
         value: SecretValue,
-        now: WallClock,
-    ) -> Result<u64, SecretError> {
-        let name = secret_name(name)?;
+        at_once: bool,
+    ) -> Result<AdminReply, SecretError> {
         if value.expose().len() > MAX_VALUE {
             return Err(SecretError::TooLong);
         }
-
-        let record = AuditEntry::new(now, Operation::Set, ADMIN, &name, AuditOutcome::Stored);
-        self.replace(&name, value, record, now).await
+        self.replace(secret_name(name)?, value, at_once, WriteIntent::default()).await
     }
 
-    /// Replaces a value with a new random one and returns its version.
+    /// Replaces a value with a new random one of this many bytes.
     pub async fn rotate(
         self: &Arc<Self>,
         name: &str,
         bytes: usize,
-        now: WallClock,
-    ) -> Result<u64, SecretError> {
+        at_once: bool,
+    ) -> Result<AdminReply, SecretError> {
         let name = secret_name(name)?;
         let value = generate(bytes)?;
-        if !self.exists(&name).await? {
+        if !self.values(self.now()).exists(&name).await? {
             return Err(SecretError::Absent(name));
         }
 
-        let record = AuditEntry::new(now, Operation::Set, ADMIN, &name, AuditOutcome::Made);
-        self.replace(&name, value, record, now).await
+        self.replace(name, value, at_once, WriteIntent { is_generated: true, ..WriteIntent::default() }).await
     }
 
-    /// Stores an operator's value. An empty one is often the output of a failed command, so the old one is
-    /// then kept aside for an undo.
+    /// Writes or stages one value, even if it is the same as before.
     async fn replace(
         self: &Arc<Self>,
-        name: &str,
+        name: String,
         value: SecretValue,
-        record: AuditEntry,
-        now: WallClock,
-    ) -> Result<u64, SecretError> {
-        let is_blank = value.is_blank();
-        if is_blank {
-            self.keep_for_undo(name).await?;
-        }
+        at_once: bool,
+        intent: WriteIntent,
+    ) -> Result<AdminReply, SecretError> {
+        let is_staged = !at_once && self.needs_rollout(&name).await?;
+        let staged_in = is_staged.then(BatchId::random);
+        let values = vec![NewValue { name: name.clone(), value: Some(value), staged_in }];
 
-        let version = self.store(name, value, None, record, now).await?;
-        if !is_blank {
-            self.forget_undo(name).await?;
-        }
-        Ok(version)
+        let stored = self.edit(module_of(&name)).await?.write(WriteIntent { values, ..intent }).await?;
+        Ok(match stored.first() {
+            Some((_, version)) => AdminReply::Version(*version),
+            None => AdminReply::Staged(name),
+        })
     }
 
-    pub async fn delete(self: &Arc<Self>, name: &str, now: WallClock) -> Result<(), SecretError> {
+    async fn withdraw(self: &Arc<Self>, name: String) -> Result<AdminReply, SecretError> {
+        let is_staged = self.deletion_needs_rollout(&secret_name(&name)?).await?;
+        self.delete(&name, is_staged.then(BatchId::random)).await
+    }
+
+    /// Deletes a value for all machines, or stages that in a batch. A value that is only staged goes too.
+    pub async fn delete(
+        self: &Arc<Self>,
+        name: &str,
+        staged_in: Option<BatchId>,
+    ) -> Result<AdminReply, SecretError> {
         let name = secret_name(name)?;
-        self.forget_undo(&name).await?;
+        let mut editor = self.edit(module_of(&name)).await?;
+        let was_staged = editor.record().staged.contains_key(&name);
 
-        let is_external = self.external.is_some();
-        if let Some(external) = self.external_values(now) {
-            let existed = external.delete(&name).await?;
-            if !existed {
-                return Err(SecretError::Absent(name));
-            }
+        let values = vec![NewValue { name: name.clone(), value: None, staged_in }];
+        let deleted = editor.write(WriteIntent { values, ..WriteIntent::default() }).await?;
+
+        match staged_in {
+            Some(_) => Ok(AdminReply::Staged(name)),
+            None if deleted.is_empty() && !was_staged => Err(SecretError::Absent(name)),
+            None => Ok(AdminReply::Deleted(name)),
         }
-
-        let deleted = self.on_vault(move |vault| {
-            if !is_external {
-                let existed = vault.delete_value(&name, now)?;
-                if !existed {
-                    return Err(SecretError::Absent(name));
-                }
-            }
-
-            vault.record(&AuditEntry::new(now, Operation::Delete, ADMIN, &name, AuditOutcome::Deleted))
-        });
-        deleted.await
-    }
-
-    async fn list(self: &Arc<Self>, now: WallClock) -> Result<AdminReply, SecretError> {
-        if let Some(external) = self.external_values(now) {
-            external.refresh().await?;
-        }
-        Ok(AdminReply::Values(self.vault().list()))
-    }
-
-    /// Reads the first of these values that exists, or generates one.
-    async fn find(
-        self: &Arc<Self>,
-        requester: &Requester,
-        access: ReadAccess,
-        now: WallClock,
-    ) -> Result<Option<FoundValue>, SecretError> {
-        if let Some(external) = self.external_values(now) {
-            return external.find(requester, &access).await;
-        }
-        let requester = requester.clone();
-        self.on_vault(move |vault| vault.find(&requester, &access, now)).await
-    }
-
-    /// Stores a value with its audit entry, and returns the number of the change. A deposit is only stored if
-    /// its sender hasn't signed a newer one.
-    async fn store(
-        self: &Arc<Self>,
-        name: &str,
-        value: SecretValue,
-        deposit: Option<Requester>,
-        record: AuditEntry,
-        now: WallClock,
-    ) -> Result<u64, SecretError> {
-        if let Some(external) = self.external_values(now) {
-            let version = external.write(name, &value, deposit.as_ref()).await?;
-            self.on_vault(move |vault| vault.record(&AuditEntry { version, ..record })).await?;
-            return Ok(version);
-        }
-
-        let name = name.to_owned();
-        let stored = self.on_vault(move |vault| {
-            if let Some(requester) = &deposit {
-                vault.check_latest(&name, requester)?;
-            }
-
-            let version = vault.store_value(&name, &value, now)?;
-            vault.record(&AuditEntry { version, ..record })?;
-            Ok(version)
-        });
-        stored.await
     }
 }
 

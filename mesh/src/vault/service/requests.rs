@@ -204,7 +204,7 @@ impl VaultService {
         request: GetRequest,
         now: WallClock,
     ) -> Result<Option<LabelledReply>, SecretError> {
-        if !self.has_assignments(request.revision).await {
+        if !self.has_assignments(request.revision).await || self.require_comparison().await.is_err() {
             return Ok(None);
         }
 

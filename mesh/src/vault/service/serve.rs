@@ -139,7 +139,7 @@ impl Responder<'_> {
             ServiceRequest::Forget(node) => {
                 let credentials = service.on_vault(move |vault| vault.forget_machine(&node, now)).await?;
                 for name in credentials {
-                    service.delete(&name, now).await?;
+                    service.delete(&name, None).await?;
                 }
                 ServiceReply::Done
             }

@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use super::AdminReply;
 use super::operations::VaultService;
-use super::rollouts::LatestSecret;
 use crate::vault::{SecretError, SecretValue, secret_name};
 use crate::wire::revision::module_of;
 
@@ -25,10 +24,11 @@ impl SecretValue {
 impl VaultService {
     /// Call this before an empty value is stored. A second empty value doesn't displace what is kept.
     pub(super) async fn keep_for_undo(self: &Arc<Self>, name: &str) -> Result<(), SecretError> {
-        let Some(value) = self.stored(name).await?.filter(|value| !value.is_blank()) else { return Ok(()) };
+        let now = self.now();
+        let stored = self.values(now).read(name).await?;
+        let Some(value) = stored.filter(|value| !value.is_blank()) else { return Ok(()) };
 
         let row = emptied_row(name);
-        let now = self.now();
         self.on_vault(move |vault| Ok(vault.store.put(&row, &value, now, &[]).map(drop)?)).await
     }
 
@@ -49,9 +49,9 @@ impl VaultService {
         let mut values = Vec::new();
 
         for name in names {
-            // During a rollout, `latest` is the new value, and `staged_version` is set.
-            let LatestSecret { value: latest, staged_version } = self.latest(&secret_name(&name)?).await?;
-            let Some(latest) = latest else { return Err(SecretError::Absent(name)) };
+            // During a rollout, `latest` is the new value.
+            let editor = self.edit(module_of(&secret_name(&name)?)).await?;
+            let Some(latest) = editor.latest(&name).await? else { return Err(SecretError::Absent(name)) };
 
             let row = emptied_row(&name);
             let kept = self.on_vault(move |vault| Ok(vault.store.get(&row)?)).await?;
@@ -64,7 +64,7 @@ impl VaultService {
                 continue;
             }
 
-            let refusal = if staged_version.is_some() {
+            let refusal = if editor.record().staged.contains_key(&name) {
                 format!("is being rolled out: run `quartermaster-mesh rollout undo {}`", module_of(&name))
             } else if latest.is_blank() {
                 "has no earlier value in the vault: set one, or delete it".to_owned()

@@ -27,6 +27,7 @@ use redb::{
     Builder, Database, ReadableDatabase as _, ReadableTable as _, ReadableTableMetadata as _,
     TableDefinition, WriteTransaction,
 };
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use zeroize::Zeroizing;
 
@@ -245,6 +246,14 @@ impl SecretStore {
         Ok(Some(SecretValue::new(value)))
     }
 
+    /// Reads a row that holds JSON.
+    pub(super) fn get_json<T: DeserializeOwned>(&self, row: &str) -> Result<Option<T>, StorageError> {
+        let Some(text) = self.get(row)? else { return Ok(None) };
+
+        // The parser's error is dropped, because it may quote a value.
+        serde_json::from_slice(text.expose()).map_err(|_| StorageError::Newer(format!("the row of {row}")))
+    }
+
     /// True if the name has a value, even if this version can't read it.
     pub fn has(&self, name: &str) -> bool {
         self.rows.get(name).is_some_and(|state| state.exists)
@@ -304,7 +313,7 @@ impl SecretStore {
         now: WallClock,
         announcements: &[Announcement],
     ) -> Result<u64, StorageError> {
-        self.change(name, Some(value), now, announcements)
+        self.change_all(&[(name.to_owned(), Some(value.clone()))], now, announcements)
     }
 
     /// Stores an empty row, of which only the existence or the version matters.
@@ -324,41 +333,43 @@ impl SecretStore {
             return Ok(false);
         }
 
-        self.change(name, None, now, announcements)?;
+        self.change_all(&[(name.to_owned(), None)], now, announcements)?;
         Ok(true)
     }
 
-    /// Writes a row, or deletes it if `value` is `None`. Returns the number of the change.
-    fn change(
+    /// Writes several different rows as one change, and returns its number. `None` deletes a row.
+    pub(super) fn change_all(
         &mut self,
-        name: &str,
-        value: Option<&SecretValue>,
+        rows: &[(String, Option<SecretValue>)],
         now: WallClock,
         announcements: &[Announcement],
     ) -> Result<u64, StorageError> {
-        if name == HEAD_NAME {
-            return Err(StorageError::tampered("a value without a name"));
-        }
-
         // If an earlier write has failed, this tries to open the database again.
         self.recover();
         let version = self.next_change(now);
-        let sealed = value
-            .map(|value| key::seal(&self.key, name, version, value.expose()))
-            .transpose()
-            .map_err(|error| StorageError::sealing(name, error))?;
 
-        let state = RowState { version, exists: sealed.is_some() };
-
-        // The checksum is an XOR over all rows, so toggling the old state takes it out.
         let mut sum = self.sum;
-        if let Some(old) = self.rows.get(name) {
-            sum.toggle(&self.key, name, *old);
+        let mut sealed_rows = Vec::new();
+        for (name, value) in rows {
+            if name == HEAD_NAME {
+                return Err(StorageError::tampered("a value without a name"));
+            }
+            let sealed = value.as_ref().map(|value| key::seal(&self.key, name, version, value.expose()));
+            let sealed = sealed.transpose().map_err(|error| StorageError::sealing(name, error))?;
+
+            // The checksum is an XOR over all rows, so toggling the old state takes it out.
+            let state = RowState { version, exists: sealed.is_some() };
+            if let Some(old) = self.rows.get(name) {
+                sum.toggle(&self.key, name, *old);
+            }
+            sum.toggle(&self.key, name, state);
+            sealed_rows.push((name, state, sealed));
         }
-        sum.toggle(&self.key, name, state);
 
         self.write(|store, transaction| {
-            store.write_value(transaction, name, version, sealed.as_deref())?;
+            for (name, _, sealed) in &sealed_rows {
+                store.write_value(transaction, name, version, sealed.as_deref())?;
+            }
             write_announcements(transaction, version, announcements)?;
             write_head(transaction, &store.key, version, sum)
         })?;
@@ -366,8 +377,10 @@ impl SecretStore {
         // The state in memory only follows once the transaction is committed.
         self.changes = version;
         self.sum = sum;
-        self.note_row(name, state);
-        self.unreadable.remove(name);
+        for (name, state, _) in sealed_rows {
+            self.note_row(name, state);
+            self.unreadable.remove(name);
+        }
         Ok(version)
     }
 

@@ -367,14 +367,25 @@ fn managed_part(mut fields: Fields<'_>, unknown: &mut Unknown) -> Result<Managed
 fn attributes(fields: &mut Fields<'_>) -> Result<Attributes, FieldError> {
     let owner = fields.checked("owner", check_account)?;
     let group = fields.checked("group", check_account)?;
-    let mode =
-        fields.parsed("mode", |text| Mode::parse(text).ok_or("must be three octal digits, such as 0640"))?;
-    Ok(Attributes { owner, group, mode })
+
+    // The suffix only serves to make releases that can't validate a secret's file refuse the plan.
+    let mode = fields.parsed("mode", |text| match text.strip_suffix(MODE_SUFFIX) {
+        Some("") => Ok(None),
+        digits => {
+            Mode::parse(digits.unwrap_or(text)).map(Some).ok_or("must be three octal digits, such as 0640")
+        }
+    })?;
+    Ok(Attributes { owner, group, mode: mode.flatten() })
 }
 
 /// The attributes of a file that contains only a secret.
-fn private_attributes(fields: &mut Fields<'_>) -> Result<Attributes, FieldError> {
-    validators::refuse(fields)?;
+fn private_attributes(fields: &mut Fields<'_>, has_path: bool) -> Result<Attributes, FieldError> {
+    let is_validated = validators::of_file(fields)?.is_some();
+    fields.ensure(
+        has_path || !is_validated,
+        "validate",
+        "needs a `path`; or validate the file that has the secret",
+    )?;
     let attributes = attributes(fields)?;
 
     let is_private = !attributes.mode.is_some_and(Mode::is_open_to_others);
@@ -419,7 +430,7 @@ fn secret(
         seen.path(fields, path)?;
     }
 
-    let attributes = private_attributes(fields)?;
+    let attributes = private_attributes(fields, path.is_some())?;
     Ok(SecretPlan { name, path, attributes, on_change: on_change(fields, unknown)? })
 }
 
@@ -465,8 +476,8 @@ fn provision(
         local,
         name,
         at: fields.checked("at", check_name)?,
+        attributes: private_attributes(fields, path.is_some())?,
         path,
-        attributes: private_attributes(fields)?,
         on_change: on_change(fields, unknown)?,
     })
 }

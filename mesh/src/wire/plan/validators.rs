@@ -16,7 +16,7 @@ pub type Validators = BTreeMap<String, Vec<String>>;
 
 /// Stands for the path of the candidate in an argument.
 pub(crate) const CANDIDATE: &str = "%s";
-/// Appended to a file's write mode, `owner-at-runtime`. A release that can't validate would ignore the member
+/// Appended to a file's write mode, `owner-at-runtime`, or to the `mode` of a secret's file. A release that can't validate would ignore the member
 /// `validate`, but refuses an unknown mode.
 pub(super) const MODE_SUFFIX: &str = "+validate";
 
@@ -32,10 +32,12 @@ pub(crate) fn read_validators(assignment: &[u8]) -> Result<Validators, FieldErro
 /// Reads the commands of all files of a plan.
 pub(super) fn of_plan(mut plan: Fields<'_>) -> Result<Validators, FieldError> {
     let mut validators = Validators::new();
-    for (place, file) in plan.list("files")? {
-        let mut file = Fields::of(file, place)?;
-        if let Some(command) = of_file(&mut file)? {
-            validators.insert(file.needed("path")?, command);
+    for list in ["files", "secrets", "provisions"] {
+        for (place, file) in plan.list(list)? {
+            let mut file = Fields::of(file, place)?;
+            if let Some(command) = of_file(&mut file)? {
+                validators.insert(file.needed("path")?, command);
+            }
         }
     }
     Ok(validators)
@@ -60,12 +62,6 @@ pub(super) fn of_file(file: &mut Fields<'_>) -> Result<Option<Vec<String>>, Fiel
     let has_nul = words.iter().any(|word| word.contains('\0'));
     file.ensure(!has_nul, "validate", "contains a NUL byte")?;
     Ok(Some(words))
-}
-
-/// Refuses `validate` where it would have no effect.
-pub(super) fn refuse(fields: &mut Fields<'_>) -> Result<(), FieldError> {
-    let is_absent = fields.take("validate").is_none();
-    fields.ensure(is_absent, "validate", "is only allowed in an entry of `files`")
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use serde::{Serialize, Serializer, ser::SerializeMap as _};
 
 use super::shape::{
     Assignment, Attributes, Contents, FilePlan, Format, MarkerPlace, MergeMode, OnChange, Plan,
-    TemplateEngine, Templates, WriteMode,
+    ProvisionPlan, SecretPlan, TemplateEngine, Templates, WriteMode,
 };
 use super::validators::{MODE_SUFFIX, Validators};
 use crate::wire::value::Json;
@@ -26,7 +26,19 @@ impl Assignment {
         let provisioning = self.plan().map(|Plan { templates, placement, contents }| {
             let placement = placement.iter().map(|(kind, values)| (kind.name(), values)).collect();
             let files = contents.files.iter().map(|file| file.out(validators.get(&file.path))).collect();
-            PlanOut { templates, files, placement, contents }
+
+            let mut contents = contents.clone();
+            let secrets = contents.secrets.drain(..).map(|mut entry| {
+                let check = CheckOut::new(validators, entry.path.as_ref(), &mut entry.attributes);
+                SecretOut { entry, check }
+            });
+            let secrets = secrets.collect();
+            let provisions = contents.provisions.drain(..).map(|mut entry| {
+                let check = CheckOut::new(validators, entry.path.as_ref(), &mut entry.attributes);
+                SecretOut { entry, check }
+            });
+            let provisions = provisions.collect();
+            PlanOut { templates, files, placement, secrets, provisions, contents }
         });
 
         to_secret_bytes(&AssignmentOut { node: &self.node, module: &self.module, provisioning }).to_vec()
@@ -47,8 +59,38 @@ struct PlanOut<'a> {
     files: Vec<FileOut<'a>>,
     /// The values that the plan carries itself, such as ports, by kind and name.
     placement: BTreeMap<&'static str, &'a BTreeMap<String, Json>>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    secrets: Vec<SecretOut<'a, SecretPlan>>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    provisions: Vec<SecretOut<'a, ProvisionPlan>>,
+    /// The other members.
     #[serde(flatten)]
-    contents: &'a Contents,
+    contents: Contents,
+}
+
+/// An entry that may have a file with only a secret.
+#[derive(Serialize)]
+struct SecretOut<'a, T> {
+    #[serde(flatten)]
+    entry: T,
+    #[serde(flatten)]
+    check: Option<CheckOut<'a>>,
+}
+
+#[derive(Serialize)]
+struct CheckOut<'a> {
+    /// A release that would ignore `validate` doesn't know this mode, and refuses the plan.
+    mode: String,
+    validate: &'a Vec<String>,
+}
+
+impl<'a> CheckOut<'a> {
+    /// Takes the mode out of the attributes if the file has a command.
+    fn new(validators: &'a Validators, path: Option<&String>, attributes: &mut Attributes) -> Option<Self> {
+        let validate = validators.get(path?)?;
+        let mode = attributes.mode.take().map(|mode| mode.to_string()).unwrap_or_default();
+        Some(Self { mode: format!("{mode}{MODE_SUFFIX}"), validate })
+    }
 }
 
 #[derive(Serialize)]

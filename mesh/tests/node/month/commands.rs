@@ -14,7 +14,7 @@ use crate::support::Ran;
 
 #[derive(Clone)]
 pub struct Command {
-    line: String,
+    pub line: String,
     manner: Manner,
     pub words: Vec<(Field, String)>,
     group: Option<String>,
@@ -185,9 +185,6 @@ impl Month {
     pub(super) fn start_change(&mut self, order: Order) {
         let site = self.operator();
         let command = self.prepare(order, site);
-        let has_secret = matches!(order.edit, Edit::Secret | Edit::FolderAndSecret);
-        self.secret_rollouts.may_be_running |= has_secret && order.manner != Manner::AtOnce;
-
         let running = self.launch(command);
         self.commands.spawn(running);
     }

@@ -1,4 +1,5 @@
-//! The events of a month. Every seed has every event; it only chooses their order.
+//! The events of a month. Every seed has every event; it only chooses their order, and which two of the
+//! indirect changes are bad.
 
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
@@ -18,6 +19,15 @@ pub enum Edit {
     Pruned {
         restores: bool,
     },
+}
+
+/// A change that doesn't name the new content of the file that it changes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Indirect {
+    UnsetValue,
+    DeleteSecret,
+    LeaveGroup,
+    Item,
 }
 
 /// What happens to a whole module.
@@ -78,6 +88,8 @@ pub enum MachineEvent {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
     KillBroker,
+    /// It keeps its clients, but hears nothing from its peers.
+    CutOffBroker,
     KillOneServe,
     KillBothServes,
     KillVault,
@@ -101,6 +113,8 @@ pub enum Event {
 pub struct Week {
     /// Each of these has the healthy mesh to itself, so it has exactly one right result.
     pub quiet: Vec<Order>,
+    /// So do these, each with whether it is bad.
+    pub indirect: Vec<(Indirect, bool)>,
     /// These overlap.
     pub busy: Vec<Event>,
 }
@@ -113,6 +127,9 @@ const QUIET: [Order; 6] = [
     Order::bad(Edit::Folder, Manner::Awaited),
     Order::bad(Edit::Secret, Manner::Awaited),
 ];
+
+const INDIRECT: [Indirect; WEEKS] =
+    [Indirect::UnsetValue, Indirect::DeleteSecret, Indirect::LeaveGroup, Indirect::Item];
 
 const CHANGES: [Order; 11] = [
     Order::good(Edit::Title, Manner::Staged),
@@ -137,7 +154,9 @@ const MACHINE_EVENTS: [MachineEvent; 6] = [
     MachineEvent::Clone,
 ];
 
-const FAULTS: [Fault; 9] = [
+const FAULTS: [Fault; 11] = [
+    Fault::CutOffBroker,
+    Fault::CutOffBroker,
     Fault::KillBroker,
     Fault::KillOneServe,
     Fault::KillBothServes,
@@ -157,6 +176,12 @@ pub fn deal(random: &mut StdRng) -> [Week; WEEKS] {
     quiet.shuffle(random);
     for (place, order) in quiet.into_iter().enumerate() {
         weeks[place % WEEKS].quiet.push(order);
+    }
+
+    let mut indirect = INDIRECT;
+    indirect.shuffle(random);
+    for (place, kind) in indirect.into_iter().enumerate() {
+        weeks[place].indirect.push((kind, place % 2 == 0));
     }
 
     let mut suits = [

@@ -2,23 +2,17 @@
 
 use std::time::{Duration, Instant};
 
+use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
 use rustix::process::Signal;
 use tokio::time::sleep;
 
 use super::Month;
-use super::deck::{Edit, Fault, Manner, Order};
+use super::deck::{Edit, Fault, MachineEvent, Manner, Order};
+use super::layout::MOVING;
 
 /// How long a restored vault offers its old secret before an operator sets a new one.
 const OLD_SECRET_FOR: Duration = Duration::from_secs(2);
-
-/// If the vault is backed up during the rollout of a secret, a restore can begin that rollout again.
-#[derive(Default)]
-pub struct SecretRollouts {
-    pub may_be_running: bool,
-    may_be_in_backup: bool,
-    pub may_be_revived: bool,
-}
 
 impl Month {
     /// Starts the brokers and services that don't run.
@@ -71,6 +65,12 @@ impl Month {
     pub(super) async fn fault(&mut self, fault: Fault) {
         match fault {
             Fault::KillBroker => self.kill_one_of(&["broker1", "broker2", "broker3"]),
+            Fault::CutOffBroker => {
+                let broker = self.random.random_range(1..=3);
+                self.say(&format!("  it is broker{broker}"));
+                self.begin_outage();
+                self.network.cut_off(broker).await;
+            }
             Fault::KillOneServe => self.kill_one_of(&["serve1", "serve2"]),
             Fault::KillBothServes => {
                 self.kill("serve");
@@ -100,8 +100,6 @@ impl Month {
         self.signal_all(Signal::STOP);
         self.team.sh("rm -rf backup; mkdir backup; cp -a mesh/broker-? mesh/vault/store backup");
         self.signal_all(Signal::CONT);
-
-        self.secret_rollouts.may_be_in_backup = self.secret_rollouts.may_be_running;
     }
 
     fn signal_all(&self, signal: Signal) {
@@ -130,6 +128,7 @@ impl Month {
         let next = self.new_group(site);
         self.carry_out(next).await;
         self.recover().await;
+        self.judge_locked_out().await;
     }
 
     /// The vault loses a secret that it has just acknowledged. The manual says to set it again, and to
@@ -142,16 +141,28 @@ impl Month {
 
         self.kill("vault");
         self.team.sh("cp backup/store mesh/vault/store");
-        self.secret_rollouts.may_be_revived |= self.secret_rollouts.may_be_in_backup;
         self.recover().await;
 
         // Only a client that starts asks for a secret that it has had before.
         self.reboot_one().await;
+        self.start_new_machine().await;
         sleep(OLD_SECRET_FOR).await;
 
         let repair = self.prepare(order, site);
         self.carry_out(repair).await;
         self.kill("vault");
         self.start_all();
+    }
+
+    /// Adds a machine that has never seen a secret, and waits until it fills its files.
+    async fn start_new_machine(&mut self) {
+        let name = self.machines.next_name();
+        self.machine_event(MachineEvent::Join).await;
+
+        let began = Instant::now();
+        let file = self.machines.running[&name].folders[0].join(format!("root{MOVING}"));
+        while !file.exists() {
+            self.keep_waiting(began, "the new machine has no files").await;
+        }
     }
 }

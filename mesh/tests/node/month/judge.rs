@@ -59,8 +59,6 @@ impl Month {
         self.model.groups = groups;
         self.model.changes.clear();
         self.machines.events.clear();
-        self.secret_rollouts.may_be_running = false;
-        self.secret_rollouts.may_be_revived = false;
     }
 
     /// Says what is still going on.
@@ -143,16 +141,11 @@ impl Month {
         }
     }
 
-    /// No machine has lost its file, or gone back to something older than what it had when the mesh last
-    /// settled.
+    /// No machine has lost its file, or got something older than what all had when the mesh last settled.
     fn judge_direction(&self, histories: &Histories) {
-        let is_allowed = |field: Field, file: &str| {
-            let may_be_old = field == Field::Secret && self.secret_rollouts.may_be_revived;
-            may_be_old || self.model.passing(field).contains(field.of(file))
-        };
+        let is_allowed = |field: Field, file: &str| self.model.passing(field).contains(field.of(file));
 
-        // A new machine can't know that what it gets after a restore is old.
-        for (folder, history) in histories.iter().filter(|(_, history)| history[0] == self.model.file) {
+        for (folder, history) in histories {
             for file in &history[1..] {
                 let holds = Field::ALL.into_iter().all(|field| is_allowed(field, file));
                 self.tally.judge(Check::NoWayBack, holds, &format!("{}: {history:?}", folder.display()));
@@ -188,7 +181,11 @@ impl Month {
         // Otherwise a broker that refuses everybody would pass.
         let (name, place) = self.machines.places.first_key_value().unwrap();
         assert_eq!(self.team.may_log_in(name, place).await, [true; 3], "{name} is a member");
+        self.judge_locked_out().await;
+    }
 
+    /// Brokers that have lost their data know no revocation until `serve` has told them; see SECURITY.md.
+    pub(super) async fn judge_locked_out(&self) {
         for outcast in &self.machines.outcasts {
             let logins = self.team.may_log_in(&outcast.name, &outcast.place).await;
             let evidence = format!("the revoked key of {} logs in to the brokers: {logins:?}", outcast.name);

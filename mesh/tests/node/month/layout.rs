@@ -76,8 +76,12 @@ impl Layout {
     }
 }
 
-fn owned(path: &str, template: &str) -> Value {
+pub fn owned(path: &str, template: &str) -> Value {
     json!({"path": path, "template": template, "owner-at-runtime": "owned", "mode": "0600"})
+}
+
+pub fn policy(check: &str) -> Value {
+    json!({"max_parallel": MAX_PARALLEL, "min_healthy_time": "1s", "offline_timeout": "5s", "check": [check]})
 }
 
 impl Month {
@@ -127,10 +131,7 @@ impl Month {
             }));
         }
 
-        let policy = json!({
-            "max_parallel": MAX_PARALLEL, "min_healthy_time": "1s", "offline_timeout": "5s", "check": ["app-healthy"],
-        });
-        let plan = json!({"files": files, "secrets": [{"name": "key"}], "rollout": policy});
+        let plan = json!({"files": files, "secrets": [{"name": "key"}], "rollout": policy("app-healthy")});
         let app = format!("{word} ${{config:title}} ${{secret:key}}");
         let keys = format!("[main]\nword = {word}\nadded = {word}\n");
         self.write_module(word, "app", &plan, &[("app", &app), ("word", word), ("keys", &keys)]);
@@ -146,7 +147,7 @@ impl Month {
         self.write_module(word, module, &json!({"files": files}), &[("pair", &pair)]);
     }
 
-    fn write_module(&self, folder: &str, module: &str, plan: &Value, templates: &[(&str, &str)]) {
+    pub(super) fn write_module(&self, folder: &str, module: &str, plan: &Value, templates: &[(&str, &str)]) {
         self.team.write(&format!("{folder}/modules/{module}/module.json"), plan.to_string());
         for (name, text) in templates {
             self.team.write(&format!("{folder}/modules/{module}/templates/{name}"), text);

@@ -8,10 +8,12 @@ mod deck;
 mod disk;
 mod faults;
 mod files;
+mod indirect;
 mod judge;
 mod layout;
 mod machines;
 mod model;
+mod network;
 mod quiet;
 mod status;
 mod tally;
@@ -30,11 +32,11 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 
 use self::commands::Finished;
 use self::deck::{Edit, Event, Manner, Order, RESHAPES, Reshape, Week};
-use self::faults::SecretRollouts;
 use self::files::FileWatcher;
 use self::layout::Layout;
 use self::machines::Machines;
 use self::model::Model;
+use self::network::Network;
 use self::status::Claim;
 use self::tally::Tally;
 use crate::support::{Ready, Team, sized};
@@ -66,12 +68,13 @@ struct Month {
     healthy_since: Option<Instant>,
     /// False from a loss of the brokers' data until the services are healthy again.
     is_repaired: bool,
-    secret_rollouts: SecretRollouts,
+    network: Network,
     team: Team,
 }
 
 impl Month {
     async fn new(seed: u64) -> Self {
+        let team = Team::init(3, "").await;
         Self {
             random: StdRng::seed_from_u64(seed),
             began: Instant::now(),
@@ -87,8 +90,8 @@ impl Month {
             commands: JoinSet::new(),
             healthy_since: None,
             is_repaired: true,
-            secret_rollouts: SecretRollouts::default(),
-            team: Team::init(3, "").await,
+            network: Network::new(&team).await,
+            team,
         }
     }
 
@@ -129,6 +132,9 @@ impl Month {
     async fn week(&mut self, week: Week) {
         for order in week.quiet {
             self.change_alone(order).await;
+        }
+        for (kind, is_bad) in week.indirect {
+            Box::pin(self.change_indirectly(kind, is_bad)).await;
         }
 
         for event in week.busy {

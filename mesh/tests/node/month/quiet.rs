@@ -40,7 +40,7 @@ impl Month {
     }
 
     /// Runs the command, and waits for its rollout.
-    async fn follow(&mut self, order: Order, command: Command, site: &str) {
+    pub(super) async fn follow(&mut self, order: Order, command: Command, site: &str) {
         let old = self.model.file.clone();
         let mut words = Field::ALL.map(|field| field.of(&old));
         for (field, word) in &command.words {

@@ -94,6 +94,7 @@ impl Month {
     /// Ends all outages. From then on, commands must succeed.
     pub(super) async fn recover(&mut self) {
         self.start_all();
+        self.network.healed().await;
         let began = Instant::now();
         while self.healthy_since.is_none() {
             let mut status = self.next_status().await;

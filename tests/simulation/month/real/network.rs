@@ -1,23 +1,12 @@
 //! The brokers of the real month, and the relays through which instances and brokers reach them.
 
 use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
-use std::sync::LazyLock;
 use std::time::Duration;
 
 use futures::StreamExt as _;
 use quartermaster_testkit::broker::{Broker, BrokerOptions, free_port};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::tcp::{ReadHalf, WriteHalf};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::runtime::{Builder, Runtime};
-use tokio::sync::watch;
-use tokio::task::JoinSet;
+use quartermaster_testkit::internal::Relay;
 use tokio::time::timeout;
-
-/// The relays have a thread of their own, or the network would stand still while the emulator makes an RSA key.
-static RELAYS: LazyLock<Runtime> =
-    LazyLock::new(|| Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap());
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Node {
@@ -25,74 +14,10 @@ pub enum Node {
     Broker(usize),
 }
 
-/// Forwards connections from a node to a broker.
-struct Relay {
-    ends: [Node; 2],
-    port: u16,
-    is_open: watch::Sender<bool>,
-    hang_up: watch::Sender<()>,
-    _task: JoinSet<()>,
-}
-
-impl Relay {
-    async fn start(ends: [Node; 2], target: u16) -> Self {
-        let listener = RELAYS.spawn(TcpListener::bind((Ipv4Addr::LOCALHOST, 0))).await.unwrap().unwrap();
-        let port = listener.local_addr().unwrap().port();
-        let (is_open, gate) = watch::channel(true);
-        let (hang_up, mut orders) = watch::channel(());
-
-        let serve = async move {
-            let mut connections = JoinSet::new();
-            loop {
-                tokio::select! {
-                    accepted = listener.accept() => {
-                        connections.spawn(forward(accepted.unwrap().0, target, gate.clone()));
-                    }
-                    Ok(()) = orders.changed() => connections.abort_all(),
-                    Some(_) = connections.join_next() => {}
-                }
-            }
-        };
-        let mut task = JoinSet::new();
-        task.spawn_on(serve, RELAYS.handle());
-        Self { ends, port, is_open, hang_up, _task: task }
-    }
-
-    fn url(&self) -> String {
-        format!("nats://127.0.0.1:{}", self.port)
-    }
-}
-
-async fn forward(mut client: TcpStream, target: u16, mut gate: watch::Receiver<bool>) -> Option<()> {
-    gate.wait_for(|is_open| *is_open).await.ok()?;
-    let mut server = TcpStream::connect((Ipv4Addr::LOCALHOST, target)).await.ok()?;
-    client.set_nodelay(true).ok()?;
-    server.set_nodelay(true).ok()?;
-
-    let (from_client, to_client) = client.split();
-    let (from_server, to_server) = server.split();
-    tokio::select! {
-        end = carry(from_client, to_server, gate.clone()) => end,
-        end = carry(from_server, to_client, gate) => end,
-    }
-}
-
-/// As with TCP, data and the end of a connection arrive when the partition is over.
-async fn carry(mut from: ReadHalf<'_>, mut to: WriteHalf<'_>, mut gate: watch::Receiver<bool>) -> Option<()> {
-    let mut buffer = vec![0; 64 * 1024];
-    loop {
-        let length = from.read(&mut buffer).await.unwrap_or(0);
-        gate.wait_for(|is_open| *is_open).await.ok()?;
-        if length == 0 {
-            return None;
-        }
-        to.write_all(&buffer[..length]).await.ok()?;
-    }
-}
-
 pub struct Network {
     pub brokers: Vec<Broker>,
-    relays: Vec<Relay>,
+    /// Each forwards connections from a node to a broker.
+    relays: Vec<([Node; 2], Relay)>,
 }
 
 impl Network {
@@ -109,7 +34,7 @@ impl Network {
             let broker = options.start();
             for instance in 0..instances {
                 let ends = [Node::Instance(instance), Node::Broker(number)];
-                network.relays.push(Relay::start(ends, broker.port()).await);
+                network.relays.push((ends, Relay::start(broker.port()).await));
             }
             network.brokers.push(broker);
         }
@@ -121,7 +46,7 @@ impl Network {
     async fn route_to_peers(&mut self, number: usize, routes: &[u16]) -> String {
         let own = Node::Broker(number);
         for (peer, port) in routes.iter().enumerate().filter(|(peer, _)| *peer != number) {
-            self.relays.push(Relay::start([own, Node::Broker(peer)], *port).await);
+            self.relays.push(([own, Node::Broker(peer)], Relay::start(*port).await));
         }
 
         // Brokers tell each other of their peers. With the real port, they would bypass the relays.
@@ -136,7 +61,8 @@ impl Network {
 
     /// The addresses at which this node reaches the brokers.
     pub fn urls_for(&self, node: Node) -> Vec<String> {
-        self.relays.iter().filter(|relay| relay.ends[0] == node).map(Relay::url).collect()
+        let own = self.relays.iter().filter(|([from, _], _)| *from == node);
+ own.map(|(_, relay)| format!("nats://127.0.0.1:{}", relay.port())).collect()
     }
 
     /// The addresses for machines and operators.
@@ -146,19 +72,18 @@ impl Network {
 
     /// Separates an instance from all brokers, or a broker from its peers, or ends that.
     pub fn set_cut_off(&self, node: Node, is_cut_off: bool) {
-        for relay in &self.relays {
-            let [from, to] = relay.ends;
+        for &([from, to], ref relay) in &self.relays {
             let is_route = matches!(from, Node::Broker(_));
             if from == node || (is_route && to == node) {
-                relay.is_open.send_replace(!is_cut_off);
+                relay.set_open(!is_cut_off);
             }
         }
     }
 
     /// Makes all instances log in again.
     pub fn hang_up_instances(&self) {
-        for relay in self.relays.iter().filter(|relay| matches!(relay.ends[0], Node::Instance(_))) {
-            relay.hang_up.send_replace(());
+        for (_, relay) in self.relays.iter().filter(|([from, _], _)| matches!(from, Node::Instance(_))) {
+            relay.hang_up();
         }
     }
 

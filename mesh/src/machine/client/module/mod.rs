@@ -11,6 +11,7 @@
 
 mod debounce;
 mod inputs;
+mod items;
 mod notices;
 mod writing;
 
@@ -23,6 +24,7 @@ use std::time::{Duration, Instant};
 use quartermaster_kit::time::WallClock;
 
 use self::debounce::Debounce;
+use self::items::ItemChanges;
 use self::notices::Notices;
 use self::writing::{Applied, Filled, Touched, Writing};
 use crate::bus::backoff::RetryDelays;
@@ -30,15 +32,18 @@ use crate::bus::fetch::Unavailable;
 use crate::files::archive::{FetchError, Templates};
 use crate::files::check::{self, CheckError, Prepared};
 use crate::files::fill::{Incomplete, MissingKey, Skipped, Values};
+use crate::lock;
 use crate::machine::client::records::RecordFault;
 use crate::machine::client::service::ModuleState;
 use crate::machine::client::{ModuleSignals, Node, OwnAssignment};
 use crate::wire::Kind;
-use crate::wire::fill::Write;
+use crate::wire::fill::{RevisionId, Write};
 use crate::wire::plan::{Plan, Planned, Templates as TemplatesPlan};
 use crate::wire::records::CollectionItem;
 use crate::wire::registry::RegistryEntry;
 use crate::wire::report::{Action, MissingReason, MissingValue, Outcome, Report};
+use crate::wire::revision::Manifest;
+use crate::wire::rollout::TextId;
 
 /// Why the files of a module don't match its assignment.
 #[derive(Debug)]
@@ -95,6 +100,7 @@ pub(super) struct Module {
     checked: Option<CheckedPlan>,
     writing: Writing,
     notices: Notices,
+    items: ItemChanges,
     /// Number of consecutive requests that the engine didn't answer or couldn't process yet.
     engine_failed: u32,
     /// The users of this module's services that the last fill left out for lack of a usable credential, so
@@ -119,6 +125,7 @@ impl Module {
             checked: None,
             writing: Writing::with_phase(phase),
             notices: Notices::default(),
+            items: ItemChanges::default(),
             engine_failed: 0,
             skipped: Skipped::new(),
         }
@@ -213,7 +220,7 @@ impl Module {
         let plan = &plan.for_machine(&self.node.name, groups.unwrap_or_default());
         let values = Values { plan, registry, found };
 
-        self.record_items(&prepared, &values);
+        self.record_items(assigned, &prepared, &values);
         values.complete(&prepared)?;
 
         let files = self.fill(&prepared, &values)?;
@@ -319,7 +326,7 @@ impl Module {
     }
 
     /// Records the items for collections. A value that is missing for a file doesn't delay them.
-    fn record_items(&self, prepared: &Prepared, values: &Values<'_>) {
+    fn record_items(&mut self, assigned: &OwnAssignment, prepared: &Prepared, values: &Values<'_>) {
         let mut filled = Vec::new();
         for item in &prepared.items {
             if values.complete_for(&item.filled).is_err() {
@@ -338,6 +345,10 @@ impl Module {
 
         // An item that can't be filled at the moment keeps its published text.
         let keep = prepared.items.iter().map(|item| item.collection.clone()).collect();
+
+        let values = self.notices.manifest.as_ref().map(Manifest::values_id);
+        let revision = RevisionId { plan: TextId::from(&assigned.digest), values };
+        lock(&self.signals.changed_items).clone_from(self.items.update(revision, &keep, &filled));
         self.node.record(|records| records.set_items(&self.name, keep, filled));
     }
 

@@ -253,6 +253,19 @@ impl Records {
         })
     }
 
+    /// Whether these texts of a collection, by contributor, have all that the broker has taken of this run's
+    /// items, and none that was dropped.
+    pub fn is_current(&self, collection: &str, texts: &BTreeMap<String, String>) -> bool {
+        self.wanted.iter().all(|(module, records)| {
+            let Some(items) = &records.items else { return !records.is_gone || !texts.contains_key(module) };
+
+            match items.filled.get(collection) {
+                Some(item) => texts.get(module) == Some(&item.text) || !self.has_stored_items(module),
+                None => items.keep.contains(collection) || !texts.contains_key(module),
+            }
+        })
+    }
+
     /// The first collection whose present item the broker hasn't taken, and why.
     pub fn item_fault(&self, module: &str) -> Option<(String, RecordFault)> {
         let items = self.wanted.get(module)?.items.as_ref()?;

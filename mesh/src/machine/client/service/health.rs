@@ -15,14 +15,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_nats::Message;
+use futures::future::join_all;
 use tokio::time::Instant;
 
 use super::Settings;
 use super::requests::answer_all;
 use crate::bus::Bus;
 use crate::files::check::Want;
+use crate::lock;
 use crate::logged::OrLog as _;
 use crate::machine::client::engine::check_programs;
+use crate::machine::client::lookup::{StoredValue, ValueState};
 use crate::machine::client::secret_requests::SecretEvent;
 use crate::machine::client::{ModuleReader, Node, NodeState, OwnAssignment};
 use crate::wire::message::{decode, encode};
@@ -31,6 +34,7 @@ use crate::wire::report::{MissingReason, MissingValue, Outcome};
 use crate::wire::revision::REVISION;
 use crate::wire::rollout::{ExpectedInput, HealthRequest, ModuleAnswer, ModuleHealth, ProgramHealth, TextId};
 use crate::wire::survey::{Cause, SurveyReply, SurveyRequest};
+use crate::wire::vault::SecretName;
 use crate::wire::{esc, key};
 
 /// How long a module waits for the rest of a change, after the rollout's last request, before it uses what
@@ -66,17 +70,76 @@ async fn answer(node: &Node, bus: &Bus, settings: &Settings, message: Message) {
     bus.client().publish(reply, body.into()).await.or_log("send a reply");
 }
 
-/// Judges a module. If its files are applied, also asks the engine how its programs are doing.
+/// Judges a module together with the modules whose files it has changed by its items. If all files are
+/// applied, also asks the engine how their programs are doing.
 async fn health_with_programs(node: &Node, settings: &Settings, request: HealthRequest) -> ModuleHealth {
     let health = health(node, &request);
     if !matches!(health, ModuleHealth::Applied(_)) {
         return health;
     }
 
-    match check_programs(&settings.socket, &node.name, request.module).await {
-        Some(programs) => ModuleHealth::Applied(programs),
-        None => pending("the engine does not respond"),
+    // A request that expects nothing comes before a change, and only notes which units are running.
+    let is_before = request.expected.is_empty();
+    let mut applied = Vec::new();
+    for (collector, health) in collectors(node, &request.module, is_before) {
+        let blame = |reason| format!("{collector}, which collects its item: {reason}");
+        match health {
+            (ModuleHealth::Applied(_), _) => applied.push(collector),
+            // A module that waits for a value writes no file.
+            (_, cause) if is_before || cause == Some(Cause::Missing) => {}
+            (ModuleHealth::Failed(reason), _) => return ModuleHealth::Failed(blame(reason)),
+            (ModuleHealth::Pending(reason) | ModuleHealth::Incomplete(reason), _) => {
+                return ModuleHealth::Pending(blame(reason));
+            }
+        }
     }
+
+    let checks = [&request.module].into_iter().chain(&applied).map(async |module| {
+        let programs = check_programs(&settings.socket, &node.name, module.clone()).await?;
+        Some((module, programs))
+    });
+    let mut all = ProgramHealth::default();
+    for checked in join_all(checks).await {
+        let Some((module, programs)) = checked else { return pending("the engine does not respond") };
+        let blame = |error| if *module == request.module { error } else { format!("{module}: {error}") };
+
+        all.units.extend(programs.units);
+        all.check_error = all.check_error.or(programs.check_error.map(blame));
+    }
+    ModuleHealth::Applied(all)
+}
+
+/// The other modules that read an item which this one's revision has changed, with their states. With
+/// `is_any`, its unchanged items count too.
+fn collectors(node: &Node, module: &str, is_any: bool) -> Vec<(String, (ModuleHealth, Option<Cause>))> {
+    let state = node.state();
+    let Some(reader) = state.readers.get(module) else { return Vec::new() };
+
+    let mut collections = lock(&reader.signals.changed_items).clone();
+    if is_any && let Some(plan) = state.assigned.get(module).and_then(|assigned| assigned.plan()) {
+        collections.extend(plan.contents.items.iter().map(|item| item.collection.clone()));
+    }
+
+    let mut found = Vec::new();
+    for (other, assigned) in state.assigned.iter().filter(|(other, _)| *other != module) {
+        let mut wants = state.readers.get(other).into_iter().flat_map(|reader| &reader.wants);
+        if wants.any(|want| matches!(want, Want::Collection(name) if collections.contains(name))) {
+            found.push((other.clone(), judge(node, &state, other, assigned)));
+        }
+    }
+    found
+}
+
+/// Whether the items that a module reads have come back from the broker as their modules have last stored
+/// them.
+fn has_current_items(node: &Node, state: &NodeState, module: &str) -> bool {
+    let mut wants = state.readers.get(module).into_iter().flat_map(|reader| &reader.wants);
+
+    wants.all(|want| {
+        let Want::Collection(name) = want else { return true };
+        let ValueState::Here(StoredValue::Items(texts)) = state.find(module, want) else { return true };
+        node.records().is_current(name, &texts)
+    })
 }
 
 fn pending(why: &str) -> ModuleHealth {
@@ -115,8 +178,13 @@ pub(in crate::machine::client) fn health(
             *sha256 == state.config(module, name).ok().map(|value| Digest::of(value).hex())
         }
         ExpectedInput::Secret { name, version } => {
-            let is_used = name.parse().is_ok_and(|name| reader.wants.contains(&Want::Vault(name)));
-            !is_used || node.seen.secret(name).is_some_and(|seen| seen >= *version)
+            let Ok(secret) = name.parse::<SecretName>() else { return true };
+            let is_used = reader.wants.contains(&Want::Vault(secret.clone()));
+            // A deletion can leave the machine without a value.
+            let is_absent = state.secrets.get(&secret) == ValueState::Missing(MissingReason::Absent);
+            let answered =
+                if is_absent { state.secrets.contexts.version_of(&secret) } else { node.seen.secret(name) };
+            !is_used || answered.is_some_and(|answered| answered >= *version)
         }
     };
     if !expected.iter().all(has_arrived) {
@@ -153,8 +221,9 @@ fn judge(
     let report = node.statuses.report(module).filter(|report| report.revision == assigned.revision);
     // A report only counts if the module has processed all changes. Changes of values mean nothing to a
     // module that is still loading its templates.
-    let is_reconciled =
-        state.reconciled_wants(module).is_some() || state.is_loading(module, assigned.revision);
+    let has_processed_all =
+        state.reconciled_wants(module).is_some() && has_current_items(node, state, module);
+    let is_reconciled = has_processed_all || state.is_loading(module, assigned.revision);
 
     match report.as_ref().map(|report| &report.outcome) {
         // Only some inputs of a change have arrived. The module reports this in the middle of its run, when

@@ -12,6 +12,7 @@ use rustix::fs::{self, AtFlags, CWD, Dir, FileType, Gid, Mode, OFlags, Uid};
 use rustix::io::Errno;
 use zeroize::Zeroizing;
 
+use super::candidates::is_candidate_folder;
 use super::folder::system_error;
 use super::{FilePath, OpenFolder, extended};
 use crate::logged::OrLog as _;
@@ -164,7 +165,7 @@ pub(crate) fn remove_folder(path: &FilePath) -> Result<RemoveEffect, FileFailure
 }
 
 /// True for names of the engine's temporary files: `.<target>.qm-<8 hex digits>`.
-fn is_temporary(name: &[u8]) -> bool {
+pub(super) fn is_temporary(name: &[u8]) -> bool {
     const MARKER: &[u8] = b".qm-";
     let Some(at) = name.windows(MARKER.len()).rposition(|part| part == MARKER) else { return false };
 
@@ -174,7 +175,7 @@ fn is_temporary(name: &[u8]) -> bool {
     name.starts_with(b".") && at > 0 && has_random_suffix
 }
 
-/// Removes leftover temporary files from the folder that contains `path`. Returns their number.
+/// Removes leftover temporary files and candidates from the folder that contains `path`. Returns their number.
 pub fn sweep(path: &FilePath) -> Result<usize, FileFailure> {
     let fault = |error| system_error(&format!("cleaning up the folder of {path}"), error);
     let Some(folder) = OpenFolder::open(path)? else { return Ok(0) };
@@ -189,16 +190,17 @@ pub fn sweep(path: &FilePath) -> Result<usize, FileFailure> {
 
     let mut swept = 0;
     for name in names {
-        let is_file = fs::statat(&folder, &name, AtFlags::SYMLINK_NOFOLLOW)
-            .is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile);
-        if !is_file {
-            continue;
-        }
+        let Ok(stat) = fs::statat(&folder, &name, AtFlags::SYMLINK_NOFOLLOW) else { continue };
+        let is_ours = stat.st_uid == rustix::process::geteuid().as_raw();
 
-        let removed = fs::unlinkat(&folder, &name, AtFlags::empty());
-        if removed.is_ok() {
-            swept += 1;
-        }
+        let is_removed = match FileType::from_raw_mode(stat.st_mode) {
+            FileType::RegularFile => fs::unlinkat(&folder, &name, AtFlags::empty()).is_ok(),
+            FileType::Directory if is_ours && is_candidate_folder(name.to_bytes()) => {
+                std::fs::remove_dir_all(format!("{}/{}", path.folder(), name.to_string_lossy())).is_ok()
+            }
+            _ => false,
+        };
+        swept += usize::from(is_removed);
     }
     Ok(swept)
 }
@@ -270,10 +272,9 @@ impl UnsyncedFile {
         self.synced(synced)
     }
 
-    /// Gives the file a hidden name, so that another program can read it. Dropping the result removes it.
-    pub fn reveal(mut self) -> Result<(String, StagedFile), FileFailure> {
-        let name = self.0.named().map_err(|error| self.0.fault(error))?;
-        Ok((name, self.0))
+    /// Creates the target without syncing it, for a file that needn't survive a crash.
+    pub fn reveal(self) -> Result<(), FileFailure> {
+        self.0.replace()
     }
 
     fn flush(&self) -> Result<(), Errno> {
@@ -433,14 +434,18 @@ impl Drop for StagedFile {
     }
 }
 
+pub(super) fn temporary_name(target: &str) -> String {
+    let (kept, _) = target.split_at(target.floor_char_boundary(NAME_KEPT));
+    format!(".{kept}.qm-{:08x}", rand::random::<u32>())
+}
+
 /// Calls `create` with random temporary names for `target` until one doesn't exist yet.
 fn with_unused_name<T>(
     target: &str,
     create: impl Fn(&str) -> Result<T, Errno>,
 ) -> Result<(String, T), Errno> {
-    let (kept, _) = target.split_at(target.floor_char_boundary(NAME_KEPT));
     for _ in 0..NAME_TRIES {
-        let name = format!(".{kept}.qm-{:08x}", rand::random::<u32>());
+        let name = temporary_name(target);
         match create(&name) {
             Err(Errno::EXIST) => {}
             created => return Ok((name, created?)),

@@ -4,11 +4,13 @@
 //! New content goes into a temporary file, which then atomically replaces the target.
 
 mod accounts;
+mod candidates;
 mod extended;
 mod file;
 mod folder;
 
 pub use accounts::Accounts;
+pub(crate) use candidates::{CandidateFolder, first_entry};
 pub(crate) use file::{ExistingFile, FileAttributes, RemoveEffect, StagedFile, UnsyncedFile, remove_folder};
 pub use file::{remove_file, sweep, sync_all};
 pub(crate) use folder::{FolderCache, OpenFolder};

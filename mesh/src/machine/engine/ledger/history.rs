@@ -23,8 +23,9 @@ use crate::machine::engine::disk::{FileAttributes, FilePath};
 use crate::wire::fill::{FileCode, FileFailure};
 use crate::wire::plan::{Digest, OnChange, WriteMode};
 
-/// By path. A row without the record of a file says that its folder may have a *candidate*: a temporary file
-/// with new content for a `validate` command, which must be removed after a crash.
+/// By path. A row without the record of a file either has the original of a file that was deleted, or is
+/// empty. An empty one says that its folder may have *candidates* for `validate` commands, which must be
+/// removed after a crash.
 pub(super) const HISTORIES: TableDefinition<'_, &str, &str> = TableDefinition::new("histories");
 
 /// All that the ledger has about a file.
@@ -55,6 +56,9 @@ pub(crate) struct FileHistory {
     pub displaced: Option<Box<DisplacedFile>>,
     /// While a managed file changes its format or its markers: its state before that.
     pub converted: Option<Box<DisplacedFile>>,
+    /// For a path without a record: the module whose removal with `--restore` brings the original back.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub left_by: Option<String>,
 }
 
 /// What was at a path before the engine first wrote it as an owned file.
@@ -170,15 +174,22 @@ pub(crate) struct LedgerBatch {
 }
 
 impl LedgerBatch {
-    /// Sets or deletes the entry of a file. Parts that the ledger already has are left out of the batch.
-    pub fn set(&mut self, ledger: &EngineLedger, path: &FilePath, entry: Option<&FileEntry>) {
+    /// Sets the entry of a file, or replaces it by the original that is `kept`, if any. Parts that the ledger
+    /// already has are left out of the batch.
+    pub fn set(
+        &mut self,
+        ledger: &EngineLedger,
+        path: &FilePath,
+        entry: Option<&FileEntry>,
+        kept: Option<&FileHistory>,
+    ) {
         let record = entry.map(|entry| &entry.record);
         if ledger.file(path) != record {
             let record = record.cloned().map(Box::new);
             self.changes.push(LedgerChange::File { path: path.clone(), record });
         }
 
-        let history = entry.map(|entry| &entry.history);
+        let history = entry.map(|entry| &entry.history).or(kept);
         if ledger.history(path) != history {
             self.histories.push((path.clone(), history.cloned()));
         }
@@ -205,8 +216,14 @@ impl EngineLedger {
         self.unreadable.iter().any(|row| row.file() == Some(path.as_str()))
     }
 
-    /// Paths that had a candidate for validation, but were never written.
-    pub(crate) fn candidates(&self) -> impl Iterator<Item = &FilePath> {
+    /// The history of a path whose file is gone, if it has a saved original.
+    pub(crate) fn kept_original(&self, path: &FilePath) -> Option<&FileHistory> {
+        let history = self.history(path).filter(|history| matches!(history.original, Original::Saved(_)))?;
+        (self.file(path).is_none() && !self.is_unreadable(path)).then_some(history)
+    }
+
+    /// The paths that have a history, but no record.
+    pub(crate) fn unrecorded(&self) -> impl Iterator<Item = &FilePath> {
         self.histories.keys().filter(|path| self.file(path).is_none() && !self.is_unreadable(path))
     }
 }

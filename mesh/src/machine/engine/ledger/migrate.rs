@@ -4,7 +4,7 @@
 //! same in both formats. The second release wrote no version and couldn't read the rows of the first, so a
 //! ledger may have rows of both. Format 3 only adds to format 2: a row without the additions has nothing to
 //! give back. Format 4 adds the table of histories. For a file without one, `EngineLedger::entry` says what
-//! is known.
+//! is known. Format 5 keeps the history of a deleted file if it has an original, which format 4 would drop.
 //!
 //! The engine writes the files of modules, and has a row for each. It says whether the engine `created` the
 //! file and which keys in it are the engine's, so that only those are taken away when the module is removed.

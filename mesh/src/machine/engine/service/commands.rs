@@ -1,7 +1,7 @@
 //! Runs the commands of modules, and describes their failures without secrets.
 //!
-//! A `validate` command sees the new contents before they are written, as *candidates*: temporary files
-//! beside their targets. Any command may quote a file in its standard error, which goes into reports. So that
+//! A `validate` command sees the new contents before they are written, as *candidates*: copies in
+//! hidden folders. Any command may quote a file in its standard error, which goes into reports. So that
 //! output is compared with all files that have secrets, and masked.
 
 use std::io::{self, Seek as _, Write as _};
@@ -15,7 +15,7 @@ use crate::machine::engine::disk::{ExistingFile, FilePath, OpenFolder};
 use crate::machine::engine::ledger::EngineLedger;
 use crate::machine::engine::masking::{PrivateText, masked};
 use crate::machine::engine::program::CommandFailure;
-use crate::machine::engine::validation::Candidate;
+use crate::machine::engine::validation::{Candidate, Candidates};
 use crate::machine::engine::writer::{FileWriter, ModuleRequest};
 use crate::wire::fill::{FileCode, FileFailure};
 
@@ -31,14 +31,15 @@ impl Engine {
         let staged = self.on_disk(move |engine, writer| {
             // If the module's list of files has changed meanwhile, the request will be rejected anyway.
             let is_current = engine.refresh(&mut request);
-            let candidates = if is_current { writer.candidates(&mut request)? } else { Vec::new() };
+            let candidates =
+                if is_current { writer.candidates(&mut request)? } else { Candidates::default() };
             Ok((request, candidates))
         });
         let (mut request, candidates) = staged.await?;
 
         // One failure holds back all files, so the other commands needn't run.
         let mut held_back = None;
-        for candidate in candidates.iter().filter(|candidate| !candidate.command.is_empty()) {
+        for candidate in candidates.files.iter().filter(|candidate| !candidate.command.is_empty()) {
             let verdict = match held_back.clone() {
                 Some(failure) => Err(failure),
                 None => self.judge(&request, candidate, &candidates).await,
@@ -59,18 +60,18 @@ impl Engine {
         self: &Arc<Self>,
         request: &ModuleRequest,
         candidate: &Candidate,
-        all: &[Candidate],
+        all: &Candidates,
     ) -> Result<(), FileFailure> {
-        let input = self.list_changes(all).map_err(|error| {
+        let input = self.list_changes(&all.files).map_err(|error| {
             FileFailure::new(FileCode::Io, format!("listing the changes for its validation: {error}"))
         })?;
         let Err(mut failure) = self.runner.command(&candidate.command, input, VALIDATE_TIMEOUT).await else {
             return Ok(());
         };
 
-        // Candidates have random names, with which the same failure would look new in each report.
-        for Candidate { path, target, .. } in all.iter().filter(|candidate| !candidate.path.is_empty()) {
-            failure.replace(path, target.as_str());
+        // The hidden folders have random names, with which the same failure would look new in each report.
+        for folder in all.folders.values() {
+            failure.replace(&folder.path, &folder.real);
         }
 
         let secrets = request.files.iter().filter(|file| file.sensitive);

@@ -217,12 +217,14 @@ impl Engine {
             log(&module, file);
         }
 
-        let mut programs = self.run_pending(&module).await;
+        let has_changed = files.iter().any(|file| file.action.is_some_and(Action::is_change));
+        let mut programs =
+            if has_changed { self.run_pending(&module).await } else { self.join_or_run_pending(&module).await };
         if programs.is_empty() {
             programs = self.late_failures(&actions).await;
         }
 
-        if !programs.is_empty() || files.iter().any(|file| file.action.is_some_and(Action::is_change)) {
+        if has_changed || !programs.is_empty() {
             self.status_changed.notify_one();
         }
         Ok(Written { files, programs })

@@ -33,7 +33,7 @@ impl Engine {
             return Vec::new();
         }
 
-        let module_lock = Arc::clone(lock(&self.module_locks).entry(module.to_owned()).or_default());
+        let module_lock = self.module_lock(module);
         let _guard = module_lock.lock().await;
 
         // Whoever held the lock may have completed some of them.
@@ -75,6 +75,41 @@ impl Engine {
         reports
     }
 
+    /// For a request that has changed no file: an attempt that is under way is as good as a new one. If each
+    /// request had its own, the replies for a program that hangs would queue up, and none would arrive.
+    pub(super) async fn join_or_run_pending(self: &Arc<Self>, module: &str) -> Vec<ProgramReport> {
+        if self.is_notifying(module) {
+            drop(self.module_lock(module).lock().await);
+
+            let plan = self.declaration(module).map(|declaration| declaration.plan);
+            let is_outdated = lock(&self.failed_actions)
+                .iter()
+                .any(|((owner, _), failure)| owner == module && failure.plan != plan);
+            let failures = self.failed_programs(module).await;
+            if !is_outdated && !failures.is_empty() {
+                return failures;
+            }
+        }
+        self.run_pending(module).await
+    }
+
+    /// Runs a module's pending actions in a task of their own, so that a slow program delays no other module.
+    pub(super) fn run_pending_apart(self: &Arc<Self>, module: String) {
+        let engine = Arc::clone(self);
+        tokio::spawn(async move {
+            engine.run_pending(&module).await;
+            engine.status_changed.notify_one();
+        });
+    }
+
+    fn module_lock(&self, module: &str) -> Arc<tokio::sync::Mutex<()>> {
+        Arc::clone(lock(&self.module_locks).entry(module.to_owned()).or_default())
+    }
+
+    fn is_notifying(&self, module: &str) -> bool {
+        self.module_lock(module).try_lock().is_err()
+    }
+
     async fn pending_of(self: &Arc<Self>, module: &str) -> Vec<PendingAction> {
         let module = module.to_owned();
         or_logged(self.on_disk(move |_, writer| Ok(writer.ledger().pending_of(&module))).await)
@@ -92,11 +127,9 @@ impl Engine {
         }
 
         loop {
-            for module in &modules {
-                self.run_pending(module).await;
-            }
-            if !modules.is_empty() {
-                self.status_changed.notify_one();
+            // An action that is still running needs no second attempt yet.
+            for module in modules.into_iter().filter(|module| !self.is_notifying(module)) {
+                self.run_pending_apart(module);
             }
 
             tokio::time::sleep(RETRY_INTERVAL).await;

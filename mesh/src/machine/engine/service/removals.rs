@@ -57,13 +57,8 @@ impl Engine {
             }
         };
 
-        // Each module gets its own task, so that a slow program doesn't delay the next removal.
         for module in pass.modules {
-            let engine = Arc::clone(self);
-            tokio::spawn(async move {
-                engine.run_pending(&module).await;
-                engine.status_changed.notify_one();
-            });
+            self.run_pending_apart(module);
         }
         pass.is_done
     }

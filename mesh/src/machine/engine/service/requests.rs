@@ -2,7 +2,7 @@
 //! their templates, and processes its requests.
 //!
 //! Each request and each reply is one line. A connection has two halves: one reads lines and turns each into
-//! a future, and the other runs these futures and writes their replies in order.
+//! a future, and the other runs these futures and writes their replies.
 
 use std::os::unix::net::UnixListener;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::future::{BoxFuture, FutureExt as _};
-use futures::stream::FuturesOrdered;
+use futures::stream::{FuturesOrdered, FuturesUnordered};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
@@ -22,15 +22,15 @@ use crate::local::lines::{LineError, LineReader};
 use crate::local::peers;
 use crate::logged::OrLog as _;
 use crate::wire::fill::{
-    Body, Failure, Hello, LIMITS, NoticeRequest, Op, PROTOCOL, RemainingReply, RemainingRequest, Reply,
-    Request, RequestCode,
+    Body, Failure, Greeting, Hello, LIMITS, NoticeRequest, Op, PROTOCOL, RemainingReply, RemainingRequest,
+    Reply, Request, RequestCode,
 };
 
 /// Maximum number of connections. Further ones wait until one is closed.
-const MAX_CONNECTIONS: usize = 8;
+const MAX_CONNECTIONS: usize = 128;
 /// Maximum number of concurrent requests per connection.
-const MAX_AHEAD: usize = 16;
-/// Maximum total size of a connection's pending requests, in KiB.
+const MAX_AHEAD: usize = 128;
+/// Maximum total size of all pending requests, in KiB.
 const MAX_KIB: usize = 192 * 1024;
 /// Timeout of a request. Long, because it may restart several units, each with its own timeout.
 const WRITE_DEADLINE: Duration = Duration::from_mins(10);
@@ -38,20 +38,27 @@ const WRITE_DEADLINE: Duration = Duration::from_mins(10);
 /// Processes a request and returns the line of its reply.
 type ReplyFuture = BoxFuture<'static, Vec<u8>>;
 
+enum PendingReply {
+    /// It waits for the replies to earlier requests.
+    InOrder(ReplyFuture),
+    Unordered(ReplyFuture),
+}
+
 /// Accepts connections from the user ID `client`. Never ends without an error.
 pub(super) async fn serve(socket: Arc<UnixListener>, client: u32, engine: Arc<Engine>) -> Result<(), String> {
-    let handle = |stream| serve_connection(stream, Arc::clone(&engine));
+    let free_kib = Arc::new(Semaphore::new(MAX_KIB));
+    let handle = |stream| serve_connection(stream, Arc::clone(&engine), Arc::clone(&free_kib));
     peers::serve(&socket, MAX_CONNECTIONS, |uid| uid == client, handle).await
 }
 
-/// Serves one connection. Requests run concurrently, and replies are sent in the order of the requests.
-async fn serve_connection(stream: UnixStream, engine: Arc<Engine>) {
+/// Serves one connection. Its requests run concurrently.
+async fn serve_connection(stream: UnixStream, engine: Arc<Engine>, free_kib: Arc<Semaphore>) {
     let (read, write) = stream.into_split();
     let (sender, receiver) = mpsc::channel(1);
 
     // If reading ends, the remaining replies are still sent. If writing fails, reading stops too.
     let reading = async move {
-        read_requests(read, sender, engine).await;
+        read_requests(read, sender, engine, free_kib).await;
         std::future::pending::<()>().await;
     };
     tokio::select! {
@@ -60,9 +67,14 @@ async fn serve_connection(stream: UnixStream, engine: Arc<Engine>) {
     }
 }
 
-async fn read_requests(read: OwnedReadHalf, sender: mpsc::Sender<ReplyFuture>, engine: Arc<Engine>) {
+async fn read_requests(
+    read: OwnedReadHalf,
+    sender: mpsc::Sender<PendingReply>,
+    engine: Arc<Engine>,
+    free_kib: Arc<Semaphore>,
+) {
     let mut lines = LineReader::new(read, LIMITS.max_bytes);
-    let free_kib = Arc::new(Semaphore::new(MAX_KIB));
+    let mut is_unordered = false;
 
     loop {
         let line = match lines.next().await {
@@ -76,12 +88,14 @@ async fn read_requests(read: OwnedReadHalf, sender: mpsc::Sender<ReplyFuture>, e
                 let body = Body::Failed(Failure::new(RequestCode::TooLarge, error.to_string()));
                 let reply = std::future::ready(Reply { id: 0, body }.encode());
                 // The start of the next request can't be found, so the connection ends after this reply.
-                let _ = sender.send(reply.boxed()).await;
+                let _ = sender.send(PendingReply::InOrder(reply.boxed())).await;
                 return;
             }
         };
 
-        // A request counts against the connection's memory until it is answered.
+        is_unordered |= Greeting::is_unordered(&line);
+
+        // A request counts against the memory until it is answered.
         let kib = u32::try_from(line.len() / 1024 + 1).unwrap_or(u32::MAX);
         let Ok(permit) = Arc::clone(&free_kib).acquire_many_owned(kib).await else { return };
 
@@ -91,28 +105,37 @@ async fn read_requests(read: OwnedReadHalf, sender: mpsc::Sender<ReplyFuture>, e
             drop(permit);
             reply
         };
-        if sender.send(reply.boxed()).await.is_err() {
+        let pending = if is_unordered { PendingReply::Unordered } else { PendingReply::InOrder };
+        if sender.send(pending(reply.boxed())).await.is_err() {
             return;
         }
     }
 }
 
-async fn write_replies(mut write: OwnedWriteHalf, mut receiver: mpsc::Receiver<ReplyFuture>) {
-    let mut replies = FuturesOrdered::<ReplyFuture>::new();
+async fn write_replies(mut write: OwnedWriteHalf, mut receiver: mpsc::Receiver<PendingReply>) {
+    let mut ordered = FuturesOrdered::new();
+    let mut unordered = FuturesUnordered::new();
     let mut is_open = true;
 
-    while is_open || !replies.is_empty() {
-        tokio::select! {
-            next = receiver.recv(), if is_open && replies.len() < MAX_AHEAD => match next {
-                Some(reply) => replies.push_back(reply),
-                None => is_open = false,
-            },
-            Some(reply) = replies.next(), if !replies.is_empty() => {
-                let sent = write.write_all(&reply).await.or_log("send a reply");
-                if sent.is_none() {
-                    return;
+    loop {
+        let has_room = is_open && ordered.len() + unordered.len() < MAX_AHEAD;
+        let reply = tokio::select! {
+            next = receiver.recv(), if has_room => {
+                match next {
+                    Some(PendingReply::InOrder(reply)) => ordered.push_back(reply),
+                    Some(PendingReply::Unordered(reply)) => unordered.push(reply),
+                    None => is_open = false,
                 }
+                continue;
             }
+            Some(reply) = ordered.next() => reply,
+            Some(reply) = unordered.next() => reply,
+            else => return,
+        };
+
+        let sent = write.write_all(&reply).await.or_log("send a reply");
+        if sent.is_none() {
+            return;
         }
     }
 }

@@ -1,36 +1,25 @@
-//! Keeps the vault and the mesh in sync: follows the assignments, announces changes of values, and detects
-//! whether the store was restored from a backup.
+//! Keeps the vault and the mesh in sync: follows the assignments, and announces changes of values.
 //!
 //! The *assignments* say which machine has which module, and so who reads a secret. An *announcement* tells a
 //! reader of a change; it stays in the vault's store until the broker has confirmed it.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use async_nats::jetstream;
-use quartermaster_kit::time::WallClock;
 use quartermaster_runtime::text::causes;
 
 use super::operations::VaultService;
+use crate::bus::Bus;
 use crate::bus::assigned::{Assigned, AssignmentWatcher};
-use crate::bus::{Bus, DeliverPolicy, StreamFilter, read_all};
-use crate::logged::OrLog as _;
-use crate::vault::{Announcement, LAST_CHANGE, SecretError};
-use crate::wire::key::{CHANGED_STREAM, SECRET_CHANGED, secret_changed_subject};
+use crate::vault::{Announcement, SecretError};
+use crate::wire::key::{self, SECRET_CHANGED};
 use crate::wire::revision::AssignmentScope;
-use crate::wire::vault::SecretChanged;
-use crate::wire::{key, stamp};
 
 /// Number of changes read from the store at a time.
 const UNSENT_AT_ONCE: usize = 64;
 /// How long to wait for NATS to confirm an announcement.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum size of an announcement, in bytes.
-const MAX_ANNOUNCEMENT: usize = 64 * 1024;
-/// Changes are numbered by their time in milliseconds since 1970. Only a new store has a lower number than
-/// this, a time in 2001.
-const FIRST_TIME: u64 = 1_000_000_000_000;
 /// Delay before a retry if NATS doesn't respond.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -116,60 +105,8 @@ async fn announce_groups(service: &Arc<VaultService>, moved: Vec<(String, String
     }
 }
 
-/// Reads the last change that was announced. Every change is also announced under the name `LAST_CHANGE` for
-/// this purpose. Retries until the broker answers.
-async fn last_announced(bus: &Bus) -> Option<SecretChanged> {
-    let filter = secret_changed_subject(SECRET_CHANGED, LAST_CHANGE, LAST_CHANGE);
-    let target = StreamFilter { stream: CHANGED_STREAM.to_owned(), filter, is_bucket: false };
-
-    let found = loop {
-        match read_all(bus, &target, DeliverPolicy::Last, 1, MAX_ANNOUNCEMENT).await {
-            Ok(found) => break found,
-            Err(error) => {
-                tracing::debug!(%error, "could not read the last published change, will retry");
-                tokio::time::sleep(RETRY_DELAY).await;
-            }
-        }
-    };
-
-    let body = found.first()?.body.as_ref()?;
-    SecretChanged::read(body).or_log("read the last change")
-}
-
-/// Compares the store with the last announced change. If the store's last change is older, it was restored
-/// from a backup.
-async fn detect_restored_store(service: &VaultService, bus: &Bus) {
-    let announced = last_announced(bus).await;
-
-    // `last_change` is the store's last change at startup. `u64::MAX` makes only the first comparison count,
-    // because a restarted task would find this run's own announcements.
-    let last = service.last_change.swap(u64::MAX, Ordering::Relaxed);
-    let is_new_store = last < FIRST_TIME;
-
-    if let Some(announced) = announced
-        && !is_new_store
-        && announced.version > last
-    {
-        let from = time_of(last);
-        let to = time_of(announced.version);
-        tracing::error!(
-            from,
-            to,
-            "the vault's store was restored from a backup: set every value again that was changed between these times, and then restart the vault"
-        );
-        service.is_restored.store(true, Ordering::Relaxed);
-    }
-}
-
-/// Formats the time of a change, which is also its number.
-fn time_of(change: u64) -> String {
-    let millis = i64::try_from(change).unwrap_or(i64::MAX);
-    stamp::text(WallClock::from_nanos(millis.saturating_mul(1_000_000)))
-}
-
 /// Announces changes. Each is retried until NATS has stored it.
 pub(super) async fn announce_changes(service: &Arc<VaultService>, bus: &Bus) {
-    detect_restored_store(service, bus).await;
     let jetstream = jetstream::new(bus.client().clone());
 
     loop {
@@ -202,7 +139,7 @@ pub(super) async fn announce_changes(service: &Arc<VaultService>, bus: &Bus) {
 }
 
 /// Publishes a message, and waits until the broker has stored it.
-async fn publish_confirmed(
+pub(super) async fn publish_confirmed(
     jetstream: &jetstream::Context,
     subject: String,
     payload: Vec<u8>,

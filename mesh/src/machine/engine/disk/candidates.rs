@@ -1,0 +1,97 @@
+//! A hidden folder in which `validate` commands see new files under their real names.
+//!
+//! It is in the folder that it stands for, and has a link to every other entry of that. So a program finds
+//! what its file includes by a relative path, and sees the module's other new files there.
+
+use std::collections::BTreeSet;
+use std::ffi::CString;
+use std::sync::Arc;
+
+use rustix::fs::{self, Dir};
+use rustix::io::Errno;
+use rustix::process::{getegid, geteuid};
+
+use super::file::{is_temporary, temporary_name};
+use super::folder::system_error;
+use super::{FileAttributes, FilePath, OpenFolder};
+use crate::logged::OrLog as _;
+use crate::wire::fill::{FileCode, FileFailure};
+
+/// The hidden folder is named like a temporary file for a target with this name.
+const NAME: &str = "candidates";
+/// Maximum number of links. A folder with more entries is not one of configuration files.
+const MAX_LINKS: usize = 10_000;
+
+/// Dropping it removes it with all that it has.
+#[derive(Debug)]
+pub(crate) struct CandidateFolder {
+    /// The folder that it stands for, without a final slash.
+    pub real: String,
+    pub path: String,
+}
+
+/// The part of a path up to its first name that may not exist, so that it is in an existing folder.
+pub(crate) fn first_entry(path: &FilePath) -> FilePath {
+    let mut entry = path.clone();
+    while !matches!(OpenFolder::open(&entry), Ok(Some(_)))
+        && let Ok(folder) = FilePath::parse(entry.folder())
+    {
+        entry = folder;
+    }
+    entry
+}
+
+pub(super) fn is_candidate_folder(name: &[u8]) -> bool {
+    is_temporary(name) && name.starts_with(format!(".{NAME}.").as_bytes())
+}
+
+impl CandidateFolder {
+    /// Chooses a name in an existing folder. It is created with its first candidate.
+    pub fn new(real: &str) -> Self {
+        Self { real: real.to_owned(), path: format!("{real}/{}", temporary_name(NAME)) }
+    }
+
+    /// The path that stands for a target, and its folder, which is created.
+    pub fn prepare(&self, target: &str) -> Result<(FilePath, Arc<OpenFolder>), FileFailure> {
+        let rest = target.strip_prefix(&self.real).unwrap_or(target);
+        let path = FilePath::parse(&format!("{}{rest}", self.path))
+            .map_err(|error| FileFailure::new(FileCode::PathRefused, format!("validating it: {error}")))?;
+
+        // A command may give up its privileges before it reads the file, which has its own mode.
+        let attributes = FileAttributes { user: geteuid().as_raw(), group: getegid().as_raw(), mode: 0o755 };
+        let folder = OpenFolder::open_or_make(&path, attributes)?;
+        Ok((path, Arc::new(folder)))
+    }
+
+    /// Links to the entries of the real folder that have no candidate and are not `deleted`.
+    pub fn link_others(&self, deleted: &BTreeSet<&str>) -> Result<(), FileFailure> {
+        let fault = |error| system_error(&format!("preparing {} for validation", self.path), error);
+        let (_, hidden) = self.prepare(&format!("{}/{NAME}", self.real))?;
+        let Ok(path) = FilePath::parse(&self.path) else { return Ok(()) };
+        let Some(real) = OpenFolder::open(&path)? else { return Ok(()) };
+
+        for entry in Dir::read_from(&real).map_err(fault)?.take(MAX_LINKS) {
+            let entry = entry.map_err(fault)?;
+            let name = entry.file_name();
+            let is_deleted = deleted.contains(format!("{}/{}", self.real, name.to_string_lossy()).as_str());
+            if is_deleted || is_temporary(name.to_bytes()) {
+                continue;
+            }
+
+            let target = CString::new([b"../", name.to_bytes()].concat()).unwrap_or_default();
+            match fs::symlinkat(&target, &*hidden, name) {
+                // These are the candidates, `.` and `..`.
+                Ok(()) | Err(Errno::EXIST) => {}
+                Err(error) => return Err(fault(error)),
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Drop for CandidateFolder {
+    fn drop(&mut self) {
+        // If this fails, the next start of the engine removes the folder.
+        std::fs::remove_dir_all(&self.path).or_log("remove the candidates of a validation");
+    }
+}

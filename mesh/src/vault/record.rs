@@ -1,0 +1,228 @@
+//! The record of all changes of a module's secrets that are under way, and its transitions.
+//!
+//! A new value is *prepared* until the declaration names its batch, *written* while the store takes it, and
+//! *staged* while a rollout hands it out. It may skip the first and the last of these.
+//!
+//! - [`ModuleChanges::next`] is the only way to another record. It does no I/O.
+//! - While `writing` is set, the store may have some of the values only, so no machine gets any.
+//! - Values become staged, and batches active, in the one step [`ChangeEvent::Written`].
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quartermaster_kit::time::WallClock;
+use serde::{Deserialize, Serialize};
+
+use super::SecretValue;
+use crate::wire::revision::{ActiveBatches, BatchId, MAX_BATCHES, ModuleBatches};
+
+/// How long `serve` leaves a held value to the operator's command, in seconds. That may have been killed.
+const HOLD_SECONDS: u64 = 30;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ModuleChanges {
+    /// The batches whose values machines get now.
+    pub active: ActiveBatches,
+    /// The batches that were activated, the latest first.
+    pub applied: Vec<BatchId>,
+    /// The oldest first. One that is never declared stays until newer ones displace it.
+    pub prepared: Vec<(BatchId, Vec<NewValue>)>,
+    pub writing: Option<WriteIntent>,
+    /// By name. The values are in rows of their own, because a rollout can have thousands.
+    pub staged: BTreeMap<String, StagedChange>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct NewValue {
+    pub name: String,
+    /// `None` deletes the name.
+    pub value: Option<SecretValue>,
+    /// Set if it is staged. Each machine switches to all values of this batch at once.
+    pub staged_in: Option<BatchId>,
+}
+
+/// What a store had before a change, by name.
+pub(super) type PreviousValues = Vec<(String, Option<SecretValue>)>;
+
+/// New values that machines must get all together or not at all.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct WriteIntent {
+    pub values: Vec<NewValue>,
+    /// The active batches afterwards, and the prepared ones that the values come from.
+    pub activation: Option<(ActiveBatches, Vec<BatchId>)>,
+    /// The sender starts the rollout of the staged values, together with a change of its own.
+    pub is_held: bool,
+    /// The vault has made the values up.
+    pub is_generated: bool,
+    /// What to put back if the store refuses a value halfway.
+    pub previous: PreviousValues,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct StagedChange {
+    /// Changes with the same version are switched together.
+    pub version: u64,
+    pub is_deletion: bool,
+    pub standing: Standing,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Standing {
+    /// It waits for the command that has set it, since this time in Unix seconds.
+    Held(i64),
+    /// Any `serve` may roll it out.
+    Released,
+    /// It is being rolled back, so setting the same value again is a change.
+    Abandoned,
+}
+
+#[derive(Debug)]
+pub(super) enum ChangeEvent {
+    Prepare(BatchId, Vec<NewValue>),
+    /// The values are to be written. No prepared value of the `named` secrets may overwrite them later.
+    Begin {
+        intent: WriteIntent,
+        named: BTreeSet<String>,
+    },
+    /// The prepared batches that are `declared` are to be written, in this order.
+    Activate {
+        expected: ModuleBatches,
+        active: ActiveBatches,
+        declared: Vec<BatchId>,
+    },
+    /// This is what the store has before the write.
+    Observed(PreviousValues),
+    /// The store has all values of the intent.
+    Written,
+    /// The store has none of them, and never will.
+    Cancelled,
+    /// These staged changes no longer wait for a command.
+    Release(BTreeSet<String>),
+    Abandon(BTreeSet<String>),
+    Discard(BTreeSet<String>),
+    /// These secrets have changed in a way that the record doesn't know, so all that it has of them is old.
+    Outdated(BTreeSet<String>),
+}
+
+impl BatchId {
+    /// A new ID. It has at most 53 bits, so that any JSON reader can represent it as the version of a staged
+    /// value.
+    pub fn random() -> Self {
+        Self(rand::random_range(1..1 << 53))
+    }
+}
+
+impl StagedChange {
+    pub const fn is_held(&self, now: WallClock) -> bool {
+        matches!(self.standing, Standing::Held(since) if since.abs_diff(now.seconds()) < HOLD_SECONDS)
+    }
+}
+
+impl WriteIntent {
+    /// Whether it can't be left half done, and so needn't be stored first.
+    pub const fn is_single_step(&self) -> bool {
+        match self.values.len() {
+            0 => true,
+            1 => self.activation.is_none(),
+            _ => false,
+        }
+    }
+}
+
+impl ModuleChanges {
+    /// The part that `serve` compares with the declaration.
+    pub fn batches(&self) -> ModuleBatches {
+        let prepared = self.prepared.iter().map(|(id, _)| *id).collect();
+        ModuleBatches { active: self.active, prepared, applied: self.applied.clone() }
+    }
+
+    #[must_use]
+    pub fn next(mut self, event: ChangeEvent, now: WallClock) -> Self {
+        match event {
+            ChangeEvent::Prepare(batch, values) => {
+                self.prepared.push((batch, values));
+                let excess = self.prepared.len().saturating_sub(MAX_BATCHES);
+                self.prepared.drain(..excess);
+            }
+            ChangeEvent::Begin { intent, named } => {
+                self.drop_prepared(&named);
+                self.writing = Some(intent);
+            }
+            // A sender that expects another state may have an outdated declaration.
+            ChangeEvent::Activate { expected, .. } if expected != self.batches() => {}
+            ChangeEvent::Activate { active, declared, .. } => {
+                self.writing = Some(self.activation(active, declared));
+            }
+            ChangeEvent::Observed(previous) => {
+                if let Some(intent) = &mut self.writing {
+                    intent.previous = previous;
+                }
+            }
+            ChangeEvent::Written => self.complete(now),
+            ChangeEvent::Cancelled => self.writing = None,
+            ChangeEvent::Release(names) => {
+                let held = self.among(&names).filter(|staged| matches!(staged.standing, Standing::Held(_)));
+                held.for_each(|staged| staged.standing = Standing::Released);
+            }
+            ChangeEvent::Abandon(names) => {
+                self.among(&names).for_each(|staged| staged.standing = Standing::Abandoned);
+            }
+            ChangeEvent::Discard(names) => self.staged.retain(|name, _| !names.contains(name)),
+            ChangeEvent::Outdated(names) => {
+                self.drop_prepared(&names);
+                self.staged.retain(|name, _| !names.contains(name));
+                if let Some(intent) = &mut self.writing {
+                    intent.values.retain(|new| !names.contains(&new.name));
+                }
+            }
+        }
+        self
+    }
+
+    fn among<'a>(&'a mut self, names: &'a BTreeSet<String>) -> impl Iterator<Item = &'a mut StagedChange> {
+        self.staged.iter_mut().filter(|(name, _)| names.contains(*name)).map(|(_, staged)| staged)
+    }
+
+    fn drop_prepared(&mut self, names: &BTreeSet<String>) {
+        for (_, values) in &mut self.prepared {
+            values.retain(|new| !names.contains(&new.name));
+        }
+    }
+
+    fn activation(&self, active: ActiveBatches, declared: Vec<BatchId>) -> WriteIntent {
+        let mut applied = Vec::new();
+        let mut values = Vec::new();
+
+        for id in declared {
+            if let Some((_, prepared)) = self.prepared.iter().find(|(other, _)| *other == id) {
+                applied.push(id);
+                values.extend(prepared.iter().cloned());
+            }
+        }
+        WriteIntent { values, activation: Some((active, applied)), ..WriteIntent::default() }
+    }
+
+    fn complete(&mut self, now: WallClock) {
+        let Some(WriteIntent { values, activation, is_held, .. }) = self.writing.take() else { return };
+
+        // A value for all machines ends the rollout of another one.
+        let standing = if is_held { Standing::Held(now.seconds()) } else { Standing::Released };
+        for NewValue { name, value, staged_in } in values {
+            self.staged.remove(&name);
+            if let Some(BatchId(version)) = staged_in {
+                self.staged.insert(name, StagedChange { version, is_deletion: value.is_none(), standing });
+            }
+        }
+
+        if let Some((active, applied)) = activation {
+            self.active = active;
+            self.prepared.retain(|(id, _)| !applied.contains(id));
+            self.applied.splice(..0, applied);
+            self.applied.truncate(MAX_BATCHES);
+        }
+    }
+}

@@ -1,0 +1,111 @@
+//! Tells which secrets a store from a backup has lost, so that no machine gets their old values.
+//!
+//! A machine that has seen a newer version refuses an older one, but a new machine can't, and a rollout
+//! would give the old value a new version. So the broker keeps a *mark* with the last change of each secret
+//! and of its staged value. A secret is *lost* for as long as its mark is newer than its row.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use zeroize::Zeroizing;
+
+use super::staging::STAGED;
+use super::{Announcement, LAST_CHANGE, StorageError, Vault, readers};
+use crate::wire::key::{SECRET_CHANGED, secret_changed_subject};
+use crate::wire::message::encode;
+use crate::wire::rollout::TextId;
+use crate::wire::vault::SecretName;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct ChangeMark {
+    row: String,
+    version: u64,
+    exists: bool,
+    /// Only this store and its copies can make it, so the marks of other stores and forged ones don't count.
+    proof: TextId,
+}
+
+/// The secret that a row is about, if it has a mark.
+fn secret_of(row: &str) -> Option<&str> {
+    let name = row.strip_prefix(STAGED).unwrap_or(row);
+    name.parse::<SecretName>().is_ok().then_some(name)
+}
+
+fn subject_of(row: &str) -> String {
+    secret_changed_subject(SECRET_CHANGED, LAST_CHANGE, row)
+}
+
+impl Vault {
+    fn proof(&self, row: &str, version: u64, exists: bool) -> TextId {
+        let key = self.box_key.to_bytes();
+        let content = format!("mark {version} {exists} {row}");
+        let input = Zeroizing::new([key.as_slice(), content.as_bytes()].concat());
+        TextId::of(input.as_slice())
+    }
+
+    /// The mark of a change. An external store isn't restored together with this one, and needs none.
+    pub(super) fn mark(&self, row: &str, version: u64, exists: bool) -> Option<Announcement> {
+        if !self.has_own_values() || secret_of(row).is_none() {
+            return None;
+        }
+
+        let proof = self.proof(row, version, exists);
+        let mark = ChangeMark { row: row.to_owned(), version, exists, proof };
+        Some(Announcement { subject: subject_of(row), payload: encode(&mark) })
+    }
+
+    /// The mark of a row as it is now.
+    pub(super) fn current_mark(&self, row: &str) -> Option<Announcement> {
+        self.mark(row, self.change_of(row), self.store.has(row))
+    }
+
+    /// Compares the store with the marks on the broker.
+    pub(super) fn compare_marks(&mut self, marks: &[ChangeMark]) -> Result<MarkComparison, StorageError> {
+        let is_own = |mark: &&ChangeMark| mark.proof == self.proof(&mark.row, mark.version, mark.exists);
+        let marks: BTreeMap<_, _> = marks.iter().filter(is_own).map(|mark| (&mark.row, mark)).collect();
+
+        let mut outdated = BTreeSet::new();
+        for mark in marks.values() {
+            let Some(name) = secret_of(&mark.row) else { continue };
+            let is_newer = mark.version > self.change_of(&mark.row);
+            let is_gone_in_both = !mark.exists && !self.store.has(&mark.row);
+            if !is_newer || is_gone_in_both {
+                continue;
+            }
+
+            // The backup may have an older mark that is still to be sent.
+            self.store.sent(&subject_of(&mark.row), mark.version)?;
+            outdated.insert(name.to_owned());
+            if name == mark.row {
+                self.lost.insert(name.to_owned(), mark.version);
+            }
+        }
+
+        let lacks_mark = |row: &&String| marks.get(row).is_none_or(|mark| mark.version < self.change_of(row));
+        let unmarked = self.store.rows_below("").filter(|row| secret_of(row).is_some()).filter(lacks_mark);
+        Ok(MarkComparison { outdated, unmarked: unmarked.cloned().collect() })
+    }
+
+    /// Whether machines must not get what the store has for this name. A credential that it lacks is simply
+    /// made or deposited again, but in place of a module's secret, they would get a less specific one.
+    pub(super) fn is_lost(&self, name: &str) -> bool {
+        let is_old = self.lost.get(name).is_some_and(|version| *version > self.change_of(name));
+        is_old && (self.store.has(name) || matches!(name.parse(), Ok(SecretName::Own { .. })))
+    }
+
+    pub(super) fn lost_secrets(&self) -> impl Iterator<Item = &String> {
+        self.lost.keys().filter(|name| self.is_lost(name))
+    }
+
+    /// Whether a machine needs one of the lost secrets.
+    pub(super) fn withholds_secret(&self) -> bool {
+        self.lost_secrets().any(|name| !readers(&self.rules, &self.assignments, name).is_empty())
+    }
+}
+
+pub(super) struct MarkComparison {
+    /// The secrets that were set, deleted, staged or unstaged after the store was copied.
+    pub outdated: BTreeSet<String>,
+    /// The rows whose last change the broker doesn't know.
+    pub unmarked: Vec<String>,
+}

@@ -1,0 +1,196 @@
+//! Finds out whether the store is from a backup, by comparing it with the changes that the broker knows.
+//!
+//! No machine gets a secret, and no staged or prepared value is used, before that. Nothing is announced
+//! either, because that would overwrite the evidence.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use async_nats::jetstream;
+use quartermaster_kit::time::WallClock;
+use quartermaster_runtime::text::causes;
+use tokio::time::{sleep, timeout};
+
+use super::announcements::publish_confirmed;
+use super::operations::VaultService;
+use crate::bus::{Bus, ConsumerError, DeliverPolicy, StreamEntry, StreamFilter, read_all};
+use crate::logged::OrLog as _;
+use crate::vault::record::ChangeEvent;
+use crate::vault::restore::{ChangeMark, MarkComparison};
+use crate::vault::{Announcement, LAST_CHANGE, SecretError};
+use crate::wire::key::{CHANGED_STREAM, SECRET_CHANGED, secret_changed_subject};
+use crate::wire::message::decode;
+use crate::wire::revision::module_of;
+use crate::wire::stamp;
+use crate::wire::vault::SecretChanged;
+
+/// Maximum size of all marks, in bytes.
+const MAX_MARKS: usize = 256 << 20;
+/// Changes are numbered by their time in milliseconds since 1970. Only a new store has a lower number than
+/// this, a time in 2001.
+const FIRST_TIME: u64 = 1_000_000_000_000;
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How long a request waits for the comparison.
+const REQUEST_WAIT: Duration = Duration::from_secs(2);
+/// How often the marks may be unreadable although the assignments are loaded, before the vault answers
+/// without them.
+const MAX_FAILURES: usize = 5;
+/// Number of lost secrets that the log names.
+const MAX_NAMED: usize = 100;
+
+impl VaultService {
+    pub(super) async fn require_comparison(&self) -> Result<(), SecretError> {
+        let mut is_compared = self.is_compared.subscribe();
+        let waited = timeout(REQUEST_WAIT, is_compared.wait_for(|is_compared| *is_compared)).await;
+        waited.map(drop).map_err(|_| SecretError::NotLoaded)
+    }
+
+    /// Drops what the records have for these secrets.
+    async fn forget_changes(self: &Arc<Self>, names: BTreeSet<String>) -> Result<(), SecretError> {
+        let mut modules = BTreeMap::<String, BTreeSet<String>>::new();
+        for name in names {
+            modules.entry(module_of(&name).to_owned()).or_default().insert(name);
+        }
+
+        for (module, names) in modules {
+            self.edit_unfinished(&module).await?.apply(ChangeEvent::Outdated(names)).await?;
+        }
+        Ok(())
+    }
+
+    /// The staged secrets whose rollout has ended, according to a store that vaults share.
+    async fn no_longer_shared(self: &Arc<Self>) -> Result<BTreeSet<String>, SecretError> {
+        let records = self.on_vault(|vault| Ok(vault.all_changes()?)).await?;
+        let mut staged: BTreeSet<_> = records.values().flat_map(|record| record.staged.keys()).collect();
+        if staged.is_empty() {
+            return Ok(BTreeSet::new());
+        }
+
+        let Some(shared) = self.values(self.now()).shared().await? else { return Ok(BTreeSet::new()) };
+        for (name, value) in shared {
+            let editor = self.edit_unfinished(module_of(&name)).await?;
+            if editor.latest(&name).await? == value {
+                staged.remove(&name);
+            }
+        }
+        Ok(staged.into_iter().cloned().collect())
+    }
+
+    /// Takes what the broker knows, and returns the rows for which it lacks a mark.
+    async fn compare(self: &Arc<Self>, entries: &[StreamEntry]) -> Result<Vec<String>, SecretError> {
+        let bodies = entries.iter().filter_map(|entry| entry.body.as_ref());
+        let marks: Vec<ChangeMark> = bodies.filter_map(|body| decode(body).ok()).collect();
+        let compared = self.on_vault(move |vault| Ok(vault.compare_marks(&marks)?));
+        let MarkComparison { mut outdated, unmarked } = compared.await?;
+
+        let lost: Vec<_> = self.vault().lost_secrets().cloned().collect();
+        for name in lost.iter().take(MAX_NAMED) {
+            tracing::error!(
+                name,
+                lost = lost.len(),
+                "the store is older than the last change of a secret, so no machine gets it: set or delete it again"
+            );
+        }
+
+        outdated.extend(self.no_longer_shared().await?);
+        self.forget_changes(outdated).await?;
+        Ok(unmarked)
+    }
+}
+
+/// The mark of each secret, and the announcement of the last change.
+async fn read_marks(bus: &Bus) -> Result<Vec<StreamEntry>, ConsumerError> {
+    let filter = format!("{SECRET_CHANGED}.{LAST_CHANGE}.>");
+    let target = StreamFilter { stream: CHANGED_STREAM.to_owned(), filter, is_bucket: false };
+    read_all(bus, &target, DeliverPolicy::LastPerSubject, u64::MAX, MAX_MARKS).await
+}
+
+/// Retries until the store is compared. Returns the rows for which the broker lacks a mark.
+pub(super) async fn compare_with_broker(service: &Arc<VaultService>, bus: &Bus) -> Vec<String> {
+    let mut failures = 0;
+
+    loop {
+        match read_marks(bus).await {
+            Ok(entries) => {
+                report_restore(service, &entries);
+                match service.compare(&entries).await {
+                    Ok(unmarked) => {
+                        service.is_compared.send_replace(true);
+                        return unmarked;
+                    }
+                    Err(error) => tracing::debug!(error = causes(&error), "could not compare the store"),
+                }
+                failures += 1;
+            }
+            // Without the stream, the broker knows no change.
+            Err(ConsumerError::NoStream) => failures = MAX_FAILURES,
+            Err(error) => {
+                tracing::debug!(%error, "could not read the published changes, will retry");
+                failures += usize::from(service.assigned.borrow().is_some());
+            }
+        }
+
+        if failures >= MAX_FAILURES {
+            service.is_compared.send_replace(true);
+        }
+        sleep(RETRY_DELAY).await;
+    }
+}
+
+/// Gives the broker the marks that it lacks, now and after each new connection, because it may have lost
+/// its data meanwhile. Never ends.
+pub(super) async fn keep_marks(service: &Arc<VaultService>, bus: &Bus, mut unmarked: Vec<String>) {
+    let jetstream = jetstream::new(bus.client().clone());
+    let mut connects = bus.connects();
+    connects.mark_unchanged();
+
+    loop {
+        while let Some(row) = unmarked.last() {
+            let mark = service.vault().current_mark(row);
+            if let Some(Announcement { subject, payload }) = mark
+                && publish_confirmed(&jetstream, subject, payload).await.or_log("publish a mark").is_none()
+            {
+                sleep(RETRY_DELAY).await;
+                continue;
+            }
+            unmarked.pop();
+        }
+
+        if connects.changed().await.is_err() {
+            return;
+        }
+        unmarked = compare_with_broker(service, bus).await;
+    }
+}
+
+/// Logs the period that the store lacks, if its last change is older than the last one that was announced.
+fn report_restore(service: &VaultService, entries: &[StreamEntry]) {
+    // `last_change` is the store's last change at startup. `u64::MAX` makes only the first comparison count,
+    // because a later one would find this run's own announcements.
+    let last = service.last_change.swap(u64::MAX, Ordering::Relaxed);
+    let is_new_store = last < FIRST_TIME;
+
+    let subject = secret_changed_subject(SECRET_CHANGED, LAST_CHANGE, LAST_CHANGE);
+    let body = entries.iter().find(|entry| entry.subject == subject).and_then(|entry| entry.body.as_ref());
+    let announced = body.and_then(|body| SecretChanged::read(body).or_log("read the last change"));
+
+    if let Some(announced) = announced
+        && !is_new_store
+        && announced.version > last
+    {
+        tracing::error!(
+            from = time_of(last),
+            to = time_of(announced.version),
+            "the vault's store was restored from a backup: set every value again that was changed between these times, and then restart the vault"
+        );
+        service.is_restored.store(true, Ordering::Relaxed);
+    }
+}
+
+/// Formats the time of a change, which is also its number.
+fn time_of(change: u64) -> String {
+    let millis = i64::try_from(change).unwrap_or(i64::MAX);
+    stamp::text(WallClock::from_nanos(millis.saturating_mul(1_000_000)))
+}
