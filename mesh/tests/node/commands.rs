@@ -229,6 +229,7 @@ fn verbs_say_for_scripts_what_they_did() {
     };
     let entry = r#"{"state":"bound","values":{"host":"db1.example"}}"#;
     assert_eq!(said(&format!("bind web1 web sql {entry}"), 0), bound("bound"));
+    assert!(operator.ends(&format!("bind web1 web sql {entry}"), 0).1.contains("at once"));
     assert_eq!(said("bind web1 web sql --refuse full", 0), bound("refused"));
     assert_eq!(said("bind web1 web sql --remove", 0), bound("unbound"));
     let shown = operator.json("show");

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use async_nats::HeaderMap;
 use quartermaster_mesh::wire::key;
-use quartermaster_mesh::wire::signature::{HEADER, sign};
 use quartermaster_mesh::wire::rollout::{ServiceReply, ServiceRequest};
+use quartermaster_mesh::wire::signature::{HEADER, sign};
 use quartermaster_mesh::wire::vault::GetReply;
 use rustix::process::Signal;
 use serde_json::json;

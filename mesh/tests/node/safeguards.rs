@@ -65,7 +65,8 @@ struct Way {
     command: &'static str,
 }
 
-const APPLY: Way = Way { name: "", before: |_| {}, change: |_| {}, diff_options: "", command: "apply site --prune" };
+const APPLY: Way =
+    Way { name: "", before: |_| {}, change: |_| {}, diff_options: "", command: "apply site --prune" };
 
 const VALUES: [Way; 4] = [
     Way {
@@ -159,7 +160,9 @@ const PLANS: [Way; 5] = [
     },
     Way {
         name: "change the item of a module with a policy",
-        before: |site| site.plans["port"]["rollout"] = json!({"max_parallel": 1, "min_healthy_time": "300ms"}),
+        before: |site| {
+            site.plans["port"]["rollout"] = json!({"max_parallel": 1, "min_healthy_time": "300ms"})
+        },
         change: |site| site.mesh["values"]["@all"]["port"]["number"] = "WORD".into(),
         command: "config set @all port number WORD",
         ..APPLY
@@ -238,7 +241,9 @@ impl TwoMachines {
                 let path = entry.path();
                 match (entry.metadata(), fs::read_to_string(&path)) {
                     _ if entry.file_name().to_string_lossy().starts_with('.') => {}
-                    (Ok(found), Ok(text)) => drop(files.insert(path.display().to_string(), (text, found.ino()))),
+                    (Ok(found), Ok(text)) => {
+                        drop(files.insert(path.display().to_string(), (text, found.ino())))
+                    }
                     _ => folders.push(path),
                 }
             }
@@ -265,7 +270,8 @@ impl TwoMachines {
         (way.change)(&mut site);
         self.write(&site, word);
         let shown = self.team.ok(&format!("diff site --prune{diff_options}")).await;
-        let names_result = if diff_options.is_empty() { shown.contains(word) } else { shown.contains("changes /etc/") };
+        let names_result =
+            if diff_options.is_empty() { shown.contains(word) } else { shown.contains("changes /etc/") };
         assert!(names_result && shown.contains("/etc/") && shown.contains(", staged)"), "{name}: {shown}");
 
         let command = way.command.replace("WORD", word);
@@ -277,7 +283,8 @@ impl TwoMachines {
             // The same inodes show that no file was replaced, even for a moment.
             "typo" => assert_eq!(self.files(), files, "{name}"),
             "bad" => {
-                let harmed = |name: &&str| fs::remove_file(self.team.at(&format!("machines/{name}/harmed"))).is_ok();
+                let harmed =
+                    |name: &&str| fs::remove_file(self.team.at(&format!("machines/{name}/harmed"))).is_ok();
                 assert_eq!(MACHINES.into_iter().filter(harmed).count(), 1, "{name}");
                 assert_eq!(self.contents(), contents, "{name}");
             }
@@ -317,7 +324,8 @@ async fn what_acts_at_once_says_so() {
     mesh.establish(&site, "none").await;
 
     site.mesh["assignments"]["@web"] = json!(["renamed", "port"]);
-    site.mesh["values"]["@all"]["renamed"] = site.mesh["values"]["@all"].as_object_mut().unwrap().remove("app").unwrap();
+    site.mesh["values"]["@all"]["renamed"] =
+        site.mesh["values"]["@all"].as_object_mut().unwrap().remove("app").unwrap();
     site.plans["renamed"] = site.plans.as_object_mut().unwrap().remove("app").unwrap();
     site.templates["renamed"] = site.templates["app"].clone();
     mesh.write(&site, "none");
@@ -332,6 +340,9 @@ async fn what_acts_at_once_says_so() {
         "unassign @web app",
     ] {
         let ran = mesh.team.run(line).await;
-        assert!(ran.code == Some(0) && format!("{}{}", ran.out, ran.err).contains("at once"), "{line}: {ran:?}");
+        assert!(
+            ran.code == Some(0) && format!("{}{}", ran.out, ran.err).contains("at once"),
+            "{line}: {ran:?}"
+        );
     }
 }

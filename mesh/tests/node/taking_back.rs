@@ -161,7 +161,8 @@ async fn leaving_a_group_brings_the_originals_back() {
     let site = OneMachineMesh::new().await;
     site.module("web", &[("a", "one"), ("main", "ours")], json!({}));
     let members = |names: &str| {
-        site.0.write("site/mesh.yaml", format!("groups: {{web: [{names}]}}\nassignments: {{'@web': [web]}}\n"));
+        site.0
+            .write("site/mesh.yaml", format!("groups: {{web: [{names}]}}\nassignments: {{'@web': [web]}}\n"));
     };
     members("spare, web1");
     site.0.ok(APPLY).await;

@@ -171,7 +171,7 @@ fn newer_stores_are_refused_unchanged() {
         assert!(
             said.contains(&format!(
                 "{file} has format {}",
-                if file.contains(".json") { next_format(file) } else { 5 }
+                if file.contains(".json") { next_format(file) } else { 6 }
             )),
             "{line}: {said}"
         );
@@ -193,10 +193,10 @@ fn newer_stores_are_refused_unchanged() {
     }
     for (database, line) in [("web1/engine/ledger", sample.engine()), ("vault/store", sample.vault())] {
         sample.edit(database, |transaction| {
-            transaction.open_table(META).unwrap().insert("format", 5).unwrap();
+            transaction.open_table(META).unwrap().insert("format", 6).unwrap();
         });
         is_refused(&line, database, 78);
-        assert_eq!(sample.format_of(database), Some(5));
+        assert_eq!(sample.format_of(database), Some(6));
     }
     assert_eq!(sample.files("web1/root"), sample.files("seen/root-web1"));
 }

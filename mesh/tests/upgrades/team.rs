@@ -204,6 +204,21 @@ fn originals_types_and_emptied_secret_are_kept() {
     eventually_blocking("the originals return", || listing(&etc) == team.read("seen/before.txt"));
 }
 
+#[test]
+fn kept_original_and_staged_deletion_continue() {
+    let mut team = Team::open("next", "records");
+    team.start("serve --site serve --state-dir serve/state");
+    team.start_vault();
+    team.boot("web1");
+
+    team.output("unassign web1 web --restore");
+    eventually_blocking("the original returns", || team.file("web1", "main") == "packaged\n");
+
+    assert!(String::from_utf8(team.output("vault list")).unwrap().contains("own/app/key/@prod"));
+    team.output("rollout resume app");
+    eventually_blocking("the deletion arrives", || team.file("web1", "key") == "test-shared");
+}
+
 /// Path, mode, owner, group and digest of each file.
 fn listing(etc: &Path) -> String {
     let script =

@@ -24,14 +24,14 @@ fn recipes_guard_real_programs() {
 
     machine.put("/etc/default/quartermaster-node", printed("Validate", ""));
     machine.must("mkdir -p /etc/quartermaster/commands");
-    for name in ["sudo", "sshd", "nginx"] {
+    for name in ["sudo", "systemd", "sshd", "nginx"] {
         machine.put(&format!("/etc/quartermaster/commands/check-{name}"), printed(name, "sh"));
         machine.put(&format!("/tmp/{name}.json"), printed(name, "json"));
     }
 
     let [broker, ssh, http] = [(); 3].map(|()| free_port());
     let settings = format!("nats='{nats}' packages='{packages}' broker={broker} ssh={ssh} http={http}");
-    for step in ["set_up", "try_sudo", "try_sshd", "try_nginx", "try_rollback"] {
+    for step in ["set_up", "try_sudo", "try_systemd", "try_sshd", "try_nginx", "try_rollback"] {
         let done = machine.run(&format!("{settings}\n{}\n{step}", include_str!("recipes.sh")));
         let trace = String::from_utf8_lossy(&done.stderr);
         assert!(

@@ -48,6 +48,17 @@ try_sudo() {
     eventually cmp templates/sudo /etc/sudoers.d/team
 }
 
+try_systemd() {
+    printf '[Service]\nExecStart=/bin/missing\n' > templates/unit
+    assign unit "$(cat systemd.json)"
+    eventually reports unit '/bin/missing is not executable'
+    test ! -e /etc/systemd/system/forge.service
+
+    sed -i s/missing/true/ templates/unit
+    assign unit "$(cat systemd.json)"
+    eventually cmp templates/unit /etc/systemd/system/forge.service
+}
+
 try_sshd() {
     id sshd || useradd --system sshd
     ssh-keygen -q -t ed25519 -N '' -f /etc/ssh/test_key
@@ -81,8 +92,7 @@ try_nginx() {
     assign nginx "$locations, $(cat nginx.json)"
     eventually reports nginx 'unknown directive.*retrun.*/etc/nginx/own/locations:1'
     cmp nginx.old /etc/nginx/nginx.conf
-    # The client tries again by itself, and the folder holds the candidate during each validation.
-    eventually test ! -e /etc/nginx/own
+    test ! -e /etc/nginx/own
 
     sed -i s/retrun/return/ templates/locations
     assign nginx "$locations, $(cat nginx.json)"

@@ -16,8 +16,8 @@ pub type Validators = BTreeMap<String, Vec<String>>;
 
 /// Stands for the path of the candidate in an argument.
 pub(crate) const CANDIDATE: &str = "%s";
-/// Appended to a file's write mode, `owner-at-runtime`, or to the `mode` of a secret's file. A release that can't validate would ignore the member
-/// `validate`, but refuses an unknown mode.
+/// Appended to a file's write mode, `owner-at-runtime`, or to the `mode` of a secret's file. A release that can't
+/// validate would ignore the member `validate`, but refuses an unknown mode.
 pub(super) const MODE_SUFFIX: &str = "+validate";
 
 /// Reads the commands of an *assignment*, the bucket entry that gives a machine a plan as its member

@@ -121,8 +121,7 @@ impl Month {
         let port = json!({"items": [{"collection": "rules", "template": "rule"}]});
         self.write_module("items", "port", &port, &[("rule", "allow ${config:number}\n")]);
 
-        let declaration =
-            json!({"assignments": {"@all": ["port", "wall"]}, "values": {"@all": {"port": {"number": "first"}}}});
+        let declaration = json!({"assignments": {"@all": ["port", "wall"]}, "values": {"@all": {"port": {"number": "first"}}}});
         self.team.write("items/mesh.yaml", declaration.to_string());
     }
 }

@@ -62,7 +62,7 @@ impl Network {
     /// The addresses at which this node reaches the brokers.
     pub fn urls_for(&self, node: Node) -> Vec<String> {
         let own = self.relays.iter().filter(|([from, _], _)| *from == node);
- own.map(|(_, relay)| format!("nats://127.0.0.1:{}", relay.port())).collect()
+        own.map(|(_, relay)| format!("nats://127.0.0.1:{}", relay.port())).collect()
     }
 
     /// The addresses for machines and operators.

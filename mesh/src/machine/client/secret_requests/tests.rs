@@ -56,7 +56,7 @@ impl TestRequests {
                     ValueState::Unproven(reason) => format!("{name} unproven {reason}"),
                     other @ ValueState::Here(_) => panic!("{other:?}"),
                 }),
-                SecretEffect::Older { .. } => self.older += 1,
+                SecretEffect::Older { .. } | SecretEffect::Lost(_) => self.older += 1,
                 SecretEffect::Use(..) => {}
             }
         }

@@ -218,8 +218,11 @@ impl Engine {
         }
 
         let has_changed = files.iter().any(|file| file.action.is_some_and(Action::is_change));
-        let mut programs =
-            if has_changed { self.run_pending(&module).await } else { self.join_or_run_pending(&module).await };
+        let mut programs = if has_changed {
+            self.run_pending(&module).await
+        } else {
+            self.join_or_run_pending(&module).await
+        };
         if programs.is_empty() {
             programs = self.late_failures(&actions).await;
         }

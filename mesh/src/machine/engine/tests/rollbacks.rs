@@ -51,8 +51,13 @@ impl Machine {
         }
 
         let mut folders = FolderCache::default();
-        let mut jobs: Vec<_> =
-            filled.iter().map(|file| self.writer.stage(&mut folders, &request, file)).collect();
+        let obstacles = self.writer.obstacles(&request);
+        let stage = |file| {
+            self.writer
+                .plan(&mut folders, &request, file, &obstacles)?
+                .stage(&self.writer.store, &mut folders)
+        };
+        let mut jobs: Vec<_> = filled.iter().map(stage).collect();
         for path in self.writer.leaving(&request.declarations, "forge") {
             jobs.push(self.writer.stage_removal(&request.declarations, &path));
         }
@@ -260,7 +265,8 @@ fn edit_during_validation_is_kept() {
         vec![DeclaredFile { validate: vec!["check".to_owned()], ..machine.file("f", block()) }],
     );
     let mut request = machine.module_request("forge", &[machine.filled("f", "new\n")]);
-    let candidate = machine.writer.candidates(&mut request).unwrap().remove(0);
+    let mut candidates = machine.writer.candidates(&mut request).unwrap();
+    let candidate = candidates.files.remove(0);
     assert_eq!(fs::read_to_string(&candidate.path).unwrap(), machine.read("f").replace("old", "new"));
 
     fs::write(machine.path("f"), "edited\n").unwrap();
