@@ -9,10 +9,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
-use super::staging::STAGED;
+use super::staging::{STAGED, record_row};
 use super::{Announcement, LAST_CHANGE, StorageError, Vault, readers};
 use crate::wire::key::{SECRET_CHANGED, secret_changed_subject};
 use crate::wire::message::encode;
+use crate::wire::revision::module_of;
 use crate::wire::rollout::TextId;
 use crate::wire::vault::SecretName;
 
@@ -54,9 +55,15 @@ impl Vault {
         Some(Announcement { subject: subject_of(row), payload: encode(&mark) })
     }
 
-    /// The mark of a row as it is now.
+    /// The last change of a row, even if the store has lost it.
+    fn last_known_change(&self, row: &str) -> u64 {
+        self.change_of(row).max(self.lost.get(row).copied().unwrap_or_default())
+    }
+
+    /// The mark of a row as it is now. That of a lost secret keeps it lost.
     pub(super) fn current_mark(&self, row: &str) -> Option<Announcement> {
-        self.mark(row, self.change_of(row), self.store.has(row))
+        let version = self.last_known_change(row);
+        self.mark(row, version, self.store.has(row) || version > self.change_of(row))
     }
 
     /// Compares the store with the marks on the broker.
@@ -75,15 +82,19 @@ impl Vault {
 
             // The backup may have an older mark that is still to be sent.
             self.store.sent(&subject_of(&mark.row), mark.version)?;
-            outdated.insert(name.to_owned());
+            // A record that is newer than the mark has what the operator has set in place of the lost value.
+            if mark.version > self.change_of(&record_row(module_of(name))) {
+                outdated.insert(name.to_owned());
+            }
             if name == mark.row {
                 self.lost.insert(name.to_owned(), mark.version);
             }
         }
 
-        let lacks_mark = |row: &&String| marks.get(row).is_none_or(|mark| mark.version < self.change_of(row));
-        let unmarked = self.store.rows_below("").filter(|row| secret_of(row).is_some()).filter(lacks_mark);
-        Ok(MarkComparison { outdated, unmarked: unmarked.cloned().collect() })
+        let lacks_mark =
+            |row: &&String| marks.get(row).is_none_or(|mark| mark.version < self.last_known_change(row));
+        let rows = self.store.rows_below("").filter(|row| secret_of(row).is_some()).chain(self.lost.keys());
+        Ok(MarkComparison { outdated, unmarked: rows.filter(lacks_mark).cloned().collect() })
     }
 
     /// Whether machines must not get what the store has for this name. A credential that it lacks is simply

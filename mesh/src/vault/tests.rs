@@ -452,10 +452,8 @@ fn a_change_before_the_assignments_are_known_is_said_once_they_are() {
     let first = site.set("own/forge/pw", "one");
     let second = site.set("own/forge/pw", "two");
     let other = site.set("own/forge/pw/web2", "for web2");
-    assert!(
-        second > first && site.vault().store.unsent(SECRET_CHANGED, 100).unwrap().is_empty(),
-        "nobody is known yet"
-    );
+    let to_machines = site.vault().store.unsent(&format!("{SECRET_CHANGED}.provisioner"), 100).unwrap();
+    assert!(second > first && to_machines.is_empty(), "nobody is known yet");
     let site = site.restart();
     let subject = |node: &str| format!("mesh-vault.secret-changed.provisioner.{node}.own/forge/pw");
     assert_eq!(site.unsent(), [(subject("web1"), second), (subject("web2"), other)]);

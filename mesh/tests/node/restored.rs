@@ -236,7 +236,14 @@ async fn restored_vault_gives_nobody_an_old_secret_slow() {
     let staged = ask_vault(&team.broker(), ServiceRequest::ListStaged).await;
     assert!(matches!(&staged, Some(ServiceReply::Staged(secrets, _)) if secrets.is_empty()), "{staged:?}");
 
-    team.ok("vault set own/app/key --now < third").await;
-    Fleet::all_have(&old, "third").await;
-    Fleet::all_have(&new, "third").await;
+    // A restart of the vault doesn't take the replacement for a part of the backup.
+    team.ok("vault set own/app/key < third").await;
+    team.start("vault", "vault");
+    team.wait_for(Ready::Vault).await;
+    let staged = ask_vault(&team.broker(), ServiceRequest::ListStaged).await;
+    assert!(matches!(&staged, Some(ServiceReply::Staged(secrets, _)) if secrets.len() == 1), "{staged:?}");
+
+    team.ok("vault set own/app/key --now < fourth").await;
+    Fleet::all_have(&old, "fourth").await;
+    Fleet::all_have(&new, "fourth").await;
 }

@@ -335,6 +335,7 @@ async fn what_acts_at_once_says_so() {
         "vault set own/app/key/web1 < own",
         "vault delete own/app/key/web1",
         "vault delete own/app/cert",
+        "unassign @web port",
         "group remove web web2",
         "group add web web2",
         "unassign @web app",
@@ -345,4 +346,18 @@ async fn what_acts_at_once_says_so() {
             "{line}: {ran:?}"
         );
     }
+}
+
+#[tokio::test]
+async fn failed_collector_does_not_stop_a_change_of_something_else() {
+    let mesh = TwoMachines::new().await;
+    let mut site = Declared::default();
+    site.plans["port"]["secrets"] = json!([{"name": "key", "path": "/etc/port.key"}]);
+    site.plans["port"]["rollout"] = json!({"min_healthy_time": "300ms"});
+    site.secrets["own/port/key"] = "first".into();
+    mesh.establish(&site, "none").await;
+
+    mesh.team.fails("config set @all app title typo --now --wait", "failed").await;
+    mesh.team.ok("vault set own/port/key --wait < second").await;
+    assert_eq!(mesh.count("second"), 2);
 }

@@ -212,12 +212,17 @@ async fn original_outlives_its_deletion_slow() {
 #[tokio::test]
 async fn validator_sees_the_real_name_and_its_neighbours() {
     let site = OneMachineMesh::new().await;
-    site.command("valid", r#"echo "${1##*/}" $(cat "$1" "${1%/*}/main") > ../../validated"#);
-    site.module("web", &[("a.service", "one")], json!({}));
+    site.command("valid", r#"echo "${1##*/}" $(cat "$1" "${1%/*}/main" "${1%/*}"/a/b/*) > ../../validated"#);
+    site.0.write("web1/root/etc/a/b/included", "old\n");
+    site.0.write("web1/root/etc/a/b/other", "other\n");
+    site.module("web", &[("a/b/included", "new"), ("z.service", "one")], json!({}));
     site.assign("web");
 
     site.0.ok(APPLY).await;
-    assert_eq!(fs::read_to_string(site.0.at("web1/validated")).unwrap(), "a.service one packaged\n");
+    assert_eq!(
+        fs::read_to_string(site.0.at("web1/validated")).unwrap(),
+        "z.service one packaged new other\n"
+    );
 }
 
 #[tokio::test]

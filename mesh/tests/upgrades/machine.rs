@@ -36,7 +36,7 @@ fn removed_modules_leave_nothing() {
         assert_eq!(left, before.map(|(path, text)| (path, text.trim_end())), "{release}");
         assert!(!sample.at("web1/root/var").exists(), "{release}");
         drop(engine);
-        assert_eq!(sample.format_of("web1/engine/ledger"), Some(4));
+        assert_eq!(sample.format_of("web1/engine/ledger"), Some(5));
     }
 }
 
@@ -146,7 +146,7 @@ fn stored_secrets_give_same_files() {
         assert_eq!(sample.files("web1/root"), sample.files("seen/root-web1"), "{release}");
         assert!(sample.read("vault/audit.jsonl").strip_prefix(&audit).is_some_and(|new| !new.is_empty()));
         drop((client, vault));
-        assert_eq!(sample.format_of("vault/store"), Some(3));
+        assert_eq!(sample.format_of("vault/store"), Some(4));
         assert!(!sample.at("vault/store.before-upgrade").exists());
     }
 }

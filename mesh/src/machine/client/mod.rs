@@ -148,7 +148,8 @@ struct ModuleSignals {
     loading: AtomicU64,
     /// Set while a rollout changes several inputs, which the module must use together.
     held_until: watch::Sender<Option<Instant>>,
-    /// The collections in which its present revision has added, changed or dropped an item.
+    /// The collections in which it has added, changed or dropped an item since its last turn in a rollout
+    /// began.
     changed_items: Mutex<BTreeSet<String>>,
 }
 

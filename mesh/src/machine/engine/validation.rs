@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::disk::{CandidateFolder, FilePath, FolderCache, first_entry};
+use super::disk::{CandidateFolder, FilePath, FolderCache, first_entry, folders_between};
 use super::job::Job;
 use super::ledger::{FileHistory, FileState, LedgerBatch, LedgerError};
 use super::writer::{FileWriter, ModuleRequest};
@@ -78,7 +78,8 @@ impl FileWriter {
         let removals = leaving.iter().filter_map(|path| self.plan_removal(&request.declarations, path).ok());
         jobs.extend(removals.filter(Job::changes_file));
 
-        let entries: Vec<_> = jobs.iter().map(|job| first_entry(&job.path)).collect();
+        let mut entries: Vec<_> = jobs.iter().map(|job| first_entry(&job.path)).collect();
+        entries.extend(folders_between(&entries));
         self.record_candidates(&entries)?;
 
         Ok(self.write_candidates(request, &jobs, &entries).unwrap_or_else(|failure| {
@@ -87,7 +88,7 @@ impl FileWriter {
         }))
     }
 
-    /// `entries` has a path for each job, in whose folder its candidate is hidden.
+    /// The folder of each entry gets a hidden one. The first entries are those of the jobs.
     fn write_candidates(
         &self,
         request: &ModuleRequest,
@@ -113,8 +114,14 @@ impl FileWriter {
             candidates.files.push(Candidate { target: job.path.clone(), path, sha256, command });
         }
 
+        for entry in entries {
+            candidates
+                .folders
+                .entry(entry.folder().to_owned())
+                .or_insert_with_key(|real| CandidateFolder::new(real));
+        }
         for folder in candidates.folders.values() {
-            folder.link_others(&deleted)?;
+            folder.link_others(&deleted, &candidates.folders)?;
         }
         Ok(candidates)
     }

@@ -18,6 +18,8 @@ struct ItemEffects {
     collectors: BTreeMap<String, BTreeSet<String>>,
     /// The most careful policy of a collector on a machine that keeps the module.
     policy: Option<RolloutPolicy>,
+    /// The machines that get or lose the module, and already have a collector with a policy.
+    unstaged: BTreeSet<String>,
 }
 
 impl Change {
@@ -38,7 +40,8 @@ impl Change {
         let mut collectors = Vec::new();
         for (name, module) in contributors {
             let effects = preview.item_effects(name, module);
-            collectors.push((name.clone(), effects.collectors));
+            let unstaged = if self.at_once { BTreeSet::new() } else { effects.unstaged };
+            collectors.push((name.clone(), effects.collectors, unstaged));
 
             // A change at once would also give out the items that a running rollout has yet to prove.
             let running = snapshot.rollouts(name).active().map(|rollout| rollout.policy.clone());
@@ -51,8 +54,10 @@ impl Change {
         if !self.collector_policies.is_empty() {
             modules = self.plan(snapshot);
         }
-        for (name, collectors) in collectors {
-            modules.entry(name).and_modify(|module| module.collectors = collectors);
+        for (name, collectors, unstaged) in collectors {
+            let Some(module) = modules.get_mut(&name) else { continue };
+            module.collectors = collectors;
+            module.unstaged.extend(unstaged);
         }
         modules
     }
@@ -88,8 +93,12 @@ impl Preview<'_> {
                 }
 
                 effects.collectors.entry(placed.module.to_owned()).or_default().insert(node.clone());
-                let policy = plan.contents.rollout.clone().filter(|_| keeps_module);
-                effects.policy = effects.policy.into_iter().chain(policy).min_by_key(limit);
+                let Some(policy) = plan.contents.rollout.clone() else { continue };
+                if keeps_module {
+                    effects.policy = effects.policy.into_iter().chain([policy]).min_by_key(limit);
+                } else if before.modules.contains(placed.module) {
+                    effects.unstaged.insert(node.clone());
+                }
             }
         }
         effects

@@ -163,8 +163,22 @@ impl ModuleEditor<'_> {
         let now = self.service.now();
         for (name, staged) in &self.record.staged {
             let stays = record.staged.get(name).is_some_and(|next| next.is_deletion == staged.is_deletion);
-            if !stays {
-                self.service.values(now).unshare(name, staged.is_deletion).await?;
+            if stays {
+                continue;
+            }
+
+            match self.service.values(now).unshare(name, staged.is_deletion).await {
+                // The new values are written, and trying again would block the module's secrets for good.
+                Err(error @ SecretError::External(ExternalError::Refused(_)))
+                    if self.record.writing.is_some() =>
+                {
+                    tracing::warn!(
+                        name,
+                        error = causes(&error),
+                        "could not delete a staged value in the store"
+                    );
+                }
+                result => result?,
             }
         }
 

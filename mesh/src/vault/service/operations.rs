@@ -24,7 +24,7 @@ use crate::vault::{
     SecretError, SecretValue, Vault, may_get, random_value, secret_name,
 };
 use crate::wire::revision::{BatchId, SecretAnswer, SecretContext, module_of};
-use crate::wire::vault::{GetReply, GetRequest, MAX_VALUE, PutReply, PutRequest};
+use crate::wire::vault::{GetReply, GetRequest, MAX_VALUE, PutReply, PutRequest, SecretName};
 
 /// The vault's state. Restarted tasks share it, because the store can only be opened once.
 pub(in crate::vault) struct VaultService {
@@ -186,6 +186,10 @@ impl VaultService {
                 refusal(self.values(now).find(&requester, &ReadAccess { names, ..access }).await)?
             }
             Ok((_, SecretSource::Staged(value))) => Ok(Some(FoundValue { value, version })),
+            // A provider's client of an earlier release would drop the consumer whose credential is absent.
+            Ok((_, SecretSource::Lost)) if !matches!(request.name, SecretName::Own { .. }) => {
+                return Ok(None);
+            }
             Ok((_, SecretSource::Lost)) => {
                 context.get_or_insert_default().is_lost = true;
                 Ok(None)

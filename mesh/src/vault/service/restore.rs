@@ -60,22 +60,28 @@ impl VaultService {
         Ok(())
     }
 
-    /// The staged secrets whose rollout has ended, according to a store that vaults share.
-    async fn no_longer_shared(self: &Arc<Self>) -> Result<BTreeSet<String>, SecretError> {
+    /// Drops the staged secrets whose rollout has ended, according to a store that vaults share.
+    async fn forget_unshared(self: &Arc<Self>) -> Result<(), SecretError> {
         let records = self.on_vault(|vault| Ok(vault.all_changes()?)).await?;
-        let mut staged: BTreeSet<_> = records.values().flat_map(|record| record.staged.keys()).collect();
-        if staged.is_empty() {
-            return Ok(BTreeSet::new());
-        }
 
-        let Some(shared) = self.values(self.now()).shared().await? else { return Ok(BTreeSet::new()) };
-        for (name, value) in shared {
-            let editor = self.edit_unfinished(module_of(&name)).await?;
-            if editor.latest(&name).await? == value {
-                staged.remove(&name);
+        for (module, _) in records.iter().filter(|(_, record)| !record.staged.is_empty()) {
+            let mut editor = self.edit_unfinished(module).await?;
+            let Some(shared) = self.values(self.now()).shared().await? else { return Ok(()) };
+
+            // An interrupted change may have shared its values already.
+            let mut ended: BTreeSet<_> = editor.record().staged.keys().cloned().collect();
+            for new in editor.record().writing.iter().flat_map(|intent| &intent.values) {
+                ended.remove(&new.name);
             }
+
+            for (name, value) in shared {
+                if ended.contains(&name) && editor.latest(&name).await? == value {
+                    ended.remove(&name);
+                }
+            }
+            editor.apply(ChangeEvent::Outdated(ended)).await?;
         }
-        Ok(staged.into_iter().cloned().collect())
+        Ok(())
     }
 
     /// Takes what the broker knows, and returns the rows for which it lacks a mark.
@@ -83,7 +89,7 @@ impl VaultService {
         let bodies = entries.iter().filter_map(|entry| entry.body.as_ref());
         let marks: Vec<ChangeMark> = bodies.filter_map(|body| decode(body).ok()).collect();
         let compared = self.on_vault(move |vault| Ok(vault.compare_marks(&marks)?));
-        let MarkComparison { mut outdated, unmarked } = compared.await?;
+        let MarkComparison { outdated, unmarked } = compared.await?;
 
         let lost: Vec<_> = self.vault().lost_secrets().cloned().collect();
         for name in lost.iter().take(MAX_NAMED) {
@@ -94,8 +100,8 @@ impl VaultService {
             );
         }
 
-        outdated.extend(self.no_longer_shared().await?);
         self.forget_changes(outdated).await?;
+        self.forget_unshared().await?;
         Ok(unmarked)
     }
 }

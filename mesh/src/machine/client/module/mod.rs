@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 use quartermaster_kit::time::WallClock;
 
 use self::debounce::Debounce;
-use self::items::ItemChanges;
+use self::items::ItemDigests;
 use self::notices::Notices;
 use self::writing::{Applied, Filled, Touched, Writing};
 use crate::bus::backoff::RetryDelays;
@@ -37,13 +37,11 @@ use crate::machine::client::records::RecordFault;
 use crate::machine::client::service::ModuleState;
 use crate::machine::client::{ModuleSignals, Node, OwnAssignment};
 use crate::wire::Kind;
-use crate::wire::fill::{RevisionId, Write};
+use crate::wire::fill::Write;
 use crate::wire::plan::{Plan, Planned, Templates as TemplatesPlan};
 use crate::wire::records::CollectionItem;
 use crate::wire::registry::RegistryEntry;
 use crate::wire::report::{Action, MissingReason, MissingValue, Outcome, Report};
-use crate::wire::revision::Manifest;
-use crate::wire::rollout::TextId;
 
 /// Why the files of a module don't match its assignment.
 #[derive(Debug)]
@@ -100,7 +98,7 @@ pub(super) struct Module {
     checked: Option<CheckedPlan>,
     writing: Writing,
     notices: Notices,
-    items: ItemChanges,
+    items: ItemDigests,
     /// Number of consecutive requests that the engine didn't answer or couldn't process yet.
     engine_failed: u32,
     /// The users of this module's services that the last fill left out for lack of a usable credential, so
@@ -125,7 +123,7 @@ impl Module {
             checked: None,
             writing: Writing::with_phase(phase),
             notices: Notices::default(),
-            items: ItemChanges::default(),
+            items: ItemDigests::default(),
             engine_failed: 0,
             skipped: Skipped::new(),
         }
@@ -346,9 +344,7 @@ impl Module {
         // An item that can't be filled at the moment keeps its published text.
         let keep = prepared.items.iter().map(|item| item.collection.clone()).collect();
 
-        let values = self.notices.manifest.as_ref().map(Manifest::values_id);
-        let revision = RevisionId { plan: TextId::from(&assigned.digest), values };
-        lock(&self.signals.changed_items).clone_from(self.items.update(revision, &keep, &filled));
+        lock(&self.signals.changed_items).extend(self.items.update(&keep, &filled));
         self.node.record(|records| records.set_items(&self.name, keep, filled));
     }
 

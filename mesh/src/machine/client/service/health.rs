@@ -73,13 +73,20 @@ async fn answer(node: &Node, bus: &Bus, settings: &Settings, message: Message) {
 /// Judges a module together with the modules whose files it has changed by its items. If all files are
 /// applied, also asks the engine how their programs are doing.
 async fn health_with_programs(node: &Node, settings: &Settings, request: HealthRequest) -> ModuleHealth {
+    // A request that expects nothing comes before a change, and only notes which units are running.
+    let is_before = request.expected.is_empty();
+    if is_before
+        && !request.hold
+        && let Some(reader) = node.state().readers.get(&request.module)
+    {
+        lock(&reader.signals.changed_items).clear();
+    }
+
     let health = health(node, &request);
     if !matches!(health, ModuleHealth::Applied(_)) {
         return health;
     }
 
-    // A request that expects nothing comes before a change, and only notes which units are running.
-    let is_before = request.expected.is_empty();
     let mut applied = Vec::new();
     for (collector, health) in collectors(node, &request.module, is_before) {
         let blame = |reason| format!("{collector}, which collects its item: {reason}");
@@ -109,8 +116,8 @@ async fn health_with_programs(node: &Node, settings: &Settings, request: HealthR
     ModuleHealth::Applied(all)
 }
 
-/// The other modules that read an item which this one's revision has changed, with their states. With
-/// `is_any`, its unchanged items count too.
+/// The other modules that read an item which this one has changed in its turn, with their states.
+/// With `is_any`, its unchanged items count too.
 fn collectors(node: &Node, module: &str, is_any: bool) -> Vec<(String, (ModuleHealth, Option<Cause>))> {
     let state = node.state();
     let Some(reader) = state.readers.get(module) else { return Vec::new() };

@@ -1,9 +1,10 @@
 //! A hidden folder in which `validate` commands see new files under their real names.
 //!
 //! It is in the folder that it stands for, and has a link to every other entry of that. So a program finds
-//! what its file includes by a relative path, and sees the module's other new files there.
+//! what its file includes by a relative path, and sees the module's other new files there. A subfolder with new
+//! files has a hidden folder of its own, which keeps them as private as that subfolder is.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::CString;
 use std::sync::Arc;
 
@@ -41,6 +42,23 @@ pub(crate) fn first_entry(path: &FilePath) -> FilePath {
     entry
 }
 
+/// The subfolders that lead from the folder of one of these paths to that of another.
+pub(crate) fn folders_between(entries: &[FilePath]) -> BTreeSet<FilePath> {
+    let folders: BTreeSet<_> = entries.iter().map(|entry| format!("{}/", entry.folder())).collect();
+    let mut between = BTreeSet::new();
+
+    for entry in entries {
+        let mut next = FilePath::parse(entry.folder());
+        while let Ok(subfolder) = next
+            && folders.iter().any(|folder| subfolder.as_str().starts_with(folder))
+        {
+            next = FilePath::parse(subfolder.folder());
+            between.insert(subfolder);
+        }
+    }
+    between
+}
+
 pub(super) fn is_candidate_folder(name: &[u8]) -> bool {
     is_temporary(name) && name.starts_with(format!(".{NAME}.").as_bytes())
 }
@@ -63,8 +81,13 @@ impl CandidateFolder {
         Ok((path, Arc::new(folder)))
     }
 
-    /// Links to the entries of the real folder that have no candidate and are not `deleted`.
-    pub fn link_others(&self, deleted: &BTreeSet<&str>) -> Result<(), FileFailure> {
+    /// Links to the entries of the real folder that have no candidate and are not `deleted`, or to the
+    /// hidden folders that stand for them. `all` has those by their real folders.
+    pub fn link_others(
+        &self,
+        deleted: &BTreeSet<&str>,
+        all: &BTreeMap<String, Self>,
+    ) -> Result<(), FileFailure> {
         let fault = |error| system_error(&format!("preparing {} for validation", self.path), error);
         let (_, hidden) = self.prepare(&format!("{}/{NAME}", self.real))?;
         let Ok(path) = FilePath::parse(&self.path) else { return Ok(()) };
@@ -73,12 +96,14 @@ impl CandidateFolder {
         for entry in Dir::read_from(&real).map_err(fault)?.take(MAX_LINKS) {
             let entry = entry.map_err(fault)?;
             let name = entry.file_name();
-            let is_deleted = deleted.contains(format!("{}/{}", self.real, name.to_string_lossy()).as_str());
-            if is_deleted || is_temporary(name.to_bytes()) {
+            let path = format!("{}/{}", self.real, name.to_string_lossy());
+            if deleted.contains(path.as_str()) || is_temporary(name.to_bytes()) {
                 continue;
             }
 
-            let target = CString::new([b"../", name.to_bytes()].concat()).unwrap_or_default();
+            let inner = all.get(&path).and_then(|hidden| hidden.path.strip_prefix(&path)).unwrap_or_default();
+            let target =
+                CString::new([b"../", name.to_bytes(), inner.as_bytes()].concat()).unwrap_or_default();
             match fs::symlinkat(&target, &*hidden, name) {
                 // These are the candidates, `.` and `..`.
                 Ok(()) | Err(Errno::EXIST) => {}

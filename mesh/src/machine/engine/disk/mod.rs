@@ -10,7 +10,7 @@ mod file;
 mod folder;
 
 pub use accounts::Accounts;
-pub(crate) use candidates::{CandidateFolder, first_entry};
+pub(crate) use candidates::{CandidateFolder, first_entry, folders_between};
 pub(crate) use file::{ExistingFile, FileAttributes, RemoveEffect, StagedFile, UnsyncedFile, remove_folder};
 pub use file::{remove_file, sweep, sync_all};
 pub(crate) use folder::{FolderCache, OpenFolder};

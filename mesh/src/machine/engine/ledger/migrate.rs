@@ -257,12 +257,12 @@ mod tests {
     fn newer_ledger_is_refused_unchanged() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("ledger");
-        ledger_with(&path, 5, &old_ini(), None);
+        ledger_with(&path, 6, &old_ini(), None);
         let error = LedgerStore::open(&path).err().unwrap().to_string();
-        assert!(error.contains("ledger has format 5"), "{error}");
+        assert!(error.contains("ledger has format 6"), "{error}");
         let database = Database::open(&path).unwrap();
         let transaction = database.begin_read().unwrap();
         assert_eq!(transaction.list_tables().unwrap().count(), 2);
-        assert_eq!(transaction.open_table(META).unwrap().get("format").unwrap().unwrap().value(), 5);
+        assert_eq!(transaction.open_table(META).unwrap().get("format").unwrap().unwrap().value(), 6);
     }
 }
