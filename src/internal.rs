@@ -11,6 +11,7 @@ pub use crate::app::daemon::Daemon;
 pub use crate::app::network::NetworkAccess;
 pub use crate::app::shutdown::SignalSource;
 use crate::commands::control::{VerbCommand, run_over};
+pub use crate::commands::site::fuzzing::fuzz_site;
 use crate::machine::SystemContext;
 use crate::operate::{OperateError, Operator, RequestFields, Verb, run_for_cluster};
 

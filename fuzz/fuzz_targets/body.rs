@@ -4,18 +4,42 @@
 #[path = "../../tests/limits/readers.rs"]
 mod readers;
 
+use std::panic;
 use std::sync::LazyLock;
 
-/// libyaml-safer panics on some tags. Our reader catches that, but libFuzzer aborts first.
-fn memory(bytes: &[u8]) {
-    if !bytes.contains(&b'!') {
-        readers::stay_within_bounds(bytes);
-    }
+use quartermaster_proto::fuzzing::Body;
+
+const READERS: [Body; 4] = [
+    ("memory", readers::stay_within_bounds),
+    ("jinja", quartermaster_mesh::internal::fuzz_jinja),
+    ("inventory", quartermaster_actors::internal::fuzz_inventory),
+    ("site", quartermaster::internal::fuzz_site),
+];
+
+/// These libraries panic on some inputs, and our readers turn that into an error.
+const CAUGHT: [&str; 2] = ["/libyaml-safer-", "/minijinja-"];
+
+/// libFuzzer's hook aborts before a panic can be caught. Without it, a panic that leaves the target is still a
+/// finding.
+fn allow_caught_panics() {
+    let abort = panic::take_hook();
+    panic::set_hook(Box::new(move |info| {
+        let file = info.location().map_or("", panic::Location::file);
+        if CAUGHT.iter().any(|library| file.contains(library)) {
+            eprintln!("{info}");
+        } else {
+            abort(info);
+        }
+    }));
 }
 
 static BODY: LazyLock<fn(&[u8])> = LazyLock::new(|| {
+    allow_caught_panics();
+
     let name = std::env::var("FUZZ_BODY").unwrap_or_default();
-    let bodies = [&quartermaster_proto::fuzzing::BODIES[..], &quartermaster_mesh::wire::fuzzing::BODIES, &[("memory", memory)]].concat();
+    let bodies =
+        [&quartermaster_proto::fuzzing::BODIES[..], &quartermaster_mesh::wire::fuzzing::BODIES, &READERS]
+            .concat();
     let names = bodies.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(" ");
     let found = bodies.into_iter().find(|(known, _)| *known == name);
     found.unwrap_or_else(|| panic!("set FUZZ_BODY to one of: {names}")).1

@@ -25,6 +25,12 @@ pub mod wire;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+/// What our packages share only with each other. Any release may change or remove it.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::files::template::jinja::fuzzing::fuzz_jinja;
+}
+
 // Paths of earlier releases.
 mod old_paths;
 #[doc(hidden)]

@@ -5,3 +5,4 @@
 mod commands;
 mod growth;
 mod readers;
+mod seeds;

@@ -25,6 +25,7 @@ use crate::model::RehearsalReason;
 pub use crate::rehearsal::programs::SitePrograms;
 use crate::rehearsal::{RehearsalSite, Rehearser};
 use crate::rollout::{RehearsalPort, Rollout, RolloutSettings, UnixMillis};
+pub use crate::rules::table::fuzz_inventory;
 use crate::rules::{Rules, RulesSite};
 use crate::vault::KnownNetwork;
 

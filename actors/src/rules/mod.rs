@@ -14,7 +14,7 @@ mod inserted;
 mod lookup;
 mod pinned;
 mod reply;
-mod table;
+pub(crate) mod table;
 #[cfg(test)]
 mod tests;
 mod text;

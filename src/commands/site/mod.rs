@@ -14,6 +14,7 @@ mod changes;
 mod command;
 mod description;
 pub(crate) mod files;
+pub(crate) mod fuzzing;
 pub(crate) mod install;
 pub(crate) mod keys;
 mod layout;

@@ -9,6 +9,7 @@
 
 mod ansible;
 mod earlier;
+pub(crate) mod fuzzing;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
