@@ -59,7 +59,12 @@ fn fuzz_targets_survive_their_seeds() {
         templates.push(bytes(&format!("{template}\0[b, a]")));
     }
 
+    let mut inventories = Vec::new();
+    for format in 0..10 {
+        inventories.extend(INVENTORIES.map(|text| [&[format], text.as_bytes()].concat()));
+    }
+
     survives("jinja", fuzz_jinja, &templates);
-    survives("inventory", fuzz_inventory, &INVENTORIES.map(bytes));
+    survives("inventory", fuzz_inventory, &inventories);
     survives("site", fuzz_site, &SITES.map(bytes));
 }

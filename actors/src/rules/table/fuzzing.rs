@@ -10,12 +10,17 @@ const SERVER: &str = "web1.example.net";
 /// A range of Ansible can have a million hosts, so only the first rows are decoded.
 const DECODED_ROWS: usize = 20;
 
-/// Reads the bytes in every format, as a file and as a response, and looks up their rows.
+/// Reads an inventory and looks up its rows. The first byte chooses the format, and whether the others are a
+/// file or a response. The values from 0 to 9 give all combinations.
 ///
 /// # Panics
 /// A key that the table lists is not found in it.
 pub fn fuzz_inventory(bytes: &[u8]) {
+    let Some((choice, bytes)) = bytes.split_first() else { return };
+    let Some(format) = FORMATS.get(usize::from(choice / 2) % FORMATS.len()) else { return };
+    let requested = choice.is_multiple_of(2).then_some(SERVER);
     let Ok(text) = std::str::from_utf8(bytes) else { return };
+
     let layout = TableLayout {
         format: None,
         rows: None,
@@ -26,13 +31,9 @@ pub fn fuzz_inventory(bytes: &[u8]) {
         has_key_in_path: false,
     };
 
-    for format in FORMATS {
-        for requested in [None, Some(SERVER)] {
-            let text = Zeroizing::new(text.to_owned());
-            if let Ok(table) = Table::parse(text, format, requested, &layout, &mut CellAudit::default()) {
-                look_up_rows(&table);
-            }
-        }
+    let text = Zeroizing::new(text.to_owned());
+    if let Ok(table) = Table::parse(text, *format, requested, &layout, &mut CellAudit::default()) {
+        look_up_rows(&table);
     }
 }
 

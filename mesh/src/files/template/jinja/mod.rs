@@ -8,8 +8,13 @@
 //! time and prints a *mark*, the output's number between two reserved characters, in place of each.
 
 mod ansible;
+mod budget;
 mod earlier;
+mod fields;
 pub(crate) mod fuzzing;
+#[cfg(test)]
+mod limit_tests;
+mod stack;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -18,6 +23,7 @@ use minijinja::value::ValueKind;
 use minijinja::{Error, ErrorKind, Value as JinjaValue};
 use zeroize::Zeroizing;
 
+use self::budget::Budget;
 use super::{Inserted, Placeholder, Template, TemplatePart, Value, ValueFilter, json_string};
 use crate::lock;
 use crate::wire::Kind;
@@ -61,7 +67,7 @@ pub(crate) struct UndefinedVariable {
 #[derive(Debug, Clone)]
 enum Code {
     Ansible(Arc<ansible::Program>),
-    /// The source of a template that must keep the results of version 0.2.0.
+    /// The code of a template that must keep the results of version 0.2.0.
     Earlier(Arc<str>),
 }
 
@@ -79,6 +85,8 @@ struct JinjaRun {
     filtered: BTreeMap<String, Inserted>,
     /// The secrets, and what filters made of them.
     secrets: BTreeSet<Vec<u8>>,
+    budget: Budget,
+    changed: ansible::ChangedValues,
 }
 
 /// A template after a run.
@@ -91,6 +99,14 @@ pub struct Rendered {
 /// An error whose text is shown, so it must not contain a value.
 fn refuse(what: impl Into<std::borrow::Cow<'static, str>>) -> Error {
     Error::new(ErrorKind::WriteFailure, what)
+}
+
+/// Refuses a text that a filter could turn into a result of many times the limit.
+fn check_text(text: &[u8]) -> Result<(), Error> {
+    if text.len() > MAX_OUTPUT {
+        return Err(refuse("a text is larger than 8 MiB"));
+    }
+    Ok(())
 }
 
 impl JinjaError {
@@ -179,8 +195,9 @@ impl JinjaTemplate {
         let template = Template { parts };
         // A filter on a block works on the marks in this run, and on the values in the real one. If that
         // gives another text, the outputs were not located correctly.
-        let rejoined = template.join(outputs.iter().map(|(output, _)| output.written.as_bytes()));
-        if rejoined.as_slice() != content {
+        let written = || outputs.iter().map(|(output, _)| output.written.as_bytes());
+        let fits = written().map(<[u8]>::len).sum::<usize>() <= content.len();
+        if !fits || template.join(written()).as_slice() != content {
             let what = "a filter changes the text of a macro or block with values in it, so they cannot be checked: filter the values themselves";
             return Err(JinjaError::new(1, what));
         }
@@ -202,10 +219,10 @@ impl JinjaTemplate {
         run.literals = Arc::clone(&self.literals);
 
         let run = Arc::new(Mutex::new(run));
-        let text = match &self.code {
-            Code::Ansible(program) => program.run(&self.references, values, &run)?,
-            Code::Earlier(source) => self.run_earlier(source, values, &run)?,
-        };
+        let text = stack::with_large_stack(|| match &self.code {
+            Code::Ansible(program) => program.run(&self.references, values, &run),
+            Code::Earlier(source) => self.run_earlier(source, values, &run),
+        })?;
         if text.len() > MAX_OUTPUT {
             return Err(JinjaError::new(1, format!("the output is larger than {} MiB", MAX_OUTPUT >> 20)));
         }
@@ -243,6 +260,7 @@ impl JinjaRun {
             Some(captured) => text_value(&self.unmarked(captured)),
             None => to_stored(value)?,
         };
+        check_text(value.as_bytes())?;
         let inserted = Inserted::new(value.clone(), &[filter]).map_err(|error| refuse(error.to_string()))?;
         self.note_filter(value.as_bytes(), inserted)
     }
@@ -267,13 +285,17 @@ impl JinjaRun {
         Some((index, self.outputs.get(index)?))
     }
 
-    /// Replaces the marks in captured text with their outputs.
+    /// Replaces the marks in captured text with their outputs. A template can repeat a mark, so this stops
+    /// when the text is too large for any use.
     fn unmarked(&self, text: &str) -> String {
         let mut out = String::new();
         for (at, piece) in text.split(MARKS).enumerate() {
             match self.marked_output(at, piece) {
                 Some((_, output)) => out.push_str(&String::from_utf8_lossy(output.written.as_bytes())),
                 None => out.push_str(piece),
+            }
+            if out.len() > MAX_OUTPUT {
+                break;
             }
         }
         out
@@ -296,7 +318,7 @@ const NOT_TEXT: &str = "a value is not UTF-8: use the filter `base64`";
 
 fn to_json(value: &JinjaValue, depth: usize, out: &mut String) -> Result<(), Error> {
     if depth > MAX_RECURSION || out.len() > MAX_OUTPUT {
-        return Err(refuse("a value is too large or nested too deeply"));
+        return Err(refuse("a value is larger than 8 MiB, or nested too deeply"));
     }
 
     match value.kind() {

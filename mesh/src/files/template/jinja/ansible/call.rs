@@ -6,12 +6,16 @@
 
 use std::sync::Mutex;
 
-use minijinja::{Error, ErrorKind, State, Value};
+use minijinja::{Error, State, Value};
 
+use super::costs;
 use super::python::{
-    ITEM_SIZE, Missing, Outcome, bounded, defined, integer, is, items, members, refuse, string, text,
+    ITEM_SIZE, Missing, Outcome, bounded, deep_size, defined, integer, is, items, members, refuse, string,
+    text,
 };
 use crate::files::template::jinja::JinjaRun;
+use crate::files::template::jinja::budget::check_size;
+use crate::lock;
 
 /// Ansible's templates are translated into MiniJinja's, with a filter call for each operation. That takes
 /// about four steps for one of the original, so users are told of a limit of 1,000,000.
@@ -56,27 +60,24 @@ pub(super) fn own_size(value: &Value) -> usize {
     value.as_bytes().map_or_else(|| value.len().unwrap_or_default().saturating_mul(ITEM_SIZE), <[u8]>::len)
 }
 
-/// The text of an error. The library's details are left out, because they may quote a value.
-pub(super) fn reason(error: &Error) -> String {
-    match error.kind() {
-        // `refuse` gives our own errors this kind, and their texts have no values.
-        ErrorKind::WriteFailure => error.detail().unwrap_or_default().to_owned(),
-        ErrorKind::OutOfFuel => "the template needs more than 1,000,000 steps or 64 MB".to_owned(),
-        kind => kind.to_string(),
-    }
-}
-
 impl Arguments {
     /// Reads labels and values in turn. A label is the argument's name, empty for a positional argument, or
     /// `*` or `**` for a list or a map to unpack.
     pub fn read(labelled: &[Value]) -> Outcome<Self> {
         let mut args = Self::default();
+        let mut unpacked = 0;
         for [label, value] in labelled.as_chunks().0 {
             match string(label)? {
                 "" => args.positional.push(value.clone()),
-                "*" => args.positional.extend(items(value)?),
+                "*" => {
+                    unpacked += value.len().unwrap_or_default() * ITEM_SIZE;
+                    check_size(unpacked)?;
+                    args.positional.extend(items(value)?);
+                }
                 "**" => {
                     for (name, member) in members(value)? {
+                        unpacked += ITEM_SIZE + deep_size(&name, 0)?;
+                        check_size(unpacked)?;
                         args.named.push((name.to_string(), member));
                     }
                 }
@@ -84,6 +85,10 @@ impl Arguments {
             }
         }
         Ok(args)
+    }
+
+    pub fn values(&self) -> impl Iterator<Item = &Value> {
+        self.positional.iter().chain(self.named.iter().map(|(_, value)| value))
     }
 
     pub fn values_mut(&mut self) -> impl Iterator<Item = &mut Value> {
@@ -107,17 +112,18 @@ impl Builtin {
         signature.split(' ').any(|parameter| parameter == name || parameter == "**")
     }
 
-    pub fn call(&self, context: Context<'_>, name: &str, input: &Value, mut args: Arguments) -> Outcome {
+    pub fn call(&self, context: Context<'_>, name: &str, input: &Value, args: Arguments) -> Outcome {
         let Self(_, signature, function) = *self;
 
         // An undefined value passes through all other builtins, so that a later `default` can replace it.
         let takes_missing =
             matches!(name, "default" | "d" | "defined" | "undefined" | "ternary" | "mandatory");
-        let given = args.values_mut().map(|value| &*value);
-        let first_missing = std::iter::once(input).chain(given).find(|value| is::<Missing>(value));
+        let first_missing = std::iter::once(input).chain(args.values()).find(|value| is::<Missing>(value));
         if !takes_missing && let Some(missing) = first_missing {
             return Ok(missing.clone());
         }
+
+        costs::before_call(&mut lock(context.run).budget, name, input, &args)?;
 
         let parameters = || signature.split_whitespace();
         let mut positional = args.positional.into_iter();
@@ -144,6 +150,7 @@ impl Builtin {
         // These builtins only return a boolean or a value that exists already, so its size isn't charged
         // again.
         (context.spend)(if takes_missing { 0 } else { own_size(&result) })?;
+        costs::after_call(&mut lock(context.run).budget, name, input, &result)?;
         Ok(result)
     }
 }

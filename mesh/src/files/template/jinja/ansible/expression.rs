@@ -7,11 +7,13 @@
 //! An undefined value is an object that carries its name; the filter `variable` makes one. The filter
 //! `defined` fails with that name, so it is added wherever MiniJinja itself would test or call a value.
 
+use minijinja::Value;
 use minijinja::machinery::ast::{self, BinOpKind, CallArg, CompareOpKind, Expr, Spanned, UnaryOpKind};
 use minijinja::machinery::{Span, parse_expr};
 use quartermaster_runtime::suggest::{hint, near};
 
 use super::filters::Family;
+use super::python::shortened;
 use super::translate::{Translated, Translator};
 use super::{methods, source};
 use crate::files::template::jinja::UndefinedVariable;
@@ -85,7 +87,7 @@ impl Translator<'_> {
     pub fn value_name(&self, expression: &Expr<'_>) -> Option<(String, String)> {
         let (parent, name) = match expression {
             Expr::GetAttr(node) => (&node.expr, node.name.to_owned()),
-            Expr::GetItem(node) => (&node.expr, node.subscript_expr.as_const()?.as_str()?.to_owned()),
+            Expr::GetItem(node) => (&node.expr, constant_value(&node.subscript_expr)?.as_str()?.to_owned()),
             _ => return None,
         };
         let Expr::Var(kind) = parent else { return None };
@@ -164,7 +166,7 @@ impl Translator<'_> {
         while let Some(inner) = subject(first) {
             first = inner;
         }
-        let path = json_string(self.written(first.span(), span));
+        let path = json_string(&shortened(self.written(first.span(), span)));
         Ok(format!("{}|{filter}({key}, {path})", self.expression(parent)?))
     }
 
@@ -316,7 +318,8 @@ impl Translator<'_> {
             }
             _ => return Ok(()),
         };
-        inner.as_const().map_or(Ok(()), |inner| self.check_builtin(family, &inner.to_string(), rest, span))
+        constant_value(inner)
+            .map_or(Ok(()), |inner| self.check_builtin(family, &inner.to_string(), rest, span))
     }
 
     /// Passes each argument as two positional ones, its label (a name, `*`, `**` or nothing) and its value.
@@ -364,6 +367,23 @@ impl Translator<'_> {
             code.extend([label, equals, &self.conditional(|this| this.expression(value))?, ", "]);
         }
         Ok(code + ")")
+    }
+}
+
+/// The value of an expression without variables. A product doesn't count as one, because MiniJinja would repeat
+/// a list without any limit on its size.
+pub(super) fn constant_value(expression: &Expr<'_>) -> Option<Value> {
+    if has_product(expression) { None } else { expression.as_const() }
+}
+
+fn has_product(expression: &Expr<'_>) -> bool {
+    match expression {
+        Expr::BinOp(node) => {
+            matches!(node.op, BinOpKind::Mul) || has_product(&node.left) || has_product(&node.right)
+        }
+        Expr::UnaryOp(node) => has_product(&node.expr),
+        Expr::Compare(node) => has_product(&node.expr) || node.ops.iter().any(|step| has_product(&step.expr)),
+        _ => false,
     }
 }
 

@@ -6,11 +6,13 @@
 
 use std::sync::Mutex;
 
+use minijinja::formatting::FormatStyle;
 use minijinja::value::Kwargs;
 use minijinja::{State, Value};
 use minijinja_contrib::pycompat::unknown_method_callback;
 
 use super::call::{Arguments, Builtin, Call, Context, spend};
+use super::changes::prepare_change;
 use super::filters::{maps, texts};
 use super::operators::{check_padded, position, same_markup, sorted};
 use super::python::{
@@ -18,6 +20,7 @@ use super::python::{
     items, list, members, refuse, string, text, type_name,
 };
 use crate::files::template::jinja::JinjaRun;
+use crate::files::template::jinja::fields::check_fields;
 use crate::lock;
 
 /// The methods of texts that `minijinja-contrib` has as Python does.
@@ -159,12 +162,20 @@ pub(super) fn call(
     }
     // A loop, or a template that was imported.
     if type_name(receiver) == "object" {
+        // A loop keeps the arguments of `changed`, and compares them with the next ones.
+        if name == "changed" {
+            lock(run).budget.measure_stored(&list(args.values()))?;
+        }
         return receiver.call_method(state, name, &for_library(args));
     }
     if !exists(receiver, name) {
         return Err(refuse(format!("a value of the type `{}` has no method `{name}`", type_name(receiver))));
     }
 
+    if name == "format" {
+        let values: Vec<Value> = args.values().cloned().collect();
+        check_fields(&mut lock(run).budget, FormatStyle::StrFormat, string(receiver)?, &values)?;
+    }
     for value in args.values_mut() {
         *value = super::python::defined(value)?;
         if name == "format" {
@@ -223,32 +234,23 @@ fn change_map<T>(call: &Call<'_>, change: impl FnOnce(&mut Members) -> T) -> Out
 }
 
 fn insert(call: &Call<'_>, index: i128, new: &[Value]) -> Outcome {
+    let added = list(new);
+    prepare_change(call.context.run, call.input, &added)?;
     change_list(call, |items| {
         let at = position(index, items.len());
         items.splice(at..at, new.iter().cloned());
     })?;
-    check_added(call, &list(new))
+    charge_added(call, &added)
 }
 
 fn update(call: &Call<'_>, new: &Value) -> Outcome {
     let added = members(new)?;
+    prepare_change(call.context.run, call.input, new)?;
     change_map(call, |members| members.extend(added))?;
-    check_added(call, new)
+    charge_added(call, new)
 }
 
 /// Counts what was added to a list or a map against the limits of the run.
-fn check_added(call: &Call<'_>, added: &Value) -> Outcome {
-    let size = deep_size(added, 0);
-
-    // `deep_size` fails for a value that contains itself. That would never be freed, so the receiver is
-    // emptied.
-    if size.is_err() {
-        if is::<List>(call.input) {
-            change_list(call, Vec::clear)?;
-        } else {
-            change_map(call, Members::clear)?;
-        }
-    }
-
-    (call.context.spend)(size?).map(Value::from)
+fn charge_added(call: &Call<'_>, added: &Value) -> Outcome {
+    (call.context.spend)(deep_size(added, 0)?).map(Value::from)
 }

@@ -8,6 +8,8 @@
 //! A *reference* is a use of a value of the mesh, such as `config.port`, where `config` is its *kind*.
 
 mod call;
+mod changes;
+mod costs;
 mod expression;
 mod filters;
 mod methods;
@@ -23,8 +25,10 @@ use std::sync::{Arc, Mutex};
 
 use minijinja::{Error, ErrorKind, Value as JinjaValue};
 
+pub(super) use self::changes::ChangedValues;
 use self::python::Missing;
 use self::runtime::Printer;
+use super::budget::reason;
 use super::{JinjaError, JinjaRun, UndefinedVariable};
 use crate::files::template::{Placeholder, Value};
 use crate::lock;
@@ -97,7 +101,7 @@ impl Program {
         let name = error.name().unwrap_or(&self.main);
         // Lines count from 1, and the first one has no origin.
         let origin = self.units.get(name).and_then(|unit| unit.origins.get(error.line()?.checked_sub(2)?));
-        let reason = call::reason(error);
+        let reason = reason(error);
         let what = match origin {
             // Running out of fuel, the limit on instructions, is not the fault of the tag where it happens.
             Some((_, tag)) if !tag.is_empty() && error.kind() != ErrorKind::OutOfFuel => {

@@ -4,6 +4,7 @@
 //! Python names; `Markup` is text that is already escaped for HTML. An undefined value is a [`Missing`].
 
 use std::cmp::Ordering;
+use std::sync::Mutex;
 
 use minijinja::Value;
 use minijinja::formatting::{FormatStyle, format};
@@ -14,8 +15,22 @@ use super::python::{
     hashable, integer, is, is_float, is_number, items, list, members, missing, refuse, string, text, tuple,
     type_name,
 };
+use crate::files::template::jinja::JinjaRun;
+use crate::files::template::jinja::budget::Budget;
+use crate::files::template::jinja::fields::check_fields;
+use crate::lock;
 
 pub(super) const OUT_OF_RANGE: &str = "a number is out of range, or divided by zero";
+
+/// Like [`binary`], for operands that no builtin has measured.
+pub(super) fn measured_binary(run: &Mutex<JinjaRun>, left: &Value, operator: &str, right: &Value) -> Outcome {
+    // A comparison goes no further into its right side than into its left one.
+    let is_comparison = matches!(operator, "==" | "!=" | "<" | "<=" | ">" | ">=" | "in" | "not in");
+    if is_comparison && right.as_object().is_some() {
+        lock(run).budget.measure([left])?;
+    }
+    binary(left, operator, right)
+}
 
 pub(super) fn binary(left: &Value, operator: &str, right: &Value) -> Outcome {
     let left = &defined(left)?;
@@ -55,6 +70,8 @@ fn mismatch(left: &Value, operator: &str, right: &Value) -> minijinja::Error {
 /// Python's `pattern % args`. Each argument is first converted as Python would for its letter, such as the
 /// `s` of `%s`, and MiniJinja then does the layout. With `%(name)s`, the argument is a map.
 pub(super) fn printf(pattern: &str, args: &[Value]) -> Outcome {
+    check_fields(&mut Budget::default(), FormatStyle::Printf, pattern, args)?;
+
     let is_named = pattern.contains("%(");
     let plain = pattern.replace("%%", "");
     let conversions: Vec<_> =

@@ -12,6 +12,7 @@ use minijinja::value::{Enumerator, Object, ObjectRepr, Tuple, ValueKind};
 use minijinja::{Error, Value};
 use quartermaster_kit::text::escape_bounded;
 
+pub(super) use crate::files::template::jinja::budget::ITEM_SIZE;
 pub(super) use crate::files::template::jinja::refuse;
 use crate::files::template::jinja::{MAX_OUTPUT, MAX_RECURSION, NOT_TEXT};
 use crate::lock;
@@ -20,8 +21,8 @@ pub(super) type Outcome<T = Value> = Result<T, Error>;
 pub(super) type Members = IndexMap<Value, Value>;
 
 pub(super) const TOO_LARGE: &str = "a value is larger than 8 MiB, or nested too deeply";
-/// The bytes that an item of a list or map counts for.
-pub(super) const ITEM_SIZE: usize = 24;
+/// In characters. An error shows less than this of the path to an undefined value.
+const MAX_PATH: usize = 200;
 
 #[derive(Debug)]
 pub(super) struct List(pub Mutex<Vec<Value>>);
@@ -112,8 +113,12 @@ pub(super) fn dict(members: impl IntoIterator<Item = (Value, Value)>) -> Outcome
     Ok(Value::from_object(Dict(Mutex::new(members.collect::<Outcome<_>>()?))))
 }
 
+pub(super) fn shortened(path: &str) -> String {
+    path.chars().take(MAX_PATH).collect()
+}
+
 pub(super) fn missing(path: &str) -> Value {
-    Value::from_object(Missing { path: path.to_owned(), reference: None })
+    Value::from_object(Missing { path: shortened(path), reference: None })
 }
 
 pub(super) fn is<T: 'static>(value: &Value) -> bool {

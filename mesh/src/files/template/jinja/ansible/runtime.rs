@@ -6,16 +6,16 @@
 
 use std::sync::{Arc, Mutex};
 
-use minijinja::value::{Rest, ValueKind};
+use minijinja::value::{Rest, ValueKind, ValueOrKwargs};
 use minijinja::{AutoEscape, Environment, State, UndefinedBehavior, Value};
 
 use super::call::{Arguments, Context, FUEL, own_size, spend};
 use super::filters::Family;
 use super::python::{
-    Omit, Outcome, deep_size, defined, float, is_float, items, list, missing, printed, refuse, string, tuple,
-    type_name,
+    Omit, Outcome, bounded, deep_size, defined, float, is_float, items, list, missing, printed, refuse,
+    string, tuple, type_name,
 };
-use super::{methods, operators, stored};
+use super::{changes, methods, operators, stored};
 use crate::files::template::jinja::{JinjaRun, text_value};
 use crate::lock;
 
@@ -66,12 +66,12 @@ pub(super) fn environment<'s>(run: &Arc<Mutex<JinjaRun>>, printer: &Arc<Mutex<Pr
     environment.set_auto_escape_callback(|_| AutoEscape::None);
     environment.set_fuel(Some(FUEL));
     environment.set_recursion_limit(MAX_RECURSION);
-    environment.add_function("namespace", minijinja::functions::namespace);
     environment.add_global("omit", Value::from_object(Omit));
     environment.add_test("undefined", minijinja::tests::is_undefined);
 
     add_values(&mut environment);
-    add_operators(&mut environment);
+    add_namespaces(&mut environment, run);
+    add_operators(&mut environment, run);
     add_calls(&mut environment, run, printer);
     add_output(&mut environment, Arc::clone(run), printer);
     environment
@@ -93,7 +93,24 @@ fn add_values(environment: &mut Environment<'_>) {
     );
 }
 
-fn add_operators(environment: &mut Environment<'_>) {
+fn add_namespaces(environment: &mut Environment<'_>, run: &Arc<Mutex<JinjaRun>>) {
+    let shared = Arc::clone(run);
+    environment.add_function("namespace", move |members: Option<ValueOrKwargs>| {
+        changes::namespace(&shared, members)
+    });
+
+    let shared = Arc::clone(run);
+    environment.add_filter("assign", move |receiver: &Value, name: &str, value: &Value| {
+        changes::assign(&shared, receiver, name, value)
+    });
+
+    // An imported template is a map of its variables, which may have the result of an earlier import.
+    let shared = Arc::clone(run);
+    environment
+        .add_filter("imported", move |module: &Value| lock(&shared).budget.measure([module]).map(drop));
+}
+
+fn add_operators(environment: &mut Environment<'_>, run: &Arc<Mutex<JinjaRun>>) {
     environment.add_filter("item", operators::item);
     environment.add_filter("slice", operators::slice);
     // For `a.b`, Jinja prefers a method to a member of that name, so returning the member would differ from
@@ -110,10 +127,12 @@ fn add_operators(environment: &mut Environment<'_>) {
     environment.add_filter("negate", |value: &Value| {
         if is_float(value) { Ok((-float(value)?).into()) } else { operators::binary(&0.into(), "-", value) }
     });
+
+    let shared = Arc::clone(run);
     environment.add_filter(
         "operator",
-        |state: &State<'_, '_>, left: &Value, operator: &str, right: &Value| -> Outcome {
-            let result = operators::binary(left, operator, right)?;
+        move |state: &State<'_, '_>, left: &Value, operator: &str, right: &Value| -> Outcome {
+            let result = operators::measured_binary(&shared, left, operator, right)?;
             // An operator such as `in` has a small result, but goes through its whole right side.
             spend(state, own_size(&result).max(right.len().unwrap_or_default()))?;
             Ok(result)
@@ -121,10 +140,11 @@ fn add_operators(environment: &mut Environment<'_>) {
     );
 
     // A chain such as `a < b < c`.
-    environment.add_filter("compare", |first: &Value, steps: Rest<Value>| -> Outcome<bool> {
+    let shared = Arc::clone(run);
+    environment.add_filter("compare", move |first: &Value, steps: Rest<Value>| -> Outcome<bool> {
         let mut left = first;
         for [operator, right] in steps.as_chunks().0 {
-            if !operators::binary(left, string(operator)?, right)?.is_true() {
+            if !operators::measured_binary(&shared, left, string(operator)?, right)?.is_true() {
                 return Ok(false);
             }
             left = right;
@@ -151,6 +171,8 @@ fn add_calls(environment: &mut Environment<'_>, run: &Arc<Mutex<JinjaRun>>, prin
         "method",
         move |state: &mut State<'_, '_>, input: &Value, name: &str, args: Rest<Value>| -> Outcome {
             let result = methods::call(state, &run, name, input, Arguments::read(&args)?)?;
+            bounded(result.as_bytes().map_or(0, <[u8]>::len))?;
+
             // The methods of an imported template are macros. A loop's `cycle` only looks like one.
             let is_macro = input.kind() == ValueKind::Map && type_name(input) == "object" && name != "cycle";
             Ok(if is_macro { lock(&printer).captured(result) } else { result })
@@ -168,7 +190,16 @@ fn add_output(environment: &mut Environment<'_>, run: Arc<Mutex<JinjaRun>>, prin
     });
 
     let shared = Arc::clone(printer);
-    environment.add_filter("captured", move |output: &Value| lock(&shared).captured(output.clone()));
+    environment.add_filter("captured", move |output: &Value| -> Outcome {
+        bounded(output.as_bytes().map_or(0, <[u8]>::len))?;
+        Ok(lock(&shared).captured(output.clone()))
+    });
+
+    let shared = Arc::clone(&run);
+    environment.set_formatter(move |out, state, value| {
+        lock(&shared).budget.count_created(own_size(value))?;
+        minijinja::escape_formatter(out, state, value)
+    });
 
     let shared = Arc::clone(printer);
     environment.add_filter("print", move |state: &State<'_, '_>, value: &Value| -> Outcome<String> {

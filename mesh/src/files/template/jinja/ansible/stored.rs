@@ -7,6 +7,7 @@ use minijinja::Value as JinjaValue;
 
 use super::python::{Date, Missing, Outcome, dict, list, refuse};
 use crate::files::template::jinja::MAX_RECURSION;
+use crate::files::template::jinja::budget::reason;
 use crate::files::template::{Placeholder, Value};
 use crate::wire::Kind;
 use crate::wire::scalar::{Scalar, has_jinja};
@@ -31,9 +32,7 @@ pub(super) fn convert(at: usize, found: &Placeholder, value: &Value) -> JinjaVal
     } else {
         Ok(text.into())
     };
-    converted.unwrap_or_else(|error| {
-        refuse(format!("`{}`: {}", path.escape_debug(), super::call::reason(&error))).into()
-    })
+    converted.unwrap_or_else(|error| refuse(format!("`{}`: {}", path.escape_debug(), reason(&error))).into())
 }
 
 /// The JSON must be valid.

@@ -17,8 +17,10 @@ use minijinja::machinery::{Span, parse};
 use minijinja::syntax::SyntaxConfig;
 use quartermaster_kit::text::escape_bounded;
 
+use super::expression::constant_value;
 use super::{Program, Unit, source};
 use crate::files::archive::Templates;
+use crate::files::template::jinja::stack::{check_chains, with_large_stack};
 use crate::files::template::jinja::{Code, JinjaError, JinjaTemplate, utf8};
 use crate::files::template::{Placeholder, json_string};
 use crate::wire::Kind;
@@ -26,6 +28,8 @@ use crate::wire::scalar::has_jinja;
 
 /// The deepest nesting of statements, includes and expressions together. Each operator is a level.
 const MAX_DEPTH: usize = 150;
+/// The size of a template together with those that it includes.
+const MAX_SOURCE: usize = 4 << 20;
 
 pub(super) type Translated<T = String> = Result<T, JinjaError>;
 
@@ -49,6 +53,7 @@ pub(super) struct Findings {
     /// The secrets that are printed without a filter. Their author is warned, because they may need quotes.
     unfiltered: Vec<Placeholder>,
     depth: usize,
+    source_size: usize,
 }
 
 /// Translates one template.
@@ -61,12 +66,18 @@ pub(super) struct Translator<'a> {
     /// The number of lines before `source`.
     skipped_lines: usize,
     unit: Unit,
+    /// The statements that finish the current assignment, for its targets that are members of namespaces.
+    member_assignments: Vec<String>,
 }
 
 impl JinjaTemplate {
     /// Parses the template `name`, whose content is `bytes`. It may include others of `templates`.
     pub fn parse(name: &str, bytes: &[u8], templates: &Templates) -> Result<Self, JinjaError> {
         let text = utf8(bytes)?;
+        with_large_stack(|| Self::translate(name, text, templates))
+    }
+
+    fn translate(name: &str, text: &str, templates: &Templates) -> Result<Self, JinjaError> {
         // A first line that begins with `#jinja2:` has options for the syntax.
         let header = source::split_header(text);
         let (options, body) = header.unwrap_or(("", text));
@@ -83,6 +94,7 @@ impl JinjaTemplate {
             syntax: &syntax,
             skipped_lines: usize::from(header.is_some()),
             unit: Unit::default(),
+            member_assignments: Vec::new(),
         };
         if header.is_some() || has_jinja(text) {
             translator.template()?;
@@ -115,12 +127,22 @@ impl<'a> Translator<'a> {
         // A template may include itself. This empty entry keeps it from being translated without end.
         self.found.program.units.insert(self.name.to_owned(), Unit::default());
 
+        self.found.source_size += self.source.len();
+        if self.found.source_size > MAX_SOURCE {
+            return Err(self.fault_in_line(1, "the templates of the file are larger than 4 MiB together"));
+        }
+        check_chains(self.source, self.syntax)
+            .map_err(|error| self.fault_in_line(error.line, &error.what))?;
+
         let root = parse(self.source, self.name, self.syntax.clone()).map_err(|error| {
             let what = format!("{}: {}", error.kind(), error.detail().unwrap_or_default());
-            let line = error.line().unwrap_or(1) + self.skipped_lines;
-            JinjaError { line, ..self.fault(Span::default(), &what) }
+            self.fault_in_line(error.line().unwrap_or(1), &what)
         })?;
         self.statement(&root)
+    }
+
+    fn fault_in_line(&self, line: usize, what: &str) -> JinjaError {
+        JinjaError { line: line + self.skipped_lines, ..self.fault(Span::default(), what) }
     }
 
     fn finish(self) {
@@ -240,6 +262,7 @@ impl<'a> Translator<'a> {
                 let template = self.imported_template(&node.expr, node.span())?;
                 let alias = self.target(&node.name);
                 self.tag(&format!("import {template} as {alias}"), node.span());
+                self.tag(&format!("set __unused = {alias}|imported"), node.span());
             }
             Stmt::FromImport(node) => self.import_names(node)?,
             Stmt::Macro(node) => {
@@ -384,9 +407,28 @@ impl<'a> Translator<'a> {
     }
 
     fn assign(&mut self, target: &Expr<'_>, value: &str, span: Span) {
-        let unpack = if matches!(target, Expr::List(_)) { "|iterate" } else { "" };
-        let code = format!("set {} = {value}{unpack}", self.target(target));
+        let code = match target {
+            Expr::GetAttr(member) => self.member_assignment(member, value),
+            Expr::List(_) => format!("set {} = {value}|iterate", self.target(target)),
+            _ => format!("set {} = {value}", self.target(target)),
+        };
         self.tag(&code, span);
+
+        for code in std::mem::take(&mut self.member_assignments) {
+            self.tag(&code, span);
+        }
+    }
+
+    fn member_assignment(&mut self, member: &ast::GetAttr<'_>, value: &str) -> String {
+        format!("set __unused = {}|assign(\"{}\", {value})", self.namespace(&member.expr), member.name)
+    }
+
+    /// The code for `a.b` in `{% set a.b.c = 1 %}`.
+    fn namespace(&mut self, path: &Expr<'_>) -> String {
+        match path {
+            Expr::GetAttr(member) => format!("{}.{}", self.namespace(&member.expr), member.name),
+            _ => self.target(path),
+        }
     }
 
     /// Declares the variables on the left side of an assignment, and returns that side as code.
@@ -396,7 +438,12 @@ impl<'a> Translator<'a> {
                 self.declare(variable.id);
                 variable.id.to_owned()
             }
-            Expr::GetAttr(member) => format!("{}.{}", self.target(&member.expr), member.name),
+            Expr::GetAttr(member) => {
+                let variable = format!("__member{}", self.member_assignments.len());
+                let code = self.member_assignment(member, &variable);
+                self.member_assignments.push(code);
+                variable
+            }
             Expr::List(list) => {
                 let names: Vec<String> = list.items.iter().map(|item| self.target(item)).collect();
                 format!("({},)", names.join(", "))
@@ -462,7 +509,7 @@ impl<'a> Translator<'a> {
     /// Translates the template with this name, or the first one of a list that exists. Returns its name as
     /// code.
     fn other_template(&mut self, name: &Expr<'_>) -> Translated<Option<String>> {
-        let Some(constant) = name.as_const() else {
+        let Some(constant) = constant_value(name) else {
             return Err(self.fault(
                 name.span(),
                 "the name of a template must be written out: choose between several with `if`",
@@ -494,6 +541,7 @@ impl<'a> Translator<'a> {
                 syntax: self.syntax,
                 skipped_lines: 0,
                 unit: Unit::default(),
+                member_assignments: Vec::new(),
             };
             translator.scoped(Translator::template)?;
             translator.finish();

@@ -18,7 +18,8 @@ use super::python::{
     ITEM_SIZE, Missing, Outcome, bounded, deep_size, defined, expected, hashable, is, items, list, missing,
     string, text, tuple,
 };
-use super::{Builtin, Call, Family, texts};
+use super::{Builtin, Call, Family, own_size, texts};
+use crate::files::template::jinja::budget::{check_map_arguments, check_size};
 use crate::lock;
 
 pub(super) const FILTERS: &[Builtin] = &[
@@ -123,8 +124,11 @@ pub(super) fn sort_key(call: &Call<'_>, value: &Value) -> Outcome {
 /// Pairs of a sort key and its item.
 fn keyed(call: &Call<'_>) -> Outcome<Vec<(Value, Value)>> {
     let mut pairs = Vec::new();
+    let mut size = 0;
     for item in call.items()? {
         let key = sort_key(call, &attribute(call, &item)?)?;
+        size += own_size(&key);
+        check_size(size)?;
         pairs.push((key, item));
     }
     Ok(pairs)
@@ -152,9 +156,16 @@ fn sort(call: &Call<'_>) -> Outcome {
     };
 
     let mut pairs = Vec::new();
+    let mut size = 0;
     for item in call.items()? {
-        let keys = paths.iter().map(|path| sort_key(call, &follow(call, &item, path.as_ref())?));
-        pairs.push((list(keys.collect::<Outcome<Vec<_>>>()?), item));
+        let mut keys = Vec::new();
+        for path in &paths {
+            let key = sort_key(call, &follow(call, &item, path.as_ref())?)?;
+            size += ITEM_SIZE + own_size(&key);
+            check_size(size)?;
+            keys.push(key);
+        }
+        pairs.push((list(keys), item));
     }
     Ok(list(sorted(pairs, call.flag("reverse"))?.into_iter().map(|(_, item)| item)))
 }
@@ -209,6 +220,7 @@ fn map(call: &Call<'_>) -> Outcome {
         attributes(call).map(list)
     });
 
+    check_map_arguments(call.rest.positional.len())?;
     let items = items_if_true(call)?;
     let mut args = call.rest.clone();
     if args.positional.is_empty() {
@@ -303,23 +315,31 @@ fn slices(call: &Call<'_>) -> Outcome {
 }
 
 fn all_lists(call: &Call<'_>) -> Outcome<Vec<Vec<Value>>> {
-    std::iter::once(call.input).chain(&call.rest.positional).map(items).collect()
+    let all = || std::iter::once(call.input).chain(&call.rest.positional);
+    let count: usize = all().filter_map(Value::len).sum();
+    check_size(count.saturating_mul(ITEM_SIZE))?;
+    all().map(items).collect()
 }
 
 fn zip(call: &Call<'_>) -> Outcome {
     let lists = all_lists(call)?;
     let lengths = lists.iter().map(Vec::len);
     let length = if call.name == "zip" { lengths.min() } else { lengths.max() };
+    let length = length.unwrap_or_default();
+    check_size(length.saturating_mul(lists.len() * ITEM_SIZE))?;
 
     let filler = call.value_or("fillvalue", ());
     let row = |at: usize| tuple(lists.iter().map(|items| items.get(at).unwrap_or(&filler)));
-    Ok(list((0..length.unwrap_or_default()).map(row)))
+    Ok(list((0..length).map(row)))
 }
 
 fn product(call: &Call<'_>) -> Outcome {
     let mut rows: Vec<Vec<Value>> = vec![Vec::new()];
-    for items in all_lists(call)? {
-        (call.context.spend)(rows.len().saturating_mul(items.len() * ITEM_SIZE))?;
+    for (items, width) in all_lists(call)?.into_iter().zip(1..) {
+        let column_size = rows.len().saturating_mul(items.len() * ITEM_SIZE);
+        (call.context.spend)(column_size)?;
+        check_size(column_size.saturating_mul(width))?;
+
         let longer =
             rows.iter().flat_map(|row| items.iter().map(|item| row.iter().chain([item]).cloned().collect()));
         rows = longer.collect();

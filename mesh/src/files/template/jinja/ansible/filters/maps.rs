@@ -8,10 +8,12 @@ use minijinja::Value;
 use super::lists::{flatten, follow, sort_key};
 use super::operators::{item, sorted};
 use super::python::{
-    Dict, List, Members, Missing, Outcome, deep_size, defined, dict, expected, is, items, list, members,
-    tuple,
+    Dict, ITEM_SIZE, List, Members, Missing, Outcome, bounded, deep_size, defined, dict, expected, is, items,
+    list, members, tuple,
 };
-use super::{Builtin, Call};
+use super::{Builtin, Call, own_size};
+use crate::files::template::jinja::budget::check_size;
+use crate::lock;
 
 pub(super) const FILTERS: &[Builtin] = &[
     Builtin("items", "", pairs),
@@ -41,6 +43,9 @@ pub(super) fn entries(value: &Value) -> Outcome<Vec<(Value, Value)>> {
 
 /// Python's `dict(…)`.
 pub fn from_arguments(call: &Call<'_>) -> Outcome {
+    let count: usize = call.rest.positional.iter().filter_map(Value::len).sum();
+    check_size(count.saturating_mul(ITEM_SIZE))?;
+
     let given = call.rest.positional.iter().map(entries).collect::<Outcome<Vec<_>>>()?;
     let map = dict(given.into_iter().flatten().chain(call.rest.members()))?;
     deep_size(&map, 0)?;
@@ -121,14 +126,22 @@ fn merge(call: &Call<'_>, older: &Value, newer: &Value) -> Outcome {
     for (key, new) in members(newer)? {
         let value = match merged.get(&key) {
             Some(old) if is::<Dict>(old) && is::<Dict>(&new) && call.flag("recursive") => {
-                merge(call, old, &new)?
+                counted(call, merge(call, old, &new)?)?
             }
-            Some(old) if is::<List>(old) && is::<List>(&new) => merge_lists(call, items(old)?, items(&new)?)?,
+            Some(old) if is::<List>(old) && is::<List>(&new) => {
+                counted(call, merge_lists(call, items(old)?, items(&new)?)?)?
+            }
             _ => new,
         };
         merged.insert(key, value);
     }
     dict(merged)
+}
+
+/// Counts a new inner list or map against the budget of the run.
+fn counted(call: &Call<'_>, inner: Value) -> Outcome {
+    lock(call.context.run).budget.count_created(own_size(&inner))?;
+    Ok(inner)
 }
 
 fn merge_lists(call: &Call<'_>, mut old: Vec<Value>, new: Vec<Value>) -> Outcome {
@@ -161,6 +174,7 @@ fn subelements(call: &Call<'_>) -> Outcome {
         let children = follow(call, &parent, Some(path))?;
         if is::<List>(&children) {
             pairs.extend(items(&children)?.iter().map(|child| tuple([&parent, child])));
+            bounded(pairs.len() * ITEM_SIZE)?;
         } else if !(is::<Missing>(&children) && call.flag("skip_missing")) {
             return Err(expected("a list", &children));
         }

@@ -21,7 +21,7 @@ use std::sync::LazyLock;
 
 use minijinja::Value;
 
-use super::call::{Arguments, Builtin, Call, Context};
+use super::call::{Arguments, Builtin, Call, Context, own_size};
 use super::python::{Missing, Outcome, defined, is, refuse, type_name};
 use super::{operators, python};
 use crate::files::template::ValueFilter;

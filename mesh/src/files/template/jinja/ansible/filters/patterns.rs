@@ -6,13 +6,20 @@
 use fancy_regex::{Captures, Regex, RegexBuilder};
 use minijinja::{Error, Value};
 
-use super::python::{Outcome, bounded, list, refuse, string, tuple};
+use super::python::{ITEM_SIZE, Outcome, bounded, list, refuse, string, tuple};
 use super::{Builtin, Call};
+use crate::files::template::jinja::budget::check_size;
 
 /// What compiling a pattern counts against the template's budget, in bytes.
 const COMPILE_COST: usize = 1024;
 /// The same for each match.
 const MATCH_COST: usize = 64;
+/// What the library keeps for each group of a match, in bytes.
+const GROUP_SIZE: usize = 16;
+const MAX_PATTERN: usize = 256 << 10;
+/// The library's own limit for each part of a pattern that it compiles separately.
+const MAX_COMPILED_PART: usize = 10 << 20;
+const MAX_COMPILED: usize = 512 << 20;
 
 type Found<'t> = Captures<'t, str>;
 
@@ -31,7 +38,7 @@ pub(super) const TESTS: &[Builtin] =
     })];
 
 fn invalid() -> Error {
-    refuse("the regular expression or its replacement is invalid, or not supported")
+    refuse("the regular expression or its replacement is invalid, too large, or not supported")
 }
 
 /// Rewrites what the library reads differently. Python's `$` also matches before a final line break.
@@ -72,11 +79,30 @@ fn translate(pattern: &str, has_final_newline: bool) -> Outcome<String> {
     Ok(out)
 }
 
+/// A pattern with look-around is compiled in many parts. Only those with a class or a count can be large, so
+/// these share the limit.
+fn compiled_part_limit(pattern: &str) -> usize {
+    let markers = ["{", "[", r"\w", r"\W", r"\d", r"\D"];
+    let large_parts: usize = markers.iter().map(|marker| pattern.matches(marker).count()).sum();
+    (MAX_COMPILED / large_parts.max(1)).min(MAX_COMPILED_PART)
+}
+
+/// Groups may overlap, so together they can be much larger than the text.
+fn size_of_groups(found: &Found<'_>) -> usize {
+    found.iter().map(|group| GROUP_SIZE + group.map_or(0, |group| group.as_str().len())).sum()
+}
+
 /// The first matches. As in Python, an empty one may touch the match before or after it.
 fn matches<'t>(call: &Call<'_>, text: &'t str, limit: usize) -> Outcome<Vec<Found<'t>>> {
     (call.context.spend)(COMPILE_COST)?;
-    let pattern = translate(string(call.need("pattern")?)?, text.ends_with('\n'))?;
+    let pattern = string(call.need("pattern")?)?;
+    if pattern.len() > MAX_PATTERN {
+        return Err(refuse("the regular expression is larger than 256 KiB"));
+    }
+
+    let pattern = translate(pattern, text.ends_with('\n'))?;
     let mut builder = RegexBuilder::new(&pattern);
+    builder.delegate_size_limit(compiled_part_limit(&pattern));
     builder.case_insensitive(call.flag("ignorecase")).multi_line(call.flag("multiline"));
     let regex = builder.build().map_err(|_| invalid())?;
 
@@ -88,9 +114,13 @@ fn matches<'t>(call: &Call<'_>, text: &'t str, limit: usize) -> Outcome<Vec<Foun
     let range = |found: &Found<'_>| found.get(0).map(|whole| whole.range()).unwrap_or_default();
 
     let mut all = Vec::new();
+    let mut size = 0;
     let mut next = find(&regex, 0)?;
     while let Some(found) = next.take() {
         (call.context.spend)(MATCH_COST)?;
+        size += size_of_groups(&found);
+        check_size(size)?;
+
         let last = range(&found);
         all.push(found);
         if all.len() == limit {
@@ -212,9 +242,13 @@ fn search(call: &Call<'_>) -> Outcome {
     }
 
     let mut groups = Vec::new();
+    let mut size = 0;
     for reference in &call.rest.positional {
         let reference = string(reference)?.strip_prefix('\\').ok_or_else(invalid)?;
-        groups.push(group(call, &found, reference)?.0);
+        let (matched, _) = group(call, &found, reference)?;
+        size += ITEM_SIZE + matched.map_or(0, str::len);
+        check_size(size)?;
+        groups.push(matched);
     }
     Ok(list(groups))
 }

@@ -14,8 +14,9 @@ use minijinja::Value;
 
 use super::encodings::noted;
 use super::operators::{printf, same_markup};
-use super::python::{Outcome, bounded, dict, escaped, list, refuse, string, text, tuple};
+use super::python::{ITEM_SIZE, Outcome, bounded, dict, escaped, list, refuse, string, text, tuple};
 use super::{Builtin, Call};
+use crate::files::template::jinja::budget::check_size;
 
 pub(super) const FILTERS: &[Builtin] = &[
     Builtin("string", "", |call| changed(call, str::to_owned)),
@@ -262,10 +263,11 @@ fn wrap(call: &Call<'_>, paragraph: &str) -> Outcome<Vec<Value>> {
 
     let mut lines = Vec::new();
     let mut line = String::new();
+    let mut line_length = 0;
     for piece in paragraph.split_inclusive([' ', '\t']) {
         let word = piece.trim_ascii_end();
         let length = word.chars().count();
-        if length > 0 && line.chars().count() + length > width {
+        if length > 0 && line_length + length > width {
             let might_split = (breaks_words && length > width) || (breaks_hyphens && word.contains('-'));
             if might_split {
                 return Err(refuse(
@@ -276,8 +278,10 @@ fn wrap(call: &Call<'_>, paragraph: &str) -> Outcome<Vec<Value>> {
                 lines.push(Value::from(line.trim_ascii_end()));
             }
             line.clear();
+            line_length = 0;
         }
         line.push_str(piece);
+        line_length += piece.chars().count();
     }
 
     lines.push(Value::from(line.trim_ascii_end()));
@@ -326,6 +330,7 @@ fn comment(call: &Call<'_>) -> Outcome {
 
     let text = string(call.input)?;
     bounded(text.lines().count().saturating_mul(decoration.len()))?;
+    check_size((call.size_or("prefix_count", 1)? + call.size_or("postfix_count", 1)?) * ITEM_SIZE)?;
     let body = format!("{decoration}{}", text.replace('\n', &format!("\n{decoration}")));
 
     let mut lines: Vec<Value> = Vec::new();

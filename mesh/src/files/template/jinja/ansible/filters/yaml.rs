@@ -7,13 +7,15 @@
 //! A run that checks a template's outputs prints numbers in their place; `unmarked` puts their text back into
 //! a filter's input. `deep_size` refuses values that are too large or contain themselves.
 
-use libyaml_safer::{Emitter, Encoding, Event, MappingStyle, ScalarStyle, SequenceStyle};
+use std::io;
+
+use libyaml_safer::{Emitter, Encoding, ErrorKind, Event, MappingStyle, ScalarStyle, SequenceStyle};
 use minijinja::Value;
 use minijinja::value::ValueKind;
 
 use super::encodings::unmarked;
 use super::operators::sorted;
-use super::python::{Dict, List, Outcome, deep_size, is_float, items, members, refuse};
+use super::python::{Dict, List, Outcome, TOO_LARGE, bounded, deep_size, is_float, items, members, refuse};
 use super::{Builtin, Call, json};
 use crate::files::template::jinja::ansible::stored::from_json;
 use crate::files::yaml_value::read_value;
@@ -49,6 +51,21 @@ struct YamlWriter {
     seen: std::collections::BTreeSet<usize>,
 }
 
+/// Takes the emitter's text up to the limit. Indentation can make it many times as large as the value.
+#[derive(Default)]
+struct BoundedText(Vec<u8>);
+
+impl io::Write for BoundedText {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        bounded(self.0.len() + bytes.len()).map_err(io::Error::other)?;
+        self.0.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
 fn dump(call: &Call<'_>) -> Outcome {
     let is_nice = call.name == "to_nice_yaml";
     let is_flow = match call.get("default_flow_style") {
@@ -72,20 +89,21 @@ fn dump(call: &Call<'_>) -> Outcome {
 
     let width = if call.get("width").is_some() { call.limit("width")? } else { 80 };
     let indent = call.size_or("indent", if is_nice { 4 } else { 2 })?;
-    let mut out = Vec::new();
+    let mut out = BoundedText::default();
     let mut emitter = Emitter::new();
-    emitter.set_output_string(&mut out);
+    emitter.set_output(&mut out);
     emitter.set_unicode(true);
     emitter.set_indent(indent.try_into().unwrap_or(2));
     emitter.set_width(width.try_into().unwrap_or(-1));
 
     for event in writer.events {
-        emitter
-            .emit(event)
-            .map_err(|error| refuse(format!("the value cannot be written as YAML: {}", error.problem())))?;
+        emitter.emit(event).map_err(|error| match error.kind() {
+            ErrorKind::Io => refuse(TOO_LARGE),
+            _ => refuse(format!("the value cannot be written as YAML: {}", error.problem())),
+        })?;
     }
     drop(emitter);
-    Ok(String::from_utf8_lossy(&out).into())
+    Ok(String::from_utf8_lossy(&out.0).into())
 }
 
 fn is_container(value: &Value) -> bool {

@@ -1,18 +1,25 @@
 //! Jinja as version 0.2.0 has it, for the modules that were assigned with it. Its results must never change,
 //! because an upgrade would then change files.
 //!
-//! MiniJinja runs these templates unchanged. The values that they need, such as `config.port` with the *kind*
-//! `config`, are found by scanning their tokens for *free* variables: those that the template doesn't set.
+//! MiniJinja runs these templates with its own rules; `guards` only keeps them within their limits. The values
+//! that they need, such as `config.port` with the *kind* `config`, are found by scanning their tokens for
+//! *free* variables: those that the template doesn't set.
+
+mod copied;
+mod guards;
+mod instrument;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
-use minijinja::machinery::{Token, tokenize};
+use minijinja::machinery::{Token, eval, get_compiled_template, make_string_output, tokenize};
 use minijinja::syntax::SyntaxConfig;
 use minijinja::value::{Kwargs, ValueKind};
 use minijinja::{AutoEscape, Environment, Error, ErrorKind, State, UndefinedBehavior, Value as JinjaValue};
 use quartermaster_kit::text::escape_bounded;
 
+use super::budget::reason;
+use super::stack::{check_chains, with_large_stack};
 use super::{
     Code, JinjaError, JinjaRun, JinjaTemplate, MAX_INDENT, MAX_RECURSION, NOT_TEXT, refuse, text_value,
     to_stored, utf8,
@@ -22,8 +29,6 @@ use crate::lock;
 use crate::wire::Kind;
 use crate::wire::plan::Format;
 
-/// One for each step, and for each 64 bytes that a template creates.
-const FUEL: u64 = 1_000_000;
 const BYTES_PER_FUEL: usize = 64;
 
 /// As Ansible has it: a block takes its line break with it.
@@ -140,8 +145,14 @@ impl ReferenceScanner<'_> {
 impl JinjaTemplate {
     pub fn parse_earlier(bytes: &[u8]) -> Result<Self, JinjaError> {
         let source = utf8(bytes)?;
+        check_chains(source, &syntax())?;
+        with_large_stack(|| Self::scan_earlier(source))
+    }
+
+    fn scan_earlier(source: &str) -> Result<Self, JinjaError> {
+        let code = instrument::without_constant_products(source, syntax());
         let environment = environment(&Arc::default());
-        let template = environment.template_from_str(source).map_err(|error| {
+        let template = environment.template_from_str(&code).map_err(|error| {
             let what = format!("{}: {}", error.kind(), error.detail().unwrap_or_default());
             JinjaError::new(error.line().unwrap_or(1), escape_bounded(&what, 200))
         })?;
@@ -173,7 +184,7 @@ impl JinjaTemplate {
         }
 
         let literals = Arc::new(tokens.iter().filter_map(literal).map(str::to_owned).collect());
-        Ok(Self { code: Code::Earlier(source.into()), references, literals, unfiltered })
+        Ok(Self { code: Code::Earlier(code.as_str().into()), references, literals, unfiltered })
     }
 
     pub(super) fn run_earlier(
@@ -194,19 +205,25 @@ impl JinjaTemplate {
             kinds.into_iter().map(|(kind, names)| (kind, JinjaValue::from_pairs(names))),
         );
 
-        let text = environment(run).render_str(source, context).map_err(|error| JinjaError {
-            line: error.line().unwrap_or(1),
-            template: None,
-            missing: None,
-            // The library's details may quote a value.
-            what: match error.kind() {
-                ErrorKind::WriteFailure => error.detail().unwrap_or_default().to_owned(),
-                ErrorKind::OutOfFuel => "the template needs more than 1,000,000 steps or 64 MB".to_owned(),
-                kind => kind.to_string(),
-            },
-        })?;
-        Ok(text)
+        render(&environment(run), source, context)
+            .map_err(|error| JinjaError::new(error.line().unwrap_or(1), reason(&error)))
     }
+}
+
+fn render<'e>(
+    environment: &'e Environment<'e>,
+    source: &'e str,
+    context: JinjaValue,
+) -> Result<String, Error> {
+    let template = environment.template_from_str(source)?;
+    let compiled = get_compiled_template(&template);
+    let instructions = instrument::with_guards(&compiled.instructions);
+
+    let mut text = String::new();
+    let mut output = make_string_output(&mut text);
+    eval(environment, &instructions, context, &compiled.blocks, &mut output, AutoEscape::None)?;
+    drop(output);
+    Ok(text)
 }
 
 const fn literal<'t>(token: &'t Token<'_>) -> Option<&'t str> {
@@ -300,9 +317,9 @@ fn environment<'s>(run: &Arc<Mutex<JinjaRun>>) -> Environment<'s> {
     environment.set_syntax(syntax());
     environment.set_undefined_behavior(UndefinedBehavior::Strict);
     environment.set_auto_escape_callback(|_| AutoEscape::None);
-    environment.set_fuel(Some(FUEL));
     environment.set_recursion_limit(MAX_RECURSION);
     environment.remove_global("debug");
+    guards::add_guards(&mut environment);
 
     let others = [("tojson", Format::Json), ("to_json", Format::Json), ("quote", Format::Env)];
     let others = others.map(|(name, format)| (name, ValueFilter::Quote(format)));

@@ -1,0 +1,63 @@
+//! Bounds the result of a format, such as `%5d` or `{:5}`, before MiniJinja allocates it.
+
+use std::sync::LazyLock;
+
+use fancy_regex::Regex;
+use minijinja::formatting::FormatStyle;
+use minijinja::value::ValueKind;
+use minijinja::{Error, Value};
+
+use super::budget::{Budget, check_size};
+use super::refuse;
+
+/// Each matches an escaped delimiter, or a field. The group of a field has its width and precision.
+const PRINTF_FIELD: &str = r"%%|%(?:\([^)]*\))?([-+#0-9 .]*)";
+const STR_FORMAT_FIELD: &str = r"(?s)\{\{|\{(?:\[[^\]]*\]|[^:}\[])*(?::(?:.[<>^])?)?([^}]*)";
+
+/// Fails if the widths, the precisions and the values of the fields could be too large together.
+pub(super) fn check_fields(
+    budget: &mut Budget,
+    style: FormatStyle,
+    pattern: &str,
+    args: &[Value],
+) -> Result<(), Error> {
+    static PRINTF: LazyLock<Option<Regex>> = LazyLock::new(|| Regex::new(PRINTF_FIELD).ok());
+    static STR_FORMAT: LazyLock<Option<Regex>> = LazyLock::new(|| Regex::new(STR_FORMAT_FIELD).ok());
+
+    let unreadable = || refuse("the fields of the format cannot be read");
+    let field = if style == FormatStyle::Printf { &PRINTF } else { &STR_FORMAT };
+    let field = field.as_ref().ok_or_else(unreadable)?;
+
+    budget.measure(args)?;
+    let is_named = style == FormatStyle::Printf && pattern.contains("%(");
+    let largest = largest_value(budget, args, is_named)?;
+
+    let mut size = pattern.len();
+    for found in field.captures_iter(pattern) {
+        let Some(layout) = found.map_err(|_| unreadable())?.get(1) else { continue };
+        size = size.saturating_add(largest).saturating_add(sum_of_numbers(layout.as_str()));
+        check_size(size).map_err(|_| refuse("the fields of a format are larger than 64 MiB"))?;
+    }
+    Ok(())
+}
+
+/// Any field may print the largest argument. With names, the arguments are the members of a map.
+fn largest_value(budget: &mut Budget, args: &[Value], is_named: bool) -> Result<usize, Error> {
+    let values = match args {
+        [map] if is_named && map.kind() == ValueKind::Map => {
+            map.try_iter()?.map(|key| map.get_item(&key)).collect::<Result<_, _>>()?
+        }
+        _ => args.to_vec(),
+    };
+
+    let mut largest = 0;
+    for value in &values {
+        largest = largest.max(budget.measure([value])?.size);
+    }
+    Ok(largest)
+}
+
+fn sum_of_numbers(layout: &str) -> usize {
+    let numbers = layout.split(|c: char| !c.is_ascii_digit()).filter(|digits| !digits.is_empty());
+    numbers.map(|digits| digits.parse().unwrap_or(usize::MAX)).fold(0, usize::saturating_add)
+}

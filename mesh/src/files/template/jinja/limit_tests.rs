@@ -1,0 +1,193 @@
+//! Templates at and beyond the limits, with both sets of rules.
+
+use super::{JinjaError, JinjaTemplate};
+use crate::files::archive::Templates;
+
+#[derive(Clone, Copy, Debug)]
+enum Rules {
+    Ansible,
+    Earlier,
+}
+
+const BOTH: &[Rules] = &[Rules::Ansible, Rules::Earlier];
+const ANSIBLE: &[Rules] = &[Rules::Ansible];
+const EARLIER: &[Rules] = &[Rules::Earlier];
+
+const DEEP: &str = "nested too deeply";
+const LARGE: &str = "larger than";
+
+fn filled(rules: Rules, template: &str) -> Result<String, JinjaError> {
+    let parsed = match rules {
+        Rules::Ansible => JinjaTemplate::parse("t", template.as_bytes(), &Templates::new())?,
+        Rules::Earlier => JinjaTemplate::parse_earlier(template.as_bytes())?,
+    };
+    let content = parsed.render(&[])?;
+    parsed.split(&[], &content)?;
+    Ok(String::from_utf8(content.to_vec()).unwrap())
+}
+
+/// The error must have these words, and the line of the template.
+fn assert_refused(all_rules: &[Rules], template: &str, words: &str) {
+    for rules in all_rules {
+        let error = filled(*rules, &format!("a\n{template}")).map(|text| text.len()).unwrap_err();
+        let is_right = error.line == 2 && error.what.contains(words);
+        assert!(is_right, "{rules:?}, {template:.200}: {error}");
+    }
+}
+
+/// Sets `n.a` to `first`, then to `next` in each round, and ends with `last`.
+fn repeated(first: &str, next: &str, rounds: usize, last: &str) -> String {
+    let start = format!("{{% set n = namespace(a={first}) %}}");
+    format!("{start}{{% for i in range({rounds}) %}}{{% set n.a = {next} %}}{{% endfor %}}{last}")
+}
+
+fn branches(count: usize, inner: &str) -> String {
+    format!("{{% if 0 %}}{}{{% else %}}{inner}{{% endif %}}", "{% elif 0 %}".repeat(count))
+}
+
+#[test]
+fn long_chains_are_refused() {
+    for link in
+        ["+1", "~1", "**1", " or 1", "|abs", " is odd", ".a", "[0]", "[:]", "()", " if 1", " if 1 else 1"]
+    {
+        assert_refused(BOTH, &format!("{{{{ 1 {} }}}}", link.repeat(100_000)), "10,000 words");
+    }
+    for prefix in ["-", "not ", "(", "[", "{1:"] {
+        assert_refused(BOTH, &format!("{{{{ {}1 }}}}", prefix.repeat(100_000)), "10,000 words");
+    }
+
+    let sum = "+1".repeat(4_000);
+    for (template, words) in [
+        (format!("{{{{ [[[1{sum}, 1]{sum}, 1]{sum}, 1] }}}}"), "10,000 words"),
+        (format!("{{% set {}a = 1 %}}", "(".repeat(100_000)), "10,000 words"),
+        (format!("{{% set a{} = 1 %}}", ".a".repeat(100_000)), "10,000 words"),
+        (branches(20_000, ""), "10,000 `elif`"),
+        (branches(6_000, &branches(6_000, "")), "10,000 `elif`"),
+        ("{% if 1 %}".repeat(20_000), "recursion limit"),
+    ] {
+        assert_refused(BOTH, &template, words);
+    }
+}
+
+#[test]
+fn deep_values_are_refused() {
+    let ring = "{% set a = namespace() %}{% set b = namespace() %}{% set a.a = a %}{% set b.a = b %}";
+    let downwards = "{% set n = namespace(a=namespace()) %}{% set top = n.a %}{% for i in range(9999) %}\
+        {% set next = namespace() %}{% set last = n.a %}{% set last.a = next %}{% set n.a = next %}{% endfor %}";
+
+    for (rules, template, words) in [
+        (BOTH, repeated("1", "[n.a]", 99_999, ""), DEEP),
+        (BOTH, repeated("1", "{'a': n.a}", 99_999, ""), DEEP),
+        (BOTH, repeated("1", "namespace(a=n.a)", 99_999, ""), DEEP),
+        (BOTH, repeated("[1]", "n.a | batch(1)", 99_999, ""), DEEP),
+        (BOTH, repeated("[1]", "n.a | zip([1])", 99_999, ""), DEEP),
+        (BOTH, repeated("1", "loop", 2, ""), "`loop` cannot be stored"),
+        (BOTH, format!("{ring}{{{{ a == b }}}}"), DEEP),
+        (BOTH, format!("{downwards}{{{{ [top] | sort }}}}"), DEEP),
+        (BOTH, "{% macro m() %}{{ m() }}{% endmacro %}{{ m() }}".to_owned(), "recursion limit"),
+        (BOTH, "{% for a in [1] recursive %}{{ loop([1]) }}{% endfor %}".to_owned(), "recursion limit"),
+        (BOTH, "{{ 'a' | map(*(['map'] * 99999)) }}".to_owned(), "100 arguments"),
+        (ANSIBLE, "{{ ('[' * 99999) | from_json }}".to_owned(), "not JSON"),
+        (ANSIBLE, "{{ ('- ' * 99999) | from_yaml }}".to_owned(), "not YAML"),
+    ] {
+        assert_refused(rules, &template, words);
+    }
+}
+
+#[test]
+fn large_values_are_refused() {
+    let text = "{% set s = 'x' * 4000000 %}";
+    for (rules, expression, words) in [
+        (BOTH, "'%9999999999d' | format(1)", "fields of a format"),
+        (BOTH, "'%.9999999999f' | format(1)", "fields of a format"),
+        (BOTH, "('%(a)s' * 9999) | format(a=s)", "fields of a format"),
+        (BOTH, "([s] * 9999) | join", LARGE),
+        (BOTH, "(['x' * 999] * 99999999) ~ ''", LARGE),
+        (BOTH, "s | replace('x', s)", "M"),
+        (BOTH, "range(9999999999)", "range has too many elements"),
+        (ANSIBLE, "'%(a%b)9999999999d' % {'a%b': 1}", "fields of a format"),
+        (ANSIBLE, "'{:9999999999}'.format(1)", "fields of a format"),
+        (ANSIBLE, "'{:}<9999999999}'.format(1)", "fields of a format"),
+        (ANSIBLE, "('{0}' * 9999).format(s)", "fields of a format"),
+        (ANSIBLE, "'a'.zfill(9999999999)", LARGE),
+        (ANSIBLE, "'a' | center(9999999999)", LARGE),
+        (ANSIBLE, "'a' | indent(9999999999)", LARGE),
+        (ANSIBLE, "'a' | comment(prefix_count=8000000)", LARGE),
+        (ANSIBLE, "[1] | to_json(indent=9999999999)", LARGE),
+        (ANSIBLE, "[1] | batch(9999999999, 0)", LARGE),
+        (ANSIBLE, "range(99999) | zip_longest(*([[]] * 9999))", LARGE),
+        (ANSIBLE, "range(99999) | product(*([[1]] * 9999))", "M"),
+        (ANSIBLE, "s | chain(s, s, s)", LARGE),
+        (ANSIBLE, "dict(*s)", LARGE),
+        (ANSIBLE, "s | regex_search('(.*)', *(['\\\\1'] * 9999))", LARGE),
+        (ANSIBLE, "'a' is match(s)", "256 KiB"),
+        (ANSIBLE, "range(9999) | map('extract', {}) | map('default', s) | map('split', 'y')", "128 MiB"),
+        (ANSIBLE, "9 ** 9999999999", "out of range"),
+        (EARLIER, "(s ~ s ~ s) | split('x')", LARGE),
+        (EARLIER, "(s ~ s ~ s) | urlencode", LARGE),
+    ] {
+        assert_refused(rules, &format!("{text}{{{{ {expression} }}}}"), words);
+    }
+
+    let large_block = format!("{{% for i in range(99999) %}}{}{{% endfor %}}", "x".repeat(9_999));
+    for (rules, template, words) in [
+        (BOTH, repeated("'x' * 9999", "[n.a, n.a]", 60, "{{ n.a | string }}"), LARGE),
+        (BOTH, repeated("['x' * 9999]", "n.a + n.a", 60, "{{ n.a | join }}"), LARGE),
+        (EARLIER, large_block.clone(), "64 MB"),
+        (ANSIBLE, large_block, "128 MiB"),
+    ] {
+        assert_refused(rules, &template, words);
+    }
+}
+
+#[test]
+fn templates_within_the_limits_are_filled() {
+    let longest = format!("{{{{ {}1 }}}}", "- ".repeat(9_998));
+    let chain_of_lists = "{% set n = namespace(a=[]) %}{% set top = n.a %}{% for i in range(50000) %}\
+        {% set next = [] %}{% do n.a.append(next) %}{% set n.a = next %}{% endfor %}={{ top | length }}";
+    let pair = "{% set n = namespace() %}{% set n.a, (b, n.c) = [1, [2, 3]] %}{{ n.a }}{{ b }}{{ n.c }}";
+
+    for (all_rules, template, expected) in [
+        (BOTH, branches(10_000, "a"), "a"),
+        (BOTH, branches(6_000, "a").repeat(2), "aa"),
+        (BOTH, format!("{{{{ [{}] | length }}}}", "1, ".repeat(20_000)), "20000"),
+        (BOTH, repeated("[]", "n.a + [i]", 500, "{{ n.a | sum }}"), "124750"),
+        (BOTH, repeated("[1, 2]", "n.a[:]", 20_000, "{{ n.a | join }}"), "12"),
+        (BOTH, pair.to_owned(), "123"),
+        (
+            BOTH,
+            "{{ '99999999999 %%99999999999 %3d' | format(2 * 3) }}".to_owned(),
+            "99999999999 %99999999999   6",
+        ),
+        (ANSIBLE, "{{ '{{a:99999999999}} {:>2}'.format(1) }}".to_owned(), "{a:99999999999}  1"),
+        (ANSIBLE, chain_of_lists.to_owned(), "=1"),
+        (EARLIER, branches(10_000, &longest), "1"),
+        (EARLIER, repeated("[1]", "[] | chain(n.a | reverse)", 20_000, "{{ n.a | join }}"), "1"),
+        (EARLIER, "{{ [] | chain('') | string }}".to_owned(), "<iterator>"),
+        // Each round takes 9 steps.
+        (EARLIER, repeated("0", "n.a + 1", 100_000, "{{ n.a }}"), "100000"),
+    ] {
+        for rules in all_rules {
+            assert_eq!(filled(*rules, &template).as_deref(), Ok(expected), "{rules:?}, {template:.200}");
+        }
+    }
+}
+
+#[test]
+fn included_templates_share_one_size() {
+    let names = ["a", "b", "c", "d", "e"];
+    let templates = names.map(|name| (name.to_owned(), vec![b'x'; 1 << 20].into())).into();
+    let main = names.map(|name| format!("{{% include '{name}' %}}")).concat();
+
+    let error = JinjaTemplate::parse("t", main.as_bytes(), &templates).unwrap_err();
+
+    assert!(error.what.contains("4 MiB together"), "{error}");
+}
+
+#[test]
+fn panic_of_the_library_is_an_error() {
+    for rules in BOTH {
+        let error = filled(*rules, "{% for a in [1] %}{{ loop.cycle() }}{% endfor %}").unwrap_err();
+        assert!(error.what.contains("engine failed"), "{error}");
+    }
+}
