@@ -19,8 +19,8 @@ const READERS: [Body; 4] = [
 /// These libraries panic on some inputs, and our readers turn that into an error.
 const CAUGHT: [&str; 2] = ["/libyaml-safer-", "/minijinja-"];
 
-/// libFuzzer's hook aborts before a panic can be caught. Without it, a panic that leaves the target is still a
-/// finding.
+/// libFuzzer's hook aborts before a panic can be caught. Without it, a panic that leaves the target is
+/// still a finding.
 fn allow_caught_panics() {
     let abort = panic::take_hook();
     panic::set_hook(Box::new(move |info| {

@@ -10,7 +10,8 @@ const EXAMPLES: &str = include_str!("../../mesh/tests/ansible/examples.txt");
 
 /// A template, its value, and the template `part`, with zero bytes between them.
 const TEMPLATES: [&str; 12] = [
-    "{% from 'part' import m with context %}{{ m(secret.a) }}\0text\0{% macro m(a) %}{{ a | quote }}{% endmacro %}",
+    "{% from 'part' import m with context %}{{ m(secret.a) }}\0text\0\
+     {% macro m(a) %}{{ a | quote }}{% endmacro %}",
     "{% extends 'part' %}{% block a %}{{ super() }}{% endblock %}\0\0{% block a %}b{% endblock %}",
     "{% include 'part' %}\0[1, 2]\0{{ config.a | zip_longest([3]) | product('ab') | flatten | batch(2, 0) }}",
     "{{ config.a | to_nice_yaml(width=9) | from_yaml | to_json(indent=2) | from_json }}\0{a: &x [no], b: *x}",
@@ -34,17 +35,18 @@ const INVENTORIES: [&str; 10] = [
     "web1.example.net: &a {site: paris, n: 1.10}\ndb1:\n  <<: *a\n  tags: [a, no]\n",
     "- name: web1\n  site: |\n    a\n---\n- {name: db1}\n",
     "all:\n  vars: {site: !unsafe a}\n  children:\n    web:\n      hosts:\n        web[1:3]: {n: 0640}\n",
-    "a:22\n[web]\nweb[01:05:2].[a:c] site='a b' n=\"[1, {'a': (2,)}]\"\n[b:children]\nweb\n[b:vars]\nsite=c\n",
+    "a:22\n[web]\nweb[01:05:2].[a:c] site='a b' n=\"[1, {'a': (2,)}]\"\n\
+     [b:children]\nweb\n[b:vars]\nsite=c\n",
 ];
 
 const SITES: [&str; 3] = [
     "names: ['*.example.net']\nbrokers: [localhost]\nadmins: [admin]\nreaders: []\n",
     "certificates: true\njoined: no\nvault: https://vault.example.net:8200\nnames: [a, 1.10]\nadmission: on\n\
-     srv_domain: example.net.\nbrokers: ['a:4222', '[::1]:4223', 10.0.0.1]\nformer_brokers: {'b:1': 'a:4222'}\n\
-     admins: &a [joe]\nreaders: [ann]\n",
-    "names: a,b\nbrokers: a\nbroker_folder: here\nbroker_data: /var/lib/a/\ninstances: [a, b]\ncluster: true\n\
-     service: true\nkubernetes: false\nprovisioner_folder: /etc/a\nlisten: '[::]:8322'\nvalidity: 1h30m\n\
-     admins:\n- joe\nreaders:\n",
+     srv_domain: example.net.\nbrokers: ['a:4222', '[::1]:4223', 10.0.0.1]\n\
+     former_brokers: {'b:1': 'a:4222'}\nadmins: &a [joe]\nreaders: [ann]\n",
+    "names: a,b\nbrokers: a\nbroker_folder: here\nbroker_data: /var/lib/a/\ninstances: [a, b]\n\
+     cluster: true\nservice: true\nkubernetes: false\nprovisioner_folder: /etc/a\nlisten: '[::]:8322'\n\
+     validity: 1h30m\nadmins:\n- joe\nreaders:\n",
 ];
 
 fn bytes(text: &str) -> Vec<u8> {

@@ -14,7 +14,8 @@ pub(super) const ITEM_SIZE: usize = 24;
 /// What each level adds to an item, because it is indented when it is printed.
 const LEVEL_SIZE: usize = 4;
 const MAX_SIZE: usize = 64 << 20;
-const MAX_DEPTH: usize = 256;
+/// A stored value may have 128 levels.
+const MAX_DEPTH: usize = 150;
 const MAX_VISITS: usize = 200_000_000;
 const MAX_CREATED: usize = 128 << 20;
 const MAX_MAP_ARGUMENTS: usize = 100;
@@ -76,7 +77,7 @@ impl Budget {
     fn visit(&mut self, value: &Value, depth: usize, extent: &mut Extent) -> Result<(), Error> {
         if depth > MAX_DEPTH {
             return Err(refuse(
-                "a value is nested too deeply: it has more than 256 levels, or contains itself",
+                "a value is nested too deeply: it has more than 150 levels, or contains itself",
             ));
         }
         self.count_visits(1)?;

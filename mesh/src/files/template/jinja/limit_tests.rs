@@ -73,7 +73,8 @@ fn long_chains_are_refused() {
 fn deep_values_are_refused() {
     let ring = "{% set a = namespace() %}{% set b = namespace() %}{% set a.a = a %}{% set b.a = b %}";
     let downwards = "{% set n = namespace(a=namespace()) %}{% set top = n.a %}{% for i in range(9999) %}\
-        {% set next = namespace() %}{% set last = n.a %}{% set last.a = next %}{% set n.a = next %}{% endfor %}";
+        {% set next = namespace() %}{% set last = n.a %}{% set last.a = next %}{% set n.a = next %}\
+        {% endfor %}";
 
     for (rules, template, words) in [
         (BOTH, repeated("1", "[n.a]", 99_999, ""), DEEP),
@@ -182,6 +183,15 @@ fn included_templates_share_one_size() {
     let error = JinjaTemplate::parse("t", main.as_bytes(), &templates).unwrap_err();
 
     assert!(error.what.contains("4 MiB together"), "{error}");
+}
+
+#[test]
+fn repeated_marks_are_refused() {
+    let template = "{% set a %}{{ 'x' * 4000000 }}{% endset %}{{ '\u{fdd1}0\u{fdd2}' * 99999 }}";
+    for rules in BOTH {
+        let error = filled(*rules, template).map(|text| text.len()).unwrap_err();
+        assert!(error.what.contains("cannot be checked"), "{error}");
+    }
 }
 
 #[test]

@@ -166,11 +166,18 @@ impl JinjaTemplate {
 
         let mut parts = Vec::new();
         let mut outputs = Vec::new();
+        let mut written_size = 0;
         for (at, piece) in marked.split(MARKS).enumerate() {
             let Some((index, output)) = run.marked_output(at, piece) else {
                 parts.push(TemplatePart::Text(piece.into()));
                 continue;
             };
+
+            // A template can repeat a mark without paying for its output.
+            written_size += output.written.as_bytes().len();
+            if written_size > content.len() {
+                return Err(JinjaError::new(1, CHANGED_BLOCK));
+            }
 
             // Messages name an output after the reference with the same value, or call it "an expression".
             let source = self
@@ -195,11 +202,9 @@ impl JinjaTemplate {
         let template = Template { parts };
         // A filter on a block works on the marks in this run, and on the values in the real one. If that
         // gives another text, the outputs were not located correctly.
-        let written = || outputs.iter().map(|(output, _)| output.written.as_bytes());
-        let fits = written().map(<[u8]>::len).sum::<usize>() <= content.len();
-        if !fits || template.join(written()).as_slice() != content {
-            let what = "a filter changes the text of a macro or block with values in it, so they cannot be checked: filter the values themselves";
-            return Err(JinjaError::new(1, what));
+        let rejoined = template.join(outputs.iter().map(|(output, _)| output.written.as_bytes()));
+        if rejoined.as_slice() != content {
+            return Err(JinjaError::new(1, CHANGED_BLOCK));
         }
         Ok(Rendered { template, outputs })
     }
@@ -248,6 +253,7 @@ impl JinjaRun {
             return Err(refuse("it was stopped"));
         }
 
+        self.budget.count_created(text.len())?;
         let plain = || Inserted { meant: value.clone(), written: value.clone(), ..Inserted::default() };
         self.outputs.push(self.filtered.get(text).cloned().unwrap_or_else(plain));
         let [open, close] = MARKS;
@@ -314,6 +320,8 @@ impl JinjaRun {
     }
 }
 
+const CHANGED_BLOCK: &str = "a filter changes the text of a macro or block with values in it, so they cannot \
+    be checked: filter the values themselves";
 const NOT_TEXT: &str = "a value is not UTF-8: use the filter `base64`";
 
 fn to_json(value: &JinjaValue, depth: usize, out: &mut String) -> Result<(), Error> {

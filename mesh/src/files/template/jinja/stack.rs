@@ -1,8 +1,8 @@
 //! Keeps a template from overflowing the stack.
 //!
-//! MiniJinja limits the nesting of brackets and statements. But it also recurses for each link of a chain, such
-//! as `a + b + c` or `elif`, when it parses, compiles and drops a template. So chains are limited before a
-//! template is parsed, and all work is done on a stack that is large enough for them.
+//! MiniJinja limits the nesting of brackets and statements. But it also recurses for each link of a chain,
+//! such as `a + b + c` or `elif`, when it parses, compiles and drops a template. So chains are limited before
+//! a template is parsed, and all work is done on a stack that is large enough for them.
 
 use std::thread;
 

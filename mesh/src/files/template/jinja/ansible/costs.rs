@@ -11,8 +11,8 @@ use crate::files::template::jinja::budget::Budget;
 /// These return a value that exists already, or check what they add themselves.
 const PASS_ON: &str = "append d default extend extract insert mandatory ternary";
 /// These don't look into the items of their input, or leave that to another builtin.
-const SHALLOW: &str = "copy defined first get items iterable keys last length list map mapping none number pop \
-    reject rejectattr select selectattr sequence setdefault string undefined update values";
+const SHALLOW: &str = "copy defined first get items iterable keys last length list map mapping none number \
+    pop reject rejectattr select selectattr sequence setdefault string undefined update values";
 /// The items of their results are new texts or lists, of any size.
 const MAKE_ITEMS: &str = "batch lines partition product regex_findall regex_search rpartition rsplit slice \
     split splitext splitlines zip zip_longest";

@@ -370,8 +370,8 @@ impl Translator<'_> {
     }
 }
 
-/// The value of an expression without variables. A product doesn't count as one, because MiniJinja would repeat
-/// a list without any limit on its size.
+/// The value of an expression without variables. A product doesn't count as one, because MiniJinja would
+/// repeat a list without any limit on its size.
 pub(super) fn constant_value(expression: &Expr<'_>) -> Option<Value> {
     if has_product(expression) { None } else { expression.as_const() }
 }

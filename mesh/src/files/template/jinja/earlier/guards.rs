@@ -1,7 +1,7 @@
 //! Keeps the values of a template that follows the rules of version 0.2.0 within their limits.
 //!
-//! A *guard* is a test that `instrument` calls for a value of the run. Each value is measured when it is made,
-//! so that MiniJinja can print, compare and drop all of them. Two kinds of values need more:
+//! A *guard* is a test that `instrument` calls for a value of the run. Each value is measured when it is
+//! made, so that MiniJinja can print, compare and drop all of them. Two kinds of values need more:
 //!
 //! - A namespace can change, and with it each value that contains it. These values are *watched*: they are
 //!   measured again after each assignment.

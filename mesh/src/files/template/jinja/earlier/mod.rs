@@ -1,9 +1,9 @@
 //! Jinja as version 0.2.0 has it, for the modules that were assigned with it. Its results must never change,
 //! because an upgrade would then change files.
 //!
-//! MiniJinja runs these templates with its own rules; `guards` only keeps them within their limits. The values
-//! that they need, such as `config.port` with the *kind* `config`, are found by scanning their tokens for
-//! *free* variables: those that the template doesn't set.
+//! MiniJinja runs these templates with its own rules; `guards` only keeps them within their limits. The
+//! values that they need, such as `config.port` with the *kind* `config`, are found by scanning their tokens
+//! for *free* variables: those that the template doesn't set.
 
 mod copied;
 mod guards;
