@@ -142,7 +142,7 @@ fn large_values_are_refused() {
 }
 
 #[test]
-fn templates_within_the_limits_are_filled() {
+fn templates_within_the_limits_are_filled_slow() {
     let longest = format!("{{{{ {}1 }}}}", "- ".repeat(9_998));
     let chain_of_lists = "{% set n = namespace(a=[]) %}{% set top = n.a %}{% for i in range(50000) %}\
         {% set next = [] %}{% do n.a.append(next) %}{% set n.a = next %}{% endfor %}={{ top | length }}";
