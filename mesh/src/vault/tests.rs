@@ -247,8 +247,10 @@ impl OfflineVault {
 }
 
 fn version_in(reply: AdminReply) -> u64 {
-    let AdminReply::Version(version) = reply else { panic!("{reply:?}") };
-    version
+    match reply {
+        AdminReply::Version(version) => version,
+        other => panic!("{other:?}"),
+    }
 }
 
 fn secret(text: &str) -> SecretValue {

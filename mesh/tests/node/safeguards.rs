@@ -161,7 +161,7 @@ const PLANS: [Way; 5] = [
     Way {
         name: "change the item of a module with a policy",
         before: |site| {
-            site.plans["port"]["rollout"] = json!({"max_parallel": 1, "min_healthy_time": "300ms"})
+            site.plans["port"]["rollout"] = json!({"max_parallel": 1, "min_healthy_time": "300ms"});
         },
         change: |site| site.mesh["values"]["@all"]["port"]["number"] = "WORD".into(),
         command: "config set @all port number WORD",
@@ -189,10 +189,10 @@ impl TwoMachines {
         for name in MACHINES {
             let commands = team.at(&format!("machines/{name}/commands"));
             fs::create_dir_all(&commands).unwrap();
-            write_with_mode(&commands.join("valid"), "#!/bin/sh\n! grep -q typo \"$1\"\n", 0o755);
+            write_with_mode(commands.join("valid"), "#!/bin/sh\n! grep -q typo \"$1\"\n", 0o755);
 
             let healthy = "#!/bin/sh\ncd \"${0%/*}/..\"\n! grep -rq bad root || { touch harmed; exit 1; }\n";
-            write_with_mode(&commands.join("healthy"), healthy, 0o755);
+            write_with_mode(commands.join("healthy"), healthy, 0o755);
         }
 
         let machines = team.machines_in("machines", "web[1-2]", "").await;
@@ -220,7 +220,7 @@ impl TwoMachines {
         let mut line = "apply site --prune --now --wait".to_owned();
         for (number, (name, value)) in site.secrets.as_object().unwrap().iter().enumerate() {
             self.team.write(&format!("secret{number}"), value.as_str().unwrap().replace("WORD", word));
-            line += &format!(" --secret {name}=secret{number}");
+            line = format!("{line} --secret {name}=secret{number}");
         }
 
         let has_group_secret = self.team.ok("vault list").await.contains("own/app/key/@web");
@@ -242,7 +242,7 @@ impl TwoMachines {
                 match (entry.metadata(), fs::read_to_string(&path)) {
                     _ if entry.file_name().to_string_lossy().starts_with('.') => {}
                     (Ok(found), Ok(text)) => {
-                        drop(files.insert(path.display().to_string(), (text, found.ino())))
+                        drop(files.insert(path.display().to_string(), (text, found.ino())));
                     }
                     _ => folders.push(path),
                 }

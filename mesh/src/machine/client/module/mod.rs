@@ -218,7 +218,7 @@ impl Module {
         let plan = &plan.for_machine(&self.node.name, groups.unwrap_or_default());
         let values = Values { plan, registry, found };
 
-        self.record_items(assigned, &prepared, &values);
+        self.record_items(&prepared, &values);
         values.complete(&prepared)?;
 
         let files = self.fill(&prepared, &values)?;
@@ -324,7 +324,7 @@ impl Module {
     }
 
     /// Records the items for collections. A value that is missing for a file doesn't delay them.
-    fn record_items(&mut self, assigned: &OwnAssignment, prepared: &Prepared, values: &Values<'_>) {
+    fn record_items(&mut self, prepared: &Prepared, values: &Values<'_>) {
         let mut filled = Vec::new();
         for item in &prepared.items {
             if values.complete_for(&item.filled).is_err() {
