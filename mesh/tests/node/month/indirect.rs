@@ -35,30 +35,32 @@ impl Month {
         self.carry_out(Command::plain(format!("{words} --now < {input}"))).await;
     }
 
-    /// Hides a new title or secret behind the present one of the group `web`, and then takes that away.
+    /// Hides a new title or secret behind the present one of the group `cover`, and then takes that away.
     async fn uncover(&mut self, kind: Indirect, is_bad: bool) {
         let is_secret = kind == Indirect::DeleteSecret;
         let edit = if is_secret { Edit::Secret } else { Edit::Title };
         let order = Order { edit, manner: Manner::Awaited, is_bad };
         let set = |is_for_group: bool, word: &str| match (is_secret, is_for_group) {
-            (true, true) => format!("vault set own/app/key/@web < {word}"),
+            (true, true) => format!("vault set own/app/key/@cover < {word}"),
             (true, false) => format!("vault set own/app/key < {word}"),
-            (false, true) => format!("config set @web app title {word}"),
+            (false, true) => format!("config set @cover app title {word}"),
             (false, false) => format!("config set @all app title {word}"),
         };
-        let unset = if is_secret { "vault delete own/app/key/@web" } else { "config unset @web app title" };
+        let unset =
+            if is_secret { "vault delete own/app/key/@cover" } else { "config unset @cover app title" };
         let members = self.machines.places.keys().cloned().collect::<Vec<_>>().join(" ");
 
         let site = self.operator();
         let mut command = self.prepare(order, site);
         let (field, new): (Field, String) = command.words[0].clone();
         let old = field.of(&self.model.file).to_owned();
+        self.run_at_once(&format!("group add cover {members}")).await;
         self.run_at_once(&set(true, &old)).await;
         // A machine that had missed the group's value would get the hidden one.
         self.settle().await;
         self.run_at_once(&set(false, &new)).await;
 
-        let leave = format!("group remove web {members}");
+        let leave = format!("group remove cover {members}");
         let uncover = if kind == Indirect::LeaveGroup { &leave } else { unset };
         command.line = format!("{uncover} --wait --site {site}");
         self.follow(order, command, site).await;
@@ -71,7 +73,7 @@ impl Month {
             self.run_at_once(unset).await;
         }
         if kind == Indirect::LeaveGroup {
-            self.run_at_once(&format!("group add web {members}")).await;
+            self.run_at_once(&format!("group add cover {members}")).await;
         }
     }
 
