@@ -448,6 +448,24 @@ fn the_key_for_deposits_outlives_a_restart() {
 }
 
 #[test]
+fn secret_stays_lost_when_the_broker_loses_its_mark() {
+    let name = "own/forge/pw";
+    let read = |mark: Option<super::Announcement>| serde_json::from_slice(&mark.unwrap().payload).unwrap();
+    let site = OfflineVault::new();
+    let version = site.set(name, "old");
+    let newer = read(site.vault().mark(name, version + 10, true));
+    site.vault().compare_marks(&[newer]).unwrap();
+
+    assert!(site.vault().compare_marks(&[]).unwrap().unmarked.iter().any(|row| row == name));
+    let written_again = read(site.vault().current_mark(name));
+
+    let site = site.restart();
+    assert!(!site.vault().is_lost(name));
+    site.vault().compare_marks(&[written_again]).unwrap();
+    assert!(site.vault().is_lost(name));
+}
+
+#[test]
 fn a_change_before_the_assignments_are_known_is_said_once_they_are() {
     let site = OfflineVault::new();
     site.vault().forget_assignments();

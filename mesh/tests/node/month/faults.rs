@@ -65,12 +65,7 @@ impl Month {
     pub(super) async fn fault(&mut self, fault: Fault) {
         match fault {
             Fault::KillBroker => self.kill_one_of(&["broker1", "broker2", "broker3"]),
-            Fault::CutOffBroker => {
-                let broker = self.random.random_range(1..=3);
-                self.say(&format!("  it is broker{broker}"));
-                self.begin_outage();
-                self.network.cut_off(broker).await;
-            }
+            Fault::CutOffBroker => self.cut_off_broker().await,
             Fault::KillOneServe => self.kill_one_of(&["serve1", "serve2"]),
             Fault::KillBothServes => {
                 self.kill("serve");
@@ -92,6 +87,19 @@ impl Month {
             Fault::WipeBrokers => self.lose_stores("rm -rf mesh/broker-?").await,
             Fault::RestoreVault => self.restore_vault().await,
         }
+    }
+
+    /// The partition meets one rollout that is under way, and a secret that is set after it has begun.
+    async fn cut_off_broker(&mut self) {
+        self.network.healed().await;
+        self.begin_outage();
+        self.start_change(Order::good(Edit::Title, Manner::Staged));
+        sleep(Duration::from_secs(1)).await;
+
+        let broker = self.random.random_range(1..=3);
+        self.say(&format!("  broker{broker} is cut off"));
+        self.network.cut_off(broker);
+        self.start_change(Order::good(Edit::Secret, Manner::Staged));
     }
 
     /// Copies the stores of brokers and vault at one moment, like a snapshot of their disks.

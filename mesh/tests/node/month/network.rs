@@ -46,8 +46,7 @@ impl Network {
     }
 
     /// Separates a broker from its peers for a while. Its clients stay connected to it.
-    pub async fn cut_off(&mut self, broker: usize) {
-        self.healed().await;
+    pub fn cut_off(&mut self, broker: usize) {
         for (_, relay) in self.routes.iter().filter(|(ends, _)| ends.contains(&broker)) {
             let relay = Arc::clone(relay);
             relay.set_open(false);
