@@ -146,9 +146,10 @@ async fn t20_a_vault_that_is_away_and_a_secret_that_is_not_stored_are_waited_for
     // Only the vault's notification triggered the request, so there was no further delay.
     let mut heard: Vec<String> =
         site.tap.since(place, "mesh-vault.").into_iter().map(|heard| heard.subject).collect();
+    // These are the vault's own record of its changes.
+    heard.retain(|subject| !subject.starts_with("mesh-vault.secret-changed.last."));
     // Each notification is seen twice: when published and when delivered to the client's consumer.
     heard.dedup();
-    heard.retain(|subject| subject != "mesh-vault.secret-changed.last.last");
     let word = "mesh-vault.secret-changed.provisioner.web1.own/forge/pw";
     assert_eq!(heard, [word, "mesh-vault.get.provisioner.web1"]);
     site.check_secrets();
