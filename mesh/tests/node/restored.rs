@@ -206,6 +206,14 @@ async fn backup_from_before_a_total_loss_is_outdated_slow() {
     Fleet::all_have(&machine, "newer").await;
 }
 
+/// `None` if the vault doesn't answer.
+async fn count_staged(team: &Team) -> Option<usize> {
+    match ask_vault(&team.broker(), ServiceRequest::ListStaged).await? {
+        ServiceReply::Staged(secrets, _) => Some(secrets.len()),
+        _ => None,
+    }
+}
+
 /// Neither a new machine nor a rollout that was under way during the backup brings an old secret back.
 #[tokio::test]
 async fn restored_vault_gives_nobody_an_old_secret_slow() {
@@ -233,15 +241,13 @@ async fn restored_vault_gives_nobody_an_old_secret_slow() {
     let has_answer = async || team.run("report web3").await.out.contains("outdated") || new.files() != [""];
     Fleet::until(true, has_answer).await;
     assert_eq!([old.files(), new.files()].concat(), ["second", "second", ""]);
-    let staged = ask_vault(&team.broker(), ServiceRequest::ListStaged).await;
-    assert!(matches!(&staged, Some(ServiceReply::Staged(secrets, _)) if secrets.is_empty()), "{staged:?}");
+    assert_eq!(count_staged(&team).await, Some(0));
 
     // A restart of the vault doesn't take the replacement for a part of the backup.
     team.ok("vault set own/app/key < third").await;
     team.start("vault", "vault");
-    team.wait_for(Ready::Vault).await;
-    let staged = ask_vault(&team.broker(), ServiceRequest::ListStaged).await;
-    assert!(matches!(&staged, Some(ServiceReply::Staged(secrets, _)) if secrets.len() == 1), "{staged:?}");
+    Fleet::until(true, async || count_staged(&team).await.is_some()).await;
+    assert_eq!(count_staged(&team).await, Some(1));
 
     team.ok("vault set own/app/key --now < fourth").await;
     Fleet::all_have(&old, "fourth").await;
