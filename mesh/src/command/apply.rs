@@ -32,7 +32,7 @@ use crate::error::MeshError;
 use crate::lock;
 use crate::logged::OrLog as _;
 use crate::operator::folder::{Desired, Difference, MeshFacts, SiteFolder, VaultNames, differences};
-use crate::operator::preview::{Preview, PreviewFindings, SecretEffect, SecretReaders};
+use crate::operator::preview::{Preview, PreviewFindings, SecretPreview, SecretReaders};
 use crate::operator::{Change, Declared, EarlierJinjaFile, Intent, ModuleChange, Operator, Removal};
 use crate::vault::service::{AdminReply, AdminRequest};
 use crate::wire::plan::JinjaRules;
@@ -169,7 +169,7 @@ impl Proposal {
         args: &SecretDiffArgs,
         at_once: bool,
         preview: &Preview<'_>,
-    ) -> Result<Vec<SecretEffect>, MeshError> {
+    ) -> Result<Vec<SecretPreview>, MeshError> {
         if args.set.is_empty() && args.deleted.is_empty() {
             return Ok(Vec::new());
         }
@@ -186,7 +186,7 @@ impl Proposal {
             // `apply` adds a new value to the rollout that it starts for the module anyway.
             let is_started = self.planned.get(module_of(name)).is_some_and(|module| module.is_started);
             let joins_rollout = is_started && !is_deleted && stored.contains(name);
-            SecretEffect { staged: (effect.staged || joins_rollout) && !at_once, ..effect }
+            SecretPreview { staged: (effect.staged || joins_rollout) && !at_once, ..effect }
         });
         Ok(effects.collect())
     }

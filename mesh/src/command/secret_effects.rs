@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::site::{counted, escaped};
-use crate::operator::preview::{SecretEffect, machine_names};
+use crate::operator::preview::{SecretPreview, machine_names};
 use crate::wire::vault::SecretName;
 
 #[derive(Debug, Clone, clap::Args)]
@@ -26,7 +26,7 @@ fn listed(names: &BTreeSet<String>) -> String {
     names.iter().map(String::as_str).collect::<Vec<_>>().join(", ")
 }
 
-pub(super) fn describe_secret(effect: &SecretEffect) -> String {
+pub(super) fn describe_secret(effect: &SecretPreview) -> String {
     let sign = if effect.deleted { '-' } else { '~' };
     let pace = if effect.staged { "staged" } else { "at once" };
     let mut lines = vec![format!(

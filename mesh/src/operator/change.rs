@@ -48,8 +48,7 @@ pub(crate) struct Change {
     /// Without a rollout.
     pub at_once: bool,
     pub removal: Removal,
-    /// By module: the policy that it follows if it has none, because its items change the files of a module
-    /// with this one.
+    /// For each module whose items change, the policy of their collector. It applies if the module has none.
     pub collector_policies: BTreeMap<String, RolloutPolicy>,
     /// The description of the change, which its rollouts show.
     pub what: String,

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use quartermaster_kit::time::WallClock;
 
-use super::record::{ModuleChanges, PreviousValues, StagedChange, Standing, WriteIntent};
+use super::record::{ModuleChanges, PreviousValues, StagedChange, StagedState, WriteIntent};
 use super::staging::{STAGED, record_row, staged_row};
 use super::{SecretStore, SecretValue, StorageError};
 use crate::wire::message::encode;
@@ -44,7 +44,7 @@ pub(super) fn convert_changes(store: &mut SecretStore) -> Result<(), StorageErro
     let unconverted = store.list_below(STAGED).filter(|(name, _)| !store.has(&record_row(module_of(name))));
     for (name, _) in unconverted {
         let version = staged_version(store, name)?;
-        let staged = StagedChange { version, is_deletion: false, standing: Standing::Released };
+        let staged = StagedChange { version, is_deletion: false, standing: StagedState::Released };
         records.entry(module_of(name).to_owned()).or_default().staged.insert(name.to_owned(), staged);
     }
 

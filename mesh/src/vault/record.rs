@@ -66,12 +66,12 @@ pub(super) struct StagedChange {
     /// Changes with the same version are switched together.
     pub version: u64,
     pub is_deletion: bool,
-    pub standing: Standing,
+    pub standing: StagedState,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum Standing {
+pub(super) enum StagedState {
     /// It waits for the command that has set it, since this time in Unix seconds.
     Held(i64),
     /// Any `serve` may roll it out.
@@ -118,7 +118,7 @@ impl BatchId {
 
 impl StagedChange {
     pub const fn is_held(&self, now: WallClock) -> bool {
-        matches!(self.standing, Standing::Held(since) if since.abs_diff(now.seconds()) < HOLD_SECONDS)
+        matches!(self.standing, StagedState::Held(since) if since.abs_diff(now.seconds()) < HOLD_SECONDS)
     }
 }
 
@@ -165,11 +165,12 @@ impl ModuleChanges {
             ChangeEvent::Written => self.complete(now),
             ChangeEvent::Cancelled => self.writing = None,
             ChangeEvent::Release(names) => {
-                let held = self.among(&names).filter(|staged| matches!(staged.standing, Standing::Held(_)));
-                held.for_each(|staged| staged.standing = Standing::Released);
+                let held =
+                    self.among(&names).filter(|staged| matches!(staged.standing, StagedState::Held(_)));
+                held.for_each(|staged| staged.standing = StagedState::Released);
             }
             ChangeEvent::Abandon(names) => {
-                self.among(&names).for_each(|staged| staged.standing = Standing::Abandoned);
+                self.among(&names).for_each(|staged| staged.standing = StagedState::Abandoned);
             }
             ChangeEvent::Discard(names) => self.staged.retain(|name, _| !names.contains(name)),
             ChangeEvent::Outdated(names) => {
@@ -210,7 +211,7 @@ impl ModuleChanges {
         let Some(WriteIntent { values, activation, is_held, .. }) = self.writing.take() else { return };
 
         // A value for all machines ends the rollout of another one.
-        let standing = if is_held { Standing::Held(now.seconds()) } else { Standing::Released };
+        let standing = if is_held { StagedState::Held(now.seconds()) } else { StagedState::Released };
         for NewValue { name, value, staged_in } in values {
             self.staged.remove(&name);
             if let Some(BatchId(version)) = staged_in {

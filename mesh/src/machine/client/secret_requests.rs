@@ -30,7 +30,7 @@ pub(super) enum SecretEvent {
     Unwant(BTreeSet<SecretName>),
     /// The result of a request.
     Answered(SecretName, VaultReply),
-    /// The vault has answered that it only has an older state of the value than it once had.
+    /// The vault withholds the value, because its store is from a backup that lacks the latest one.
     Lost(SecretName),
     /// The vault announced this version of a value.
     Changed(SecretName, u64),
@@ -66,7 +66,7 @@ pub(super) enum SecretEffect {
         /// Highest version used so far.
         held: u64,
     },
-    /// The vault has withheld such a response itself.
+    /// The vault has withheld an outdated value.
     Lost(SecretName),
     /// This version is in use from now on.
     Use(SecretName, u64),

@@ -28,7 +28,7 @@ pub(super) struct Candidate {
 
 /// The files of a request that are about to change. Dropping this removes their candidates.
 #[derive(Default)]
-pub(super) struct Candidates {
+pub(super) struct CandidateSet {
     pub files: Vec<Candidate>,
     /// By the folder that each stands for.
     pub folders: BTreeMap<String, CandidateFolder>,
@@ -63,14 +63,14 @@ impl ModuleRequest {
 impl FileWriter {
     /// Writes a candidate for each file that changes, unless there is nothing to validate. If that fails,
     /// there are none, and the files get the failure as their verdict.
-    pub(super) fn candidates(&mut self, request: &mut ModuleRequest) -> Result<Candidates, LedgerError> {
+    pub(super) fn candidates(&mut self, request: &mut ModuleRequest) -> Result<CandidateSet, LedgerError> {
         // The write reports the files that can't be planned.
         let obstacles = self.obstacles(request);
         let mut folders = FolderCache::default();
         let plan = |requested| self.plan(&mut folders, request, requested, &obstacles).ok();
         let mut jobs: Vec<Job> = request.files.iter().filter_map(plan).filter(Job::changes_file).collect();
         if jobs.iter().all(|job| request.validator(job).is_none()) {
-            return Ok(Candidates::default());
+            return Ok(CandidateSet::default());
         }
 
         // The commands also learn which files are going away.
@@ -84,7 +84,7 @@ impl FileWriter {
 
         Ok(self.write_candidates(request, &jobs, &entries).unwrap_or_else(|failure| {
             request.verdicts.extend(jobs.into_iter().map(|job| (job.path, Err(failure.clone()))));
-            Candidates::default()
+            CandidateSet::default()
         }))
     }
 
@@ -94,14 +94,16 @@ impl FileWriter {
         request: &ModuleRequest,
         jobs: &[Job],
         entries: &[FilePath],
-    ) -> Result<Candidates, FileFailure> {
-        let mut candidates = Candidates::default();
-        let mut deleted = BTreeSet::new();
+    ) -> Result<CandidateSet, FileFailure> {
+        let mut candidates = CandidateSet::default();
+        for real in entries.iter().map(FilePath::folder) {
+            candidates.folders.entry(real.to_owned()).or_insert_with(|| CandidateFolder::new(real));
+        }
 
+        let mut deleted = BTreeSet::new();
         for (job, entry) in jobs.iter().zip(entries) {
-            let path = if let Some(content) = &job.content {
-                let folder = candidates.folders.entry(entry.folder().to_owned());
-                let folder = folder.or_insert_with_key(|real| CandidateFolder::new(real));
+            let folder = candidates.folders.get(entry.folder());
+            let path = if let Some((folder, content)) = folder.zip(job.content.as_ref()) {
                 self.write_candidate(folder, &job.path, &content.file)?
             } else {
                 deleted.insert(job.path.as_str());
@@ -114,12 +116,6 @@ impl FileWriter {
             candidates.files.push(Candidate { target: job.path.clone(), path, sha256, command });
         }
 
-        for entry in entries {
-            candidates
-                .folders
-                .entry(entry.folder().to_owned())
-                .or_insert_with_key(|real| CandidateFolder::new(real));
-        }
         for folder in candidates.folders.values() {
             folder.link_others(&deleted, &candidates.folders)?;
         }

@@ -27,7 +27,7 @@ pub(crate) use machine::MachinePreview;
 pub(crate) use names::doubtful_machines;
 pub(crate) use plans::Archives;
 pub(crate) use problems::{PreviewFindings, machine_names};
-pub(crate) use secrets::{SecretEffect, SecretReaders};
+pub(crate) use secrets::{SecretPreview, SecretReaders};
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -32,7 +32,7 @@ pub(crate) struct SecretReaders<'a> {
 
 /// What setting or deleting a secret does. It is worked out from names, as if a value that is set were new.
 #[derive(Debug, Serialize)]
-pub(crate) struct SecretEffect {
+pub(crate) struct SecretPreview {
     pub name: String,
     pub deleted: bool,
     /// The machines that get another value, or are left without one.
@@ -132,7 +132,7 @@ impl<'a> SecretReaders<'a> {
         deleted: bool,
         stored: &BTreeSet<String>,
         preview: &Preview<'_>,
-    ) -> SecretEffect {
+    ) -> SecretPreview {
         let (general, target) = split_target(name);
         let is_for_one_machine = target.is_some() && group_of(name).is_none();
         let (_, short) = general.rsplit_once('/').unwrap_or_default();
@@ -145,7 +145,7 @@ impl<'a> SecretReaders<'a> {
             after.insert(name.to_owned());
         }
 
-        let mut effect = SecretEffect {
+        let mut effect = SecretPreview {
             name: name.to_owned(),
             deleted,
             machines: Vec::new(),

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use super::AdminReply;
 use super::editor::ModuleEditor;
 use super::operations::VaultService;
-use crate::vault::record::{ChangeEvent, NewValue, Standing, WriteIntent};
+use crate::vault::record::{ChangeEvent, NewValue, StagedState, WriteIntent};
 use crate::vault::{SecretError, SecretValue, secret_name};
 use crate::wire::is_bucket_name;
 use crate::wire::revision::{BatchId, BatchRequest, ModuleBatches, group_of, module_of, split_target};
@@ -169,7 +169,7 @@ impl ModuleEditor<'_> {
     /// Whether machines get this value without a further change.
     async fn already_has(&self, name: &str, value: &SecretValue) -> Result<bool, SecretError> {
         let is_in_effect = match self.record().staged.get(name) {
-            Some(staged) => staged.standing != Standing::Abandoned,
+            Some(staged) => staged.standing != StagedState::Abandoned,
             None => !self.service.vault().is_lost(name),
         };
         Ok(is_in_effect && self.latest(name).await?.as_ref() == Some(value))

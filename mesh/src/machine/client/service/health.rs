@@ -117,13 +117,17 @@ async fn health_with_programs(node: &Node, settings: &Settings, request: HealthR
 }
 
 /// The other modules that read an item which this one has changed in its turn, with their states.
-/// With `is_any`, its unchanged items count too.
-fn collectors(node: &Node, module: &str, is_any: bool) -> Vec<(String, (ModuleHealth, Option<Cause>))> {
+/// With `with_unchanged`, its unchanged items count too.
+fn collectors(
+    node: &Node,
+    module: &str,
+    with_unchanged: bool,
+) -> Vec<(String, (ModuleHealth, Option<Cause>))> {
     let state = node.state();
     let Some(reader) = state.readers.get(module) else { return Vec::new() };
 
     let mut collections = lock(&reader.signals.changed_items).clone();
-    if is_any && let Some(plan) = state.assigned.get(module).and_then(|assigned| assigned.plan()) {
+    if with_unchanged && let Some(plan) = state.assigned.get(module).and_then(|assigned| assigned.plan()) {
         collections.extend(plan.contents.items.iter().map(|item| item.collection.clone()));
     }
 

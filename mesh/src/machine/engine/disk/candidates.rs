@@ -1,8 +1,8 @@
 //! A hidden folder in which `validate` commands see new files under their real names.
 //!
-//! It is in the folder that it stands for, and has a link to every other entry of that. So a program finds
-//! what its file includes by a relative path, and sees the module's other new files there. A subfolder with new
-//! files has a hidden folder of its own, which keeps them as private as that subfolder is.
+//! It is inside the target's folder, and has links to that folder's other entries. So a program finds what its
+//! file includes by a relative path, and sees the module's other new files there. A subfolder with new files
+//! has a hidden folder of its own, which keeps them as private as that subfolder is.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::CString;
@@ -23,7 +23,7 @@ const NAME: &str = "candidates";
 /// Maximum number of links. A folder with more entries is not one of configuration files.
 const MAX_LINKS: usize = 10_000;
 
-/// Dropping it removes it with all that it has.
+/// The folder and its contents are removed on drop.
 #[derive(Debug)]
 pub(crate) struct CandidateFolder {
     /// The folder that it stands for, without a final slash.
@@ -31,7 +31,7 @@ pub(crate) struct CandidateFolder {
     pub path: String,
 }
 
-/// The part of a path up to its first name that may not exist, so that it is in an existing folder.
+/// The path itself, or else its nearest ancestor whose parent folder exists.
 pub(crate) fn first_entry(path: &FilePath) -> FilePath {
     let mut entry = path.clone();
     while !matches!(OpenFolder::open(&entry), Ok(Some(_)))

@@ -15,7 +15,7 @@ use crate::machine::engine::disk::{ExistingFile, FilePath, OpenFolder};
 use crate::machine::engine::ledger::EngineLedger;
 use crate::machine::engine::masking::{PrivateText, masked};
 use crate::machine::engine::program::CommandFailure;
-use crate::machine::engine::validation::{Candidate, Candidates};
+use crate::machine::engine::validation::{Candidate, CandidateSet};
 use crate::machine::engine::writer::{FileWriter, ModuleRequest};
 use crate::wire::fill::{FileCode, FileFailure};
 
@@ -32,7 +32,7 @@ impl Engine {
             // If the module's list of files has changed meanwhile, the request will be rejected anyway.
             let is_current = engine.refresh(&mut request);
             let candidates =
-                if is_current { writer.candidates(&mut request)? } else { Candidates::default() };
+                if is_current { writer.candidates(&mut request)? } else { CandidateSet::default() };
             Ok((request, candidates))
         });
         let (mut request, candidates) = staged.await?;
@@ -60,7 +60,7 @@ impl Engine {
         self: &Arc<Self>,
         request: &ModuleRequest,
         candidate: &Candidate,
-        all: &Candidates,
+        all: &CandidateSet,
     ) -> Result<(), FileFailure> {
         let input = self.list_changes(&all.files).map_err(|error| {
             FileFailure::new(FileCode::Io, format!("listing the changes for its validation: {error}"))
