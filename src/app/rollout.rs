@@ -30,7 +30,20 @@ use super::{service, settings};
 use crate::config::{Config, HelperCommand};
 
 /// If the helper is one of these programs, its script is among the arguments.
-const INTERPRETERS: [&str; 9] = ["env", "sh", "bash", "dash", "python", "ruby", "perl", "node", "php"];
+const INTERPRETERS: [&str; 12] = [
+    "env",
+    "sh",
+    "bash",
+    "dash",
+    "python",
+    "ruby",
+    "perl",
+    "node",
+    "php",
+    "preload.py",
+    "preload.rb",
+    "quartermaster",
+];
 /// Of larger files, size and modification time stand for the content.
 const MAX_HASHED: u64 = 4 << 20;
 /// Length of a revision's digest, in hexadecimal digits.
@@ -323,6 +336,29 @@ mod tests {
         assert_ne!(first, RevisionDigest::new(&Config { choria_insecure: true, ..config }).current());
         std::fs::write(script, "corrected").unwrap();
         assert_ne!(first, current());
+    }
+
+    #[test]
+    fn the_digest_follows_a_wrapped_helper() {
+        let folder = tempfile::tempdir().unwrap();
+        for command in [
+            "FOLDER/preload.py FOLDER/helper",
+            "ruby FOLDER/preload.rb FOLDER/helper --site london",
+            "quartermaster provider wrap -- FOLDER/helper",
+        ] {
+            for file in ["preload.py", "preload.rb", "helper"] {
+                std::fs::write(folder.path().join(file), "old").unwrap();
+            }
+            let mut words =
+                command.split(' ').map(|word| word.replace("FOLDER", folder.path().to_str().unwrap()));
+            let helper = HelperCommand { program: words.next().unwrap(), arguments: words.collect() };
+            let digest = RevisionDigest::new(&Config { helper, ..Config::default() });
+            let first = digest.current();
+
+            std::fs::write(folder.path().join("helper"), "corrected").unwrap();
+
+            assert_ne!(digest.current(), first, "{command}");
+        }
     }
 
     #[test]

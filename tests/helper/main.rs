@@ -5,6 +5,7 @@ mod folder;
 mod init;
 mod inserted;
 mod inventories;
+mod preloaded;
 mod provided;
 mod rules;
 mod samples;

@@ -1,0 +1,318 @@
+//! Tests the wrappers that keep a Python or Ruby helper loaded. The truth is the same helper without them.
+
+use std::fs;
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::path::{Path, PathBuf};
+use std::process::{Child, ChildStdout, Command, Stdio};
+
+use quartermaster_testkit::files::write_program;
+use quartermaster_testkit::require;
+use quartermaster_testkit::wait::eventually_blocking;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use super::folder::HelperFolder;
+use super::support::{IDENTITY, recorded, repository};
+
+#[derive(Debug, Clone, Copy)]
+enum Language {
+    Python,
+    Ruby,
+}
+
+const BOTH: [Language; 2] = [Language::Python, Language::Ruby];
+
+impl Language {
+    fn pick<'a>(self, python: &'a str, ruby: &'a str) -> &'a str {
+        match self {
+            Self::Python => python,
+            Self::Ruby => ruby,
+        }
+    }
+
+    fn wrapper(self) -> PathBuf {
+        require::programs(&[self.pick("python3", "ruby")]);
+        repository().join("packaging").join(self.pick("preload.py", "preload.rb"))
+    }
+
+    fn write(self, path: &Path, python: &str, ruby: &str) {
+        let head = self.pick("python3\nimport json, os, sys", "ruby\nrequire 'json'");
+        write_program(path, format!("#!/usr/bin/env {head}\n{}\n", self.pick(python, ruby)));
+    }
+}
+
+/// A wrapper with the file `helper`, spoken to as a host would.
+struct Wrapper {
+    dir: TempDir,
+    process: Child,
+    answers: BufReader<ChildStdout>,
+    calls: u64,
+}
+
+impl Wrapper {
+    fn start(language: Language, python: &str, ruby: &str) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        language.write(&dir.path().join("helper"), python, ruby);
+        let libraries = dir.path().join("libraries");
+        fs::create_dir(&libraries).unwrap();
+
+        let mut process = Command::new(language.wrapper())
+            .args(["./helper", "--site", "north sea"])
+            .envs([("PYTHONPATH", &libraries), ("RUBYLIB", &libraries)])
+            .env("PYTHONDONTWRITEBYTECODE", "1")
+            .current_dir(dir.path())
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let answers = BufReader::new(process.stdout.take().unwrap());
+        Self { dir, process, answers, calls: 0 }
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    fn send(&mut self, frame: &Value) {
+        writeln!(self.process.stdin.as_mut().unwrap(), "{frame}").unwrap();
+    }
+
+    fn begin(&mut self, attrs: &Value) {
+        self.calls += 1;
+        self.send(&json!({"id": self.calls, "method": "execute", "params": {"action": "provision", "attrs": attrs}}));
+    }
+
+    /// The outputs, or the error.
+    fn answer(&mut self) -> Value {
+        let mut line = String::new();
+        self.answers.read_line(&mut line).unwrap();
+        let answer: Value = serde_json::from_str(&line).unwrap();
+
+        assert_eq!(answer["id"], self.calls);
+        answer.pointer("/result/outputs").unwrap_or(&answer["error"]).clone()
+    }
+
+    fn call(&mut self, identity: &str) -> Value {
+        self.begin(&json!({"identity": identity}));
+        self.answer()
+    }
+
+    fn wait_for(&self, file: &str) -> String {
+        let read = || fs::read_to_string(self.path(file)).unwrap_or_default();
+        eventually_blocking(file, || read().ends_with('\n'));
+        read()
+    }
+}
+
+impl Drop for Wrapper {
+    fn drop(&mut self) {
+        drop(self.process.stdin.take());
+        self.process.wait().unwrap();
+    }
+}
+
+fn is_running(pid: &str) -> bool {
+    Path::new("/proc").join(pid.trim()).exists()
+}
+
+#[test]
+fn helper_sees_what_it_sees_alone() {
+    let python = r#"if __name__ == "__main__":
+    seen = [json.load(sys.stdin), sys.argv[1:], os.path.basename(__file__), os.getcwd(), os.getpgrp() == os.getpid()]
+    sys.stdout.write('{"seen":' + json.dumps(seen))
+    sys.stdout.flush()
+    os.system("echo }")"#;
+    let ruby = r#"if __FILE__ == $0
+  seen = [JSON.parse($stdin.read), ARGV, File.basename(__FILE__), Dir.pwd, Process.getpgrp == Process.pid, DATA.read]
+  print '{"seen":' + JSON.generate(seen)
+  $stdout.flush
+  system("echo }")
+end
+__END__
+data"#;
+    let mut input: Value = serde_json::from_slice(&recorded("v2")).unwrap();
+    // More than a pipe holds, in both directions.
+    input["inventory"] = "Zürich \u{2028} \"\\\n".repeat(20_000).into();
+    input["jwt"]["large"] = u64::MAX.into();
+
+    for language in BOTH {
+        let mut wrapper = Wrapper::start(language, python, ruby);
+        fs::write(wrapper.path("input"), input.to_string()).unwrap();
+        let alone =
+            std::os::unix::process::CommandExt::process_group(&mut Command::new(wrapper.path("helper")), 0)
+                .args(["--site", "north sea"])
+                .current_dir(wrapper.path(""))
+                .stdin(fs::File::open(wrapper.path("input")).unwrap())
+                .output()
+                .unwrap();
+
+        // A host leaves out what is null.
+        let mut attrs = input.clone();
+        attrs.as_object_mut().unwrap().retain(|_, value| !value.is_null());
+        wrapper.begin(&attrs);
+
+        let is_same = wrapper.answer() == serde_json::from_slice::<Value>(&alone.stdout).unwrap();
+        assert!(is_same, "{language:?}");
+    }
+}
+
+#[test]
+fn libraries_load_once_and_runs_share_nothing() {
+    let python = r#"import random, library, beside
+library.calls.append(1)
+os.environ["CALLS"] = os.environ.get("CALLS", "") + "x"
+print(json.dumps({"calls": [len(library.calls), os.environ["CALLS"], beside.VALUE], "random": random.random()}))"#;
+    let ruby = r#"require "library"
+require_relative "beside"
+CALLS << 1
+ENV["CALLS"] = ENV.fetch("CALLS", "") + "x"
+puts JSON.generate(calls: [CALLS.size, ENV["CALLS"], VALUE], random: rand)"#;
+
+    for language in BOTH {
+        let mut wrapper = Wrapper::start(language, python, ruby);
+        let library = language.pick(
+            "calls = []\nwith open('loads', 'a') as loads: loads.write('x')\nprint('loaded')",
+            "CALLS = []\nFile.write('loads', 'x', mode: 'a')\nputs 'loaded'",
+        );
+        fs::write(wrapper.path(language.pick("libraries/library.py", "libraries/library.rb")), library)
+            .unwrap();
+        let beside = wrapper.path(language.pick("beside.py", "beside.rb"));
+
+        let mut numbers = Vec::new();
+        for value in 1..=3 {
+            fs::write(&beside, format!("VALUE = {value}")).unwrap();
+            let reply = wrapper.call(IDENTITY);
+            assert_eq!(reply["calls"], json!([1, "x", value]), "{language:?}: {reply}");
+            numbers.push(reply["random"].to_string());
+        }
+
+        numbers.dedup();
+        assert_eq!(numbers.len(), 3, "{language:?}");
+        assert_eq!(fs::read_to_string(wrapper.path("loads")).unwrap(), "x", "{language:?}");
+    }
+}
+
+#[test]
+fn failure_concerns_one_run_and_quotes_no_output() {
+    let cases = [
+        ("print('{}'); sys.exit(3)", "puts '{}'; exit 3", "exited with status 3"),
+        ("sys.exit('no rack')", "abort 'no rack'", "exited with status 1"),
+        ("raise KeyError()", "raise KeyError", "exited with status 1"),
+        ("def (", "def (", "exited with status 1"),
+        ("import not_installed", "require 'not_installed'", "exited with status 1"),
+        ("os.kill(os.getpid(), 9)", "Process.kill(9, Process.pid); sleep", "killed by signal 9"),
+        ("os.kill(0, 15)", "Process.kill(15, 0); sleep", "killed by signal 15"),
+        ("pass", "nil", "zero bytes"),
+        ("print('s3cret {}')", "puts 's3cret {}'", "not one JSON object"),
+        ("print('{}{}')", "puts '{}{}'", "not one JSON object"),
+        ("print('[]')", "puts '[]'", "not one JSON object"),
+        (r#"os.write(1, b'{"a":"\xff"}')"#, r#"print "{\"a\":\"\xff\"}""#, "not one JSON object"),
+        ("while True: print('s3cret' * 9999)", "loop { puts 's3cret' * 9999 }", "wrote more than"),
+    ];
+
+    for language in BOTH {
+        let mut wrapper = Wrapper::start(language, "", "");
+        for (python, ruby, words) in cases {
+            language.write(&wrapper.path("helper"), python, ruby);
+            let error = wrapper.call(IDENTITY);
+            let message = error["message"].as_str().unwrap_or_default();
+            assert!(
+                message.contains(words) && !message.contains("s3cret"),
+                "{language:?}, {python}: {error}"
+            );
+        }
+
+        language.write(&wrapper.path("helper"), r#"print('{"defer":true}')"#, r#"puts '{"defer":true}'"#);
+        assert_eq!(wrapper.call(IDENTITY), json!({"defer": true}), "{language:?}");
+    }
+}
+
+#[test]
+fn run_ends_like_a_program() {
+    let python = r#"import atexit, threading, time
+log = open("log", "w")
+log.write("left open")
+atexit.register(print, "}")
+threading.Thread(target=lambda: (time.sleep(0.1), print('"defer":true'))).start()
+print("{")"#;
+    let ruby = r#"File.open("log", "w").write("left open")
+at_exit { puts '"defer":true}' }
+puts "{""#;
+
+    for language in BOTH {
+        let mut wrapper = Wrapper::start(language, python, ruby);
+        assert_eq!(wrapper.call(IDENTITY), json!({"defer": true}), "{language:?}");
+        assert_eq!(fs::read_to_string(wrapper.path("log")).unwrap(), "left open", "{language:?}");
+    }
+}
+
+#[test]
+fn processes_of_a_run_end_with_it() {
+    // The daemon has a session of its own, and keeps standard output open.
+    let daemon = "setsid sh -c 'echo $$ > daemon; exec sleep 600' & until [ -s daemon ]; do sleep 0.02; done";
+    let python = format!(
+        "import signal, time\nos.system({daemon:?})\nif 'slow' in sys.stdin.read():\n    \
+         signal.signal(15, signal.SIG_IGN)\n    os.system('echo > waits')\n    time.sleep(600)\nprint('{{}}')"
+    );
+    let ruby = format!(
+        "system({daemon:?})\nif $stdin.read.include?('slow')\n  trap(15, 'IGNORE')\n  system('echo > waits')\n  \
+         sleep\nend\nputs '{{}}'"
+    );
+
+    for language in BOTH {
+        let mut wrapper = Wrapper::start(language, &python, &ruby);
+        assert_eq!(wrapper.call("quick"), json!({}), "{language:?}");
+        assert!(!is_running(&wrapper.wait_for("daemon")), "{language:?}");
+
+        fs::remove_file(wrapper.path("daemon")).unwrap();
+        wrapper.begin(&json!({"identity": "slow"}));
+        wrapper.wait_for("waits");
+        wrapper.send(
+            &json!({"method": "x/cancel", "params": {"id": 2, "reason": "timeout", "grace_ms": 10_000}}),
+        );
+        assert_eq!(wrapper.answer()["code"], "cancelled", "{language:?}");
+        assert!(!is_running(&wrapper.wait_for("daemon")), "{language:?}");
+
+        assert_eq!(wrapper.call("quick"), json!({}), "{language:?}");
+    }
+}
+
+#[test]
+fn host_takes_the_wrappers_with_its_time_limit() {
+    for language in BOTH {
+        let command = format!("\"'{}' FOLDER/helper\"", language.wrapper().display());
+        let site = HelperFolder::provider(&command, "helper_dry_run: true");
+        let helper = site.path("helper");
+        let reply = r#"'{"configuration":{"plugin.choria.server.provision":"false"}}'"#;
+
+        language.write(&helper, &format!("print({reply})"), &format!("puts {reply}"));
+        assert_eq!(site.check(), Vec::<String>::new());
+        let (report, code) = site.json(&["--identity", IDENTITY]);
+        assert_eq!((report["decision"].as_str(), code), (Some("configure"), Some(0)), "{report:#}");
+
+        let site = HelperFolder::provider(&command, "helper_timeout: 1s");
+        language.write(&site.path("helper"), "import time\ntime.sleep(600)", "sleep");
+        let (report, _) = site.json(&["--identity", IDENTITY]);
+        assert!(report["errors"][0].as_str().unwrap().contains("within 1 s"), "{report:#}");
+    }
+}
+
+#[test]
+fn wrappers_follow_the_protocol() {
+    for language in BOTH {
+        let dir = tempfile::tempdir().unwrap();
+        let helper = dir.path().join("helper");
+        language.write(&helper, "print('{}')", "puts '{}'");
+        let provider = dir.path().join("provider");
+        let command = format!("exec '{}' '{}' \"$@\"", language.wrapper().display(), helper.display());
+        quartermaster_testkit::files::write_script(&provider, &command);
+
+        let output = Command::new(env!("CARGO_BIN_EXE_quartermaster"))
+            .args(["provider", "check", "--try", r#"provision={"identity":"web1"}"#])
+            .arg(&provider)
+            .output()
+            .unwrap();
+
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
+    }
+}

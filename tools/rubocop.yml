@@ -1,0 +1,10 @@
+AllCops:
+  TargetRubyVersion: 2.6
+  NewCops: disable
+  SuggestExtensions: false
+Style/StringLiterals:
+  EnforcedStyle: double_quotes
+Lint/SuppressedException:
+  AllowComments: true
+Metrics/AbcSize:
+  Max: 25
