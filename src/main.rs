@@ -2,6 +2,10 @@
 
 use std::process::ExitCode;
 
+/// With the C library's allocator, an eighth of the time for a server is spent on memory.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> ExitCode {
     if let Some(exit) = quartermaster::cli::moved::run_moved() {
         return exit.into();

@@ -96,15 +96,7 @@ pub fn check(bytes: &[u8], limits: &Limits) -> Result<(), JsonError> {
     while let Some(byte) = bytes.next() {
         match byte {
             b'"' => {
-                while let Some(inner) = bytes.next() {
-                    match inner {
-                        b'\\' => {
-                            bytes.next();
-                        }
-                        b'"' => break,
-                        _ => {}
-                    }
-                }
+                bytes = after_string(bytes.as_slice()).iter();
                 continue;
             }
             b'{' | b'[' => {
@@ -123,6 +115,17 @@ pub fn check(bytes: &[u8], limits: &Limits) -> Result<(), JsonError> {
         }
     }
     Ok(())
+}
+
+/// What follows the closing quote, given what follows the opening one. Most of a message is one long string.
+fn after_string(mut rest: &[u8]) -> &[u8] {
+    while let Some(at) = memchr::memchr2(b'"', b'\\', rest) {
+        if rest.get(at) == Some(&b'"') {
+            return rest.get(at + 1..).unwrap_or_default();
+        }
+        rest = rest.get(at + 2..).unwrap_or_default();
+    }
+    &[]
 }
 
 /// Returns `text` as compact JSON with sorted keys. Numbers and strings are not changed, because facts may

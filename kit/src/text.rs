@@ -13,6 +13,11 @@ pub const MAX_ERROR_TEXT: usize = 300;
 /// ```
 #[must_use]
 pub fn escape_bounded(text: &str, max: usize) -> String {
+    let is_plain = text.len() <= max && text.bytes().all(|byte| matches!(byte, b' '..=b'~'));
+    if is_plain {
+        return text.to_owned();
+    }
+
     let mut out = String::with_capacity(text.len().min(max.saturating_mul(4)));
     // Reserve one character for `…`.
     let room = max.saturating_sub(1);

@@ -267,6 +267,7 @@ impl Cycle {
 
                     // This lets `helper test` use what the server has reported, even if the cycle has failed.
                     self.keep_input();
+                    self.keep_facts(matches!(result, Ok(CycleOutcome::Provisioned)));
                     return result;
                 }
             }

@@ -41,6 +41,11 @@ pub trait HelperPort: Send + Sync {
     /// Runs the helper for a server, after waiting if too many runs are in progress.
     fn run(&self, identity: Identity, input: Vec<u8>) -> Boxed<HelperAnswer>;
 
+    /// Rules parse the inventory only if they read it, and in any order of its keys.
+    fn is_rules(&self) -> bool {
+        false
+    }
+
     /// Whether it consists of rules that refer to `machine`. The cycle then has to verify the machine's host
     /// key first.
     fn reads_machine(&self) -> bool {
@@ -82,6 +87,10 @@ impl From<&HelperError> for HelperFailure {
 }
 
 impl HelperPort for HelperHandle {
+    fn is_rules(&self) -> bool {
+        self.rules().is_some()
+    }
+
     fn reads_machine(&self) -> bool {
         self.rules().is_some_and(Rules::read_machine)
     }

@@ -64,6 +64,8 @@ pub(super) struct ServerData {
     pub(super) refuses_previous_token: bool,
     /// The helper's input is complete, and has not been stored with the server's state.
     pub(super) has_unrecorded_input: bool,
+    /// The snapshot for its record has its facts.
+    pub(super) has_facts_in_snapshot: bool,
     /// We have signed its certificate.
     pub(super) is_certified: bool,
     ecdh_public: String,
@@ -152,7 +154,8 @@ impl Cycle {
 
         // Keep the facts only now, or another machine could replace those of the one that has the name.
         if let Some(inventory) = &self.server.inventory {
-            self.progress.note_details(ServerDetails::reported(inventory, (self.context.wall_ms)() / 1000));
+            self.progress
+                .note_details(ServerDetails::reported(&inventory.version, (self.context.wall_ms)() / 1000));
         }
         self.server.has_unrecorded_input = true;
 
@@ -330,6 +333,7 @@ impl Cycle {
 
     fn helper_input(&self) -> Result<Vec<u8>, CycleStop> {
         let inventory = match &self.server.inventory {
+            Some(inventory) if self.context.helper.is_rules() => inventory.raw.get().to_owned(),
             Some(inventory) => json::sorted(inventory.raw.get()).map_err(|error| {
                 CycleError::InvalidReply { step: Step::Inventory, reason: error.to_string() }
             })?,

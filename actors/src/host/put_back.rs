@@ -275,7 +275,7 @@ impl Cycle {
         change.snapshot = rollout
             .outlook
             .rehearser_for_records()
-            .and_then(|port| port.keys().seal(&self.identity, snapshot));
+            .and_then(|port| port.keys().seal(&self.identity, &mut snapshot));
         self.record_change(change).await
     }
 }

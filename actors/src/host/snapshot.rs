@@ -67,7 +67,9 @@ impl Cycle {
         }
 
         self.server.has_unrecorded_input = false;
-        rehearser.keys().seal(&self.identity, snapshot)
+        let sealed = rehearser.keys().seal(&self.identity, &mut snapshot);
+        self.server.has_facts_in_snapshot = sealed.is_some() && snapshot.has_facts();
+        sealed
     }
 
     /// Keeps the helper's input for a while, unless the server's record has it. So `helper test` also finds
@@ -75,6 +77,25 @@ impl Cycle {
     pub(super) fn keep_input(&self) {
         if self.server.has_unrecorded_input {
             self.context.rollout.outlook.keep_recent(&self.identity, self.reported());
+        }
+    }
+
+    /// Adds the facts to what operators see of this cycle, unless they can be read from the server's record.
+    pub(super) fn keep_facts(&self, is_provisioned: bool) {
+        if is_provisioned && self.server.has_facts_in_snapshot {
+            return;
+        }
+
+        if let Some(inventory) = &self.server.inventory
+            && let Some(details) = self.progress.take_details()
+        {
+            // Without a time, the cycle has ended before it accepted the server's report.
+            let is_reported = details.at != 0;
+            self.progress.note_details(if is_reported {
+                details.with_facts(inventory.raw.get())
+            } else {
+                details
+            });
         }
     }
 }

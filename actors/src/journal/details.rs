@@ -2,12 +2,12 @@
 //!
 //! The *facts* are the JSON with which a Choria server describes itself, and `configure` is the request that
 //! gives it its settings and credentials. Both are kept as one value for each server in the journal, an
-//! instance's state on disk.
+//! instance's state on disk. Facts that the server's record has in its snapshot are left out.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use quartermaster_kit::text::escape_bounded;
-use quartermaster_proto::choria::agents::{ConfigureInput, InventoryReply};
+use quartermaster_proto::choria::agents::ConfigureInput;
 use quartermaster_proto::choria::identity::Identity;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -76,18 +76,22 @@ pub struct ServerDetails {
 }
 
 impl ServerDetails {
+    /// A report without its facts.
+    pub(crate) fn reported(version: &str, at: i64) -> Self {
+        Self { at, version: escape_bounded(version, MAX_TEXT), ..Self::default() }
+    }
+
     /// Flattens the facts of an inventory into dotted names, and redacts those that may be secret.
-    pub(crate) fn reported(inventory: &InventoryReply, at: i64) -> Self {
+    pub(crate) fn with_facts(self, inventory: &str) -> Self {
         #[derive(Deserialize)]
         struct Outputs {
             facts: serde_json::Map<String, Value>,
         }
 
-        let outputs = serde_json::from_str::<Outputs>(inventory.raw.get());
+        let outputs = serde_json::from_str::<Outputs>(inventory);
         let mut queue: VecDeque<_> =
             outputs.map(|outputs| outputs.facts).unwrap_or_default().into_iter().collect();
-        let mut details =
-            Self { at, version: escape_bounded(&inventory.version, MAX_TEXT), ..Self::default() };
+        let mut details = self;
         let mut room = MAX_LIST;
 
         // Level by level, because deeply nested facts matter least.
@@ -260,8 +264,7 @@ mod tests {
     use super::*;
 
     fn reported(facts: &Value, at: i64) -> ServerDetails {
-        let raw = serde_json::value::to_raw_value(&json!({"facts": facts})).unwrap();
-        ServerDetails::reported(&InventoryReply { version: "0.29.4".to_owned(), upgradable: false, raw }, at)
+        ServerDetails::reported("0.29.4", at).with_facts(&json!({"facts": facts}).to_string())
     }
 
     #[test]

@@ -371,7 +371,7 @@ impl<'a> RehearsalBatch<'a> {
         }
 
         let input = match &server.snapshot {
-            Some(snapshot) if rules.reads_facts => snapshot.helper_input()?,
+            Some(snapshot) if rules.reads_facts && !snapshot.has_facts() => return None,
             Some(snapshot) => {
                 let jwt = server.claims.as_ref().and_then(|claims| claims.helper_json().ok());
                 HelperInput { jwt, ..snapshot.input.clone() }

@@ -139,28 +139,33 @@ impl SnapshotKeys {
     }
 
     /// Leaves the facts out if it is too large, and then the reply.
-    pub(crate) fn seal(&self, host: &Identity, mut snapshot: ServerSnapshot) -> Option<SealedSnapshot> {
+    pub(crate) fn seal(&self, host: &Identity, snapshot: &mut ServerSnapshot) -> Option<SealedSnapshot> {
         let key = self.for_records()?;
-        let seal = |snapshot: &ServerSnapshot| encrypt(key, host, &compress(snapshot)?);
+        let seal = |snapshot: &ServerSnapshot| {
+            let compressed = compress(snapshot)?;
+            let sealed = encrypt(key, host, &compressed);
+            wipe(compressed);
+            sealed
+        };
 
-        if let Some(sealed) = seal(&snapshot) {
+        if let Some(sealed) = seal(snapshot) {
             return Some(sealed);
         }
 
         snapshot.drop_facts();
-        if let Some(sealed) = seal(&snapshot) {
+        if let Some(sealed) = seal(snapshot) {
             return Some(sealed);
         }
 
         snapshot.reply = None;
-        seal(&snapshot)
+        seal(snapshot)
     }
 
     /// `None` if it has no reply, or can't be opened.
     pub(crate) fn without_reply(&self, host: &Identity, sealed: &SealedSnapshot) -> Option<SealedSnapshot> {
         let mut snapshot = self.open(host, sealed)?;
         snapshot.reply.take()?;
-        self.seal(host, snapshot)
+        self.seal(host, &mut snapshot)
     }
 
     /// `None` if it was encrypted with none of these keys.
@@ -221,7 +226,8 @@ fn label(host: &Identity) -> String {
 
 fn encrypt(key: &Seal, host: &Identity, compressed: &[u8]) -> Option<SealedSnapshot> {
     let text = STANDARD_NO_PAD.encode(key.close_bytes(&label(host), compressed)?);
-    (text.len() <= MAX_SEALED).then(|| text.into())
+    // Base64 needs no escapes.
+    (text.len() <= MAX_SEALED).then(|| SealedSnapshot { json: format!("\"{text}\"").into() })
 }
 
 fn decrypt(key: &Seal, host: &Identity, sealed: &SealedSnapshot) -> Option<Zeroizing<Vec<u8>>> {
@@ -255,7 +261,7 @@ mod tests {
     #[test]
     fn opens_only_with_key_and_name() {
         let web1 = name("web1");
-        let sealed = keys(&["old"]).seal(&web1, with_facts("{}".to_owned())).unwrap();
+        let sealed = keys(&["old"]).seal(&web1, &mut with_facts("{}".to_owned())).unwrap();
         let both = keys(&["new", "old"]);
         let new = keys(&["new"]);
 
@@ -284,7 +290,7 @@ mod tests {
         let random: String = (0..4000).map(|_| uuid::Uuid::new_v4().to_string()).collect();
 
         for facts in [random, "x".repeat(2 << 20)] {
-            let sealed = keys.seal(&name("web1"), with_facts(facts)).unwrap();
+            let sealed = keys.seal(&name("web1"), &mut with_facts(facts)).unwrap();
             let opened = keys.open(&name("web1"), &sealed).unwrap();
             assert_eq!((opened.input.inventory.len(), opened.version.as_str()), (0, "0.30.0"));
         }

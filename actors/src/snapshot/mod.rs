@@ -70,6 +70,10 @@ impl ServerSnapshot {
         })
     }
 
+    pub(crate) const fn has_facts(&self) -> bool {
+        !self.input.inventory.is_empty()
+    }
+
     pub(crate) fn drop_facts(&mut self) {
         self.input.inventory.zeroize();
     }

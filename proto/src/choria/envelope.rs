@@ -13,6 +13,8 @@ mod v2;
 
 use std::fmt;
 
+use aws_lc_rs::digest::{SHA256, digest};
+use base64::{Engine as _, engine::general_purpose::STANDARD};
 use quartermaster_kit::json::{self, JsonError, Limits};
 use quartermaster_kit::text::escape_bounded;
 use quartermaster_kit::time::WallClock;
@@ -252,6 +254,11 @@ pub fn open_reply(bytes: &[u8]) -> Result<OpenReply, WireError> {
     };
     wipe(transport.secure);
     Ok(OpenReply { generation: transport.generation, reply, transport_sender: transport.sender, token })
+}
+
+/// The member `hash` of a reply's secure layer, in both generations.
+fn reply_hash(message: &[u8]) -> String {
+    STANDARD.encode(digest(&SHA256, message))
 }
 
 /// A request id for protocol 1: a version 4 UUID from these random bytes, without dashes (32 characters).

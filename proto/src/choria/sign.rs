@@ -4,8 +4,10 @@ use std::fmt;
 
 use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::rsa::KeyPair as RsaKeyPair;
-use aws_lc_rs::signature::{KeyPair as _, RSA_PKCS1_2048_8192_SHA256, RSA_PKCS1_SHA256, UnparsedPublicKey};
-use ed25519_dalek::{Signer as _, VerifyingKey};
+use aws_lc_rs::signature::{
+    Ed25519KeyPair, KeyPair as _, RSA_PKCS1_2048_8192_SHA256, RSA_PKCS1_SHA256, UnparsedPublicKey,
+};
+use ed25519_dalek::VerifyingKey;
 use zeroize::Zeroizing;
 
 use super::pem::{self, PemError};
@@ -45,7 +47,8 @@ pub enum SignError {
 pub struct SigningKey(KeyPairKind);
 
 enum KeyPairKind {
-    Ed25519(ed25519_dalek::SigningKey),
+    /// Every seed is a valid key, so this is only `None` if the library is out of memory.
+    Ed25519(Option<Ed25519KeyPair>),
     Rsa(RsaKeyPair),
 }
 
@@ -58,7 +61,7 @@ impl fmt::Debug for SigningKey {
 impl SigningKey {
     /// Creates an Ed25519 key from its seed (RFC 8032).
     pub fn from_seed(seed: &[u8; 32]) -> Self {
-        Self(KeyPairKind::Ed25519(ed25519_dalek::SigningKey::from_bytes(seed)))
+        Self(KeyPairKind::Ed25519(Ed25519KeyPair::from_seed_unchecked(seed).ok()))
     }
 
     /// Reads a key file: 64 hex digits are an Ed25519 seed; a private key in PEM (PKCS#1 or PKCS#8) is an RSA
@@ -93,7 +96,7 @@ impl SigningKey {
     /// The public key; `None` for RSA keys.
     pub fn ed25519_public(&self) -> Option<[u8; 32]> {
         match &self.0 {
-            KeyPairKind::Ed25519(key) => Some(key.verifying_key().to_bytes()),
+            KeyPairKind::Ed25519(pair) => pair.as_ref()?.public_key().as_ref().try_into().ok(),
             KeyPairKind::Rsa(_) => None,
         }
     }
@@ -109,7 +112,10 @@ impl SigningKey {
     /// Signs `message` with Ed25519 (64 bytes) or RSA PKCS#1 v1.5 with SHA-256.
     pub fn sign(&self, message: &[u8]) -> Result<Vec<u8>, SignError> {
         match &self.0 {
-            KeyPairKind::Ed25519(key) => Ok(key.sign(message).to_bytes().to_vec()),
+            KeyPairKind::Ed25519(pair) => {
+                let signature = pair.as_ref().and_then(|pair| pair.try_sign(message).ok());
+                Ok(signature.ok_or(SignError::Refused)?.as_ref().to_vec())
+            }
             KeyPairKind::Rsa(pair) => {
                 let mut signature = vec![0; pair.public_modulus_len()];
                 pair.sign(&RSA_PKCS1_SHA256, &SystemRandom::new(), message, &mut signature)
@@ -151,13 +157,10 @@ pub fn rsa_verifies(public_der: &[u8], message: &[u8], signature: &[u8]) -> bool
 pub fn verify_nonce(public_hex: &str, nonce: &str, signature_hex: &str) -> Result<[u8; 32], SignError> {
     let public: [u8; 32] = bytes_from_hex("public key", public_hex)?;
     let signature: [u8; 64] = bytes_from_hex("signature", signature_hex)?;
-    match VerifyingKey::from_bytes(&public) {
-        Ok(key) if !key.is_weak() => {}
-        _ => return Err(SignError::WeakKey),
-    }
-    if ed25519_verifies(&public, nonce.as_bytes(), &signature) {
-        Ok(public)
-    } else {
-        Err(SignError::Mismatch)
-    }
+    let key =
+        VerifyingKey::from_bytes(&public).ok().filter(|key| !key.is_weak()).ok_or(SignError::WeakKey)?;
+
+    let signature = ed25519_dalek::Signature::from_bytes(&signature);
+    key.verify_strict(nonce.as_bytes(), &signature).map_err(|_| SignError::Mismatch)?;
+    Ok(public)
 }

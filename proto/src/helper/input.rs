@@ -131,8 +131,14 @@ impl HelperInput {
         let needs = |wanted: &str| {
             names.iter().any(|name| !matches!(name, Some(Segment::Key(name)) if name != wanted))
         };
-        let mut server =
-            Self { inventory: String::new(), machine: None, ..self.clone() }.members(&Limits::PROVIDER);
+        let without_inventory = Self {
+            identity: self.identity.clone(),
+            csr: self.csr.clone(),
+            ed25519_pubkey: self.ed25519_pubkey.clone(),
+            jwt: self.jwt.clone(),
+            ..Self::default()
+        };
+        let mut server = without_inventory.members(&Limits::PROVIDER);
         let mut parsed = Members::new();
         if !inventory.is_empty() && ["version", "facts", "inventory"].into_iter().any(needs) {
             // Objects take far more memory than their text, so they are counted first.

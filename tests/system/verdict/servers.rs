@@ -66,6 +66,30 @@ async fn verdict_follows_the_rules() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn facts_are_only_stored_in_the_snapshot() {
+    let site = site_with_rules();
+    site.yaml(&format!("state_dir: {}", site.path("state").display()));
+    let mut process = start(&site).await;
+    let facts = r#"{"rack": "row-seventeen", "db_password": "hunter2"}"#;
+    let _fleet = site.servers("web", 1, |settings| settings.facts = facts.to_owned()).await;
+    on_the_web(&process, "^✓ 1 server serves").await;
+    process.signal(rustix::process::Signal::TERM);
+    process.wait(crate::support::site::PATIENCE).await;
+
+    // Snapshots are encrypted, and everything else in the journal is not.
+    let files = std::fs::read_dir(site.path("state")).unwrap();
+    let stored: Vec<u8> =
+        files.filter_map(|file| std::fs::read(file.unwrap().path()).ok()).flatten().collect();
+    let stored = String::from_utf8_lossy(&stored);
+    assert!(stored.contains("web1.example.net") && !stored.contains("row-seventeen"));
+
+    let (_, report) = start(&site).await.get("/api/v1/hosts/web1.example.net").unwrap();
+    let report: serde_json::Value = serde_json::from_str(&report).unwrap();
+    let shown = &report["details"]["facts"];
+    assert_eq!([&shown["rack"], &shown["db_password"]], ["row-seventeen", "[redacted]"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn changed_token_shows() {
     let site = Site::new();
     site.yaml(&format!("{FLEET_LOGIN}\n{RENEWAL}\nstate_dir: {}", site.path("state").display()));

@@ -9,10 +9,9 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use quartermaster_kit::json::{self, Object};
 use quartermaster_kit::time::WallClock;
 use serde::{Deserialize, Serialize};
-use sha2::{Digest as _, Sha256};
 use zeroize::Zeroizing;
 
-use super::{Generation, Layer, Proof, Reply, Request, WireError, transport::decode};
+use super::{Generation, Layer, Proof, Reply, Request, WireError, reply_hash, transport::decode};
 use crate::choria::filter::Filter;
 
 const SECURE_REQUEST: &str = "choria:secure:request:1";
@@ -163,7 +162,7 @@ pub(super) fn secure_reply(reply: &Reply) -> Result<Zeroizing<Vec<u8>>, WireErro
             time: reply.time.seconds(),
         },
     });
-    let hash = STANDARD.encode(Sha256::digest(message.as_bytes()));
+    let hash = reply_hash(message.as_bytes());
     Ok(json::to_secret_bytes(&SecureReply {
         protocol: SECURE_REPLY.into(),
         message: message.as_str().into(),
@@ -174,7 +173,7 @@ pub(super) fn secure_reply(reply: &Reply) -> Result<Zeroizing<Vec<u8>>, WireErro
 pub(super) fn open_reply(bytes: &[u8]) -> Result<Reply, WireError> {
     let secure: SecureReply<'_> = Layer::Secure.read(bytes)?;
     Layer::Secure.check_protocol(&secure.protocol, SECURE_REPLY)?;
-    if secure.hash != STANDARD.encode(Sha256::digest(secure.message.as_bytes())) {
+    if secure.hash != reply_hash(secure.message.as_bytes()) {
         return Err(WireError::Hash);
     }
     let message: Layered<'_, Object<ReplyEnvelope<'_>>> = Layer::Message.read(secure.message.as_bytes())?;

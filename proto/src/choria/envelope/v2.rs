@@ -8,11 +8,10 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use quartermaster_kit::json::{self, Object};
 use quartermaster_kit::time::WallClock;
 use serde::{Deserialize, Serialize};
-use sha2::{Digest as _, Sha256};
 use zeroize::Zeroizing;
 
 use super::{
-    Generation, Layer, Proof, Reply, Request, WireError,
+    Generation, Layer, Proof, Reply, Request, WireError, reply_hash,
     transport::{decode, encode, filled},
 };
 use crate::choria::filter::Filter;
@@ -161,7 +160,7 @@ pub(super) fn secure_reply(reply: &Reply, signer: Option<(&SigningKey, &str)>) -
     json::to_secret_bytes(&SecureReply {
         protocol: SECURE_REPLY.into(),
         reply: body.as_str().into(),
-        hash: STANDARD.encode(Sha256::digest(&*message)).into(),
+        hash: reply_hash(&message).into(),
         signature: signer.and_then(|(key, _)| key.sign(&message).ok()).map(|bytes| STANDARD.encode(bytes)),
         sender: signer.map(|(_, token)| token.to_owned()),
     })
@@ -172,7 +171,7 @@ pub(super) fn open_reply(bytes: &[u8]) -> Result<(Reply, Option<String>), WireEr
     let secure: SecureReply<'_> = Layer::Secure.read(bytes)?;
     Layer::Secure.check_protocol(&secure.protocol, SECURE_REPLY)?;
     let body = decode(Layer::Secure, "reply", &secure.reply)?;
-    if secure.hash != STANDARD.encode(Sha256::digest(&*body)) {
+    if secure.hash != reply_hash(&body) {
         return Err(WireError::Hash);
     }
     let message: ReplyMessage<'_> = Layer::Message.read(&body)?;
