@@ -79,6 +79,9 @@ pub(crate) struct RunFigures {
     pub(crate) provisioner: Consumption,
     /// Seconds.
     pub(crate) helpers_cpu_s: f64,
+    /// The disk space of the first instance's `state_dir`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) journal_mib: Option<f64>,
     pub(crate) broker: Consumption,
     pub(crate) fleet: Consumption,
     /// Messages that the brokers have delivered to any client, divided by `servers`. `None` with `--broker`.
@@ -147,7 +150,7 @@ impl Spread {
 type ReadFigure = fn(&RunFigures) -> Option<f64>;
 
 /// The compared figures: name, whether a higher or a lower value is better, and the value.
-const COMPARED: [(&str, Better, ReadFigure); 12] = [
+const COMPARED: [(&str, Better, ReadFigure); 14] = [
     ("servers a minute", Better::More, |run| Some(run.per_minute)),
     ("elapsed, s", Better::Less, |run| Some(run.elapsed_s)),
     ("provisioner's CPU time, s", Better::Less, |run| Some(run.provisioner.cpu_s)),
@@ -157,6 +160,8 @@ const COMPARED: [(&str, Better, ReadFigure); 12] = [
     ("provisioner's peak memory, MiB", Better::Less, |run| Some(run.provisioner.peak_rss_mib)),
     ("broker's peak memory, MiB", Better::Less, |run| Some(run.broker.peak_rss_mib)),
     ("fleet's peak memory, MiB", Better::Less, |run| Some(run.fleet.peak_rss_mib)),
+    ("journal, MiB", Better::Less, |run| run.journal_mib),
+    ("cycles that failed", Better::Less, |run| Some(run.failures as f64)),
     ("deliveries per server", Better::Less, |run| run.deliveries_per_server),
     ("wait of the additional server, s", Better::Less, |run| run.lone_s),
     ("diff, s", Better::Less, |run| run.diff_s),

@@ -12,10 +12,10 @@ use tokio::process::Command;
 
 use super::StagingMode;
 use super::files::{set_key, write_script};
-use super::measure::{BenchNetwork, BenchRun, CONFIRMED, Children, WARM_LIMIT};
+use super::measure::{BenchNetwork, BenchRun, CONFIRMED, Children, wait_for_earlier};
 use super::probe::Probe;
 use super::rules::NAMES;
-use crate::emulate::NetworkFiles;
+use crate::emulate::{NetworkFiles, ProgressLine};
 use crate::program;
 use crate::stage::{StageError, free_port, start_broker};
 
@@ -28,6 +28,7 @@ import json, sys
 folder = json.load(sys.stdin)["ed25519_pubkey"]["directory"]
 print(r"""REPLY""".replace("@", folder))
 "#;
+const PRELOAD: &str = include_str!("../../../packaging/preload.py");
 const SHELL: &str = r#"read -r input; folder=${input#*'"directory":"'}; folder=${folder%%'"'*}
 cat <<END
 REPLY
@@ -122,11 +123,20 @@ impl BenchRun<'_> {
             let (helper, reply) = (self.dir.join("helper"), reply(setup)?);
             write_script(&helper, &SHELL.replace("REPLY", &reply.replace('@', "$folder")))?;
             // The file stays executable when its text is replaced.
-            if setting.helper == "python" {
+            if ["python", "preload"].contains(&setting.helper.as_str()) {
                 std::fs::write(&helper, PYTHON.replace("REPLY", &reply))
                     .map_err(StageError::setup("the helper"))?;
             }
             changes.extend([("rules", Value::Null), ("helper", json!(helper))]);
+
+            if setting.helper == "preload" && self.other.is_none() {
+                let wrapper = self.dir.join("preload.py");
+                write_script(&wrapper, "")?;
+                std::fs::write(&wrapper, PRELOAD).map_err(StageError::setup("the helper"))?;
+
+                let command = format!("'{}' '{}'", wrapper.display(), helper.display());
+                changes.extend([("helper", json!(command)), ("helper_protocol", json!("provider"))]);
+            }
         }
         if self.other.is_some() {
             changes.extend([
@@ -160,15 +170,10 @@ impl BenchRun<'_> {
         let servers = self.setting.servers.min(HIGHEST_LIMIT);
         let mut command = self.fleet(network, servers, "proof{}.example.net");
         command.args(["--restart-delay", "100ms"]);
-        let fleet = children.proof.insert(self.start("proof", command, false)?);
-        let confirmed = async {
-            while probe.latest().sum(CONFIRMED) < servers as f64 {
-                tokio::time::sleep(std::time::Duration::from_millis(200)).await;
-                probe.ask().await;
-            }
-        };
-        let proven = tokio::time::timeout(WARM_LIMIT, confirmed).await;
-        proven.map_err(|_| fleet.too_late("the revision was not proven", WARM_LIMIT))
+        children.earlier = Some(self.start("proof", command, false)?);
+
+        let is_done = |_: &ProgressLine, probe: &Probe| probe.latest().sum(CONFIRMED) >= servers as f64;
+        wait_for_earlier("the revision was not proven", probe, children, is_done).await
     }
 }
 

@@ -5,29 +5,28 @@
 //! limits the number of unconfirmed servers, and raises that limit as they are confirmed. Options that only
 //! Quartermaster has are skipped when another provisioner (`other`) is measured.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quartermaster_kit::time::whole_ms;
-use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
-use tokio::process::{ChildStdout, Command};
+use tokio::process::Command;
 use tokio::time::Instant;
 
 use super::deliveries::count_deliveries;
 use super::figures::{Consumption, RunFigures};
 use super::files::{filled, set_key, write_script};
 use super::probe::{Probe, latency, step_latencies};
+use super::progress::{FleetOutput, dead_end, logged_progress};
 use super::{BenchSetting, StagingMode};
-use crate::emulate::{
-    FleetStats, FleetTimes, NetworkFiles, PrepareSettings, PreparedNetworks, ProgressLine, prepare,
-};
+use crate::emulate::{NetworkFiles, PrepareSettings, PreparedNetworks, ProgressLine, prepare};
 use crate::stage::{
     ChildProcess, ProgressView, ProvisioningProgress, Samples, StageError, Usage, free_port, start_broker,
 };
 
 /// Time to stop. The provisioner finishes its current work first.
 pub(super) const GRACE: Duration = Duration::from_secs(15);
-pub(super) const WARM_LIMIT: Duration = Duration::from_mins(2);
+const WARM_LIMIT: Duration = Duration::from_mins(2);
 /// How often the provisioner is sampled.
 const SAMPLE_EVERY: Duration = Duration::from_millis(500);
 /// How long the provisioner may take to notice that the last servers have restarted.
@@ -58,8 +57,8 @@ pub(crate) struct Children {
     pub(super) fleet: Option<ChildProcess>,
     /// With `--lone`: one server that starts after all others, to measure how long it waits.
     lone: Option<ChildProcess>,
-    /// With `--proven`: the servers that were provisioned first, to raise the limit of staging.
-    pub(super) proof: Option<ChildProcess>,
+    /// The servers that were provisioned first: as a warm-up, or to raise the limit of staging.
+    pub(super) earlier: Option<ChildProcess>,
     /// The other brokers of a cluster.
     pub(super) brokers: Vec<ChildProcess>,
     /// The monitoring ports of the brokers.
@@ -68,7 +67,7 @@ pub(crate) struct Children {
 
 impl Children {
     pub(crate) async fn stop(&mut self) {
-        let fleets = [&mut self.lone, &mut self.fleet, &mut self.proof].into_iter().flatten();
+        let fleets = [&mut self.lone, &mut self.fleet, &mut self.earlier].into_iter().flatten();
         let others = [&mut self.provisioner, &mut self.broker].into_iter().flatten();
         for running in fleets.chain(&mut self.peers).chain(others).chain(&mut self.brokers) {
             running.stop(GRACE).await;
@@ -84,6 +83,13 @@ impl Children {
         Ok(())
     }
 
+    /// Fails, with the end of the provisioner's log, if a fleet will never be in service.
+    fn check_progress(&self, fleet: &ProgressLine, failures: u64) -> Result<(), StageError> {
+        let Some(how) = dead_end(fleet, failures) else { return Ok(()) };
+        let log = self.provisioner.as_ref().map(|provisioner| provisioner.tail(5));
+        Err(StageError::Ended { how, log: log.unwrap_or_default() })
+    }
+
     /// The usage of all instances together, and that of the broker.
     fn usage(&self) -> [Usage; 2] {
         let mut all = usage(self.provisioner.as_ref());
@@ -91,6 +97,10 @@ impl Children {
             (all.cpu, all.children_cpu) = (all.cpu + peer.cpu, all.children_cpu + peer.children_cpu);
             all.peak_kib = all.peak_kib.zip(peer.peak_kib).map(|(all, peer)| all + peer);
         }
+
+        // A helper that keeps running is not among the children that have ended.
+        let instances = self.provisioner.iter().chain(&self.peers);
+        all.children_cpu += instances.map(ChildProcess::running_children_cpu).sum::<Duration>();
         [all, usage(self.broker.as_ref())]
     }
 }
@@ -102,33 +112,6 @@ pub(crate) struct BenchNetwork {
     pub(crate) monitor: u16,
     /// Port of the broker.
     pub(crate) port: u16,
-}
-
-/// The fleet's counters, read from its output.
-struct FleetOutput {
-    lines: Lines<BufReader<ChildStdout>>,
-    stats: FleetStats,
-    times: FleetTimes,
-}
-
-impl FleetOutput {
-    fn of(fleet: &mut ChildProcess) -> Option<Self> {
-        let lines = BufReader::new(fleet.stdout()?).lines();
-        Some(Self { lines, stats: FleetStats::default(), times: FleetTimes::default() })
-    }
-
-    /// Reads the next line. Returns false at the end of the output.
-    async fn next(&mut self) -> bool {
-        let Ok(Some(line)) = self.lines.next_line().await else { return false };
-        if let Ok(line) = serde_json::from_str::<ProgressLine>(&line) {
-            (self.stats, self.times) = (line.totals, line.times);
-        }
-        true
-    }
-
-    fn all_started(&self) -> bool {
-        self.stats.servers > 0 && self.stats.down == 0
-    }
 }
 
 pub(crate) struct BenchRun<'a> {
@@ -160,7 +143,7 @@ impl BenchRun<'_> {
         } else {
             let mut probe = self.start_provisioner(setup, children).await?;
             self.invite(network).await?;
-            self.warm_up(network).await?;
+            self.warm_up(network, &mut probe, children).await?;
             self.prove(network, &mut probe, children).await?;
             probe.ask().await;
             // The provisioner counts a server a moment after the fleet does.
@@ -330,24 +313,31 @@ impl BenchRun<'_> {
         let mut command = Command::new(&self.programs.lab);
         command.arg("emulate").arg("--json").args(["--interval", "250ms"]).arg("--network").arg(&network.dir);
         command.args(["--servers", &servers.to_string(), "--identity-format", format]);
+        if !self.setting.few_facts {
+            command.args(["--fault", "facter=all"]);
+        }
         self.show_evidence(&mut command);
         command
     }
 
     /// Provisions a few servers first, so that the measurement contains no one-time costs.
-    async fn warm_up(&self, network: &NetworkFiles) -> Result<(), StageError> {
-        if self.setting.warm_up == 0 {
+    async fn warm_up(
+        &self,
+        network: &NetworkFiles,
+        probe: &mut Probe,
+        children: &mut Children,
+    ) -> Result<(), StageError> {
+        let servers = self.setting.warm_up;
+        if servers == 0 {
             return Ok(());
         }
-        let mut command = self.fleet(network, self.setting.warm_up, "warm{}.example.net");
+
+        let mut command = self.fleet(network, servers, "warm{}.example.net");
         command.args(["--until-done", "--restart-delay", "100ms"]);
-        let mut fleet = self.start("warm-up", command, false)?;
-        if tokio::time::timeout(WARM_LIMIT, fleet.exited()).await.is_err() {
-            let error = fleet.too_late("the servers of the warm-up were not provisioned", WARM_LIMIT);
-            fleet.stop(GRACE).await;
-            return Err(error);
-        }
-        Ok(())
+        children.earlier = Some(self.start("warm-up", command, false)?);
+
+        let is_done = |line: &ProgressLine, _: &Probe| line.totals.provisioned == servers as u64;
+        wait_for_earlier("the servers of the warm-up were not provisioned", probe, children, is_done).await
     }
 
     fn start_fleet(
@@ -374,6 +364,14 @@ impl BenchRun<'_> {
         let fleet = children.fleet.insert(self.start("fleet", command, true)?);
         FleetOutput::of(fleet)
             .ok_or_else(|| StageError::Ended { how: "the fleet has no output".to_owned(), log: Vec::new() })
+    }
+
+    /// The disk space of the first instance's state, if it has any.
+    fn journal_mib(&self, network: &NetworkFiles) -> Option<f64> {
+        let folders = [network.config.with_file_name("state"), self.dir.join("state")];
+        let files = folders.iter().find_map(|folder| std::fs::read_dir(folder).ok())?;
+        let blocks: u64 = files.filter_map(|file| Some(file.ok()?.metadata().ok()?.blocks())).sum();
+        Some((blocks * 512) as f64 / f64::from(1 << 20))
     }
 
     /// Follows the fleet until all servers are back or the time limit is reached, and computes the figures.
@@ -403,7 +401,7 @@ impl BenchRun<'_> {
                     if !more {
                         return Err(ended(children.fleet.as_mut()).await);
                     }
-                    let stats = &fleet.stats;
+                    let stats = &fleet.latest.totals;
                     self.view.show(ProvisioningProgress {
                         provisioned: stats.provisioned,
                         waiting: stats.provisioning + stats.down,
@@ -415,15 +413,19 @@ impl BenchRun<'_> {
                         let command = self.fleet(network, 1, "lone{}.example.net");
                         lone = FleetOutput::of(children.lone.insert(self.start("lone", command, true)?));
                     }
-                    if fleet.stats.provisioned == servers {
+                    if stats.provisioned == servers {
                         all_back.get_or_insert_with(Instant::now);
+                    } else if self.setting.fault.is_empty() {
+                        children.check_progress(&fleet.latest, since(&probe, FAILURES))?;
+                    } else if stats.provisioned + stats.stopped + stats.vanished == servers {
+                        break;
                     }
                 }
                 () = next_of(lone.as_mut()) => {}
                 _ = ticks.tick() => {
                     probe.ask().await;
                     most_waiting = most_waiting.max(to_count(probe.latest().sum("choria_provisioner_work_queue_entries")));
-                    let lone_done = lone.as_ref().is_none_or(|lone| lone.stats.provisioned == 1);
+                    let lone_done = lone.as_ref().is_none_or(|lone| lone.latest.totals.provisioned == 1);
                     let confirmed = since(&probe, CONFIRMED) >= servers
                         && since(&probe, PROVISIONED) >= servers + u64::from(lone.is_some());
                     if lone_done && all_back.is_some_and(|back| confirmed || back.elapsed() >= CONFIRM_LIMIT) {
@@ -436,23 +438,28 @@ impl BenchRun<'_> {
         self.view.clear();
         let ([provisioner, broker], of_fleet) = (children.usage(), usage(children.fleet.as_ref()));
         // Servers that started before the provisioner are timed from the first request, not from their start.
-        let elapsed = if self.setting.discovered() { fleet.times.served_ms } else { fleet.times.worked_ms };
+        let elapsed = if self.setting.discovered() {
+            fleet.latest.times.served_ms
+        } else {
+            fleet.latest.times.worked_ms
+        };
         let elapsed_s = Duration::from_millis(elapsed.unwrap_or(0)).as_secs_f64();
-        let configured = fleet.stats.configures.min(servers) as f64;
+        let configured = fleet.latest.totals.configures.min(servers) as f64;
         let delivered = count_deliveries(&children.monitors).await.zip(delivered_before);
         Ok(RunFigures {
             servers,
-            provisioned: fleet.stats.provisioned,
-            duplicate_configures: fleet.stats.repeated_configures,
+            provisioned: fleet.latest.totals.provisioned,
+            duplicate_configures: fleet.latest.totals.repeated_configures,
             failures: since(&probe, FAILURES),
             confirmed: since(&probe, CONFIRMED),
             helper_runs: since(&probe, HELPER_RUNS),
-            median_cycle_ms: fleet.times.median_cycle_ms,
+            median_cycle_ms: fleet.latest.times.median_cycle_ms,
             elapsed_s,
-            serving_s: Duration::from_millis(fleet.times.back_ms.unwrap_or(0)).as_secs_f64(),
+            serving_s: Duration::from_millis(fleet.latest.times.back_ms.unwrap_or(0)).as_secs_f64(),
             per_minute: if elapsed_s > 0.0 { configured * 60.0 / elapsed_s } else { 0.0 },
             provisioner: Consumption::between(before[0], provisioner),
             helpers_cpu_s: provisioner.children_cpu.saturating_sub(before[0].children_cpu).as_secs_f64(),
+            journal_mib: self.journal_mib(network),
             broker: Consumption::between(before[1], broker),
             fleet: Consumption::between(Usage::default(), of_fleet),
             deliveries_per_server: delivered
@@ -465,7 +472,7 @@ impl BenchRun<'_> {
             control_answer: probe.control_answer(),
             diff_s: self.time_diff(network).await?,
             lone_s: lone
-                .and_then(|lone| lone.times.worked_ms)
+                .and_then(|lone| lone.latest.times.worked_ms)
                 .map(|ms| Duration::from_millis(ms).as_secs_f64()),
         })
     }
@@ -475,6 +482,29 @@ const FAILURES: &str = "choria_provisioner_provision_errors";
 const HELPER_RUNS: &str = "choria_provisioner_helper_time_count";
 const PROVISIONED: &str = "choria_provisioner_provisioned";
 pub(super) const CONFIRMED: &str = "quartermaster_hosts_confirmed_total";
+
+/// Waits for the servers that are provisioned before the measurement. `what` is the error if they are late.
+pub(super) async fn wait_for_earlier(
+    what: &'static str,
+    probe: &mut Probe,
+    children: &Children,
+    is_done: impl Fn(&ProgressLine, &Probe) -> bool,
+) -> Result<(), StageError> {
+    let Some(fleet) = &children.earlier else { return Ok(()) };
+    let deadline = Instant::now() + WARM_LIMIT;
+
+    while Instant::now() < deadline {
+        probe.ask().await;
+        let line = logged_progress(fleet);
+        if is_done(&line, probe) {
+            return Ok(());
+        }
+
+        children.check_progress(&line, to_count(probe.latest().sum(FAILURES)))?;
+        tokio::time::sleep(SAMPLE_EVERY / 5).await;
+    }
+    Err(fleet.too_late(what, WARM_LIMIT))
+}
 
 fn usage(running: Option<&ChildProcess>) -> Usage {
     running.and_then(ChildProcess::usage).unwrap_or_default()

@@ -16,6 +16,7 @@ mod helpers;
 mod initialised;
 mod measure;
 mod probe;
+mod progress;
 mod report;
 mod rules;
 mod soak;
@@ -112,12 +113,12 @@ fn commands(args: &BenchArgs) -> Result<[Option<Vec<String>>; 2], String> {
     let BenchSetting { network, helper, instances, brokers, helper_delay, .. } = &args.setting;
     match network.as_str() {
         "init"
-            if !["rules", "exec", "python"].contains(&helper.as_str())
+            if !["rules", "exec", "python", "preload"].contains(&helper.as_str())
                 || !helper_delay.is_zero()
                 || args.broker.is_some() =>
         {
             return Err(
-                "--network init takes the helpers rules, exec and python, and no --helper-delay or --broker"
+                "--network init takes the helpers rules, exec, python and preload, and no --helper-delay or --broker"
                     .to_owned(),
             );
         }
@@ -326,9 +327,12 @@ pub struct BenchSetting {
     #[serde(rename = "helper_delay_ms", serialize_with = "as_millis")]
     pub(crate) helper_delay: Duration,
     /// The kind of network; init has the settings that `quartermaster init` writes, and takes the helpers
-    /// rules, exec and python
+    /// rules, exec, python, and preload (the same Python helper, kept loaded)
     #[arg(long, value_name = "KIND", default_value = "plain", value_parser = ["plain", "issuer", "x509", "init"])]
     pub(crate) network: String,
+    /// The servers have two facts, instead of 9 kB like those of Facter
+    #[arg(long)]
+    pub(crate) few_facts: bool,
     /// How servers are found: by their startup events (events), or by a discovery after the provisioner's
     /// start (discovery)
     #[arg(long, value_name = "HOW", default_value = "events", value_parser = ["events", "discovery"])]

@@ -185,7 +185,6 @@ impl BenchReport {
             |count: fn(&RunFigures) -> u64| Spread::of(self.runs.iter().map(|run| count(run) as f64));
         add(&mut table, "provisioned", counted(|run| run.provisioned));
         add(&mut table, "duplicate configures", counted(|run| run.duplicate_configures));
-        add(&mut table, "cycles that failed", counted(|run| run.failures));
         for summary in &self.summary {
             add(&mut table, summary.figure, summary.spread);
         }

@@ -30,7 +30,9 @@ use sha2::{Digest as _, Sha256};
 use zeroize::Zeroizing;
 
 use super::evidence::requested_key;
+use super::facter::facter_facts;
 use super::fault::ServerFault;
+use super::fleet::EmulatorSettings;
 use super::network::{CsrSubject, decode_claims};
 use super::record::{FleetEvent, ServerPhase};
 use super::server::{AGENTS, COLLECTIVE, EmulatedServer, ServerAction};
@@ -117,11 +119,16 @@ pub(super) fn call(
 fn inventory(server: &EmulatedServer, now: WallClock) -> String {
     let mut agents = AGENTS;
     agents.sort_unstable();
+    let EmulatorSettings { seed, facts: own, .. } = &*server.settings;
     let size = server.fault("inventory", |fault| match fault {
         ServerFault::Facts(size) => Some(*size),
         _ => None,
     });
-    let facts = size.map(|size| json!({"filler": "x".repeat(size)}).to_string());
+    let facts = match size {
+        Some(size) => json!({"filler": "x".repeat(size)}).to_string(),
+        None if server.has("", &ServerFault::Facter) => facter_facts(*seed, server.identity.as_str(), own),
+        None => own.clone(),
+    };
     format!(
         concat!(
             r#"{{"agents":{agents},"classes":[],"collectives":["{collective}"],"data_plugins":[],"facts":{facts},"#,
@@ -129,7 +136,7 @@ fn inventory(server: &EmulatedServer, now: WallClock) -> String {
         ),
         agents = json!(agents),
         collective = COLLECTIVE,
-        facts = server.with_admission_facts(facts.as_ref().unwrap_or(&server.settings.facts), now),
+        facts = server.with_admission_facts(&facts, now),
         version = json!(server.version()),
         upgradable = server.settings.network.claims.update,
     )

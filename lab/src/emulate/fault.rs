@@ -38,6 +38,7 @@ pub(super) enum ServerFault {
     NoReturn,
     /// Bytes.
     Facts(usize),
+    Facter,
 }
 
 pub struct FaultKind {
@@ -137,6 +138,12 @@ pub const FAULTS: &[FaultKind] = &[
     ),
     kind("no_return", false, Argument::None(ServerFault::NoReturn), "never comes back from the restart"),
     kind("facts", false, Argument::Size(ServerFault::Facts), "has facts of about this size"),
+    kind(
+        "facter",
+        false,
+        Argument::None(ServerFault::Facter),
+        "has 9 kB of facts like Facter's, all its own",
+    ),
 ];
 
 /// The requests that a provisioner sends to a server.

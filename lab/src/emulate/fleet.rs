@@ -229,6 +229,20 @@ impl Fleet {
         self.groups.iter().any(|group| group.command(identity, PowerCommand::Reset))
     }
 
+    /// The name and the last error of a server that has vanished.
+    pub(super) fn defect(&self) -> Option<String> {
+        let mut found = None;
+        for group in &self.groups {
+            group.each(|server| {
+                let EmulatedHistory { phase, last_error, .. } = server.record();
+                if found.is_none() && *phase == ServerPhase::Vanished {
+                    found = last_error.as_ref().map(|error| format!("{}: {error}", server.identity()));
+                }
+            });
+        }
+        found
+    }
+
     pub fn report(&self) -> FleetReport {
         let mut servers = BTreeMap::new();
         for group in &self.groups {

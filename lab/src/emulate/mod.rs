@@ -7,6 +7,7 @@
 mod agents;
 mod connection;
 mod evidence;
+mod facter;
 mod fault;
 mod fleet;
 mod group;
@@ -317,11 +318,14 @@ async fn watch(args: &EmulateArgs, fleet: &mut Fleet) -> Result<Exit, EmulateErr
 }
 
 /// A line of `--json`.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct ProgressLine {
     pub(crate) totals: FleetStats,
     #[serde(flatten)]
     pub(crate) times: FleetTimes,
+    /// Why a server could not start with its configuration.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) defect: Option<String>,
 }
 
 /// Prints the counters. Returns false if standard output is closed.
@@ -332,7 +336,9 @@ pub(crate) struct ProgressLine {
 fn show(args: &EmulateArgs, fleet: &Fleet) -> bool {
     let stats = fleet.stats();
     let line = if args.json {
-        serde_json::to_string(&ProgressLine { totals: stats, times: fleet.times() }).unwrap_or_default()
+        let defect = if stats.vanished > 0 { fleet.defect() } else { None };
+        serde_json::to_string(&ProgressLine { totals: stats, times: fleet.times(), defect })
+            .unwrap_or_default()
     } else {
         format!(
             "{} of {} provisioned, {} waiting, {} restarting, {} stopped, {} gone, {} off; {} configures \

@@ -315,7 +315,8 @@ impl EmulatedServer {
                 | ServerFault::FailUpdate
                 | ServerFault::Relapse(_)
                 | ServerFault::NoReturn
-                | ServerFault::Facts(_) => {}
+                | ServerFault::Facts(_)
+                | ServerFault::Facter => {}
             }
         }
         changes

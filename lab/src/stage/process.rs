@@ -114,6 +114,22 @@ impl ChildProcess {
         Usage::of(self.child.id()?)
     }
 
+    /// The processor time of its children that still run, and of theirs that have ended.
+    pub(crate) fn running_children_cpu(&self) -> Duration {
+        let threads = self.child.id().and_then(|pid| std::fs::read_dir(format!("/proc/{pid}/task")).ok());
+        let lists: Vec<_> = threads
+            .into_iter()
+            .flatten()
+            .filter_map(|thread| std::fs::read_to_string(thread.ok()?.path().join("children")).ok())
+            .collect();
+
+        let children = lists.iter().flat_map(|list| list.split_whitespace());
+        children
+            .filter_map(|pid| Usage::of(pid.parse().ok()?))
+            .map(|usage| usage.cpu + usage.children_cpu)
+            .sum()
+    }
+
     /// The last lines of its log.
     pub(crate) fn tail(&self, lines: usize) -> Vec<String> {
         let read = || -> std::io::Result<String> {

@@ -228,6 +228,43 @@ fn the_settings_of_init_are_measured_with_a_proven_revision() {
 }
 
 #[test]
+fn preloaded_helper_is_measured_with_its_processor_time() {
+    require::programs(&["python3"]);
+    let line = "--network init --helper preload --staging fleet --servers 6 --runs 1";
+    measured(&line.split(' ').collect::<Vec<_>>(), |_, report| {
+        let run = &report["runs"][0];
+        check_run(run, 6);
+        assert!(run["helpers_cpu_s"].as_f64() > Some(0.0), "{run}");
+        assert!(run["journal_mib"].as_f64() > Some(0.0), "{run}");
+    });
+}
+
+#[test]
+fn hopeless_helper_ends_the_run_with_the_reason() {
+    let cases = [
+        (r#"echo '{"configuration":{"plugin.choria.server.provision":"false"}}'"#, "servers do not start"),
+        (r#"echo '{"shutdown":true}'"#, "shuts servers down"),
+        ("echo no such rack >&2; exit 3", "no such rack"),
+    ];
+    // The first has a warm-up, and the second has none.
+    for staging in ["on", "fleet"] {
+        for (script, words) in cases {
+            let dir = tempfile::tempdir().unwrap();
+            write_program(&dir.path().join("helper"), format!("#!/bin/sh\ncat > /dev/null; {script}\n"));
+            let line =
+                format!("--network issuer --servers 30 --runs 1 --helper ./helper --staging {staging}");
+
+            let output =
+                started(dir.path(), &line.split(' ').collect::<Vec<_>>()).wait_with_output().unwrap();
+
+            let told = String::from_utf8(output.stderr).unwrap();
+            assert!(output.status.code() == Some(1) && told.contains(words), "{staging}, {words}: {told}");
+            assert!(!told.contains("within 120 s"), "{told}");
+        }
+    }
+}
+
+#[test]
 fn figures_measure_an_older_build() {
     let dir = tempfile::tempdir().unwrap();
     let older = dir.path().join("older");
@@ -244,6 +281,14 @@ fn figures_measure_an_older_build() {
     assert!(output.status.success(), "{output:?}");
     let printed = String::from_utf8(output.stdout).unwrap();
     let rows: Vec<_> = printed.lines().filter_map(|line| line.split('|').nth(1)).map(str::trim).collect();
-    assert_eq!(rows[2..], ["Quartermaster, settings of `init`", "older build, settings of `init`"]);
-    assert_eq!(std::fs::read_to_string(dir.path().join("older.calls")).unwrap(), "init\nrun\n");
+    assert_eq!(
+        rows[2..],
+        [
+            "Quartermaster, two facts",
+            "Quartermaster, 9 kB of facts",
+            "older build, two facts",
+            "older build, 9 kB of facts"
+        ]
+    );
+    assert_eq!(std::fs::read_to_string(dir.path().join("older.calls")).unwrap(), "init\nrun\n".repeat(2));
 }

@@ -1,0 +1,59 @@
+//! Reads the counters of a fleet of emulated servers, and tells when it is no use waiting for them.
+
+use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
+use tokio::process::ChildStdout;
+
+use crate::emulate::ProgressLine;
+use crate::stage::ChildProcess;
+
+/// The output of a fleet that was started with a pipe.
+pub(super) struct FleetOutput {
+    lines: Lines<BufReader<ChildStdout>>,
+    pub latest: ProgressLine,
+}
+
+impl FleetOutput {
+    pub fn of(fleet: &mut ChildProcess) -> Option<Self> {
+        Some(Self { lines: BufReader::new(fleet.stdout()?).lines(), latest: ProgressLine::default() })
+    }
+
+    /// Reads the next line. Returns false at the end of the output.
+    pub async fn next(&mut self) -> bool {
+        let Ok(Some(line)) = self.lines.next_line().await else { return false };
+        if let Ok(line) = serde_json::from_str(&line) {
+            self.latest = line;
+        }
+        true
+    }
+
+    pub const fn all_started(&self) -> bool {
+        self.latest.totals.servers > 0 && self.latest.totals.down == 0
+    }
+}
+
+/// The latest counters of a fleet that writes them to its log.
+pub(super) fn logged_progress(fleet: &ChildProcess) -> ProgressLine {
+    let lines = fleet.tail(3);
+    lines.iter().rev().find_map(|line| serde_json::from_str(line).ok()).unwrap_or_default()
+}
+
+/// Why a fleet without faults will never be in service, given the provisioner's failed attempts. The first
+/// lost server decides, because staging then holds the others back.
+pub(super) fn dead_end(ProgressLine { totals, defect, .. }: &ProgressLine, failures: u64) -> Option<String> {
+    if totals.vanished > 0 {
+        let why = defect.as_deref().unwrap_or("no reason is known");
+        Some(format!("servers do not start with the helper's reply: {why}"))
+    } else if totals.relapses > 0 {
+        Some("servers return to provisioning mode: set plugin.choria.server.provision to false".to_owned())
+    } else if totals.stopped > 0 {
+        Some("the helper's reply shuts servers down".to_owned())
+    } else if totals.configures == 0 && failures >= totals.servers.max(MIN_FAILURES) {
+        Some(format!("{failures} attempts have failed, and no server was configured"))
+    } else {
+        None
+    }
+}
+
+/// The counters of the fleet are a moment older than the provisioner's, and a single attempt may fail by
+/// chance.
+const MIN_FAILURES: u64 = 3;
