@@ -202,9 +202,9 @@ pub(crate) fn pack(record: &impl Serialize) -> Vec<u8> {
 /// Decodes the result of [`pack`]. `what` names it in the error.
 pub(crate) fn unpack<T: DeserializeOwned>(packed: &[u8], what: &str) -> Result<T, BrokerError> {
     let damaged = |source| BrokerError::Damaged { what: what.to_owned(), source };
-    let mut text = Vec::new();
-    flate2::read::GzDecoder::new(packed).take(MAX_UNPACKED).read_to_end(&mut text).map_err(damaged)?;
-    serde_json::from_slice(&text).map_err(|error| damaged(error.into()))
+    let mut text = String::new();
+    flate2::bufread::GzDecoder::new(packed).take(MAX_UNPACKED).read_to_string(&mut text).map_err(damaged)?;
+    serde_json::from_str(&text).map_err(|error| damaged(error.into()))
 }
 
 /// A change of an entry that can be signed now and written later, without the key.

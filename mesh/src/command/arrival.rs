@@ -18,7 +18,7 @@ use super::site::{CommandResult, SiteArgs, counted, escaped, fail, warn};
 use super::status::gather;
 use crate::control::members::members;
 use crate::control::state::{ALL, DeclaredState};
-use crate::control::survey::{Condition, Finding, MachineView, MeshStatus, SILENCE, survey};
+use crate::control::survey::{Condition, Finding, MachineReplies, MachineView, MeshStatus, SILENCE, survey};
 use crate::operator::{Declared, Operator};
 use crate::wire::vault::SecretName;
 
@@ -186,8 +186,10 @@ async fn wait_until_settled(
     let mut settling = Settling { modules, changed, members: None, answers: BTreeMap::new() };
     loop {
         let asked = began.elapsed();
+        let Operator { connections, store, .. } = operator;
         let views =
-            patiently(true, async || survey(&operator.connections, &operator.store, nodes).await).await?;
+            patiently(true, async || survey(connections, store, nodes, &mut MachineReplies::default()).await)
+                .await?;
 
         // A survey gives up after `SILENCE` without a reply, and only a connected machine makes it wait that
         // long. That machine counts as offline, but may just be busy with the change.

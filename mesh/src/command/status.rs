@@ -19,7 +19,7 @@ use super::rollout;
 use super::site::{CommandResult, SiteArgs, escaped, print};
 use crate::control::members::members;
 use crate::control::state::{RolloutView, removed_machines};
-use crate::control::survey::{Condition, Finding, MeshStatus, Standing, survey};
+use crate::control::survey::{Condition, Finding, MachineReplies, MeshStatus, Standing, survey};
 use crate::error::MeshError;
 use crate::operator::{Operator, Selection};
 
@@ -83,8 +83,15 @@ pub(super) async fn watch(site_args: &SiteArgs, args: &WatchArgs, out: &mut Out)
 pub(super) async fn gather(operator: &Operator) -> Result<MeshStatus, MeshError> {
     let (members, _) = members(&operator.connections.state).await?;
     let members = members.iter().map(|member| (member.node().to_owned(), Standing::of(member))).collect();
-    MeshStatus::gather(&operator.connections, &operator.store, &members, operator.broker.settings.replicas)
-        .await
+    let replicas = operator.broker.settings.replicas;
+    MeshStatus::gather(
+        &operator.connections,
+        &operator.store,
+        &members,
+        replicas,
+        &mut MachineReplies::default(),
+    )
+    .await
 }
 
 pub(super) async fn status(site_args: &SiteArgs, args: &StatusArgs, out: &mut Out) -> CommandResult {
@@ -216,7 +223,8 @@ pub(super) async fn present(
     }
     nodes.retain(|node| selection.node.as_ref().is_none_or(|wanted| wanted == node));
 
-    let views = survey(&operator.connections, &operator.store, &nodes).await?;
+    let views =
+        survey(&operator.connections, &operator.store, &nodes, &mut MachineReplies::default()).await?;
     let removed = removed_machines(state).await?;
 
     let mut findings = Findings::new();

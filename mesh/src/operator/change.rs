@@ -8,8 +8,12 @@
 //! A *plan* describes a module's files, and may have the *policy* that calls for rollouts. The *declared*
 //! revision is the target, or the base once the rollout is undone.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod patch;
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use self::patch::Patched;
 use super::scopes::ScopedPlans;
 use crate::control::state::{
     ALL, DeclaredState, Groups, Inputs, ModuleRevisions, ModuleRolloutState, ModuleRollouts, ModuleSetting,
@@ -160,7 +164,7 @@ pub(super) fn values_of(declared: &DeclaredState, module: &str, revisions: &mut 
     values
 }
 
-pub(super) fn set_inputs(revision: &mut Revision, node: &str, inputs: Inputs) {
+pub(super) fn set_inputs(revision: &mut Revision, node: &str, inputs: Arc<Inputs>) {
     if inputs.is_empty() {
         revision.machines.remove(node);
     } else {
@@ -192,18 +196,6 @@ fn set_revisions(next: &mut ModuleRevisions, declared: Revision, other: Option<R
 fn is_only_regrouping(module: &ModuleRevisions, rollouts: &ModuleRollouts) -> bool {
     let has_secrets = rollouts.last.as_ref().is_some_and(|last| !last.secrets.is_empty());
     !has_secrets && module.base.as_ref().is_some_and(|base| base.values == module.target.values)
-}
-
-/// A revision with new values or groups.
-#[derive(Default)]
-struct Patched {
-    revision: Revision,
-    changed: Touched,
-    named: Touched,
-    /// An input has changed because of new values or groups, and not just because the operator has named it.
-    is_declared: bool,
-    /// More has changed than the groups in machines' plans.
-    has_new_inputs: bool,
 }
 
 /// Applies a change to one module at a time.
@@ -253,72 +245,6 @@ impl Change {
 }
 
 impl Planner<'_> {
-    /// Gives a revision new values. A machine's input only changes if what is declared for it does, so a
-    /// change of groups that was rolled back stays so. With `is_named`, the settings that the operator has
-    /// named are given out in any case.
-    fn patch(
-        &self,
-        module: &str,
-        next: &mut ModuleRevisions,
-        from: &Revision,
-        values: Values,
-        is_named: bool,
-    ) -> Patched {
-        let revision = Revision { values, machines: from.machines.clone(), batch: from.batch };
-        let mut result = Patched { revision, ..Patched::default() };
-        let mut plans = ScopedPlans::new(next, &self.before, &self.after);
-
-        let is_whole = is_named && self.change.whole.contains(module);
-        let named =
-            self.change.named.iter().filter(|(setting, _)| is_named && !is_whole && setting.module == module);
-        let named: Vec<_> = named.map(|(setting, target)| (setting.name(), target)).collect();
-
-        let single = named.iter().map(|(_, target)| *target).filter(|target| !target.starts_with('@'));
-        let nodes =
-            self.before.machines().chain(self.after.machines()).chain(from.machines.keys()).chain(single);
-
-        for node in nodes.collect::<BTreeSet<_>>() {
-            let mut old = self.before.resolve(&from.values, node);
-            let mut new = self.after.resolve(&result.revision.values, node);
-            // A machine's plan may list its groups, so other groups can make it another plan.
-            plans.add_scopes(node, from.plan_of(node), &mut old, &mut new);
-
-            let mut inputs = from.machines.get(node).cloned().unwrap_or_default();
-            let wanted: BTreeSet<&str> = named
-                .iter()
-                .filter(|(name, target)| self.after.reaches(&result.revision.values, name, target, node))
-                .map(|(name, _)| *name)
-                .collect();
-            let settings: BTreeSet<String> = old
-                .keys()
-                .chain(new.keys())
-                .chain(inputs.keys())
-                .cloned()
-                .chain(wanted.iter().map(|name| (*name).to_owned()))
-                .collect();
-
-            for name in settings {
-                let is_declared = old.get(&name) != new.get(&name);
-                if !is_declared && !is_whole && !wanted.contains(name.as_str()) {
-                    continue;
-                }
-
-                if inputs.get(&name) != new.get(&name) {
-                    result.has_new_inputs |= name != PLAN || !plans.is_same_plan(node, &inputs, &new);
-                    match new.get(&name) {
-                        Some(id) => inputs.insert(name.clone(), *id),
-                        None => inputs.remove(&name),
-                    };
-                    result.changed.entry(node.clone()).or_default().insert(name.clone());
-                    result.is_declared |= is_declared;
-                }
-                result.named.entry(node.clone()).or_default().insert(name);
-            }
-            set_inputs(&mut result.revision, node, inputs);
-        }
-        result
-    }
-
     /// Applies the edits that lead from `old` to `new` to the values of the other revision of a rollout.
     fn same_edits(&self, module: &str, mut values: Values, old: &Values, new: &Values) -> Values {
         let places = |values: &Values| -> Vec<(String, String)> {
@@ -523,6 +449,7 @@ impl Planner<'_> {
 
             let mut inputs = self.after.resolve(&base.values, &node);
             plans.add_scope(&node, &mut inputs);
+            let mut inputs = Arc::new(inputs);
             // The machine got the module from the target revision that is now replaced.
             if will_have_module && !inputs.contains_key(PLAN) && current.plan_of(&node).is_some() {
                 inputs = current.machines.get(&node).cloned().unwrap_or_default();
@@ -533,10 +460,10 @@ impl Planner<'_> {
         // Machines may still have the values that only the replaced target revision had.
         let replaced = std::mem::replace(&mut next.target, target);
         for (node, inputs) in replaced.machines {
-            let is_new = |name: &String| {
-                name != PLAN && base.machines.get(&node).is_none_or(|old| !old.contains_key(name))
+            let is_new = |name: &&String| {
+                *name != PLAN && base.machines.get(&node).is_none_or(|old| !old.contains_key(*name))
             };
-            next.earlier.extend(inputs.into_keys().filter(is_new));
+            next.earlier.extend(inputs.keys().filter(is_new).cloned());
         }
 
         // A rollback needs the removed groups that the base has values for.

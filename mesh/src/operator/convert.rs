@@ -343,7 +343,7 @@ impl OldModule<'_> {
 
         let mut revision = Revision { values, ..Revision::default() };
         for (node, inputs) in machines {
-            set_inputs(&mut revision, &node, inputs);
+            set_inputs(&mut revision, &node, inputs.into());
         }
         revision
     }

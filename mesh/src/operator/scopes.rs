@@ -8,6 +8,7 @@
 //! leads from the module's `base` revision to its `target`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use super::change::Targets;
 use crate::control::state::{Inputs, ModuleRevisions, PLAN, read_plan};
@@ -104,8 +105,8 @@ impl<'a> ScopedPlans<'a> {
 
         for (node, inputs) in base.iter_mut().chain([&mut target]).flat_map(|revision| &mut revision.machines)
         {
-            let Some(plan) = inputs.get_mut(PLAN) else { continue };
-            let facts = self.facts(*plan);
+            let Some(&plan) = inputs.get(PLAN) else { continue };
+            let facts = self.facts(plan);
             // A scope is updated at once if that can't change files. A plan of an earlier release only gets
             // one when a group has a secret, because the vault then chooses the value by it.
             let is_due =
@@ -114,9 +115,9 @@ impl<'a> ScopedPlans<'a> {
                 continue;
             }
 
-            let regrouped = self.until_turn(*plan, node);
-            if regrouped != *plan {
-                *plan = regrouped;
+            let regrouped = self.until_turn(plan, node);
+            if regrouped != plan {
+                Arc::make_mut(inputs).insert(PLAN.to_owned(), regrouped);
                 moved.insert(node.clone());
             }
         }

@@ -19,7 +19,7 @@ use super::{Operator, OwnBroker};
 use crate::bus::entries::{load, put, read_entries, serial_after};
 use crate::control::members::{AccessList, MemberRoll, dated_members, member_key, members, save_member};
 use crate::control::state::{ModuleRevisions, Scope, StateStore, deliver, sign_transitions};
-use crate::control::survey::ask_machines;
+use crate::control::survey::MachineReplies;
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
 use crate::signer::SigningNkey;
@@ -129,11 +129,12 @@ impl Operator {
         let (members, _) = members(&self.connections.state).await?;
         let present: Vec<_> = members.iter().filter(|member| member.removed.is_none()).collect();
         let nodes = present.iter().map(|member| &member.request.keys.node);
-        let answers = ask_machines(&self.connections.mesh, &self.store.latest(), nodes).await?;
+        let mut replies = MachineReplies::default();
+        replies.renew(&self.connections.mesh, self.store.latest(), nodes).await?;
 
         let mut lacking = BTreeSet::new();
         for member in &present {
-            let is_ready = match answers.get(member.node()) {
+            let is_ready = match replies.by_machine.get(member.node()) {
                 Some(answers) => answers
                     .iter()
                     .all(|answer| answer.as_ref().is_some_and(|answer| answer.pins.contains(&pin))),

@@ -150,6 +150,7 @@ pub fn mesh_messages(bytes: &[u8]) {
     same::<BatchRequest>(bytes);
     same::<super::survey::SurveyRequest>(bytes);
     same::<super::survey::SurveyReply>(bytes);
+    same::<super::survey::RecheckReply>(bytes);
 
     vault_messages(bytes);
     client_messages(bytes);

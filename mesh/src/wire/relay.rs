@@ -5,6 +5,8 @@
 //! machine may send one. It asks `quartermaster-mesh serve`, which checks the request and passes it on with
 //! the machine's inbox. The broker answers the machine.
 
+use std::time::Duration;
+
 use quartermaster_proto::choria::subject::is_publishable;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -29,6 +31,28 @@ const MAX_ENTRIES: usize = 1_024;
 
 pub(crate) fn read_subject(account: &Account) -> String {
     format!("{READ}.{}", account.name())
+}
+
+/// Where `serve` sends [`StreamEnds`] to the client or the engine of a machine.
+pub(crate) fn ends_subject(account: &Account) -> String {
+    format!("{}.ends", account.inbox_prefix())
+}
+
+/// The last sequence numbers of the streams that machines follow. A machine that has read up to there has
+/// lost no notice, and needn't poll.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct StreamEnds {
+    pub machines: u64,
+    pub registry: u64,
+}
+
+impl StreamEnds {
+    /// Less than the shortest time between two polls.
+    pub const EVERY: Duration = Duration::from_secs(20);
+
+    pub fn of(&self, stream: &str) -> u64 {
+        if stream == key::MACHINES { self.machines } else { self.registry }
+    }
 }
 
 pub(crate) fn notice_subject(filter: &str) -> String {

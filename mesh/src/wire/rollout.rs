@@ -196,9 +196,7 @@ impl TextId {
 
 impl From<&Digest> for TextId {
     fn from(digest: &Digest) -> Self {
-        let hex = digest.hex();
-        let first_digits = hex.get(..16).unwrap_or_default();
-        Self(u64::from_str_radix(first_digits, 16).unwrap_or_default())
+        Self(digest.first_bits())
     }
 }
 

@@ -14,15 +14,24 @@ use super::rollout::{HealthRequest, ModuleAnswer, ModuleHealth, TextId};
 /// this high, so the version that the machine reports is always lower.
 pub(crate) const DENIED: u64 = u64::MAX;
 
-/// A [`HealthRequest`], with which rollouts ask a machine about its modules, with one more member. Clients up
-/// to version 0.2 ignore that member, and still answer.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// A [`HealthRequest`], with which rollouts ask a machine about its modules, with more members. Clients that
+/// don't know them ignore them, and still answer.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SurveyRequest {
     #[serde(flatten)]
     pub request: HealthRequest,
     /// The [`inputs_id`] of each module that the machine should have.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub declared: BTreeSet<TextId>,
+    /// The [`SurveyReply::state`] that the sender has. It only asks for a [`RecheckReply`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub known: Option<TextId>,
+}
+
+/// Says whether the reply that a sender has kept is still true.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RecheckReply {
+    pub unchanged: bool,
 }
 
 /// Identifies a module with the digests of its *assignment*, the entry with the `plan` of its files, and of
@@ -63,6 +72,9 @@ pub(crate) struct SurveyReply {
     /// The client has yet to load its assignments and ask its engine, so the machine may have more modules.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub starting: bool,
+    /// Changes whenever anything else in the reply does. `None` from clients up to version 0.3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub state: Option<TextId>,
 }
 
 /// Why a module is not applied, where its [`ModuleHealth`] doesn't say enough.

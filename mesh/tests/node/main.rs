@@ -17,6 +17,7 @@ mod forged;
 mod groups;
 mod growth;
 mod identity;
+mod idle;
 mod jinja;
 mod joining;
 mod kept_elsewhere;

@@ -1,8 +1,9 @@
 //! Follows a stream with notices and a cursor, or with a consumer while that isn't possible.
 //!
 //! The broker publishes a *notice* for each new entry. The machine then reads through `serve` from its
-//! *cursor*, the position that it has reached, and also polls now and then. A notice may be lost or forged,
-//! so it only wakes the machine: entries come from answers alone.
+//! *cursor*, the position that it has reached, and polls unless `serve` says that the stream
+//! ends there. Both messages may be lost or forged, so they only decide when to read: entries come from
+//! answers alone.
 //!
 //! `quartermaster-mesh serve` checks each read and passes it to the broker. A read can *overlap* with known
 //! entries: if one comes back unchanged, the stream was not restored or created anew. If it was, the receiver
@@ -12,7 +13,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use async_nats::{Message, Subscriber};
-use futures::{FutureExt as _, StreamExt as _};
+use futures::{FutureExt as _, Stream, StreamExt as _, stream};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -24,9 +25,10 @@ use crate::bus::consumer::{bucket_event, watch_with_consumer};
 use crate::bus::{Bus, StreamEvent, StreamFilter};
 use crate::logged::OrLog as _;
 use crate::wire::key;
-use crate::wire::relay::{ReadRequest, notice_subject};
+use crate::wire::message::decode;
+use crate::wire::relay::{ReadRequest, StreamEnds, ends_subject, notice_subject};
 
-/// The longest time between two reads, and so the longest delay after a lost notice.
+/// The longest delay after a lost notice.
 const POLL_EVERY: Duration = Duration::from_secs(30);
 /// The same for the registry, once a poll has confirmed it. That bucket says where each kind of value is
 /// stored, and hardly ever changes.
@@ -35,7 +37,8 @@ const POLL_REGISTRY_EVERY: Duration = Duration::from_mins(2);
 const FIRST_CLUSTER_POLL: Duration = Duration::from_secs(3);
 /// Known entries that a read after a notice includes. The change may have replaced some of them.
 const OVERLAP: usize = 4;
-/// One of this many polls includes known entries too. For the others, the broker needs only its index.
+/// After the time of this many polls, one includes known entries too, whatever `serve` says. For the others,
+/// the broker needs only its index.
 const POLLS_PER_OVERLAP: u32 = 10;
 /// Known entries that such a poll includes.
 const POLL_OVERLAP: usize = 1;
@@ -53,7 +56,7 @@ pub(in crate::bus) async fn follow(
     request: ReadRequest,
     out: &mpsc::Sender<StreamEvent>,
 ) {
-    let mut follower = Follower { bus, target, request, out, cursor: StreamCursor::default() };
+    let mut follower = Follower { bus, target, request, out, cursor: StreamCursor::default(), read_to: 0 };
     let connections = async {
         loop {
             wait_until_ready(bus).await;
@@ -88,6 +91,17 @@ struct Follower<'a> {
     request: ReadRequest,
     out: &'a mpsc::Sender<StreamEvent>,
     cursor: StreamCursor,
+    /// Where the stream ended at the last read. It includes the entries of other machines.
+    read_to: u64,
+}
+
+/// What ends the wait between two reads.
+enum Wake {
+    /// The highest sequence number in a burst of notices about unknown entries.
+    Notice(u64),
+    /// `serve` has said that nothing was added since the last read.
+    NothingNew,
+    Poll,
 }
 
 impl Follower<'_> {
@@ -119,28 +133,36 @@ impl Follower<'_> {
     }
 
     async fn follow_notices(&mut self) -> Result<Infallible, RelayError> {
-        let notices = self.bus.client().subscribe(notice_subject(&self.target.filter)).await;
-        let mut notices = notices.or_log("subscribe").ok_or(RelayError::Interrupted)?;
+        let notices = self.subscribe(notice_subject(&self.target.filter)).await?;
+        let mut hints = stream::select(notices, self.subscribe(ends_subject(self.bus.account())).await?);
         let everything = self.read_from(0, self.cursor.position()).await?;
         self.send_snapshot(everything).await;
 
         let is_cluster = self.bus.client().server_info().cluster.is_some();
         let mut pause = if is_cluster { FIRST_CLUSTER_POLL } else { POLL_EVERY };
-        let mut polls: u32 = 0;
+        let mut overlap_at = Instant::now() + spread(self.poll_interval() * POLLS_PER_OVERLAP);
         let mut unconfirmed = is_cluster.then(|| self.cursor.position());
 
         loop {
-            if let Some(announced) = self.next_notice(&mut notices, spread(pause)).await? {
-                self.catch_up(OVERLAP, announced).await?;
-                pause = POLL_EVERY;
-            } else {
-                polls = (polls + 1) % POLLS_PER_OVERLAP;
-                let overlap = if polls == 0 { POLL_OVERLAP } else { 0 };
-                self.catch_up(overlap, 0).await?;
+            let poll_at = overlap_at.min(Instant::now() + spread(pause));
+            match self.wait(&mut hints, poll_at).await? {
+                Wake::Notice(announced) => {
+                    self.catch_up(OVERLAP, announced).await?;
+                    pause = POLL_EVERY;
+                }
+                Wake::NothingNew => {
+                    pause = self.poll_interval();
+                    continue;
+                }
+                Wake::Poll => {
+                    let overlaps = poll_at == overlap_at;
+                    self.catch_up(if overlaps { POLL_OVERLAP } else { 0 }, 0).await?;
 
-                // Besides the stream with its own entries, a machine only follows the registry this way.
-                let is_settled_registry = self.target.stream != key::MACHINES && self.cursor.position() > 0;
-                pause = if is_settled_registry { POLL_REGISTRY_EVERY } else { POLL_EVERY };
+                    pause = self.poll_interval();
+                    if overlaps {
+                        overlap_at = Instant::now() + spread(pause * POLLS_PER_OVERLAP);
+                    }
+                }
             }
 
             // A snapshot from a replica that was behind looks like a restored bucket, until the next
@@ -154,29 +176,46 @@ impl Follower<'_> {
         }
     }
 
-    /// Returns the highest sequence number of the next burst of unknown entries, or `None` after the `limit`.
-    async fn next_notice(
+    async fn subscribe(&self, subject: String) -> Result<Subscriber, RelayError> {
+        self.bus.client().subscribe(subject).await.or_log("subscribe").ok_or(RelayError::Interrupted)
+    }
+
+    fn poll_interval(&self) -> Duration {
+        // Besides the stream with its own entries, a machine only follows the registry this way.
+        let is_settled_registry = self.target.stream != key::MACHINES && self.cursor.position() > 0;
+        if is_settled_registry { POLL_REGISTRY_EVERY } else { POLL_EVERY }
+    }
+
+    /// `hints` are the broker's notices and the messages of `serve`.
+    async fn wait(
         &self,
-        notices: &mut Subscriber,
-        limit: Duration,
-    ) -> Result<Option<u64>, RelayError> {
-        let unknown = |notice: Message| {
-            let place = EntryPlace::read(&notice.headers?)?;
+        hints: &mut (impl Stream<Item = Message> + Unpin),
+        poll_at: Instant,
+    ) -> Result<Wake, RelayError> {
+        let unknown = |notice: &Message| {
+            let place = EntryPlace::read(notice.headers.as_ref()?)?;
             (!self.cursor.has(&place)).then_some(place.sequence)
         };
+        let is_at_end = |hint: &Message| {
+            decode::<StreamEnds>(&hint.payload).is_ok_and(|ends| ends.of(&self.target.stream) == self.read_to)
+        };
 
-        let deadline = Instant::now() + limit;
-        let mut highest = None;
-        while highest.is_none() {
-            let Ok(notice) = timeout_at(deadline, notices.next()).await else { return Ok(None) };
-            highest = unknown(notice.ok_or(RelayError::Interrupted)?);
-        }
+        let mut highest = loop {
+            let Ok(hint) = timeout_at(poll_at, hints.next()).await else { return Ok(Wake::Poll) };
+            let hint = hint.ok_or(RelayError::Interrupted)?;
+            if let Some(sequence) = unknown(&hint) {
+                break sequence;
+            }
+            if hint.headers.is_none() && is_at_end(&hint) {
+                return Ok(Wake::NothingNew);
+            }
+        };
 
         sleep(GATHER).await;
-        while let Some(Some(notice)) = notices.next().now_or_never() {
-            highest = highest.max(unknown(notice));
+        while let Some(Some(hint)) = hints.next().now_or_never() {
+            highest = highest.max(unknown(&hint).unwrap_or_default());
         }
-        Ok(highest)
+        Ok(Wake::Notice(highest))
     }
 
     /// Reads and sends the changes, which should reach the `announced` sequence number. If they don't
@@ -199,6 +238,7 @@ impl Follower<'_> {
             return Ok(());
         }
 
+        self.read_to = answer.up_to;
         for entry in answer.entries {
             let is_new = self.cursor.advance(&entry);
             if is_new {
@@ -228,6 +268,7 @@ impl Follower<'_> {
 
     async fn send_snapshot(&mut self, everything: RelayedAnswer) {
         self.cursor = StreamCursor::default();
+        self.read_to = everything.up_to;
         self.send(StreamEvent::Begun(everything.entries.len() as u64)).await;
         for entry in everything.entries {
             self.cursor.advance(&entry);

@@ -1,8 +1,8 @@
 //! Decides when the entries of each module are compared with the state. It does no I/O, and time is an
 //! argument.
 //!
-//! A comparison reads the module's entries for all machines. So it needs a reason: a new version of the
-//! module, a write to its entries, or a sign that the broker has lost something.
+//! A comparison needs a reason. A new version of the module, or a write to its entries, is one for the
+//! machines concerned. A sign that the broker has lost something is one for all machines.
 //!
 //! The *state* is what operators have declared. A module's *entries* are the assignments and config values
 //! that machines read from two buckets on the broker; a comparison rewrites those that differ. The *stores*
@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 
 use crate::control::state::ModuleVersion;
 
-/// How long the command that has changed a module has to begin writing its entries itself. It reads
-/// them first, so this grows by a millisecond for `READ_PER_MILLI` entries.
+/// How long a command may pause before it writes a module's entries, or between two modules. It reads them
+/// first, so this grows by a millisecond for `READ_PER_MILLI` entries.
 const HEAD_START: Duration = Duration::from_secs(2);
 const READ_PER_MILLI: u64 = 20;
 /// How often the counters of the buckets are read.
@@ -60,15 +60,15 @@ pub(super) type Counters = [BucketCounters; 2];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Delivery {
-    Compare,
-    /// Compare the module if one of its entries is newer than these counters.
-    IfWrittenSince(Counters),
+    AllMachines,
+    /// The entries were right at these counters, so only what was written or declared since is compared.
+    ChangesSince(Counters),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum DeliveryResult {
-    /// Nobody had written to the module's entries, so they were not compared.
-    NotWritten,
+    /// Neither the entries nor the state had changed, so they were not compared.
+    Unchanged,
     /// The entries matched the state.
     Right,
     /// Some entries had to be written.
@@ -80,6 +80,8 @@ struct ModuleDelivery {
     version: ModuleVersion,
     /// When a comparison is scheduled. With `None`, only writes cause one.
     due: Option<Instant>,
+    /// The scheduled comparison can't rely on an earlier one.
+    needs_all: bool,
     /// A command may still be writing. Two writers would make each other read everything again.
     waits_for_writer: bool,
     /// How many comparisons in a row have had to write something.
@@ -98,11 +100,17 @@ impl ModuleDelivery {
         let has_waited = is_quiet || now > self.checked_at + WRITES_EVERY;
         let may_be_written = self.checked_counters != *counters && has_waited && now >= self.rests_until;
 
-        match self.due {
-            Some(at) if at <= now && (has_waited || !self.waits_for_writer) => Some(Delivery::Compare),
-            None if may_be_written => Some(Delivery::IfWrittenSince(self.checked_counters)),
-            _ => None,
-        }
+        let is_due = match self.due {
+            Some(at) => at <= now && (has_waited || !self.waits_for_writer),
+            None => may_be_written,
+        };
+
+        let delivery = if self.needs_all {
+            Delivery::AllMachines
+        } else {
+            Delivery::ChangesSince(self.checked_counters)
+        };
+        is_due.then_some(delivery)
     }
 }
 
@@ -114,8 +122,8 @@ pub(super) struct Deliveries {
     stores_checked: Option<(BrokerEpoch, Instant)>,
     counters: Counters,
     counted: Option<Instant>,
-    /// Nothing was written between the last two readings of the counters.
-    is_quiet: bool,
+    /// When the counters were first read with their present values.
+    unchanged_since: Option<Instant>,
     modules: BTreeMap<String, ModuleDelivery>,
 }
 
@@ -141,7 +149,8 @@ impl Deliveries {
     }
 
     pub fn needs_counters(&self, now: Instant) -> bool {
-        let is_due = |module: &ModuleDelivery| module.due.is_some_and(|at| at <= now);
+        let is_due =
+            |module: &ModuleDelivery| module.waits_for_writer || module.due.is_some_and(|at| at <= now);
         self.counted.is_none_or(|at| now >= at + COUNT_EVERY) || self.modules.values().any(is_due)
     }
 
@@ -152,7 +161,9 @@ impl Deliveries {
             self.last_full = None;
         }
 
-        self.is_quiet = counters == self.counters;
+        if counters != self.counters || self.unchanged_since.is_none() {
+            self.unchanged_since = Some(now);
+        }
         self.counters = counters;
         self.counted = Some(now);
     }
@@ -163,6 +174,15 @@ impl Deliveries {
 
     fn entries_per_module(&self) -> u64 {
         self.entries() / self.modules.len().max(1) as u64
+    }
+
+    fn head_start(&self) -> Duration {
+        HEAD_START + Duration::from_millis(self.entries_per_module() / READ_PER_MILLI)
+    }
+
+    /// Whether the counters have stood still for longer than a command pauses.
+    fn is_quiet(&self) -> bool {
+        self.unchanged_since.zip(self.counted).is_some_and(|(since, last)| last >= since + self.head_start())
     }
 
     /// Decides what is due, given the present version of each module.
@@ -187,12 +207,14 @@ impl Deliveries {
         let has_new_version = self.note_versions(versions, now);
         round.checks_stores |= has_new_version;
 
+        let is_quiet = self.is_quiet();
         for (name, module) in &mut self.modules {
             if is_full {
                 module.due = Some(now);
+                module.needs_all = true;
                 module.waits_for_writer = false;
             }
-            if let Some(delivery) = module.next_delivery(&self.counters, self.is_quiet, now) {
+            if let Some(delivery) = module.next_delivery(&self.counters, is_quiet, now) {
                 round.modules.push((name.clone(), delivery));
             }
         }
@@ -201,21 +223,23 @@ impl Deliveries {
 
     /// Schedules a comparison of each module that is new or has changed. Returns true if there is one.
     fn note_versions(&mut self, versions: BTreeMap<String, ModuleVersion>, now: Instant) -> bool {
-        let head_start = HEAD_START + Duration::from_millis(self.entries_per_module() / READ_PER_MILLI);
+        let head_start = self.head_start();
         self.modules.retain(|name, _| versions.contains_key(name));
 
         let mut has_new_version = false;
         for (name, version) in versions {
-            if self.modules.get(&name).is_some_and(|known| known.version == version) {
+            let known = self.modules.get(&name);
+            if known.is_some_and(|known| known.version == version) {
                 continue;
             }
 
             let module = ModuleDelivery {
                 version,
                 due: Some(now + head_start),
+                needs_all: known.is_none_or(|known| known.needs_all),
                 waits_for_writer: true,
                 repairs: 0,
-                checked_counters: self.counters,
+                checked_counters: known.map_or(self.counters, |known| known.checked_counters),
                 checked_at: now,
                 rests_until: now,
             };
@@ -230,14 +254,16 @@ impl Deliveries {
         let Some(module) = self.modules.get_mut(name) else { return };
 
         // Only a comparison that writes have caused, rather than a scheduled one, begins a rest.
-        if result != DeliveryResult::NotWritten && module.due.is_none() {
+        if result != DeliveryResult::Unchanged && module.due.is_none() {
             module.rests_until = now + rest;
         }
         module.checked_counters = self.counters;
         module.checked_at = now;
+        module.waits_for_writer = false;
 
         // A repair is checked, because the counters don't show if its entries are lost before they were
         // counted.
+        module.needs_all = result == DeliveryResult::Repaired;
         if result == DeliveryResult::Repaired {
             let backoff = Duration::from_secs(2_u64.saturating_pow(module.repairs));
             module.due = Some(now + backoff.min(rest));
@@ -317,10 +343,11 @@ mod tests {
     fn command_finishes_before_the_only_read() {
         let seconds = reads(100, |second, mesh| match second {
             10 => mesh.version += 1,
-            11..=30 => mesh.bucket.last_sequence += 1,
+            // It pauses for a second between modules.
+            11..=30 if second % 2 == 0 => mesh.bucket.last_sequence += 1,
             _ => {}
         });
-        assert_eq!(seconds, [0, 31]);
+        assert_eq!(seconds, [0, 33]);
     }
 
     #[test]

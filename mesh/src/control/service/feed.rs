@@ -1,5 +1,5 @@
 //! Notices when the broker has stopped copying a bucket into the stream that machines read, and creates that
-//! stream again.
+//! stream again. Also tells the machines where it ends.
 //!
 //! That stream, the *feed*, has the entries of several buckets, with the machine's name at the front of each
 //! subject. In a cluster, it can stay behind for good after the brokers' stores were restored. It only holds
@@ -8,7 +8,8 @@
 use std::time::{Duration, Instant};
 
 use async_nats::jetstream::stream::LastRawMessageErrorKind;
-use tokio::time::sleep;
+use bytes::Bytes;
+use tokio::time::{MissedTickBehavior, sleep};
 
 use super::policy::FeedLag;
 use super::{FailureLog, Service, stream_info};
@@ -16,8 +17,12 @@ use crate::bus::request::stream;
 use crate::bus::{BrokerError, Bus};
 use crate::control::setup::prepare_service;
 use crate::error::MeshError;
-use crate::wire::accounts::kv_stream;
-use crate::wire::key::{ASSIGNMENTS, CONFIG, MACHINES, kv_subject};
+use crate::lock;
+use crate::logged::OrLog as _;
+use crate::wire::accounts::{Account, kv_stream};
+use crate::wire::key::{ASSIGNMENTS, CONFIG, MACHINES, REGISTRY, kv_subject};
+use crate::wire::message::encode;
+use crate::wire::relay::{StreamEnds, ends_subject};
 
 const CHECK_EVERY: Duration = Duration::from_secs(3);
 
@@ -41,6 +46,38 @@ impl Service {
                 lag = FeedLag::default();
             }
         }
+    }
+
+    pub(super) async fn announce_stream_ends(&self) -> Result<(), String> {
+        let mut ticks = tokio::time::interval(StreamEnds::EVERY);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
+        loop {
+            ticks.tick().await;
+            if *self.is_leader.borrow() {
+                // Machines that get nothing poll.
+                self.send_stream_ends().await.or_log("tell the machines where their streams end");
+            }
+        }
+    }
+
+    async fn send_stream_ends(&self) -> Result<(), BrokerError> {
+        let Ok(status) = lock(&self.status).clone() else { return Ok(()) };
+        let mesh = &self.connections.mesh;
+        let body = Bytes::from(encode(&StreamEnds {
+            machines: stream_info(mesh, MACHINES).await?.state.last_sequence,
+            registry: stream_info(mesh, &kv_stream(REGISTRY)).await?.state.last_sequence,
+        }));
+
+        for (node, _) in status.views.iter().filter(|(_, view)| view.is_online) {
+            for account in
+                [Account::Provisioner { node: node.clone() }, Account::Engine { node: node.clone() }]
+            {
+                let sent = mesh.client().publish(ends_subject(&account), body.clone()).await;
+                sent.map_err(|error| BrokerError::no_answer(MACHINES, &error))?;
+            }
+        }
+        Ok(())
     }
 
     async fn check_feed(&self, lag: &mut FeedLag) -> Result<(), MeshError> {

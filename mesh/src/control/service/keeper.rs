@@ -7,10 +7,11 @@
 //! The *entries* are the assignments and config values that machines read. The *stores* are the streams, the
 //! archives of templates and whatever else they need on the broker.
 //!
-//! To *deliver* a module is to read its entries for all machines and rewrite those that differ. That is
+//! To *deliver* a module is to read its entries and rewrite those that differ. That is
 //! costly, so the *counters* of the buckets are watched, which show writes and losses without reading
 //! entries. A *run* of the vault, which holds the secrets, lasts until it restarts.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use async_nats::Message;
@@ -20,12 +21,14 @@ use tokio::time::sleep;
 
 use super::deliveries::{BrokerEpoch, BucketCounters, Counters, Deliveries, Delivery, DeliveryResult};
 use super::{FailureLog, Service, TICK, stream_info};
-use crate::bus::entries::read_entries;
+use crate::bus::entries::{MARK, read_entries};
 use crate::bus::request::stream;
 use crate::bus::{BrokerError, Bus};
 use crate::control::kept::{keep_archives, restore_kept};
 use crate::control::setup::prepare_service;
-use crate::control::state::{Scope, activate_batches, deliver, vault_batches};
+use crate::control::state::{
+    ComparedModule, FEW, Scope, Snapshot, activate_batches, deliver, setting_of_key, vault_batches,
+};
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
 use crate::wire::accounts::kv_stream;
@@ -44,10 +47,11 @@ const MEMBERS_TIMEOUT: Duration = Duration::from_secs(5);
 impl Service {
     pub(super) async fn keep_state(&self) -> Result<(), String> {
         let mut deliveries = Deliveries::default();
+        let mut compared = BTreeMap::new();
         let mut failures = FailureLog::default();
 
         loop {
-            let result = self.keep_once(&mut deliveries).await;
+            let result = self.keep_once(&mut deliveries, &mut compared).await;
             let has_succeeded = failures.note("bring the broker up to date", result);
             if !has_succeeded {
                 deliveries.note_failure();
@@ -112,7 +116,11 @@ impl Service {
 
     /// One round: creates missing streams, loads the state, restores the other stores, and delivers modules.
     /// Apart from loading, each part only runs when `deliveries` says that it is due.
-    async fn keep_once(&self, deliveries: &mut Deliveries) -> Result<(), MeshError> {
+    async fn keep_once(
+        &self,
+        deliveries: &mut Deliveries,
+        compared: &mut BTreeMap<String, ComparedModule>,
+    ) -> Result<(), MeshError> {
         let connections = &self.connections;
         let now = Instant::now();
         // After a new connection or a restore, anything may be lost, so a new epoch makes everything due.
@@ -154,20 +162,51 @@ impl Service {
         }
 
         for (name, delivery) in &round.modules {
-            let result = self.deliver_module(name, delivery).await?;
+            let scope = self.scope_of(&snapshot, name, delivery, compared.get(name)).await?;
+            let result = self.deliver_module(name, &scope).await?;
             deliveries.done(name, result, Instant::now());
+
+            // If the module has changed meanwhile, it isn't known with which version the entries were compared.
+            let is_current = self.store.latest().version_of(name) == snapshot.version_of(name);
+            match ComparedModule::of(&snapshot, name) {
+                Some(module) if is_current => compared.insert(name.clone(), module),
+                _ => compared.remove(name),
+            };
         }
         Ok(())
     }
 
-    async fn deliver_module(&self, name: &str, delivery: &Delivery) -> Result<DeliveryResult, MeshError> {
-        if let Delivery::IfWrittenSince(since) = delivery
-            && !is_written(&self.connections.mesh, name, since).await?
-        {
-            return Ok(DeliveryResult::NotWritten);
+    /// The machines whose entries may differ from the state.
+    async fn scope_of(
+        &self,
+        snapshot: &Snapshot,
+        name: &str,
+        delivery: &Delivery,
+        compared: Option<&ComparedModule>,
+    ) -> Result<Scope, BrokerError> {
+        let all = Scope::default();
+        let Delivery::ChangesSince(since) = delivery else { return Ok(all) };
+        let declared = compared.and_then(|module| module.changes(snapshot, name));
+        let Some(mut machines) = declared.filter(|machines| machines.len() <= FEW) else { return Ok(all) };
+
+        let Some(written) = written_since(&self.connections.mesh, name, since).await? else { return Ok(all) };
+        for (node, setting) in written {
+            machines.entry(node).or_default().insert(setting);
         }
 
-        let written = deliver(&self.connections, &self.store, name, &Scope::default()).await?;
+        // In a rollout, the entries also depend on whose turn it has been.
+        if !machines.is_empty() && snapshot.rollouts(name).active().is_some() {
+            return Ok(all);
+        }
+        Ok(Scope { only: Some(machines), is_forced: false })
+    }
+
+    async fn deliver_module(&self, name: &str, scope: &Scope) -> Result<DeliveryResult, MeshError> {
+        if scope.only.as_ref().is_some_and(BTreeMap::is_empty) {
+            return Ok(DeliveryResult::Unchanged);
+        }
+
+        let written = deliver(&self.connections, &self.store, name, scope).await?;
         if written.is_empty() {
             return Ok(DeliveryResult::Right);
         }
@@ -194,19 +233,35 @@ async fn counters(mesh: &Bus, bucket: &str) -> Result<BucketCounters, BrokerErro
     })
 }
 
-/// Whether a module has an entry that is newer than these counters.
-async fn is_written(mesh: &Bus, module: &str, since: &Counters) -> Result<bool, BrokerError> {
+/// The machines and settings of a module's entries that are newer than these counters. `None` if there are more
+/// than a few, or if one was not written from the state.
+async fn written_since(
+    mesh: &Bus,
+    module: &str,
+    since: &Counters,
+) -> Result<Option<BTreeSet<(String, String)>>, BrokerError> {
     let module = esc(module);
     let filters = [(ASSIGNMENTS, format!("*.{module}")), (CONFIG, format!("*.{module}.*"))];
+    let mut written = BTreeSet::new();
 
     for ((bucket, keys), since) in filters.into_iter().zip(since) {
         let entries = stream(mesh, &kv_stream(bucket)).await?;
-        let subject = kv_subject(bucket, &keys);
-        match entries.get_first_raw_message_by_subject(subject, since.last_sequence + 1).await {
-            Ok(_) => return Ok(true),
-            Err(error) if error.kind() == RawMessageErrorKind::NoMessageFound => {}
-            Err(error) => return Err(BrokerError::no_answer(format!("reading {bucket}"), &error)),
+        let subjects = kv_subject(bucket, &keys);
+        let mut next = since.last_sequence + 1;
+
+        for count in 0.. {
+            let entry = match entries.get_first_raw_message_by_subject(&subjects, next).await {
+                Ok(entry) => entry,
+                Err(error) if error.kind() == RawMessageErrorKind::NoMessageFound => break,
+                Err(error) => return Err(BrokerError::no_answer(format!("reading {bucket}"), &error)),
+            };
+            if count == FEW || entry.headers.get(MARK).is_none() {
+                return Ok(None);
+            }
+
+            written.extend(entry.subject.strip_prefix(&kv_subject(bucket, "")).and_then(setting_of_key));
+            next = entry.sequence + 1;
         }
     }
-    Ok(false)
+    Ok(Some(written))
 }

@@ -149,6 +149,7 @@ pub(crate) async fn run(
     tasks.add("members", &service, async |service| Box::pin(service.keep_members()).await);
     // Creates the stream that machines read again if the broker has stopped filling it.
     tasks.add("feed", &service, async |service| service.keep_feed().await);
+    tasks.add("ends", &service, async |service| service.announce_stream_ends().await);
     // Checks the machines' reads, and passes them on to the broker.
     tasks.add("relay", &service, async |service| service.relay_reads().await);
     tasks.add("joining", &service, async |service| service.let_machines_join().await);

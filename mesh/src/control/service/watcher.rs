@@ -23,7 +23,9 @@ use crate::bus::entries::{EntryWrite, load};
 use crate::control::members::{delete_records, erase, member_key};
 use crate::control::rollout::ask_health;
 use crate::control::state::{Scope, Snapshot, deliver};
-use crate::control::survey::{MeshStatus, Repair, Standing, last_seen, online, save_last_seen};
+use crate::control::survey::{
+    MachineReplies, MeshStatus, Repair, Standing, last_seen, online, save_last_seen,
+};
 use crate::error::MeshError;
 use crate::lock;
 use crate::logged::OrLog as _;
@@ -52,12 +54,14 @@ struct SurveyMemory {
 impl Service {
     pub(super) async fn watch_machines(&self) -> Result<(), String> {
         let mut memory = SurveyMemory::default();
+        let mut replies = MachineReplies::default();
         let mut failures = FailureLog::default();
         let _ = self.has_members.subscribe().wait_for(|has| *has).await;
 
         loop {
             let members = self.member_standings();
-            let survey = MeshStatus::gather(&self.connections, &self.store, &members, self.settings.replicas)
+            let replicas = self.settings.replicas;
+            let survey = MeshStatus::gather(&self.connections, &self.store, &members, replicas, &mut replies)
                 .await
                 .map(Arc::new);
             *lock(&self.status) = survey.as_ref().map(Arc::clone).map_err(|error| causes(error));

@@ -23,9 +23,9 @@ use crate::wire::revision::MANIFEST;
 use crate::wire::{esc, unesc};
 
 /// Number of concurrent reads and writes.
-const AT_ONCE: usize = 64;
+const AT_ONCE: usize = 256;
 /// The entries of up to this many machines are read one by one.
-const FEW: usize = 64;
+pub(crate) const FEW: usize = 64;
 /// Number of machines whose entries are written together. None of them waits long for the rest of its
 /// revision.
 const MACHINES_AT_ONCE: usize = 512;
@@ -105,12 +105,16 @@ pub(crate) async fn read_module(mesh: &Bus, module: &str, scope: &Scope) -> Resu
         rows
     };
 
-    // The key of a config value is `node.module.name`, and that of an assignment is `node.module`.
-    let place = |row: &BucketEntry| match key::parts(&row.key) {
+    Ok(rows.into_iter().filter_map(|row| Some((setting_of_key(&row.key)?, row))).collect())
+}
+
+/// The machine and the setting of an entry. The key of a config value is `node.module.name`, and that of an
+/// assignment is `node.module`.
+pub(crate) fn setting_of_key(key: &str) -> Option<(String, String)> {
+    match key::parts(key) {
         Some([node, _, name]) => Some((node, name)),
-        None => key::parts(&row.key).map(|[node, _]| (node, PLAN.to_owned())),
-    };
-    Ok(rows.into_iter().filter_map(|row| Some((place(&row)?, row))).collect())
+        None => key::parts(key).map(|[node, _]| (node, PLAN.to_owned())),
+    }
 }
 
 /// Reads these settings of these machines, and their *manifests*: the entries that list the others, so that a

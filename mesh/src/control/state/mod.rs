@@ -9,22 +9,26 @@
 //! The *controller's* key is the operator's signing key. *Entries* are the assignments and values in buckets.
 
 mod batches;
+mod compared;
 mod copy;
 mod declared;
 mod deliver;
 mod progress;
 mod revision;
 mod rollouts;
+mod shared_inputs;
 mod store;
 mod transitions;
 mod view;
 mod writes;
 
 pub(crate) use batches::{activate_batches, vault_batches};
+pub(crate) use compared::ComparedModule;
 pub(crate) use copy::StateCopy;
 pub(crate) use declared::{ALL, DeclaredState, Groups, MachineGroup, ModuleSetting};
 pub(crate) use deliver::{
-    MachineDelivery, Scope, Side, deliver, read_module, removed_key, removed_machines, write_differences,
+    FEW, MachineDelivery, Scope, Side, deliver, read_module, removed_key, removed_machines, setting_of_key,
+    write_differences,
 };
 pub(crate) use progress::{
     Carried, MachineProgress, MachineState, Movement, Progress, ProgressUpdate, StoredProgress,

@@ -13,6 +13,7 @@
 //! is `own/MODULE/NAME`, followed by a machine or group if it isn't for all.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
@@ -41,7 +42,8 @@ pub(crate) type Inputs = BTreeMap<String, TextId>;
 pub(crate) struct Revision {
     pub values: Values,
     /// These follow from the values and the groups, unless a change of a group was rolled back.
-    pub machines: BTreeMap<String, Inputs>,
+    #[serde(with = "super::shared_inputs")]
+    pub machines: BTreeMap<String, Arc<Inputs>>,
     /// Identifies the *batch*: the last secrets that were set together with other inputs.
     #[serde(default)]
     pub batch: BatchId,
@@ -50,6 +52,17 @@ pub(crate) struct Revision {
 impl Revision {
     pub fn plan_of(&self, node: &str) -> Option<TextId> {
         self.machines.get(node)?.get(PLAN).copied()
+    }
+
+    /// The inputs of the machines, without repeating those that they share in memory.
+    fn distinct_inputs(&self) -> impl Iterator<Item = &Inputs> {
+        let mut seen = BTreeSet::new();
+        self.machines.values().filter(move |inputs| seen.insert(Arc::as_ptr(inputs))).map(Arc::as_ref)
+    }
+
+    /// The plans that machines have, perhaps with repetitions.
+    pub fn assigned_plans(&self) -> impl Iterator<Item = &TextId> {
+        self.distinct_inputs().filter_map(|inputs| inputs.get(PLAN))
     }
 
     /// Identifies the values, whichever machines there are.
@@ -141,7 +154,8 @@ impl ModuleRevisions {
 
     /// The settings that a machine may have an entry for.
     pub fn settings_of(&self, node: &str) -> BTreeSet<&str> {
-        let own = self.revisions().filter_map(|revision| revision.machines.get(node)).flat_map(Inputs::keys);
+        let inputs = self.revisions().filter_map(|revision| revision.machines.get(node));
+        let own = inputs.flat_map(|inputs| inputs.keys());
         own.chain(&self.earlier).map(String::as_str).chain([PLAN]).collect()
     }
 
@@ -168,7 +182,7 @@ impl ModuleRevisions {
     pub fn plans(&self) -> BTreeMap<TextId, Plan> {
         let used = self.revisions().flat_map(|revision| {
             let declared = revision.values.get(PLAN).into_iter().flat_map(BTreeMap::values);
-            declared.chain(revision.machines.values().filter_map(|inputs| inputs.get(PLAN)))
+            declared.chain(revision.assigned_plans())
         });
         let used: BTreeSet<TextId> = used.copied().collect();
         used.into_iter().filter_map(|id| Some((id, read_plan(self.text(id))?))).collect()
@@ -293,7 +307,7 @@ impl ModuleRevisions {
 
     fn drop_unused_texts(&mut self) {
         let used =
-            self.revisions().flat_map(|revision| revision.values.values().chain(revision.machines.values()));
+            self.revisions().flat_map(|revision| revision.values.values().chain(revision.distinct_inputs()));
         let used: BTreeSet<TextId> = used.flat_map(BTreeMap::values).copied().collect();
         self.texts.retain(|id, _| used.contains(id));
     }

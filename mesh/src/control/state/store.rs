@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use std::ops::Deref;
 use std::sync::{Arc, Mutex};
 
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -20,9 +21,9 @@ use super::{
     Declaration, DeclaredState, Groups, Head, ModuleRevisions, ModuleRolloutState, ModuleRollouts,
     ModuleSetting, PartName, StateCopy,
 };
-use crate::bus::Bus;
 use crate::bus::entries::{get, pack, put, serial_after, unpack};
 use crate::bus::request::purge;
+use crate::bus::{BrokerError, Bus};
 use crate::error::MeshError;
 use crate::lock;
 use crate::logged::OrLog as _;
@@ -43,6 +44,8 @@ const PARTS: &str = "parts";
 pub(super) const CHUNK: usize = 512 * 1024;
 /// Attempts to read while others replace the parts.
 const READ_TRIES: usize = 10;
+/// Parts that are fetched and decoded at the same time.
+const PARTS_AT_ONCE: usize = 4;
 
 /// The digest of a module's part, its last rollout, and [`Head::restored`].
 pub(crate) type ModuleVersion = (Option<String>, Option<(String, ModuleRolloutState)>, u64);
@@ -322,19 +325,20 @@ impl StateStore {
             None => Arc::default(),
         };
 
-        let mut modules = BTreeMap::new();
+        let mut parts = Vec::new();
         for (module, name) in &declaration.modules {
             let settled = head.rollouts.get(module).and_then(|rollouts| rollouts.settled);
-            let part = self.part(name, known.modules.get(module), settled, ModuleRevisions::settle).await?;
-            modules.insert(module.clone(), part);
+            parts.push(self.part(name, known.modules.get(module), settled, ModuleRevisions::settle));
         }
+        let parts: Vec<_> = stream::iter(parts).buffered(PARTS_AT_ONCE).try_collect().await?;
+        let modules = declaration.modules.keys().cloned().zip(parts).collect();
 
         Ok(Snapshot { head: Some(head), declaration, revision, groups, modules })
     }
 
     /// Gets a part from memory, from the copy, or else from the broker. If `settled` is set, `settle` drops
     /// the revision that machines no longer have.
-    async fn part<T: DeserializeOwned>(
+    async fn part<T: DeserializeOwned + Send + 'static>(
         &self,
         name: &PartName,
         known: Option<&Arc<Part<T>>>,
@@ -361,7 +365,12 @@ impl StateStore {
             }
         }
 
-        let (_, mut value): (u64, T) = unpack(&bytes, &what)?;
+        let name_of_part = what.clone();
+        let decode = move || unpack::<(u64, T)>(&bytes, &name_of_part).map(|(_, value)| (bytes, value));
+        let decoded = tokio::task::spawn_blocking(decode).await;
+        let (bytes, mut value) =
+            decoded.map_err(|error| BrokerError::Damaged { what, source: error.into() })??;
+
         if let Some(is_rolled_back) = settled {
             settle(&mut value, is_rolled_back);
         }

@@ -200,10 +200,12 @@ impl ModuleRevisions {
         let plan = TextId::of(self.entry(side, node, PLAN)?);
         let revision = self.revision(side);
 
-        let mut values = revision.machines.get(node)?.clone();
+        let inputs = revision.machines.get(node)?;
         // `is_rollback` lets the machine restore earlier files, so it is only set if the rollback changes
         // something for it.
-        let differs = self.target.machines.get(node) != Some(&values) || self.target.batch != revision.batch;
+        let differs = self.target.machines.get(node) != Some(inputs) || self.target.batch != revision.batch;
+
+        let mut values = Inputs::clone(inputs);
         values.remove(PLAN);
         Some(Manifest { plan, values, batch: revision.batch, is_rollback: side == Side::Undo && differs })
     }

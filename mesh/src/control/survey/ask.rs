@@ -3,6 +3,7 @@
 //! A *survey* asks them what they have of each module. Two replies under one name reveal a cloned machine.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_nats::Message;
@@ -17,8 +18,8 @@ use crate::error::MeshError;
 use crate::logged::OrLog as _;
 use crate::wire::key::{HEALTH, HEALTH_INBOX};
 use crate::wire::message::{decode, encode};
-use crate::wire::rollout::HealthRequest;
-use crate::wire::survey::SurveyReply;
+use crate::wire::rollout::{HealthRequest, TextId};
+use crate::wire::survey::{RecheckReply, SurveyReply, SurveyRequest};
 use crate::wire::{esc, unesc};
 
 /// The remaining machines count as offline when none of them has replied for this long.
@@ -133,16 +134,77 @@ pub(crate) async fn online<'a>(
     Ok(ask_all(mesh, nodes, |_| request.clone(), Duration::ZERO).await?.into_keys().collect())
 }
 
-/// The replies of the machines that respond. A client that is too old for surveys gives `None`, and machines
-/// that share a name give several. Modules that are applied as in the snapshot are only confirmed, not
-/// described.
-pub(crate) async fn ask_machines<'a>(
-    mesh: &Bus,
-    snapshot: &Snapshot,
-    nodes: impl IntoIterator<Item = &'a String>,
-) -> Result<BTreeMap<String, Vec<Option<SurveyReply>>>, MeshError> {
-    let read = |reply: &Bytes| decode(reply).or_log("read the reply of a machine");
-    let question = Question::new(snapshot);
-    let replies = ask_all(mesh, nodes, |node| encode(&question.request(node)), GRACE).await?.into_iter();
-    Ok(replies.map(|(node, replies)| (node, replies.iter().map(read).collect())).collect())
+/// The latest replies of the machines that respond, which make the next survey cheap.
+#[derive(Default)]
+pub(crate) struct MachineReplies {
+    /// The state that the replies confirm.
+    asked: Arc<Snapshot>,
+    /// A client that is too old for surveys gives `None`, and machines that share a name give several.
+    pub by_machine: BTreeMap<String, Vec<Option<SurveyReply>>>,
+}
+
+impl MachineReplies {
+    /// Asks these machines. One whose reply is known only says whether that is still true.
+    pub async fn renew<'a>(
+        &mut self,
+        mesh: &Bus,
+        snapshot: Arc<Snapshot>,
+        nodes: impl IntoIterator<Item = &'a String>,
+    ) -> Result<(), MeshError> {
+        self.carry_over(Arc::clone(&snapshot));
+        let question = Question::new(&snapshot);
+        let mut kept = std::mem::take(&mut self.by_machine);
+        kept.retain(|_, replies| state_of(replies).is_some());
+
+        let request = |node: &str| match kept.get(node).and_then(|replies| state_of(replies)) {
+            known @ Some(_) => encode(&SurveyRequest { known, ..SurveyRequest::default() }),
+            None => encode(&question.request(node)),
+        };
+        let mut changed = Vec::new();
+        for (node, bodies) in ask_all(mesh, nodes, request, GRACE).await? {
+            match kept.remove(&node) {
+                None => self.insert(node, &bodies),
+                Some(replies) if is_unchanged(&bodies) => drop(self.by_machine.insert(node, replies)),
+                Some(_) => changed.push(node),
+            }
+        }
+
+        if !changed.is_empty() {
+            for (node, bodies) in
+                ask_all(mesh, &changed, |node| encode(&question.request(node)), GRACE).await?
+            {
+                self.insert(node, &bodies);
+            }
+        }
+        Ok(())
+    }
+
+    fn insert(&mut self, node: String, bodies: &[Bytes]) {
+        let read = |body: &Bytes| decode(body).or_log("read the reply of a machine");
+        self.by_machine.insert(node, bodies.iter().map(read).collect());
+    }
+
+    /// Makes the replies refer to a later state.
+    pub(super) fn carry_over(&mut self, later: Arc<Snapshot>) {
+        if Arc::ptr_eq(&self.asked, &later) {
+            return;
+        }
+
+        let [old, new] = [&self.asked, &later].map(|snapshot| Question::new(snapshot));
+        for (node, replies) in &mut self.by_machine {
+            for reply in replies.iter_mut().flatten() {
+                old.carry_over(&new, node, reply);
+            }
+        }
+        self.asked = later;
+    }
+}
+
+/// Only the reply of a single machine can be rechecked.
+fn state_of(replies: &[Option<SurveyReply>]) -> Option<TextId> {
+    if let [Some(reply)] = replies { reply.state } else { None }
+}
+
+fn is_unchanged(bodies: &[Bytes]) -> bool {
+    matches!(bodies, [body] if decode(body) == Ok(RecheckReply { unchanged: true }))
 }

@@ -115,12 +115,12 @@ impl Expected<'_> {
 
     fn judge(&self, module: &ExpectedModule<'_>, node: &str, reply: &SurveyReply) -> Finding {
         let Some(answer) = reply.modules.get(module.name) else {
-            return lacking(Behind, "it has not received the module");
+            return self.judge_confirmed(module, node, reply);
         };
 
         let cause = reply.cause(module.name);
         let difference = module.difference(node, answer);
-        let secrets = self.judge_secrets(node, answer);
+        let secrets = self.judge_secrets(node, &answer.secrets);
 
         if let ModuleHealth::Failed(reason) = &answer.health {
             // The plan has vanished from the broker, so writing it again cures this failure.
@@ -156,10 +156,20 @@ impl Expected<'_> {
         }
     }
 
+    /// A confirmed module is applied, and has the declared plan and values.
+    fn judge_confirmed(&self, module: &ExpectedModule<'_>, node: &str, reply: &SurveyReply) -> Finding {
+        let Some(secrets) = reply.confirmed.get(module.name) else {
+            return lacking(Behind, "it has not received the module");
+        };
+
+        let secrets = self.judge_secrets(node, secrets);
+        module.wait_for_turn(node).filter(|_| secrets.state != Failed).unwrap_or(secrets)
+    }
+
     /// The state of a module if only its secrets counted.
-    fn judge_secrets(&self, node: &str, answer: &ModuleAnswer) -> Finding {
+    fn judge_secrets(&self, node: &str, secrets: &BTreeMap<String, u64>) -> Finding {
         let mut old = Vec::new();
-        for (name, used) in &answer.secrets {
+        for (name, used) in secrets {
             let Some(versions) = &self.versions else {
                 return settled(Unknown, "the vault does not respond, so its secrets may be old");
             };
@@ -198,13 +208,16 @@ impl ExpectedModule<'_> {
         names.filter(|name| config_key(node, self.name, name).is_ok()).cloned().collect()
     }
 
+    fn wait_for_turn(&self, node: &str) -> Option<Finding> {
+        let (id, _) = self.queue.as_ref().filter(|(_, queue)| queue.contains(node))?;
+        let reason = format!("it waits for its turn in the rollout {id}");
+        Some(Finding { is_expected: true, ..passing(Behind, &reason) })
+    }
+
     /// How the machine's entries differ from the declared ones.
     fn difference(&self, node: &str, answer: &ModuleAnswer) -> Option<Finding> {
-        if let Some((id, queue)) = &self.queue
-            && queue.contains(node)
-        {
-            let reason = format!("it waits for its turn in the rollout {id}");
-            return Some(Finding { is_expected: true, ..passing(Behind, &reason) });
+        if let Some(waiting) = self.wait_for_turn(node) {
+            return Some(waiting);
         }
 
         if answer.plan != TextId::of(self.assignment(node)) {

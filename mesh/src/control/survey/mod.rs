@@ -14,17 +14,17 @@ mod question;
 mod services;
 mod status;
 
-pub(crate) use ask::{SILENCE, ask_machines, online};
+pub(crate) use ask::{MachineReplies, SILENCE, online};
 pub(crate) use status::{MeshStatus, Standing};
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use quartermaster_kit::named_enum;
 use quartermaster_runtime::clock::now;
 use serde::Serialize;
 
 use self::judge::{Expected, ExpectedModule, Versions};
-use self::question::Question;
 use self::services::ServiceStates;
 use crate::bus::Bus;
 use crate::bus::entries::{get, pack, put, read_entries, unpack};
@@ -110,15 +110,21 @@ pub(crate) async fn save_last_seen(state: &Bus, seen: &BTreeMap<String, i64>) ->
     Ok(())
 }
 
-/// Asks these machines what they have, and judges each of their modules.
+/// Asks these machines what they have, and judges each of their modules. `replies` are those of the last
+/// survey, and are updated.
 pub(crate) async fn survey(
     connections: &Connections,
     store: &StateStore,
     nodes: &BTreeSet<String>,
+    replies: &mut MachineReplies,
 ) -> Result<BTreeMap<String, MachineView>, MeshError> {
-    let asked = store.load().await?;
-    let mut replies = ask_machines(&connections.mesh, &asked, nodes).await?;
+    replies.renew(&connections.mesh, store.load().await?, nodes).await?;
     let seen = last_seen(&connections.state).await?;
+
+    // The state is read again, so that no machine is judged by a revision that was replaced meanwhile.
+    let snapshot = store.load().await?;
+    replies.carry_over(Arc::clone(&snapshot));
+    let replies = &replies.by_machine;
 
     // Only a single, readable reply says what a machine has.
     let usable = replies.iter().filter_map(|(node, replies)| match replies.as_slice() {
@@ -127,22 +133,14 @@ pub(crate) async fn survey(
     });
     let usable: Vec<_> = usable.collect();
 
-    // The state is read again, so that no machine is judged by a revision that was replaced meanwhile.
-    let snapshot = store.load().await?;
     let versions = current_versions(connections, &usable).await;
     let modules = expected_modules(&connections.mesh, store, &snapshot, &usable).await?;
     let expected = Expected { modules, versions };
 
-    // The request says what is declared, and for a module that matches it, a machine leaves out the details.
-    // `complete` fills them in again, for one machine at a time, because the results are large.
-    let question = Question::new(&asked);
     let mut views = BTreeMap::new();
     for node in nodes {
-        let mut own = replies.remove(node).unwrap_or_default();
-        for reply in own.iter_mut().flatten() {
-            question.complete(node, reply);
-        }
-        views.insert(node.clone(), expected.view(node, &own, seen.get(node).copied()));
+        let own = replies.get(node).map_or(&[][..], Vec::as_slice);
+        views.insert(node.clone(), expected.view(node, own, seen.get(node).copied()));
 
         // The other tasks of `serve` run on the same thread.
         tokio::task::consume_budget().await;
@@ -235,10 +233,11 @@ impl MeshStatus {
         store: &StateStore,
         members: &BTreeMap<String, Standing>,
         replicas: usize,
+        replies: &mut MachineReplies,
     ) -> Result<Self, MeshError> {
         let snapshot = store.load().await?;
         let nodes = snapshot.declared().machines(ALL).into_iter().chain(members.keys().cloned()).collect();
-        let views = survey(connections, store, &nodes).await?;
+        let views = survey(connections, store, &nodes, replies).await?;
 
         let requests = read_entries(&connections.state, MEMBERS, "pending.*").await?;
         let pending = requests.iter().filter(|row| row.value.is_some()).count();

@@ -1,12 +1,12 @@
 //! Keeps the replies to a survey of the machines short.
 //!
 //! The request has a digest of what is declared for each of the machine's modules. The machine only
-//! *confirms* those that it has applied, and describes the others. The confirmed ones are then filled in
-//! again here.
+//! *confirms* those that it has applied, and describes the others. A confirmation only holds for that
+//! declaration, so it is turned into a description when the declaration changes.
 
 use std::collections::BTreeMap;
 
-use crate::control::state::{ModuleRevisions, PLAN, Side, Snapshot};
+use crate::control::state::{Inputs, ModuleRevisions, PLAN, Side, Snapshot};
 use crate::wire::rollout::{HealthRequest, ModuleAnswer, ModuleHealth, ProgramHealth, TextId};
 use crate::wire::survey::{SurveyReply, SurveyRequest, inputs_id};
 
@@ -42,12 +42,23 @@ impl<'a> Question<'a> {
         SurveyRequest {
             request: HealthRequest { survey: true, ..HealthRequest::default() },
             declared: self.0.keys().filter_map(id).collect(),
+            known: None,
         }
     }
 
-    /// Undoes [`SurveyReply::shorten`].
-    pub fn complete(&self, node: &str, reply: &mut SurveyReply) {
-        for (module, secrets) in std::mem::take(&mut reply.confirmed) {
+    fn declared(&self, module: &str, node: &str) -> Option<&'a Inputs> {
+        let (revisions, side) = *self.0.get(module)?;
+        revisions.revision(side).machines.get(node).map(AsRef::as_ref)
+    }
+
+    /// Makes a reply to this question one to the `later`, by describing the confirmed modules that differ.
+    pub fn carry_over(&self, later: &Question<'_>, node: &str, reply: &mut SurveyReply) {
+        let is_outdated = |module: &String, _: &mut _| {
+            let both = self.declared(module, node).zip(later.declared(module, node));
+            !both.is_some_and(|(old, new)| std::ptr::eq(old, new) || old == new)
+        };
+
+        for (module, secrets) in reply.confirmed.extract_if(.., is_outdated) {
             let health = ModuleHealth::Applied(ProgramHealth::default());
             // If the machine confirms a module that it wasn't asked about, the digest stays 0 and matches no
             // plan.

@@ -119,7 +119,7 @@ async fn survey(machines: &BTreeMap<String, &str>, has_vault: bool, random: &mut
     let plan = revisions.intern(&assignment("_"));
     let inputs = BTreeMap::from([(PLAN.to_owned(), plan), ("port".to_owned(), revisions.intern("80"))]);
     let declared = machines.keys().filter(|node| !machines[*node].ends_with("removal"));
-    revisions.target.machines = declared.map(|node| (node.clone(), inputs.clone())).collect();
+    revisions.target.machines = declared.map(|node| (node.clone(), inputs.clone().into())).collect();
 
     // Released clients send no causes, and don't shorten their replies.
     let question = Question([("app", (&revisions, Side::Target))].into());
@@ -127,7 +127,10 @@ async fn survey(machines: &BTreeMap<String, &str>, has_vault: bool, random: &mut
         for reply in own.iter_mut().flatten().filter(|reply| reply.causes.is_some()) {
             reply.shorten(&question.request(node).declared);
             assert!(machines[node] != "current" || reply.modules.is_empty());
-            question.complete(node, reply);
+
+            // A module that was declared otherwise meanwhile is described again, and must fare the same.
+            let nothing = Question(BTreeMap::new());
+            question.carry_over(if random.random_bool(0.5) { &question } else { &nothing }, node, reply);
         }
     }
 

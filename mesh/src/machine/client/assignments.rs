@@ -217,14 +217,17 @@ fn fail_if_unassigned(node: &Node, module: &str, reason: &str) {
 const SWEEP_EVERY: Duration = Duration::from_hours(1);
 /// After this long without a panic, the next one counts as the first.
 const PANIC_WINDOW: Duration = Duration::from_mins(1);
-/// The periodic writes of each module get a random offset below this, so that they don't all run together.
-const MAX_PHASE_MILLIS: u64 = 60_000;
+/// The periodic writes of each machine get a random offset below this many seconds.
+const PHASES: u64 = 60;
+/// So many modules share an offset. The machine then wakes once for them, and a change waits for no more.
+const MODULES_PER_PHASE: u64 = 32;
 
 /// Runs a task for each assigned module.
 pub(super) async fn run_modules(node: Arc<Node>) -> Result<(), String> {
     let mut tasks = JoinSet::new();
     let mut running = BTreeSet::new();
     let mut sweep = tokio::time::interval(SWEEP_EVERY);
+    let first_phase = rand::random_range(0..PHASES);
 
     // Modules that were removed while this task didn't run still have to delete their reports and other
     // entries from the broker.
@@ -234,7 +237,8 @@ pub(super) async fn run_modules(node: Arc<Node>) -> Result<(), String> {
     loop {
         for module in changed {
             if running.insert(module.clone()) {
-                tasks.spawn(run_module(Arc::clone(&node), module));
+                let phase = (first_phase + running.len() as u64 / MODULES_PER_PHASE) % PHASES;
+                tasks.spawn(run_module(Arc::clone(&node), module, Duration::from_secs(phase)));
             }
         }
 
@@ -270,11 +274,10 @@ fn archives(node: &Node) -> BTreeSet<Digest> {
 
 /// Runs a module until its assignment is removed. After a panic, it starts over with all values that are
 /// known.
-async fn run_module(node: Arc<Node>, name: String) -> String {
+async fn run_module(node: Arc<Node>, name: String, phase: Duration) -> String {
     let mut panics = 0;
     loop {
         let began = Instant::now();
-        let phase = Duration::from_millis(rand::random_range(0..MAX_PHASE_MILLIS));
         let module = Module::new(Arc::clone(&node), name.clone(), phase);
         if AssertUnwindSafe(module.run()).catch_unwind().await.is_ok() {
             return name;

@@ -48,7 +48,7 @@ pub(super) struct Mirror {
 
 /// The keys that have changed.
 #[derive(Debug, PartialEq, Eq)]
-enum Changed {
+pub(super) enum Changed {
     Nothing,
     Key(String),
     /// Missing entries are missing for another reason than before.
@@ -80,7 +80,7 @@ impl Mirror {
         entries.filter_map(|(key, value)| Some((key, value.as_ref()?)))
     }
 
-    fn update(&mut self, event: BucketEvent) -> Changed {
+    pub(super) fn update(&mut self, event: BucketEvent) -> Changed {
         match event {
             BucketEvent::Put { key, entry, .. } => self.put(key, entry.ok()),
             BucketEvent::Deleted(key) => self.delete(key),
@@ -233,7 +233,9 @@ impl Node {
         let mut state = self.state();
         let Some(mirror) = state.mirrors.get_mut(bucket) else { return };
         let was_loaded = mirror.is_loaded;
-        match mirror.update(event) {
+        let changed = mirror.update(event);
+        state.mirror_changes += u64::from(changed != Changed::Nothing);
+        match changed {
             Changed::Nothing => {}
             Changed::Key(key) => state.entry_changed(*kind, &key, was_loaded),
             Changed::Everything => state.wake_readers(|_, want| want.kind() == *kind),

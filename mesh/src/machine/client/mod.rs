@@ -203,6 +203,8 @@ struct NodeState {
     consumers: Option<Consumers>,
     registry: RegistryView,
     mirrors: BTreeMap<Bucket, Mirror>,
+    /// Counts the changes in the mirrors, so that a survey can tell that there were none.
+    mirror_changes: u64,
     secrets: Secrets,
     readers: BTreeMap<String, ModuleReader>,
     /// Changed config values to announce to the tool runner, the external program that runs the code of
@@ -304,6 +306,7 @@ impl Node {
             consumers: None,
             registry: RegistryView::unknown(MissingReason::NotLoaded),
             mirrors: BTreeMap::new(),
+            mirror_changes: 0,
             secrets: Secrets::new(seen.clone()),
             readers: BTreeMap::new(),
             announcements: BTreeSet::new(),

@@ -69,26 +69,31 @@ impl<'a> Preview<'a> {
         archives: Archives<'_>,
     ) -> Self {
         let after = before.clone().with(modules);
-        let both = || before.all().chain(after.all());
-        let mut plans = Plans::read(both());
+        let views = [&before, &after];
+        let mut plans = Plans::read(views.into_iter().flat_map(MeshView::plans));
         let has =
             |placed, test: fn(&Contents) -> bool| plans.get(placed).is_some_and(|plan| test(&plan.contents));
 
         // Templates are only loaded for modules whose files can change. Besides the named ones, these are the
         // *providers* of services, if a named module is a *consumer*, which lists the services that it uses
         // as `provisions`: a provider's files can list its consumers.
-        let named = || both().filter(|placed| is_named(modules, placed.node, placed.module));
-        let has_consumer = named().any(|placed| has(placed, |plan| !plan.provisions.is_empty()));
-        let providers =
-            both().filter(|placed| has_consumer && has(*placed, |plan| !plan.provides.is_empty()));
-        let concerned: Vec<Placed<'a>> = named().chain(providers).collect();
+        let mut concerned: Vec<Placed<'a>> = Vec::new();
+        for (module, change) in modules {
+            for view in views {
+                concerned.extend(change.named.keys().filter_map(|node| view.get(node, module)));
+            }
+        }
+        if concerned.iter().any(|placed| has(*placed, |plan| !plan.provisions.is_empty())) {
+            let all = views.into_iter().flat_map(MeshView::all);
+            concerned.extend(all.filter(|placed| has(*placed, |plan| !plan.provides.is_empty())));
+        }
+
         let machines: BTreeSet<_> = concerned.iter().map(|placed| placed.node).collect();
         // Modules on one machine also affect each other: one contributes texts, its `items`, to a
         // *collection* that another's template inserts.
-        let linked = both().filter(|placed| {
-            has(*placed, |plan| !plan.items.is_empty() || !plan.collections.is_empty())
-                && machines.contains(placed.node)
-        });
+        let neighbours = views.into_iter().flat_map(|view| machines.iter().flat_map(|node| view.on(node)));
+        let linked = neighbours
+            .filter(|placed| has(*placed, |plan| !plan.items.is_empty() || !plan.collections.is_empty()));
 
         let wanted = concerned.into_iter().chain(linked).map(|placed| (placed.plan, placed.module)).collect();
         plans.load(wanted, archives).await;

@@ -80,10 +80,10 @@ impl CachedSource {
 }
 
 impl Plans {
-    pub fn read<'a>(all: impl Iterator<Item = Placed<'a>>) -> Self {
+    pub fn read<'a>(all: impl Iterator<Item = (TextId, &'a str)>) -> Self {
         let mut found = Self::default();
-        for Placed { plan, texts, .. } in all {
-            found.plans.entry(plan).or_insert_with(|| read_plan(texts.text(plan)));
+        for (id, text) in all {
+            found.plans.entry(id).or_insert_with(|| read_plan(text));
         }
         found
     }
@@ -128,6 +128,10 @@ impl Plans {
     /// templates of that module can list these *consumers*.
     pub fn consumers(&self, view: &MeshView<'_>) -> Consumers {
         let mut consumers = Consumers::default();
+        if self.plans.values().flatten().all(|plan| plan.contents.provisions.is_empty()) {
+            return consumers;
+        }
+
         for placed @ Placed { node, module, .. } in view.all() {
             if let Some(plan) = self.get(placed).filter(|plan| !plan.contents.provisions.is_empty())
                 && let Ok(key) = key::module_key(node, module)

@@ -48,12 +48,22 @@ impl<'a> MeshView<'a> {
         self.0.get(module).map(|(_, revision)| *revision)
     }
 
+    pub fn get(&self, node: &'a str, module: &'a str) -> Option<Placed<'a>> {
+        let (texts, revision) = self.0.get(module)?;
+        let inputs = revision.machines.get(node)?;
+        Some(Placed { node, module, plan: *inputs.get(PLAN)?, inputs, texts })
+    }
+
     /// The modules of a machine, by name.
     pub fn on(&self, node: &'a str) -> impl Iterator<Item = Placed<'a>> {
-        self.0.iter().filter_map(move |(module, (texts, revision))| {
-            let inputs = revision.machines.get(node)?;
-            Some(Placed { node, module, plan: *inputs.get(PLAN)?, inputs, texts })
-        })
+        self.0.keys().filter_map(move |module| self.get(node, module))
+    }
+
+    /// The plans that machines have, with their texts. Some may be repeated.
+    pub fn plans(&self) -> impl Iterator<Item = (TextId, &'a str)> {
+        self.0
+            .values()
+            .flat_map(|(texts, revision)| revision.assigned_plans().map(|id| (*id, texts.text(*id))))
     }
 
     pub fn all(&self) -> impl Iterator<Item = Placed<'a>> {

@@ -26,7 +26,7 @@ mod tests;
 use std::fmt;
 use std::str::FromStr;
 
-use sha2::{Digest as _, Sha256};
+use aws_lc_rs::digest::{SHA256, digest};
 
 /// Maximum length of a [`Reference`], in bytes.
 const MAX_REFERENCE: usize = 2_048;
@@ -37,12 +37,16 @@ pub struct Digest([u8; 32]);
 
 impl Digest {
     pub fn of(bytes: &[u8]) -> Self {
-        Self(Sha256::digest(bytes).into())
+        Self(digest(&SHA256, bytes).as_ref().first_chunk().copied().unwrap_or_default())
     }
 
     /// The hex digits, without `sha256:`.
     pub fn hex(&self) -> String {
         hex::encode(self.0)
+    }
+
+    pub(crate) fn first_bits(&self) -> u64 {
+        u64::from_be_bytes(self.0.first_chunk().copied().unwrap_or_default())
     }
 }
 

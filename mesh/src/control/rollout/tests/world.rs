@@ -152,7 +152,10 @@ impl World {
         let plan = self.revisions.intern(&format!(
             r#"{{"node":"_","module":"app","provisioning":{{"templates":{{"reference":"file:/t","digest":"{digest}"}},"rollout":{{}}}}}}"#
         ));
-        let machines = self.machines.keys().map(|node| (node.clone(), [(PLAN.to_owned(), plan)].into()));
+        let machines = self
+            .machines
+            .keys()
+            .map(|node| (node.clone(), std::sync::Arc::new([(PLAN.to_owned(), plan)].into())));
         Revision { machines: machines.collect(), ..Revision::default() }
     }
 

@@ -42,6 +42,7 @@ use crate::wire::plan::{Plan, Planned, Templates as TemplatesPlan};
 use crate::wire::records::CollectionItem;
 use crate::wire::registry::RegistryEntry;
 use crate::wire::report::{Action, MissingReason, MissingValue, Outcome, Report};
+use crate::wire::revision::Manifest;
 
 /// Why the files of a module don't match its assignment.
 #[derive(Debug)]
@@ -87,6 +88,15 @@ struct CheckedPlan {
     result: Result<Arc<Prepared>, String>,
 }
 
+/// The result of [`Module::fill`]. It holds for this assignment until a value changes.
+struct FilledFiles {
+    /// The number of changes that it takes into account.
+    changes: u64,
+    /// The manifest of the values.
+    manifest: Option<Manifest>,
+    files: Arc<[Filled]>,
+}
+
 /// A module of this node. It outlives its assignments.
 pub(super) struct Module {
     node: Arc<Node>,
@@ -96,6 +106,7 @@ pub(super) struct Module {
     revision: u64,
     templates: Option<(TemplatesPlan, Arc<Templates>)>,
     checked: Option<CheckedPlan>,
+    filled: Option<FilledFiles>,
     writing: Writing,
     notices: Notices,
     items: ItemDigests,
@@ -121,6 +132,7 @@ impl Module {
             revision: 0,
             templates: None,
             checked: None,
+            filled: None,
             writing: Writing::with_phase(phase),
             notices: Notices::default(),
             items: ItemDigests::default(),
@@ -139,6 +151,7 @@ impl Module {
         while let Some(assigned) = node.assigned(&name) {
             self.revision = assigned.revision;
             self.checked = None;
+            self.filled = None;
             // The first write for a new assignment sends every file.
             self.writing.all = true;
             self.engine_failed = 0;
@@ -199,6 +212,24 @@ impl Module {
     /// Makes the module's files match its assignment, as far as everything for them is available. This can be
     /// repeated, and cancelled while it waits. Returns `None` if there was nothing to send to the engine.
     async fn reconcile(&mut self, assigned: &OwnAssignment) -> Result<Option<Applied>, Blocked> {
+        let changes = self.signals.changes.load(Ordering::SeqCst);
+        let filled = if let Some(filled) = self.filled.take().filter(|filled| filled.changes == changes) {
+            filled
+        } else {
+            let files = self.fill_files(assigned).await?.into();
+            FilledFiles { changes, manifest: self.notices.manifest.clone(), files }
+        };
+
+        self.notices.manifest.clone_from(&filled.manifest);
+        let files = Arc::clone(&filled.files);
+        self.filled = Some(filled);
+
+        let applied = self.write(assigned, &files).await?;
+        self.check_items(applied)
+    }
+
+    /// Waits for the templates and the values of one revision, records the items and returns the files.
+    async fn fill_files(&mut self, assigned: &OwnAssignment) -> Result<Vec<Filled>, Blocked> {
         let plan = match &assigned.planned {
             Planned::Plan(plan) => plan,
             Planned::Nothing => return Err(Blocked::Unplanned),
@@ -221,9 +252,7 @@ impl Module {
         self.record_items(&prepared, &values);
         values.complete(&prepared)?;
 
-        let files = self.fill(&prepared, &values)?;
-        let applied = self.write(assigned, files).await?;
-        self.check_items(applied)
+        self.fill(&prepared, &values)
     }
 
     /// A module is not applied if the broker doesn't take its items.
@@ -373,7 +402,7 @@ impl Module {
     async fn write(
         &mut self,
         assigned: &OwnAssignment,
-        files: Vec<Filled>,
+        files: &[Filled],
     ) -> Result<Option<Applied>, Blocked> {
         self.announce_write(assigned).await?;
 

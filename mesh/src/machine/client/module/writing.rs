@@ -91,21 +91,21 @@ impl Writing {
     pub fn begin(
         &mut self,
         now: Duration,
-        files: Vec<Filled>,
+        files: &[Filled],
         key: &DigestKey,
     ) -> Option<(SentFiles, Vec<FillFile>)> {
         let mut selected = Vec::new();
         let mut sent = SentFiles { hashes: BTreeMap::new(), digests: Vec::new() };
-        for Filled { path, content, sensitive } in files {
-            let hash = Digest::of(&content);
+        for &Filled { ref path, ref content, sensitive } in files {
+            let hash = Digest::of(content);
             // The plain hash of a short secret could be found by guessing, so reports get a keyed one.
-            let digest = if sensitive { key.digest(&content, true) } else { hash.to_string() };
+            let digest = if sensitive { key.digest(content, true) } else { hash.to_string() };
             sent.digests.push((path.clone(), digest));
 
             let sha256 = hash.hex();
-            if self.all || self.accepted.get(&path) != Some(&sha256) {
+            if self.all || self.accepted.get(path) != Some(&sha256) {
                 sent.hashes.insert(path.clone(), sha256.clone());
-                selected.push(FillFile { path, content, sha256, sensitive });
+                selected.push(FillFile { path: path.clone(), content: content.clone(), sha256, sensitive });
             }
         }
 

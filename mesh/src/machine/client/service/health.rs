@@ -1,8 +1,7 @@
 //! Tells rollouts and operators what this machine has received, and how its modules are doing.
 //!
-//! There are two requests. A rollout asks about one module: it can *hold* the module, so that several inputs
-//! take effect together, and releases it by naming the inputs that it expects. A *survey* asks about all
-//! modules, and gets the digests or versions of their inputs, but no values.
+//! A rollout asks about one module: it can *hold* the module, so that several inputs take effect together,
+//! and releases it by naming the inputs that it expects. `survey.rs` answers for all modules.
 //!
 //! A module's *inputs* are its assignment with the plan of its files, its config values and its secrets. The
 //! *engine* is the program that writes those files.
@@ -10,7 +9,6 @@
 //! Each module has a task, whose *reader* lists the values that it *wants*. The module is *reconciled* when
 //! that task has processed all changes of them.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,8 +16,8 @@ use async_nats::Message;
 use futures::future::join_all;
 use tokio::time::Instant;
 
-use super::Settings;
 use super::requests::answer_all;
+use super::{Settings, survey};
 use crate::bus::Bus;
 use crate::files::check::Want;
 use crate::lock;
@@ -32,8 +30,8 @@ use crate::wire::message::{decode, encode};
 use crate::wire::plan::Digest;
 use crate::wire::report::{MissingReason, MissingValue, Outcome};
 use crate::wire::revision::REVISION;
-use crate::wire::rollout::{ExpectedInput, HealthRequest, ModuleAnswer, ModuleHealth, ProgramHealth, TextId};
-use crate::wire::survey::{Cause, SurveyReply, SurveyRequest};
+use crate::wire::rollout::{ExpectedInput, HealthRequest, ModuleHealth, ProgramHealth};
+use crate::wire::survey::{Cause, SurveyRequest};
 use crate::wire::vault::SecretName;
 use crate::wire::{esc, key};
 
@@ -52,16 +50,13 @@ pub(super) async fn serve_health(node: Arc<Node>, bus: Bus, settings: Settings) 
 async fn answer(node: &Node, bus: &Bus, settings: &Settings, message: Message) {
     // The sender chooses the reply subject, and must not make this machine publish anywhere else.
     let Some(reply) = message.reply.filter(|reply| reply.starts_with(key::HEALTH_INBOX)) else { return };
-    let Some(SurveyRequest { request, declared }) = decode(&message.payload).or_log("read a request") else {
-        return;
-    };
+    let Some(asked) = decode(&message.payload).or_log("read a request") else { return };
+    let SurveyRequest { request, declared, known } = asked;
 
-    let body = if request.survey {
-        // The reply names the signing keys that this machine trusts. It leaves out the details of applied
-        // modules whose inputs are those that the sender has `declared`.
-        let mut found = SurveyReply { pins: bus.trusted(&settings.pins), ..survey(node) };
-        found.shorten(&declared);
-        encode(&found)
+    let body = if let Some(known) = known {
+        encode(&survey::recheck(node, bus.trusted(&settings.pins), known))
+    } else if request.survey {
+        encode(&survey::reply(node, bus.trusted(&settings.pins), &declared))
     } else {
         encode(&health_with_programs(node, settings, request).await)
     };
@@ -223,7 +218,7 @@ fn extend_hold(reader: &ModuleReader) {
 }
 
 /// The state of a module with the inputs that the client has, and its cause if surveys have a name for that.
-fn judge(
+pub(super) fn judge(
     node: &Node,
     state: &NodeState,
     module: &str,
@@ -273,60 +268,4 @@ fn judge_waiting(waiting: &[MissingValue]) -> (ModuleHealth, Option<Cause>) {
         .any(|one| one.kind != "bound" && matches!(one.why, MissingReason::NoEntry | MissingReason::Absent));
     let health = if is_unset { ModuleHealth::Incomplete(why) } else { ModuleHealth::Pending(why) };
     (health, Some(Cause::Missing))
-}
-
-fn survey(node: &Node) -> SurveyReply {
-    let state = node.state();
-    let mut modules = BTreeMap::new();
-    let mut causes = BTreeMap::new();
-
-    for (module, assigned) in &state.assigned {
-        let (health, cause) = judge(node, &state, module, assigned);
-        modules.insert(module.clone(), describe(node, &state, module, health));
-        if let Some(cause) = cause {
-            causes.insert(module.clone(), cause);
-        }
-    }
-
-    // These modules have lost their plan, but their removal is unfinished.
-    for (module, report) in node.statuses.leftovers() {
-        let health = match report.as_ref().map(|report| &report.outcome) {
-            Some(Outcome::Failed { reason, .. }) => ModuleHealth::Failed(reason.clone()),
-            _ => pending("it waits for its engine to remove the files"),
-        };
-        modules.insert(module.clone(), describe(node, &state, &module, health));
-        causes.insert(module, Cause::Removing);
-    }
-
-    SurveyReply {
-        run: node.run.clone(),
-        pins: Vec::new(),
-        modules,
-        causes: Some(causes),
-        confirmed: BTreeMap::new(),
-        starting: !node.statuses.knows_leftovers(),
-    }
-}
-
-fn describe(node: &Node, state: &NodeState, module: &str, health: ModuleHealth) -> ModuleAnswer {
-    let value_digest = |name: String| {
-        let digest = TextId::of(state.config(module, &name).ok()?);
-        Some((name, digest))
-    };
-    let secret_version = |want: &Want| match want {
-        Want::Vault(name) if state.secrets.has(name) => {
-            let name = name.to_string();
-            let version = node.seen.secret(&name)?;
-            Some((name, version))
-        }
-        _ => None,
-    };
-
-    let wants = state.readers.get(module).into_iter().flat_map(|reader| &reader.wants);
-    ModuleAnswer {
-        plan: state.assigned.get(module).map_or(TextId(0), |assigned| TextId::from(&assigned.digest)),
-        values: state.config_names(module).into_iter().filter_map(value_digest).collect(),
-        secrets: wants.filter_map(secret_version).collect(),
-        health,
-    }
 }

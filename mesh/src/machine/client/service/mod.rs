@@ -11,6 +11,7 @@ mod metrics;
 mod requests;
 mod status;
 mod status_socket;
+mod survey;
 
 pub(super) use keys::DigestKey;
 pub use keys::{digest_of, machine_key, public_key};

@@ -167,11 +167,12 @@ impl Engine {
         request.declarations.get(&request.declaration.module) == Some(&request.declaration)
     }
 
-    /// Validates and writes the files. Returns `None` if the declaration has changed meanwhile.
+    /// Validates and writes the files, and says whether the module has pending actions. Returns `None` if the
+    /// declaration has changed meanwhile.
     async fn change_files(
         self: &Arc<Self>,
         mut request: ModuleRequest,
-    ) -> Result<Option<Vec<FileReply>>, String> {
+    ) -> Result<Option<(Vec<FileReply>, bool)>, String> {
         let module = request.declaration.module.clone();
         let write_lock = Arc::clone(lock(&self.write_locks).entry(module.clone()).or_default());
         let _guard = write_lock.lock().await;
@@ -190,7 +191,7 @@ impl Engine {
 
             let files = engine.replacing(writer, &module, |writer| writer.write(&request))?;
             engine.note_removals(writer);
-            Ok(Some(files))
+            Ok(Some((files, !writer.ledger().pending_of(&module).is_empty())))
         });
         written.await
     }
@@ -207,7 +208,7 @@ impl Engine {
             tracing::error!(module, error, "could not write the files of a module");
             Failure::new(RequestCode::Internal, error)
         })?;
-        let files =
+        let (files, has_pending) =
             written.ok_or_else(|| Failure::new(RequestCode::Behind, "the declaration has just changed"))?;
 
         if let Some(metrics) = &self.metrics {
@@ -218,7 +219,9 @@ impl Engine {
         }
 
         let has_changed = files.iter().any(|file| file.action.is_some_and(Action::is_change));
-        let mut programs = if has_changed {
+        let mut programs = if !has_pending {
+            Vec::new()
+        } else if has_changed {
             self.run_pending(&module).await
         } else {
             self.join_or_run_pending(&module).await

@@ -2,7 +2,7 @@ use std::time::Duration;
 
 use quartermaster_kit::time::WallClock;
 
-use super::drive::{ModuleDriver, START};
+use super::drive::{ModuleDriver, START, config, put};
 use crate::wire::fill::{FileCode, RequestCode};
 use crate::wire::report::{Action, Outcome, Program, ProgramReport, ProgramResult};
 
@@ -34,6 +34,23 @@ async fn only_files_that_changed_are_sent_and_every_minute_all_of_them() {
     assert_eq!(drive.said(), "applied /a=written, /b=unchanged");
     drive.pass(Duration::from_secs(40)).await;
     assert_eq!(paths(&drive), ["/a", "/b"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn unchanged_inputs_are_not_filled_in_again() {
+    let mut drive = sent().await;
+    drive.engine_does(Action::Written).await;
+
+    // The module isn't told of this value, so only filling the template again would find it.
+    let hidden = put("web1.forge.a".to_owned(), "2");
+    drive.node.state().mirrors.get_mut(&config()).unwrap().update(hidden);
+    drive.pass(Duration::from_mins(1)).await;
+    assert_eq!((drive.writes.len(), drive.sent()[0].1.as_str()), (2, "1"));
+
+    drive.engine_does(Action::Unchanged).await;
+    drive.config("a", "3").await;
+    drive.settle().await;
+    assert_eq!(drive.sent()[0].1, "3");
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,0 +1,90 @@
+//! Answers a survey with the digests or versions of all modules' inputs, and no values.
+//!
+//! A recheck reads no config value, and its reply has the same size for any number of modules.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::health::judge;
+use crate::files::check::Want;
+use crate::machine::client::{Node, NodeState};
+use crate::wire::message::encode;
+use crate::wire::nkey::PublicNkey;
+use crate::wire::report::Outcome;
+use crate::wire::rollout::{ModuleAnswer, ModuleHealth, TextId};
+use crate::wire::survey::{Cause, RecheckReply, SurveyReply};
+
+/// Leaves out the details of applied modules whose inputs are those that the sender has `declared`.
+pub(super) fn reply(node: &Node, pins: Vec<PublicNkey>, declared: &BTreeSet<TextId>) -> SurveyReply {
+    let state = node.state();
+    let mut reply = without_values(node, &state, pins);
+
+    for (module, answer) in &mut reply.modules {
+        let digest = |name: String| {
+            let digest = TextId::of(state.config(module, &name).ok()?);
+            Some((name, digest))
+        };
+        answer.values = state.config_names(module).into_iter().filter_map(digest).collect();
+    }
+
+    reply.shorten(declared);
+    reply
+}
+
+pub(super) fn recheck(node: &Node, pins: Vec<PublicNkey>, known: TextId) -> RecheckReply {
+    RecheckReply { unchanged: without_values(node, &node.state(), pins).state == Some(known) }
+}
+
+/// In the reply's `state`, the number of changes stands for the values.
+fn without_values(node: &Node, state: &NodeState, pins: Vec<PublicNkey>) -> SurveyReply {
+    let mut modules = BTreeMap::new();
+    let mut causes = BTreeMap::new();
+
+    for (module, assigned) in &state.assigned {
+        let (health, cause) = judge(node, state, module, assigned);
+        modules.insert(module.clone(), describe(node, state, module, health));
+        if let Some(cause) = cause {
+            causes.insert(module.clone(), cause);
+        }
+    }
+
+    // These modules have lost their plan, but their removal is unfinished.
+    for (module, report) in node.statuses.leftovers() {
+        let health = match report.as_ref().map(|report| &report.outcome) {
+            Some(Outcome::Failed { reason, .. }) => ModuleHealth::Failed(reason.clone()),
+            _ => ModuleHealth::Pending("it waits for its engine to remove the files".to_owned()),
+        };
+        modules.insert(module.clone(), describe(node, state, &module, health));
+        causes.insert(module, Cause::Removing);
+    }
+
+    let mut reply = SurveyReply {
+        run: node.run.clone(),
+        pins,
+        modules,
+        causes: Some(causes),
+        confirmed: BTreeMap::new(),
+        starting: !node.statuses.knows_leftovers(),
+        state: None,
+    };
+    reply.state = Some(TextId::of(encode(&(&reply, state.mirror_changes))));
+    reply
+}
+
+fn describe(node: &Node, state: &NodeState, module: &str, health: ModuleHealth) -> ModuleAnswer {
+    let secret_version = |want: &Want| match want {
+        Want::Vault(name) if state.secrets.has(name) => {
+            let name = name.to_string();
+            let version = node.seen.secret(&name)?;
+            Some((name, version))
+        }
+        _ => None,
+    };
+
+    let wants = state.readers.get(module).into_iter().flat_map(|reader| &reader.wants);
+    ModuleAnswer {
+        plan: state.assigned.get(module).map_or(TextId(0), |assigned| TextId::from(&assigned.digest)),
+        values: BTreeMap::new(),
+        secrets: wants.filter_map(secret_version).collect(),
+        health,
+    }
+}

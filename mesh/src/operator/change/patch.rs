@@ -1,0 +1,146 @@
+//! Gives a revision of a module new values or groups, and notes what that changes for each machine.
+//!
+//! Machines with the same groups and inputs get the same result, unless the declaration or the operator names
+//! them. It is worked out once for all of them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use super::{Planner, Touched, set_inputs};
+use crate::control::state::{Inputs, ModuleRevisions, PLAN, Revision, Values};
+use crate::operator::scopes::ScopedPlans;
+
+/// A revision with new values or groups.
+#[derive(Default)]
+pub(super) struct Patched {
+    pub revision: Revision,
+    pub changed: Touched,
+    pub named: Touched,
+    /// An input has changed because of new values or groups, and not just because the operator has named it.
+    pub is_declared: bool,
+    /// More has changed than the groups in machines' plans.
+    pub has_new_inputs: bool,
+}
+
+/// The members of [`Patched`] for one machine.
+#[derive(Default)]
+struct PatchedMachine {
+    inputs: Arc<Inputs>,
+    changed: BTreeSet<String>,
+    named: BTreeSet<String>,
+    is_declared: bool,
+    has_new_inputs: bool,
+}
+
+impl Patched {
+    fn add(&mut self, node: &str, machine: &PatchedMachine) {
+        set_inputs(&mut self.revision, node, Arc::clone(&machine.inputs));
+        self.is_declared |= machine.is_declared;
+        self.has_new_inputs |= machine.has_new_inputs;
+
+        for (touched, names) in [(&mut self.changed, &machine.changed), (&mut self.named, &machine.named)] {
+            if !names.is_empty() {
+                touched.insert(node.to_owned(), names.clone());
+            }
+        }
+    }
+}
+
+struct Edit<'a> {
+    from: &'a Revision,
+    values: &'a Values,
+    /// The settings that the operator has named, each with its target.
+    named: Vec<(&'a str, &'a String)>,
+    /// All settings count as named.
+    is_whole: bool,
+}
+
+/// All that the result for a machine depends on.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum MachineKind<'a> {
+    Named(&'a str),
+    Member { groups: [Option<&'a [String]>; 2], inputs: Option<*const Inputs> },
+}
+
+impl Planner<'_> {
+    /// Gives a revision new values. A machine's input only changes if what is declared for it does, so a
+    /// change of groups that was rolled back stays so. With `is_named`, the settings that the operator has
+    /// named are given out in any case.
+    pub(super) fn patch(
+        &self,
+        module: &str,
+        next: &mut ModuleRevisions,
+        from: &Revision,
+        values: Values,
+        is_named: bool,
+    ) -> Patched {
+        let is_whole = is_named && self.change.whole.contains(module);
+        let named =
+            self.change.named.iter().filter(|(setting, _)| is_named && !is_whole && setting.module == module);
+        let named = named.map(|(setting, target)| (setting.name(), target)).collect();
+        let edit = Edit { from, values: &values, named, is_whole };
+
+        let named_targets = || edit.named.iter().map(|(_, target)| *target);
+        let declared_targets = from.values.values().chain(values.values()).flat_map(BTreeMap::keys);
+        let targets: BTreeSet<&String> = declared_targets.chain(named_targets()).collect();
+
+        let single = named_targets().filter(|target| !target.starts_with('@'));
+        let nodes =
+            self.before.machines().chain(self.after.machines()).chain(from.machines.keys()).chain(single);
+
+        let mut result = Patched::default();
+        let mut plans = ScopedPlans::new(next, &self.before, &self.after);
+        let mut kinds = BTreeMap::new();
+        for node in nodes.collect::<BTreeSet<_>>() {
+            let kind = if targets.contains(node) {
+                MachineKind::Named(node)
+            } else {
+                // A machine's first target is the machine itself.
+                let groups = [&self.before, &self.after].map(|targets| targets.get(node).get(1..));
+                MachineKind::Member { groups, inputs: from.machines.get(node).map(Arc::as_ptr) }
+            };
+            let machine = kinds.entry(kind).or_insert_with(|| self.patch_machine(&edit, &mut plans, node));
+            result.add(node, machine);
+        }
+
+        result.revision.values = values;
+        result.revision.batch = from.batch;
+        result
+    }
+
+    fn patch_machine(&self, edit: &Edit<'_>, plans: &mut ScopedPlans<'_>, node: &str) -> PatchedMachine {
+        let mut old = self.before.resolve(&edit.from.values, node);
+        let mut new = self.after.resolve(edit.values, node);
+        // A machine's plan may list its groups, so other groups can make it another plan.
+        plans.add_scopes(node, edit.from.plan_of(node), &mut old, &mut new);
+
+        let current = edit.from.machines.get(node).cloned().unwrap_or_default();
+        let reaching =
+            edit.named.iter().filter(|(name, target)| self.after.reaches(edit.values, name, target, node));
+        let wanted: BTreeSet<&str> = reaching.map(|(name, _)| *name).collect();
+        let known = old.keys().chain(new.keys()).chain(current.keys()).map(String::as_str);
+        let settings: BTreeSet<&str> = known.chain(wanted.iter().copied()).collect();
+
+        let mut result = PatchedMachine { inputs: Arc::clone(&current), ..PatchedMachine::default() };
+        for name in settings {
+            let is_declared = old.get(name) != new.get(name);
+            if !is_declared && !edit.is_whole && !wanted.contains(name) {
+                continue;
+            }
+
+            if current.get(name) != new.get(name) {
+                result.has_new_inputs |= name != PLAN || !plans.is_same_plan(node, &current, &new);
+                result.is_declared |= is_declared;
+                result.changed.insert(name.to_owned());
+
+                let inputs = Arc::make_mut(&mut result.inputs);
+                match new.get(name) {
+                    Some(id) => inputs.insert(name.to_owned(), *id),
+                    None => inputs.remove(name),
+                };
+            }
+            result.named.insert(name.to_owned());
+        }
+        result
+    }
+}
