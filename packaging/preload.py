@@ -25,7 +25,6 @@ import sys
 import time
 import traceback
 import types
-from collections.abc import Iterator
 from typing import Any, NoReturn
 
 ALWAYS_SENT = ["identity", "csr", "ed25519_pubkey", "inventory", "jwt"]
@@ -42,6 +41,8 @@ SCHEMA = {
 MAX_REPLY = (16 << 20) - 100
 # Seconds between SIGTERM and SIGKILL.
 GRACE = 1.0
+# Seconds for which a process of the helper may finish the reply after the helper has exited.
+PIPE_GRACE = 0.2
 CHUNK = 1 << 16
 PR_SET_CHILD_SUBREAPER = 36
 
@@ -59,31 +60,47 @@ def read(path: str) -> bytes:
         return file.read()
 
 
-def leading_imports(source: bytes) -> Iterator[str]:
-    """The imports before the first other statement, which could change what later ones mean."""
+def only_defines(statement: ast.stmt) -> bool:
+    """Whether a statement can't change what later imports mean."""
+    if isinstance(statement, (ast.FunctionDef, ast.ClassDef)):
+        return True
+    if isinstance(statement, ast.Assign):
+        is_plain = all(isinstance(target, ast.Name) for target in statement.targets)
+        return is_plain and not any(isinstance(node, ast.Call) for node in ast.walk(statement))
+    return isinstance(statement, ast.Expr) and isinstance(statement.value, ast.Constant)
+
+
+def import_libraries(source: bytes, seen: set[str]) -> bool:
+    """Imports up to the first statement that does something, and returns False if there is one."""
     for statement in ast.parse(source).body:
         if isinstance(statement, ast.Import):
-            yield from (alias.name for alias in statement.names)
-        elif isinstance(statement, ast.ImportFrom):
-            if statement.module and not statement.level:
-                yield statement.module
-        elif not (isinstance(statement, ast.Expr) and isinstance(statement.value, ast.Constant)):
-            return
-
-
-def import_libraries(source: bytes, seen: set[str]) -> None:
-    """Modules beside the helper may keep state or be replaced, so only their libraries are imported."""
-    for name in leading_imports(source):
-        package = os.path.join(sys.path[0], name.partition(".")[0])
-        if not os.path.isdir(package) and not os.path.isfile(f"{package}.py"):
-            importlib.import_module(name)
+            names = [alias.name for alias in statement.names]
+        elif isinstance(statement, ast.ImportFrom) and statement.module and not statement.level:
+            names = [statement.module]
+        elif only_defines(statement):
             continue
+        else:
+            return False
 
-        module = os.path.join(sys.path[0], *name.split("."))
-        for path in filter(os.path.isfile, [f"{package}/__init__.py", f"{module}.py"]):
-            if path not in seen:
-                seen.add(path)
-                import_libraries(read(path), seen)
+        if not all(import_library(name, seen) for name in names):
+            return False
+    return True
+
+
+def import_library(name: str, seen: set[str]) -> bool:
+    """Modules beside the helper may keep state or be replaced, so only their libraries are imported."""
+    package = os.path.join(sys.path[0], name.partition(".")[0])
+    if os.path.isdir(package):
+        # Its modules could do anything.
+        return False
+
+    path = f"{package}.py"
+    if not os.path.isfile(path):
+        importlib.import_module(name)
+    elif path not in seen:
+        seen.add(path)
+        return import_libraries(read(path), seen)
+    return True
 
 
 class Helper:
@@ -137,15 +154,19 @@ def finish_like_python() -> None:
         sys.modules["threading"]._shutdown()
     atexit._run_exitfuncs()
 
+    # A stream of the helper's own making may need its variables.
+    flush([sys.stdout, sys.stderr])
+
     # This closes the files that it has left open, and deletes its temporary ones.
     sys.modules["__main__"].__dict__.clear()
-    for value in gc.get_objects():
-        if isinstance(value, (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)):
-            with contextlib.suppress(OSError, ValueError):
-                value.flush()
+    files = [it for it in gc.get_objects() if isinstance(it, (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom))]
+    flush([*files, sys.stdout, sys.__stdout__, sys.stderr])
 
-    for stream in [sys.stdout, sys.__stdout__, sys.stderr]:
-        if stream and not stream.closed:
+
+def flush(streams: list[Any]) -> None:
+    for stream in streams:
+        # It may be closed or detached.
+        with contextlib.suppress(Exception):
             stream.flush()
 
 
@@ -172,6 +193,26 @@ def parse_reply(output: bytes) -> dict[str, Any]:
     if not isinstance(reply, dict):
         raise CallError("the reply is not one JSON object: write only the reply to stdout, and logs to stderr")
     return reply
+
+
+def read_available(stdout: io.FileIO, output: bytearray) -> bool:
+    """Returns False at the end of the file."""
+    while chunk := stdout.read(CHUNK):
+        output += chunk
+        if len(output) > MAX_REPLY:
+            raise CallError(f"the helper wrote more than {MAX_REPLY} bytes to standard output")
+    return chunk is None
+
+
+def read_rest(stdout: io.FileIO, output: bytearray) -> None:
+    deadline = time.monotonic() + PIPE_GRACE
+    while read_available(stdout, output):
+        with contextlib.suppress(CallError):
+            parse_reply(bytes(output))
+            return
+        left = deadline - time.monotonic()
+        if left <= 0 or not select.select([stdout], [], [], left)[0]:
+            return
 
 
 class Provider:
@@ -300,21 +341,17 @@ class Provider:
                 if not text:
                     stdin.close()
 
-            # Asked before the output is read, so that none is left when the run has ended.
-            ended, status = self.poll(pid) if self.exits in readable else (0, 0)
-            while stdout in sources and (chunk := stdout.read(CHUNK)) is not None:
-                output += chunk
-                if len(output) > MAX_REPLY:
-                    raise CallError(f"the helper wrote more than {MAX_REPLY} bytes to standard output")
-                if not chunk:
-                    sources.remove(stdout)
+            if stdout in readable and not read_available(stdout, output):
+                sources.remove(stdout)
 
+            ended, status = self.poll(pid) if self.exits in readable else (0, 0)
             if not ended:
                 continue
             if os.WIFSIGNALED(status):
                 raise CallError(f"the helper was killed by signal {os.WTERMSIG(status)}")
             if status:
                 raise CallError(f"the helper exited with status {os.WEXITSTATUS(status)}")
+            read_rest(stdout, output)
             return bytes(output)
 
     def poll(self, pid: int) -> tuple[int, int]:

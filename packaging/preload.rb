@@ -2,6 +2,7 @@
 # frozen_string_literal: true
 
 require "io/nonblock"
+require "io/wait"
 require "json"
 
 # Runs an unchanged Ruby helper without starting Ruby for each server.
@@ -23,6 +24,8 @@ module QuartermasterPreload
   MAX_REPLY = (16 << 20) - 100
   # Seconds between SIGTERM and SIGKILL.
   GRACE = 1
+  # Seconds for which a process of the helper may finish the reply after the helper has exited.
+  PIPE_GRACE = 0.2
   CHUNK = 1 << 16
   PR_SET_CHILD_SUBREAPER = 36
 
@@ -56,32 +59,38 @@ module QuartermasterPreload
       $PROGRAM_NAME = @path
       data = @source.match(/^__END__\r?\n/)
       Object.const_set(:DATA, File.open(@path).tap { |file| file.seek(data.end(0)) }) if data
-      load @path
+      # With `load`, its variables would not be those of the top level, which ERB uses.
+      TOPLEVEL_BINDING.eval(@source.dup.force_encoding(Encoding::UTF_8), @path)
+    rescue LocalJumpError => e
+      # A program may end with `return`.
+      raise unless e.reason == :return
     end
 
     private
 
-    # Requires what comes before the first other statement, which could change what later ones mean. The helper's
-    # own files may keep state or be replaced, so only their libraries are required.
+    # Requires what comes before the first other statement, which could change what later ones mean, and returns
+    # false if there is one. The helper's own files may keep state or be replaced, so only their libraries are required.
     def require_libraries(path, seen)
-      return if seen.include?(path)
+      return true if seen.include?(path)
 
       seen << path
-      leading_requires(path).each do |kind, name|
+      File.binread(path).lines.grep_v(/\A\s*(#|\z)/).all? do |statement|
+        kind, name = REQUIRE.match(statement)&.captures
+        next false unless kind
+
         own = File.expand_path("#{name.delete_suffix('.rb')}.rb", File.dirname(File.realpath(path)))
         kind == "require" ? require_library(name) : require_libraries(own, seen)
       end
     rescue StandardError, ScriptError, SystemExit
       # The run meets the same error, and reports it.
-    end
-
-    def leading_requires(path)
-      statements = File.binread(path).lines.grep_v(/\A\s*(#|\z)/)
-      statements.map { |line| REQUIRE.match(line) }.take_while(&:itself).map(&:captures)
+      false
     end
 
     def require_library(name)
-      require name unless name.start_with?("/", ".")
+      return false if name.start_with?("/", ".")
+
+      require name
+      true
     end
   end
 
@@ -158,7 +167,24 @@ module QuartermasterPreload
       raise CallError, "the helper was killed by signal #{status.termsig}" if status.signaled?
       raise CallError, "the helper exited with status #{status.exitstatus}" unless status.success?
 
+      collect_rest
       @output.force_encoding(Encoding::UTF_8)
+    end
+
+    def collect_rest
+      deadline = Process.clock_gettime(Process::CLOCK_MONOTONIC) + PIPE_GRACE
+      until @stdout.closed? || complete?
+        left = deadline - Process.clock_gettime(Process::CLOCK_MONOTONIC)
+        break unless left.positive? && @stdout.wait_readable(left)
+
+        collect
+      end
+    end
+
+    def complete?
+      JSON.parse(@output.dup).is_a?(Hash)
+    rescue JSON::ParserError, EncodingError
+      false
     end
   end
 

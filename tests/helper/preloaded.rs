@@ -247,6 +247,33 @@ puts "{""#;
 }
 
 #[test]
+fn common_habits_of_scripts_work() {
+    let cases = [
+        (
+            "import io\nsys.stdout = io.TextIOWrapper(sys.stdout.detach())\nprint('{\"defer\":true}')",
+            "require 'erb'\nanswer = true\nputs ERB.new('{\"defer\":<%= answer %>}').result\nreturn\nputs 1",
+        ),
+        (
+            "import setup, library\nprint(json.dumps({'defer': library.IS_SET}))",
+            "require_relative 'setup'\nrequire 'library'\nputs JSON.generate(defer: IS_SET)",
+        ),
+    ];
+
+    for language in BOTH {
+        for (python, ruby) in cases {
+            let mut wrapper = Wrapper::start(language, python, ruby);
+            let write = |name: &str, python, ruby| {
+                language.write(&wrapper.path(name).with_extension(language.pick("py", "rb")), python, ruby);
+            };
+            write("setup", "os.environ['SET'] = '1'", "ENV['SET'] = '1'");
+            write("libraries/library", "IS_SET = 'SET' in os.environ", "IS_SET = ENV.key?('SET')");
+
+            assert_eq!(wrapper.call(IDENTITY), json!({"defer": true}), "{}", language.pick(python, ruby));
+        }
+    }
+}
+
+#[test]
 fn processes_of_a_run_end_with_it() {
     // The daemon has a session of its own, and keeps standard output open.
     let daemon = "setsid sh -c 'echo $$ > daemon; exec sleep 600' & until [ -s daemon ]; do sleep 0.02; done";
