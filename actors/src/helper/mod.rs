@@ -31,7 +31,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 use zeroize::Zeroizing;
 
-use self::runner::{QueueDryRun, QueueRun};
+use self::runner::{QueueDryRun, QueueRun, RunInput};
 
 // Paths of earlier releases.
 #[doc(hidden)]
@@ -167,6 +167,19 @@ impl HelperHandle {
     /// most the configured timeout plus a grace period. Dropping the future removes the run from the queue or
     /// stops it.
     pub async fn run(&self, run: RunHelper) -> Result<HelperRun, FailedRun> {
+        self.queue(run.identity, RunInput::Json(Zeroizing::new(run.input))).await
+    }
+
+    /// Like [`Self::run`], with an input that isn't encoded yet.
+    pub(crate) async fn run_on(
+        &self,
+        identity: Identity,
+        input: HelperInput,
+    ) -> Result<HelperRun, FailedRun> {
+        self.queue(identity, RunInput::Plain(Box::new(input))).await
+    }
+
+    async fn queue(&self, identity: Identity, input: RunInput) -> Result<HelperRun, FailedRun> {
         // This limits the queue. The permit belongs to the caller, so it isn't lost if the runner is
         // replaced.
         let Ok(_place) = self.parts.places.try_acquire() else {
@@ -177,9 +190,8 @@ impl HelperHandle {
 
         let runner = self.slot.addr().ok_or(HelperError::Down)?;
         let (answer, answered) = oneshot::channel();
-        let input = Zeroizing::new(run.input);
         let cycle = tracing::Span::current();
-        runner.do_send(QueueRun { identity: run.identity, input, since: Instant::now(), cycle, answer });
+        runner.do_send(QueueRun { identity, input, since: Instant::now(), cycle, answer });
 
         self.slot.answer_of(&runner, answered).await.unwrap_or(Err(HelperError::Lost.into()))
     }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use actix::{Actor, Context, Handler, Message};
 use quartermaster_proto::choria::Identity;
-use quartermaster_proto::helper::HelperReply;
+use quartermaster_proto::helper::{HelperInput, HelperReply};
 use quartermaster_providers::provider::ProviderHandle;
 use quartermaster_runtime::child::Orphans;
 use quartermaster_runtime::supervise::ExitNotice;
@@ -107,12 +107,27 @@ impl HelperParts {
     }
 }
 
+/// Rules need no JSON, so an input is only encoded for a program.
+pub enum RunInput {
+    Json(Zeroizing<Vec<u8>>),
+    Plain(Box<HelperInput>),
+}
+
+impl RunInput {
+    fn into_json(self) -> Zeroizing<Vec<u8>> {
+        match self {
+            Self::Json(json) => json,
+            Self::Plain(input) => Zeroizing::new(input.to_json()),
+        }
+    }
+}
+
 /// Adds a run to the queue. If the caller goes away, the run is skipped or stopped.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct QueueRun {
     pub identity: Identity,
-    pub input: Zeroizing<Vec<u8>>,
+    pub input: RunInput,
     pub since: Instant,
     /// The tracing span of the caller's attempt to provision the server.
     pub cycle: tracing::Span,
@@ -231,9 +246,8 @@ async fn serve(parts: &HelperParts, mut run: QueueRun, must_panic: bool) {
     let host = run.identity.to_string();
 
     let running = parts.running.enter();
-    let input = std::mem::take(&mut run.input);
     let result = tokio::select! {
-        result = perform(parts, &host, input, must_panic) => result,
+        result = perform(parts, &host, run.input, must_panic) => result,
         () = run.answer.closed() => return,
     };
 
@@ -255,25 +269,28 @@ async fn serve(parts: &HelperParts, mut run: QueueRun, must_panic: bool) {
 async fn perform(
     parts: &HelperParts,
     host: &str,
-    input: Zeroizing<Vec<u8>>,
+    input: RunInput,
     must_panic: bool,
 ) -> Result<(HelperReply, Vec<String>), HelperError> {
     let settings = &parts.settings;
     parts.check_not_paused()?;
 
     match &parts.kind {
-        HelperKind::Process => run_process(parts, host, &input, must_panic).await,
+        HelperKind::Process => run_process(parts, host, &input.into_json(), must_panic).await,
         HelperKind::Provider(provider) => {
             fail_point(must_panic);
             tokio::select! {
-                reply = provision(settings, provider, host, input) => Ok((reply?, Vec::new())),
+                reply = provision(settings, provider, host, input.into_json()) => Ok((reply?, Vec::new())),
                 () = paused_without_process(provider, parts.run_state.clone()) => {
                     Err(HelperError::Paused { program: settings.program.clone() })
                 }
             }
         }
         HelperKind::Rules(rules) => {
-            let RulesDecision { verdicts, reply } = rules.decide(&input).await;
+            let RulesDecision { verdicts, reply } = match input {
+                RunInput::Json(json) => rules.decide(&json).await,
+                RunInput::Plain(input) => rules.decide_on(&input).await,
+            };
             let matched = verdicts.iter().filter(|verdict| verdict.matches).map(ToString::to_string);
             Ok((reply?.reply, matched.collect()))
         }

@@ -16,7 +16,7 @@ use quartermaster_runtime::text::chain;
 use secrecy::SecretString;
 
 use super::Commitment;
-use crate::helper::{FailedRun, HelperError, HelperHandle, RunHelper};
+use crate::helper::{FailedRun, HelperError, HelperHandle, HelperRun, RunHelper};
 use crate::journal::HelperRecord;
 use crate::link::{AgentCall, LinkError, LinkHandle};
 use crate::model::{FailureReason, RetryRule};
@@ -40,6 +40,11 @@ impl LinkPort for LinkHandle {
 pub trait HelperPort: Send + Sync {
     /// Runs the helper for a server, after waiting if too many runs are in progress.
     fn run(&self, identity: Identity, input: Vec<u8>) -> Boxed<HelperAnswer>;
+
+    /// Like [`Self::run`], with an input that isn't encoded yet.
+    fn run_on(&self, identity: Identity, input: HelperInput) -> Boxed<HelperAnswer> {
+        self.run(identity, input.to_json())
+    }
 
     /// Rules parse the inventory only if they read it, and in any order of its keys.
     fn is_rules(&self) -> bool {
@@ -105,22 +110,29 @@ impl HelperPort for HelperHandle {
 
     fn run(&self, identity: Identity, input: Vec<u8>) -> Boxed<HelperAnswer> {
         let handle = self.clone();
-        Box::pin(async move {
-            match Self::run(&handle, RunHelper { identity, input }).await {
-                Ok(run) => {
-                    let record = HelperRecord {
-                        exit: run.exited.then_some(0),
-                        ending: if run.exited { "exited with status 0" } else { "answered" }.to_owned(),
-                        took_ms: whole_ms(run.took),
-                        stderr: run.stderr_tail,
-                    };
-                    HelperAnswer { decision: Ok(Box::new(run.reply)), run: Some(record) }
-                }
-                Err(FailedRun { error, took }) => {
-                    HelperAnswer { run: failed_run(&error, took), decision: Err(HelperFailure::from(&error)) }
-                }
-            }
-        })
+        Box::pin(async move { answer_of(Self::run(&handle, RunHelper { identity, input }).await) })
+    }
+
+    fn run_on(&self, identity: Identity, input: HelperInput) -> Boxed<HelperAnswer> {
+        let handle = self.clone();
+        Box::pin(async move { answer_of(Self::run_on(&handle, identity, input).await) })
+    }
+}
+
+fn answer_of(result: Result<HelperRun, FailedRun>) -> HelperAnswer {
+    match result {
+        Ok(run) => {
+            let record = HelperRecord {
+                exit: run.exited.then_some(0),
+                ending: if run.exited { "exited with status 0" } else { "answered" }.to_owned(),
+                took_ms: whole_ms(run.took),
+                stderr: run.stderr_tail,
+            };
+            HelperAnswer { decision: Ok(Box::new(run.reply)), run: Some(record) }
+        }
+        Err(FailedRun { error, took }) => {
+            HelperAnswer { run: failed_run(&error, took), decision: Err(HelperFailure::from(&error)) }
+        }
     }
 }
 

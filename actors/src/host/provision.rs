@@ -311,7 +311,7 @@ impl Cycle {
 
         self.enter(Step::Helper)?;
         let input = self.helper_input()?;
-        let run = self.context.helper.run(self.identity.clone(), input);
+        let run = self.context.helper.run_on(self.identity.clone(), input);
         let HelperAnswer { decision, run } =
             self.unless_stopped(run.instrument(info_span!("step", step = "helper"))).await?;
         self.progress.note_helper(run);
@@ -331,7 +331,7 @@ impl Cycle {
         Ok(decision)
     }
 
-    fn helper_input(&self) -> Result<Vec<u8>, CycleStop> {
+    fn helper_input(&self) -> Result<HelperInput, CycleStop> {
         let inventory = match &self.server.inventory {
             Some(inventory) if self.context.helper.is_rules() => inventory.raw.get().to_owned(),
             Some(inventory) => json::sorted(inventory.raw.get()).map_err(|error| {
@@ -340,7 +340,7 @@ impl Cycle {
             None => String::new(),
         };
 
-        Ok(self.server_input(inventory)?.to_json())
+        Ok(self.server_input(inventory)?)
     }
 
     /// What the helper and the provider steps learn about the server.

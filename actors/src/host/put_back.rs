@@ -260,6 +260,9 @@ impl Cycle {
         token: Option<&SecretString>,
         cause: String,
     ) -> Result<(), CycleStop> {
+        // This snapshot has the facts of an earlier cycle.
+        self.server.has_facts_in_snapshot = false;
+
         let rollout = &self.context.rollout;
         let token = token.map(SecretString::expose_secret);
         // A renamed server may have returned under its other name, which is also in its certificate request.

@@ -49,15 +49,6 @@ impl fmt::Display for RuleVerdict {
 }
 
 impl RuleSet {
-    pub(super) async fn decide(&self, input: &[u8], site: &RulesSite) -> RulesDecision {
-        let mut verdicts = Vec::new();
-        let reply = match serde_json::from_slice(input) {
-            Ok(input) => self.first_match(&input, site, &mut verdicts).await,
-            Err(error) => Err(RulesError::Input(error)),
-        };
-        RulesDecision { verdicts, reply }
-    }
-
     /// Adds a verdict for each rule that it tries. A server that no rule matches is deferred.
     pub(super) async fn first_match(
         &self,

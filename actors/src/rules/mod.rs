@@ -132,8 +132,18 @@ impl Rules {
 
     /// Decides on the server with this helper input.
     pub async fn decide(&self, input: &[u8]) -> RulesDecision {
+        match serde_json::from_slice(input) {
+            Ok(input) => self.decide_on(&input).await,
+            Err(error) => RulesDecision { verdicts: Vec::new(), reply: Err(RulesError::Input(error)) },
+        }
+    }
+
+    pub(crate) async fn decide_on(&self, input: &HelperInput) -> RulesDecision {
         self.refresh().await;
-        self.in_use().decide(input, &self.site).await
+
+        let mut verdicts = Vec::new();
+        let reply = self.in_use().first_match(input, &self.site, &mut verdicts).await;
+        RulesDecision { verdicts, reply }
     }
 
     /// Looks a server up for its steps.
