@@ -66,8 +66,9 @@ pub fn header(key: &PublicNkey, serial: u64, signature: &[u8; 64]) -> String {
 
 /// Signs a message and returns the value of the header.
 pub fn sign(seed: &[u8; 32], serial: u64, subject: &str, body: &[u8]) -> String {
-    let signature = SigningKey::from_bytes(seed).sign(signed_text(serial, subject, body).as_bytes());
-    header(&public_of(seed), serial, &signature.to_bytes())
+    let key = SigningKey::from_bytes(seed);
+    let signature = key.sign(signed_text(serial, subject, body).as_bytes());
+    header(&PublicNkey::user(key.verifying_key().to_bytes()), serial, &signature.to_bytes())
 }
 
 /// The public key that belongs to a seed.

@@ -250,7 +250,7 @@ fn hopeless_helper_ends_the_run_with_the_reason() {
     for staging in ["on", "fleet"] {
         for (script, words) in cases {
             let dir = tempfile::tempdir().unwrap();
-            write_program(&dir.path().join("helper"), format!("#!/bin/sh\ncat > /dev/null; {script}\n"));
+            write_program(dir.path().join("helper"), format!("#!/bin/sh\ncat > /dev/null; {script}\n"));
             let line =
                 format!("--network issuer --servers 30 --runs 1 --helper ./helper --staging {staging}");
 

@@ -150,6 +150,7 @@ impl Follower<'_> {
                     self.catch_up(OVERLAP, announced).await?;
                     pause = POLL_EVERY;
                 }
+                Wake::NothingNew if pause == FIRST_CLUSTER_POLL => continue,
                 Wake::NothingNew => {
                     pause = self.poll_interval();
                     continue;

@@ -192,6 +192,10 @@ impl Deliveries {
         versions: BTreeMap<String, ModuleVersion>,
         now: Instant,
     ) -> DeliveryRound {
+        // The first declaration changes the epoch, but nothing was lost, and its command is about to write.
+        let is_connected = self.last_full.is_some_and(|(known, _)| known.connection == epoch.connection);
+        let had_nothing = is_connected && self.modules.is_empty();
+
         let longest = ALL_EVERY + Duration::from_millis(self.entries());
         let is_full = self.last_full.is_none_or(|(known, at)| known != epoch || now > at + longest);
         if is_full {
@@ -209,7 +213,7 @@ impl Deliveries {
 
         let is_quiet = self.is_quiet();
         for (name, module) in &mut self.modules {
-            if is_full {
+            if is_full && !had_nothing {
                 module.due = Some(now);
                 module.needs_all = true;
                 module.waits_for_writer = false;
@@ -348,6 +352,17 @@ mod tests {
             _ => {}
         });
         assert_eq!(seconds, [0, 33]);
+    }
+
+    #[test]
+    fn first_declaration_is_left_to_its_command() {
+        let mut deliveries = Deliveries::default();
+        let now = Instant::now();
+        deliveries.next_round(BrokerEpoch { connection: 0, restored: 0 }, BTreeMap::new(), now);
+
+        let versions = [("app".to_owned(), (Some("1".to_owned()), None, 7))];
+        let round = deliveries.next_round(BrokerEpoch { connection: 0, restored: 7 }, versions.into(), now);
+        assert_eq!(round.modules, []);
     }
 
     #[test]
