@@ -44,11 +44,13 @@ GRACE = 1.0
 # Seconds for which a process of the helper may finish the reply after the helper has exited.
 PIPE_GRACE = 0.2
 CHUNK = 1 << 16
+# Bytes of the last line on standard error that a failure quotes.
+MAX_LINE = 500
 PR_SET_CHILD_SUBREAPER = 36
 
 
 class CallError(Exception):
-    """Its message never quotes the helper's output, which may have keys."""
+    """Its message never quotes the helper's standard output, which may have keys."""
 
     def __init__(self, message: str, code: str = "execute_failed") -> None:
         super().__init__(message)
@@ -215,6 +217,29 @@ def read_rest(stdout: io.FileIO, output: bytearray) -> None:
             return
 
 
+class Log:
+    """Passes the standard error of a run on, and keeps its end."""
+
+    def __init__(self, pipe: io.FileIO) -> None:
+        os.set_blocking(pipe.fileno(), False)
+        self.pipe = pipe
+        self.end = b""
+
+    def pass_on(self) -> bool:
+        """Returns False at the end of the file."""
+        chunk = self.pipe.read(CHUNK)
+        if chunk:
+            sys.stderr.buffer.write(chunk)
+            sys.stderr.buffer.flush()
+            self.end = (self.end + chunk)[-CHUNK:]
+        return chunk != b""
+
+    def explain(self, error: CallError) -> CallError:
+        self.pass_on()
+        line = self.end.rstrip().rpartition(b"\n")[2][:MAX_LINE].decode(errors="replace")
+        return CallError(f"{error}; last line on standard error: {line}", error.code) if line else error
+
+
 class Provider:
     """Answers one call at a time."""
 
@@ -279,33 +304,39 @@ class Provider:
 
         server = {**dict.fromkeys(ALWAYS_SENT), **params["attrs"]}
         text = json.dumps(server, ensure_ascii=False, separators=(",", ":")).encode()
-        return {"outputs": parse_reply(self.run_once(request["id"], text))}
+        return {"outputs": self.run_once(request["id"], text)}
 
-    def run_once(self, call: int, text: bytes) -> bytes:
+    def run_once(self, call: int, text: bytes) -> dict[str, Any]:
         self.helper.refresh()
         its_stdin, stdin = os.pipe()
         stdout, its_stdout = os.pipe()
+        stderr, its_stderr = os.pipe()
+        its_pipes = [its_stdin, its_stdout, its_stderr]
         pid = os.fork()
         if pid == 0:
-            self.become_helper(its_stdin, its_stdout, [stdin, stdout])
+            self.become_helper(its_pipes, [stdin, stdout, stderr])
 
-        os.close(its_stdin)
-        os.close(its_stdout)
-        with open(stdin, "wb", buffering=0) as writer, open(stdout, "rb", buffering=0) as reader:
+        for descriptor in its_pipes:
+            os.close(descriptor)
+        with io.FileIO(stdin, "w") as writer, io.FileIO(stdout) as reader, io.FileIO(stderr) as errors:
+            log = Log(errors)
             try:
-                return self.follow(call, pid, text, writer, reader)
+                return parse_reply(self.follow(call, pid, text, (writer, reader), log))
+            except CallError as error:
+                raise log.explain(error) from None
             finally:
                 kill_leftovers()
+                log.pass_on()
 
-    def become_helper(self, stdin: int, stdout: int, others: list[int]) -> NoReturn:
+    def become_helper(self, pipes: list[int], others: list[int]) -> NoReturn:
         status = 1
         try:
             os.setpgid(0, 0)
             signal.set_wakeup_fd(-1)
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-            os.dup2(stdin, 0)
-            os.dup2(stdout, 1)
-            for descriptor in [stdin, stdout, *others, self.input, self.output.fileno(), self.exits, self.exits_writer]:
+            for number, pipe in enumerate(pipes):
+                os.dup2(pipe, number)
+            for descriptor in [*pipes, *others, self.input, self.output.fileno(), self.exits, self.exits_writer]:
                 os.close(descriptor)
 
             returned = self.helper.run()
@@ -318,12 +349,13 @@ class Provider:
         cancelled = [request["params"]["id"] for request in self.requests if request.get("method") == "x/cancel"]
         return call in cancelled or not self.is_open
 
-    def follow(self, call: int, pid: int, text: bytes, stdin: io.FileIO, stdout: io.FileIO) -> bytes:
+    def follow(self, call: int, pid: int, text: bytes, pipes: tuple[io.FileIO, io.FileIO], log: Log) -> bytes:
         """Gives the run its input, and returns its output once it has exited with status 0."""
+        stdin, stdout = pipes
         os.set_blocking(stdin.fileno(), False)
         os.set_blocking(stdout.fileno(), False)
         output = bytearray()
-        sources: list[Any] = [stdout, self.exits, self.input]
+        sources: list[Any] = [stdout, log.pipe, self.exits, self.input]
 
         while True:
             if self.is_cancelled(call):
@@ -343,6 +375,8 @@ class Provider:
 
             if stdout in readable and not read_available(stdout, output):
                 sources.remove(stdout)
+            if log.pipe in readable and not log.pass_on():
+                sources.remove(log.pipe)
 
             ended, status = self.poll(pid) if self.exits in readable else (0, 0)
             if not ended:

@@ -27,9 +27,11 @@ module QuartermasterPreload
   # Seconds for which a process of the helper may finish the reply after the helper has exited.
   PIPE_GRACE = 0.2
   CHUNK = 1 << 16
+  # Bytes of the last line on standard error that a failure quotes.
+  MAX_LINE = 500
   PR_SET_CHILD_SUBREAPER = 36
 
-  # Its message never quotes the helper's output, which may have keys.
+  # Its message never quotes the helper's standard output, which may have keys.
   class CallError < StandardError
     attr_reader :code
 
@@ -94,15 +96,38 @@ module QuartermasterPreload
     end
   end
 
+  # Passes the standard error of a run on, and keeps its end.
+  class Log
+    attr_reader :pipe
+
+    def initialize(pipe)
+      @pipe = pipe
+      @end = String.new
+    end
+
+    def pass_on
+      return if @pipe.closed? || (chunk = @pipe.read_nonblock(CHUNK, exception: false)) == :wait_readable
+      return @pipe.close unless chunk
+
+      $stderr.write(chunk)
+      @end = (@end + chunk)[-CHUNK..] || (@end + chunk)
+    end
+
+    def explain(error)
+      pass_on
+      line = @end.rstrip.rpartition("\n").last[0, MAX_LINE].force_encoding(Encoding::UTF_8).scrub
+      line.empty? ? error : CallError.new("#{error.message}; last line on standard error: #{line}", error.code)
+    end
+  end
+
   # One fork, with its input and output.
   class Run
+    attr_reader :log
+
     def initialize(helper, input, private_files)
       @input = input
       @output = String.new
-      its_stdin, @stdin = IO.pipe
-      @stdout, its_stdout = IO.pipe
-      pid = fork { become(helper, its_stdin, its_stdout, [@stdin, @stdout, *private_files]) }
-      [its_stdin, its_stdout].each(&:close)
+      pid = start(helper, private_files)
 
       @exited, exit_writer = IO.pipe
       @pid = pid
@@ -112,10 +137,12 @@ module QuartermasterPreload
     # Returns the output once the run has exited with status 0. The block is called when `requests` can be read.
     def follow(requests)
       loop do
-        readable, writable = IO.select([@stdout, @exited, requests].reject(&:closed?), [@stdin].reject(&:closed?))
+        sources = [@stdout, @log.pipe, @exited, requests].reject(&:closed?)
+        readable, writable = IO.select(sources, [@stdin].reject(&:closed?))
         yield if readable.include?(requests)
         feed unless writable.empty?
         collect
+        @log.pass_on
         return checked_output if readable.include?(@exited)
       end
     end
@@ -127,17 +154,31 @@ module QuartermasterPreload
       signal("KILL")
       Process.kill("KILL", @pid) if @waiter.alive?
       @waiter.join
-      [@stdin, @stdout, @exited].each(&:close)
+      @log.pass_on
+      [@stdin, @stdout, @log.pipe, @exited].each(&:close)
     end
 
     private
 
-    def become(helper, stdin, stdout, others)
+    def start(helper, private_files)
+      its_stdin, @stdin = IO.pipe
+      @stdout, its_stdout = IO.pipe
+      stderr, its_stderr = IO.pipe
+      @log = Log.new(stderr)
+
+      its_pipes = [its_stdin, its_stdout, its_stderr]
+      pid = fork { become(helper, its_pipes, [@stdin, @stdout, stderr, *private_files]) }
+      its_pipes.each(&:close)
+      pid
+    end
+
+    def become(helper, pipes, others)
       Process.setpgid(0, 0)
-      [stdin, stdout].each { |pipe| pipe.nonblock = false }
-      $stdin.reopen(stdin)
-      $stdout.reopen(stdout)
-      [stdin, stdout, *others].each(&:close)
+      [$stdin, $stdout, $stderr].zip(pipes) do |stream, pipe|
+        pipe.nonblock = false
+        stream.reopen(pipe)
+      end
+      [*pipes, *others].each(&:close)
       helper.run
     end
 
@@ -264,7 +305,7 @@ module QuartermasterPreload
       case request["method"]
       when "describe" then { schema: SCHEMA }
       when "configure", "shutdown" then {}
-      when "execute" then { outputs: parse_reply(run_once(request["id"], helper_input(request["params"]))) }
+      when "execute" then { outputs: run_once(request["id"], helper_input(request["params"])) }
       else raise CallError.new("no such method", "unknown_method")
       end
     end
@@ -281,13 +322,17 @@ module QuartermasterPreload
       check_not_cancelled(call)
       @helper.refresh
       run = Run.new(@helper, input, [@input, @output])
-      run.follow(@input) do
-        receive
-        check_not_cancelled(call)
-      end
+      parse_reply(run.follow(@input) { receive_during(call) })
+    rescue CallError => e
+      raise run ? run.log.explain(e) : e
     ensure
       run&.close
       Leftovers.kill_all
+    end
+
+    def receive_during(call)
+      receive
+      check_not_cancelled(call)
     end
 
     def check_not_cancelled(call)

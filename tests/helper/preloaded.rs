@@ -196,7 +196,12 @@ puts JSON.generate(calls: [CALLS.size, ENV["CALLS"], VALUE], random: rand)"#;
 fn failure_concerns_one_run_and_quotes_no_output() {
     let cases = [
         ("print('{}'); sys.exit(3)", "puts '{}'; exit 3", "exited with status 3"),
-        ("sys.exit('no rack')", "abort 'no rack'", "exited with status 1"),
+        ("sys.exit('no rack')", "abort 'no rack'", "status 1; last line on standard error: no rack"),
+        (
+            r"os.write(2, b'x\n' * 99_999 + b'l\xffst\n')",
+            r#"$stderr.write("x\n" * 99_999 + "l\xffst\n")"#,
+            "zero bytes received from the helper; last line on standard error: l\u{fffd}st",
+        ),
         ("raise KeyError()", "raise KeyError", "exited with status 1"),
         ("def (", "def (", "exited with status 1"),
         ("import not_installed", "require 'not_installed'", "exited with status 1"),
