@@ -386,7 +386,7 @@ async fn host(operator: Arc<Operator>, HostName { name }: HostName) -> Result<Ho
         return Err(OperateError::UnknownHost { name });
     }
 
-    let details = quartermaster_actors::internal::server_details(&operator.rollout, &identity);
+    let details = operator.journal.details(&identity);
     let rehearsal = operator.rollout.outlook.of(&identity);
     Ok(HostReport {
         instance: operator.instance.clone(),

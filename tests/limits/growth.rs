@@ -1,9 +1,15 @@
 //! Counts what readers allocate, for random inputs and at ten times the usual size.
 
+use quartermaster_kit::time::WallClock;
+use quartermaster_proto::choria::Generation;
+use quartermaster_proto::choria::agents::{InventoryReply, decode_output};
+use quartermaster_proto::choria::envelope::{Reply, open_reply, seal_reply};
+use quartermaster_proto::choria::rpc::decode_reply;
 use quartermaster_testkit::{fuzzing, sized};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
+use serde_json::{Value, json};
 
 use crate::readers::{READERS, stay_within_bounds};
 
@@ -59,4 +65,31 @@ fn ten_times_the_input_allocates_at_most_twenty_times_as_much() {
         let copies = if shape.contains("*a") { 8 << 20 } else { 0 };
         assert!(large <= 20 * usual + copies, "{name} with {shape:?}: {usual} and {large} bytes");
     }
+}
+
+#[test]
+fn reading_an_inventory_allocates_nothing_for_each_fact() {
+    let allocations = |count: usize| {
+        let facts: Value =
+            (0..count).map(|n| (format!("fact{n}"), json!({"size": n, "name": "sda"}))).collect();
+        let data = json!({"version": "0.29.4", "facts": facts});
+        let payload = json!({"action": "inventory", "statuscode": 0, "statusmsg": "OK", "data": data});
+        let reply = Reply {
+            request: "1".to_owned(),
+            sender: "web1".to_owned(),
+            agent: "rpcutil".to_owned(),
+            time: WallClock::from_nanos(0),
+            payload: payload.to_string().into_bytes(),
+        };
+        let bytes = seal_reply(Generation::V2, &reply, None).unwrap();
+
+        let read = || {
+            let reply = decode_reply(&open_reply(&bytes).unwrap().reply.payload).unwrap();
+            assert_eq!(decode_output::<InventoryReply>(&reply).unwrap().version, "0.29.4");
+        };
+        allocation_counter::measure(read).count_total
+    };
+
+    let (few, many) = (allocations(1), allocations(1_000));
+    assert!(many <= few + 20, "{few} and {many} allocations");
 }

@@ -64,7 +64,7 @@ pub(super) struct ServerData {
     pub(super) refuses_previous_token: bool,
     /// The helper's input is complete, and has not been stored with the server's state.
     pub(super) has_unrecorded_input: bool,
-    /// The snapshot for its record has its facts.
+    /// The journal can read its facts from the snapshot for its record.
     pub(super) has_facts_in_snapshot: bool,
     /// We have signed its certificate.
     pub(super) is_certified: bool,

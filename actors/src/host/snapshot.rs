@@ -67,9 +67,10 @@ impl Cycle {
         }
 
         self.server.has_unrecorded_input = false;
-        let sealed = rehearser.keys().seal(&self.identity, &mut snapshot);
-        self.server.has_facts_in_snapshot = sealed.is_some() && snapshot.has_facts();
-        sealed
+        let sealed = rehearser.keys().seal(&self.identity, &mut snapshot)?;
+        let is_for_journal = self.context.rollout.records.is_for_journal(&self.identity, &sealed);
+        self.server.has_facts_in_snapshot = is_for_journal && snapshot.has_facts();
+        Some(sealed)
     }
 
     /// Keeps the helper's input for a while, unless the server's record has it. So `helper test` also finds
@@ -80,7 +81,7 @@ impl Cycle {
         }
     }
 
-    /// Adds the facts to what operators see of this cycle, unless they can be read from the server's record.
+    /// Adds the facts to what operators see of this cycle, unless the journal has them in the snapshot.
     pub(super) fn keep_facts(&self, is_provisioned: bool) {
         if is_provisioned && self.server.has_facts_in_snapshot {
             return;

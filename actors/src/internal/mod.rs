@@ -18,7 +18,6 @@ use crate::fleet::{FleetHandle, HostQuery};
 pub use crate::host::provider_steps::step_of_server;
 pub use crate::host::reply_check::key_problem;
 use crate::host::{ReplyCheck, SiteSteps};
-use crate::journal::ServerDetails;
 pub use crate::journal::origin::MOVED_FILE;
 use crate::link::Servers;
 pub use crate::link::seams::*;
@@ -93,11 +92,6 @@ pub async fn resume(rollout: &Rollout, is_for_all: bool, sent_ms: Option<u64>) -
 /// Keeps the server of this name from being put back with its present reply.
 pub fn discard_reply(rollout: &Rollout, name: &Identity) {
     rollout.outlook.discard_reply(name);
-}
-
-/// What a server has reported and what it was sent.
-pub fn server_details(rollout: &Rollout, host: &Identity) -> Option<ServerDetails> {
-    rollout.outlook.details(host)
 }
 
 /// Asks all running servers to answer now.

@@ -2,20 +2,25 @@
 //!
 //! The *facts* are the JSON with which a Choria server describes itself, and `configure` is the request that
 //! gives it its settings and credentials. Both are kept as one value for each server in the journal, an
-//! instance's state on disk. Facts that the server's record has in its snapshot are left out.
+//! instance's state on disk. Facts are stored once: if the journal has a snapshot with them, they are read
+//! from that, and copied only when it is removed.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use quartermaster_kit::text::escape_bounded;
 use quartermaster_proto::choria::agents::ConfigureInput;
 use quartermaster_proto::choria::identity::Identity;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;
 
 use super::{Journal, JournalHandle};
+use crate::snapshot::SealedSnapshot;
 
 const PREFIX: &str = "details.";
+/// A snapshot is large, and changes less often than the rest of its server's record. So it has its own key.
+pub(crate) const SNAPSHOT: &str = "snapshot.";
 pub const REDACTED: &str = "[redacted]";
 /// Maximum size of the facts of one server, and of what it was sent, in bytes.
 const MAX_LIST: usize = 8 << 10;
@@ -228,7 +233,45 @@ impl Journal {
 
 impl JournalHandle {
     pub fn details(&self, host: &Identity) -> Option<ServerDetails> {
-        serde_json::from_str(self.lock().journal.values.get(&format!("{PREFIX}{host}"))?).ok()
+        let stored: ServerDetails = self.value(PREFIX, host)?;
+        Some(self.with_snapshot_facts(host, &stored).unwrap_or(stored))
+    }
+
+    fn value<T: DeserializeOwned>(&self, prefix: &str, host: &Identity) -> Option<T> {
+        serde_json::from_str(self.lock().journal.values.get(&format!("{prefix}{host}"))?).ok()
+    }
+
+    /// `None` if the details have facts of their own, or are newer than the snapshot.
+    fn with_snapshot_facts(&self, host: &Identity, stored: &ServerDetails) -> Option<ServerDetails> {
+        if !stored.facts.is_empty() {
+            return None;
+        }
+
+        let snapshot = self.value::<SealedSnapshot>(SNAPSHOT, host)?.open(self.seal()?, host)?;
+        (snapshot.taken >= stored.at).then(|| stored.clone().with_facts(&snapshot.input.inventory))
+    }
+
+    /// Whether [`Self::details`] could read facts from this snapshot.
+    pub(crate) fn can_open(&self, host: &Identity, snapshot: &SealedSnapshot) -> bool {
+        self.seal().is_some_and(|seal| snapshot.has_key(seal, host))
+    }
+
+    pub(crate) fn put_snapshot(&self, host: &Identity, snapshot: &SealedSnapshot) {
+        self.put_json(format!("{SNAPSHOT}{host}"), snapshot.json());
+    }
+
+    /// The details keep its facts.
+    pub(crate) fn delete_snapshot(&self, host: &Identity) {
+        let key = format!("{SNAPSHOT}{host}");
+        if !self.lock().journal.values.contains_key(&key) {
+            return;
+        }
+
+        let stored = self.value(PREFIX, host);
+        if let Some(details) = stored.and_then(|stored| self.with_snapshot_facts(host, &stored)) {
+            self.save_details(host, details);
+        }
+        self.delete(&key);
     }
 
     /// Saves what an attempt to provision the host has learned. It may have ended before `configure`, or have
@@ -259,12 +302,56 @@ impl JournalHandle {
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
     use serde_json::json;
 
     use super::*;
+    use crate::journal::{HistoryLimits, RowChange};
+    use crate::snapshot::{ServerSnapshot, SnapshotKeys};
 
     fn reported(facts: &Value, at: i64) -> ServerDetails {
         ServerDetails::reported("0.29.4", at).with_facts(&json!({"facts": facts}).to_string())
+    }
+
+    /// A journal without a writer, in which a server has reported `facts` and has them in its snapshot.
+    fn journal_with_snapshot(dir: &Path, host: &Identity, facts: &Value) -> (JournalHandle, SealedSnapshot) {
+        let (journal, _) = JournalHandle::open(dir, HistoryLimits::default(), 0).unwrap();
+        let mut snapshot = ServerSnapshot::default();
+        snapshot.taken = 100;
+        snapshot.input.inventory = json!({"facts": facts}).to_string();
+        let sealed = SnapshotKeys::new(Vec::new(), Some(dir), false).seal(host, &mut snapshot).unwrap();
+
+        journal.put_snapshot(host, &sealed);
+        journal.save_details(host, ServerDetails::reported("0.29.4", 100));
+        (journal, sealed)
+    }
+
+    #[test]
+    fn facts_are_written_once_however_often_the_record_is() {
+        let (dir, host) = (tempfile::tempdir().unwrap(), Identity::parse("web1").unwrap());
+        let facts: Value = (0..300).map(|n| (format!("fact{n}"), json!(n * 7919))).collect();
+        let (journal, sealed) = journal_with_snapshot(dir.path(), &host, &facts);
+        for _ in 0..5 {
+            journal.put_snapshot(&host, &sealed);
+        }
+
+        let is_large = |write: &&RowChange| matches!(write, RowChange::Value { text: Some(text), .. } if text.len() > 300);
+        assert_eq!(journal.lock().queue.iter().filter(is_large).count(), 1);
+        assert_eq!(journal.details(&host).unwrap().facts.len(), 300);
+    }
+
+    #[test]
+    fn facts_outlast_their_snapshot_but_not_a_later_report() {
+        let (dir, host) = (tempfile::tempdir().unwrap(), Identity::parse("web1").unwrap());
+        let (journal, sealed) = journal_with_snapshot(dir.path(), &host, &json!({"rack": "r17"}));
+
+        journal.delete_snapshot(&host);
+        assert_eq!(journal.details(&host).unwrap().facts["rack"], "r17");
+
+        journal.put_snapshot(&host, &sealed);
+        journal.save_details(&host, ServerDetails::reported("0.29.4", 101));
+        assert_eq!(journal.details(&host).unwrap().facts, BTreeMap::new());
     }
 
     #[test]

@@ -28,7 +28,7 @@ mod unreadable;
 
 pub use attempts::{AttemptRecord, HelperRecord, HistoryLimits, StepRecord};
 pub use details::ServerDetails;
-pub(crate) use details::{REDACTED, is_open_setting};
+pub(crate) use details::{REDACTED, SNAPSHOT, is_open_setting};
 pub(crate) use entry::{AttemptFailure, LastCommand};
 pub use entry::{Clocks, CycleStarted, Intent, SavedServer, SavedState, ServerHistory, Unfinished};
 pub(crate) use folder::existing_key;
@@ -285,7 +285,7 @@ impl JournalHandle {
     }
 
     /// Like [`Self::put`], for large JSON that the caller keeps too. Both then use the same memory.
-    pub(crate) fn put_json(&self, key: String, json: Arc<str>) {
+    fn put_json(&self, key: String, json: Arc<str>) {
         if self.folder.is_some() {
             self.change(|journal| journal.share_value(key, Some(json)));
         }

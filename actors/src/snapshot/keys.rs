@@ -58,6 +58,14 @@ impl SealedSnapshot {
         Arc::clone(&self.json)
     }
 
+    pub(crate) fn has_key(&self, key: &Seal, host: &Identity) -> bool {
+        decrypt(key, host, self).is_some()
+    }
+
+    pub(crate) fn open(&self, key: &Seal, host: &Identity) -> Option<ServerSnapshot> {
+        decompress(&decrypt(key, host, self)?)
+    }
+
     fn text(&self) -> Cow<'_, str> {
         match serde_json::from_str(&self.json) {
             Ok(text) => Cow::Borrowed(text),
@@ -170,11 +178,7 @@ impl SnapshotKeys {
 
     /// `None` if it was encrypted with none of these keys.
     pub fn open(&self, host: &Identity, sealed: &SealedSnapshot) -> Option<ServerSnapshot> {
-        let compressed = self.decrypt(host, sealed)?;
-
-        let mut text = Zeroizing::new(Vec::with_capacity(4 * compressed.len()));
-        DeflateDecoder::new(compressed.as_slice()).take(MAX_OPEN as u64).read_to_end(&mut text).ok()?;
-        serde_json::from_slice(&text).ok()
+        decompress(&self.decrypt(host, sealed)?)
     }
 
     /// Encrypts the snapshot again for a command, which has the site's configuration but not our own key.
@@ -187,14 +191,14 @@ impl SnapshotKeys {
 
     /// Whether no other instance can read it.
     pub(crate) fn is_only_ours(&self, host: &Identity, sealed: &SealedSnapshot) -> bool {
-        self.own.as_ref().is_some_and(|own| decrypt(own, host, sealed).is_some())
+        self.own.as_ref().is_some_and(|own| sealed.has_key(own, host))
     }
 
     /// Encrypts the snapshot again with the current key. `None` if it has that key already, or can't be
     /// opened.
     pub(crate) fn rekeyed(&self, host: &Identity, sealed: &SealedSnapshot) -> Option<SealedSnapshot> {
         let key = self.for_records()?;
-        if decrypt(key, host, sealed).is_some() {
+        if sealed.has_key(key, host) {
             return None;
         }
         encrypt(key, host, &self.decrypt(host, sealed)?)
@@ -216,6 +220,12 @@ fn compress(snapshot: &ServerSnapshot) -> Option<Zeroizing<Vec<u8>>> {
     DeflateEncoder::new(text.as_slice(), Compression::fast()).read_to_end(&mut compressed).ok()?;
     wipe(text);
     Some(compressed)
+}
+
+fn decompress(compressed: &[u8]) -> Option<ServerSnapshot> {
+    let mut text = Zeroizing::new(Vec::with_capacity(4 * compressed.len()));
+    DeflateDecoder::new(compressed).take(MAX_OPEN as u64).read_to_end(&mut text).ok()?;
+    serde_json::from_slice(&text).ok()
 }
 
 /// Binds a snapshot to its server. It has a prefix because the journal's key also encrypts other things,

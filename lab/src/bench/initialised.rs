@@ -29,7 +29,7 @@ folder = json.load(sys.stdin)["ed25519_pubkey"]["directory"]
 print(r"""REPLY""".replace("@", folder))
 "#;
 const PRELOAD: &str = include_str!("../../../packaging/preload.py");
-const SHELL: &str = r#"read -r input; folder=${input#*'"directory":"'}; folder=${folder%%'"'*}
+const SHELL: &str = r#"input=$(grep -o '"directory":"[^"]*'); folder=${input##*'"'}
 cat <<END
 REPLY
 END"#;

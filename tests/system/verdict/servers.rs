@@ -1,15 +1,17 @@
 //! Tests what the verdict says about servers, and how it is shown.
 
+use std::path::Path;
 use std::process::Command;
 
+use quartermaster_actors::journal::{HistoryLimits, JournalHandle};
 use quartermaster_lab::emulate::FaultPlan;
 use quartermaster_testkit::terminal::on_terminal;
 
 use super::{everywhere, on_the_web, run, start};
 use crate::control::site::BINARY;
 use crate::rollout::staging::FLEET_LOGIN;
-use crate::support::eventually;
 use crate::support::site::Site;
+use crate::support::{BrokerOptions, eventually};
 
 const RENEWAL: &str = "renewal: {enabled: true}";
 
@@ -82,11 +84,36 @@ async fn facts_are_only_stored_in_the_snapshot() {
         files.filter_map(|file| std::fs::read(file.unwrap().path()).ok()).flatten().collect();
     let stored = String::from_utf8_lossy(&stored);
     assert!(stored.contains("web1.example.net") && !stored.contains("row-seventeen"));
+    assert_eq!(rack_in_journal(&site.path("state")), "row-seventeen");
 
     let (_, report) = start(&site).await.get("/api/v1/hosts/web1.example.net").unwrap();
     let report: serde_json::Value = serde_json::from_str(&report).unwrap();
     let shown = &report["details"]["facts"];
     assert_eq!([&shown["rack"], &shown["db_password"]], ["row-seventeen", "[redacted]"]);
+}
+
+/// Reads the fact as another program would, from the journal alone.
+fn rack_in_journal(state_dir: &Path) -> String {
+    let now_ms = i64::try_from(quartermaster_runtime::clock::now().nanos() / 1_000_000).unwrap();
+    let (journal, _) = JournalHandle::open(state_dir, HistoryLimits::default(), now_ms).unwrap();
+    journal.details(&"web1.example.net".parse().unwrap()).unwrap().facts["rack"].clone()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn journal_of_a_cluster_has_the_facts() {
+    let site = Site::with(BrokerOptions::new().jetstream());
+    write_rules(&site, "{names: ['web*']}");
+    let [rules, state] = ["rules.yaml", "state"].map(|name| site.path(name).display().to_string());
+    site.yaml(&format!(
+        "{FLEET_LOGIN}\nhelper: null\nrules: {rules}\nstate_dir: {state}\ncluster: {{mode: shared}}"
+    ));
+    let mut process = start(&site).await;
+    let _fleet = site.servers("web", 1, |settings| settings.facts = r#"{"rack": "r17"}"#.to_owned()).await;
+    on_the_web(&process, "1 server serves").await;
+    process.signal(rustix::process::Signal::TERM);
+    process.wait(crate::support::site::PATIENCE).await;
+
+    assert_eq!(rack_in_journal(&site.path("state")), "r17");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

@@ -25,7 +25,6 @@ use self::port::{Decider, RehearsalCase, RehearsalPort};
 use self::summary::CachedOutlook;
 use super::RolloutSettings;
 use super::records::Records;
-use crate::journal::ServerDetails;
 use crate::model::{Rehearsal, RehearsalReason};
 use crate::rollout::state::RolloutState;
 use crate::rollout::state::record::RecordEvent;
@@ -400,25 +399,6 @@ impl Outlook {
         if let Some(sealed) = rehearser.keys().seal(host, &mut snapshot) {
             self.records.change().records.rehearsals.recent.insert(host, sealed);
         }
-    }
-
-    /// The journal's details of a server, with the facts of its snapshot if they have none.
-    pub(crate) fn details(&self, host: &Identity) -> Option<ServerDetails> {
-        let details = self.settings.journal.details(host)?;
-        if !details.facts.is_empty() {
-            return Some(details);
-        }
-
-        let open = || {
-            let name = self.records.read().records.recorded_name(host).clone();
-            self.rehearser.as_ref()?.keys().open(&name, &self.case(&name)?.snapshot?)
-        };
-        let Some(snapshot) = open() else { return Some(details) };
-
-        // In a cluster, another instance may have provisioned the server since.
-        let reported = ServerDetails::reported(&snapshot.version, snapshot.taken);
-        let ServerDetails { sent_at, sent, .. } = details;
-        Some(ServerDetails { sent_at, sent, ..reported }.with_facts(&snapshot.input.inventory))
     }
 
     /// The policy for calls that a server was last sent.

@@ -11,7 +11,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::Records;
-use crate::journal::{LastCommand, SavedState};
+use crate::journal::{LastCommand, SNAPSHOT, SavedState};
 use crate::model::PausedBy;
 use crate::rollout::state::RolloutState;
 use crate::rollout::state::bucket::RECORD;
@@ -21,10 +21,8 @@ use crate::rollout::state::silence::{SILENT, SilentServers};
 use crate::rollout::time::UnixMillis;
 use crate::snapshot::SealedSnapshot;
 
-/// A server's name follows the keys that end with a dot. This one is only in the journal. A snapshot, which has what the server reported and was sent, is large and changes
-/// less often than the rest of its record.
-const SNAPSHOT: &str = "snapshot.";
-/// Operators' requests to provision a server again, which earlier releases kept beside the records.
+/// Operators' requests to provision a server again, which earlier releases kept beside the records. A
+/// server's name follows the dot.
 pub const REQUESTED: &str = "requested.";
 pub const ORDERS: &str = "orders";
 /// The latest count of running servers. Only in the bucket.
@@ -63,7 +61,7 @@ impl Records {
         // The journal keeps its values in memory too. Putting the same text again writes nothing, but makes
         // the journal share our allocation, so that each snapshot is in memory only once.
         for (host, snapshot) in &snapshots {
-            journal.put_json(format!("{SNAPSHOT}{host}"), snapshot.json());
+            journal.put_snapshot(host, snapshot);
         }
 
         for (host, mut record) in self.by_host::<ServerRecord>(RECORD) {
@@ -167,18 +165,21 @@ impl Records {
 
     fn put_in_journal(&self, host: &Identity, mut record: ServerRecord) {
         let journal = &self.settings.journal;
-        let key = format!("{SNAPSHOT}{host}");
         match record.snapshot.take() {
-            Some(snapshot) => journal.put_json(key, snapshot.json()),
-            None => journal.delete(&key),
+            Some(snapshot) => journal.put_snapshot(host, &snapshot),
+            None => journal.delete_snapshot(host),
         }
         journal.put(format!("{RECORD}{host}"), &record);
     }
 
     pub(super) fn delete_from_journal(&self, host: &Identity) {
-        for prefix in [SNAPSHOT, RECORD] {
-            self.settings.journal.delete(&format!("{prefix}{host}"));
-        }
+        self.settings.journal.delete_snapshot(host);
+        self.settings.journal.delete(&format!("{RECORD}{host}"));
+    }
+
+    /// Whether the journal gets this snapshot with the server's record, and can read it.
+    pub(crate) fn is_for_journal(&self, host: &Identity, snapshot: &SealedSnapshot) -> bool {
+        !self.is_shared() && self.settings.journal.can_open(host, snapshot)
     }
 
     /// Orders all instances to pause, or with `None` to resume.
