@@ -91,6 +91,7 @@ pub fn check(bytes: &[u8], limits: &Limits) -> Result<(), JsonError> {
     if bytes.len() > limits.max_bytes {
         return Err(JsonError::TooLarge { size: bytes.len(), limit: limits.max_bytes });
     }
+
     let (mut depth, mut items) = (0_usize, 0_usize);
     let mut bytes = bytes.iter();
     while let Some(byte) = bytes.next() {
@@ -107,6 +108,7 @@ pub fn check(bytes: &[u8], limits: &Limits) -> Result<(), JsonError> {
             b',' => items += 1,
             _ => continue,
         }
+
         if depth > limits.max_depth {
             return Err(JsonError::TooDeep { limit: limits.max_depth });
         }
@@ -114,6 +116,7 @@ pub fn check(bytes: &[u8], limits: &Limits) -> Result<(), JsonError> {
             return Err(JsonError::TooMany { limit: limits.max_items });
         }
     }
+
     Ok(())
 }
 
@@ -136,6 +139,7 @@ fn after_string(mut rest: &[u8]) -> &[u8] {
 pub fn sorted(text: &str) -> Result<String, JsonError> {
     check(text.as_bytes(), &Limits::FRAME)?;
     let raw: &RawValue = serde_json::from_str(text).map_err(|error| JsonError::invalid(&error))?;
+
     let mut out = String::with_capacity(text.len());
     write_sorted(raw.get(), &mut out)?;
     Ok(out)
@@ -164,6 +168,7 @@ fn write_sorted(text: &str, out: &mut String) -> Result<(), JsonError> {
     } else {
         out.push_str(text);
     }
+
     Ok(())
 }
 
@@ -238,6 +243,7 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Object<T> {
                 T::deserialize(MapAccessDeserializer::new(map)).map(Object)
             }
         }
+
         deserializer.deserialize_map(OnlyMap(PhantomData))
     }
 }
@@ -268,6 +274,7 @@ fn describe(error: &serde_json::Error) -> String {
     let text = error.to_string();
     let place = format!(" at line {} column {}", error.line(), error.column());
     let text = text.strip_suffix(&place).unwrap_or(&text);
+
     let what = match text.split_once(": ") {
         Some((fault @ ("invalid type" | "invalid value"), rest)) => {
             let kind = rest.split([' ', ',']).next().unwrap_or_default();
@@ -279,6 +286,7 @@ fn describe(error: &serde_json::Error) -> String {
         _ if text.starts_with("unknown variant") => "unknown variant".to_owned(),
         _ => text.to_owned(),
     };
+
     format!("{}{place}", escape_bounded(&what, 120))
 }
 

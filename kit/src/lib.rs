@@ -5,7 +5,7 @@
 //!
 //! # Example
 //!
-//! A provider is a program that runs actions for a *host*, such as Quartermaster. It declares them in a
+//! A provider is a program that runs actions for a host, such as Quartermaster. It declares them in a
 //! schema, and the kit checks each request against that schema before the provider sees it.
 //!
 //! ```

@@ -23,6 +23,7 @@ pub fn escape_bounded(text: &str, max: usize) -> String {
     let room = max.saturating_sub(1);
     let mut used = 0;
     let mut characters = text.chars();
+
     while let Some(character) = characters.next() {
         let width = if is_unsafe(character) { character.escape_default().count() } else { 1 };
         let last = characters.as_str().is_empty();
@@ -33,6 +34,7 @@ pub fn escape_bounded(text: &str, max: usize) -> String {
             }
             return out;
         }
+
         if is_unsafe(character) {
             out.extend(character.escape_default());
         } else {
@@ -40,6 +42,7 @@ pub fn escape_bounded(text: &str, max: usize) -> String {
         }
         used += width;
     }
+
     out
 }
 

@@ -15,6 +15,7 @@ pub fn rounded(duration: Duration) -> String {
         0 => format!("{big} {big_unit}"),
         small => format!("{big} {big_unit} {small} {small_unit}"),
     };
+
     match ms {
         1..1000 => format!("{ms} ms"),
         1000..10_000 if ms % 1000 >= 100 => format!("{}.{} s", ms / 1000, ms % 1000 / 100),
@@ -69,6 +70,7 @@ mod tests {
         let shown =
             [0, 340, 1000, 2450, 22_001, 90_000, 300_000, 3_601_500, 7_500_000, 86_400_000, 273_600_000]
                 .map(|ms| rounded(Duration::from_millis(ms)));
+
         assert_eq!(
             shown,
             ["0 s", "340 ms", "1 s", "2.4 s", "22 s", "90 s", "5 min", "1 h", "2 h 5 min", "24 h", "3 d 4 h"]

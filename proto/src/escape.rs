@@ -17,6 +17,7 @@ pub mod key {
 pub fn esc(text: &str) -> String {
     const DIGITS: &[u8; 16] = b"0123456789ABCDEF";
     let digit = |nibble: u8| DIGITS.get(usize::from(nibble)).copied().map_or('0', char::from);
+
     let mut out = String::with_capacity(text.len());
     for byte in text.bytes() {
         if is_plain(byte) {
@@ -25,6 +26,7 @@ pub fn esc(text: &str) -> String {
             out.extend(['=', digit(byte >> 4), digit(byte & 15)]);
         }
     }
+
     out
 }
 
@@ -46,6 +48,7 @@ pub fn unesc(token: &str) -> Option<String> {
             _ => return None,
         }
     }
+
     String::from_utf8(bytes).ok().filter(|text| !text.is_empty())
 }
 

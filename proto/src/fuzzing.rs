@@ -72,9 +72,11 @@ pub fn open_request(bytes: &[u8]) {
         Err(error) => return assert_printable(&error),
     };
     assert!(open.reply_to.is_empty() || subject::is_publishable(&open.reply_to));
+
     let _ = discovery::is_ping(&open.request.payload);
     let _ = open.request.filter.matches(&["discovery"], "n1.example.net");
     rpc_payload(&open.request.payload);
+
     let Ok(body) = envelope::request_body(open.generation, &open.request) else {
         unreachable!("what was text stays text");
     };
@@ -88,6 +90,7 @@ pub fn open_request(bytes: &[u8]) {
     );
     let again = sent.as_deref().map(envelope::open_request);
     let Ok(Ok(again)) = again else { unreachable!("a rebuilt request opens") };
+
     assert_eq!(open.request, again.request);
     assert_eq!(
         (open.proof, open.reply_to, open.transport_sender),
@@ -102,9 +105,11 @@ pub fn open_reply(bytes: &[u8]) {
         Err(error) => return assert_printable(&error),
     };
     rpc_payload(&open.reply.payload);
+
     let sent = envelope::seal_reply(open.generation, &open.reply, None);
     let again = sent.as_deref().map(envelope::open_reply);
     let Ok(Ok(again)) = again else { unreachable!("a rebuilt reply opens") };
+
     let sender = open.reply.sender.clone();
     assert_eq!(again, OpenReply { transport_sender: sender, token: None, ..open });
 }
@@ -117,6 +122,7 @@ pub fn rpc_payload(bytes: &[u8]) {
             let _ = agents::decode_input::<CsrInput<'_>>(&request.data);
             let _ = agents::decode_input::<Gen25519Input<'_>>(&request.data);
             let _ = agents::decode_input::<RestartInput<'_>>(&request.data).map(|input| input.to_json());
+
             let Ok(again) = rpc::encode_request(&request.agent, &request.action, request.data.get()) else {
                 unreachable!("data that was read is JSON");
             };
@@ -125,6 +131,7 @@ pub fn rpc_payload(bytes: &[u8]) {
         }
         Err(error) => assert_printable(&error),
     }
+
     match rpc::decode_reply(bytes) {
         Ok(reply) => {
             let faults = [
@@ -135,6 +142,7 @@ pub fn rpc_payload(bytes: &[u8]) {
                 agents::decode_output::<MessageReply>(&reply).err(),
             ];
             faults.iter().flatten().for_each(|fault| assert_printable(fault));
+
             let again = rpc::decode_reply(&rpc::encode_reply(&reply));
             assert!(again.is_ok_and(
                 |again| again.statusmsg == reply.statusmsg && again.data.get() == reply.data.get()
@@ -155,6 +163,7 @@ pub fn lifecycle_event(bytes: &[u8]) {
                     assert_eq!(event::decode(&written).as_ref(), Ok(&event));
                 }
             }
+
             if let Err(error) = Identity::parse(&event.identity) {
                 assert_printable(&error);
             }
@@ -178,9 +187,11 @@ pub fn evidence(bytes: &[u8]) {
     let (Ok(text), Ok(name)) = (std::str::from_utf8(bytes), Identity::parse("web1.example.net")) else {
         return;
     };
+
     let fresh = FreshKey::of_ed25519(&[7; 32]);
     let statement = format!("{} {name}", fresh.as_str());
     let signed = serde_json::json!({"facts": {EVIDENCE_FACT: {"kind": "ssh", "statement": statement, "signature": text}}});
+
     for text in [text.to_owned(), signed.to_string()] {
         let Ok(mut inventory) = serde_json::value::RawValue::from_string(text.clone()) else { continue };
         match AdmissionFacts::take_from(&mut inventory).verify(&name, &fresh) {
@@ -189,6 +200,7 @@ pub fn evidence(bytes: &[u8]) {
             }
             Err(error) => assert_printable(&error),
         }
+
         let parse = serde_json::from_str::<serde_json::Value>;
         if let (Ok(mut before), true) = (parse(&text), text.contains("\"quartermaster_")) {
             if let Some(facts) = before.get_mut("facts").and_then(|facts| facts.as_object_mut()) {
@@ -206,6 +218,7 @@ pub fn json_sorted(bytes: &[u8]) {
         Ok(once) => {
             assert_eq!(json::sorted(&once).as_ref(), Ok(&once));
             assert_eq!(json::check(once.as_bytes(), &Limits::FRAME), Ok(()));
+
             let parse = serde_json::from_str::<serde_json::Value>;
             let (before, after) = (parse(text), parse(&once));
             if let (Ok(before), Ok(after)) = (before, after) {
@@ -220,6 +233,7 @@ pub fn json_sorted(bytes: &[u8]) {
 /// consistently.
 pub fn names(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
+
     match Identity::parse(text) {
         Ok(identity) => {
             assert_eq!(identity.as_str(), text);
@@ -228,9 +242,11 @@ pub fn names(bytes: &[u8]) {
         }
         Err(error) => assert_printable(&error),
     }
+
     if let Ok(ksuid) = text.parse::<Ksuid>() {
         assert_eq!(ksuid.to_string(), text);
     }
+
     let (left, right) = text.split_once('\n').unwrap_or((text, "1.0~rc1-2"));
     assert_eq!(version::compare(left, right), version::compare(right, left).reverse());
     assert!(version::compare(left, left).is_eq());
@@ -250,10 +266,12 @@ pub fn texts(bytes: &[u8]) {
 pub fn tokens(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
     let (key, now) = (token::VerifyKey::Ed25519([7; 32]), WallClock::from_seconds(1_795_976_700));
+
     match token::verify_provisioning(text, &key, now) {
         Ok(_) => unreachable!("no one has the private half of that key"),
         Err(error) => assert_printable(&error),
     }
+
     match token::parse_provisioning(text) {
         Ok(claims) => match claims.helper_json() {
             Ok(json) => assert!(
@@ -263,6 +281,7 @@ pub fn tokens(bytes: &[u8]) {
         },
         Err(error) => assert_printable(&error),
     }
+
     if let Err(error) = token::parse_server(text) {
         assert_printable(&error);
     }
@@ -285,6 +304,7 @@ pub fn pem_blocks(bytes: &[u8]) {
             assert_printable(&error);
         }
     }
+
     let sealed = pem::encrypt_der(bytes, &[7; 32], [9; 16]);
     assert!(
         pem::decrypt_der(&sealed, &[7; 32]).is_ok_and(|der| *der == bytes)

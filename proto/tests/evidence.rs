@@ -42,6 +42,7 @@ fn evidence_is_only_good_for_its_key_and_name() {
         let facts = vector(&format!("evidence-{kind}.json"));
         assert_eq!(verify(&facts, "web1", &other), Err(EvidenceError::OtherKey));
         assert!(matches!(verify(&facts, "web", &fresh()), Err(EvidenceError::OtherName(_))));
+
         let rekeyed = facts.replace(fresh().as_str(), other.as_str());
         assert_eq!(verify(&rekeyed, "web1", &other), Err(EvidenceError::Signature));
         assert_eq!(verify(&facts.replace(" web1 ", " db1 "), "db1", &fresh()), Err(EvidenceError::Signature));
@@ -49,9 +50,11 @@ fn evidence_is_only_good_for_its_key_and_name() {
             verify(&facts.replace(r#""ssh""#, r#""tpm""#), "web1", &fresh()),
             Err(EvidenceError::Kind("tpm".to_owned()))
         );
+
         let long = facts.replace(" web1 ", &" web1".repeat(2000));
         assert_eq!(verify(&long, "web1", &fresh()), Err(EvidenceError::Malformed));
     }
+
     assert_eq!(verify("{}", "web1", &fresh()), Err(EvidenceError::Missing));
 }
 
@@ -59,7 +62,9 @@ fn evidence_is_only_good_for_its_key_and_name() {
 fn the_invitation_leaves_the_facts() {
     let text = r#"{"facts":{"big":9223372036854775807123,"quartermaster_invitation":"abc"},"version":"1"}"#;
     let mut inventory = RawValue::from_string(text.to_owned()).unwrap();
+
     let facts = AdmissionFacts::take_from(&mut inventory);
+
     assert_eq!(inventory.get(), r#"{"facts":{"big":9223372036854775807123},"version":"1"}"#);
     // The example of FIPS 180.
     let digest = InvitationDigest::parse("ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad");

@@ -27,6 +27,7 @@ fn seeds() -> Vec<Vec<u8>> {
         seeds.extend(requests(name).into_iter().map(|open| open.request.payload.to_vec()));
         seeds.extend(replies(name).into_iter().map(|open| open.reply.payload));
     }
+
     for name in RECORDINGS {
         let answers =
             replies(name).into_iter().filter_map(|open| rpc::decode_reply(&open.reply.payload).ok());
@@ -35,22 +36,26 @@ fn seeds() -> Vec<Vec<u8>> {
             seeds.extend(decode_output::<CsrReply>(&answer).ok().map(|answer| answer.csr.into_bytes()));
         }
     }
+
     for name in ["v2.signer.jwt", "v1-x509.provisioner.pem", "v1-x509-key.plaintext-key.pem"] {
         seeds.push(vector(name).into_bytes());
     }
     for name in ["v1-insecure", "v1-x509", "v2"] {
         seeds.push(vector(&format!("{name}.helper-input.json")).into_bytes());
     }
+
     let exchange = vector("provider-exchange.txt");
     seeds.extend(exchange.lines().filter_map(|line| line.get(2..)).map(|line| line.as_bytes().to_vec()));
     seeds.extend(PROVIDER_SEEDS.map(|text| text.as_bytes().to_vec()));
     seeds.push(exchange.into_bytes());
+
     for kind in ["ed25519", "rsa", "ecdsa"] {
         let evidence = vector(&format!("evidence-{kind}.json"));
         let fact = &serde_json::from_str::<serde_json::Value>(&evidence).unwrap()["quartermaster_evidence"];
         seeds.push(fact["signature"].as_str().unwrap().into());
         seeds.push(format!(r#"{{"facts":{evidence},"version":"1"}}"#).into_bytes());
     }
+
     seeds.extend(hex::decode(SIGNED_NAMES));
     seeds
 }

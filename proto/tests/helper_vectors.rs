@@ -26,6 +26,7 @@ fn claims(jwt: &str) -> Box<RawValue> {
 fn built(name: &str) -> String {
     let jwt: JwtReply = decode_output(&answer(name, "jwt").unwrap()).unwrap();
     let inventory: InventoryReply = decode_output(&answer(name, "inventory").unwrap()).unwrap();
+
     let mut input = HelperInput {
         identity: "web1.example.net".to_owned(),
         csr: answer(name, "gencsr").map(|answer| decode_output::<CsrReply>(&answer).unwrap()),
@@ -61,6 +62,7 @@ fn the_order_of_keys_is_the_recorded_one() {
             .map(|key| text.find(key).unwrap())
             .collect()
     };
+
     assert!(keys(&built("v1-x509")).is_sorted());
     assert!(keys(&vector("v1-x509.helper-input.json")).is_sorted());
 }
@@ -69,6 +71,7 @@ fn the_order_of_keys_is_the_recorded_one() {
 fn what_was_not_fetched_is_null() {
     let input =
         HelperInput { identity: "n1".to_owned(), inventory: "{}".to_owned(), ..HelperInput::default() };
+
     assert_eq!(
         String::from_utf8(input.to_json()).unwrap(),
         r#"{"identity":"n1","csr":null,"ed25519_pubkey":null,"inventory":"{}","jwt":null}"#
@@ -83,6 +86,7 @@ fn large_numbers_of_facts_reach_the_helper_digit_for_digit() {
         inventory: json::sorted(r#"{"facts":{"mem":18446744073709551617,"f":1.50}}"#).unwrap(),
         ..HelperInput::default()
     };
+
     let text = String::from_utf8(input.to_json()).unwrap();
     assert!(text.contains(r#"{\"facts\":{\"f\":1.50,\"mem\":18446744073709551617}}"#), "{text}");
 }

@@ -66,6 +66,7 @@ fn headers_must_be_an_object() {
             assert!(request_fault(&text).contains("expected an object"), "{text}");
         }
     }
+
     let none = r#"{"protocol":"choria:transport:1","data":"e30="}"#;
     assert!(reply_fault(none).contains("missing field `headers`"));
 }
@@ -76,10 +77,12 @@ fn transport_must_be_known_and_base64() {
         reply_fault("{\"protocol\":\"x\\u001b\",\"data\":\"\",\"headers\":{}}"),
         "the transport layer has unknown protocol `x\\u{1b}`"
     );
+
     for data in ["e30", "e3=0", "e30=\\n", "-_-_", "é"] {
         let text = format!(r#"{{"protocol":"choria:transport:1","data":"{data}","headers":{{}}}}"#);
         assert_eq!(reply_fault(&text), "field `data` of the transport layer is not base64", "{data}");
     }
+
     for text in ["", "null", "[]", "{}", "{\"protocol\":7}", "x", "\u{feff}{}"] {
         assert!(reply_fault(text).starts_with("cannot read the transport layer: "), "{text}");
         assert!(request_fault(text).starts_with("cannot read the transport layer: "), "{text}");
@@ -138,6 +141,7 @@ fn a_hash_that_does_not_fit_is_refused_and_no_signature_makes_up_for_it() {
         let secure = STANDARD.decode(transport["data"].as_str().unwrap()).unwrap();
         let mut secure: serde_json::Value = serde_json::from_slice(&secure).unwrap();
         assert!(secure.to_string().contains(from) && secure.to_string().contains(to));
+
         for hash in
             ["", "x", &STANDARD.encode(Sha256::digest("other")), &hex::encode(Sha256::digest(REPLY_V2))]
         {
@@ -163,6 +167,7 @@ fn a_secure_layer_of_another_protocol_is_refused() {
         transport.to_string()
     };
     let expected = "the secure layer has unknown protocol `x`";
+
     assert_eq!(reply_fault(&relabel(&reply_v1(REPLY_V1), "choria:secure:reply:1")), expected);
     assert_eq!(reply_fault(&relabel(&reply_v2(REPLY_V2), "io.choria.protocol.v2.secure_reply")), expected);
     assert_eq!(request_fault(&relabel(&request_v1(REQUEST_V1), "choria:secure:request:1")), expected);
@@ -179,6 +184,7 @@ fn signed_replies_are_taken_for_their_content() {
         STANDARD.encode(REPLY_V2),
         STANDARD.encode(Sha256::digest(REPLY_V2))
     );
+
     let open = open_reply(transport_v2("{}", &secure).as_bytes()).unwrap();
     assert_eq!((open.reply.sender.as_str(), open.transport_sender.as_str()), ("n1", ""));
 }
@@ -269,11 +275,13 @@ fn the_secure_layer_of_a_request_must_be_complete() {
             secure[field] = "".into();
             let fault = request_fault(&wrap("{}", &secure.to_string()));
             assert_eq!(fault, format!("field `{field}` of the secure layer must not be empty"));
+
             secure.as_object_mut().unwrap().remove(field);
             let fault = request_fault(&wrap("{}", &secure.to_string()));
             assert!(fault.contains(&format!("missing field `{field}`")), "{fault}");
         }
     }
+
     let unsigned = whole_v2.replacen("eA==\",\"caller", "eA\",\"caller", 1);
     assert_eq!(
         request_fault(&transport_v2("{}", &unsigned)),
@@ -287,6 +295,7 @@ fn layers_of_the_other_generation_are_refused() {
         let transport: serde_json::Value = serde_json::from_str(text).unwrap();
         String::from_utf8(STANDARD.decode(transport["data"].as_str().unwrap()).unwrap()).unwrap()
     };
+
     assert!(open_reply(transport_v2("{}", &secure(&reply_v1(REPLY_V1))).as_bytes()).is_err());
     assert!(open_reply(transport_v1("{}", &secure(&reply_v2(REPLY_V2))).as_bytes()).is_err());
     assert!(open_request(transport_v2("{}", &secure(&request_v1(REQUEST_V1))).as_bytes()).is_err());
@@ -308,8 +317,10 @@ fn every_layer_is_measured_before_it_is_read() {
     ] {
         assert!(reply_fault(&text).contains("JSON is nested deeper than 64 levels"), "{}", &text[..60]);
     }
+
     let many = format!("[{}0]", "0,".repeat(Limits::FRAME.max_items));
     assert!(reply_fault(&reply_v2(&many)).contains("JSON has more than 200000 values"));
+
     let large = " ".repeat(Limits::FRAME.max_bytes + 1);
     assert_eq!(
         reply_fault(&large),

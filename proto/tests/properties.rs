@@ -111,8 +111,10 @@ proptest! {
     ) {
         let proof = proof(generation, secured, signature, text);
         let body = request_body(generation, &request).unwrap();
+
         let sent = seal_request(generation, &body, &proof, "a.reply.b", &transport_sender, Some(["u", "i", "u"]));
         let open = open_request(&sent.unwrap()).unwrap();
+
         prop_assert_eq!(open.generation, generation);
         prop_assert_eq!(&open.signed, &body);
         prop_assert_eq!(open.request, request);
@@ -129,6 +131,7 @@ proptest! {
             time: request.time,
             payload: request.payload.to_vec(),
         };
+
         let sent = seal_reply(generation, &reply, None).unwrap();
         let transport_sender = reply.sender.clone();
         prop_assert_eq!(open_reply(&sent).unwrap(), OpenReply { generation, reply, transport_sender, token: None });
@@ -211,6 +214,7 @@ proptest! {
     ) {
         let lines = recording(name);
         let mut data = pick.get(&lines).data.clone().into_bytes();
+
         for (place, byte, how) in changes {
             let place = place.index(data.len());
             match how {
@@ -219,6 +223,7 @@ proptest! {
                 _ => drop(data.remove(place)),
             }
         }
+
         fuzzing::open_request(&data);
         fuzzing::open_reply(&data);
         fuzzing::lifecycle_event(&data);
@@ -233,12 +238,14 @@ proptest! {
         let csr = answers().find_map(|answer| decode_output::<CsrReply>(&answer).ok());
         let (mut jwt, csr) = (jwt.unwrap().jwt.into_bytes(), csr.unwrap().csr);
         let mut der = pem::parse(csr.as_bytes()).unwrap().into_contents();
+
         for (place, byte) in &places {
             let (in_jwt, in_der) = (place.index(jwt.len()), place.index(der.len()));
             // A letter keeps the token valid base64, so that the changed claims are decoded.
             jwt[in_jwt] = if in_base64 { b'A' + byte % 26 } else { *byte };
             der[in_der] = *byte;
         }
+
         fuzzing::tokens(&jwt);
         fuzzing::pem_blocks(&der);
         fuzzing::signing_requests(pem::encode(&pem::Pem::new("CERTIFICATE REQUEST", der)).as_bytes());
@@ -251,10 +258,12 @@ proptest! {
         let mut body = request_body(generation, &request).unwrap();
         let place = place.index(body.len());
         body[place] = byte;
+
         let proof = proof(generation, true, vec![1], "x".to_owned());
         if let Ok(sent) = seal_request(generation, &body, &proof, "", "", None) {
             fuzzing::open_request(&sent);
         }
+
         fuzzing::rpc_payload(&body);
         fuzzing::helper_reply(&body);
         fuzzing::json_sorted(&body);

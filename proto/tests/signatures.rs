@@ -28,6 +28,7 @@ fn rsa_verifies(open: &OpenRequest, body: &[u8]) -> bool {
 fn signing_a_rebuilt_request_gives_the_recorded_signature() {
     let key = SigningKey::from_bytes(&key32("v2.signer.seed"));
     assert_eq!(key.verifying_key().to_bytes(), key32("v2.signer.public"));
+
     for open in requests("v2") {
         let Proof::V2 { signature, .. } = &open.proof else { panic!("a token proof") };
         let body = request_body(open.generation, &open.request).unwrap();
@@ -59,10 +60,12 @@ fn hosts_prove_their_new_key_over_the_nonce_text() {
             let answer = rpc::decode_reply(&open.reply.payload).ok()?;
             (answer.action == "gen25519").then(|| decode_output::<Gen25519Reply>(&answer).unwrap())
         });
+
         let (nonce, answer) = (nonce.unwrap(), answer.unwrap());
         let key: [u8; 32] = hex::decode(answer.public_key).unwrap().try_into().unwrap();
         let signature: [u8; 64] = hex::decode(answer.signature).unwrap().try_into().unwrap();
         let key = VerifyingKey::from_bytes(&key).unwrap();
+
         assert!(key.verify(nonce.as_bytes(), &signature.into()).is_ok(), "{name}");
     }
 }
@@ -73,6 +76,7 @@ fn the_token_of_a_reply_only_counts_if_its_key_has_signed_it() {
     let public = hex::encode(own.ed25519_public().unwrap());
     let claims = serde_json::json!({"identity": "web1", "purpose": "choria_server", "public_key": public});
     let token = chain::sign_claims(&claims, &other).unwrap();
+
     let time = quartermaster_kit::time::WallClock::from_seconds(1);
     let reply = Reply {
         request: "1".into(),
@@ -81,6 +85,7 @@ fn the_token_of_a_reply_only_counts_if_its_key_has_signed_it() {
         time,
         payload: b"pong".to_vec(),
     };
+
     let opened = |key| open_reply(&seal_signed_reply(&reply, key, &token, None)).unwrap().token;
     assert_eq!((opened(&own), opened(&other)), (Some(token.clone()), None));
 }

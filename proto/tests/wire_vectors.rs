@@ -34,6 +34,7 @@ fn requests_are_rebuilt_to_the_identical_bytes() {
             let Kind::Request(open) = line.kind() else { continue };
             assert_eq!(open.generation, generation(name));
             assert_eq!(line.reply, "", "the reply subject travels in the header alone");
+
             let body = request_body(open.generation, &open.request).unwrap();
             assert_eq!(body, open.signed, "{name}: the signed bytes");
             let sent = seal_request(
@@ -48,6 +49,7 @@ fn requests_are_rebuilt_to_the_identical_bytes() {
             seen += 1;
         }
     }
+
     assert_eq!(seen, 6 + 6 + 6 + 6);
 }
 
@@ -64,6 +66,7 @@ fn replies_are_rebuilt_to_the_identical_bytes() {
             seen += 1;
         }
     }
+
     assert_eq!(seen, 6 + 6 + 6 + 6);
 }
 
@@ -78,11 +81,13 @@ fn events_are_rebuilt_to_the_identical_bytes_in_both_encodings() {
             } else {
                 EventFormat::Choria
             };
+
             assert_eq!(String::from_utf8(event::encode(&decoded, format)).unwrap(), line.data);
             assert_eq!(line.subject, subject::event(decoded.kind, &decoded.component));
             seen[usize::from(format == EventFormat::Choria)] += 1;
         }
     }
+
     assert_eq!(seen, [4 + 3 + 3 + 3, 4], "cloud events, and each provisioner's own start");
 }
 
@@ -102,6 +107,7 @@ fn requests_go_to_and_ask_for_the_subjects_we_would_use() {
                 subject::node(PROVISIONING, &web1)
             };
             assert_eq!(line.subject, expected);
+
             let request = &open.request;
             assert_eq!(open.reply_to, subject::reply(&request.collective, &request.caller, &request.id));
         }
@@ -135,6 +141,7 @@ fn discovery_payloads_are_ours() {
         assert!(discovery::is_ping(&asked.request.payload));
         assert!(asked.request.filter.matches(&["choria_provision"], "web1.example.net"));
         assert!(!asked.request.filter.matches(&["rpcutil"], "web1.example.net"));
+
         let answer = replies(name).into_iter().find(|open| open.reply.agent == "discovery").unwrap();
         assert_eq!(answer.reply.payload, discovery::PONG);
     }
@@ -157,6 +164,7 @@ fn rewritten(action: &str, data: &serde_json::value::RawValue) -> String {
 fn action_requests_are_rebuilt_from_typed_arguments() {
     for name in RECORDINGS {
         let mut actions = Vec::new();
+
         for open in requests(name).into_iter().filter(|open| !is_discovery(open)) {
             let asked = rpc::decode_request(&open.request.payload).unwrap();
             assert_eq!(asked.agent, open.request.agent);
@@ -164,11 +172,13 @@ fn action_requests_are_rebuilt_from_typed_arguments() {
                 open.request.filter,
                 quartermaster_proto::choria::filter::Filter::for_agent(&asked.agent)
             );
+
             let data = rewritten(&asked.action, &asked.data);
             let payload = rpc::encode_request(&asked.agent, &asked.action, &data).unwrap();
             assert_eq!(payload, open.request.payload, "{name} {}", asked.action);
             actions.push(asked.action);
         }
+
         let key = if name.starts_with("v1-x509") { "gencsr" } else { "gen25519" };
         actions.sort();
         let mut expected = ["jwt", key, "inventory", "configure", "restart"];
@@ -196,6 +206,7 @@ fn action_replies_decode_and_are_rebuilt() {
         for open in replies(name).into_iter().filter(|open| open.reply.agent != "discovery") {
             let answer = rpc::decode_reply(&open.reply.payload).unwrap();
             assert_eq!(rpc::encode_reply(&answer), open.reply.payload);
+
             match answer.action.as_str() {
                 "jwt" => {
                     let outputs: JwtReply = decode_output(&answer).unwrap();
@@ -284,11 +295,13 @@ fn a_known_reply_has_its_known_hash() {
         time: WallClock::from_seconds(1_795_976_868),
         payload: b"pong".to_vec(),
     };
+
     let sent = seal_reply(Generation::V1, &reply, None).unwrap();
     let line =
         Line { subject: ".reply.".to_owned(), reply: String::new(), data: String::from_utf8(sent).unwrap() };
     let Kind::Reply(open) = line.kind() else { panic!("it is a reply") };
     assert_eq!(open.reply, reply);
+
     let transport: serde_json::Value = serde_json::from_str(&line.data).unwrap();
     let secure = base64::Engine::decode(
         &base64::engine::general_purpose::STANDARD,

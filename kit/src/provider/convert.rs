@@ -65,6 +65,7 @@ impl Converter {
         if self.complaints.len() >= MAX_COMPLAINTS {
             return Value::Null;
         }
+
         self.path.0.push(segment);
         let value = self.convert(ty, value);
         self.path.0.pop();
@@ -114,6 +115,7 @@ impl Converter {
             let (expected, found) = (types.len(), items.len());
             return self.wrong(format!("expected a tuple of {expected}, found a list of {found}"));
         }
+
         let each = types.iter().zip(items).enumerate();
         each.map(|(index, (ty, item))| self.inside(Segment::Index(index), ty, item)).collect()
     }
@@ -124,6 +126,7 @@ impl Converter {
             let known = escape_bounded(&known.join(", "), 120);
             self.wrong_at(Segment::Key(name.clone()), format!("unknown field; known: {known}"));
         }
+
         let each = fields.iter().map(|(name, field)| {
             let segment = Segment::Key(name.clone());
             let value = match members.get(name) {

@@ -1,7 +1,8 @@
 //! Extensions of the protocol, and their negotiation between host and provider.
 //!
-//! A *provider* is a program that runs actions for a *host*, such as Quartermaster. It lists its extensions
-//! in its schema, and the host answers in the request `configure` with those that both support.
+//! A provider lists its extensions in its schema, and the host answers in the request `configure` with those
+//! that both support. Only these are active. The negotiation fails if the provider requires one that the host
+//! doesn't support.
 
 use super::json::Part;
 use super::wire::shown;
@@ -101,6 +102,7 @@ impl HostOffer {
             Extension::from_name(name)
                 .is_some_and(|known| known == Extension::MaxInFlight || self.extensions.contains(&known))
         };
+
         let missing: Vec<String> =
             extensions.require.iter().filter(|name| !ours(name)).map(|name| shown(name)).collect();
         if !missing.is_empty() {
@@ -112,9 +114,11 @@ impl HostOffer {
             );
             return Err(ProviderError::new(HostCode::UnsupportedProtocol, message));
         }
+
         let mut agreed: Vec<String> = extensions.offered.iter().filter(|name| ours(name)).cloned().collect();
         agreed.extend(extensions.has(Extension::MaxInFlight).then(|| "max_in_flight".to_owned()));
         agreed.sort();
+
         Ok(HostHello {
             name: self.name.clone(),
             version: self.version.clone(),
@@ -146,6 +150,7 @@ impl HostHello {
     pub(super) fn from_value(value: &Value) -> Option<Self> {
         let members = value.as_object()?;
         let number = |name| members.get(name).and_then(Value::as_u64);
+
         Some(Self {
             name: value.text("name").unwrap_or_default(),
             version: value.text("version").unwrap_or_default(),

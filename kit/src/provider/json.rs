@@ -60,12 +60,14 @@ pub fn parse(text: &str, limits: &Limits) -> Result<Parsed, SyntaxError> {
         repeated: None,
         replaced: false,
     };
+
     parser.space();
     let value = parser.value()?;
     parser.space();
     if parser.at < text.len() {
         return parser.fail("unexpected text after the value");
     }
+
     Ok(Parsed { value, repeated: parser.repeated, replaced: parser.replaced })
 }
 
@@ -135,6 +137,7 @@ impl<'a> JsonParser<'a> {
         let is_part = |byte: u8| matches!(byte, b'0'..=b'9' | b'-' | b'+' | b'.' | b'e' | b'E');
         let end = rest.bytes().position(|byte| !is_part(byte)).unwrap_or(rest.len());
         let number = rest.get(..end).unwrap_or_default().parse::<Number>();
+
         let offset = self.at;
         self.at += end;
         let number = number.map_err(|source| SyntaxError::Number { offset, source })?;
@@ -148,6 +151,7 @@ impl<'a> JsonParser<'a> {
         if self.accept(b']') {
             return Ok(Value::List(items));
         }
+
         loop {
             items.push(self.value()?);
             if self.accept(b']') {
@@ -165,6 +169,7 @@ impl<'a> JsonParser<'a> {
         if self.accept(b'}') {
             return Ok(Value::Object(members));
         }
+
         loop {
             if self.peek() != Some(b'"') {
                 return self.fail("expected a name in quotes");
@@ -173,12 +178,14 @@ impl<'a> JsonParser<'a> {
             if !self.accept(b':') {
                 return self.fail("`:` is missing");
             }
+
             let value = self.value()?;
             let entry = members.entry(name);
             if let Entry::Occupied(entry) = &entry {
                 self.repeated.get_or_insert_with(|| escape_bounded(entry.key(), 60));
             }
             *entry.or_default() = value;
+
             if self.accept(b'}') {
                 return Ok(Value::Object(members));
             }
@@ -213,6 +220,7 @@ impl<'a> JsonParser<'a> {
                 _ => {}
             }
         }
+
         self.fail("unterminated string")
     }
 
@@ -238,9 +246,11 @@ impl<'a> JsonParser<'a> {
                 self.at += raw.len() - rest.len() + before.len();
                 return self.fail("invalid escape sequence");
             };
+
             out.push(character);
             rest = after.as_str();
         }
+
         out.push_str(rest);
         Ok(out)
     }
@@ -251,6 +261,7 @@ impl<'a> JsonParser<'a> {
         if let Some(character) = char::from_u32(first) {
             return Some(character);
         }
+
         // `first` is a surrogate. Only a high one (below 0xdc00) that is followed by a low one is a
         // character.
         let mut ahead = after.clone();
@@ -261,6 +272,7 @@ impl<'a> JsonParser<'a> {
                 return char::from_u32(0x1_0000 + ((first - 0xd800) << 10) + (second - 0xdc00));
             }
         }
+
         self.replaced = true;
         Some(char::REPLACEMENT_CHARACTER)
     }
@@ -407,6 +419,7 @@ impl<'a> Writer<'a> {
         if text.bytes().all(is_plain) {
             return self.put(text);
         }
+
         self.replacing(text, is_escaped, |out, character| match character {
             '\0'..' ' => out.put(" "),
             other => out.escape(other),
@@ -421,6 +434,7 @@ impl<'a> Writer<'a> {
             '<' | '>' | '&' => is_message,
             other => is_escaped(other),
         };
+
         self.put("\"");
         self.replacing(text, is_special, |out, character| match character {
             '"' => out.put("\\\""),

@@ -1,11 +1,11 @@
 //! For programs that are providers, written in Rust. See docs/writing-a-provider.md for an example.
 //!
-//! Most providers call [`main`]. One with other streams calls [`serve`], and one with its own main loop uses
-//! [`Responder`].
+//! Most providers call [`main`], which reads the host's requests as lines of JSON from standard input. One
+//! with other streams calls [`serve`], and one with its own main loop uses [`Responder`].
 //!
-//! A provider runs actions for its *host*, such as Quartermaster, which sends requests as lines of JSON to
-//! its standard input. Its *schema* declares the actions. An *undo* is a call that it returns with a result,
-//! and that the host makes to reverse the action.
+//! A provider only sees values that were validated with its schema, and no action before `configure` has
+//! succeeded. A result that exceeds the host's limits is replaced with an error. That error keeps the undo if
+//! it fits, because the action has taken effect.
 
 use std::io::{self, BufRead, BufReader, IsTerminal as _, Write};
 use std::process::ExitCode;
@@ -97,6 +97,7 @@ fn start(
 ) -> u8 {
     let mut arguments = arguments.into_iter();
     let program = arguments.next().unwrap_or_default();
+
     let result = if arguments.next().as_deref() == Some("schema") {
         writeln!(output, "{}", provider.schema())
     } else if is_terminal {
@@ -108,6 +109,7 @@ fn start(
     } else {
         serve(provider, input, output)
     };
+
     u8::from(result.is_err())
 }
 
@@ -122,11 +124,13 @@ pub fn serve(
 ) -> io::Result<()> {
     let mut responder = Responder::new(provider.schema()).map_err(io::Error::other)?;
     let mut line = Vec::new();
+
     loop {
         line.clear();
         if input.read_until(b'\n', &mut line)? == 0 {
             return Ok(());
         }
+
         let (frame, is_last) = match responder.receive(&line) {
             HostMessage::Nothing | HostMessage::Cancel(_) => continue,
             HostMessage::Answered(frame) => (frame, false),
@@ -139,6 +143,7 @@ pub fn serve(
                 (responder.executed(id, &call.action, call.undo, result), false)
             }
         };
+
         output.write_all(&frame)?;
         output.flush()?;
         if is_last {
@@ -199,6 +204,7 @@ impl Responder {
         // An older form wraps the schema as `{"schema": …}`.
         let described = unwrapped(&described).0.clone();
         let schema = Schema::from_value(&described)?.value;
+
         Ok(Self { described, schema, is_configured: false })
     }
 
@@ -217,6 +223,7 @@ impl Responder {
             Err(RequestError { id: Some(id), error }) => return HostMessage::Answered(reply(id, Err(error))),
             Ok(Incoming::Blank | Incoming::Unknown) | Err(_) => return HostMessage::Nothing,
         };
+
         let message = match call {
             Call::Describe => {
                 let result = Value::object([("schema", self.described.clone())]);
@@ -233,6 +240,7 @@ impl Responder {
                 Err(ProviderError::new(ErrorCode::UnknownMethod, message))
             }
         };
+
         message.unwrap_or_else(|error| HostMessage::Answered(reply(id, Err(error))))
     }
 
@@ -241,11 +249,13 @@ impl Responder {
             let message = "`configure` must be called before `execute`";
             return Err(ProviderError::new(ErrorCode::InvalidRequest, message));
         }
+
         let Some(action) = self.schema.actions.get(&execute.action) else {
             let known: Vec<&str> = self.schema.actions.keys().map(String::as_str).collect();
             let message = format!("no such action: {}; known: {}", execute.action, known.join(", "));
             return Err(ProviderError::new(ErrorCode::UnknownAction, message));
         };
+
         execute.attrs = checked(&action.attrs, execute.attrs)?;
         Ok(execute)
     }
@@ -268,12 +278,14 @@ impl Responder {
             Ok(done) => done,
             Err(error) => return reply(id, Err(error)),
         };
+
         // On the wire, a nested value that is declared as `any` is wrapped together with its actual type.
         // `write_outputs` and `write_undo` add these wrappers.
         if let Some(declared) = self.schema.actions.get(action) {
             done.outputs = declared.write_outputs(done.outputs);
         }
         done.undo = done.undo.filter(|_| undo.is_wanted()).map(|undo| self.schema.write_undo(undo));
+
         // The action has taken effect, so the host needs the undo even if the outputs are too large to send.
         let undo = done.undo.clone();
         reply_or_error(id, Body::executed(done), undo)
@@ -300,6 +312,7 @@ fn reply_or_error(id: CallId, body: Body, undo: Option<Invocation>) -> EncodedFr
         crate::json::check(frame.trim_ascii_end(), &LIMITS).map_err(|error| error.to_string())?;
         Ok::<_, String>(frame)
     };
+
     encode(body).unwrap_or_else(|why| {
         let mut error = ProviderError::new(ErrorCode::InternalError, why);
         let bare = Body::Error(Box::new(error.clone()));

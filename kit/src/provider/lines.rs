@@ -62,10 +62,12 @@ impl Lines {
         let seen = self.buffer.len().min(self.limit + 2);
         let fresh = self.buffer.get(self.scanned..seen).unwrap_or_default();
         let end = fresh.iter().position(|byte| *byte == b'\n').map(|at| self.scanned + at);
+
         // A carriage return is part of the line's end, so it doesn't count towards the limit.
         let ends_in_time = |end: usize| {
             end <= self.limit || (end == self.limit + 1 && self.buffer.get(self.limit) == Some(&b'\r'))
         };
+
         match end {
             Some(end) if ends_in_time(end) => Some(Ok(self.take(end, 1))),
             None if self.buffer.is_empty() || ends_in_time(self.buffer.len()) => {
@@ -102,6 +104,7 @@ impl Lines {
         if line.last() == Some(&b'\r') && (ending > 0 || self.buffer.is_empty()) {
             line.truncate(end.saturating_sub(1));
         }
+
         self.scanned = 0;
         line.freeze()
     }
@@ -169,10 +172,12 @@ impl LogReader {
     pub fn read(&mut self, line: &[u8]) -> LogEvent {
         let text = String::from_utf8_lossy(line);
         let text = text.trim_end_matches(['\r', '\n']);
+
         if let Some(event) = structured(text).or_else(|| prefixed(text)) {
             self.in_panic = false;
             return event;
         }
+
         self.in_panic |= starts_panic(text);
         let level = if self.in_panic { Level::Error } else { Level::Info };
         LogEvent { level, message: text.to_owned(), fields: Members::new() }
@@ -184,6 +189,7 @@ fn structured(text: &str) -> Option<LogEvent> {
     if !text.trim_ascii_start().starts_with('{') {
         return None;
     }
+
     let Value::Object(mut fields) = parse(text, &Limits::EVENT).ok()?.value else { return None };
     let level = match fields.get("level")? {
         Value::String(name) => Level::from_name(name)?,
@@ -192,6 +198,7 @@ fn structured(text: &str) -> Option<LogEvent> {
         _ => return None,
     };
     let message = fields.get("msg")?.as_str()?.to_owned();
+
     fields.remove("level");
     fields.remove("msg");
     Some(LogEvent { level, message, fields })

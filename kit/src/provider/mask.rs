@@ -63,6 +63,7 @@ impl Mask {
         }
         self.secrets.sort_by(|left, right| left.as_slice().cmp(right));
         self.secrets.dedup();
+
         for first in self.secrets.iter().filter_map(|secret| secret.first()) {
             if let Some(bits) = self.starts.get_mut(usize::from(first >> 6)) {
                 *bits |= 1 << (first & 63);
@@ -86,6 +87,7 @@ impl Mask {
         if self.secrets.is_empty() {
             return text.get(..length).unwrap_or_default().to_owned();
         }
+
         let hidden = self.hidden(text.as_bytes(), length);
         let mut out = String::with_capacity(length);
         let mut was_hidden = false;
@@ -98,6 +100,7 @@ impl Mask {
             }
             was_hidden = is_hidden;
         }
+
         out
     }
 
@@ -148,6 +151,7 @@ impl Mask {
             if common == nearest.len() {
                 return Some(common);
             }
+
             // A shorter match can only be within the common prefix.
             text = text.get(..common)?;
         }
@@ -185,6 +189,7 @@ fn collect(value: &Value, secrets: &mut Vec<Zeroizing<Vec<u8>>>) {
             secrets.push(Zeroizing::new(rest.get(..PIECE).unwrap_or(rest).to_vec()));
         }
     };
+
     match value {
         Value::String(text) => {
             add(text);
@@ -279,6 +284,7 @@ impl DecodedText {
             }
             at += escape.length;
         }
+
         out
     }
 
@@ -306,15 +312,18 @@ impl DecodedText {
                 }
                 continue;
             };
+
             run += 1;
             if run <= skipped {
                 continue;
             }
+
             if bits == 0 {
                 start = *from;
             }
             held = (held << digits.bits) | u32::from(digit);
             bits += digits.bits;
+
             if bits >= 8 {
                 bits -= 8;
                 let [.., byte] = (held >> bits).to_be_bytes();
@@ -323,6 +332,7 @@ impl DecodedText {
                 start = *from;
             }
         }
+
         out
     }
 }
@@ -381,6 +391,7 @@ fn entity(text: &[u8]) -> Escape {
         };
         Some(Escape::character(character, end + 1))
     };
+
     decoded().unwrap_or_else(|| Escape::none(text))
 }
 
@@ -410,6 +421,7 @@ fn unicode(text: &[u8]) -> Option<Escape> {
         let character = char::from_u32(u32::from_str_radix(code, 16).ok()?)?;
         return Some(Escape::character(character, digits + 4));
     }
+
     let first = u16::from_be_bytes(hexadecimal(text, 2)?);
     let second = text.get(6..8).filter(|next| *next == b"\\u").and_then(|_| hexadecimal(text, 8));
     let units = [first, second.map_or(0, u16::from_be_bytes)];

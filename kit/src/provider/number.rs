@@ -80,6 +80,7 @@ fn parts(text: &str) -> Option<NumberParts<'_>> {
     if whole.is_empty() || (whole.len() > 1 && whole.starts_with('0')) {
         return None;
     }
+
     let mut fraction = "";
     if let Some(after) = rest.strip_prefix('.') {
         (fraction, rest) = digits(after);
@@ -87,6 +88,7 @@ fn parts(text: &str) -> Option<NumberParts<'_>> {
             return None;
         }
     }
+
     let mut exponent = None;
     if let Some(after) = rest.strip_prefix(['e', 'E']) {
         let (found, left) = digits(after.strip_prefix(['+', '-']).unwrap_or(after));
@@ -97,6 +99,7 @@ fn parts(text: &str) -> Option<NumberParts<'_>> {
     } else if !rest.is_empty() {
         return None;
     }
+
     Some(NumberParts { negative: unsigned.is_some(), whole, fraction, exponent })
 }
 
@@ -106,6 +109,7 @@ fn expand(parts: &NumberParts<'_>, exponent: &str) -> Result<String, NumberError
     if all.bytes().all(|digit| digit == b'0') {
         return Ok("0".to_owned());
     }
+
     let exponent: i64 = exponent.parse().map_err(|_| NumberError::Exponent)?;
     let length = |text: &str| i64::try_from(text.len()).unwrap_or(i64::MAX);
     // `point` is the number of digits before the new decimal point. If it lies outside of the written digits,
@@ -115,6 +119,7 @@ fn expand(parts: &NumberParts<'_>, exponent: &str) -> Result<String, NumberError
     if missing > MAX_ZEROS {
         return Err(NumberError::Exponent);
     }
+
     let zeros = "0".repeat(usize::try_from(missing).unwrap_or_default());
     let plain = if point <= 0 {
         format!("0.{zeros}{all}")
@@ -125,6 +130,7 @@ fn expand(parts: &NumberParts<'_>, exponent: &str) -> Result<String, NumberError
     } else {
         format!("{all}{zeros}")
     };
+
     let kept = plain.trim_start_matches('0');
     let sign = if parts.negative { "-" } else { "" };
     let zero = if kept.is_empty() || kept.starts_with('.') { "0" } else { "" };

@@ -24,6 +24,7 @@ impl PrivatePipes {
             input: stdin().as_fd().try_clone_to_owned()?.into(),
             output: stdout().as_fd().try_clone_to_owned()?.into(),
         };
+
         dup2_stdin(File::open("/dev/null")?)?;
         dup2_stdout(stderr())?;
         Ok(pipes)

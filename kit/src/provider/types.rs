@@ -183,6 +183,7 @@ impl<'a> TypeParser<'a> {
         if depth > MAX_TYPE_DEPTH {
             return self.fail(format!("the type is nested deeper than {MAX_TYPE_DEPTH} levels"));
         }
+
         self.space();
         let start = self.at;
         let Some(word) = self.name() else { return self.fail("a type is missing") };
@@ -213,6 +214,7 @@ impl<'a> TypeParser<'a> {
         let mut items = Vec::new();
         self.require('(')?;
         self.require('[')?;
+
         while !self.accept(']') {
             items.push(self.ty(depth + 1)?);
             if !self.accept(',') {
@@ -220,6 +222,7 @@ impl<'a> TypeParser<'a> {
                 break;
             }
         }
+
         self.require(')')?;
         Ok(Type::Tuple(items))
     }
@@ -228,17 +231,20 @@ impl<'a> TypeParser<'a> {
         let mut fields = BTreeMap::new();
         self.require('(')?;
         self.require('{')?;
+
         while !self.accept('}') {
             let start = self.at;
             let Some(name) = self.name() else { return self.fail("a field name is missing") };
             if !self.accept('=') && !self.accept(':') {
                 return self.fail("`=` is missing");
             }
+
             let field = self.field(depth)?;
             if fields.insert(name.to_owned(), field).is_some() {
                 let message = format!("field `{}` is declared twice", escape_bounded(name, MAX_SHOWN));
                 return self.fail_at(start, message);
             }
+
             // Fields are separated by a comma, a line break, or both.
             let line_ended = self.space();
             if !self.accept(',') && !line_ended {
@@ -248,6 +254,7 @@ impl<'a> TypeParser<'a> {
                 return self.fail("`,` or `}` is missing");
             }
         }
+
         self.require(')')?;
         Ok(Type::Object(fields))
     }

@@ -285,6 +285,7 @@ impl fmt::Display for Path {
                 break;
             }
         }
+
         out.write_str(&escape_bounded(&text, MAX_SHOWN_PATH))
     }
 }

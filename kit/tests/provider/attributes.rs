@@ -86,6 +86,7 @@ fn a_default_is_encoded_once_and_converted_like_a_value() {
         let attrs = format!(r#"{{"a":{{"type":"{ty}","default":{default}}}}}"#);
         becomes(&attrs, "{}", &format!("{{\"a\":{sent}}}"));
     }
+
     becomes(r#"{"a":{"type":"number","default":null}}"#, "{}", "{}");
     // An invalid default is only an error if it is used.
     let wrong = r#"{"a":{"type":"list(string)","default":"a"}}"#;
@@ -118,6 +119,7 @@ fn outputs_are_converted_and_what_is_missing_is_null() {
     let right = |outputs: &str, expected: &str| {
         assert_eq!(reads(declared, outputs), Ok(expected.to_owned()), "{outputs}");
     };
+
     right(r#"{"id":7,"n":"8","raw":[1]}"#, r#"{"id":"7","n":8,"raw":[1]}"#);
     right("{}", r#"{"id":null,"n":null,"raw":null}"#);
     assert_eq!(reads(declared, r#"{"id":[]}"#), Err("`id`: expected string, found list".to_owned()));
@@ -140,6 +142,7 @@ fn values_of_any_inside_another_type_carry_their_type() {
     let given =
         members(r#"{"a":{"k":[1,true,null]},"l":["x",null,[1]],"more":1,"o":{"x":1,"y":"z"},"s":"t"}"#);
     let written = attrs.write(given.clone());
+
     assert_eq!(
         written,
         members(
@@ -147,6 +150,7 @@ fn values_of_any_inside_another_type_carry_their_type() {
             "more":1,"o":{"x":{"value":1,"type":"number"},"y":"z"},"s":"t"}"#
         )
     );
+
     assert_eq!(attrs.read(written), given);
 }
 
@@ -157,6 +161,7 @@ fn wrapped_outputs_are_taken_out_of_their_wrappers() {
         "m":{"k":{"value":["a"],"type":["set","string"]}},"t":[{"value":null,"type":"dynamic"}]}"#;
     let read = r#"{"a":[1],"b":"x","l":[{"q":1},7],"m":{"k":["a"]},"t":[null]}"#;
     assert_eq!(reads(declared, outputs), Ok(read.to_owned()));
+
     let action = action(declared);
     assert_eq!(action.read_outputs(&action.write_outputs(members(read))), Ok(members(read)));
 }
@@ -187,8 +192,10 @@ fn an_undo_is_checked_against_the_schema() {
         let warning = schema.read_undo(&mut undo).map(|warning| warning.to_string());
         (Value::Object(undo.attrs).to_json(), warning)
     };
+
     let wrapped = r#"{"id":"x","tags":{"a":{"type":"number","value":1}}}"#;
     assert_eq!(read("drop", wrapped), (r#"{"id":"x","tags":{"a":1}}"#.to_owned(), None));
+
     for (action, attrs, warning) in [
         ("a\u{1b}b", "{}", "the undo calls `a\\u{1b}b`, which the schema does not declare"),
         ("drop", "{}", "the undo calls `drop`, but `id`: required, expected string"),

@@ -20,8 +20,10 @@ fn kit_sends_several_undo_calls_as_list() {
     };
     let undo = Invocation::all([call("a"), call("b")]);
     let list = r#"[{"action":"a","attrs":{}},{"action":"b","attrs":{}}]"#;
+
     let line = answer(Ok(Executed { outputs: members("{}"), undo: undo.clone() }));
     assert_eq!(line, format!("{{\"id\":1,\"result\":{{\"outputs\":{{}},\"undo\":{list}}}}}\n"));
+
     let read = reply(&line).body.execute().unwrap();
     assert_eq!(read.value.undo.unwrap().into_calls(), [call("a"), call("b")]);
     assert_eq!(read.warnings, [OldForm::UndoList.into()]);
@@ -83,12 +85,15 @@ fn outputs_follow_value_rules() {
         let schema = schema.with_rules(ValueRules { any_encoding, is_legacy });
         schema.actions["do"].read_outputs(&members(outputs)).unwrap()
     };
+
     let outputs = format!(r#"{{"a":{wrapped}}}"#);
     assert_eq!(read("map(any)", AnyEncoding::Plain, false, &outputs), members(&outputs));
     assert_eq!(read("map(any)", AnyEncoding::Cty, false, &outputs), members(r#"{"a":1}"#));
+
     let whole = r#"{"type":["object",{"a":"number"}],"value":{"a":1}}"#;
     assert_eq!(read("any", AnyEncoding::Cty, false, whole), members(r#"{"a":1}"#));
     assert_eq!(read("any", AnyEncoding::Nested, false, whole), members(whole));
+
     let ty = "object({a=string,b=optional(bool)})";
     assert_eq!(read(ty, AnyEncoding::Plain, true, r#"{"a":1}"#), members(r#"{"a":1}"#));
     assert_eq!(read(ty, AnyEncoding::Plain, false, r#"{"a":1}"#), members(r#"{"a":"1","b":null}"#));
@@ -114,5 +119,6 @@ fn old_codes_of_the_kit_keep_their_meaning() {
     ] {
         assert_eq!(code, ErrorCode::from_wire(text).treated_as());
     }
+
     assert!(matches!(ErrorCode::from_wire("validation_failed"), ErrorCode::InvalidAttrs));
 }

@@ -145,8 +145,10 @@ fn every_complaint_has_its_path() {
 fn no_complaint_repeats_the_value_and_endless_ones_are_cut() {
     let found = validate(&ty("number"), &Value::from("hunter2")).unwrap_err();
     assert!(!found[0].to_string().contains("hunter2"));
+
     let many: Value = (0..5_000).map(|_| Value::from("x")).collect();
     assert_eq!(validate(&ty("list(number)"), &many).unwrap_err().len(), 100);
+
     let long = format!("{{\"{}\":1}}", "k\\u001b".repeat(500));
     let found = validate(&ty("object({})"), &json(&long)).unwrap_err();
     assert!(found[0].to_string().chars().count() < 300 && !found[0].to_string().contains('\u{1b}'));

@@ -40,6 +40,7 @@ fn the_host_writes_what_orchard_writes_and_a_provider_of_ours_reads_it() {
         execute("tank_drain", members(r#"{"litres":2.5}"#), UndoRequest::Never),
         Call::Shutdown,
     ];
+
     for ((call, expected), id) in calls.into_iter().zip(lines("> ")).zip(1..) {
         let request = Request { id: CallId(id), call };
         let line = encode(&request, &Limits::PROVIDER).unwrap();
@@ -73,6 +74,7 @@ fn the_host_reads_every_answer_and_a_provider_of_ours_writes_the_same() {
     assert_eq!(schema.read_undo(&mut undo), None);
     let outputs = fill().read_outputs(&done.value.outputs).unwrap();
     assert_eq!(Value::Object(outputs).to_json(), r#"{"level":2.5,"seal":null}"#);
+
     let error = reply(full).body.execute().unwrap_err();
     assert_eq!((error.code, error.message.as_str()), (ErrorCode::ExecuteFailed, "tank 7 is full"));
     assert_eq!(reply(drained).body.execute().unwrap().value, Executed::default());

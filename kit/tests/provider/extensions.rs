@@ -41,6 +41,7 @@ fn what_is_true_is_declared() {
         r#"{"max_in_flight":8,"cancel":true,"ping":true,"progress":false,"call_context":null,"new":{"a":1},"require":[]}"#,
     );
     let extensions = schema.extensions.unwrap();
+
     assert_eq!(
         (extensions.max_in_flight, extensions.offered.clone()),
         (8, ["cancel", "new", "ping"].map(str::to_owned).to_vec())
@@ -55,6 +56,7 @@ fn what_both_have_is_in_force() {
     let hello =
         agree(&offered, r#"{"max_in_flight":8,"cancel":true,"progress":true,"lookup":true,"new":true}"#)
             .unwrap();
+
     assert_eq!(hello.extensions, ["cancel", "max_in_flight", "progress"]);
     assert_eq!((hello.max_in_flight, hello.max_frame_bytes, hello.protocol.as_str()), (8, 16_777_216, "1"));
     assert!(hello.has(Extension::Cancel) && !hello.has(Extension::Lookup) && !hello.has(Extension::Ping));
@@ -77,6 +79,7 @@ fn an_extension_that_is_required_and_refused_or_unknown_ends_the_handshake() {
         error.to_string(),
         "host.unsupported_protocol: the provider requires cancel, teleport, which this host does not support (supported: ping)"
     );
+
     let error = agree(&[], r#"{"require":["cancel"]}"#).unwrap_err();
     assert!(error.to_string().ends_with("(supported: none)"));
 }

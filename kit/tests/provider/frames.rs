@@ -173,6 +173,7 @@ fn of_a_name_that_stands_twice_the_last_value_counts() {
     let answer = reply(line);
     assert_eq!(answer.id, CallId(8));
     assert_eq!(answer.body.execute().unwrap().value.outputs["a"], Value::from(2_i64));
+
     assert_eq!(warnings(line).len(), 1, "said once a line");
     assert_eq!(
         warnings("{\"id\":1,\"id\":1,\"result\":{}}"),
@@ -226,6 +227,7 @@ fn progress_names_its_call() {
         message: Some("signing zone".to_owned()),
     };
     assert_eq!(frame(line), Frame::Progress(expected));
+
     let least = Progress { id: CallId(7), done: None, total: None, message: None };
     assert_eq!(
         frame("{\"method\":\"x/progress\",\"params\":{\"id\":7,\"done\":\"some\"}}"),
@@ -238,6 +240,7 @@ fn lines_below_the_limits_are_read_and_lines_over_them_are_not() {
     let limits = |max_bytes| Limits { max_bytes, ..Limits::PROVIDER };
     let line = format!("{{\"id\":1,\"result\":\"{}\"}}", "x".repeat(65_536 - 21));
     assert_eq!(line.len(), 65_536 - 1);
+
     for end in ["", "\n", "\r\n"] {
         let line = format!("{line}{end}");
         assert!(decode(line.as_bytes(), &limits(65_535)).is_ok());
@@ -254,6 +257,7 @@ fn lines_below_the_limits_are_read_and_lines_over_them_are_not() {
 fn a_line_of_sixteen_mebibytes_is_read_and_one_byte_more_is_not() {
     let most = 16 * 1024 * 1024;
     assert_eq!(Limits::PROVIDER.max_bytes, most);
+
     let line = |size: usize| format!("{{\"id\":1,\"result\":\"{}\"}}", "x".repeat(size - 20));
     for (size, is_read) in [(most - 1, true), (most + 1, false)] {
         let line = line(size);
@@ -270,6 +274,7 @@ fn nesting_and_counts_have_their_limits() {
     let error = refused(nested(129));
     assert_eq!(error.to_string(), "the line is not JSON: JSON is nested deeper than 128 levels");
     assert_eq!(error.code(), HostCode::BadFrame);
+
     let many = format!("{{\"id\":1,\"result\":[{}0]}}", "0,".repeat(200_000));
     let error = refused(many);
     assert_eq!(
@@ -285,6 +290,7 @@ fn the_beginning_of_a_bad_line_is_shown_without_secrets() {
     assert_eq!(excerpt(b"login with s3cr3t and 4711\x1b[31m", &mask), "login with *** and ***\\u{1b}[31m");
     assert_eq!(excerpt(&[b'x'; 300], &mask), format!("{}…", "x".repeat(200)));
     assert_eq!(excerpt("é".repeat(150).as_bytes(), &mask), format!("{}…", "é".repeat(100)));
+
     let across = format!("{}s3cr3t", "x".repeat(197));
     assert_eq!(excerpt(across.as_bytes(), &mask), format!("{}***…", "x".repeat(197)));
     assert_eq!(excerpt(b"\xff\xfe", &Mask::default()), "\u{fffd}\u{fffd}");

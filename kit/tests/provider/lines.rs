@@ -12,11 +12,13 @@ fn cut<'a>(
     let mut found = Vec::new();
     let text =
         |line: Result<bytes::Bytes, FrameError>| line.map(|line| String::from_utf8_lossy(&line).into_owned());
+
     for piece in pieces {
         lines.push(piece);
         found.extend(std::iter::from_fn(|| lines.next_line()).map(text));
         assert!(lines.held() <= limit + 1, "no more is held than a line and its carriage return");
     }
+
     found.extend(std::iter::from_fn(|| lines.finish()).map(text));
     found
 }
@@ -79,18 +81,21 @@ fn the_limit_counts_the_line_without_its_end() {
 fn the_reason_of_a_refusal_is_told_once_and_nothing_is_held_after_it() {
     let mut lines = Lines::new(65_536, Overlong::Refuse);
     let mut told = Vec::new();
+
     // Endless bytes without a line feed.
     for _ in 0..10_000 {
         lines.push(&[b'x'; 4_096]);
         told.extend(lines.next_line());
         assert!(lines.held() <= 65_536 + 4_096);
     }
+
     assert_eq!(told.len(), 1);
     let error = told.remove(0).unwrap_err();
     assert_eq!(
         (error.code(), error.to_string()),
         (HostCode::FrameTooLarge, "a line of more than 65536 bytes".to_owned())
     );
+
     lines.push(b"\n{}\n");
     assert!(lines.next_line().is_none() && lines.finish().is_none() && lines.held() == 0);
 }
@@ -109,10 +114,12 @@ fn sizes_below_the_limit_always_work() {
         let line = format!("{{\"id\":1,\"result\":\"{}\"}}\n", "x".repeat(size - 20));
         let mut lines = Lines::new(Limits::PROVIDER.max_bytes, Overlong::Refuse);
         let mut found = None;
+
         for piece in line.as_bytes().chunks(64 * 1024) {
             lines.push(piece);
             found = found.or(lines.next_line());
         }
+
         let line = found.unwrap().unwrap();
         assert_eq!(line.len(), size);
         assert!(matches!(decode(&line, &Limits::PROVIDER).unwrap().value, Frame::Reply(_)), "{size}");
@@ -137,10 +144,13 @@ fn an_answer_in_single_bytes_and_two_in_one_write_are_answers() {
 fn log_lines_that_are_too_long_are_cut_between_characters() {
     let found = cut(4, Overlong::Split, [&b"abcdefghij\nkl\n"[..]]);
     assert_eq!(found, ["abcd", "efgh", "ij", "kl"].map(|line| Ok(line.to_owned())));
+
     let found = cut(4, Overlong::Split, ["aéééé\n".as_bytes()]);
     assert_eq!(found, ["aé", "éé", "é"].map(|line| Ok(line.to_owned())));
+
     let found = cut(4, Overlong::Split, [&[0x80; 9][..]]);
     assert_eq!(found.len(), 3, "what is no text is cut at the limit");
+
     let found = cut(4, Overlong::Split, [&b"10%\r20%\r30%\r"[..]]);
     assert_eq!(found.concat_ok(), "10%\r20%\r30%");
 }

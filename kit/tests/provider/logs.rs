@@ -29,6 +29,7 @@ fn json_objects_with_level_and_msg_are_structured() {
         LogReader::default().read(br#"{"level":"WARN","msg":"slow zone","zone":"example.test","ms":12}"#);
     assert_eq!((event.level, event.message.as_str()), (Level::Warn, "slow zone"));
     assert_eq!(Value::Object(event.fields).to_json(), r#"{"ms":12,"zone":"example.test"}"#);
+
     for (level, expected) in [
         ("\"trace\"", Level::Trace),
         ("\"debug\"", Level::Debug),
@@ -87,6 +88,7 @@ fn a_panic_and_what_follows_is_an_error_until_a_line_says_its_level() {
         ]),
         [Info, Error, Error, Error, Error]
     );
+
     assert_eq!(
         levels(&[
             "thread 'main' (12) panicked at src/main.rs:3:5:",
@@ -96,6 +98,7 @@ fn a_panic_and_what_follows_is_an_error_until_a_line_says_its_level() {
         ]),
         [Error, Error, Warn, Info]
     );
+
     assert_eq!(levels(&["fatal error: all goroutines are asleep - deadlock!", "x"]), [Error, Error]);
     assert_eq!(levels(&["do not panic: it is fine", "thread 'a' started"]), [Info, Info]);
 }
@@ -195,11 +198,13 @@ fn a_long_text_and_a_long_secret_are_covered_to_their_ends() {
     let secret = (0..2_000).map(|number: u32| number.to_string()).collect::<Vec<_>>().join(".");
     let mask = Mask::new([&Value::from(secret.as_str())]);
     let quoted = secret.replace('.', r"\u002e");
+
     // Long texts are masked in pieces; also test secrets across their boundaries.
     for before in [0, 262_000, 262_143, 524_200] {
         let text = format!("{}{quoted}!", "-".repeat(before));
         assert_eq!(mask.text(&text), format!("{}***!", "-".repeat(before)));
     }
+
     assert_eq!(mask.beginning(&format!("{}{secret}", "-".repeat(9)), 12), "---------***");
 }
 

@@ -47,6 +47,7 @@ fn equal_numbers_have_one_normal_form_and_keep_their_own_digits() {
     check("1.0", "1.0", "1");
     check("-0", "-0", "0");
     check("-0.00", "-0.00", "0");
+
     assert_eq!(json("100"), json("1e2"));
     assert_eq!(json("-0"), json("0.0"));
     assert_ne!(json("0.1"), json("0.10000000000000000001"));
@@ -59,6 +60,7 @@ fn an_exponent_that_stands_for_endless_zeros_is_refused() {
     {
         assert_eq!(text.parse::<Number>(), Err(NumberError::Exponent), "{text}");
     }
+
     assert_eq!("1e4096".parse::<Number>().unwrap().as_str().len(), 4_097);
     assert!("1e-4096".parse::<Number>().is_ok());
 }

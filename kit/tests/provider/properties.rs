@@ -135,8 +135,10 @@ let text = value.to_json();
         let text = number.as_str();
         prop_assert!(text.trim_start_matches('-').bytes().all(|byte| byte.is_ascii_digit() || byte == b'.'));
         prop_assert_eq!(&text.parse::<Number>().unwrap(), &number);
+
         let longer = format!("{text}{}{}", if text.contains('.') { "" } else { "." }, "0".repeat(zeros + 1));
         prop_assert_eq!(&longer.parse::<Number>().unwrap(), &number);
+
         let shifted = format!("{}e{zeros}", number.normal()).parse::<Number>().unwrap();
         prop_assert_eq!(&format!("{shifted}e-{zeros}").parse::<Number>().unwrap(), &number);
     }
@@ -168,6 +170,7 @@ let text = value.to_json();
         let attrs = Attrs::from([("a".to_owned(), AttrSchema::new(Type::Tuple(vec![ty])))]);
         let checked = attrs.check(&Members::from([("a".to_owned(), Value::from(vec![value]))])).unwrap();
         let wrapped = attrs.write(checked.clone());
+
         let ty = Type::Object([("a".to_owned(), Field { ty: attrs["a"].ty.clone(), optional: false })].into());
         let action = ActionSchema { outputs: Some(AttrSchema::new(ty)), ..Default::default() };
         prop_assert_eq!(action.read_outputs(&wrapped), Ok(checked));
@@ -180,6 +183,7 @@ let text = value.to_json();
         let config = [("a".to_owned(), attr)].into();
         let actions = [("do".to_owned(), ActionSchema::default())].into();
         let schema = Schema { name: "a".to_owned(), version: "1".to_owned(), config, actions, ..Schema::default() };
+
         let again = Schema::from_value(&reads(&schema.to_value().to_json())).unwrap().value;
         prop_assert_eq!(again.to_value().to_canonical(), schema.to_value().to_canonical());
         prop_assert_eq!(again, schema);
@@ -190,6 +194,7 @@ let text = value.to_json();
         let undo = if undo { UndoRequest::Auto } else { UndoRequest::Never };
         let call = Call::Execute(Execute { action, attrs, undo, context: None });
         let request = Request { id: CallId(id), call };
+
         let line = encode(&request, &Limits::PROVIDER).unwrap();
         prop_assert_eq!(std::str::from_utf8(&line).unwrap().chars().filter(|character| breaks_a_line(*character)).count(), 1);
         prop_assert_eq!(decode_incoming(&line, &Limits::PROVIDER), Ok(Incoming::Request(request)));

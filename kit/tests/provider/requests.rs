@@ -36,6 +36,7 @@ fn params_are_always_there_and_what_is_empty_in_them_is_not() {
         written(2, Call::Configure(Configure::default())),
         "{\"id\":2,\"method\":\"configure\",\"params\":{\"config\":{}}}\n"
     );
+
     let execute = Execute { action: "a".to_owned(), ..Execute::default() };
     assert_eq!(
         written(3, Call::Execute(execute)),
@@ -61,6 +62,7 @@ fn what_some_runtimes_take_for_a_line_end_is_escaped_in_what_we_send() {
         5,
         Call::Execute(Execute { action: "a".to_owned(), attrs, undo: UndoRequest::Never, context: None }),
     );
+
     assert!(
         line.contains(r#""k\u2028":"a\u2028b\u2029c\u0085d\u000be\ff\ng\rh\u001ci\u007fj\"\\k""#),
         "{line}"
@@ -68,6 +70,7 @@ fn what_some_runtimes_take_for_a_line_end_is_escaped_in_what_we_send() {
     assert_eq!(line.lines().count(), 1);
     assert_eq!(line.find(['\u{2028}', '\u{2029}', '\u{85}', '\u{b}', '\u{c}', '\r', '\u{1c}']), None);
     assert_eq!(line.matches('\n').count(), 1, "only the end of the line");
+
     // Our own providers encode their replies with the same code.
     let answer =
         encode_reply(&Reply { id: CallId(1), body: Body::Result(text.into()) }, &Limits::PROVIDER).unwrap();
@@ -89,12 +92,14 @@ fn extensions_are_written_as_agreed() {
         written(2, Call::Configure(Configure { config: Members::new(), host: Some(host) })),
         "{\"id\":2,\"method\":\"configure\",\"params\":{\"config\":{},\"x_host\":{\"name\":\"host\",\"version\":\"0.1.0\",\"protocol\":\"1\",\"extensions\":[\"cancel\",\"max_in_flight\",\"progress\"],\"max_in_flight\":8,\"max_frame_bytes\":16777216}}}\n"
     );
+
     assert_eq!(written(8, Call::Ping), "{\"id\":8,\"method\":\"x/ping\",\"params\":{}}\n");
     let key = "20261101T093000Z_1f2e3d4c/www".to_owned();
     assert_eq!(
         written(11, Call::Lookup { key: key.clone() }),
         "{\"id\":11,\"method\":\"x/lookup\",\"params\":{\"key\":\"20261101T093000Z_1f2e3d4c/www\"}}\n"
     );
+
     let context = CallContext {
         run: "20261101T093000Z_1f2e3d4c".to_owned(),
         step: "www".to_owned(),
@@ -113,9 +118,11 @@ fn extensions_are_written_as_agreed() {
         written(10, Call::Execute(execute.clone())),
         "{\"id\":10,\"method\":\"execute\",\"params\":{\"action\":\"record_create\",\"attrs\":{\"zone\":\"example.test\"},\"undo\":{\"requested\":false},\"x_call\":{\"run\":\"20261101T093000Z_1f2e3d4c\",\"step\":\"www\",\"attempt\":1,\"key\":\"20261101T093000Z_1f2e3d4c/www\",\"deadline_ms\":600000,\"traceparent\":\"00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01\"}}}\n"
     );
+
     let unlimited = CallContext { deadline_ms: None, traceparent: None, ..execute.context.clone().unwrap() };
     let line = written(10, Call::Execute(Execute { context: Some(unlimited), ..execute }));
     assert!(!line.contains("deadline_ms") && !line.contains("traceparent"));
+
     let validate = Validate {
         action: "record_create".to_owned(),
         attrs: members(r#"{"zone":"example.test","name":null,"ttl":5}"#),
@@ -131,6 +138,7 @@ fn extensions_are_written_as_agreed() {
 fn a_cancellation_has_no_id_of_its_own() {
     let cancel = Cancel { id: CallId(7), reason: "timeout".to_owned(), grace_ms: 10_000 };
     let line = encode_cancel(&cancel, &Limits::PROVIDER).unwrap();
+
     assert_eq!(
         String::from_utf8(line.to_vec()).unwrap(),
         "{\"method\":\"x/cancel\",\"params\":{\"id\":7,\"reason\":\"timeout\",\"grace_ms\":10000}}\n"
@@ -146,16 +154,19 @@ fn a_frame_over_the_limit_is_not_made() {
             key: "x".repeat(size - "{\"id\":1,\"method\":\"x/lookup\",\"params\":{\"key\":\"\"}}".len()),
         },
     };
+
     for limit in [65_535, 1024 * 1024] {
         let limits = Limits { max_bytes: limit, ..Limits::PROVIDER };
         for size in [limit - 1, limit] {
             assert_eq!(encode(&call(size), &limits).unwrap().len(), size + 1, "the line and its end");
         }
+
         let error = encode(&call(limit + 1), &limits).unwrap_err();
         assert_eq!(
             error.to_string(),
             format!("the frame has {} bytes, more than the limit of {limit}; it was not sent", limit + 1)
         );
+
         let error = quartermaster_kit::provider::ProviderError::from(error);
         assert_eq!(error.code.as_str(), "host.frame_too_large");
     }
@@ -171,6 +182,7 @@ fn a_frame_that_nests_too_deep_is_not_made() {
             Call::Execute(Execute { action: "a".to_owned(), attrs, undo: UndoRequest::Never, context: None });
         encode(&Request { id: CallId(1), call }, &Limits::PROVIDER)
     };
+
     assert!(call(125).is_ok());
     assert_eq!(
         call(126).unwrap_err().to_string(),
@@ -184,11 +196,13 @@ fn a_provider_reads_what_others_write_too() {
         Ok(Incoming::Request(Request { call: Call::Execute(execute), .. })) => execute,
         other => panic!("{other:?}"),
     };
+
     assert_eq!(read(" \r\n"), Ok(Incoming::Blank));
     assert_eq!(
         read("{\"id\":1,\"method\":\"describe\"}"),
         read("{\"id\":1,\"method\":\"describe\",\"params\":null}")
     );
+
     for (undo, expected) in [
         ("null", UndoRequest::Never),
         ("{}", UndoRequest::Auto),
@@ -198,6 +212,7 @@ fn a_provider_reads_what_others_write_too() {
         let params = format!(r#"{{"action":"a","attrs":null,"undo":{undo},"new":1}}"#);
         assert_eq!(execute(&format!(r#"{{"id":1,"method":"execute","params":{params}}}"#)).undo, expected);
     }
+
     assert_eq!(
         execute("{\"id\":1,\"method\":\"execute\",\"params\":{\"action\":\"a\"}}").attrs,
         Members::new()

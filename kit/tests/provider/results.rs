@@ -108,9 +108,11 @@ fn a_lookup_finds_a_step_in_one_of_four_states() {
         }
         other => panic!("{other:?}"),
     }
+
     assert!(
         matches!(found(r#"{"state":"done","at":"now"}"#), LookupResult::Done(done) if done.outputs.is_empty())
     );
+
     match found(r#"{"state":"failed","error":{"code":"denied","message":"no"}}"#) {
         LookupResult::Failed(error) => assert_eq!(error.to_string(), "denied: no"),
         other => panic!("{other:?}"),
@@ -118,6 +120,7 @@ fn a_lookup_finds_a_step_in_one_of_four_states() {
     assert!(
         matches!(found(r#"{"state":"failed"}"#), LookupResult::Failed(error) if !error.code.nothing_done())
     );
+
     bad_frame(body(r#"{"state":"lost"}"#).lookup(), "`state` must be absent, running, done or failed");
     bad_frame(body("{}").lookup(), "`state` must be absent, running, done or failed");
     bad_frame(body("[]").lookup(), "the result must be an object");
@@ -133,6 +136,7 @@ fn a_validation_answers_with_diagnostics() {
         (found[0].severity, found[0].path.clone(), found[0].message.as_str()),
         (DiagnosticSeverity::Error, Path::of("ttl"), "ttl below 30")
     );
+
     for none in ["{}", "null", r#"{"diagnostics":[]}"#, r#"{"diagnostics":null}"#] {
         assert_eq!(body(none).validate(), Ok(Vec::new()), "{none}");
     }
@@ -161,6 +165,7 @@ fn an_error_keeps_code_message_and_detail() {
     );
     assert_eq!(error.to_string(), "not_found: no such zone");
     assert_eq!(error.host_code(), None);
+
     let own = failed(r#"{"code":"quota_exhausted","message":"later"}"#);
     assert_eq!((own.code.as_str(), own.code.nothing_done(), own.detail), ("quota_exhausted", false, None));
 }
@@ -171,6 +176,7 @@ fn what_an_error_lacks_is_empty_and_another_type_is_a_bad_frame() {
     assert_eq!((error.code.as_str(), error.message.as_str(), error.detail), ("", "", None));
     assert_eq!(failed(r#"{"code":null,"message":"x","detail":null}"#).message, "x");
     assert_eq!(failed(r#"{"code":"a","message":"b","detail":""}"#).detail, None);
+
     for (error, member) in [
         ("\"boom\"", "error"),
         ("[]", "error"),
@@ -195,6 +201,7 @@ fn an_error_says_how_much_was_done_and_how_to_clear_it() {
         error.more.undo.as_ref().unwrap().attrs,
         members(r#"{"zone":"example.test","record_id":"r-83"}"#)
     );
+
     let [first, second] = &error.more.diagnostics[..] else { panic!("{:?}", error.more.diagnostics) };
     let path =
         Path(vec![Segment::Key("records".to_owned()), Segment::Index(1), Segment::Key("ttl".to_owned())]);
@@ -223,6 +230,7 @@ fn an_error_is_written_as_it_was_read() {
 fn members_of_ours_that_are_not_understood_are_ignored_and_said() {
     let line = r#"{"id":1,"error":{"code":"execute_failed","message":"m","x_retry_after_ms":"soon","x_state":"half","x_undo":7,"x_diagnostics":[{"path":"ttl","message":"x"}],"x_new":1}}"#;
     let decoded = quartermaster_kit::provider::decode(line.as_bytes(), &Limits::PROVIDER).unwrap();
+
     let names: Vec<String> = decoded.warnings.iter().map(ToString::to_string).collect();
     let expected = ["x_retry_after_ms", "x_state", "x_undo", "x_diagnostics"];
     assert_eq!(names, expected.map(|name| format!("`{name}` has an unknown format and was ignored")));

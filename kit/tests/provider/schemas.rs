@@ -52,6 +52,7 @@ fn everything_a_schema_can_say_is_read() {
     assert!(schema.config["endpoint"].required && schema.config["token"].sensitive);
     assert_eq!(schema.config["endpoint"].description, "where the API is");
     assert_eq!(schema.config["retries"].default, Some(Value::from(3_i64)));
+
     let create = &schema.actions["record_create"];
     assert_eq!(create.description, "create one record");
     assert_eq!((create.idempotent, create.exclusive, create.returns_undo), (true, true, Some(true)));
@@ -60,6 +61,7 @@ fn everything_a_schema_can_say_is_read() {
     assert!(create.attrs["file"].is_path && !create.attrs["zone"].is_path);
     assert_eq!(create.attrs["file"].deprecated.as_deref(), Some("use text"));
     assert_eq!(create.outputs.as_ref().unwrap().ty, ty("object({fqdn=string,record_id=string})"));
+
     let list = &schema.actions["zone_list"];
     assert!(
         list.attrs.is_empty()
@@ -84,6 +86,7 @@ fn config_attributes_and_outputs_may_be_absent_or_null() {
 fn describe_answers_with_the_schema_in_its_member() {
     let describe = |result: &str| reply(&format!("{{\"id\":1,\"result\":{result}}}")).body.describe();
     assert_eq!(describe(&format!("{{\"schema\":{}}}", schema_text(""))).unwrap().value, with(""));
+
     for (result, message) in [
         ("{}", "the response has no `schema`"),
         ("null", "the response has no `schema`"),
@@ -113,6 +116,7 @@ fn only_protocol_one_is_spoken() {
             format!("host.unsupported_protocol: the provider uses protocol {found}, this host uses \"1\"")
         );
     }
+
     let none = Schema::from_value(&json(r#"{"name":"a"}"#)).unwrap_err();
     assert_eq!(none.to_string(), "the provider uses protocol (none named), this host uses \"1\"");
 }
@@ -131,6 +135,7 @@ fn paths_are_marked_in_the_configuration_and_named_in_actions() {
     let paths = |attrs: &quartermaster_kit::provider::Attrs| -> Vec<String> {
         attrs.iter().filter(|(_, attr)| attr.is_path).map(|(name, _)| name.clone()).collect()
     };
+
     assert_eq!(paths(&schema.config), ["db", "x"]);
     assert_eq!(paths(&schema.actions["a"].attrs), ["file", "key"]);
     assert_eq!(read(&schema.to_value().to_json()), schema);
@@ -232,6 +237,7 @@ fn a_bad_schema_is_one_short_line_with_all_faults_in_its_detail() {
     let many: Vec<String> = (0..200).map(|n| format!("\"a{n}\":{{\"type\":\"x\\u001b\"}}")).collect();
     let document = schema_text(&format!("\"config\":{{{}}}", many.join(",")));
     let error = ProviderError::from(Schema::from_value(&json(&document)).unwrap_err());
+
     assert_eq!(
         error.to_string(),
         "host.bad_schema: config.a0.type: unknown type `x` at column 1 (and 49 more)"
@@ -248,6 +254,7 @@ fn a_probe_is_one_document_also_over_several_lines() {
         probe(&schema_text(r#""name":"b""#)).unwrap().warnings,
         [Warning::Repeated { name: "name".to_owned() }]
     );
+
     for (stdout, message) in [
         ("", "invalid schema: the output is empty"),
         (" \r\n", "invalid schema: the output is empty"),
@@ -263,10 +270,12 @@ fn a_probe_is_one_document_also_over_several_lines() {
     ] {
         assert_eq!(probe(stdout).unwrap_err().to_string(), message, "{stdout:?}");
     }
+
     assert_eq!(
         Schema::from_probe(b"\xff").unwrap_err().to_string(),
         "invalid schema: the output is not UTF-8 at byte 0"
     );
+
     let long = schema_text(&format!("\"name\":\"{}\"", "x".repeat(4 * 1024 * 1024)));
     let error = ProviderError::from(probe(&long).unwrap_err());
     assert!(
@@ -280,6 +289,7 @@ fn a_schema_is_written_canonically_and_reads_back() {
     let schema = read(FULL);
     let written = schema.to_value();
     assert_eq!(Schema::from_value(&written).unwrap().value, schema);
+
     let text = written.to_json();
     assert!(text.contains(r#""type":"object({fqdn=string,record_id=string})""#), "{text}");
     assert!(!text.contains("x_future") && !text.contains("homepage"));
@@ -291,8 +301,10 @@ fn documents_that_mean_the_same_have_the_same_digest() {
     let same = with(
         r#""config":{"x":{"required":false,"default":{"b":"","a":1},"type":"object({ a = number\n b = string })"}},"other":1"#,
     );
+
     assert_eq!(one.to_value().to_canonical(), same.to_value().to_canonical());
     assert!(one.differences(&same).is_empty());
+
     let other = with(r#""config":{"x":{"type":"object({b=string,a=number})"}}"#);
     assert_ne!(one.to_value().to_canonical(), other.to_value().to_canonical());
 }
@@ -312,6 +324,7 @@ fn differences_are_told_one_by_one() {
         "`config.retries.default` was 3, is 5",
         r#"`version` was "0.4.1", is "0.5.0""#,
     ];
+
     assert_eq!(before.differences(&read(&after)), sentences);
 }
 
@@ -322,6 +335,7 @@ fn differences_hide_sensitive_values() {
             r#""config":{{"x":{{"type":"string","default":"{secret}","x_enum":["{secret}"],"x_sensitive":{sensitive}}}}}"#
         ))
     };
+
     for (before, after) in [(true, true), (true, false), (false, true)] {
         let found = schema("secret1", before).differences(&schema("secret2", after));
         assert_eq!(found[..2], ["`config.x.default` has changed", "`config.x.x_enum` has changed"]);
@@ -357,6 +371,7 @@ action zone_list
   outputs not declared
 ";
     assert_eq!(read(FULL).to_text(), expected);
+
     let least =
         "a 1 (protocol 1)\n\nconfig\n  no attributes\n\naction do\n  no attributes\n  outputs not declared\n";
     assert_eq!(with("").to_text(), least);
@@ -368,6 +383,7 @@ fn what_people_read_moves_no_cursor_and_shows_no_secret() {
         r#""name":"a\u001b[2J","version":"1\n2","config":{"k":{"type":"string","x_sensitive":true,"default":"hunter2","x_enum":["hunter2"],"description":"\u202e"}}"#,
     )
     .to_text();
+
     assert!(!text.contains("hunter2") && !text.contains(['\u{1b}', '\u{202e}']), "{text}");
     assert!(text.contains("k  string (has a default, sensitive)"), "{text}");
 }

@@ -110,6 +110,7 @@ fn nesting_has_its_limit() {
     assert!(nested(MAX_TYPE_DEPTH).parse::<Type>().is_ok());
     refuses(&nested(MAX_TYPE_DEPTH + 1), "the type is nested deeper than 64 levels at column 321");
     assert!("object({a=".repeat(200_000).parse::<Type>().is_err());
+
     let optional = format!("{}any{}", "object({a=optional(".repeat(63), ")})".repeat(63));
     assert!(optional.parse::<Type>().is_ok(), "`optional` is no level of its own");
 }

@@ -1,9 +1,8 @@
 //! Typed inputs and outputs of the actions that provisioning uses. Like in the Choria Provisioner, keys of
 //! inputs are written in alphabetical order, and missing optional outputs get defaults.
 //!
-//! The actions are remote calls to a *host*, a Choria server that waits to be provisioned. `token` in each
-//! input is the shared secret by which we prove ourselves to it. The Choria Provisioner is the Go program
-//! that Quartermaster replaces.
+//! `token` in each input is the shared secret by which we prove ourselves to the server. So `Debug` shows no
+//! field of an input, and its JSON is wiped when dropped.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -215,6 +214,7 @@ impl<'a> OutputFields<'a> {
             return Err(RpcError::Output { key: "data", expected: "object", found });
         }
         json::check(raw.get().as_bytes(), &Limits::FRAME).map_err(RpcError::Json)?;
+
         let values = serde_json::from_str(raw.get()).map_err(|error| RpcError::invalid(&error))?;
         Ok(Self { raw, values })
     }
@@ -251,6 +251,7 @@ impl<'a> OutputFields<'a> {
         let Some(raw) = self.values.get(key) else {
             return Err(RpcError::Output { key, expected, found: "missing" });
         };
+
         let found = json::type_name(raw.get());
         if found != expected {
             return Err(RpcError::Output { key, expected, found });
@@ -342,6 +343,7 @@ mod tests {
             *UpdateInput { repository: "r".into(), token: "t".into(), version: "v".into() }.to_json(),
             r#"{"repository":"r","token":"t","version":"v"}"#
         );
+
         let csr = CsrInput {
             country: Some("MT".into()),
             unit: Some("x".into()),
@@ -349,6 +351,7 @@ mod tests {
             token: "t".into(),
             ..CsrInput::default()
         };
+
         assert_eq!(*csr.to_json(), r#"{"C":"MT","OU":"x","cn":"n1","token":"t"}"#);
     }
 
@@ -380,6 +383,7 @@ mod tests {
         for text in [r#"{"splay":1.5}"#, r#"{"splay":-1}"#, r#"{"splay":"1"}"#, "[1,\"t\"]", "null"] {
             assert!(decode_input::<RestartInput<'_>>(&raw(text)).is_err(), "{text}");
         }
+
         let configured = raw(r#"{"config":"{}","token":"t"}"#);
         assert_eq!(decode_input::<ConfigureInput<'_>>(&configured).unwrap().config, "{}");
     }
@@ -449,6 +453,7 @@ mod tests {
         let error =
             decode_output::<MessageReply>(&reply(StatusCode::Aborted, "no\n\u{1b}[2J", "{}")).unwrap_err();
         assert_eq!(error.to_string(), "refused with status 1: no\\n\\u{1b}[2J");
+
         let long = decode_output::<MessageReply>(&reply(StatusCode::InvalidData, &"x".repeat(9999), "{}"))
             .unwrap_err();
         assert!(long.to_string().chars().count() < 300);

@@ -91,11 +91,13 @@ impl Authority {
         if !own.is_ca() && !is_old_root {
             return Err(AuthorityError::NotAuthority);
         }
+
         let key = super::pem::private_key(key).map_err(AuthorityError::KeyFile)?;
         let key = KeyPair::try_from(key.der()).map_err(AuthorityError::Key)?;
         if own.public_key().subject_public_key.data != key.der_bytes() {
             return Err(AuthorityError::ForeignKey);
         }
+
         let issuer = unnamed_issuer(&own, key);
         let expires =
             chain.iter().filter_map(|der| Some(certificate::validity(der)?.1)).min().unwrap_or(i64::MAX);
@@ -183,9 +185,11 @@ impl Authority {
                 names.push("127.0.0.1".to_owned());
             }
         }
+
         params.subject_alt_names = CertificateParams::new(names)?.subject_alt_names;
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+
         Ok(self.sign(params, key, terms)? + &self.intermediates)
     }
 
@@ -215,6 +219,7 @@ impl Authority {
         if terms.now.seconds() >= self.expires {
             return Err(AuthorityError::Expired);
         }
+
         params.use_authority_key_identifier_extension = true;
         let signed = params.signed_by(key, &self.issuer)?;
         Ok(armour(&self.with_own_name(signed.der())?))
@@ -276,14 +281,17 @@ fn sequence(members: &[Vec<u8>]) -> Vec<u8> {
 fn params(name: &str, terms: CertificateTerms, latest: i64) -> Result<CertificateParams, AuthorityError> {
     let date = |seconds| OffsetDateTime::from_unix_timestamp(seconds).map_err(AuthorityError::Validity);
     let (mut params, now, mut serial) = (CertificateParams::default(), terms.now.seconds(), terms.random);
+
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);
     params.not_before = date(now.saturating_sub(BACKDATED))?;
     params.not_after = date(now.saturating_add(terms.seconds).min(latest))?;
+
     // Positive and of full length.
     let [first, ..] = &mut serial;
     *first = *first & 0x3f | 0x40;
     params.serial_number = Some(SerialNumber::from_slice(&serial));
+
     Ok(params)
 }
 

@@ -91,6 +91,7 @@ impl<'a> PeerCertificate<'a> {
     pub fn check_name(&self, host: &str, accepts_common_name: bool) -> Result<(), CertificateDefect> {
         let (host, address) = (host.trim_end_matches('.'), host.parse::<IpAddr>().ok());
         let other = |names| CertificateDefect::OtherName { wanted: host.to_owned(), names };
+
         if !self.has_alternative_names() {
             let name = self.0.subject().iter_common_name().last().and_then(|name| name.as_str().ok());
             return match name.filter(|name| address.is_none() && name.eq_ignore_ascii_case(host)) {
@@ -99,6 +100,7 @@ impl<'a> PeerCertificate<'a> {
                 None => Err(other(name.map(str::to_owned).into_iter().collect())),
             };
         }
+
         let mut names = Vec::new();
         for name in self
             .0
@@ -124,6 +126,7 @@ impl<'a> PeerCertificate<'a> {
                 _ => {}
             }
         }
+
         Err(other(names))
     }
 
@@ -131,17 +134,20 @@ impl<'a> PeerCertificate<'a> {
     pub fn check_valid(&self, now: i64) -> Result<(), CertificateDefect> {
         let (start, end) =
             (self.0.validity().not_before.timestamp(), self.0.validity().not_after.timestamp());
+
         if now > end {
             return Err(CertificateDefect::Expired(end));
         }
         if now < start {
             return Err(CertificateDefect::NotYetValid(start));
         }
+
         if let Some(unknown) =
             self.0.extensions().iter().find(|one| one.critical && !is_handled(one.parsed_extension()))
         {
             return Err(CertificateDefect::UnknownExtension(shown(&unknown.oid.to_id_string())));
         }
+
         match self.0.extended_key_usage() {
             Ok(usage) if usage.as_ref().is_none_or(|usage| usage.value.any || usage.value.server_auth) => {
                 Ok(())
@@ -161,6 +167,7 @@ impl<'a> PeerCertificate<'a> {
             Ok(None) => self.is_version_1(),
             Err(_) => false,
         };
+
         if may_sign && is_authority { self.check_key() } else { Err(CertificateDefect::NotAuthority) }
     }
 }

@@ -31,6 +31,7 @@ pub fn certificates(pem: &str) -> Result<Vec<Vec<u8>>, PemError> {
         let (line, _) = find_block(pem, "certificate", |label| label == CERTIFICATE)?;
         return Err(PemError::Damaged { line });
     }
+
     Ok(found)
 }
 
@@ -74,6 +75,7 @@ pub(crate) fn linked(mut rest: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
         next = one.and_then(|one| issuer_position(&one, &rest));
         chain.push(der);
     }
+
     chain
 }
 
@@ -111,6 +113,7 @@ pub fn request_key(csr: &str) -> Option<Vec<u8>> {
 pub fn leads_to(chain: &[Vec<u8>], roots: &[Vec<u8>], now: i64) -> bool {
     let [chain, roots] =
         [chain, roots].map(|all| all.iter().filter_map(|der| parse(der)).collect::<Vec<_>>());
+
     let has_signed = |issuer: &X509Certificate<'_>, one: &X509Certificate<'_>| {
         issuer.validity().not_after.timestamp() >= now && has_signed(issuer, one)
     };
@@ -118,6 +121,7 @@ pub fn leads_to(chain: &[Vec<u8>], roots: &[Vec<u8>], now: i64) -> bool {
     let is_trusted = |one: &X509Certificate<'_>| {
         roots.iter().any(|root| root.as_raw() == one.as_raw() || has_signed(root, one))
     };
+
     let mut next = chain.first();
     for _ in 0..MAX_CHAIN {
         match next {
@@ -164,6 +168,7 @@ impl CertificateFacts {
             GeneralName::DNSName(name) => (*name).to_owned(),
             other => other.to_string(),
         };
+
         Some(Self {
             serial: format!("{:X}", certificate.serial),
             subject: certificate.subject().to_string(),

@@ -1,12 +1,12 @@
 //! The chain of trust, and the server tokens issued with it.
 //!
 //! The organisation's issuer signs the chain issuer (our own client token and its key), and the chain issuer
-//! signs server tokens. The signed data is always ASCII: ids and hex strings, joined by dots.
+//! signs server tokens. The signed data is always ASCII: ids and hex strings, joined by dots. The claim `tcs`
+//! (trust chain signature) carries the signatures, so the public key of the organisation's issuer is enough
+//! to verify a token.
 //!
-//! The *organisation's issuer* is the Ed25519 key that the whole network trusts, and a *server token* is the
-//! JWT with which a server logs in. The claim `tcs` (trust chain signature) carries the signatures, so the
-//! issuer's public key is enough to verify a token. The *helper*, the site's program that decides on a
-//! server's configuration, can ask for certain claims.
+//! The helper can ask for certain claims, but a token never expires later than that of its chain issuer,
+//! because it would stop verifying then.
 
 use crate::date::rfc3339;
 use std::collections::BTreeMap;
@@ -154,11 +154,13 @@ pub fn verify_chain(
     if id.seconds() != iat {
         return Err(ChainError::IdNotFromIssuedTime);
     }
+
     let issuer = iss.strip_prefix(CHAIN_PREFIX).ok_or(ChainError::NotChained)?;
     let (issuer_jti, issuer_public) = two_parts("iss", issuer)?;
     let (by_organisation, by_issuer) = two_parts("tcs", &tcs)?;
     let issuer_key: [u8; 32] =
         bytes_from_hex("iss", issuer_public).map_err(|_| ChainError::Form { claim: "iss" })?;
+
     let vouched = format!("{issuer_jti}.{issuer_public}");
     if !ed25519_verifies(organisation, vouched.as_bytes(), &signature(by_organisation)?) {
         return Err(ChainError::IssuerSignature);
@@ -167,6 +169,7 @@ pub fn verify_chain(
     if !ed25519_verifies(&issuer_key, signed.as_bytes(), &signature(by_issuer)?) {
         return Err(ChainError::TokenSignature);
     }
+
     let now = now.seconds();
     if now >= exp {
         return Err(ChainError::Expired { at: exp, now });
@@ -174,6 +177,7 @@ pub fn verify_chain(
     if now >= issexp {
         return Err(ChainError::IssuerExpired { at: issexp, now });
     }
+
     Ok(issuer_key)
 }
 
@@ -304,6 +308,7 @@ impl TokenIssuer {
         if let Some(chain) = &chain {
             chain.check_key(&key)?;
         }
+
         Ok(Self { key, chain })
     }
 
@@ -371,6 +376,7 @@ pub fn issue_server_token(
             return Err(IssueError::Empty { what });
         }
     }
+
     let iat = now.seconds();
     let jti = Ksuid::new(iat, random).to_string();
     let (mut exp, warning) = expiry(order.exp, default_validity, iat);
@@ -385,6 +391,7 @@ pub fn issue_server_token(
             (chain.issuer_claim(), Some(chain.trust_signature(&issuer.key, &jti)?), Some(chain.exp))
         }
     };
+
     let claims = ServerClaims {
         identity: order.identity.clone(),
         collectives: order.collectives.clone(),
@@ -404,6 +411,7 @@ pub fn issue_server_token(
             jti: Some(jti),
         },
     };
+
     let jwt = SecretString::from(sign_claims(&claims, &issuer.key)?);
     Ok(IssuedServerToken { jwt, claims, warning })
 }
@@ -414,6 +422,7 @@ pub fn sign_claims<T: serde::Serialize>(claims: &T, key: &SigningKey) -> Result<
     let mut jwt = URL_SAFE_NO_PAD.encode(header);
     jwt.push('.');
     URL_SAFE_NO_PAD.encode_string(serde_json::to_vec(claims)?, &mut jwt);
+
     let signature = key.sign(jwt.as_bytes())?;
     jwt.push('.');
     URL_SAFE_NO_PAD.encode_string(signature, &mut jwt);
@@ -423,6 +432,7 @@ pub fn sign_claims<T: serde::Serialize>(claims: &T, key: &SigningKey) -> Result<
 fn expiry(wanted: Option<i64>, default_validity: i64, iat: i64) -> (i64, Option<IssueWarning>) {
     let default = iat.saturating_add(default_validity);
     let Some(exp) = wanted else { return (default, None) };
+
     let validity = exp.saturating_sub(iat);
     if validity > MIN_VALIDITY {
         return (exp, None);

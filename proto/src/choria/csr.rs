@@ -144,6 +144,7 @@ pub fn check(text: &str, identity: &Identity, policy: &CsrPolicy) -> Result<Chec
     check_encoding(block.der(), 0)?;
     let (_, request) = X509CertificationRequest::from_der(block.der()).map_err(|_| CsrError::Der)?;
     let info = &request.certification_request_info;
+
     if let Some(bits) = short_rsa_key(&info.subject_pki) {
         return Err(CsrError::ShortKey { bits });
     }
@@ -151,6 +152,7 @@ pub fn check(text: &str, identity: &Identity, policy: &CsrPolicy) -> Result<Chec
         X509Error::SignatureUnsupportedAlgorithm => CsrError::Algorithm,
         _ => CsrError::ProofOfPossession,
     })?;
+
     // The names are read with the strict parser below, which refuses whatever it doesn't understand.
     let [request_parts] = exactly(block.der())?;
     let [info_parts, _algorithm, _signature] = exactly(request_parts.within(SEQUENCE)?)?;
@@ -160,11 +162,13 @@ pub fn check(text: &str, identity: &Identity, policy: &CsrPolicy) -> Result<Chec
     if cn != identity.as_str() {
         return Err(CsrError::CommonName { cn: shown(&cn), identity: identity.clone() });
     }
+
     let mut names = vec![cn];
     names.extend(alternative_names(attributes.within(ATTRIBUTES)?)?);
     for name in &names {
         policy.check_name(name, identity)?;
     }
+
     Ok(CheckedCsr {
         csr: pem::write_block("CERTIFICATE REQUEST", &[], block.der()).to_string(),
         public_key: public_key(&info.subject_pki),
@@ -178,6 +182,7 @@ impl CsrPolicy {
         if let Some(pattern) = self.deny.iter().find(|pattern| pattern.is_match(name)) {
             return Err(CsrError::Denied { name: shown(name), pattern: shown(pattern.as_str()) });
         }
+
         let may_have = |allowed: &str| allowed.eq_ignore_ascii_case(name);
         let extra = |allowed: &String| may_have(&allowed.replace(IDENTITY, identity.as_str()));
         if may_have(identity.as_str()) || self.names.iter().any(extra) {
@@ -193,9 +198,11 @@ fn only_block(text: &str) -> Result<pem::Block, CsrError> {
     if text.len() > MAX_CSR {
         return Err(CsrError::TooLong { bytes: text.len() });
     }
+
     let text = text.trim();
     let block = pem::first_block(text).map_err(|_| CsrError::Pem)?;
     let is_request = matches!(block.label(), "CERTIFICATE REQUEST" | "NEW CERTIFICATE REQUEST");
+
     // A single block has four groups of dashes: two in the BEGIN line and two in the END line.
     let is_alone = text.starts_with("-----") && text.ends_with("-----") && text.matches("-----").count() == 4;
     if is_request && is_alone { Ok(block) } else { Err(CsrError::Pem) }
@@ -227,6 +234,7 @@ fn alternative_names(attributes: &[u8]) -> Result<Vec<String>, CsrError> {
             }
         }
     }
+
     Ok(names)
 }
 
@@ -238,6 +246,7 @@ fn names_of(extension: &Element<'_>) -> Result<Vec<String>, CsrError> {
         [_, critical, value] if critical.tag == BOOLEAN => value,
         _ => return Err(CsrError::Der),
     };
+
     let list = value.within(OCTET_STRING)?;
     check_encoding(list, 0)?;
     let [list] = exactly(list)?;
@@ -272,6 +281,7 @@ impl<'a> Element<'a> {
 /// encodings differently.
 fn split_element(der: &[u8]) -> Option<(Element<'_>, &[u8])> {
     let (&[tag, short], rest) = der.split_first_chunk()?;
+
     // A byte below 0x80 is the length itself. Otherwise its low bits count the bytes of the length, and DER
     // demands as few as possible.
     let (length, rest) = if short < 0x80 {
@@ -285,6 +295,7 @@ fn split_element(der: &[u8]) -> Option<(Element<'_>, &[u8])> {
         };
         (is_shortest.then(|| bytes.iter().fold(0, |length, byte| length << 8 | usize::from(*byte)))?, rest)
     };
+
     let (content, rest) = rest.split_at_checked(length)?;
     Some((Element { tag, content }, rest))
 }
@@ -298,6 +309,7 @@ fn elements(der: &[u8]) -> Result<Vec<Element<'_>>, CsrError> {
         found.push(element);
         rest = after;
     }
+
     Ok(found)
 }
 
@@ -315,6 +327,7 @@ fn check_encoding(der: &[u8], depth: usize) -> Result<(), CsrError> {
         let (is_universal, has_parts, number) =
             (element.tag & 0xc0 == 0, element.tag & 0x20 != 0, element.tag & 0x1f);
         let is_collection = matches!(element.tag, SEQUENCE | SET);
+
         if number == 0x1f
             || element.tag == 0
             || is_universal && has_parts != is_collection
@@ -322,6 +335,7 @@ fn check_encoding(der: &[u8], depth: usize) -> Result<(), CsrError> {
         {
             return Err(CsrError::Der);
         }
+
         if has_parts {
             check_encoding(element.content, depth + 1)?;
         }

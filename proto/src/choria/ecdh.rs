@@ -47,6 +47,7 @@ impl KeyPair {
         let mut peer = [0_u8; 32];
         hex::decode_to_slice(peer_public_hex, &mut peer)
             .map_err(|_| EcdhError::PublicKey { found: peer_public_hex.chars().count() })?;
+
         let shared = self.secret.diffie_hellman(&PublicKey::from(peer));
         if !shared.was_contributory() {
             return Err(EcdhError::Weak);

@@ -1,11 +1,11 @@
-//! The three layers around a payload (transport, secure and message) in both generations of Choria's
-//! protocol. A *host* is a Choria server, and an *agent* is the part of it that handles a request. To *seal*
-//! is to wrap in the layers; nothing is encrypted here.
+//! The three layers around a payload in both generations of Choria's protocol. The *message* layer has the
+//! payload with its sender and time, the *secure* layer adds a signature or hash, and the *transport* layer
+//! adds routing headers. To *seal* is to wrap in these layers; nothing is encrypted here.
 //!
 //! A request is built in two steps, because the signature covers the exact text of the inner layer:
 //! [`request_body`] returns that text, the owner of the key creates a [`Proof`] for it, and [`seal_request`]
-//! combines both. A host opens the result with [`open_request`]. For replies, use [`seal_reply`] and
-//! [`open_reply`].
+//! combines both. A server opens the result with [`open_request`], which doesn't verify the proof. For
+//! replies, use [`seal_reply`] and [`open_reply`].
 
 mod transport;
 mod v1;
@@ -183,6 +183,7 @@ pub fn seal_request(
         Generation::V1 => v1::secure_request(body, proof)?,
         Generation::V2 => v2::secure_request(body, proof)?,
     };
+
     let sealed = transport::seal(generation, &secure, reply_to, sender, hop);
     wipe(secure);
     Ok(sealed)
@@ -211,6 +212,7 @@ pub fn open_request(bytes: &[u8]) -> Result<OpenRequest, WireError> {
         Generation::V1 => v1::open_request_body(&signed)?,
         Generation::V2 => v2::open_request_body(&signed)?,
     };
+
     Ok(OpenRequest {
         generation: transport.generation,
         request,

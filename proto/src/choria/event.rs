@@ -128,6 +128,7 @@ pub fn encode(event: &Event, format: EventFormat) -> Vec<u8> {
         version: event.version.as_deref().map(Cow::Borrowed),
         new_version: event.new_version.as_deref().map(Cow::Borrowed),
     };
+
     let mut bytes = match format {
         EventFormat::Choria => json::to_secret_bytes(&document),
         EventFormat::CloudEvent => json::to_secret_bytes(&CloudEvent {
@@ -141,6 +142,7 @@ pub fn encode(event: &Event, format: EventFormat) -> Vec<u8> {
             data: &document,
         }),
     };
+
     std::mem::take(&mut *bytes)
 }
 
@@ -157,11 +159,13 @@ pub fn decode(bytes: &[u8]) -> Result<Event, EventError> {
     } else {
         return Err(EventError::Unsupported);
     };
+
     let kind = document
         .protocol
         .strip_prefix(PROTOCOL)
         .and_then(EventKind::from_name)
         .ok_or_else(|| EventError::Kind { found: escape_bounded(&document.protocol, 80) })?;
+
     Ok(Event {
         kind,
         id: document.id.into_owned(),
@@ -202,6 +206,7 @@ mod tests {
         for kind in EventKind::ALL {
             let plain = document(&format!("io.choria.lifecycle.v1.{kind}"));
             let cloud = format!(r#"{{"data":{plain},"specversion":"1.0","source":"io.choria.lifecycle"}}"#);
+
             for text in [plain, cloud] {
                 let event = decode(text.as_bytes()).unwrap();
                 assert_eq!((event.kind, event.identity.as_str(), event.timestamp), (kind, "n1", 7));
@@ -253,6 +258,7 @@ mod tests {
                 "{text}"
             );
         }
+
         assert!(fault(&whole.replace('7', "7.5")).contains("invalid type floating"));
         assert!(fault(&whole.replace("\"n1\"", "null")).contains("invalid type null"));
         assert!(

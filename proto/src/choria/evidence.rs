@@ -1,9 +1,12 @@
 //! What a machine shows to be provisioned under a name: evidence of who it is, and an invitation.
 //!
-//! All machines of an image have the same login, so any could claim any name. *Evidence* is a signature by
-//! the machine's SSH host key over its names and the key that its Choria server has just made. An
-//! *invitation* is a secret from the operator that admits a new name. Both are *facts*: data that the server
-//! reports in its reply to the request `inventory`. See docs/development/protocols.md#evidence.
+//! All machines of an image have the same login, so any could claim any name. The machine's SSH host key
+//! therefore signs its names and the key that its Choria server has just made. That key is new in each cycle,
+//! so evidence can't be replayed.
+//!
+//! Evidence and invitation arrive among the facts in the reply to `inventory`. `AdmissionFacts::take_from`
+//! removes both, so that nothing else sees them, and keeps only the digest of the invitation. See
+//! docs/development/protocols.md#evidence.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -187,19 +190,23 @@ impl AdmissionFacts {
             let mut outputs: Members<'_> = serde_json::from_str(text).ok()?;
             let mut facts: Members<'_> = serde_json::from_str(outputs.get("facts")?.get()).ok()?;
             let [evidence, invitation] = [EVIDENCE_FACT, INVITATION_FACT].map(|name| facts.remove(name));
+
             let is_small = |fact: &&RawValue| fact.get().len() <= MAX_FACT;
             let secret = invitation.filter(is_small).and_then(|fact| serde_json::from_str(fact.get()).ok());
             let found = Self {
                 evidence: evidence.map(|fact| if is_small(&fact) { fact } else { RawValue::NULL }.to_owned()),
                 invitation: secret.map(InvitationDigest::of),
             };
+
             let facts = to_raw_value(&facts).ok()?;
             outputs.insert("facts".to_owned(), &facts);
             Some((found, to_raw_value(&outputs).ok()?))
         };
+
         // An inventory can be large, so it is only parsed if it may have one of the facts.
         let text = Some(inventory.get()).filter(|text| text.contains("\"quartermaster_"));
         let Some((found, rest)) = text.and_then(split) else { return Self::default() };
+
         *inventory = rest;
         found
     }
@@ -238,6 +245,7 @@ impl AdmissionFacts {
         if kind != SSH {
             return Err(EvidenceError::Kind(escape_bounded(&kind, 40)));
         }
+
         let evidence: SshEvidence = serde_json::from_str(text).map_err(|_| EvidenceError::Malformed)?;
         let (key, names) = evidence.statement.split_once(' ').ok_or(EvidenceError::Malformed)?;
         if key != fresh.0 {
@@ -253,6 +261,7 @@ impl AdmissionFacts {
         if results.iter().any(Result::is_ok) {
             results.retain(Result::is_ok);
         }
+
         results.into_iter().collect()
     }
 }
@@ -302,6 +311,7 @@ fn check_signature(signature: &SshSig, message: &[u8]) -> Result<(), EvidenceErr
             } else {
                 &RSA_PKCS1_2048_8192_SHA512
             };
+
             // SSH puts a zero byte before a number whose top bit is set, and aws-lc takes no leading zeros.
             let [n, e] = [key.n(), key.e()]
                 .map(|number| number.as_bytes().strip_prefix(&[0]).unwrap_or(number.as_bytes()));
@@ -311,5 +321,6 @@ fn check_signature(signature: &SshSig, message: &[u8]) -> Result<(), EvidenceErr
         }
         _ => return Err(EvidenceError::Algorithm),
     };
+
     is_valid.then_some(()).ok_or(EvidenceError::Signature)
 }

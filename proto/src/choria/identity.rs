@@ -44,6 +44,7 @@ impl Identity {
         if text.len() > MAX_IDENTITY {
             return Err(IdentityError::TooLong { length: text.len() });
         }
+
         let mut after_dot = true;
         for (offset, byte) in text.bytes().enumerate() {
             let is_allowed =
@@ -56,9 +57,11 @@ impl Identity {
             }
             after_dot = byte == b'.';
         }
+
         if after_dot {
             return Err(IdentityError::EmptyLabel { offset: text.len() });
         }
+
         Ok(Self(Arc::from(text)))
     }
 
@@ -176,6 +179,7 @@ mod tests {
             let offset = text.find(|c: char| !c.is_ascii_alphanumeric()).unwrap();
             bad(text, IdentityError::Forbidden { byte: text.as_bytes()[offset], offset });
         }
+
         bad("-rf", IdentityError::Forbidden { byte: b'-', offset: 0 });
         bad("web1 x", IdentityError::Forbidden { byte: b' ', offset: 4 });
         bad("web*", IdentityError::Forbidden { byte: b'*', offset: 3 });

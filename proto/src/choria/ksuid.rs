@@ -39,6 +39,7 @@ impl FromStr for Ksuid {
         if text.len() != 27 || !text.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
             return Err(KsuidError);
         }
+
         let read = svix_ksuid::Ksuid::from_base62(text).map_err(|_| KsuidError)?;
         // The library ignores overflow beyond 20 bytes. Without this check, one id would have several
         // spellings.
@@ -64,6 +65,7 @@ mod tests {
         let first = Ksuid::new(i64::MIN, [0; 16]);
         assert_eq!(first.to_string(), "0".repeat(27));
         assert_eq!(first.seconds(), 1_400_000_000);
+
         let last = Ksuid::new(i64::MAX, [255; 16]);
         assert_eq!(last.to_string(), "aWgEPTl1tmebfsQzFP4bxwgy80V");
         assert_eq!(last.to_string().parse(), Ok(last));

@@ -1,8 +1,8 @@
 //! The tokens and the broker's configuration of a new Choria network.
 //!
-//! Tokens are JWTs. That in provisioning.jwt is built into machine images, and lets a new server connect and
-//! wait for its configuration. In an *issuer network*, all other logins are tokens too, and go back to one
-//! key of the organisation, the issuer. Other networks use certificates.
+//! The token in provisioning.jwt is built into machine images, and lets a new server connect and wait for its
+//! configuration. In an issuer network, all other logins are tokens too, and go back to the organisation's
+//! issuer. Other networks use certificates.
 
 use std::fmt::Write as _;
 
@@ -68,6 +68,7 @@ impl ImageToken<'_> {
             sub: Some(PURPOSE_PROVISIONING.to_owned()),
             ..terms.claims(PURPOSE_PROVISIONING, None)
         };
+
         // The short names are Choria's. With `chpd`, a server waits to be provisioned unless its
         // configuration says otherwise. Left unset are protocol security (`chs`), which current servers
         // ignore, an SRV domain (`chsrv`), a registration file (`chrd`), and a NATS user and password
@@ -116,6 +117,7 @@ impl ClientRole {
             governor: true,
             ..none
         };
+
         match self {
             Self::Signer => none,
             Self::Provisioner | Self::SigningProvisioner => {
@@ -135,6 +137,7 @@ impl ClientRole {
         terms: TokenTerms,
     ) -> Result<String, IssueError> {
         let may_issue = matches!(self, Self::Signer | Self::SigningProvisioner);
+
         // An empty `tcs` makes `renew_client_token` add the signature that allows issuing tokens.
         let claims = ClientClaims {
             callerid: format!("choria={name}"),
@@ -149,6 +152,7 @@ impl ClientRole {
                 ..StandardClaims::default()
             },
         };
+
         renew_client_token(claims, issuer, terms)
     }
 }
@@ -162,11 +166,13 @@ pub fn renew_client_token(
     // A client may issue tokens if it has a trust chain signature (`tcs`) directly from the issuer, and not
     // from another such client (`is_chained`). That covers the token's id, so it must be made again.
     let may_issue = old.standard.tcs.is_some() && !old.standard.is_chained();
+
     let mut standard = terms.claims(PURPOSE_CLIENT, old.standard.public_key.clone());
     if let (true, Some(id), Some(key)) = (may_issue, &standard.jti, &standard.public_key) {
         standard.tcs = Some(issuer_signature(issuer, id, key)?);
         standard.iss = issuer.ed25519_public().as_ref().map(organisation_claim);
     }
+
     sign_claims(&ClientClaims { standard, ..old }, issuer)
 }
 
@@ -217,6 +223,7 @@ impl BrokerFile<'_> {
             // Writing to a string cannot fail.
             let _ = writeln!(text, "{key} = {value}");
         };
+
         set("identity", name);
         set("loglevel", &"warn");
         set("plugin.choria.use_srv", &false);
@@ -225,13 +232,16 @@ impl BrokerFile<'_> {
         if let Some(address) = &self.listen {
             set("plugin.choria.network.listen_address", address);
         }
+
         // The default of 2 s is too short when thousands of servers connect at once. Older brokers read no
         // unit.
         set("plugin.choria.network.tls_timeout", &30);
         set("plugin.choria.network.auth_timeout", &30);
+
         set("plugin.choria.network.system.user", &"system");
         set("plugin.choria.network.system.password", &self.system_password);
         set("plugin.choria.network.provisioning.client_password", &self.provisioning_password);
+
         if !self.peers.is_empty() {
             let url = |(name, port): &(String, u16)| {
                 format!("nats://{name}:{}", port.saturating_add(PEER_PORT_OFFSET))
@@ -239,13 +249,16 @@ impl BrokerFile<'_> {
             set("plugin.choria.network.peer_port", &port.saturating_add(PEER_PORT_OFFSET));
             set("plugin.choria.network.peers", &self.peers.iter().map(url).collect::<Vec<_>>().join(","));
         }
+
         set("plugin.choria.network.stream.store", &store);
         // Without these numbers, the broker waits up to a minute before it creates its streams.
         for stream in ["event", "machine", "advisory", "executor", "leader_election"] {
             set(&format!("plugin.choria.network.stream.{stream}_replicas"), &self.peers.len().clamp(1, 3));
         }
+
         let provider = if self.issuer.is_some() { "choria" } else { "file" };
         set("plugin.security.provider", &provider);
+
         let mut files = vec![("certificate", "broker.pem"), ("key", "broker.key")];
         if let Some(issuer) = self.issuer {
             set("plugin.security.issuer.names", &DEFAULT_OU);
@@ -255,9 +268,11 @@ impl BrokerFile<'_> {
             set("plugin.choria.network.provisioning.signer_cert", &format!("{folder}/image.public"));
             files.push(("ca", "ca.pem"));
         }
+
         for (key, file) in files {
             set(&format!("plugin.security.{provider}.{key}"), &format!("{folder}/{file}"));
         }
+
         text
     }
 }

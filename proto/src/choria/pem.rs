@@ -112,10 +112,12 @@ pub fn all_blocks(text: &str) -> impl Iterator<Item = (usize, Result<Block, PemE
     std::iter::from_fn(move || {
         let (number, label) =
             lines.by_ref().find_map(|(number, line)| Some((number, line.strip_prefix("-----BEGIN ")?)))?;
+
         let mut content = Vec::new();
         while let Some((_, line)) = lines.next_if(|(_, line)| !line.starts_with("-----")) {
             content.push(line);
         }
+
         let end = lines.next_if(|(_, line)| line.strip_prefix("-----END ") == Some(label));
         let label = end.and(label.strip_suffix("-----")).ok_or(PemError::NoBlock);
         Some((number, label.and_then(|label| decode_block(shown(label), &content))))
@@ -133,6 +135,7 @@ fn decode_block(label: String, lines: &[&str]) -> Result<Block, PemError> {
             _ => body.extend(line.split([' ', '\t'])),
         }
     }
+
     match STANDARD.decode(body.as_bytes()) {
         Ok(der) => Ok(Block { label, headers, der: Zeroizing::new(der) }),
         Err(_) => Err(PemError::Base64 { label }),
@@ -153,6 +156,7 @@ pub fn find_block(
             Err(_) => damaged = damaged.or(Some(PemError::Damaged { line })),
         }
     }
+
     Err(damaged.unwrap_or(PemError::Missing { wanted, found }))
 }
 
@@ -166,6 +170,7 @@ pub fn private_key(text: &str) -> Result<Block, PemError> {
 pub fn write_block(label: &str, headers: &[(&str, &str)], der: &[u8]) -> Zeroizing<String> {
     let body = Zeroizing::new(STANDARD.encode(der));
     let mut text = Zeroizing::new(String::with_capacity(body.len() + body.len() / COLUMNS + 256));
+
     text.extend(["-----BEGIN ", label, "-----\n"]);
     for (key, value) in headers {
         text.extend([*key, ": ", *value, "\n"]);
@@ -173,6 +178,7 @@ pub fn write_block(label: &str, headers: &[(&str, &str)], der: &[u8]) -> Zeroizi
     if !headers.is_empty() {
         text.push('\n');
     }
+
     let mut rest = body.as_str();
     while let Some((line, tail)) = rest.split_at_checked(COLUMNS) {
         text.extend([line, "\n"]);
@@ -181,6 +187,7 @@ pub fn write_block(label: &str, headers: &[(&str, &str)], der: &[u8]) -> Zeroizi
     if !rest.is_empty() {
         text.extend([rest, "\n"]);
     }
+
     text.extend(["-----END ", label, "-----\n"]);
     text
 }
@@ -191,6 +198,7 @@ pub fn derive_key(secret: &[u8; 32], iv: &[u8; 16]) -> Zeroizing<[u8; 32]> {
     let (salt, _) = iv.split_at(8);
     let first = Md5::new().chain_update(secret).chain_update(salt).finalize();
     let second = Md5::new().chain_update(first).chain_update(secret).chain_update(salt).finalize();
+
     let mut key = Zeroizing::new([0_u8; 32]);
     for (to, from) in key.iter_mut().zip(first.iter().chain(second.iter())) {
         *to = *from;
@@ -211,6 +219,7 @@ pub fn encrypt_private_key(pem_text: &str, shared: &[u8; 32], iv: [u8; 16]) -> R
     if !block.label().ends_with("PRIVATE KEY") {
         return Err(PemError::NotAKey { label: block.label().to_owned() });
     }
+
     Ok(encrypt_der(block.der(), shared, iv))
 }
 
@@ -234,10 +243,12 @@ pub fn decrypt_der(pem_text: &str, shared: &[u8; 32]) -> Result<Zeroizing<Vec<u8
     if block.header("Proc-Type") != Some("4,ENCRYPTED") {
         return Err(PemError::NotEncrypted);
     }
+
     let iv_hex = block.header("DEK-Info").and_then(|dek| dek.strip_prefix("AES-256-CBC,"));
     let mut iv = [0_u8; 16];
     hex::decode_to_slice(iv_hex.ok_or(PemError::UnknownCipher)?, &mut iv)
         .map_err(|_| PemError::UnknownCipher)?;
+
     let key = derive_key(shared, &iv);
     cbc::Decryptor::<Aes256>::new((&*key).into(), (&iv).into())
         .decrypt_padded_vec::<Pkcs7>(block.der())

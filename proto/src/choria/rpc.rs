@@ -1,5 +1,7 @@
-//! RPC requests and replies: the payload of a Choria message. A request names an *agent*, which is a plugin
-//! of the host (a Choria server), and one of its actions.
+//! RPC requests and replies: the payload of a Choria message. A request names an agent and one of its
+//! actions.
+//!
+//! Inputs and outputs may contain secrets, so `Debug` only shows their size.
 
 use std::{borrow::Cow, fmt};
 

@@ -70,10 +70,12 @@ impl SigningKey {
         if text.len() > MAX_KEY_TEXT {
             return Err(SignError::TooLong { bytes: text.len() });
         }
+
         let trimmed = text.trim();
         if text.contains("-----BEGIN ") {
             return Self::from_rsa_pem(text);
         }
+
         let mut seed = Zeroizing::new([0_u8; 32]);
         hex::decode_to_slice(trimmed, seed.as_mut_slice()).map_err(|_| SignError::UnknownKey)?;
         Ok(Self::from_seed(&seed))
@@ -134,6 +136,7 @@ pub fn bytes_from_hex<const N: usize>(what: &'static str, text: &str) -> Result<
         digits: 2 * N,
         found: text.chars().count(),
     })?;
+
     Ok(bytes)
 }
 

@@ -1,5 +1,4 @@
-//! The NATS subjects of Choria. Most begin with a *collective*, the name of a group of hosts (Choria
-//! servers). An *agent* is a plugin of a host that handles requests.
+//! The NATS subjects of Choria. Most begin with the name of a collective.
 
 use md5::{Digest as _, Md5};
 use sha2::Sha256;
@@ -113,6 +112,7 @@ mod tests {
         {
             assert!(is_inbox(subject), "{subject}");
         }
+
         for subject in [
             "_INBOX",
             "_INBOXES.a",

@@ -59,6 +59,7 @@ fn segments(text: &str) -> impl Iterator<Item = &str> {
     std::iter::from_fn(move || {
         rest = rest.trim_start_matches(|next: char| next != '~' && !next.is_ascii_alphanumeric());
         let first = rest.chars().next()?;
+
         let end = match first {
             '~' => 1,
             _ => rest
@@ -67,6 +68,7 @@ fn segments(text: &str) -> impl Iterator<Item = &str> {
                 })
                 .unwrap_or(rest.len()),
         };
+
         let (segment, after) = rest.split_at_checked(end)?;
         rest = after;
         Some(segment)

@@ -22,6 +22,7 @@ pub fn provider_reply(bytes: &[u8]) {
         }
     };
     decoded.warnings.iter().for_each(|warning| assert_printable(warning));
+
     let Frame::Reply(reply) = decoded.value else { return };
     let body = &reply.body;
     let endings = [
@@ -35,6 +36,7 @@ pub fn provider_reply(bytes: &[u8]) {
     for error in endings.into_iter().filter_map(Result::err) {
         assert_printable(&error);
     }
+
     let Ok(line) = encode_reply(&reply, &Limits::PROVIDER) else { return };
     assert_eq!(line.split(|byte| *byte == b'\n').count(), 2, "one line");
     match decode(&line, &Limits::PROVIDER) {
@@ -63,9 +65,11 @@ pub fn provider_schema(bytes: &[u8]) {
     match Schema::from_probe(bytes) {
         Ok(read) => {
             let schema = read.value;
+
             let again = Schema::from_value(&schema.to_value());
             assert!(again.is_ok_and(|again| again.value == schema
                 && again.value.to_value().to_canonical() == schema.to_value().to_canonical()));
+
             assert!(schema.differences(&schema).is_empty());
             assert!(
                 !schema.to_text().contains(|character: char| character.is_control() && character != '\n')
@@ -103,6 +107,7 @@ pub fn provider_value(bytes: &[u8]) {
         "tuple([bool,any])",
         "object({a=optional(object({b=any})),b=optional(number)})",
     ];
+
     let Ok(text) = std::str::from_utf8(bytes) else { return };
     let value = match Value::from_json(text, &Limits::PROVIDER) {
         Ok(value) => value,
@@ -119,6 +124,7 @@ pub fn provider_value(bytes: &[u8]) {
             return;
         }
     };
+
     assert!(serde_json::from_str::<IgnoredAny>(text).is_ok(), "read by us alone: {text:?}");
     for json in [value.to_json(), value.to_canonical().to_string()] {
         assert!(
@@ -126,6 +132,7 @@ pub fn provider_value(bytes: &[u8]) {
                 == Ok(value.clone())
         );
     }
+
     for ty in TYPES.iter().filter_map(|ty| ty.parse::<Type>().ok()) {
         match validate(&ty, &value) {
             Ok(converted) => assert!(validate(&ty, &converted) == Ok(converted)),
@@ -152,10 +159,12 @@ pub fn provider_lines(bytes: &[u8]) {
             found.extend(std::iter::from_fn(|| lines.finish()));
             found
         };
+
         let whole = cut(bytes.len().max(1));
         assert!([1, 2, 5].iter().all(|size| cut(*size) == whole), "{bytes:?}");
         let lengths = whole.iter().flatten().map(bytes::Bytes::len);
         assert!(lengths.clone().all(|length| length <= limit));
+
         let is_end = |byte: &u8| matches!(byte, b'\n' | b'\r');
         let kept: usize =
             whole.iter().flatten().map(|line| line.iter().filter(|byte| !is_end(byte)).count()).sum();

@@ -21,6 +21,7 @@ pub fn signing_requests(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
     let Ok(identity) = Identity::parse(NAME) else { return };
     let policy = CsrPolicy::default();
+
     match check(text, &identity, &policy) {
         Ok(checked) => assert_eq!(check(&checked.csr, &identity, &policy).as_ref(), Ok(&checked)),
         Err(error) => assert_printable(&error),
@@ -32,6 +33,7 @@ pub fn signing_requests(bytes: &[u8]) {
 pub fn signed_names(bytes: &[u8]) {
     let Some((length, rest)) = bytes.split_first() else { return };
     let Some((subject, attributes)) = rest.split_at_checked(usize::from(*length)) else { return };
+
     // The fuzzer can't guess a signature, so its bytes are put into a request that we sign. In DER, 0x30 is a
     // sequence, 3 a bit string, and `[2, 1, 0]` the version.
     let key = SigningKey::from_bytes(&[7; 32]);
@@ -45,6 +47,7 @@ pub fn signed_names(bytes: &[u8]) {
     let Ok(identity) = Identity::parse(NAME) else { return };
     let Ok(checked) = check(&text, &identity, &CsrPolicy::default()) else { return };
     assert!(checked.names.iter().all(|name| name.eq_ignore_ascii_case(NAME)), "{checked:?}");
+
     let Ok((_, request)) = X509CertificationRequest::from_der(&request) else { unreachable!("it was read") };
     let info = &request.certification_request_info;
     assert_eq!(info.subject.to_string(), format!("CN={NAME}"));
@@ -69,6 +72,7 @@ fn der(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
     let content = parts.concat();
     let length = content.len().to_be_bytes();
     let length: Vec<u8> = length.into_iter().skip_while(|byte| *byte == 0).collect();
+
     let mut element = vec![tag];
     if content.len() >= 0x80 {
         element.extend(u8::try_from(length.len()).map(|bytes| 0x80 | bytes));
@@ -76,5 +80,6 @@ fn der(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
     // The length of empty content is encoded as a zero byte.
     element.extend(if length.is_empty() { vec![0] } else { length });
     element.extend(content);
+
     element
 }

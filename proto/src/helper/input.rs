@@ -1,9 +1,8 @@
-//! The input of a *helper*, the site's program that decides how a host (a Choria server) is configured.
+//! The input of a helper.
 //!
-//! It is a JSON object with keys in the same order as from the Choria Provisioner. A helper that is a
-//! *provider*, a long-lived program with a schema of actions, gets its members as attributes of the action
-//! `provision`. Expressions in rules (which decide in place of a helper) and in steps (calls to providers)
-//! see the same values. The *inventory* is what the server reports about itself, including its *facts*.
+//! It is a JSON object with keys in the same order as from the Choria Provisioner, which the order of the
+//! fields of `HelperInput` must keep. A helper that is a provider gets its members as attributes of the
+//! action `provision`. Expressions in rules and in steps see the same values.
 
 use std::collections::BTreeMap;
 
@@ -131,6 +130,7 @@ impl HelperInput {
         let needs = |wanted: &str| {
             names.iter().any(|name| !matches!(name, Some(Segment::Key(name)) if name != wanted))
         };
+
         let without_inventory = Self {
             identity: self.identity.clone(),
             csr: self.csr.clone(),
@@ -139,6 +139,7 @@ impl HelperInput {
             ..Self::default()
         };
         let mut server = without_inventory.members(&Limits::PROVIDER);
+
         let mut parsed = Members::new();
         if !inventory.is_empty() && ["version", "facts", "inventory"].into_iter().any(needs) {
             // Objects take far more memory than their text, so they are counted first.
@@ -151,10 +152,12 @@ impl HelperInput {
                 parsed = members;
             }
         }
+
         server.insert(
             "version".to_owned(),
             parsed.get("version").and_then(Value::as_str).unwrap_or_default().into(),
         );
+
         // The facts are only copied if the inventory, which contains them, is needed. Otherwise they are
         // moved out, and the rest is dropped.
         let facts = if needs("inventory") {
@@ -164,6 +167,7 @@ impl HelperInput {
         };
         let facts = facts.filter(|_| needs("facts")).unwrap_or_else(Value::empty);
         server.extend([("facts".to_owned(), facts), ("inventory".to_owned(), parsed.into())]);
+
         let server = Value::Object(server);
         if server.footprint() > MAX_FACTS_MEMORY { Err(FactsError::TooLarge) } else { Ok(server) }
     }
@@ -222,7 +226,9 @@ pub fn schema_problems(schema: &Schema, features: Features) -> Vec<String> {
         let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
         return vec![format!("it does not declare the action `{PROVISION}`; declared actions: {known}")];
     };
+
     let mut problems = missing(action, &HelperInput::example(features).members(&Limits::PROVIDER));
+
     let mut examples = examples();
     examples.insert(DRY_RUN.to_owned(), true.into());
     for name in ATTRS.into_iter().chain([DRY_RUN]) {
@@ -235,6 +241,7 @@ pub fn schema_problems(schema: &Schema, features: Features) -> Vec<String> {
             ));
         }
     }
+
     problems
 }
 

@@ -1,10 +1,11 @@
 //! What a Choria server needs in order to start, log in and accept requests. `tests/choria/replies.rs`
 //! compares this with real servers.
 //!
-//! It judges a *reply*, the configuration that the site's helper program has chosen for a server, before that
-//! is sent. choria.cfg is our own login, from which we know the network. Servers log in with a certificate,
-//! or with a token that goes back to the organisation's key (the *issuer*) and a private key (the *seed*). A
-//! *provider* here is Choria's security plugin: `choria` for tokens, `file` for certificates.
+//! A helper's reply is judged before it is sent. We know the network only from choria.cfg, our own login, so
+//! a problem that depends on something unknown is a warning and not an error.
+//!
+//! Servers log in with a certificate, or with a seed and a token that goes back to the organisation's issuer.
+//! A *provider* here is Choria's security plugin: `choria` for tokens, `file` for certificates.
 
 mod certificates;
 mod destination;
@@ -118,6 +119,7 @@ pub fn judge_reply_given(
     now: i64,
 ) -> ReplyProblems {
     let mut judge = Judge { reply, server, network, certain, found: ReplyProblems::default() };
+
     judge.leaves_provisioning();
     judge.finds_brokers();
     judge.keeps_its_name();
@@ -126,6 +128,7 @@ pub fn judge_reply_given(
     if !reply.certificate.is_empty() {
         judge.certificate(now);
     }
+
     judge.found
 }
 
@@ -158,6 +161,7 @@ fn listed_and_joined(reply: &HelperReply) -> (Vec<&str>, Vec<&str>) {
         let allowed = token_collectives(reply.server_claims.as_ref(), &reply.configuration);
         joined.retain(|name| allowed.iter().any(|allowed| allowed == name));
     }
+
     (listed, joined)
 }
 
@@ -263,6 +267,7 @@ impl<'a> Judge<'a> {
             if !self.network.lists_brokers || (uses_srv && self.setting(SRV_DOMAIN).is_some()) {
                 return;
             }
+
             let problem = format!("`configuration` has no `{BROKERS}`, so the server only");
             return if uses_srv {
                 self.doubt(format!("{problem} finds a broker if its domain has SRV records"));
@@ -282,6 +287,7 @@ impl<'a> Judge<'a> {
         let own = self.server.identity.as_str();
         let Some(other) = self.setting("identity").filter(|name| *name != own) else { return };
         let text = format!("`configuration[\"identity\"]` is {:?}, but the server is {own:?}", shown(other));
+
         if self.server.token_folder.is_some() {
             self.found
                 .errors
@@ -348,6 +354,7 @@ impl<'a> Judge<'a> {
         if self.is_on(CLIENT_ANONYMOUS) && (provider == Some("choria") || !has_signer) {
             self.unfit(format!("`{CLIENT_ANONYMOUS}` is for clients; the server exits with it"));
         }
+
         // Without a certificate from us, it must already have one. The default provider is `puppet`.
         let has_own_files = !self.gets_certificate();
         match provider {
@@ -370,6 +377,7 @@ impl<'a> Judge<'a> {
                 self.unfit(format!("`{PROVIDER}` is `{}`, which Choria does not know", shown(other)));
             }
         }
+
         self.collectives();
     }
 
@@ -378,6 +386,7 @@ impl<'a> Judge<'a> {
             return self
                 .unfit("the provider `choria` needs a token, but `features.ed25519` is off".to_owned());
         };
+
         for (key, name) in [("token_file", "server.jwt"), ("seed_file", "server.seed")] {
             let key = format!("plugin.security.choria.{key}");
             if !self.setting(&key).is_some_and(|path| is_file_in(path, folder, name)) {
@@ -387,10 +396,12 @@ impl<'a> Judge<'a> {
                 ));
             }
         }
+
         let other = OTHER_TOKENS.into_iter().find(|key| self.setting(key).is_some());
         if let Some(key) = other.or(Some(SERVER_ANONYMOUS).filter(|key| self.is_on(key))) {
             self.unfit(format!("remove `{key}`: the server exits if it is used with the provider `choria`"));
         }
+
         match (self.setting(ISSUERS), self.setting(SIGNERS)) {
             (None, None) => {
                 self.unfit(format!("the server exits without `{ISSUERS}` and the issuer's public key"));
@@ -411,6 +422,7 @@ impl<'a> Judge<'a> {
             NetworkTrust::Unknown | NetworkTrust::Certificates { .. } => None,
         };
         let organisation = self.server.organisation;
+
         for name in list(names) {
             let key = format!("plugin.security.issuer.{}.public", shown(name));
             match (self.setting(&key).map(hex::decode), expected) {
@@ -477,6 +489,7 @@ impl<'a> Judge<'a> {
             }
             self.doubt(problem);
         }
+
         if let Some(problem) = out_of_reach(self.reply, self.network) {
             self.doubt(problem);
         }

@@ -1,9 +1,9 @@
 //! Reads Choria's action policies as far as that is possible without the server.
 //!
-//! A policy says which callers may run which actions on a server. To renew its credentials we *call a server
-//! back* to provisioning mode with the action `reprovision`, so a policy that denies this prevents renewal.
-//! A server gets its policies and settings from the reply of the *helper*, the site's program that decides on
-//! its configuration.
+//! A policy says which callers may run which actions on a server, which gets its policies and settings from
+//! the helper's reply. Renewal calls a server back with the action `reprovision`, so a policy that denies
+//! this prevents renewal. Only the server knows its groups, facts and classes, so a denial that depends on
+//! them is not reported.
 
 use regex::Regex;
 
@@ -57,6 +57,7 @@ impl<'a> PolicyLine<'a> {
                 None => has_group |= !word.contains('='),
             }
         }
+
         (!has_group).then_some(false)
     }
 }
@@ -68,6 +69,7 @@ pub fn denies_call_back(policy: &str, caller: Option<&str>) -> bool {
         if let ["policy", "default", verdict, ..] = text.split_whitespace().collect::<Vec<_>>()[..] {
             denies_by_default = !verdict.starts_with("allow");
         }
+
         let Some(line) = PolicyLine::parse(text) else { continue };
         let has_action = line.actions == "*" || line.actions.split(' ').any(|action| action == "reprovision");
         if !has_action {
@@ -82,6 +84,7 @@ pub fn denies_call_back(policy: &str, caller: Option<&str>) -> bool {
             _ => {}
         }
     }
+
     denies_by_default
 }
 

@@ -1,7 +1,8 @@
-//! The reply of a *helper*, the site's program that decides how a host (a Choria server) is configured: a
-//! JSON object with its decision and the claims for the token with which the server will log in. Errors name
-//! the path of the value. Helpers written for the Choria Provisioner, which Quartermaster replaces, must keep
-//! working.
+//! The reply of a helper: a JSON object with its decision and the claims for the server token.
+//!
+//! Helpers written for the Choria Provisioner must keep working, so unknown keys are ignored and `null`
+//! counts as missing. Replies contain secrets, so errors name the path of a value, and never repeat a string
+//! value.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -115,6 +116,7 @@ fn reply<'a>(value: &ReplyValue<'a>) -> Result<HelperReply, HelperReplyError> {
     let flag = |key| member(key).map_or(Ok(false), |value| value.bool());
     let text = |key| member(key).map_or(Ok(String::new()), |value| value.string());
     let (defer, shutdown) = (flag("defer")?, flag("shutdown")?);
+
     // With `defer` or `shutdown` the maps are never sent, and the helper often lacks values for them. So any
     // map of strings and nulls passes, as in the Choria Provisioner, and counts as empty if it fails our
     // checks.
@@ -130,6 +132,7 @@ fn reply<'a>(value: &ReplyValue<'a>) -> Result<HelperReply, HelperReplyError> {
             Some(value) => read(&value),
             None => Ok(BTreeMap::new()),
         };
+
     Ok(HelperReply {
         defer,
         shutdown,
@@ -156,9 +159,11 @@ fn only_object(text: &str) -> Result<&str, HelperReplyError> {
         return Err(HelperReplyError::Empty);
     }
     json::check(text.as_bytes(), &LIMITS).map_err(HelperReplyError::Limit)?;
+
     let mut values = Deserializer::from_str(body).into_iter::<&RawValue>();
     let first = values.next();
     let rest = body.get(values.byte_offset()..).unwrap_or_default();
+
     match first {
         Some(Ok(value)) if value.get().starts_with('{') => {
             let after = rest.trim_ascii_start();
@@ -316,6 +321,7 @@ impl<'a> ReplyValue<'a> {
             "number" => self.json.to_owned(),
             _ => self.read::<String>(EXPECTED)?,
         };
+
         if let Ok(seconds) = text.parse() {
             return Ok(seconds);
         }
@@ -360,6 +366,7 @@ impl<'a> ReplyValue<'a> {
             };
             return Err(HelperReplyError::Setting { path: self.path_of(key), problem });
         }
+
         Ok(settings)
     }
 

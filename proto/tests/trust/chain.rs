@@ -96,6 +96,7 @@ fn the_published_chain_comes_out_byte_for_byte() {
         s.standard.iss.as_deref(),
         Some("I-1454a451cdefe5937da64a79faffa6e54f3c083ae78f72bb7f39a7aa37975c8b")
     );
+
     let t = issue(&order(), &chained()).claims.standard;
     assert_eq!(t.jti.as_deref(), Some(T_JTI));
     assert_eq!(
@@ -136,8 +137,10 @@ fn the_recorded_server_token_is_rebuilt_to_the_identical_bytes() {
     };
     let now = WallClock::from_seconds(said.standard.iat.unwrap());
     let ours = issue_server_token(&order, &issuer, YEAR, now, id.payload().try_into().unwrap()).unwrap();
+
     let mut claims = ours.claims;
     claims.standard.nbf = said.standard.nbf;
+
     assert_eq!(claims, said);
     let key = SigningKey::from_text(&recorded::file("v2.signer.seed")).unwrap();
     assert_eq!(sign_claims(&claims, &key).unwrap(), theirs);
@@ -151,8 +154,10 @@ fn an_issued_token_verifies_up_to_the_organisation() {
     let issued = issue(&order(), &chained());
     let jwt = issued.jwt.expose_secret();
     let key = VerifyKey::Ed25519(public(&organisation()));
+
     assert_eq!(verify_server(jwt, &key, WallClock::from_seconds(IAT)).unwrap(), issued.claims);
     assert!(jwt.starts_with("eyJhbGciOiJFZERTQSIsInR5cCI6IkpXVCJ9."), "header alg EdDSA, typ JWT");
+
     let another = VerifyKey::Ed25519(public(&signer()));
     assert!(matches!(
         verify_server(jwt, &another, WallClock::from_seconds(IAT)),
@@ -165,6 +170,7 @@ fn without_a_signing_token_the_key_itself_is_the_issuer() {
     let issued = issue(&order(), &plain());
     assert_eq!(issued.claims.standard.iss.as_deref(), Some(ISSUER_TEXT));
     assert_eq!((issued.claims.standard.tcs, issued.claims.standard.issexp), (None, None));
+
     let key = VerifyKey::Ed25519(public(&signer()));
     assert!(verify_server(issued.jwt.expose_secret(), &key, WallClock::from_seconds(IAT)).is_ok());
 }
@@ -174,9 +180,11 @@ fn an_rsa_key_signs_rs256() {
     let text = recorded::file("v1-x509-key.plaintext-key.pem");
     let key = SigningKey::from_text(&text).unwrap();
     let verify = VerifyKey::Rsa { der: key.rsa_public_der().unwrap().to_vec() };
+
     let issued = issue(&order(), &TokenIssuer::new(key, None).unwrap());
     assert!(issued.jwt.expose_secret().starts_with("eyJhbGciOiJSUzI1NiIsInR5cCI6IkpXVCJ9."));
     assert!(verify_server(issued.jwt.expose_secret(), &verify, WallClock::from_seconds(IAT)).is_ok());
+
     let no_chain =
         TokenIssuer::new(SigningKey::from_text(&text).unwrap(), Some(&signing_token(Some(IAT + YEAR))));
     assert_eq!(no_chain.unwrap_err(), ChainError::NotEd25519);
@@ -189,11 +197,13 @@ fn a_signing_token_must_be_able_to_issue() {
         change(&mut token.standard);
         assert_eq!(TokenIssuer::new(signer(), Some(&token)).unwrap_err(), expected);
     };
+
     check(|s| s.tcs = None, ChainError::NoTrustChainSignature);
     check(|s| s.jti = None, ChainError::Missing { claim: "jti" });
     check(|s| s.public_key = None, ChainError::Missing { claim: "public_key" });
     check(|s| s.exp = None, ChainError::Missing { claim: "exp" });
     check(|s| s.public_key = Some("ab".repeat(32)), ChainError::ForeignKey);
+
     assert_eq!(
         ChainError::NoTrustChainSignature.to_string(),
         "no Trust Chain Signature claim in JWT Signing Token"
@@ -232,6 +242,7 @@ fn the_helpers_claims_are_in_the_token() {
         collectives: Vec::new(),
     };
     let order = ServerTokenOrder::new(&identity(), [0xab; 32], Some(&claims), &BTreeMap::new());
+
     let text = claims_text(issue(&order, &plain()).jwt.expose_secret());
     assert_eq!(
         text,
@@ -242,6 +253,7 @@ fn the_helpers_claims_are_in_the_token() {
             IAT - NOT_BEFORE_SLACK
         )
     );
+
     let plain_order = ServerTokenOrder { ou: String::new(), ..self::order() };
     assert_eq!(issue(&plain_order, &plain()).claims.ou, "choria");
 }
@@ -252,6 +264,7 @@ fn an_empty_field_is_no_order() {
         let error = issue_server_token(&order, &plain(), YEAR, RECORDED, [0; 16]).unwrap_err();
         assert!(matches!(error, IssueError::Empty { .. }));
     };
+
     check(ServerTokenOrder { identity: String::new(), ..order() });
     check(ServerTokenOrder { public_key: String::new(), ..order() });
     check(ServerTokenOrder { collectives: Vec::new(), ..order() });
@@ -281,6 +294,7 @@ fn the_helpers_expiry_is_an_absolute_moment_more_than_an_hour_away() {
 fn no_token_outlives_its_issuers() {
     assert_eq!(expiry(None, IAT + 7200).0, IAT + 7200);
     assert_eq!(expiry(Some(IAT + 9000), IAT + 7200).0, IAT + 7200);
+
     let expired = TokenIssuer::new(signer(), Some(&signing_token(Some(IAT)))).unwrap();
     let error =
         issue_server_token(&order(), &expired, YEAR, WallClock::from_seconds(IAT), [0; 16]).unwrap_err();
@@ -338,6 +352,7 @@ fn issuer_and_signatures_need_exactly_two_parts() {
         "key of one digit"
     );
     assert_eq!(broken(|c| c.standard.iss = Some("I-a.b".into())), ChainError::NotChained);
+
     let half = S_TCS.to_owned();
     for tcs in [
         half.clone(),
@@ -373,6 +388,7 @@ fn a_chained_token_signed_by_another_key_is_refused() {
     let issued = issue(&order(), &chained());
     let forged = sign_claims(&issued.claims, &organisation()).unwrap();
     let key = VerifyKey::Ed25519(public(&organisation()));
+
     assert!(matches!(verify_server(&forged, &key, WallClock::from_seconds(IAT)), Err(TokenError::Signature)));
 }
 
@@ -380,8 +396,10 @@ fn a_chained_token_signed_by_another_key_is_refused() {
 fn chain_data_without_a_chain_issuer_is_refused() {
     let mut claims = issue(&order(), &chained()).claims;
     claims.standard.iss = Some(ISSUER_TEXT.into());
+
     let jwt = sign_claims(&claims, &organisation()).unwrap();
     let key = VerifyKey::Ed25519(public(&organisation()));
+
     let error = verify_server(&jwt, &key, WallClock::from_seconds(IAT)).unwrap_err();
     assert!(matches!(error, TokenError::Chain(ChainError::NotChained)), "{error}");
 }

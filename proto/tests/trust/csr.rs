@@ -146,6 +146,7 @@ fn recorded_requests_are_passed_on_unchanged() {
 fn the_subject_is_the_identity_and_nothing_else() {
     let text = |name: &str| DnValue::Utf8String(name.to_owned());
     let nothing: &[&str] = &[];
+
     for cn in ["web2.example.net", "WEB1.example.net", "web1.example.net.", " web1.example.net", ""] {
         refused(csr(cn), nothing, "does not match identity web1.example.net");
     }
@@ -213,6 +214,7 @@ fn names_of_other_kinds_are_refused() {
     for tag in [0xa4, 0xa3, 0x88, 0x16, 0xa2] {
         refused(web1().raw_san(&[&der(tag, &[])]), &[], kind);
     }
+
     refused(web1().raw_san(&[&der(0x87, &[&[1, 2, 3]])]), &[], "not a valid");
     refused(web1().raw_san(&[&der(0x82, &[&[0xff, 0xfe]])]), &[], "not a valid");
 }
@@ -225,6 +227,7 @@ fn no_extension_or_attribute_but_alternative_names_may_be_asked_for() {
     refused(web1().extension(BASIC, true, &ca_true), &[], "the extension 2.5.29.19");
     refused(web1().extension(USAGE, false, &der(0x03, &[&[0x05, 0xa0]])), &[], "the extension 2.5.29.15");
     refused(web1().dns(NAME).extension(&[1, 3, 6, 1, 4, 1, 99_999, 1], false, b"\x05\x00"), &[], "99999.1");
+
     let request = |name| der(0x31, &[&san_extensions(name)]);
     refused(web1().attribute(MICROSOFT_REQUEST, request(NAME)), &[], "the attribute 1.3.6.1.4.1.311.2.1.14");
     refused(
@@ -240,9 +243,11 @@ fn names_cannot_hide_behind_others() {
     accepted(web1().attribute(EXTENSION_REQUEST, request(NAME)), &[]);
     refused(web1().dns(NAME).dns("web2"), &[], "web2");
     refused(web1().dns(NAME).attribute(EXTENSION_REQUEST, request("web2")), &[], "web2");
+
     let two_values = der(0x31, &[&san_extensions(NAME), &san_extensions("web2")]);
     refused(web1().attribute(EXTENSION_REQUEST, two_values), &[], "web2");
     refused(web1().extension(SAN, false, b"garbage"), &[], "not a valid");
+
     let names = der(0x30, &[&der(0x82, &[NAME.as_bytes()])]);
     refused(web1().extension(SAN, false, &[names.as_slice(), &names].concat()), &[], "not a valid");
 }
@@ -260,11 +265,13 @@ fn a_request_that_is_not_strict_der_is_refused() {
     let refused = |text: &str| assert_eq!(check(text, &identity(NAME), &policy(&[])), Err(CsrError::Der));
     let value = |tag: u8, length: u8| [&[0x55, 4, 3, tag, length], NAME.as_bytes()].concat();
     let name = u8::try_from(NAME.len()).unwrap();
+
     // Valid BER, but not DER: a constructed string, an indefinite length, and a length with more bytes than
     // needed.
     refused(&replaced(web1(), &value(0x0c, name), &value(0x2c, name)));
     refused(&replaced(web1(), &value(0x0c, name)[..5], &[0x55, 4, 3, 0x0c, 0x80]));
     refused(&replaced(web1(), &value(0x0c, name)[..6], &[0x55, 4, 3, 0x0c, 0x81, name - 1]));
+
     // A second value of the extension: Go reads one of them and OpenSSL the other.
     let names = |name: &str| der(0x04, &[&der(0x30, &[&der(0x82, &[name.as_bytes()])])]);
     let extension = der(0x30, &[SAN_DER, &names("web2"), &names(NAME)]);
@@ -292,9 +299,11 @@ fn a_request_that_the_sender_does_not_own_is_refused() {
     let mut forged = STANDARD.decode(body(&web1().pem())).unwrap();
     let at = forged.windows(4).position(|window| window == b"web1").unwrap();
     forged[at + 3] = b'2';
+
     assert_eq!(check(&forged), Err(CsrError::ProofOfPossession));
     forged[at + 3] = b'1';
     assert!(check(&forged).is_ok());
+
     forged.push(0);
     assert_eq!(check(&forged), Err(CsrError::Der));
     assert_eq!(check(b"junk"), Err(CsrError::Der));
@@ -316,6 +325,7 @@ fn what_is_passed_on_is_the_request_that_was_checked() {
         (web1().pem().replace("\r\n", "\n"), csr("root.privileged.mcollective").pem().replace("\r\n", "\n"));
     let headers = good.replacen('\n', "\nProc-Type: 4,ENCRYPTED\nComment: -\n\n", 1);
     let one_line = wrap(&STANDARD.decode(body(&good)).unwrap());
+
     for odd in [
         format!("\n\n \t{good}\n \n"),
         good.replace('\n', "\r\n"),
@@ -328,6 +338,7 @@ fn what_is_passed_on_is_the_request_that_was_checked() {
             check(&odd, &identity(NAME), &policy(&[])).unwrap_or_else(|error| panic!("{odd}: {error}"));
         assert_eq!(checked.csr, good, "{odd}");
     }
+
     for hiding in [
         String::new(),
         "not PEM".to_owned(),
@@ -344,6 +355,7 @@ fn what_is_passed_on_is_the_request_that_was_checked() {
     ] {
         assert_eq!(check(&hiding, &identity(NAME), &policy(&[])), Err(CsrError::Pem), "{hiding}");
     }
+
     let long = check(&"x".repeat(MAX_CSR + 1), &identity(NAME), &policy(&[]));
     assert_eq!(long, Err(CsrError::TooLong { bytes: MAX_CSR + 1 }));
 }
@@ -364,6 +376,7 @@ fn openssl_reads_what_was_checked() {
     let hidden = hidden_in_the_first_line(&good, &evil);
     let found = subject_by_openssl(&hidden);
     assert!(found.contains("root.privileged.mcollective"), "this is no attack on openssl any more: {found}");
+
     let checked = check(&good, &identity(NAME), &policy(&[])).unwrap();
     assert!(subject_by_openssl(&checked.csr).contains(NAME));
 }
@@ -373,6 +386,7 @@ fn patterns_are_compiled_as_the_choria_provisioner_reads_them() {
     assert!(deny_pattern(r"/\.choria$/").unwrap().is_match("X.CHORIA"));
     assert!(deny_pattern("choria").unwrap().is_match("a.choria.b"), "unanchored");
     assert!(deny_pattern("/").unwrap().is_match("a/b"));
+
     let error = deny_pattern("(unclosed\n").unwrap_err();
     assert_eq!(error.to_string(), r"deny list pattern `(unclosed\n` is not a valid regular expression");
     assert!(deny_pattern(&"(a{1000}){1000}".repeat(3)).is_err(), "a pattern that eats memory");

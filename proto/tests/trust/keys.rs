@@ -25,6 +25,7 @@ const IV: [u8; 16] = [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15];
 fn both_sides_of_the_published_exchange_share_the_secret() {
     let provisioner = KeyPair::generate(bytes(PROVISIONER_PRIVATE));
     let server = KeyPair::generate(bytes(SERVER_PRIVATE));
+
     assert_eq!(provisioner.public_hex(), PROVISIONER_PUBLIC);
     assert_eq!(server.public_hex(), SERVER_PUBLIC);
     assert_eq!(*provisioner.shared_secret(SERVER_PUBLIC).unwrap(), bytes::<32>(SHARED));
@@ -46,6 +47,7 @@ fn public_keys_of_wrong_length_or_small_order_share_nothing() {
 #[test]
 fn the_published_encryption_comes_out_byte_for_byte() {
     let shared = bytes(SHARED);
+
     assert_eq!(
         hex::encode(*derive_key(&shared, &IV)),
         "e6d1fff9fab386aef3cf588b313e232e2feb8beae2354c26c1fff3621b199345"
@@ -61,10 +63,12 @@ fn the_published_encryption_comes_out_byte_for_byte() {
 #[test]
 fn the_recorded_key_has_the_form_we_send() {
     let plain = recorded::file("v1-x509-key.plaintext-key.pem");
+
     let (request, reply) = recorded::call("v1-x509-key.jsonl", "configure");
     assert!(reply["message"].is_string());
     let sent = request["key"].as_str().unwrap();
     assert_eq!(request["ecdh_public"].as_str().unwrap().len(), 64);
+
     let ours = encrypt_private_key(&plain, &bytes(SHARED), IV).unwrap();
     let shape = |pem: &str| {
         let lines: Vec<&str> = pem.lines().collect();
@@ -73,7 +77,9 @@ fn the_recorded_key_has_the_form_we_send() {
         let widths: Vec<usize> = lines[4..].iter().map(|line| line.len()).collect();
         (lines[0].to_owned(), lines[1].to_owned(), lines[3].to_owned(), widths, pem.ends_with("-----\n"))
     };
+
     assert_eq!(shape(&ours), shape(sent));
+
     // The server's disk contains the same key, unencrypted.
     let clear = decrypt_private_key(&ours, &bytes(SHARED)).unwrap();
     let server_side = first_block(&clear).unwrap();
@@ -97,6 +103,7 @@ fn any_kind_of_private_key_travels_under_the_rsa_label() {
 #[test]
 fn what_is_no_clear_private_key_is_not_encrypted() {
     let check = |text: &str, expected| assert_eq!(encrypt_private_key(text, &[1; 32], IV), Err(expected));
+
     check("", PemError::NoBlock);
     check("-----BEGIN RSA PRIVATE KEY-----\nAAAA\n", PemError::NoBlock);
     check(
@@ -112,6 +119,7 @@ fn what_is_no_clear_private_key_is_not_encrypted() {
 fn a_key_that_is_not_encrypted_for_us_is_not_decrypted() {
     let check = |text: &str, expected| assert_eq!(decrypt_der(text, &[1; 32]).map(|_| ()), Err(expected));
     check(&recorded::file("v1-x509-key.plaintext-key.pem"), PemError::NotEncrypted);
+
     let sealed = encrypt_der(b"some key or other", &[1; 32], IV);
     check(&sealed.replace("AES-256-CBC", "DES-EDE3-CBC"), PemError::UnknownCipher);
     check(&sealed.replace("000102", "0001"), PemError::UnknownCipher);
@@ -137,6 +145,7 @@ fn recorded_servers_prove_their_keys() {
         let text = |value: &serde_json::Value| value.as_str().unwrap().to_owned();
         let (public, signature) = (text(&reply["public_key"]), text(&reply["signature"]));
         let nonce = text(&request["nonce"]);
+
         assert_eq!(hex::encode(verify_nonce(&public, &nonce, &signature).unwrap()), public);
         assert_eq!(verify_nonce(&public, &format!("{nonce}x"), &signature), Err(SignError::Mismatch));
     }
@@ -147,6 +156,7 @@ fn a_key_proof_of_wrong_length_or_under_a_weak_key_is_refused() {
     let check = |public: &str, signature: &str, expected| {
         assert_eq!(verify_nonce(public, "nonce", signature), Err(expected));
     };
+
     check("", NONCE_SIGNATURE, SignError::Hex { what: "public key", digits: 64, found: 0 });
     check(&PUBLIC[2..], NONCE_SIGNATURE, SignError::Hex { what: "public key", digits: 64, found: 62 });
     check(&"ö".repeat(64), NONCE_SIGNATURE, SignError::Hex { what: "public key", digits: 64, found: 64 });
@@ -167,6 +177,7 @@ fn rsa_keys_sign_from_both_pem_forms() {
         pair.serialize_pem()
     };
     assert!(pkcs1.starts_with("-----BEGIN RSA PRIVATE KEY") && pkcs8.starts_with("-----BEGIN PRIVATE KEY"));
+
     for text in [pkcs1, pkcs8] {
         let key = SigningKey::from_text(&text).unwrap();
         assert_eq!((key.algorithm(), key.ed25519_public()), ("RS256", None));
@@ -183,6 +194,7 @@ fn texts_that_are_no_signing_key_are_refused_without_repeating_them() {
         let error = SigningKey::from_text(text).unwrap_err();
         assert!(!format!("{error} {error:?}").contains("c0ffee"), "{error}");
     };
+
     check("");
     check("c0ffee");
     check(&"c0ffee".repeat(10));
@@ -198,6 +210,7 @@ fn debug_of_keys_shows_no_private_half() {
     let pair = KeyPair::generate(bytes(PROVISIONER_PRIVATE));
     let key = SigningKey::from_text(SEED).unwrap();
     let block = first_block(&recorded::file("v1-x509-key.plaintext-key.pem")).unwrap();
+
     let shown = format!("{pair:?} {key:?} {block:?}");
     assert_eq!(
         shown,

@@ -71,8 +71,10 @@ proptest! {
         let verify = VerifyKey::Ed25519(key.ed25519_public().unwrap());
         let mut order = ServerTokenOrder::new(&Identity::parse("web1").unwrap(), server, None, &BTreeMap::new());
         order.exp = exp;
+
         let now = WallClock::from_seconds(at);
         let issued = issue_server_token(&order, &TokenIssuer::new(key, None).unwrap(), validity, now, random).unwrap();
+
         prop_assert_eq!(verify_server(issued.jwt.expose_secret(), &verify, now).unwrap(), issued.claims);
     }
 
@@ -92,9 +94,11 @@ proptest! {
     fn no_claims_make_a_reader_panic(claims in "\\{(\"(cht|exp|nbf|purpose|extensions|permissions|collectives|tcs|iss|jti|callerid|identity)\":(1|\"x\"|null|true|\\[\\]|\\{\\}|1e999|-1),){0,6}\"z\":0\\}") {
         use base64::Engine as _;
         use base64::engine::general_purpose::URL_SAFE_NO_PAD as B64;
+
         let key = SigningKey::from_seed(&[7; 32]);
         let message = format!("{}.{}", B64.encode(r#"{"alg":"EdDSA"}"#), B64.encode(claims));
         let signature = B64.encode(key.sign(message.as_bytes()).unwrap());
+
         read_everything(&format!("{message}.{signature}"));
     }
 
@@ -111,9 +115,11 @@ proptest! {
         let (_, reply) = recorded::call("v1-x509.jsonl", "gencsr");
         let pem = reply["csr"].as_str().unwrap();
         let mut der = first_block(pem).unwrap().der().to_vec();
+
         if let Some(byte) = der.get_mut(at) {
             *byte = to;
         }
+
         if let Ok(damaged) = examine(&write_block("CERTIFICATE REQUEST", &[], &der)) {
             // Only bytes that the signature doesn't cover can differ, and they have no effect.
             let good = examine(pem).unwrap();
@@ -138,6 +144,7 @@ proptest! {
             issexp: Some(times[2]),
             ..StandardClaims::default()
         };
+
         prop_assert!(verify_chain(&claims, &[7; 32], RECORDED).is_err());
     }
 }

@@ -21,6 +21,7 @@ pub fn call(name: &str, action: &str) -> (Value, Value) {
     let mut calls =
         file(name).lines().filter_map(payload).filter(|p| p["action"] == action).collect::<Vec<_>>();
     assert_eq!(calls.len(), 2, "{action} in {name}");
+
     let reply = calls.pop().unwrap();
     let request = calls.pop().unwrap();
     assert!(reply["statuscode"].is_u64() && request["agent"].is_string());
@@ -32,6 +33,7 @@ fn payload(line: &str) -> Option<Value> {
     let record = json(line)?;
     let transport = json(record["data"].as_str()?)?;
     let secure = json(&String::from_utf8(STANDARD.decode(transport["data"].as_str()?).ok()?).ok()?)?;
+
     let decode = |v: &Value| Some(String::from_utf8(STANDARD.decode(v.as_str()?).ok()?).unwrap());
     if let Some(message) = secure["message"].as_str() {
         return json(json(message)?["message"].as_str()?);

@@ -124,8 +124,10 @@ fn the_recorded_client_token_says_who_we_are() {
 fn a_key_is_read_from_certificate_public_key_or_hex() {
     let certificate = VerifyKey::from_text(&recorded::file("v1-x509.provisioner.pem")).unwrap();
     assert!(matches!(certificate, VerifyKey::Rsa { .. }));
+
     let hex = format!("  {}\n", recorded::file("v2.issuer.public"));
     assert!(matches!(VerifyKey::from_text(&hex), Ok(VerifyKey::Ed25519(_))));
+
     let (_, csr) = recorded::call("v1-x509.jsonl", "gencsr");
     let pkcs1_in_disguise = VerifyKey::from_text(csr["public_key"].as_str().unwrap()).unwrap();
     assert!(matches!(pkcs1_in_disguise, VerifyKey::Rsa { .. }));
@@ -139,6 +141,7 @@ fn what_is_no_key_is_refused() {
             "{text}"
         );
     };
+
     check("");
     check("/etc/choria/missing.pem");
     check("abcd");
@@ -156,6 +159,7 @@ fn every_rsa_digest_size_verifies() {
     let der = quartermaster_proto::choria::pem::first_block(&recorded::file("v1-x509-key.plaintext-key.pem"))
         .unwrap();
     let key = EncodingKey::from_rsa_der(der.der());
+
     for algorithm in [Algorithm::RS256, Algorithm::RS384, Algorithm::RS512] {
         let jwt = jsonwebtoken::encode(&Header::new(algorithm), &good_claims(), &key).unwrap();
         assert_eq!(
@@ -164,6 +168,7 @@ fn every_rsa_digest_size_verifies() {
             "{algorithm:?}"
         );
     }
+
     let pss = jsonwebtoken::encode(&Header::new(Algorithm::PS256), &good_claims(), &key).unwrap();
     assert!(
         refused(&pss, &rsa_verify())
@@ -196,6 +201,7 @@ fn a_token_without_signature_is_refused() {
             assert!(refused(&unsigned(&header, "AAAA"), &key).contains("is signed with"), "{alg}");
         }
     }
+
     assert!(refused(&unsigned(r#"{"alg":"EdDSA"}"#, ""), &ed_verify()).contains("signature"));
     assert!(refused(&unsigned(r#"{"typ":"JWT"}"#, ""), &ed_verify()).contains("malformed"));
     assert!(refused(&unsigned(r#"{"alg":["EdDSA"]}"#, ""), &ed_verify()).contains("malformed"));
@@ -208,6 +214,7 @@ fn an_hmac_keyed_with_the_public_key_is_refused() {
     for secret in [pem.as_bytes(), pem.trim().as_bytes()] {
         assert!(refused(&hs256(secret), &configured).contains("`HS256`"));
     }
+
     let hex = hex::encode(ed_key().ed25519_public().unwrap());
     for secret in [hex.as_bytes(), &ed_key().ed25519_public().unwrap()[..]] {
         assert!(refused(&hs256(secret), &ed_verify()).contains("`HS256`"));
@@ -236,9 +243,11 @@ fn a_key_named_in_the_header_is_not_used() {
     let stranger = SigningKey::from_seed(&[8; 32]);
     let x = URL_SAFE_NO_PAD.encode(stranger.ed25519_public().unwrap());
     let header = format!(r#"{{"alg":"EdDSA","jwk":{{"kty":"OKP","crv":"Ed25519","x":"{x}"}}}}"#);
+
     let message = unsigned(&header, "");
     let message = message.trim_end_matches('.');
     let signature = URL_SAFE_NO_PAD.encode(stranger.sign(message.as_bytes()).unwrap());
+
     assert!(refused(&format!("{message}.{signature}"), &ed_verify()).contains("signature does not match"));
 }
 
@@ -248,6 +257,7 @@ fn every_truncation_is_refused() {
     for end in 0..jwt.len() {
         refused(&jwt[..end], &ed_verify());
     }
+
     assert!(
         verify_provisioning(&format!(" {jwt}\n"), &ed_verify(), RECORDED).is_ok(),
         "white space around it is no harm"
@@ -271,6 +281,7 @@ fn a_huge_token_is_refused_before_it_is_decoded() {
     let mut claims = good_claims();
     claims["extensions"] = json!({ "x": "y".repeat(MAX_TOKEN) });
     assert!(refused(&signed(&claims), &ed_verify()).contains("longer than 65536"));
+
     let deep = format!(r#"{{"extensions":{}1{}}}"#, r#"{"a":"#.repeat(200), "}".repeat(200));
     let deep: Box<serde_json::value::RawValue> = serde_json::from_str(&deep).unwrap();
     assert!(refused(&sign_claims(&deep, &ed_key()).unwrap(), &ed_verify()).contains("within limits"));
@@ -286,6 +297,7 @@ fn a_token_is_expired_from_its_exp_on() {
         error.to_string(),
         "token is expired: it ended 2026-11-30T18:23:22Z, and now is 2026-11-30T18:23:22Z"
     );
+
     let last_moment = WallClock::from_nanos(EXP * 1_000_000_000 - 1);
     assert!(verify_provisioning(&signed(&good_claims()), &ed_verify(), last_moment).is_ok());
 }
@@ -323,6 +335,7 @@ fn a_token_of_another_purpose_is_refused() {
         let error = verify(&claims).unwrap_err().to_string();
         assert!(error.starts_with("token purpose is `") && !error.contains('\n'), "{error}");
     }
+
     assert!(matches!(
         verify_server(&signed(&with("identity", json!("web1"))), &ed_verify(), RECORDED),
         Err(TokenError::Purpose { .. })
@@ -356,14 +369,17 @@ fn a_claim_of_another_type_is_named() {
         wrong_type(claim, json!(1));
         wrong_type(claim, json!(["x"]));
     }
+
     for claim in ["chs", "chpd", "v2", "update"] {
         wrong_type(claim, json!("true"));
         wrong_type(claim, json!(1));
     }
+
     for claim in ["issexp", "exp", "nbf", "iat"] {
         wrong_type(claim, json!("1795976602"));
         wrong_type(claim, json!({}));
     }
+
     wrong_type("purpose", json!(true));
     wrong_type("iss", json!({}));
     wrong_type("sub", json!(7));
@@ -392,6 +408,7 @@ fn extensions_keep_their_digits_and_get_sorted_keys() {
     let claims = r#"{"purpose":"choria_provisioning","extensions":{"z":12345678901234567890123,"a":{"c":1.10,"b":2}}}"#;
     let raw: Box<serde_json::value::RawValue> = serde_json::from_str(claims).unwrap();
     let jwt = sign_claims(&raw, &ed_key()).unwrap();
+
     let claims = verify_provisioning(&jwt, &ed_verify(), RECORDED).unwrap();
     assert_eq!(
         claims.helper_json().unwrap().get(),

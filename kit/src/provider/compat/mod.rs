@@ -1,5 +1,5 @@
-//! The forms of the provider protocol and the names of this crate that the early release 929d29f had. The
-//! protocol comes from Orchard, another *host* (a program that runs providers), which doesn't have them.
+//! The forms of the provider protocol and the names of this crate that the early release 929d29f had. Orchard
+//! doesn't have them.
 //!
 //! Forms that can be recognised are converted where they are read, with a warning. Those that can't are
 //! selected with [`ValueRules`].

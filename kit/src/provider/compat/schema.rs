@@ -1,8 +1,8 @@
 //! Earlier forms of schemas, and the texts of which earlier releases computed their digests.
 //!
-//! A schema declares a provider's actions and their attributes. Its digest is stored in lock files and
-//! records of runs to detect changes, so an unchanged schema must still match after an upgrade. Releases are
-//! named by their commit, and *legacy* means the rules of 929d29f.
+//! A schema's digest is stored in lock files and records of runs to detect changes, so an unchanged schema
+//! must still match after an upgrade. `AttrCompat` therefore keeps what was written, and each release's text
+//! is derived from that. Releases are named by their commit, and *legacy* means the rules of 929d29f.
 
 use zeroize::Zeroizing;
 
@@ -104,6 +104,7 @@ impl Schema {
                 attr.make_legacy();
             }
         }
+
         self
     }
 
@@ -136,6 +137,7 @@ impl Schema {
         for (name, attr) in schema.actions.values_mut().flat_map(|action| &mut action.attrs) {
             attr.is_path = attr.compat.has_x_path || name == "file";
         }
+
         schema.to_value().to_canonical()
     }
 
@@ -151,6 +153,7 @@ impl Schema {
                 attr.default = Some(default.to_json().into());
             }
         }
+
         schema.to_value_with("x_path").to_canonical()
     }
 

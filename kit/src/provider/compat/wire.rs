@@ -1,9 +1,9 @@
 //! Earlier forms of requests, results and errors, so that providers written for earlier releases keep
 //! working.
 //!
-//! An *undo* is the call that a provider returns for reversing an action. It used to be requested with a
-//! boolean, and could be named `inverse` or be a list. Orchard, the program that the protocol comes from, has
-//! none of these forms.
+//! In these forms, an undo is requested with a boolean, and can be named `inverse` or be a list. Orchard has
+//! none of them. A list is kept as one `Invocation` with the action `SEVERAL`, so a host must call
+//! `into_calls` before it makes the calls.
 
 use super::OldForm;
 use crate::provider::json::Part;
@@ -26,6 +26,7 @@ impl Invocation {
         if calls.len() < 2 {
             return calls.pop();
         }
+
         let calls = calls.into_iter().map(Value::from).collect();
         Some(Self { action: SEVERAL.to_owned(), attrs: Members::from([(CALLS.to_owned(), calls)]) })
     }
@@ -62,10 +63,12 @@ pub fn upgrade_result(mut members: Members, warnings: &mut Vec<Warning>) -> Memb
         warnings.push(OldForm::Inverse.into());
         members.insert("undo".to_owned(), inverse);
     }
+
     // Only a result with none of the protocol's members is taken for the outputs themselves.
     if has_undo || members.is_empty() || members.contains_key("outputs") {
         return members;
     }
+
     warnings.push(OldForm::BareOutputs.into());
     Members::from([("outputs".to_owned(), members.into())])
 }
@@ -78,6 +81,7 @@ pub fn encode_with_boolean_undo(request: &Request, limits: &Limits) -> Result<En
     {
         *undo = Part::Json("true");
     }
+
     encode_call(request.id, request.call.method(), params, limits)
 }
 
@@ -90,6 +94,7 @@ impl ProviderError {
         let has = |wanted: &[&str]| {
             text.split(|next: char| !next.is_alphanumeric()).any(|word| wanted.contains(&word))
         };
+
         self.code == ErrorCode::InvalidRequest
             && self.more.state.is_none_or(|state| state == DoneState::None)
             && self.more.undo.is_none()

@@ -1,8 +1,8 @@
 //! The schema of a provider, and the validation of attributes and outputs with it.
 //!
-//! A *provider* is a program that runs actions for a *host*, such as Quartermaster or Orchard, where the
-//! protocol comes from. An *undo* is the call that it returns for reversing an action. In messages, a value
-//! of type `any` can have a *wrapper* that names its actual type: `{"value":…,"type":…}`.
+//! In messages, a value of type `any` can have a *wrapper* that names its actual type:
+//! `{"value":…,"type":…}`. Validation works on values without wrappers, so they are removed before it and
+//! added after it.
 
 mod read;
 mod write;
@@ -114,6 +114,7 @@ impl ActionSchema {
     /// All differences from the declaration. The action was executed nevertheless.
     pub fn read_outputs(&self, outputs: &Members) -> Result<Members, Vec<ValidationError>> {
         let Some(declared @ AttrSchema { ty, .. }) = &self.outputs else { return Ok(outputs.clone()) };
+
         // `is_legacy` is configured for providers of an early release. Their outputs are checked, but neither
         // completed nor converted.
         let rules = declared.rules();
@@ -125,8 +126,10 @@ impl ActionSchema {
                 outputs.entry(name.clone()).or_default();
             }
         }
+
         let outputs = rules.any_encoding.read(ty, Value::Object(outputs));
         let converted = validate_at(Path::default(), ty, &outputs)?;
+
         match if rules.is_legacy { outputs } else { converted } {
             Value::Object(outputs) => Ok(outputs),
             _ => Ok(Members::new()),
@@ -151,6 +154,7 @@ impl Schema {
         let Some(declared) = self.actions.get(&undo.action) else {
             return Some(wrong(undo, "which the schema does not declare".to_owned()));
         };
+
         undo.attrs = declared.attrs.read(std::mem::take(&mut undo.attrs));
         let complaints = declared.attrs.check(&undo.attrs).err()?;
         let first = complaints.first().map(ToString::to_string).unwrap_or_default();
@@ -192,6 +196,7 @@ impl Declared for Attrs {
     fn check(&self, given: &Members) -> Result<Members, Vec<ValidationError>> {
         let mut complaints = Vec::new();
         let mut checked = Members::new();
+
         for name in given.keys().filter(|name| !self.contains_key(*name)) {
             complaints.push(ValidationError { path: Path::of(name), message: unknown_attribute(self) });
         }
@@ -201,6 +206,7 @@ impl Declared for Attrs {
                 Err(found) => complaints.extend(found),
             }
         }
+
         if complaints.is_empty() { Ok(checked) } else { Err(complaints) }
     }
 
@@ -235,6 +241,7 @@ impl AttrSchema {
                 if self.choices.is_empty() || self.choices.contains(&value) {
                     return Ok(Some(value));
                 }
+
                 let allowed: Vec<String> = self.choices.iter().take(20).map(Value::to_json).collect();
                 let allowed = escape_bounded(&allowed.join(", "), 120);
                 complain(format!("must be one of: {allowed}"))

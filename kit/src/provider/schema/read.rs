@@ -1,8 +1,8 @@
-//! Decodes and validates schemas, in which provider programs declare their configuration and actions.
+//! Decodes and validates the schemas of providers.
 //!
-//! The format comes from Orchard, another program that runs providers; members that begin with `x_` are our
-//! extensions. A *fault* makes the schema invalid. An `OldForm`, which only our earlier releases defined, is
-//! accepted with a warning.
+//! The format comes from Orchard; members that begin with `x_` are our extensions. Reading continues after a
+//! fault, so that up to `MAX_FAULTS` are reported at once, but a single one makes the schema invalid. An
+//! `OldForm`, which only our earlier releases defined, is accepted with a warning.
 
 use std::time::Duration;
 
@@ -63,6 +63,7 @@ impl From<SchemaError> for ProviderError {
             SchemaError::Protocol { .. } => HostCode::UnsupportedProtocol,
             SchemaError::Missing(_) | SchemaError::Faults(_) => HostCode::BadSchema,
         };
+
         let mut converted = Self::new(code, error.to_string());
         if let SchemaError::Faults(faults) = error {
             converted.detail = Some(faults.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"));
@@ -80,6 +81,7 @@ impl Schema {
             Ok(text) => text,
             Err(error) => return missing(format!("the output is not UTF-8 at byte {}", error.valid_up_to())),
         };
+
         let unmarked = text.strip_prefix('\u{feff}');
         match parse(unmarked.unwrap_or(text), &Limits::PROVIDER_SCHEMA) {
             Err(error) => missing(format!("the output is not a single JSON document: {error}")),
@@ -87,6 +89,7 @@ impl Schema {
                 // The schema may be wrapped as `{"schema": …}`, which is accepted with a warning.
                 let (document, wrapped) = unwrapped(&parsed.value);
                 let mut read = Self::from_value(document)?;
+
                 read.warnings.extend(wrapped);
                 read.warnings.extend(unmarked.map(|_| OldForm::ByteOrderMark.into()));
                 read.warnings.extend(parsed.repeated.map(|name| Warning::Repeated { name }));
@@ -103,6 +106,7 @@ impl Schema {
         let members = document
             .as_object()
             .ok_or_else(|| SchemaError::Missing(format!("expected an object, found {}", document.kind())))?;
+
         let mut reader = SchemaReader { faults: Vec::new(), warnings: Vec::new(), values: 0 };
         match members.get("protocol") {
             Some(Value::Number(number)) if number.as_str() == PROTOCOL => {
@@ -110,6 +114,7 @@ impl Schema {
             }
             found => protocol(found)?,
         }
+
         let schema = reader.schema(members);
         if reader.faults.is_empty() {
             Ok(Decoded { value: schema, warnings: reader.warnings })
@@ -193,6 +198,7 @@ impl SchemaReader {
         if name.is_empty() {
             self.fault("name".to_owned(), "expected a non-empty string");
         }
+
         let mut schema = Schema {
             name,
             version: self.text(&at, "version"),
@@ -200,16 +206,19 @@ impl SchemaReader {
             protocols: self.list_of_text(&at, "x_protocols"),
             ..Schema::default()
         };
+
         for (name, action) in self.each(&at, "actions") {
             let action = self.action(&action);
             schema.actions.insert(name, action);
         }
+
         if schema.version.is_empty() {
             self.tolerate(OldForm::NoVersion);
         }
         if schema.actions.is_empty() {
             self.tolerate(OldForm::NoActions);
         }
+
         schema.extensions = self.extensions(&at);
         schema
     }
@@ -245,6 +254,7 @@ impl SchemaReader {
     fn each<'a>(&mut self, at: &SchemaObject<'a>, member: &str) -> Vec<(String, SchemaObject<'a>)> {
         let mut found = Vec::new();
         let Some(at) = self.object(at, member) else { return found };
+
         for (name, value) in at.members {
             let place = at.inside(name);
             match value {
@@ -255,6 +265,7 @@ impl SchemaReader {
                 other => self.unexpected(place, "an object", other),
             }
         }
+
         found
     }
 
@@ -269,6 +280,7 @@ impl SchemaReader {
                 attr.compat.has_path || attr.compat.has_x_path || (member != "config" && name == FILE);
             attrs.insert(name, attr);
         }
+
         attrs
     }
 
@@ -278,6 +290,7 @@ impl SchemaReader {
         if outputs.as_ref().is_some_and(|outputs| !matches!(outputs.ty, Type::Any | Type::Object(_))) {
             self.tolerate(OldForm::OutputsType);
         }
+
         ActionSchema {
             description: self.text(at, "description"),
             attrs: self.attrs(at, "attrs"),
@@ -295,14 +308,17 @@ impl SchemaReader {
         if self.values > MAX_VALUES {
             return None;
         }
+
         let text = self.text(at, "type");
         let ty = if text.is_empty() { Ok(Type::Any) } else { text.parse::<Type>() };
         let ty = ty.map_err(|error| self.fault(at.inside("type"), error.to_string())).ok()?;
+
         let mut attr = AttrSchema::new(ty);
         attr.required = self.flag(at, "required").unwrap_or_default();
         attr.description = self.text(at, "description");
         attr.sensitive = self.flag(at, "x_sensitive").unwrap_or_default();
         attr.deprecated = Some(self.text(at, "x_deprecated")).filter(|text| !text.is_empty());
+
         // `compat` keeps what was written, because earlier releases interpreted it differently.
         attr.compat.has_x_path = self.flag(at, "x_path").unwrap_or_default();
         attr.compat.default = at.get("default").cloned();
@@ -315,9 +331,11 @@ impl SchemaReader {
                 self.warn(at.inside("default"), &complaint.to_string());
             }
         }
+
         if attr.required && attr.default.is_some() {
             self.warn(at.place.clone(), "a required attribute has no use for a default");
         }
+
         let default =
             default.and_then(Result::ok).and_then(|value| self.counted(&at.inside("default"), value));
         self.choices(at, name, default.as_ref(), &mut attr);
@@ -350,6 +368,7 @@ impl SchemaReader {
                 }
             }
         }
+
         let outside = default.is_some_and(|default| !attr.choices.contains(default));
         if outside && !attr.choices.is_empty() {
             self.warn(at.inside("default"), "the default is not one of the allowed values");
@@ -361,6 +380,7 @@ impl SchemaReader {
         let at = self.object(at, "x_extensions")?;
         let mut extensions =
             Extensions { require: self.list_of_text(&at, "require"), ..Extensions::default() };
+
         if let Some(most) = self.integer(&at, "max_in_flight") {
             extensions.max_in_flight = u32::try_from(most).unwrap_or(u32::MAX);
             if most == 0 {
@@ -368,6 +388,7 @@ impl SchemaReader {
                 extensions.max_in_flight = 1;
             }
         }
+
         // Every member but these two names an optional feature of the protocol, and says if it is offered.
         let own = ["require", "max_in_flight"];
         for (name, value) in at.members.iter().filter(|(name, _)| !own.contains(&name.as_str())) {
@@ -381,6 +402,7 @@ impl SchemaReader {
                 other => self.unexpected(at.inside(name), "true or false", other),
             }
         }
+
         // A provider that requires an extension also supports it.
         let needed = extensions.require.iter().filter(|name| !own.contains(&name.as_str()));
         extensions.offered.extend(needed.cloned());

@@ -108,10 +108,12 @@ impl Schema {
             let names = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
             lines.push(format!("extensions: {names}"));
         }
+
         lines.push(format!("\nconfig\n  {}", attr_lines(&self.config).join("\n  ")));
         for (name, action) in &self.actions {
             lines.push(format!("\naction {}\n  {}", safe(name), action_lines(action).join("\n  ")));
         }
+
         lines.join("\n") + "\n"
     }
 }
@@ -126,6 +128,7 @@ fn action_lines(action: &ActionSchema) -> Vec<String> {
         Some(outputs) => format!("outputs {}{}", outputs.ty, about(outputs)),
         None => "outputs not declared".to_owned(),
     });
+
     let limit = action.timeout.map(|limit| match limit.as_millis() {
         0 => "no time limit".to_owned(),
         millis => format!("limit {millis} ms"),
@@ -138,6 +141,7 @@ fn action_lines(action: &ActionSchema) -> Vec<String> {
     if !notes.is_empty() {
         lines.push(notes.join(", "));
     }
+
     lines
 }
 
@@ -160,6 +164,7 @@ fn about(attr: &AttrSchema) -> String {
             format!("default {}", safe(&default.to_json()))
         }
     }));
+
     if !attr.choices.is_empty() && !attr.sensitive {
         let choices: Vec<_> = attr.choices.iter().map(|choice| safe(&choice.to_json())).collect();
         notes.push(format!("one of {}", choices.join(" ")));
@@ -167,6 +172,7 @@ fn about(attr: &AttrSchema) -> String {
     notes.extend(attr.sensitive.then(|| "sensitive".to_owned()));
     notes.extend(attr.is_path.then(|| "path".to_owned()));
     notes.extend(attr.deprecated.as_ref().map(|why| format!("deprecated: {}", safe(why))));
+
     let notes = if notes.is_empty() { String::new() } else { format!(" ({})", notes.join(", ")) };
     let description =
         if attr.description.is_empty() { String::new() } else { format!("  {}", safe(&attr.description)) };

@@ -1,8 +1,7 @@
 //! Errors of calls and their codes.
 //!
-//! A *host*, such as Quartermaster, calls the actions of a *provider* program. The code tells it whether it
-//! may retry, and whether there may be something to reverse with an *undo* call. The protocol comes from
-//! Orchard, another host.
+//! The code tells the host whether it may retry, and whether there may be something to undo. A received code
+//! never becomes `ErrorCode::Host`, so a provider can't pose as the host.
 
 use std::fmt;
 use std::time::Duration;
@@ -126,9 +125,11 @@ impl ProviderError {
             Some(Value::String(text)) => Ok(Some(text.to_string())),
             Some(_) => Err(name),
         };
+
         let code = ErrorCode::from_wire(&text("code")?.unwrap_or_default());
         let mut found = Self::new(code, text("message")?.unwrap_or_default());
         found.detail = text("detail")?.filter(|detail| !detail.is_empty());
+
         found.more.retry_after =
             extension_member(members, "x_retry_after_ms", warnings, Value::as_u64).map(Duration::from_millis);
         found.more.state =
@@ -140,6 +141,7 @@ impl ProviderError {
         found.more.diagnostics =
             extension_member(members, "x_diagnostics", warnings, Diagnostic::list_from_wire)
                 .unwrap_or_default();
+
         Ok(found)
     }
 
@@ -147,6 +149,7 @@ impl ProviderError {
     pub(super) fn to_part(&self) -> Part<'_> {
         let mut fields =
             vec![("code", Part::Text(self.code.as_str())), ("message", Part::Text(&self.message))];
+
         fields.extend(self.detail.as_ref().map(|detail| ("detail", Part::Text(detail))));
         fields.extend(self.more.retry_after.map(|wait| ("x_retry_after_ms", Part::Count(whole_ms(wait)))));
         fields.extend(self.more.state.map(|state| ("x_state", Part::Text(state.name()))));
@@ -154,6 +157,7 @@ impl ProviderError {
         if !self.more.diagnostics.is_empty() {
             fields.push(("x_diagnostics", Diagnostic::list_to_part(&self.more.diagnostics)));
         }
+
         Part::Fields(fields)
     }
 }
@@ -190,6 +194,7 @@ impl Diagnostic {
             None | Some(Value::Null) => Path::default(),
             Some(path) => Path::from_value(path)?,
         };
+
         Some(Self { severity, path, message: members.get("message")?.as_str()?.to_owned() })
     }
 
@@ -379,8 +384,10 @@ mod tests {
     fn a_policy_may_repeat_only_what_did_nothing_and_may_work_later() {
         let may: Vec<_> = ErrorCode::advised().filter(ErrorCode::may_retry).collect();
         assert_eq!(may, [ErrorCode::Unavailable, ErrorCode::RateLimited]);
+
         let undone: Vec<_> = ErrorCode::advised().filter(ErrorCode::is_undone).collect();
         assert_eq!(undone, [ErrorCode::NotFound]);
+
         let unsure: Vec<_> = ErrorCode::advised().filter(|code| !code.nothing_done()).collect();
         assert_eq!(unsure, [ErrorCode::ExecuteFailed, ErrorCode::InternalError, ErrorCode::Cancelled]);
     }

@@ -1,8 +1,7 @@
 //! Messages between host and provider, one per line: what all have in common, and how a host decodes them.
 //!
-//! A *provider* is a program that runs actions for a *host*, such as Quartermaster, and a *frame* is one
-//! message. Names that begin with `x_` or `x/` are our extensions. The others are defined by Orchard, another
-//! host.
+//! Names that begin with `x_` or `x/` are our extensions. The others are defined by Orchard. Size and nesting
+//! are checked before a frame is built, and before a line is parsed.
 
 pub(super) mod error;
 pub(super) mod reply;
@@ -76,6 +75,7 @@ fn encode_frame(fields: Vec<(&str, Part<'_>)>, limits: &Limits) -> Result<Encode
     if depth > limits.max_depth {
         return Err(EncodeError::TooDeep { depth, limit: limits.max_depth });
     }
+
     let mut text = write(&frame, JsonStyle::Message, 1);
     text.push('\n');
     Ok(Zeroizing::new(std::mem::take(&mut *text).into_bytes()))
@@ -209,16 +209,19 @@ fn members(line: &[u8], limits: &Limits) -> Result<Option<(Members, Vec<Warning>
     let line = line.strip_suffix(b"\n").unwrap_or(line);
     let line = line.strip_suffix(b"\r").unwrap_or(line);
     let line = line.strip_prefix("\u{feff}".as_bytes()).unwrap_or(line);
+
     if line.len() > limits.max_bytes {
         return Err(FrameError::TooLarge { limit: limits.max_bytes });
     }
     if line.trim_ascii().is_empty() {
         return Ok(None);
     }
+
     let text =
         std::str::from_utf8(line).map_err(|error| FrameError::NotUtf8 { offset: error.valid_up_to() })?;
     let Parsed { value, repeated, replaced } = parse(text, limits)?;
     let Value::Object(members) = value else { return Err(FrameError::NotObject { found: value.kind() }) };
+
     let mut warnings: Vec<Warning> = repeated.map(|name| Warning::Repeated { name }).into_iter().collect();
     warnings.extend(replaced.then_some(Warning::Replaced));
     Ok(Some((members, warnings)))
@@ -228,12 +231,14 @@ fn frame(mut members: Members, warnings: &mut Vec<Warning>) -> Result<Frame, Fra
     let result = members.remove("result");
     // Like in Go, an error that is null counts as missing.
     let error = members.remove("error").filter(|error| !error.is_null());
+
     let Some(id) = members.get("id") else {
         if result.is_some() || error.is_some() {
             return Err(FrameError::NoId);
         }
         return Ok(notification(&members, warnings));
     };
+
     let id = CallId::from_wire(id).ok_or(FrameError::BadId { found: id.kind() })?;
     let body = match (result, error) {
         // If both are set, the error has priority.

@@ -1,7 +1,7 @@
 //! What a provider sends: replies, their interpretation for each method, and progress reports.
 //!
-//! A *provider* is a program that runs actions for a *host*, such as Quartermaster or Orchard, where the
-//! protocol comes from. With a result it can return an *undo*, the call that reverses the action.
+//! A reply doesn't name its method, so its result stays a plain value until the host, which knows the call,
+//! interprets it.
 
 use super::{encode_frame, shown};
 use crate::provider::compat::schema::described;
@@ -53,6 +53,7 @@ impl Body {
         let result = self.result()?;
         let missing = || SchemaError::Missing("the response has no `schema`".to_owned());
         let (document, bare) = described(&result).ok_or_else(missing)?;
+
         let mut read = Schema::from_value(document)?;
         read.warnings.extend(bare);
         Ok(read)
@@ -96,6 +97,7 @@ impl Body {
         let Value::Object(mut members) = self.result()? else {
             return Err(bad("the result must be an object"));
         };
+
         let state = members.remove("state");
         match state.as_ref().and_then(Value::as_str) {
             Some("absent") => Ok(Decoded::new(LookupResult::Absent)),
@@ -264,10 +266,12 @@ impl Executed {
             Value::Object(members) => upgrade_result(members, &mut warnings),
             other => return Err(format!("the result must be an object but is {}", other.kind())),
         };
+
         let invalid = "`undo` must be an object with `action` and `attrs`, or null";
         let undo = members.remove("undo").filter(|undo| !undo.is_null());
         let undo = undo.map(|undo| undo_calls(&undo, &mut warnings).ok_or(invalid)).transpose()?;
         let undo = undo.and_then(Invocation::all);
+
         let outputs = match members.remove("outputs") {
             Some(Value::Object(outputs)) => outputs,
             Some(Value::Null) => Members::new(),
@@ -279,6 +283,7 @@ impl Executed {
                 Members::new()
             }
         };
+
         Ok(Decoded { value: Self { outputs, undo }, warnings })
     }
 }

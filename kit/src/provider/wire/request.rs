@@ -1,8 +1,4 @@
 //! Requests of the host, for each method: encoding, and decoding for providers.
-//!
-//! A *provider* is a program that runs actions for a *host*, such as Quartermaster or Orchard, where the
-//! protocol comes from. A *step* is one configured call of an action, a *run* is one pass through the steps,
-//! and an *undo* is the call that reverses an action.
 
 use super::{encode_frame, members, shown};
 use crate::provider::json::Part;
@@ -240,6 +236,7 @@ pub fn decode_incoming(line: &[u8], limits: &Limits) -> Result<Incoming, Request
     let members =
         members(line, limits).map_err(|error| fail(None, ErrorCode::InvalidRequest, error.to_string()))?;
     let Some((mut members, _)) = members else { return Ok(Incoming::Blank) };
+
     let params = members.remove("params");
     let method = members.get("method").and_then(Value::as_str);
     // `None` means invalid. That is reported below, once the id for the reply is known.
@@ -249,6 +246,7 @@ pub fn decode_incoming(line: &[u8], limits: &Limits) -> Result<Incoming, Request
         Some(Value::Object(params)) => Some(params),
         Some(_) => None,
     };
+
     let Some(id) = members.get("id") else {
         let params = params.filter(|_| method == Some("x/cancel"));
         return Ok(params.and_then(|params| cancel(&params)).map_or(Incoming::Unknown, Incoming::Cancel));
@@ -256,10 +254,12 @@ pub fn decode_incoming(line: &[u8], limits: &Limits) -> Result<Incoming, Request
     let Some(id) = CallId::from_wire(id) else {
         return Err(fail(None, ErrorCode::InvalidRequest, "`id` must be a 64-bit integer".to_owned()));
     };
+
     let bad = |name: &str| {
         fail(Some(id), ErrorCode::InvalidRequest, format!("`{name}` is missing or has the wrong type"))
     };
     let (method, params) = method.zip(params).ok_or_else(|| bad("method` or `params"))?;
+
     let call = match method {
         DESCRIBE => Call::Describe,
         SHUTDOWN => Call::Shutdown,
@@ -274,6 +274,7 @@ pub fn decode_incoming(line: &[u8], limits: &Limits) -> Result<Incoming, Request
             return Err(fail(Some(id), ErrorCode::UnknownMethod, message));
         }
     };
+
     Ok(Incoming::Request(Request { id, call }))
 }
 
@@ -320,6 +321,7 @@ fn validate(mut params: Members) -> Result<Validate, &'static str> {
             paths.ok_or("unknown")?
         }
     };
+
     Ok(Validate { action: text(&params, "action")?, attrs: object(&mut params, "attrs")?, unknown })
 }
 

@@ -1,5 +1,7 @@
-//! The outermost layer of a Choria message, in both versions (generations) of the protocol: routing headers,
-//! and in base64 the *secure* layer, which has the content with its signature or hash.
+//! The outermost layer of a Choria message, in both generations of the protocol: routing headers, and the
+//! secure layer in base64.
+//!
+//! `filled` puts content into the first empty string of a JSON text, so no field before `data` may be empty.
 
 use std::borrow::Cow;
 
@@ -79,8 +81,10 @@ pub(super) fn open(bytes: &[u8]) -> Result<OpenTransport, WireError> {
         }
         other => return Err(WireError::protocol(Layer::Transport, other)),
     };
+
     let is_valid = reply_to.is_empty() || subject::is_publishable(&reply_to);
     Layer::Transport.require(is_valid, "reply", "must be a subject without wildcards")?;
+
     let secure = decode(Layer::Transport, "data", &received.data)?;
     Ok(OpenTransport { generation, reply_to, sender, secure })
 }
@@ -106,6 +110,7 @@ pub(super) fn seal(
             headers: HeadersV2 { reply_to, sender, hops },
         }),
     };
+
     std::mem::take(&mut *filled(&frame, secure))
 }
 
@@ -115,6 +120,7 @@ pub(super) fn filled(frame: &[u8], bytes: &[u8]) -> Zeroizing<Vec<u8>> {
     let place = frame.windows(3).position(|three| three == b":\"\"").map_or(0, |at| at + 2);
     let (before, after) = frame.split_at_checked(place).unwrap_or_default();
     let length = bytes.len().div_ceil(3) * 4;
+
     let mut out = Zeroizing::new(Vec::with_capacity(frame.len() + length));
     out.extend_from_slice(before);
     out.resize(place + length, 0);

@@ -1,7 +1,8 @@
-//! The two inner layers of version 1 of Choria's protocol. The *message* layer has the payload with its
-//! sender and time. The *secure* layer holds that as a JSON string, with the signature of a request or the
-//! hash of a reply. Requests are checked against Choria's schema; their signature is only passed on, as a
-//! `Proof`.
+//! The two inner layers of version 1 of Choria's protocol. The secure layer holds the message layer as a JSON
+//! string, with the signature of a request or the hash of a reply.
+//!
+//! Requests are checked against Choria's schema; their signature is only passed on, as a `Proof`. A reply's
+//! hash is checked before its message layer is parsed.
 
 use std::borrow::Cow;
 
@@ -101,6 +102,7 @@ pub(super) fn secure_request(body: &[u8], proof: &Proof) -> Result<Zeroizing<Vec
             return Err(WireError::ProofKind { generation: Generation::V1, proof: proof.kind() });
         }
     };
+
     Ok(json::to_secret_bytes(&SecureRequest {
         protocol: SECURE_REQUEST.into(),
         message: body.into(),
@@ -115,6 +117,7 @@ pub(super) fn open_secure_request(bytes: &[u8]) -> Result<(Zeroizing<Vec<u8>>, P
     Layer::Secure.not_empty("message", &secure.message)?;
     Layer::Secure.not_empty("signature", &secure.signature)?;
     Layer::Secure.not_empty("pubcert", &secure.pubcert)?;
+
     let proof = if secure.signature == INSECURE {
         Proof::Insecure
     } else {
@@ -123,12 +126,14 @@ pub(super) fn open_secure_request(bytes: &[u8]) -> Result<(Zeroizing<Vec<u8>>, P
             certificate_pem: secure.pubcert.into_owned(),
         }
     };
+
     Ok((Zeroizing::new(secure.message.into_owned().into_bytes()), proof))
 }
 
 pub(super) fn open_request_body(bytes: &[u8]) -> Result<Request, WireError> {
     let message: Layered<'_, Object<RequestEnvelope<'_>>> = Layer::Message.read(bytes)?;
     Layer::Message.check_protocol(&message.protocol, REQUEST)?;
+
     let envelope = message.envelope.0;
     Layer::Message.not_empty("message", &message.message)?;
     Layer::Message.not_empty("callerid", &envelope.callerid)?;
@@ -137,6 +142,7 @@ pub(super) fn open_request_body(bytes: &[u8]) -> Result<Request, WireError> {
     let id_length = envelope.requestid.chars().count();
     Layer::Message.require(id_length == ID_LENGTH, "requestid", "must have 32 characters")?;
     Layer::Message.require(envelope.ttl >= MIN_TTL, "ttl", "must be at least 30")?;
+
     Ok(Request {
         id: envelope.requestid.into_owned(),
         sender: envelope.senderid.into_owned(),
@@ -162,6 +168,7 @@ pub(super) fn secure_reply(reply: &Reply) -> Result<Zeroizing<Vec<u8>>, WireErro
             time: reply.time.seconds(),
         },
     });
+
     let hash = reply_hash(message.as_bytes());
     Ok(json::to_secret_bytes(&SecureReply {
         protocol: SECURE_REPLY.into(),
@@ -176,8 +183,10 @@ pub(super) fn open_reply(bytes: &[u8]) -> Result<Reply, WireError> {
     if secure.hash != reply_hash(secure.message.as_bytes()) {
         return Err(WireError::Hash);
     }
+
     let message: Layered<'_, Object<ReplyEnvelope<'_>>> = Layer::Message.read(secure.message.as_bytes())?;
     Layer::Message.check_protocol(&message.protocol, REPLY)?;
+
     let envelope = message.envelope.0;
     Ok(Reply {
         request: envelope.requestid.into_owned(),

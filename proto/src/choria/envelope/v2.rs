@@ -1,6 +1,8 @@
-//! The two inner layers of version 2 of Choria's protocol. The *message* layer has the payload with its
-//! sender and time. The *secure* layer holds that in base64, with the signature of a request or the hash of a
-//! reply. Requests are checked against Choria's schema; their signature is only passed on, as a `Proof`.
+//! The two inner layers of version 2 of Choria's protocol. The secure layer holds the message layer in
+//! base64, with the signature of a request or the hash of a reply.
+//!
+//! Requests are checked against Choria's schema; their signature is only passed on, as a `Proof`. A reply's
+//! hash is checked before its message layer is parsed.
 
 use std::borrow::Cow;
 
@@ -95,6 +97,7 @@ pub(super) fn request_body(request: &Request) -> Zeroizing<Vec<u8>> {
         time: request.time.nanos(),
         filter: Object(Cow::Borrowed(&request.filter)),
     });
+
     filled(&frame, &request.payload)
 }
 
@@ -102,12 +105,14 @@ pub(super) fn secure_request(body: &[u8], proof: &Proof) -> Result<Zeroizing<Vec
     let Proof::V2 { signature, caller_jwt } = proof else {
         return Err(WireError::ProofKind { generation: Generation::V2, proof: proof.kind() });
     };
+
     let frame = json::to_secret_bytes(&SecureRequest {
         protocol: SECURE_REQUEST.into(),
         request: "".into(),
         signature: STANDARD.encode(signature).into(),
         caller: caller_jwt.into(),
     });
+
     let secure = filled(&frame, body);
     super::wipe(frame);
     Ok(secure)
@@ -119,6 +124,7 @@ pub(super) fn open_secure_request(bytes: &[u8]) -> Result<(Zeroizing<Vec<u8>>, P
     Layer::Secure.not_empty("request", &secure.request)?;
     Layer::Secure.not_empty("signature", &secure.signature)?;
     Layer::Secure.not_empty("caller", &secure.caller)?;
+
     let signature = decode(Layer::Secure, "signature", &secure.signature)?.to_vec();
     let body = decode(Layer::Secure, "request", &secure.request)?;
     Ok((body, Proof::V2 { signature, caller_jwt: secure.caller.into_owned() }))
@@ -133,6 +139,7 @@ pub(super) fn open_request_body(bytes: &[u8]) -> Result<Request, WireError> {
     Layer::Message.not_empty("agent", &message.agent)?;
     Layer::Message.require(message.ttl >= 1, "ttl", "must be at least 1")?;
     Layer::Message.require(message.time >= 1, "time", "must be at least 1")?;
+
     Ok(Request {
         payload: decode(Layer::Message, "message", &message.message)?,
         id: message.id.into_owned(),
@@ -156,6 +163,7 @@ pub(super) fn secure_reply(reply: &Reply, signer: Option<(&SigningKey, &str)>) -
         agent: (&reply.agent).into(),
         time: reply.time.nanos(),
     });
+
     let body = encode(&message);
     json::to_secret_bytes(&SecureReply {
         protocol: SECURE_REPLY.into(),
@@ -174,6 +182,7 @@ pub(super) fn open_reply(bytes: &[u8]) -> Result<(Reply, Option<String>), WireEr
     if secure.hash != reply_hash(&body) {
         return Err(WireError::Hash);
     }
+
     let message: ReplyMessage<'_> = Layer::Message.read(&body)?;
     Layer::Message.check_protocol(&message.protocol, REPLY)?;
     let mut payload = decode(Layer::Message, "message", &message.message)?;
@@ -184,6 +193,7 @@ pub(super) fn open_reply(bytes: &[u8]) -> Result<(Reply, Option<String>), WireEr
         agent: message.agent.into_owned(),
         time: WallClock::from_nanos(message.time),
     };
+
     let token = signing_token(secure, &body);
     super::wipe(body);
     Ok((reply, token))

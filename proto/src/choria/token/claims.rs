@@ -1,8 +1,7 @@
 //! Reads the claims of Choria's JSON Web Tokens, and reports each claim with a wrong type.
 //!
-//! A token's *purpose* says whose login it is: that of a new server in provisioning mode, of a configured
-//! server, or of a client. In a *trust chain*, the organisation's key signs the token of a *chain issuer*,
-//! whose key then signs further tokens.
+//! `decode` verifies the signature, and only with an algorithm of the given key. Its caller must still check
+//! the times and the purpose.
 
 use std::collections::BTreeMap;
 
@@ -108,6 +107,7 @@ pub(crate) fn check_times(claims: &StandardClaims, now: WallClock) -> Result<(),
     {
         return Err(TokenError::NotYetValid { from, now: now.seconds() });
     }
+
     Ok(())
 }
 
@@ -120,6 +120,7 @@ pub(crate) fn decode(jwt: &str, key: &VerifyKey) -> Result<Claims, TokenError> {
     if !algorithm.parse::<Algorithm>().is_ok_and(|algorithm| key.algorithms().contains(&algorithm)) {
         return Err(TokenError::Algorithm { found: shown(&algorithm), expected: key.accepts() });
     }
+
     // The library would read the system's clock. `check_times` uses the time that the caller passes.
     let mut validation = Validation {
         algorithms: key.algorithms(),
@@ -129,6 +130,7 @@ pub(crate) fn decode(jwt: &str, key: &VerifyKey) -> Result<Claims, TokenError> {
         ..Validation::default()
     };
     validation.required_spec_claims.clear();
+
     match jsonwebtoken::decode::<Box<RawValue>>(jwt, &key.decoding_key(), &validation) {
         Ok(token) => Claims::read(token.claims.get()),
         Err(error) => Err(match error.kind() {
@@ -159,15 +161,18 @@ fn token_and_algorithm(jwt: &str) -> Result<(&str, String), TokenError> {
     if jwt.len() > MAX_TOKEN {
         return Err(TokenError::TooLong { bytes: jwt.len() });
     }
+
     let jwt = jwt.trim();
     if jwt.split('.').count() != 3 {
         return Err(malformed("not three parts separated by dots"));
     }
+
     let head = jwt.split('.').next().unwrap_or_default();
     let head = URL_SAFE_NO_PAD.decode(head).map_err(|_| malformed("the header is not base64"))?;
     let no_alg = malformed("the header is not an object with a string `alg`");
     json::check(&head, &LIMITS).map_err(|_| malformed("the header is not JSON within limits"))?;
     let header: JwtHeader = serde_json::from_slice(&head).map_err(|_| no_alg)?;
+
     Ok((jwt, header.alg))
 }
 
@@ -230,6 +235,7 @@ impl Claims {
         if !raw.get().starts_with('{') {
             return Err(wrong());
         }
+
         let text = json::sorted(raw.get()).map_err(|_| wrong())?;
         RawValue::from_string(text).map(Some).map_err(|_| wrong())
     }
@@ -240,6 +246,7 @@ impl Claims {
         if let Ok(seconds) = serde_json::from_str::<i64>(raw.get()) {
             return Ok(Some(seconds));
         }
+
         let wrong = TokenError::Type { claim, expected: "a number of Unix seconds", found: kind(raw) };
         let seconds = serde_json::from_str::<f64>(raw.get()).map_err(|_| wrong)?;
         #[expect(clippy::cast_possible_truncation, reason = "a time beyond i64 saturates")]

@@ -1,12 +1,12 @@
 //! The three kinds of tokens: of a server that wants to be provisioned (provisioning.jwt), of a provisioned
 //! server, and of a client such as the provisioner itself.
 //!
-//! The *organisation's issuer* is the key that a network trusts. It signs tokens itself, or allows a *chain
-//! issuer* to. A token from the latter is *chained*: `iss` names that key, `tcs` has the signatures that lead
-//! to the organisation, and `issexp` says when the chain issuer expires.
+//! Each reader checks the token's purpose, so that one kind can't pass for another with the same signer. The
+//! `parse_` functions check neither its signature nor its times.
 //!
-//! `ou` names the organisation. A token's *purpose* says which kind it is, so that one kind can't pass for
-//! another with the same signer.
+//! The organisation's issuer signs tokens itself, or allows a chain issuer to. A token from the latter is
+//! *chained*: `iss` names that key, `tcs` has the signatures that lead to the organisation, and `issexp` says
+//! when the chain issuer expires. `ou` names the organisation.
 
 use std::fmt;
 
@@ -91,6 +91,7 @@ impl ProvisioningClaims {
             update: claims.flag("update")?,
             standard: StandardClaims::read(claims)?,
         };
+
         // A provisioning token may state its purpose in `sub` instead.
         if read.standard.sub.as_deref() != Some(PURPOSE_PROVISIONING) {
             read.standard.check_purpose(PURPOSE_PROVISIONING)?;
@@ -125,6 +126,7 @@ impl SignedProvisioning {
     pub fn at(&self, now: WallClock) -> Result<ProvisioningClaims, TokenError> {
         let Self(claims) = self;
         check_times(&claims.standard, now)?;
+
         if claims.standard.tcs.is_some() {
             if !claims.standard.is_chained() {
                 return Err(TokenError::Chain(ChainError::NotChained));
@@ -135,6 +137,7 @@ impl SignedProvisioning {
                 return Err(TokenError::Chain(ChainError::IssuerExpired { at, now: now.seconds() }));
             }
         }
+
         Ok(claims.clone())
     }
 }
@@ -206,6 +209,7 @@ pub fn verify_server(jwt: &str, key: &VerifyKey, now: WallClock) -> Result<Serve
     if issuer.tcs.is_some() && !issuer.is_chained() {
         return Err(TokenError::Chain(ChainError::NotChained));
     }
+
     let key = chain::signer_of(&issuer, key, now).map_err(TokenError::Chain)?;
     let claims = ServerClaims::read(&decode(jwt, &key)?)?;
     check_times(&claims.standard, now)?;
@@ -303,6 +307,7 @@ pub fn issuer_of_client(jwt: &str, candidate: Option<&VerifyKey>) -> Option<[u8;
         .as_deref()
         .and_then(|iss| VerifyKey::from_text(iss.strip_prefix(chain::ISSUER_PREFIX)?).ok());
     let key = named.as_ref().or(candidate)?;
+
     // As of the time of issue, so that an expired token still shows its issuer.
     let signer = chain::signer_of(&standard, key, WallClock::from_seconds(standard.iat?)).ok()?;
     match (decode(jwt, &signer), key) {

@@ -42,10 +42,12 @@ impl VerifyKey {
         if text.len() > MAX_KEY_TEXT {
             return Err(TokenError::Key { what: "too long" });
         }
+
         let trimmed = text.trim();
         if text.contains("-----BEGIN ") {
             return rsa_from_pem(text);
         }
+
         let mut key = [0_u8; 32];
         hex::decode_to_slice(trimmed, &mut key)
             .map_err(|_| TokenError::Key { what: "not 64 hexadecimal digits" })?;
@@ -79,6 +81,7 @@ fn rsa_from_pem(text: &str) -> Result<VerifyKey, TokenError> {
     let not_rsa = TokenError::Key { what: "the PEM block does not contain an RSA public key" };
     let is_public = |label: &str| label == "CERTIFICATE" || label.ends_with("PUBLIC KEY");
     let (_, block) = find_block(text, "certificate or public key", is_public).map_err(TokenError::KeyFile)?;
+
     let spki_der = if block.label() == "CERTIFICATE" {
         match X509Certificate::from_der(block.der()) {
             Ok((_, certificate)) => certificate.public_key().raw.to_vec(),
@@ -87,6 +90,7 @@ fn rsa_from_pem(text: &str) -> Result<VerifyKey, TokenError> {
     } else {
         block.der().to_vec()
     };
+
     match SubjectPublicKeyInfo::from_der(&spki_der) {
         Ok((_, spki))
             if spki.parsed().is_ok_and(|key| matches!(key, x509_parser::public_key::PublicKey::RSA(_))) =>

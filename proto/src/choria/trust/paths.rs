@@ -66,6 +66,7 @@ impl<'a> PathSearch<'a> {
                 found.extend(self.continuations(&path, &|next| signature::has_signed(next, candidate)));
             }
         }
+
         found
     }
 
@@ -84,6 +85,7 @@ impl<'a> PathSearch<'a> {
             let limits = NameLimits::of(issuer);
             path.iter().take(below).try_for_each(|lower| limits.check_names_of(lower))?;
         }
+
         Ok(())
     }
 }

@@ -1,8 +1,8 @@
 //! What a server needs in order to log in with a certificate.
 //!
-//! It judges a *reply*, the configuration and certificates chosen for a Choria server, before that is sent.
-//! `doubt` adds a warning. `unfit` adds an error if we know the network from choria.cfg, our own login, and
-//! `unfit_here` only if the server is also sent to our own brokers. Otherwise both warn.
+//! A helper's reply is judged before it is sent. `doubt` adds a warning. `unfit` adds an error if we know the
+//! network from choria.cfg, our own login, and `unfit_here` only if the server is also sent to our own
+//! brokers. Otherwise both warn.
 
 use super::{Judge, NetworkTrust, ReplyProblems, is_file_in, shown};
 use crate::choria::authority::CertificateUse;
@@ -22,6 +22,7 @@ impl Judge<'_> {
         if is_certified && folder.is_empty() {
             return self.unfit("without `ssldir`, the server does not save its certificate".to_owned());
         }
+
         let has_key = is_certified && (csr.is_some() || reply.key.is_some());
         let files = [
             ("certificate", "certificate.pem", is_certified),
@@ -29,6 +30,7 @@ impl Judge<'_> {
             ("ca", "ca.pem", is_certified),
         ];
         let key = |name: &str| format!("plugin.security.file.{name}");
+
         let unset: Vec<_> =
             files.iter().map(|(name, ..)| key(name)).filter(|key| self.setting(key).is_none()).collect();
         if !unset.is_empty() {
@@ -38,6 +40,7 @@ impl Judge<'_> {
             );
             return if is_certified { self.unfit(problem) } else { self.unfit_here(problem) };
         }
+
         for (name, file, is_written) in files {
             let path = self.setting(&key(name)).unwrap_or_default();
             match (is_written, is_file_in(path, folder, file)) {
@@ -75,11 +78,13 @@ impl Judge<'_> {
         let is_usable = found.errors.is_empty();
         self.found.errors.extend(found.errors);
         self.found.warnings.extend(found.warnings);
+
         let NetworkTrust::Certificates { ca } = &self.network.trust else { return };
         let [chain, sent, ours] = [&reply.certificate, &reply.ca, ca].map(|pem| blocks(pem, CERTIFICATE));
         if !is_usable || ours.is_empty() {
             return;
         }
+
         let is_below = |certificates: &[Vec<u8>], roots: &[Vec<u8>]| {
             certificates.iter().any(|one| certificate::leads_to(std::slice::from_ref(one), roots, now))
         };
@@ -132,6 +137,7 @@ pub fn judge_certificate(
     let Some(leaf) = chain.first().and_then(|der| CertificateFacts::of(der)) else {
         return ReplyProblems { errors: vec!["`certificate` is not a PEM certificate".to_owned()], warnings };
     };
+
     if csr.and_then(certificate::request_key).is_some_and(|key| key != leaf.public_key) {
         errors.push("`certificate` does not match the key of the certificate request".to_owned());
     }
@@ -148,6 +154,7 @@ pub fn judge_certificate(
     if leaf.common_name.as_deref() != Some(identity) {
         warnings.push(format!("`certificate` is for {}, not for {identity}", shown(&leaf.subject)));
     }
+
     if authorities.is_empty() {
         errors.push(
             "`ca` does not contain a PEM certificate, so the server cannot verify its broker".to_owned(),
@@ -155,5 +162,6 @@ pub fn judge_certificate(
     } else if errors.is_empty() && !certificate::leads_to(&chain, &authorities, now) {
         warnings.push("`certificate` was not signed by any certificate in `ca`".to_owned());
     }
+
     ReplyProblems { errors, warnings }
 }

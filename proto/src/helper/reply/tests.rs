@@ -21,6 +21,7 @@ fn all_twelve_keys_are_read() {
             "configuration":{"identity":"n1"},"action_policies":{"a.policy":"p"},"opa_policies":{"o.rego":"r"},
             "upgrade":"1.2.3"}"#,
     );
+
     assert!(reply.defer && reply.shutdown);
     assert_eq!(reply.msg, "m");
     assert_eq!(reply.key.map(|key| key.expose_secret().to_owned()).as_deref(), Some("k"));
@@ -66,6 +67,7 @@ fn everything_is_optional_and_null_is_absent() {
         );
         assert!(reply.upgrade.is_empty());
     }
+
     let empty =
         good(r#"{"server_claims":{"exp":null,"collectives":null,"permissions":null,"ou":""},"key":""}"#);
     assert_eq!(empty.server_claims, Some(ServerClaimsOrder::default()));
@@ -193,16 +195,20 @@ fn a_setting_stays_one_line_of_the_servers_configuration() {
         let reply = serde_json::json!({"configuration": {"identity": "web1", key: value}}).to_string();
         bad(&reply, &format!("`configuration[\"{shown}\"]` has {problem}{rule}"));
     };
+
     for value in ["r1\nplugin.evil = injected", "r1\rx", "\0", "\u{1b}[2J", "\u{85}"] {
         refused("rack", value, "rack", "a value with a line break or a control character");
     }
+
     refused("", "x", "", "an empty key");
     refused("#rack", "x", "#rack", "a key that begins with `#` like a comment");
     for (key, shown) in [("a=b", "a=b"), ("a b", "a b"), (" a", " a"), ("a\nb", "a\\nb")] {
         refused(key, "x", shown, "a key with `=`, white space or a control character");
     }
+
     let fine = good(r#"{"configuration":{"plugin.x":"a = b # c","empty":"","ssl":"é \u2028"}}"#);
     assert_eq!(fine.configuration["plugin.x"], "a = b # c");
+
     let from_files = good(r#"{"configuration":{"rack":"r1\tr2\n","site":"london\r\n\n","none":"\n"}}"#);
     assert_eq!(from_files.configuration["rack"], "r1\tr2");
     assert_eq!(from_files.configuration["site"], "london");
@@ -216,6 +222,7 @@ fn values_that_may_be_secret_are_not_shown() {
         r#"{"configuration":{"plugin.nats.pass":4711}}"#,
         r#"`configuration["plugin.nats.pass"]` should be a string but is number"#,
     );
+
     let reply = good(
         r#"{"key":"s3cret1","configuration":{"plugin.nats.pass":"s3cret2"},"opa_policies":{"a.rego":"s3cret3"}}"#,
     );
@@ -225,6 +232,7 @@ fn values_that_may_be_secret_are_not_shown() {
 #[test]
 fn errors_are_bounded_and_carry_no_control_characters() {
     let long = "x".repeat(5000);
+
     for text in [
         format!(r#"{{"configuration":{{"{long}":{}}}}}"#, "9".repeat(5000)),
         format!(r#"{{"configuration":{{"a\n\u001b[2J{long}":1}}}}"#),
@@ -244,6 +252,7 @@ fn expiry_is_read_as_the_token_library_of_the_peer_reads_it() {
     assert_eq!(exp("1.8e9"), Some(1_800_000_000));
     assert_eq!(exp("\"1827512740\""), Some(1_827_512_740));
     assert_eq!(exp("-5"), Some(-5));
+
     bad(
         r#"{"server_claims":{"exp":"1y"}}"#,
         "`server_claims.exp` should be a number of seconds since 1970 but is string",
@@ -265,6 +274,7 @@ fn deep_and_endless_replies_are_refused_before_they_are_read() {
         decode_reply(deep.as_bytes()),
         Err(HelperReplyError::Limit(JsonError::TooDeep { limit: 64 }))
     ));
+
     let many = format!("{{\"a\":[{}0]}}", "0,".repeat(300_000));
     assert!(matches!(decode_reply(many.as_bytes()), Err(HelperReplyError::Limit(JsonError::TooMany { .. }))));
 }
