@@ -43,6 +43,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, DurationError> {
     if rest.strip_prefix('+').unwrap_or(rest) == "0" {
         return Ok(Duration::ZERO);
     }
+
     let mut total = Duration::ZERO;
     while !rest.is_empty() {
         // The Choria Provisioner accepts a sign before every part.
@@ -51,13 +52,16 @@ pub fn parse_duration(text: &str) -> Result<Duration, DurationError> {
         if number.is_empty() {
             return Err(DurationError::NotANumber(first_word(rest)));
         }
+
         let (unit, after) = split_while(after, char::is_alphabetic);
         if unit.is_empty() {
             return Err(DurationError::NoUnit(number.to_owned()));
         }
+
         total = total.checked_add(parse_part(number, unit)?).ok_or(DurationError::TooLong)?;
         rest = after.trim_start();
     }
+
     if total.as_secs_f64() > MAX_SECONDS {
         return Err(DurationError::TooLong);
     }
@@ -84,6 +88,7 @@ pub fn show_duration(duration: Duration) -> String {
     if seconds == 0 {
         return if millis == 0 { "0s".to_owned() } else { format!("{millis}ms") };
     }
+
     let parts =
         [(seconds / 86_400, "d"), (seconds / 3600 % 24, "h"), (seconds / 60 % 60, "m"), (seconds % 60, "s")];
     let mut text = String::new();
@@ -104,6 +109,7 @@ fn parse_part(number: &str, unit: &str) -> Result<Duration, DurationError> {
         "y" | "Y" => Some(365.0 * 24.0),
         _ => None,
     };
+
     let seconds = if let Some(hours) = hours {
         // The Choria Provisioner parses these numbers as 32-bit floats and rounds down to whole hours. Do the
         // same to get the same result.
@@ -122,6 +128,7 @@ fn parse_part(number: &str, unit: &str) -> Result<Duration, DurationError> {
                 other => return Err(DurationError::UnknownUnit(other.to_owned())),
             }
     };
+
     if seconds > MAX_SECONDS {
         return Err(DurationError::TooLong);
     }

@@ -25,6 +25,7 @@ pub fn read_open(file: &File, limit: u64) -> io::Result<Zeroizing<Vec<u8>>> {
     if length > limit {
         return Err(too_large(limit));
     }
+
     // A buffer that grows would leave copies of a secret in memory.
     let room = usize::try_from(length).unwrap_or_default().saturating_add(1);
     fill(Vec::with_capacity(room), file, limit)
@@ -116,6 +117,7 @@ mod tests {
         for form in forms {
             assert_eq!(*decode(form).unwrap(), "a\nü", "{form:?}");
         }
+
         assert_eq!(decode(b"a\n\xfc"), Err(NotUnicode { line: 2 }));
         assert_eq!(decode(b"\xff\xfe\n\0a"), Err(NotUnicode { line: 2 }));
         assert_eq!(*decode_any(b"a\n\xfc"), "a\nü");
@@ -125,6 +127,7 @@ mod tests {
     fn limit_holds_for_files_and_devices() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), [b'a'; 2048]).unwrap();
+
         assert_eq!(read_bytes(file.path(), 2048).unwrap().len(), 2048);
         for path in [file.path(), Path::new("/dev/zero")] {
             assert_eq!(read_bytes(path, 1024).unwrap_err().to_string(), "it is larger than 1 KiB");

@@ -57,6 +57,7 @@ pub fn serve_http(
         listener.set_nonblocking(true)?;
     }
     let tls = tls.map(|tls| TlsAcceptor::from(Arc::new(tls)));
+
     let thread = Arbiter::try_new()?;
     thread.spawn_fn(move || {
         actix_rt::spawn(serve(listeners, tls, routes));
@@ -75,6 +76,7 @@ async fn serve(
         .client_request_timeout(HEAD_LIMIT)
         .client_disconnect_timeout(LINGER)
         .h1(map_config(app, |()| AppConfig::default()));
+
     // The library has logged the error.
     let Ok(http) = http.new_service(()).await else { return };
     let http = Rc::new(http);
@@ -97,6 +99,7 @@ where
         Ok(listener) => listener,
         Err(error) => return tracing::error!(component = "web", "could not use the web listener: {error}"),
     };
+
     let mut open: VecDeque<AbortHandle> = VecDeque::new();
     loop {
         let (stream, client) = match listener.accept().await {
@@ -107,12 +110,14 @@ where
                 continue;
             }
         };
+
         open.retain(|request| !request.is_finished());
         if open.len() >= MAX_REQUESTS
             && let Some(oldest) = open.pop_front()
         {
             oldest.abort();
         }
+
         let answered =
             timeout(CONNECTION_LIMIT, handle_connection(stream, client, tls.clone(), Rc::clone(&http)));
         open.push_back(actix_rt::spawn(answered).abort_handle());
@@ -131,6 +136,7 @@ where
             Ok(Err(_)) | Err(_) => return,
         },
     };
+
     drop(http.call((stream, Some(client))).await);
 }
 

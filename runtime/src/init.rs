@@ -33,6 +33,7 @@ pub(crate) fn if_first_process() -> Option<ExitCode> {
     if std::process::id() != 1 {
         return None;
     }
+
     let mut arguments = std::env::args_os();
     let name = arguments.next().unwrap_or_else(|| "quartermaster".into());
     let status = run_as_init(&name, arguments.collect()).unwrap_or_else(|error| {
@@ -52,6 +53,7 @@ fn run_as_init(name: &OsString, arguments: Vec<OsString>) -> io::Result<u8> {
             .into_iter()
             .map(|(kind, number)| Ok((signal(kind)?, number)))
             .collect::<io::Result<Vec<_>>>()?;
+
         let child = start(name, arguments)?;
         loop {
             if let Some(status) = reap_all(child)? {
@@ -78,6 +80,7 @@ fn start(name: &OsString, arguments: Vec<OsString>) -> io::Result<Pid> {
     let program = path.unwrap_or_else(|| "/proc/self/exe".into());
     let child = Command::new(program).arg0(name).args(arguments).process_group(0).spawn()?;
     let pid = Pid::from_child(&child);
+
     let terminal = io::stdin();
     if rustix::termios::isatty(&terminal) {
         // Without this, the child would be stopped when it reads from the terminal. It fails if this isn't

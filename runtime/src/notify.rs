@@ -62,10 +62,12 @@ impl StatusReporter {
         if !is_managed() {
             return Ok(None);
         }
+
         let watchdog = sd_notify::watchdog_enabled();
         let every = watchdog.map_or(STATUS_EVERY, |limit| {
             limit.checked_div(CHECKS_PER_WATCHDOG_PERIOD).unwrap_or(STATUS_EVERY).min(STATUS_EVERY)
         });
+
         let (end, ended) = mpsc::channel();
         std::thread::Builder::new().name("notify".to_owned()).spawn(move || {
             let (mut beats, mut last) = (None, String::new());
@@ -75,11 +77,13 @@ impl StatusReporter {
                     beats = Some(now);
                     send(&[NotifyState::Watchdog]);
                 }
+
                 let current = status();
                 if current != last {
                     send(&[NotifyState::Status(&current)]);
                     last = current;
                 }
+
                 match ended.recv_timeout(every) {
                     Err(mpsc::RecvTimeoutError::Timeout) => {}
                     Ok(()) | Err(mpsc::RecvTimeoutError::Disconnected) => return,

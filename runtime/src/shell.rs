@@ -26,6 +26,7 @@ pub fn split(line: &str) -> Result<Vec<String>, SplitError> {
     let mut words = Vec::new();
     let mut word: Option<String> = None;
     let mut chars = line.chars().enumerate().peekable();
+
     while let Some((at, c)) = chars.next() {
         match c {
             ' ' | '\t' | '\n' => words.extend(word.take()),
@@ -52,6 +53,7 @@ pub fn split(line: &str) -> Result<Vec<String>, SplitError> {
             other => word.get_or_insert_default().push(other),
         }
     }
+
     words.extend(word);
     Ok(words)
 }

@@ -21,11 +21,13 @@ fn closest<'a>(name: &str, known: impl IntoIterator<Item = &'a str>, alike: f64)
     let lower = |name: &str| name.to_lowercase().chars().take(LONGEST).collect::<String>();
     let wanted = lower(name);
     let most = if wanted.chars().count() <= 4 { 1 } else { 2 };
+
     let score = |known: &'a str| {
         // No likeness exceeds 1, so only edits count then, and the lengths alone can rule a name out.
         if alike >= 1.0 && known.chars().count().abs_diff(name.chars().count()) > most {
             return None;
         }
+
         let other = lower(known);
         let (edits, likeness) =
             (strsim::osa_distance(&wanted, &other), strsim::jaro_winkler(&wanted, &other));
@@ -36,6 +38,7 @@ fn closest<'a>(name: &str, known: impl IntoIterator<Item = &'a str>, alike: f64)
         // The edits are capped, so that likeness alone ranks the names beyond the limit.
         is_near.then_some((edits.min(most + 1), likeness, known))
     };
+
     let scored = known.into_iter().filter(|known| *known != name).filter_map(score);
     scored.min_by(|a, b| a.0.cmp(&b.0).then(b.1.total_cmp(&a.1))).map(|(.., known)| known)
 }

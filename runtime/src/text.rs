@@ -49,6 +49,7 @@ mod tests {
         for error in [Wrapper::Tells(root()), Wrapper::Keeps(root())] {
             assert_eq!(causes(&error), "it failed: no route");
         }
+
         let deep = Wrapper::Keeps(Box::new(Wrapper::Tells(root())));
         assert_eq!(causes(&deep), "it failed: it failed: no route");
     }

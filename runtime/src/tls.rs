@@ -30,6 +30,7 @@ pub fn certified_key(chain: Vec<Vec<u8>>, key: &[u8]) -> Result<CertifiedKey, Ke
     let key = PrivateKeyDer::try_from(key).map_err(|_| KeyPairError::Unsupported)?;
     let key = aws_lc_rs::sign::any_supported_type(&key).map_err(|_| KeyPairError::Unsupported)?;
     let chain: Vec<CertificateDer<'static>> = chain.into_iter().map(Into::into).collect();
+
     if chain.first().and_then(|first| public_key(first).ok()).is_none_or(|own| Some(own) != key.public_key())
     {
         return Err(KeyPairError::Mismatch);
@@ -71,6 +72,7 @@ impl ServerCertVerifier for Unverified {
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
         let key = public_key(certificate)?;
         let key = webpki::RawPublicKeyEntity::try_from(&key).map_err(|_| CertificateError::BadEncoding)?;
+
         // In TLS 1.2, a scheme doesn't name the curve, so it stands for several algorithms.
         let schemes = self.provider.signature_verification_algorithms.mapping.iter();
         let mut algorithms =

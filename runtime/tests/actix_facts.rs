@@ -140,6 +140,7 @@ async fn a_supervisor_restarts_after_a_stop_with_the_same_value_and_its_queue() 
     let (probe, diary) = probe();
     let addr = Supervisor::start(|_| probe);
     assert_eq!(addr.send(Count).await, Ok(1));
+
     addr.do_send(Do::Stop);
     // Queued after the stop and answered after the restart, which keeps the counter.
     assert_eq!(addr.send(Count).await, Ok(2));
@@ -151,14 +152,17 @@ async fn a_restart_drops_timers_and_futures_in_flight() {
     tokio::time::pause();
     let (probe, diary) = probe();
     let addr = Supervisor::start(|_| probe);
+
     addr.send(Do::SetTimer).await.unwrap();
     let lingering = tokio::task::spawn_local({
         let addr = addr.clone();
         async move { addr.send(Linger).await }
     });
     tokio::task::yield_now().await;
+
     addr.send(Do::Stop).await.unwrap();
     assert_eq!(addr.send(Count).await, Ok(1));
+
     assert_eq!(lingering.await.unwrap(), Err(MailboxError::Closed), "its sender gets an error");
     tokio::time::sleep(Duration::from_mins(1)).await;
     assert!(!entries(&diary).contains(&"timer"));
@@ -168,12 +172,14 @@ async fn check_panic_is_the_end(supervised: bool, how: Do) {
     let (probe, diary) = probe();
     let addr = if supervised { Supervisor::start(|_| probe) } else { probe.start() };
     assert_eq!(addr.send(Count).await, Ok(1));
+
     let at_once = matches!(how, Do::Panic);
     addr.do_send(how);
     let queued = addr.send(Count).await;
     if at_once {
         assert_eq!(queued, Err(MailboxError::Closed), "queued senders get an error");
     }
+
     until(&diary, "dropped in a panic").await;
     assert!(!addr.connected(), "the mailbox is closed for good");
     assert_eq!(addr.send(Count).await, Err(MailboxError::Closed));
@@ -274,10 +280,12 @@ async fn try_send_respects_the_capacity() {
 async fn do_send_ignores_the_capacity() {
     let handled = Arc::new(AtomicUsize::new(0));
     let counting = Counting(Arc::clone(&handled)).start();
+
     for _ in 0..1000 {
         counting.do_send(Nothing);
     }
     counting.send(Nothing).await.unwrap();
+
     assert_eq!(handled.load(Ordering::Relaxed), 1001);
 }
 
@@ -339,6 +347,7 @@ async fn response_futures_of_one_actor_run_concurrently() {
     tokio::time::pause();
     let addr = Slow.start();
     let began = Instant::now();
+
     let (first, second) = tokio::join!(addr.send(Overlapping), addr.send(Overlapping));
     assert!(first.is_ok() && second.is_ok());
     let took = began.elapsed();
@@ -350,6 +359,7 @@ async fn atomic_responses_take_turns() {
     tokio::time::pause();
     let addr = Slow.start();
     let began = Instant::now();
+
     let (first, second) = tokio::join!(addr.send(InTurns), addr.send(InTurns));
     assert!(first.is_ok() && second.is_ok());
     let took = began.elapsed();
@@ -378,6 +388,7 @@ async fn paused_time_drives_intervals_and_timers() {
     let (ticks, later) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicBool::new(false)));
     let _addr = Ticking { ticks: Arc::clone(&ticks), later: Arc::clone(&later) }.start();
     tokio::task::yield_now().await;
+
     tokio::time::sleep(Duration::from_hours(1) + STEP).await;
     assert_eq!(ticks.load(Ordering::Relaxed), 3600);
     assert!(later.load(Ordering::Relaxed));
@@ -390,14 +401,17 @@ async fn an_actor_that_blocks_its_thread_stops_its_siblings() {
     let (release, wait) = std::sync::mpsc::channel::<()>();
     let sibling = Idle::start_in_arbiter(&arbiter.handle(), |_| Idle { capacity: None });
     sibling.send(Nothing).await.unwrap();
+
     let (say, blocked) = tokio::sync::oneshot::channel();
     arbiter.spawn_fn(move || {
         say.send(()).unwrap();
         let _ = wait.recv();
     });
     blocked.await.unwrap();
+
     let silent = tokio::time::timeout(Duration::from_millis(100), sibling.send(Nothing)).await;
     assert!(silent.is_err(), "no answer while the thread is blocked");
+
     release.send(()).unwrap();
     assert_eq!(sibling.send(Nothing).await, Ok(()));
     arbiter.stop();

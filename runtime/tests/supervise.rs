@@ -122,14 +122,17 @@ async fn check_replaced(end: impl FnOnce(&Slot<Worker>), cause: ExitCause) -> Ch
     let stuck_after = if cause == ExitCause::Stuck { STUCK } else { 10 * SOON };
     let (handle, endings) = oversee_within(stuck_after, vec![Box::new(worker(&slot, fast()))]);
     until_running(&handle, "worker", 1).await;
+
     end(&slot);
     let child = until_running(&handle, "worker", 2).await.children.remove(0);
+
     assert_eq!(slot.ask(ObserveGeneration, SOON).await, Ok(2));
     let mut expected = [0; 4];
     expected[cause.index()] = 1;
     assert_eq!(child.endings, expected);
     let seen = endings.lock().unwrap().clone();
     assert_eq!(seen.iter().map(|e| (e.child.generation, e.cause)).collect::<Vec<_>>(), [(1, cause)]);
+
     release_blocked_threads();
     assert_eq!(handle.stop(SOON).await, Some(vec![]));
     child
@@ -186,8 +189,10 @@ async fn a_panic_in_the_factory_is_handled_like_any_end() {
         assert!(counted.fetch_add(1, Ordering::Relaxed) > 1, "not yet");
         Worker { notice, stalled: false }
     });
+
     let (handle, _) = oversee(vec![Box::new(owned)]);
     let now = until_running(&handle, "worker", 3).await;
+
     assert_eq!(now.children[0].endings, [0, 2, 0, 0]);
     handle.stop(SOON).await;
 }
@@ -198,14 +203,17 @@ async fn the_late_end_of_an_abandoned_instance_is_ignored() {
     let (handle, endings) = oversee_within(STUCK, vec![Box::new(worker(&slot, fast()))]);
     until_running(&handle, "worker", 1).await;
     let old = slot.addr().unwrap();
+
     slot.try_send(Force(Ending::BlockThread)).unwrap();
     until_running(&handle, "worker", 2).await;
     release_blocked_threads();
     until_closed(&old).await;
+
     // The second actor panics and is replaced. If the first one's exit notice had been counted again, there
     // would be a fourth.
     slot.try_send(Force(Ending::Panic)).unwrap();
     until_running(&handle, "worker", 3).await;
+
     let seen: Vec<_> = endings.lock().unwrap().iter().map(|e| (e.child.generation, e.cause)).collect();
     assert_eq!(seen, [(1, ExitCause::Stuck), (2, ExitCause::Panicked)]);
     handle.stop(SOON).await;
@@ -221,9 +229,11 @@ async fn lower_children_are_restarted_with_their_owner() {
     let (handle, endings) =
         oversee(vec![Box::new(worker(&fleet, fast())), Box::new(worker(&finder, fast()).below("fleet"))]);
     until_running(&handle, "finder", 1).await;
+
     fleet.try_send(Force(Ending::Panic)).unwrap();
     until_running(&handle, "fleet", 2).await;
     let now = until_running(&handle, "finder", 2).await;
+
     assert_eq!(now.child("finder").unwrap().endings, [0; 4], "a cancelled child has not failed");
     assert_eq!(endings.lock().unwrap().len(), 1);
     handle.stop(SOON).await;
@@ -235,8 +245,10 @@ async fn the_end_of_a_lower_child_does_not_affect_its_owner() {
     let (handle, _) =
         oversee(vec![Box::new(worker(&fleet, fast())), Box::new(worker(&finder, fast()).below("fleet"))]);
     until_running(&handle, "finder", 1).await;
+
     finder.try_send(Force(Ending::Panic)).unwrap();
     until_running(&handle, "finder", 2).await;
+
     assert_eq!(fleet.ask(ObserveGeneration, SOON).await, Ok(1));
     handle.stop(SOON).await;
 }
@@ -247,8 +259,10 @@ async fn children_end_with_their_overseer() {
     let (handle, _) = oversee(vec![Box::new(worker(&slot, fast()))]);
     until_running(&handle, "worker", 1).await;
     let addr = slot.addr().unwrap();
+
     handle.force(Ending::Panic);
     tokio::time::timeout(SOON, handle.ended()).await.unwrap();
+
     until_closed(&addr).await;
     assert!(!slot.is_up(), "the slot is empty");
 }
@@ -258,8 +272,10 @@ async fn check_watchdog_sees(ending: Ending) {
     let (said, heard) = tokio::sync::oneshot::channel();
     let last_resort = |why| said.send(why).unwrap();
     let dog = Watchdog::start(handle.heartbeat(), Duration::from_millis(50), 5, last_resort).unwrap();
+
     handle.force(ending);
     let why = tokio::time::timeout(SOON, heard).await.unwrap().unwrap();
+
     assert_eq!(why, "the main supervisor has not responded for 250 ms");
     drop(dog);
     release_blocked_threads();
@@ -281,8 +297,10 @@ async fn stop_returns_the_abandoned_children() {
     let (handle, endings) =
         oversee(vec![Box::new(worker(&first, fast())), Box::new(worker(&second, fast()))]);
     until(&handle, SupervisionSnapshot::all_running).await;
+
     first.try_send(Force(Ending::Hang)).unwrap();
     assert_eq!(handle.stop(Duration::from_secs(10)).await, Some(vec!["first"]));
+
     assert!(handle.snapshot().children.iter().all(|child| child.state == ChildState::Retired));
     assert!(endings.lock().unwrap().is_empty(), "an ordered stop is no ending to count");
     assert!(!first.is_up() && !second.is_up());
@@ -297,9 +315,11 @@ async fn many_children_can_be_restarted_at_once() {
         .collect();
     let (handle, _) = oversee(children);
     until(&handle, SupervisionSnapshot::all_running).await;
+
     for slot in &slots {
         slot.try_send(Force(Ending::Panic)).unwrap();
     }
+
     until(&handle, |now| now.children.iter().all(|child| is_running(child, 2))).await;
     handle.stop(SOON).await;
 }
@@ -345,6 +365,7 @@ async fn a_full_mailbox_rejects_messages() {
 async fn too_many_requests_are_rejected_at_once() {
     let slot = lone_worker().await;
     slot.try_send(Force(Ending::Hang)).unwrap();
+
     let ask = || slot.ask(ObserveGeneration, SOON);
     let (first, second, third) = (ask(), ask(), ask());
     tokio::select! {
@@ -396,8 +417,10 @@ async fn a_task_is_restarted_when_it_returns_fails_or_panics() {
             }
         }
     });
+
     let (handle, endings) = oversee(vec![Box::new(spec)]);
     until_running(&handle, "task", 4).await;
+
     let causes: Vec<ExitCause> = endings.lock().unwrap().iter().map(|ending| ending.cause).collect();
     assert_eq!(causes, [ExitCause::Stopped, ExitCause::Failed, ExitCause::Panicked]);
     assert_eq!(handle.stop(SOON).await, Some(vec![]), "a waiting task can be stopped");

@@ -1,8 +1,8 @@
 //! How long a token for HashiCorp Vault lasts, and when to renew it.
 //!
-//! A *lease* is a token with what Vault last said about its lifetime. A background *timer* renews it early,
-//! and a request only does so if it is running out. A *periodic* token can be renewed without end, unless it
-//! has an explicit maximum. Others stop at a maximum of the server.
+//! A *lease* is a token with what Vault last said about its lifetime, so `ttl` always counts from `since`. A
+//! timer in the background renews it early, and a request only does so if it is running out. A periodic token
+//! can be renewed without end, unless it has an explicit maximum. Others stop at a maximum of the server.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -67,6 +67,7 @@ async fn run(
     let Some(program) = command.next().filter(|program| !program.is_empty()) else {
         return Err(refused("`command` has no program".to_owned()));
     };
+
     let launch = Launch {
         program: program.clone().into(),
         arguments: command.map(Into::into).collect(),
@@ -76,10 +77,12 @@ async fn run(
     };
     let limits = RunLimits { timeout: LONGEST, grace: GRACE, pipe_grace: PIPE_GRACE, max_stdout: MAX_STDOUT };
     let input = attrs.get("stdin").and_then(Value::as_str).unwrap_or_default().as_bytes();
+
     let say = |line| {
         // Drop the line if too many are waiting.
         let _ = log.try_send(line);
     };
+
     match execute(&launch, &limits, &surroundings.orphans, input, |_| true, say).await {
         Ok(run) => ended(&program, &run, attrs),
         Err(RunError::Start(error)) => Err(refused(format!("{program} could not be started: {error}"))),
@@ -95,9 +98,11 @@ fn ended(program: &str, run: &Execution, attrs: &Members) -> Result<Executed, Pr
         error.detail = Some(run.stderr.join("\n")).filter(|said| !said.is_empty());
         error
     };
+
     if run.ending == RunEnding::Overflowed {
         return Err(failed(format!("{program} printed more than {MAX_STDOUT} bytes")));
     }
+
     match run.status {
         Some(status) if status.success() => {
             let printed = String::from_utf8_lossy(&run.stdout);
@@ -106,6 +111,7 @@ fn ended(program: &str, run: &Execution, attrs: &Members) -> Result<Executed, Pr
                 let attrs = Members::from([("command".to_owned(), Value::List(command))]);
                 Invocation { action: "run".to_owned(), attrs }
             });
+
             let outputs = Members::from([("stdout".to_owned(), Value::from(&*printed))]);
             Ok(Executed { outputs, undo })
         }

@@ -1,8 +1,9 @@
-//! `builtin/file`: writes files, or lines of files, below one folder, without following symbolic links. For
-//! inventories and similar files.
+//! `builtin/file`: writes files, or lines of files, below one folder, without following symbolic links. It is
+//! meant for inventories and similar files, and offers the actions in `SCHEMA`.
 //!
-//! This is a provider inside Quartermaster: it offers the actions in `SCHEMA` to the steps that a site
-//! configures. Each action returns its *undo*, the call that the caller makes if the step has to be reversed.
+//! Each action reads the file before it changes it, because its undo has to restore what was there. The lock
+//! on `root` is held from the read to the write, so concurrent calls lose no change. A file is always
+//! replaced as a whole, by renaming a new one inside the folder that is already open.
 
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};
@@ -54,6 +55,7 @@ impl AsyncProvider for Files {
             let message = format!("`root`: {} is not the absolute path of a folder", root.display());
             return Err(ProviderError::new(ErrorCode::ConfigureFailed, message));
         }
+
         *self.root.lock().unwrap_or_else(PoisonError::into_inner) = root;
         Ok(())
     }
@@ -84,6 +86,7 @@ fn act(root: &Path, call: &Execute) -> Result<Executed, ProviderError> {
         }
         Ok(line)
     };
+
     match call.action.as_str() {
         "write" => write(root, path, text(&call.attrs, "content"), mode(&call.attrs)?),
         "remove" => remove(root, path),
@@ -112,19 +115,23 @@ fn write(root: &Path, path: &str, content: &str, mode: u32) -> Result<Executed, 
     let place = FileLocation::open(root, path, true)?;
     let before = place.read()?;
     let changed = before.as_ref().is_none_or(|found| found.content != content || found.mode != mode);
+
     if changed {
         place.write(content, mode)?;
     }
+
     let undo = match before {
         Some(found) => restore(path, &found),
         None => call("remove", [("path", path.into())]),
     };
+
     Ok(done(&place, changed, undo))
 }
 
 fn remove(root: &Path, path: &str) -> Result<Executed, ProviderError> {
     let place = FileLocation::open(root, path, false)?;
     let found = place.read()?.ok_or_else(|| absent(path))?;
+
     place.remove()?;
     Ok(Executed { outputs: Members::new(), undo: Some(restore(path, &found)) })
 }
@@ -144,11 +151,13 @@ fn line_add(
     let place = FileLocation::open(root, path, true)?;
     let found = place.read()?.unwrap_or(PreviousFile { content: String::new(), mode: MODE });
     let before = found.content.split_inclusive('\n').filter(|known| is_line(known, line)).count() as u64;
+
     if before < count {
         let gap = if found.content.is_empty() || found.content.ends_with('\n') { "" } else { "\n" };
         let added: String = (before..count).flat_map(|_| [line, "\n"]).collect();
         place.write(&format!("{}{gap}{added}", found.content), found.mode)?;
     }
+
     // The undo keeps the copies that were there before. But an earlier attempt of this call, whose answer was
     // lost, may have added the last one.
     let keep = if is_repeated && before == count { before.saturating_sub(1) } else { before };
@@ -159,6 +168,7 @@ fn line_add(
 fn line_remove(root: &Path, path: &str, line: &str, keep: u64) -> Result<Executed, ProviderError> {
     let place = FileLocation::open(root, path, false)?;
     let found = place.read()?.ok_or_else(|| absent(path))?;
+
     let mut before = 0;
     let stays = |known: &&str| {
         let is_copy = is_line(known, line);
@@ -166,10 +176,12 @@ fn line_remove(root: &Path, path: &str, line: &str, keep: u64) -> Result<Execute
         !is_copy || before <= keep
     };
     let kept: String = found.content.split_inclusive('\n').filter(stays).collect();
+
     if before <= keep {
         let message = format!("{path} does not have this line, or only the copies to keep");
         return Err(ProviderError::new(ErrorCode::NotFound, message));
     }
+
     place.write(&kept, found.mode)?;
     let undo = call("line_add", [("path", path.into()), ("line", line.into()), ("count", before.into())]);
     Ok(Executed { outputs: Members::new(), undo: Some(undo) })
@@ -223,7 +235,9 @@ impl FileLocation {
                 None => return Err(refused(format!("`path`: {path:?} is not a path below the root"))),
             }
         }
+
         let Some(name) = names.pop() else { return Err(refused("`path` has no file name")) };
+
         // The root itself may be a symbolic link, because the site has configured it.
         let mut folder = open(root, FOLDER.difference(OFlags::NOFOLLOW), Mode::empty())
             .map_err(|error| failed(path, error))?;
@@ -236,6 +250,7 @@ impl FileLocation {
             }
             folder = openat(&folder, name, FOLDER, Mode::empty()).map_err(|error| failed(path, error))?;
         }
+
         Ok(FileLocation { folder, name: name.to_owned(), path: root.join(path) })
     }
 
@@ -248,6 +263,7 @@ impl FileLocation {
             Err(Errno::NOENT) => return Ok(None),
             Err(error) => return Err(self.failed(error)),
         };
+
         let found = fstat(&file).map_err(|error| self.failed(error))?;
         let conflict = |what: &str| {
             let message = format!("{} {what}; it was not changed", self.path.display());
@@ -256,15 +272,18 @@ impl FileLocation {
         if FileType::from_raw_mode(found.st_mode) != FileType::RegularFile {
             return Err(conflict("is not a regular file"));
         }
+
         let mut content = String::new();
         let read = File::from(file).take(MAX_SIZE + 1).read_to_string(&mut content);
         read.map_err(|error| match error.kind() {
             io::ErrorKind::InvalidData => conflict("is not a text file"),
             _ => self.broken(&error),
         })?;
+
         if content.len() as u64 > MAX_SIZE {
             return Err(conflict("is too large to be restored by an undo"));
         }
+
         Ok(Some(PreviousFile { content, mode: found.st_mode & 0o777 }))
     }
 
@@ -275,16 +294,19 @@ impl FileLocation {
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let opened = openat(&self.folder, temporary.as_str(), flags, Mode::from_raw_mode(0o600));
         let mut file = File::from(opened.map_err(|error| self.failed(error))?);
+
         let written = file
             .write_all(content.as_bytes())
             .and_then(|()| Ok(rustix::fs::fchmod(&file, Mode::from_raw_mode(mode))?))
             .and_then(|()| file.sync_all())
             .and_then(|()| Ok(renameat(&self.folder, temporary.as_str(), &self.folder, self.name.as_str())?));
+
         if let Err(error) = written {
             // If this fails too, the temporary file is left behind.
             let _ = unlinkat(&self.folder, temporary.as_str(), AtFlags::empty());
             return Err(self.broken(&error));
         }
+
         fsync(&self.folder).map_err(|error| self.failed(error))
     }
 

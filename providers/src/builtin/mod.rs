@@ -1,6 +1,4 @@
-//! Providers that are part of this program. A provider is normally a child process that runs actions for its
-//! *host*, with one line of JSON (a *frame*) for each request and reply. Each of these runs as a future
-//! instead.
+//! Providers that are part of this program. Each runs as a future instead of a child process.
 //!
 //! [`Builtin`] lists them. [`serve()`] speaks the provider protocol over two streams for them and for every
 //! other [`AsyncProvider`], so the provider runner uses builtins like processes, and
@@ -84,12 +82,14 @@ impl Builtin {
         mut stderr: impl AsyncWrite + Unpin,
     ) -> Result<(), ServeError> {
         let (log, mut lines) = mpsc::channel::<String>(MAX_LOG_LINES);
+
         let served = async move {
             match self {
                 Self::Exec => serve(exec::SCHEMA, Exec { surroundings, log }, stdin, stdout).await,
                 Self::File => serve(file::SCHEMA, Files::default(), stdin, stdout).await,
             }
         };
+
         let logged = async {
             while let Some(line) = lines.recv().await {
                 // Nobody may read the log any more.
@@ -97,6 +97,7 @@ impl Builtin {
                 let _ = stderr.flush().await;
             }
         };
+
         // The log ends with `served`, which owns its sender.
         let (served, ()) = tokio::join!(served, logged);
         served
@@ -159,6 +160,7 @@ pub async fn serve(
     let mut chunk = vec![0; CHUNK];
     let mut running = FuturesUnordered::new();
     let mut stops: HashMap<_, CancellationToken> = HashMap::new();
+
     loop {
         tokio::select! {
             // A host that ignores the limit of open calls has to wait. At the limit itself we still read,
@@ -174,6 +176,7 @@ pub async fn serve(
                 stops.remove(&reply(&mut output, &responder, ended).await?);
             }
         }
+
         while let Some(line) = lines.next_line() {
             match responder.receive(&line?) {
                 HostMessage::Nothing => {}

@@ -1,9 +1,9 @@
-//! Calls to a provider and their errors. For each method: its request, how the request is encoded, and how
-//! the reply is read.
+//! Calls to a provider and their errors. For each method, this file has its request, how the request is
+//! encoded, and how the reply is read.
 //!
-//! A provider is a child process that runs the actions which its schema declares. With a result it can return
-//! an *undo*, the call that reverses the action. Methods that begin with `x/` are optional. Errors with a
-//! `HostCode` come from us, the provider's host.
+//! Methods that begin with `x/` are optional, and are only sent to a provider that supports them. Errors with
+//! a `HostCode` come from us, not from the provider. Every error has a `CallOutcome`, which tells the caller
+//! whether the action may have run.
 
 use std::fmt;
 use std::sync::Arc;
@@ -161,6 +161,7 @@ impl ProviderCall {
                 format!("provider `{}` does not support `{}`", session.settings.name, self.method());
             return Err(CallError::refused(ErrorCode::UnknownMethod, message));
         }
+
         let limit = self.limit(session);
         let call = match &self.request {
             ProviderRequest::Execute(execute) => {
@@ -175,6 +176,7 @@ impl ProviderCall {
                 Call::Validate(Validate { action, attrs, unknown })
             }
         };
+
         session.encode(&Request { id, call }, undo_form, self.name())
     }
 
@@ -190,6 +192,7 @@ impl ProviderCall {
             let is_bad_frame = error.host_code() == Some(HostCode::BadFrame);
             CallError::new(if is_bad_frame { CallOutcome::Unknown } else { CallOutcome::Failed }, error)
         };
+
         let decoded = match &self.request {
             ProviderRequest::Execute(_) | ProviderRequest::ExecuteJson(_) => match body.execute() {
                 Ok(done) => done.map(ProviderReply::Executed),
@@ -204,6 +207,7 @@ impl ProviderCall {
                 Decoded::new(ProviderReply::Diagnosed(body.validate().map_err(failed)?))
             }
         };
+
         warnings.extend(decoded.warnings.iter().map(ToString::to_string));
         let mut answer = decoded.value;
         let undo = match &mut answer {
@@ -215,6 +219,7 @@ impl ProviderCall {
             | ProviderReply::Diagnosed(_) => None,
         };
         warnings.extend(undo.into_iter().flat_map(|undo| session.read_undo(undo)));
+
         if let ProviderReply::Executed(done) = &mut answer {
             session.read_outputs(self.name(), done, warnings)?;
         }

@@ -29,11 +29,13 @@ pub(super) fn switch_to_boolean(process: &Connection, call: &ProviderCall, error
     if !has_undo || error.outcome != CallOutcome::Failed || *error.code() != ErrorCode::InvalidRequest {
         return false;
     }
+
     if error.error.wants_boolean_undo() {
         process.undo_form.set(UndoForm::Boolean);
         process.warn([OldForm::BooleanUndo]);
         return true;
     }
+
     error
         .error
         .message

@@ -1,7 +1,7 @@
 //! Restrictions for a provider's processes.
 //!
-//! A provider is a site's own program, which we run as a child. To restrict it, we start
-//! `quartermaster provider confined` in its place, which restricts itself and then executes the program.
+//! To restrict a provider, we start `quartermaster provider confined` in its place, which restricts itself
+//! and then executes the program.
 
 use std::ffi::OsString;
 
@@ -48,6 +48,7 @@ impl SettingType for MemorySize {
             yaml::YamlValue::Integer(bytes) => bytes.to_string(),
             _ => text(key, node, faults)?,
         };
+
         let unit = UNITS.into_iter().find_map(|(unit, bytes)| Some((text.strip_suffix(unit)?, bytes)));
         let (number, unit) = unit.unwrap_or((&text, 1));
         let bytes = number.trim().parse::<u64>().ok().and_then(|number| number.checked_mul(unit));
@@ -69,10 +70,12 @@ pub(super) fn launcher(confine: &ProviderConfine) -> Vec<OsString> {
     if *confine == ProviderConfine::default() {
         return Vec::new();
     }
+
     let mut words: Vec<OsString> = [SELF, "provider", "confined"].map(OsString::from).to_vec();
     if confine.no_new_privileges {
         words.push("--no-new-privileges".into());
     }
+
     let numbers = [
         ("uid", confine.uid.map(u64::from)),
         ("gid", confine.gid.map(u64::from)),
@@ -82,6 +85,7 @@ pub(super) fn launcher(confine: &ProviderConfine) -> Vec<OsString> {
     ];
     let given = numbers.into_iter().filter_map(|(name, number)| Some((name, number?)));
     words.extend(given.map(|(name, number)| format!("--{name}={number}").into()));
+
     words.push("--".into());
     words
 }

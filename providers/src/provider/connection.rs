@@ -1,9 +1,10 @@
 //! The connection to one process of a provider: writes one request at a time and matches the replies to them.
 //!
-//! Each message is a *frame*, one line of JSON on the child's standard input or output. A *call* is a request
-//! that we make for a caller, and is *open* until it ends. As the provider's *host* we also have requests of
-//! our own: the handshake, pings and the shutdown.
-//! A *provider* is a child program that runs actions for us, such as creating a DNS record.
+//! It carries the calls that we make for callers, and our own requests: the handshake, pings and the
+//! shutdown. `pending` has those that await a reply. A request is entered there before it is written, so that
+//! its reply always finds it. Only the holder of the lock on `input` writes, and a frame that can't be
+//! written whole closes the input, because no other frame could follow it. A process that has left
+//! `Phase::Ready` gets no more calls.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -188,6 +189,7 @@ impl Connection {
         for diagnostic in &mut error.error.more.diagnostics {
             diagnostic.message = masks.shown(&diagnostic.message);
         }
+
         let is_explained_by_log = matches!(
             error.host_code(),
             Some(
@@ -202,6 +204,7 @@ impl Connection {
         if is_explained_by_log || error.outcome == CallOutcome::NotSent {
             error.stderr = self.stderr.borrow().tail();
         }
+
         error
     }
 
@@ -216,15 +219,18 @@ impl Connection {
         let mut input = self.input.lock().await;
         let id = self.next_id();
         let frame = frame(id)?;
+
         let (reply, replied) = oneshot::channel();
         self.expect_reply(id, PendingReply::Request(reply));
         let written = self.write(&mut input, frame).await;
         drop(input);
+
         // The outcome describes a caller's call, and a request of the host has sent none.
         let timed_out = |what: &str| self.error(CallOutcome::NotSent, HostCode::Timeout, what);
         if written == FrameWritten::Blocked {
             return Err(timed_out(&self.unread()));
         }
+
         let reply = timeout(limit, replied).await.ok().and_then(Result::ok);
         reply.ok_or_else(|| timed_out(&format!("did not answer `{method}` within {}", rounded(limit))))
     }
@@ -304,9 +310,11 @@ impl Connection {
     /// Writes a frame. If that fails, closes the input, since no other frame can follow.
     pub async fn write(&self, input: &mut Input, frame: EncodedFrame) -> FrameWritten {
         let Some(pipe) = input else { return FrameWritten::Nothing };
+
         self.attribute_log();
         self.parts.trace(self.number, true, &frame);
         self.parts.report(ProviderEvent::Transferred(0, frame.len() as u64));
+
         let mut rest = frame.as_slice();
         let writing = async {
             while !rest.is_empty() {
@@ -321,15 +329,18 @@ impl Connection {
             written = timeout(self.parts.settings.timeouts.write, writing) => written,
             () = self.closing_input.cancelled() => Ok(false),
         };
+
         if written == Ok(true) {
             return FrameWritten::Something;
         }
+
         let is_untouched = rest.len() == frame.len();
         *input = None;
         if written.is_err() {
             self.retire(&self.unread());
             return FrameWritten::Blocked;
         }
+
         self.stop_calls();
         self.change(|status| status.input_gone = true);
         if is_untouched { FrameWritten::Nothing } else { FrameWritten::Something }
@@ -350,11 +361,13 @@ impl Connection {
     pub async fn read(&self, mut stdout: impl AsyncRead + Unpin) {
         let mut lines = Lines::new(self.parts.settings.max_frame_bytes, Overlong::Refuse);
         let mut chunk = vec![0; CHUNK];
+
         while let Ok(read @ 1..) = stdout.read(&mut chunk).await {
             lines.push(chunk.get(..read).unwrap_or_default());
             // Let standard error be read first, so that lines written before a reply are attributed to its
             // call.
             tokio::task::yield_now().await;
+
             while let Some(line) = lines.next_line() {
                 let result = line.map_err(|_| {
                     let limit = self.parts.settings.max_frame_bytes;
@@ -367,6 +380,7 @@ impl Connection {
                 }
             }
         }
+
         // Output after the last newline counts if it is a complete frame. Otherwise, the process died while
         // writing.
         if let Some(Ok(rest)) = lines.finish()
@@ -375,6 +389,7 @@ impl Connection {
         {
             self.change(|status| status.fault = Some(fault));
         }
+
         self.change(|status| status.output_closed = true);
     }
 
@@ -382,6 +397,7 @@ impl Connection {
         if self.pending.borrow().is_none() {
             return Ok(());
         }
+
         let result = self.frame(line);
         // Trace only now: reading the frame has registered the secrets that must be masked.
         self.parts.trace(self.number, false, line);
@@ -402,6 +418,7 @@ impl Connection {
             }
             Err(error) => return Err(self.bad_frame(&error, line)),
         };
+
         self.warn(&decoded.warnings);
         match decoded.value {
             Frame::Blank => return Ok(()),
@@ -410,6 +427,7 @@ impl Connection {
             // A notification with an unknown method, of which `decoded.warnings` has told.
             Frame::Dropped => {}
         }
+
         self.last_frame.set(Instant::now());
         Ok(())
     }
@@ -435,6 +453,7 @@ impl Connection {
                 let mut warnings = Vec::new();
                 let result = open.call.read(body, session, &mut warnings);
                 self.warn(warnings);
+
                 // `read` only gives this outcome if the reply doesn't fit the request, which breaks the
                 // protocol.
                 if let Err(error) = &result
@@ -446,6 +465,7 @@ impl Connection {
                     self.expect_reply(id, PendingReply::Call(open));
                     return Err(self.bad_frame(&FrameError::BadResult(what), line));
                 }
+
                 // The caller may have left just now.
                 let _ = open.reply.send(result);
             }
@@ -462,6 +482,7 @@ impl Connection {
         if !self.has(Extension::Progress) {
             return self.warn([Warning::Dropped { method: "`x/progress`".to_owned() }]);
         }
+
         let pending = self.pending.borrow();
         if let Some(PendingReply::Call(open)) = pending.as_ref().and_then(|pending| pending.get(&progress.id))
         {
@@ -479,6 +500,7 @@ impl Connection {
             let about = line.about.clone().or_else(|| self.about.borrow().clone());
             self.parts.report(ProviderEvent::Log(self.number, LogLine { about, ..line }));
         };
+
         read_log(stderr, &self.stderr, say).await;
         self.change(|status| status.errors_closed = true);
     }

@@ -1,5 +1,4 @@
-//! The environment variables of a provider's processes. A provider is a site's own program that we run as a
-//! child, and it must not inherit our credentials.
+//! The environment variables of a provider's processes, which must not inherit our credentials.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -74,6 +73,7 @@ impl ProviderEnv {
                 || is_listed(name, &NOT_FOR_PROVIDERS)
                 || self.set.keys().any(|set| name == set.as_str())
         };
+
         let kept = variables.into_iter().filter(|(name, _)| passes(name) && !is_removed(name));
         kept.chain(self.set.iter().map(|(name, value)| (name.into(), value.expose_secret().into()))).collect()
     }

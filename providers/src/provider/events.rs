@@ -1,9 +1,8 @@
 //! What a provider reports: events for the log and the metrics, its state, a trace of its frames, and the
 //! lines on its standard error, which are masked and limited in length and rate.
 //!
-//! A provider is a program that runs actions for us. Its *runner* is the actor that queues the calls and
-//! keeps its processes alive, and a *frame* is one line of JSON between the two. Masking replaces secrets by
-//! `***`.
+//! A line is masked before it is kept or logged. The last lines are kept to explain errors, even those that
+//! the rate limit keeps out of the log.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -88,6 +87,7 @@ fn log_line(provider: &str, process: ProcessId, line: &LogLine) {
             }
         };
     }
+
     match line.level {
         Level::Trace => log!(trace),
         Level::Debug => log!(debug),
@@ -191,15 +191,18 @@ pub(crate) async fn read_log(
             Some(due) => tokio::time::timeout_at(due.into(), pipe.read(&mut chunk)).await,
             None => Ok(pipe.read(&mut chunk).await),
         };
+
         let Ok(read) = read else {
             stderr.borrow_mut().tick(now(), &mut say);
             continue;
         };
+
         let bytes = chunk.get(..read.unwrap_or(0)).unwrap_or_default();
         if bytes.is_empty() {
             return stderr.borrow_mut().finish(now(), &mut say);
         }
         stderr.borrow_mut().push(bytes, now(), &mut say);
+
         // Heavy output must not keep other futures from running.
         tokio::task::yield_now().await;
     }
@@ -268,27 +271,32 @@ impl Stderr {
     fn line(&mut self, line: &[u8], now: Instant, say: &mut impl FnMut(LogLine)) {
         let event = self.reader.read(line);
         let mut text = event.message;
+
         let about = event.fields.get(HOST).and_then(Value::as_str);
         let about = about.map(|about| Arc::from(printable(self.masks.text(about).as_bytes())));
         for (name, value) in event.fields.iter().filter(|(name, _)| *name != HOST || about.is_none()) {
             let value = value.as_str().map_or_else(|| Value::to_json(value), str::to_owned);
             text = format!("{text} {name}={value}");
         }
+
         let text = printable(self.masks.text(&text).as_bytes());
         if text.is_empty() {
             return;
         }
+
         let text = format!("{}{text}", self.prefix);
         if self.tail.len() == TAIL {
             self.tail.pop_front();
         }
         self.tail.push_back(text.chars().take(TAIL_LINE).collect());
+
         let fresh = self.second.is_none_or(|second| now.saturating_duration_since(second) >= SECOND);
         if fresh {
             self.second = Some(now);
             self.in_second = 0;
             self.report_dropped(say);
         }
+
         self.in_second += 1;
         if self.in_second > MAX_RATE {
             self.dropped += 1;

@@ -135,6 +135,7 @@ impl ProviderHandle {
     /// Starts a process, completes the handshake and returns the schema.
     pub async fn start(&self) -> Result<Arc<Schema>, CallError> {
         let runner = self.slot.addr().ok_or_else(|| self.not_running())?;
+
         let (sender, receiver) = oneshot::channel();
         runner.do_send(RunnerCommand::Start(sender));
         let schema = self.slot.answer_of(&runner, receiver).await;
@@ -160,9 +161,11 @@ impl ProviderHandle {
         cancelled: impl Future<Output = ()>,
     ) -> Result<ProviderReply, CallError> {
         let runner = self.slot.addr().ok_or_else(|| self.not_running())?;
+
         let cancel = CancellationToken::new();
         let (answer, answered) = oneshot::channel();
         runner.do_send(RunnerCommand::Call(QueuedCall::new(call, progress, answer, cancel.clone())));
+
         let mut guard = CancelOnDrop { runner: &runner, cancel: cancel.clone(), is_over: false };
         let mut answered = std::pin::pin!(self.slot.answer_of(&runner, answered));
         let result = tokio::select! {
@@ -173,6 +176,7 @@ impl ProviderHandle {
                 answered.await
             }
         };
+
         guard.is_over = true;
         // Without a result the runner has died, perhaps after it sent the call.
         result.unwrap_or_else(|| Err(self.lost(CallOutcome::Unknown)))
@@ -289,6 +293,7 @@ impl Actor for ProviderRunner {
             // The futures belong to the actor: they are dropped with it, and a panic in one of them ends it.
             ctx.spawn(wrap_future(run_all(tasks)));
         }
+
         // Starts processes if they don't wait for the first call.
         self.pool.update();
     }

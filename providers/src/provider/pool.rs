@@ -1,12 +1,14 @@
 //! The calls and processes of one provider: gives queued calls to processes, and starts, restarts and
 //! replaces processes.
 //!
-//! A provider is a program that runs actions for us, and declares them in a *schema* when it starts. A call
-//! is *open* from when a process gets it until it ends. A process that is stuck on a call is *retired*: it
-//! gets no new calls, and its replacement may start while its other calls finish.
+//! Calls leave the queue in the order of their arrival. A call only returns to it, at its old place, if the
+//! process surely didn't receive it. `Pool::update` works out from the present state which calls to hand out
+//! and which processes to start, so it must run after each change.
 //!
-//! An *eager* provider keeps all its processes running; a *lazy* one starts them as calls wait. The *runner*
-//! is the actor that owns the pool.
+//! All processes must declare the same schema, so only one starts until that is known. A process that is
+//! stuck on a call is *retired*: it gets no new calls and no longer counts against `size`, so its replacement
+//! may start while its other calls finish. An eager provider keeps all its processes running; a lazy one
+//! starts them as calls wait.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -144,6 +146,7 @@ impl Pool {
     /// Accepts a call, or refuses it at once.
     pub fn enqueue(self: &Rc<Self>, mut call: QueuedCall) {
         self.enable();
+
         let queued = self.state.borrow().queue.len();
         let refusal = self.refusal().or_else(|| {
             let is_full = queued >= self.parts.settings.queue;
@@ -152,11 +155,13 @@ impl Pool {
         if let Some(error) = refusal {
             return self.answer(call, Err(error));
         }
+
         let mut state = self.state.borrow_mut();
         state.calls += 1;
         call.number = state.calls;
         state.queue.push_back(call);
         drop(state);
+
         self.update();
     }
 
@@ -165,6 +170,7 @@ impl Pool {
         if let Some(error) = self.refusal() {
             return self.answer(call, Err(error));
         }
+
         let queue = &mut self.state.borrow_mut().queue;
         let place = queue.partition_point(|queued| queued.number < call.number);
         queue.insert(place, call);
@@ -176,6 +182,7 @@ impl Pool {
         let queue = std::mem::take(&mut self.state.borrow_mut().queue);
         let (cancelled, queue): (VecDeque<_>, _) = queue.into_iter().partition(is_cancelled);
         self.state.borrow_mut().queue = queue;
+
         for call in cancelled {
             self.answer(call, Err(CallError::cancelled()));
         }
@@ -185,9 +192,11 @@ impl Pool {
     /// Answers with the schema as soon as a process is ready.
     pub fn start(self: &Rc<Self>, answer: oneshot::Sender<Result<Arc<Schema>, CallError>>) {
         self.enable();
+
         let refusal = self.refusal();
         let is_ready = self.count(|phase| *phase == Phase::Ready) > 0;
         let known = self.schema().filter(|_| is_ready).map(Ok).or_else(|| refusal.map(Err));
+
         match known {
             Some(known) => {
                 // The caller may be gone.
@@ -195,6 +204,7 @@ impl Pool {
             }
             None => self.state.borrow_mut().starting.push(answer),
         }
+
         self.update();
     }
 
@@ -203,6 +213,7 @@ impl Pool {
         if self.closing.borrow().is_none() {
             self.closing.send_replace(Some(Instant::now() + drain));
         }
+
         self.state.borrow_mut().closing.push(done);
         self.refuse_waiting(&self.error(HostCode::Closed, "is being shut down"));
         self.update();
@@ -212,9 +223,11 @@ impl Pool {
     /// called after each change.
     pub fn update(self: &Rc<Self>) {
         self.enable();
+
         while let Some((process, call)) = self.next_call() {
             self.spawn(Rc::clone(self).make(process, call));
         }
+
         for _ in 0..self.missing() {
             let mut state = self.state.borrow_mut();
             state.started += 1;
@@ -223,6 +236,7 @@ impl Pool {
             drop(state);
             self.spawn(Rc::clone(self).run(process));
         }
+
         self.publish();
     }
 
@@ -230,6 +244,7 @@ impl Pool {
     fn next_call(&self) -> Option<(Rc<Connection>, QueuedCall)> {
         let mut state = self.state.borrow_mut();
         let first = &state.queue.front()?.call;
+
         // An action that is declared exclusive runs alone, across all processes. Later calls wait behind it.
         let is_exclusive = state.schema.as_ref().is_some_and(|schema| first.is_exclusive(schema));
         let is_taken = |process: &Rc<Connection>| {
@@ -239,9 +254,11 @@ impl Pool {
         if state.processes.iter().any(is_taken) {
             return None;
         }
+
         let free = state.processes.iter().filter(|process| process.has_room());
         let process = Rc::clone(free.min_by_key(|process| process.status().open)?);
         let call = state.queue.pop_front()?;
+
         process.change(|status| {
             status.open += 1;
             status.is_exclusive = is_exclusive;
@@ -252,11 +269,13 @@ impl Pool {
     async fn make(self: Rc<Self>, process: Rc<Connection>, mut call: QueuedCall) {
         let result = process::call(&process, &mut call, &self).await;
         process.change(|status| status.open -= 1);
+
         match result {
             Some(result) => self.answer(call, result.map_err(|error| process.explained(error))),
             // The process surely didn't receive the call, so another one can take it.
             None => self.requeue(call),
         }
+
         self.update();
     }
 
@@ -264,11 +283,13 @@ impl Pool {
         if call.answer.is_closed() {
             return;
         }
+
         let now = Instant::now();
         let sent = call.sent.unwrap_or(now);
         let schema = self.schema();
         // The action becomes a label of metrics, so only the schema's fixed names are reported.
         let is_declared = |action: &&str| schema.is_some_and(|schema| schema.actions.contains_key(*action));
+
         self.parts.report(ProviderEvent::Called(CallEnded {
             method: call.call.method(),
             action: call.call.action().filter(is_declared).unwrap_or_default().to_owned(),
@@ -276,6 +297,7 @@ impl Pool {
             waited: sent.saturating_duration_since(call.since),
             took: now.saturating_duration_since(sent),
         }));
+
         // The caller may have left just now.
         let _ = call.answer.send(result);
     }
@@ -290,13 +312,16 @@ impl Pool {
         if self.refusal().is_some() {
             return 0;
         }
+
         let starting = self.count(|phase| *phase == Phase::Starting);
         let occupied = self.count(|phase| !matches!(phase, Phase::Retired(_)));
         let state = self.state.borrow();
+
         let needs_all = self.parts.settings.start == StartMode::Eager || !state.starting.is_empty();
         let needed = if needs_all { state.size } else { state.queue.len() };
         // Start only one process until its schema is known; the others have to declare the same.
         let needed = if state.schema.is_none() { needed.min(1) } else { needed };
+
         needed.saturating_sub(starting).min(state.size.saturating_sub(occupied))
     }
 
@@ -304,12 +329,14 @@ impl Pool {
     async fn run(self: Rc<Self>, process: Rc<Connection>) {
         let ending = process::run(&process, &self).await;
         let delay = self.ended(process.number, ending);
+
         // A crashed process holds its place during the delay. A retired one has already given it up.
         if process.why_retired().is_none() && !delay.is_zero() {
             process.change(|status| status.phase = Phase::Ending);
             self.publish();
             let _ = timeout(delay, self.closing()).await;
         }
+
         self.state.borrow_mut().processes.retain(|other| other.number != process.number);
         self.update();
     }
@@ -318,7 +345,9 @@ impl Pool {
     pub fn ready(self: &Rc<Self>, process: &Connection) {
         let Some(session) = process.session.get() else { return };
         let schema = &session.schema;
+
         process.change(|status| status.phase = Phase::Ready);
+
         let mut state = self.state.borrow_mut();
         if state.schema.is_none() {
             if let Some(calls) = self.parts.settings.at_once {
@@ -328,11 +357,13 @@ impl Pool {
         }
         let starting = std::mem::take(&mut state.starting);
         drop(state);
+
         process.parts.report(ProviderEvent::Ready(process.number));
         for answer in starting {
             // The caller may be gone.
             let _ = answer.send(Ok(Arc::clone(schema)));
         }
+
         self.update();
     }
 
@@ -349,10 +380,12 @@ impl Pool {
                 return Duration::ZERO;
             }
         };
+
         // A restart wouldn't cure an error such as an invalid schema or a wrong checksum.
         if error.is_permanent() {
             return self.disable(error);
         }
+
         let restart = &self.parts.settings.restart;
         let delay = self.state.borrow_mut().crashes.add(restart, Instant::now(), rand::random());
         match delay {
@@ -380,11 +413,14 @@ impl Pool {
         let error = error.with_outcome(CallOutcome::NotSent);
         self.parts.report(ProviderEvent::Failed(error.clone()));
         self.parts.snapshot().failure = Some(error.error.to_string());
+
         self.refuse_waiting(&error);
+
         let window = self.parts.settings.restart.window;
         let mut state = self.state.borrow_mut();
         state.crashes = Crashes::default();
         state.disabled = Some((Instant::now() + window, error));
+
         // An eager provider starts again by itself when the wait ends. A lazy one needs no timer, because the
         // first call after the pause starts a process.
         if self.parts.settings.start == StartMode::Eager { window } else { Duration::ZERO }
@@ -395,6 +431,7 @@ impl Pool {
         let mut state = self.state.borrow_mut();
         let (queue, starting) = (std::mem::take(&mut state.queue), std::mem::take(&mut state.starting));
         drop(state);
+
         for call in queue {
             self.answer(call, Err(error.clone()));
         }
@@ -412,15 +449,19 @@ impl Pool {
             queued: state.queue.len(),
             open: statuses().map(|status| status.open).sum(),
         };
+
         let is_new = load != state.load;
         state.load = load;
+
         let mut snapshot = self.parts.snapshot();
         (snapshot.ready, snapshot.queued, snapshot.open) = (load.ready, load.queued, load.open);
         snapshot.started = state.started;
         drop(snapshot);
+
         let is_closed = self.closing.borrow().is_some() && state.processes.is_empty();
         let closed = if is_closed { std::mem::take(&mut state.closing) } else { Vec::new() };
         drop(state);
+
         if is_new {
             self.parts.report(ProviderEvent::Load(load));
         }

@@ -1,9 +1,8 @@
 //! Gets the schema of a provider without a long-lived process: with the `schema` subcommand, or for programs
-//! without it with `describe` (setting `compat.schema_probe: describe`). Sends no configuration and no
-//! secrets, and executes nothing.
+//! without it with `describe` (setting `compat.schema_probe: describe`).
 //!
-//! A provider is a program that runs actions for us, and its schema lists them with their attributes. A
-//! *builtin* one is part of Quartermaster, so nothing has to be started for it.
+//! A probe sends no configuration and no secrets, and executes no action. Nothing has to be started for a
+//! builtin.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,14 +39,17 @@ pub async fn probe(settings: &ProviderSettings, orphans: &Orphans) -> Result<Pro
         return parse(builtin.schema_text().as_bytes())
             .map_err(|error| settings.error(CallOutcome::NotSent, HostCode::BadSchema, &error.message));
     }
+
     let probe = ProbeRun { settings, orphans, name: "schema", timeout: settings.timeouts.schema };
     let run = probe.run(&["schema"], b"", |output| Schema::from_probe(output).is_ok()).await?;
+
     probe.check_end(&run)?;
     if !run.status.is_some_and(|status| status.success()) {
         let how = run.status.map_or_else(|| "no exit status".to_owned(), |status| status.to_string());
         let error = ProviderError::new(HostCode::Exited, format!("did not print its schema: {how}"));
         return Err(probe.failed(error, &run.stderr));
     }
+
     let tolerates_banner = settings.compat.stray_stdout == StrayStdout::Log;
     parse(if tolerates_banner { after_banner(&run.stdout) } else { &run.stdout })
         .map_err(|error| probe.failed(error, &run.stderr))
@@ -71,13 +73,16 @@ pub async fn probe_by_describe(settings: &ProviderSettings, orphans: &Orphans) -
     if matches!(settings.source, ProviderSource::Builtin(_)) {
         return probe(settings, orphans).await;
     }
+
     let probe = ProbeRun { settings, orphans, name: "describe", timeout: settings.timeouts.describe };
     let run = probe.run(&[], REQUESTS, |output| first_result(output).is_some()).await?;
+
     // Once the schema has arrived, it doesn't matter how the program ended.
     let Some(result) = first_result(&run.stdout) else {
         probe.check_end(&run)?;
         return Err(probe.failed(ProviderError::new(HostCode::BadFrame, "did not answer"), &run.stderr));
     };
+
     let printed = result.get("schema").unwrap_or(&result).to_json().into_bytes();
     let read = Body::Result(result).describe().map_err(|error| probe.failed(error, &run.stderr))?;
     Ok(Probed { schema: Arc::new(read.value), warnings: read.warnings, printed })
@@ -102,6 +107,7 @@ impl ProbeRun<'_> {
         is_complete: fn(&[u8]) -> bool,
     ) -> Result<Execution, CallError> {
         let verified = verify(self.settings).await?;
+
         let limits = RunLimits {
             timeout: self.timeout,
             grace: GRACE,
@@ -109,6 +115,7 @@ impl ProbeRun<'_> {
             max_stdout: LIMITS.max_bytes,
         };
         let launch = command(self.settings, &verified.path, arguments);
+
         execute(&launch, &limits, self.orphans, input, is_complete, |_| {}).await.map_err(|error| {
             let (RunError::Start(source) | RunError::Follow(source)) = &error;
             self.failed(
@@ -132,6 +139,7 @@ impl ProbeRun<'_> {
                 (HostCode::FrameTooLarge, format!("printed more than {} bytes", LIMITS.max_bytes))
             }
         };
+
         Err(self.failed(ProviderError::new(code, why), &run.stderr))
     }
 

@@ -1,10 +1,10 @@
-//! What happens to one process, from top to bottom: start, handshake, calls, end. And what happens to one
-//! call on it.
+//! What happens to one process of a provider, from top to bottom: start, handshake, calls, end. The second
+//! half of the file is what happens to one call on it.
 //!
-//! The process is that of a provider, a program that answers requests in *frames* (lines of JSON). A *fault*
-//! is output that breaks this protocol. A process that is stuck on a call is *retired*: it gets no new calls,
-//! and is killed once its other calls have ended. Errors say `NotSent` if no action can have run, and
-//! `Unknown` if one may have.
+//! Errors say `NotSent` if no action can have run, and `Unknown` if one may have. If a call is given up and
+//! no reply follows, only the end of the process can stop its action. So the process is retired: it gets no
+//! new calls, and is killed once its other calls have ended. Output that breaks the protocol fails all its
+//! calls and ends it.
 
 use std::cell::Cell;
 use std::convert::Infallible;
@@ -61,6 +61,7 @@ pub async fn run(process: &Rc<Connection>, pool: &Rc<Pool>) -> ProcessEnding {
         Err(error) => return ProcessEnding::Failed(process.explained(error)),
     };
     *process.input.lock().await = Some(stdin);
+
     let streams = async {
         let exited = async {
             let how = exited.await;
@@ -69,6 +70,7 @@ pub async fn run(process: &Rc<Connection>, pool: &Rc<Pool>) -> ProcessEnding {
         tokio::join!(process.read(stdout), process.log(stderr), exited);
         std::future::pending::<Infallible>().await
     };
+
     let life = async {
         let result = tokio::select! {
             biased;
@@ -82,16 +84,19 @@ pub async fn run(process: &Rc<Connection>, pool: &Rc<Pool>) -> ProcessEnding {
             }
             Err(ending) => ending,
         };
+
         process.stop_calls();
         signal(Signal::KILL);
         // The last lines on standard error may explain the end.
         let rest = process.until(|status| status.exited.is_some() && status.errors_closed);
         let _ = timeout(LINGER, rest).await;
+
         match ending {
             ProcessEnding::Failed(error) => ProcessEnding::Failed(process.explained(error)),
             ending => ending,
         }
     };
+
     tokio::select! {
         ending = life => ending,
         never = streams => match never {},
@@ -104,7 +109,9 @@ async fn serve(process: &Rc<Connection>, pool: &Rc<Pool>) -> Result<(), ProcessE
         result = handshake(process, pool.schema()) => result.map_err(ProcessEnding::Failed)?,
         _ = pool.closing() => return Err(ProcessEnding::Closed),
     }
+
     pool.ready(process);
+
     let drained = async {
         let deadline = pool.closing().await;
         // Open calls may finish first.
@@ -116,6 +123,7 @@ async fn serve(process: &Rc<Connection>, pool: &Rc<Pool>) -> Result<(), ProcessE
         pool.update();
         process.until(|status| status.open == 0).await;
     };
+
     tokio::select! {
         () = drained => Ok(()),
         () = replaced => Err(ProcessEnding::Replaced(process.why_retired().unwrap_or_default())),
@@ -131,10 +139,12 @@ async fn handshake(process: &Connection, expected: Option<Arc<Schema>>) -> Resul
         error.message = format!("provider `{}`, {method}: {}", settings.name, error.message);
         CallError::new(CallOutcome::NotSent, error)
     };
+
     let reply = process.ask(Call::Describe, settings.timeouts.describe).await?;
     let read = reply.describe().map_err(|error| refused("describe", error))?;
     process.warn(&read.warnings);
     let schema = Arc::new(read.value.with_rules(settings.compat.value_rules()));
+
     if let Some(expected) = expected {
         let changes =
             Schema { version: schema.version.clone(), ..Arc::unwrap_or_clone(expected) }.differences(&schema);
@@ -149,8 +159,10 @@ async fn handshake(process: &Connection, expected: Option<Arc<Schema>>) -> Resul
             format!("its reply to `describe` differs from the output of `schema`: {difference}")
         }));
     }
+
     let session = ProviderSession::negotiate(schema, Arc::clone(settings), process.parts.masks.clone())?;
     let session = process.session.get_or_init(|| session);
+
     let configure = |id| session.configure(id);
     let reply = process.request("configure", settings.timeouts.configure, configure).await?;
     reply.configure().map_err(|error| refused("configure", error))
@@ -162,9 +174,11 @@ async fn keep_alive(process: &Connection, pool: &Rc<Pool>) -> Result<(), CallErr
     // With `Probe`, the operator asks for pings although the provider doesn't declare them.
     let sends_pings = settings.compat.ping == PingMode::Probe || process.has(Extension::Ping);
     let mut missed = 0;
+
     loop {
         process.until(|status| status.open == 0).await;
         let stop = settings.idle_stop.map(|idle| Instant::now() + idle);
+
         loop {
             let ping = sends_pings.then(|| process.last_frame.get() + settings.timeouts.ping_every);
             let next = async {
@@ -178,18 +192,21 @@ async fn keep_alive(process: &Connection, pool: &Rc<Pool>) -> Result<(), CallErr
                 () = process.until(|status| status.open > 0) => break,
                 () = next => {}
             }
+
             if stop.is_some_and(|stop| stop <= Instant::now()) {
                 return Ok(());
             }
             if ping.is_none_or(|ping| ping > Instant::now()) {
                 continue;
             }
+
             process.change(|status| status.is_pinged = true);
             // Any reply, even an error, shows that the process is alive.
             let is_alive = process.ask(Call::Ping, settings.timeouts.ping).await.is_ok();
             process.change(|status| status.is_pinged = false);
             // A call may have waited for the reply.
             pool.update();
+
             missed = if is_alive { 0 } else { missed + 1 };
             process.last_frame.set(Instant::now());
             if missed == MAX_MISSED_PINGS {
@@ -210,6 +227,7 @@ async fn failure(process: &Connection) -> ProcessEnding {
         })
         .await;
     process.stop_calls();
+
     // It may still answer, and its exit status and last lines tell more.
     let rest = process.until(|status| {
         let is_over = status.exited.is_some() && status.output_closed && status.errors_closed;
@@ -220,6 +238,7 @@ async fn failure(process: &Connection) -> ProcessEnding {
         status.output_closed && status.exited.is_none()
     };
     let _ = timeout(if is_exiting { EXIT_LIMIT } else { LINGER }, rest).await;
+
     let (fault, how) = {
         let status = process.status();
         let closed =
@@ -227,17 +246,20 @@ async fn failure(process: &Connection) -> ProcessEnding {
         (status.fault.clone(), status.exited.clone().unwrap_or_else(|| closed.to_owned()))
     };
     let is_starting = process.status().phase == Phase::Starting;
+
     if let Some(fault) = fault {
         process.parts.report(ProviderEvent::BadFrame(process.number));
         process.fail_calls(|_| fault.clone());
         let outcome = if is_starting { CallOutcome::NotSent } else { fault.outcome };
         return ProcessEnding::Failed(fault.with_outcome(outcome));
     }
+
     if is_starting {
         let method = if process.session.get().is_none() { "describe" } else { "configure" };
         let what = format!("{how} before answering `{method}`");
         return ProcessEnding::Failed(process.error(CallOutcome::NotSent, HostCode::Exited, &what));
     }
+
     fail_calls(process, HostCode::Exited, &how);
     // A retired process was to end anyway, so this doesn't count as a crash.
     match process.why_retired() {
@@ -251,6 +273,7 @@ async fn failure(process: &Connection) -> ProcessEnding {
 async fn shut_down(process: &Connection, signal: &dyn Fn(Signal)) {
     process.stop_calls();
     let (start, whole) = (Instant::now(), process.parts.settings.timeouts.shutdown);
+
     let steps = async {
         let _ = timeout_at(start + whole * 3 / 5, process.ask(Call::Shutdown, whole)).await;
         process.close_input().await;
@@ -263,10 +286,12 @@ async fn shut_down(process: &Connection, signal: &dyn Fn(Signal)) {
         let rest = process.until(|status| status.output_closed && status.errors_closed);
         let _ = timeout(LINGER, rest).await;
     };
+
     tokio::select! {
         () = steps => {}
         () = ended => {}
     }
+
     fail_calls(process, HostCode::Closed, "was shut down");
 }
 
@@ -284,6 +309,7 @@ pub async fn call(
 ) -> Option<Result<ProviderReply, CallError>> {
     let undo_form = process.undo_form.get();
     let mut result = send(process, queued, undo_form, pool).await?;
+
     // Older providers only understand a boolean where we ask for an undo, the call that reverses the action.
     // They refuse our object before they start the action, so it is safe to send the call again.
     if undo_form == UndoForm::Auto
@@ -292,6 +318,7 @@ pub async fn call(
     {
         return send(process, queued, UndoForm::Boolean, pool).await;
     }
+
     Some(result)
 }
 
@@ -309,12 +336,14 @@ async fn send(
         () = queued.cancelled() => return Some(Err(CallError::cancelled())),
         input = process.input.lock() => input,
     };
+
     let session = process.session.get()?;
     let id = process.next_id();
     let frame = match queued.call.encode(id, undo_form, session) {
         Ok(frame) => frame,
         Err(error) => return Some(Err(error)),
     };
+
     let deadline = Rc::new(Deadline::new(queued.call.limit(session)));
     let (reply, mut replied) = oneshot::channel();
     let open = OpenCall {
@@ -324,8 +353,10 @@ async fn send(
         reply,
     };
     process.expect_reply(id, PendingReply::Call(open));
+
     let written = process.write(&mut input, frame).await;
     drop(input);
+
     let lost = || process.error(CallOutcome::Unknown, HostCode::Exited, "ended without a reply");
     let mut has_timed_out = false;
     // Unless this returns, the call is being given up. `grace` is how much longer its reply is awaited.
@@ -340,6 +371,7 @@ async fn send(
         FrameWritten::Something => {
             queued.sent = Some(Instant::now());
             deadline.start();
+
             let (why, reason) = tokio::select! {
                 biased;
                 reply = &mut replied => return Some(reply.unwrap_or_else(|_| Err(lost()))),
@@ -349,6 +381,7 @@ async fn send(
                 }
                 () = queued.cancelled() => ("was cancelled and not answered".to_owned(), "cancelled"),
             };
+
             if process.has(Extension::Cancel) && process.status().phase != Phase::Ending {
                 let cancel = Cancel { id, reason: reason.to_owned(), grace_ms: whole_ms(timeouts.cancel) };
                 let frame = encode_cancel(&cancel, &ANY_SIZE).unwrap_or_default();
@@ -365,6 +398,7 @@ async fn send(
             }
         }
     };
+
     let what = format!("`{}` {why}", queued.call.name());
     // A late reply still counts.
     if let Ok(reply) = timeout(grace, &mut replied).await {
@@ -379,6 +413,7 @@ async fn send(
         }
         return Some(reply);
     }
+
     // The action may still be running, and only the end of the process can stop it now.
     process.retire(&what);
     Some(Err(process.error(CallOutcome::Unknown, HostCode::Timeout, &what)))

@@ -1,7 +1,8 @@
 //! Checks the program of a provider and starts it, or a builtin in its place.
 //!
-//! A provider is a site's own program that runs actions for us. The site can *pin* it to a digest, and limit
-//! which programs may start at all. A *builtin* provider is part of Quartermaster, and runs as a future
+//! The site can pin a program to a digest, and limit which programs may start at all. Both are checked before
+//! every start. With `pin: copy`, the digest is computed from the bytes that go into a private copy, and that
+//! copy is started, so nobody can replace the program between check and start. A builtin runs as a future
 //! behind streams in memory.
 
 use std::ffi::OsString;
@@ -60,14 +61,17 @@ pub async fn start(settings: &ProviderSettings, orphans: &Orphans) -> Result<Pro
     if let ProviderSource::Builtin(builtin) = settings.source {
         return Ok(start_builtin(builtin, settings, orphans));
     }
+
     let verified = verify(settings).await?;
     let launch = command(settings, &verified.path, &[]);
+
     let mark = orphans.begin();
     let deadline = Instant::now() + settings.timeouts.describe;
     let (leader, pipes) = GroupLeader::start(&launch, &mark, deadline).await.map_err(|error| {
         let what = format!("could not be started: {}", not_started(settings, &error));
         settings.error(CallOutcome::NotSent, HostCode::SpawnFailed, &what)
     })?;
+
     let child = Rc::new(Child { leader, _mark: mark, _verified: verified });
     let exiting = Rc::clone(&child);
     Ok(Process {
@@ -103,6 +107,7 @@ fn start_builtin(builtin: Builtin, settings: &ProviderSettings, orphans: &Orphan
     };
     let killed = CancellationToken::new();
     let kill = killed.clone();
+
     Process {
         stdin: Box::new(stdin),
         stdout: Box::new(stdout),
@@ -124,10 +129,12 @@ fn start_builtin(builtin: Builtin, settings: &ProviderSettings, orphans: &Orphan
 pub async fn verify(settings: &ProviderSettings) -> Result<Verified, CallError> {
     let (trust, program) = (settings.trust(), settings.program().to_owned());
     let refused = |code, what: &str| settings.error(CallOutcome::NotSent, code, what);
+
     // This reads whole files.
     let verified = tokio::task::spawn_blocking(move || trust.verify(&program))
         .await
         .map_err(|error| refused(HostCode::SpawnFailed, &error.to_string()))?;
+
     verified.map_err(|error| match error {
         TrustError::Read { .. } => refused(HostCode::SpawnFailed, &causes(&error)),
         TrustError::Mismatch { .. } | TrustError::Outside { .. } | TrustError::Denied { .. } => {
@@ -144,6 +151,7 @@ pub fn command(settings: &ProviderSettings, program: &Path, arguments: &[&str]) 
         .chain(settings.wrapper.iter().map(OsString::from))
         .chain([program.as_os_str().to_owned()]);
     let program = command.next().unwrap_or_default();
+
     let mut environment = settings.environment.clone();
     let set = [
         ("X_PROVIDER_PROTOCOL", "1"),
@@ -151,6 +159,7 @@ pub fn command(settings: &ProviderSettings, program: &Path, arguments: &[&str]) 
         ("X_PROVIDER_RUN", &settings.run),
     ];
     environment.extend(set.map(|(name, value)| (OsString::from(name), OsString::from(value))));
+
     Launch {
         program,
         arguments: command
@@ -244,6 +253,7 @@ impl Trust {
     pub fn verify(&self, program: &Path) -> Result<Verified, TrustError> {
         let read = |source| TrustError::Read { path: program.to_owned(), source };
         let mut path = program.to_owned();
+
         if let Some(directory) = &self.allowed.directory {
             let within = fs::canonicalize(directory)
                 .map_err(|source| TrustError::Read { path: directory.clone(), source })?;
@@ -252,9 +262,11 @@ impl Trust {
                 return Err(TrustError::Outside { path: program.to_owned(), directory: directory.clone() });
             }
         }
+
         if self.sha256.is_none() && !self.copy && self.allowed.digests.is_none() {
             return Ok(Verified { path, _copy: None });
         }
+
         let (found, copy) = if self.copy {
             let (found, copy, place) = private_copy(&path).map_err(read)?;
             path = place;
@@ -262,6 +274,7 @@ impl Trust {
         } else {
             (digest(&path).map_err(read)?, None)
         };
+
         self.check_digest(program, found)?;
         Ok(Verified { path, _copy: copy })
     }
@@ -271,6 +284,7 @@ impl Trust {
         if let Some(expected) = self.sha256.filter(|expected| !expected.matches(&found)) {
             return Err(TrustError::Mismatch { path: path(), found, expected });
         }
+
         let allowed =
             self.allowed.digests.as_ref().is_none_or(|list| list.iter().any(|digest| digest.matches(&found)));
         if allowed { Ok(()) } else { Err(TrustError::Denied { path: path(), found }) }
@@ -282,11 +296,14 @@ fn private_copy(program: &Path) -> io::Result<(ProgramDigest, PrivateCopy, PathB
     let directory = std::env::temp_dir().join(format!("quartermaster-provider-{unique}"));
     DirBuilder::new().mode(0o700).create(&directory)?;
     let copy = PrivateCopy { directory };
+
     let place = copy.directory.join(program.file_name().unwrap_or(program.as_os_str()));
     let mut to = OpenOptions::new().write(true).create_new(true).mode(0o500).open(&place)?;
+
     let digest = copy_and_digest(program, &mut to)?;
     to.set_permissions(fs::Permissions::from_mode(0o500))?;
     to.sync_data()?;
+
     Ok((digest, copy, place))
 }
 
@@ -294,11 +311,13 @@ fn copy_and_digest(from: &Path, to: &mut impl io::Write) -> io::Result<ProgramDi
     let mut file = File::open(from)?;
     let mut context = Context::new(&SHA256);
     let mut chunk = vec![0; CHUNK];
+
     while let read @ 1.. = file.read(&mut chunk)? {
         let bytes = chunk.get(..read).unwrap_or_default();
         context.update(bytes);
         to.write_all(bytes)?;
     }
+
     let mut digest = [0; 32];
     digest.copy_from_slice(context.finish().as_ref());
     Ok(ProgramDigest(digest))

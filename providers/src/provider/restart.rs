@@ -1,5 +1,4 @@
-//! When a crashed process of a provider (a program that runs actions for us) is started again, and when the
-//! provider is disabled instead.
+//! When a crashed process of a provider is started again, and when the provider is disabled instead.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -56,10 +55,12 @@ impl Crashes {
     pub fn add(&mut self, restart: &Restart, now: Instant, random: f64) -> Result<Duration, usize> {
         self.0.push_back(now);
         self.0.retain(|crash| now.saturating_duration_since(*crash) <= restart.window);
+
         let crashes = self.0.len();
         if crashes >= restart.limit {
             return Err(crashes);
         }
+
         let doublings = u32::try_from(crashes.saturating_sub(1)).unwrap_or(u32::MAX);
         let longest = Backoff { first: restart.min, cap: restart.max }.delay(doublings);
         Ok(longest.mul_f64(random.clamp(0.0, 1.0)))

@@ -1,9 +1,9 @@
 //! What was negotiated with one process: its schema and the extensions of both sides. Checks and converts the
 //! values in requests and replies, and remembers the secrets among them for masking.
 //!
-//! The process is that of a provider, and we are its *host*. Its schema declares its actions and their
-//! attributes. An *undo* is the call that it returns for reversing an action. Masking replaces secrets by
-//! `***` in logs and errors.
+//! Secrets are registered before their request is written and while their reply is read, so that logs, errors
+//! and traces show `***` in their place. Those of the configuration are kept for good, and those of a call
+//! for at least `REMEMBERED` more calls.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -52,6 +52,7 @@ impl ProviderSession {
             error.message = format!("provider `{}`: {}", settings.name, error.message);
             CallError::new(CallOutcome::NotSent, error)
         })?;
+
         Ok(Self { settings, masks, schema, host })
     }
 
@@ -70,15 +71,17 @@ impl ProviderSession {
         let declared = &self.schema.config;
         let mut config = self.settings.config.0.clone();
         absolute_paths(declared, &mut config, &self.settings.folder);
+
         let is_secret = |name: &str| SECRET_NAMES.iter().any(|part| name.to_ascii_lowercase().contains(part));
         let by_name = config.iter().filter(|(name, _)| is_secret(name)).map(|(_, value)| value);
         self.masks.cover_config(declared.sensitive(&config).into_iter().chain(by_name));
+
         let config = declared.check(&config).map_err(|complaints| self.invalid("config", &complaints))?;
         let configure = Configure { config: declared.write(config), host: self.host.clone() };
         self.encode(&Request { id, call: Call::Configure(configure) }, UndoForm::Auto, "configure")
     }
 
-    /// Encodes a request as a *frame*, one line of JSON. `undo_form` says how it asks for an undo: normally
+    /// Encodes a request as a frame, one line of JSON. `undo_form` says how it asks for an undo: normally
     /// with an object, but some providers only understand `true`. `name` is for the error.
     pub fn encode(
         &self,
@@ -102,6 +105,7 @@ impl ProviderSession {
             }
             None => attrs.clone(),
         };
+
         let context = self.context(context.as_ref(), limit);
         Ok(Execute { action: action.clone(), attrs, undo: *undo, context })
     }
@@ -132,26 +136,31 @@ impl ProviderSession {
             let message = format!("provider `{}` has no action `{action}`", self.settings.name);
             return Err(CallError::refused(ErrorCode::UnknownAction, message));
         };
+
         let refused = |what: &str| {
             let message = format!("provider `{}`, `{action}`: {what}", self.settings.name);
             CallError::refused(ErrorCode::ValidationFailed, message)
         };
+
         let mut texts: AttrTexts<'_> =
             serde_json::from_slice(attrs).map_err(|_| refused("the attributes are not a JSON object"))?;
         // These attributes are the input of a helper, the program that decides on a server's configuration.
         // There, null means that the value is absent.
         texts.retain(|_, text| text.get() != "null");
+
         if let Some(attrs) = unchanged(declared, &texts) {
             let context = self.context(context.as_ref(), limit);
             let frame = encode_raw_action(id, action, &attrs, context.as_ref(), &self.settings.limits());
             return frame.map_err(|error| self.too_large(error, action));
         }
+
         let mut attrs = Members::new();
         for (name, text) in texts.iter().filter(|(name, _)| declared.attrs.contains_key(name.as_ref())) {
             let value = Value::from_json(text.get(), &self.settings.limits())
                 .map_err(|error| refused(&format!("{name}: {error}")))?;
             attrs.insert(name.clone().into_owned(), value);
         }
+
         let execute =
             Execute { action: action.clone(), attrs, undo: UndoRequest::Never, context: context.clone() };
         self.encode(
@@ -166,10 +175,12 @@ impl ProviderSession {
     pub fn read_undo(&self, undo: &mut Option<Invocation>) -> Vec<String> {
         let mut calls = undo.take().map(Invocation::into_calls).unwrap_or_default();
         let mut warnings = Vec::new();
+
         for call in &mut calls {
             warnings.extend(self.schema.read_undo(call).map(|warning| warning.to_string()));
             self.mask_attrs(&call.action, &call.attrs);
         }
+
         *undo = Invocation::all(calls);
         warnings
     }
@@ -183,19 +194,23 @@ impl ProviderSession {
         warnings: &mut Vec<String>,
     ) -> Result<(), CallError> {
         let Some(declared) = self.schema.actions.get(action) else { return Ok(()) };
+
         let read = declared.read_outputs(&done.outputs).map(|outputs| done.outputs = outputs);
         if declared.outputs.as_ref().is_some_and(|outputs| outputs.sensitive) {
             self.masks.cover_call(done.outputs.values());
         }
+
         let Err(complaints) = read else { return Ok(()) };
         let what = format!(
             "the outputs of `{action}` do not match the schema: {}",
             ValidationError::join(&complaints)
         );
+
         if !self.settings.strict_outputs {
             warnings.push(what);
             return Ok(());
         }
+
         let mut error = self.settings.error(CallOutcome::Failed, HostCode::BadOutputs, &what);
         // The action has taken effect; this call undoes it.
         error.error.more.undo = done.undo.take();
@@ -298,12 +313,14 @@ impl Masks {
         if values.clone().into_iter().next().is_none() {
             return;
         }
+
         let mut state = self.lock();
         if state.calls == REMEMBERED {
             state.calls = 0;
             let config = state.config.clone();
             state.all = std::mem::replace(&mut state.newer, config);
         }
+
         state.calls += 1;
         state.all.cover(values.clone());
         state.newer.cover(values);

@@ -1,8 +1,6 @@
 //! The settings of a provider: an entry of `providers`, and what the caller adds to it.
 //!
-//! A provider is a program that runs actions for us, and its *runner* is the actor that manages its
-//! processes. In `section!`, the fields before `and` are keys of the YAML file; those after it are set by
-//! code.
+//! In `section!`, the fields before `and` are keys of the YAML file; those after it are set by code.
 
 use std::ffi::OsString;
 use std::fmt;
@@ -179,6 +177,7 @@ impl SettingType for ProviderSource {
 
     fn read(key: &str, node: YamlNode, faults: &mut Faults) -> Option<Self> {
         let source = text(key, node, faults)?;
+
         if let Some(name) = source.strip_prefix("builtin/") {
             let builtin = Builtin::from_name(name);
             if builtin.is_none() {
@@ -187,6 +186,7 @@ impl SettingType for ProviderSource {
             }
             return builtin.map(Self::Builtin);
         }
+
         let program = source.strip_prefix("exec:").filter(|path| !path.is_empty());
         if program.is_none() {
             let help = "use `exec:` and the path of the program, absolute or relative to this file, or `builtin/` and a name";
@@ -277,8 +277,10 @@ impl ProviderSettings {
     pub fn complete(&mut self, name: &str, folder: &Path, faults: &mut Faults) {
         let entry = format!("providers.{name}");
         let key = |key: &str| format!("{entry}.{key}");
+
         name.clone_into(&mut self.name);
         folder.clone_into(&mut self.folder);
+
         if !is_name(name) {
             let help = "use letters, digits, _ and -, starting with a letter";
             faults.error(&entry, "this is not a valid provider name", help);
@@ -287,6 +289,7 @@ impl ProviderSettings {
             let help = "set `source: exec:<path of the program>` or `source: builtin/<name>`";
             faults.error(&entry, "it has no source", help);
         }
+
         match &mut self.source {
             // The missing or invalid source has been reported already.
             ProviderSource::Program(path) if path.as_os_str().is_empty() => {}
@@ -300,10 +303,12 @@ impl ProviderSettings {
                 }
             }
         }
+
         self.cwd = self.cwd.take().map(|cwd| folder.join(cwd));
         // In the file, zero turns these two limits off.
         self.timeouts.execute = self.timeouts.execute.filter(|limit| !limit.is_zero());
         self.idle_stop = self.idle_stop.filter(|idle| !idle.is_zero());
+
         check_variables(&key("env.pass"), &self.env.pass, faults);
         for name in self.env.set.keys().filter(|name| !is_variable(name)) {
             let key = key(&format!("env.set.{name}"));

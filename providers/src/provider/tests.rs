@@ -55,6 +55,7 @@ pub(crate) fn start_fake(fakes: &Fakes) -> Process {
         exit: Some(exit),
         signals,
     };
+
     fakes.send(fake).unwrap_or_else(|_| panic!("the test has ended"));
     Process {
         stdin: Box::new(stdin),
@@ -123,14 +124,17 @@ impl RunnerWithFakes {
         if !IS_PAUSED.replace(true) {
             tokio::time::pause();
         }
+
         let (fakes, processes) = mpsc::unbounded_channel();
         let mut settings = ProviderSettings::new("p", "/opt/p");
         settings.fakes = Some(fakes);
         change(&mut settings);
+
         let notes: Arc<Mutex<Vec<String>>> = Arc::default();
         let log = Arc::clone(&notes);
         let record =
             Arc::new(move |event: super::ProviderEvent| log.lock().unwrap().push(format!("{event:?}")));
+
         let parts = ProviderParts::new(settings, record, Orphans::unadopted());
         Self { handle: ProviderHandle::start_alone(parts), processes, notes, start: Instant::now() }
     }
@@ -159,8 +163,10 @@ impl RunnerWithFakes {
         let mut process = self.process().await;
         assert_eq!(process.next().await.as_deref(), Some("describe"));
         process.say(&format!(r#"{{"id":1,"result":{{"schema":{schema}}}}}"#)).await;
+
         assert_eq!(process.next().await.as_deref(), Some("configure"));
         process.answer(2).await;
+
         process
     }
 
@@ -217,6 +223,7 @@ async fn a_call_times_out_after_ten_minutes_and_its_process_is_replaced() {
     let (mut bench, mut process, call) = busy(PLAIN, |_| {}).await;
     check(call.await, "host.timeout Unknown", 602_000);
     assert_eq!(process.signal(bench.start, Signal::KILL).await, 602_000);
+
     let next = bench.call();
     let mut process = bench.ready(PLAIN).await;
     process.next().await;
@@ -229,6 +236,7 @@ async fn the_timeout_of_a_call_starts_when_its_frame_is_written() {
     let mut bench = RunnerWithFakes::new(|_| {});
     let call = bench.call_with(attrs("a".repeat(2 * PIPE).into()));
     let mut process = bench.ready(PLAIN).await;
+
     bench.at(20_000).await;
     assert_eq!(process.next().await.as_deref(), Some("execute"));
     check(call.await, "host.timeout Unknown", 622_000);
@@ -239,6 +247,7 @@ async fn a_blocked_write_times_out_after_thirty_seconds() {
     let mut bench = RunnerWithFakes::new(|_| {});
     let call = bench.call_with(attrs("a".repeat(20 * PIPE).into()));
     let mut process = bench.ready(PLAIN).await;
+
     check(call.await, "host.timeout Unknown", 32_000);
     assert_eq!(process.signal(bench.start, Signal::KILL).await, 32_000);
 }
@@ -246,21 +255,26 @@ async fn a_blocked_write_times_out_after_thirty_seconds() {
 #[actix::test]
 async fn a_hanging_call_does_not_affect_the_timeouts_of_others() {
     let (mut bench, mut first, hanging) = busy(FOUR, |_| {}).await;
+
     bench.at(100_000).await;
     let second = bench.call();
     first.next().await.unwrap();
     check(hanging.await, "host.timeout Unknown", 602_000);
+
     // The process keeps its other call, and a new process takes the next one.
     let third = bench.call();
     let mut other = bench.ready(FOUR).await;
     assert_eq!(other.next().await.as_deref(), Some("execute"));
+
     // A shutdown waits for both.
     let handle = bench.handle.clone();
     let closed = actix_rt::spawn(async move { handle.close(Duration::from_mins(10)).await });
     sleep(Duration::from_secs(1)).await;
+
     first.answer(4).await;
     assert_eq!(second.await.unwrap().0, "ok");
     first.signal(bench.start, Signal::KILL).await;
+
     other.answer(3).await;
     assert_eq!(third.await.unwrap().0, "ok");
     assert_eq!(other.next().await.as_deref(), Some("shutdown"));
@@ -273,10 +287,12 @@ async fn a_timed_out_call_is_cancelled_and_has_ten_seconds_to_answer() {
     let (bench, mut process, call) = busy(CANCELS, |_| {}).await;
     assert_eq!(process.next().await.as_deref(), Some("x/cancel"));
     assert_eq!(bench.start.elapsed().as_secs(), 600);
+
     let second = bench.call();
     assert_eq!(process.next().await.as_deref(), Some("execute"));
     process.answer(4).await;
     assert_eq!(second.await.unwrap().0, "ok", "the process still takes calls");
+
     check(call.await, "host.timeout Unknown", 610_000);
     assert_eq!(process.signal(bench.start, Signal::KILL).await, 610_000);
 }
@@ -284,10 +300,12 @@ async fn a_timed_out_call_is_cancelled_and_has_ten_seconds_to_answer() {
 #[actix::test]
 async fn progress_extends_a_timeout_up_to_three_times() {
     let (bench, mut process, _call) = busy(CANCELS, |_| {}).await;
+
     for minute in 1..=29 {
         bench.at(minute * 60_000).await;
         process.say(r#"{"method":"x/progress","params":{"id":3,"done":1}}"#).await;
     }
+
     assert_eq!(process.next().await.as_deref(), Some("x/cancel"));
     assert_eq!(bench.start.elapsed().as_secs(), 1_800);
 }
@@ -297,13 +315,16 @@ async fn an_idle_provider_is_pinged_every_thirty_seconds() {
     let (bench, mut process, call) = busy(CANCELS, |_| {}).await;
     process.answer(3).await;
     check(call.await, "ok", 0);
+
     let ping = async |process: &mut Fake| {
         assert_eq!(process.next().await.as_deref(), Some("x/ping"));
         bench.start.elapsed().as_secs()
     };
+
     assert_eq!(ping(&mut process).await, 30);
     bench.at(31_000).await;
     process.say(r#"{"id":4,"error":{"code":"unknown_method"}}"#).await;
+
     for missed in 0..3 {
         assert_eq!(ping(&mut process).await, 61 + missed * 40);
     }
@@ -319,6 +340,7 @@ async fn a_provider_that_declares_nothing_is_never_pinged() {
         .await;
         process.answer(3).await;
         call.await.unwrap();
+
         let asked = timeout(Duration::from_secs(31), process.next()).await;
         assert_eq!(asked.ok().flatten(), ping_probe.then(|| "x/ping".to_owned()));
     }
@@ -332,13 +354,16 @@ async fn a_shutdown_takes_at_most_five_seconds() {
             process.answer(3).await;
             process.stdout = None;
         }
+
         let handle = bench.handle.clone();
         let closed = actix_rt::spawn(async move { handle.close(Duration::ZERO).await });
+
         assert_eq!(process.next().await.as_deref(), Some("shutdown"));
         assert_eq!(process.next().await, None, "its input is closed");
         assert_eq!(millis(bench.start, Instant::now()), 3_000);
         assert_eq!(process.signal(bench.start, Signal::TERM).await, 4_000);
         assert_eq!(process.signal(bench.start, Signal::KILL).await, 5_000);
+
         let expected = if closes_output { "ok" } else { "host.closed Unknown" };
         assert_eq!(call.await.unwrap().0, expected);
         closed.await.unwrap();
@@ -350,6 +375,7 @@ async fn an_answered_shutdown_closes_the_input_at_once() {
     let (bench, mut process, call) = busy(PLAIN, |_| {}).await;
     process.answer(3).await;
     call.await.unwrap();
+
     let closing = async {
         assert_eq!(process.next().await.as_deref(), Some("shutdown"));
         process.say(r#"{"id":4}"#).await;
@@ -357,19 +383,23 @@ async fn an_answered_shutdown_closes_the_input_at_once() {
         process.exit();
     };
     tokio::join!(bench.handle.close(Duration::from_mins(1)), closing);
+
     assert_eq!(millis(bench.start, Instant::now()), 0);
 }
 
 #[actix::test]
 async fn after_five_failed_starts_the_provider_is_disabled_for_ten_minutes() {
     let mut bench = RunnerWithFakes::new(|_| {});
+
     for _ in 0..5 {
         let call = bench.call();
         bench.process().await.exit();
         assert_eq!(call.await.unwrap().0, "host.exited NotSent");
     }
+
     let disabled = millis(bench.start, Instant::now());
     check(bench.call().await, "host.exited NotSent", disabled);
+
     sleep(Duration::from_mins(10)).await;
     let call = bench.call();
     let mut process = bench.ready(PLAIN).await;
@@ -381,9 +411,11 @@ async fn after_five_failed_starts_the_provider_is_disabled_for_ten_minutes() {
 #[actix::test]
 async fn processes_are_not_restarted_without_calls_or_during_a_shutdown() {
     let (mut bench, process, call) = busy(PLAIN, |_| {}).await;
+
     process.exit();
     check(call.await, "host.exited Unknown", 0);
     assert!(bench.starts_nothing().await);
+
     bench.handle.close(Duration::ZERO).await;
     assert_eq!(bench.call().await.unwrap().0, "host.closed NotSent");
     assert!(bench.starts_nothing().await);
@@ -394,6 +426,7 @@ async fn an_invalid_schema_disables_the_provider() {
     let mut bench = RunnerWithFakes::new(|_| {});
     let call = bench.call();
     let mut process = bench.process().await;
+
     process.say(r#"{"id":1,"result":{"schema":{"name":"p","protocol":"3"}}}"#).await;
     assert_eq!(call.await.unwrap().0, "host.unsupported_protocol NotSent");
     assert_eq!(bench.call().await.unwrap().0, "host.unsupported_protocol NotSent");
@@ -405,10 +438,12 @@ async fn a_call_that_was_not_written_is_retried() {
     let mut bench = RunnerWithFakes::new(|_| {});
     let calls: Vec<_> = (1..=3).map(|x: i64| bench.call_with(attrs(x.into()))).collect();
     let mut process = bench.ready(FOUR).await;
+
     // Nothing was written yet.
     process.stdin = None;
     sleep(Duration::from_millis(1)).await;
     process.exit();
+
     let mut process = bench.ready(FOUR).await;
     for (id, call) in (3..).zip(calls) {
         let line = process.line().await.unwrap();
@@ -423,10 +458,12 @@ async fn a_partly_written_call_is_not_retried() {
     let mut bench = RunnerWithFakes::new(|_| {});
     let call = bench.call_with(attrs("a".repeat(2 * PIPE).into()));
     let mut process = bench.ready(PLAIN).await;
+
     sleep(Duration::from_millis(1)).await;
     process.stdin = None;
     sleep(Duration::from_millis(1)).await;
     process.exit();
+
     assert_eq!(call.await.unwrap().0, "host.exited Unknown");
     assert!(bench.starts_nothing().await);
 }
@@ -437,17 +474,21 @@ async fn all_processes_must_declare_the_schema_of_the_first() {
         settings.start = StartMode::Eager;
         settings.instances = NonZeroUsize::new(3).unwrap();
     });
+
     let mut first = bench.process().await;
     let more = timeout(Duration::from_secs(1), bench.processes.recv()).await;
     assert!(more.is_err(), "the others wait for its schema");
+
     first.next().await;
     first.say(&format!(r#"{{"id":1,"result":{{"schema":{PLAIN}}}}}"#)).await;
     first.next().await;
     first.answer(2).await;
+
     let (mut second, _third) = (bench.process().await, bench.process().await);
     second.say(&format!(r#"{{"id":1,"result":{{"schema":{FOUR}}}}}"#)).await;
     second.signal(bench.start, Signal::KILL).await;
     drop(second);
+
     sleep(Duration::from_secs(1)).await;
     assert!(bench.notes.lock().unwrap().iter().any(|note| note.contains("its schema has changed")));
 }
@@ -455,9 +496,11 @@ async fn all_processes_must_declare_the_schema_of_the_first() {
 #[actix::test]
 async fn the_last_output_is_awaited_for_half_a_second() {
     let (bench, mut process, call) = busy(PLAIN, |_| {}).await;
+
     process.exit.take().unwrap().send("exited with status 0").unwrap();
     sleep(Duration::from_millis(100)).await;
     process.answer(3).await;
+
     check(call.await, "ok", 100);
     assert_eq!(process.signal(bench.start, Signal::KILL).await, 500);
 }
@@ -472,6 +515,7 @@ async fn a_cancelled_call_still_returns_its_result() {
             result.map_or_else(|error| format!("{} {:?}", error.code(), error.outcome), |_| "ok".to_owned())
         })
     };
+
     // The provider supports cancelling and answers.
     let mut bench = RunnerWithFakes::new(|_| {});
     let call = cancel_call(&bench);
@@ -480,6 +524,7 @@ async fn a_cancelled_call_still_returns_its_result() {
     assert_eq!(process.next().await.as_deref(), Some("x/cancel"));
     process.say(r#"{"id":3,"error":{"code":"cancelled","message":"m","x_state":"none"}}"#).await;
     assert_eq!(call.await.unwrap(), "cancelled Failed");
+
     // The provider doesn't support cancelling: its answer has two seconds. The second call was never sent.
     let mut bench = RunnerWithFakes::new(|_| {});
     let (call, second) = (cancel_call(&bench), cancel_call(&bench));

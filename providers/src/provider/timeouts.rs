@@ -1,5 +1,5 @@
-//! How long a provider, a program that runs actions for us, may take to answer each method of its protocol.
-//! The fields that `section!` lists below can be set in the configuration file.
+//! How long a provider may take to answer each method of its protocol. The fields that `section!` lists below
+//! can be set in the configuration file.
 
 use std::time::Duration;
 

@@ -1,15 +1,13 @@
 //! One call of a step to its provider, with its attempts, and the interface through which it is made.
 //!
-//! If no answer arrives, its outcome is looked up by the call's key. If the provider doesn't support that,
-//! the call is repeated if the action is idempotent; otherwise an operator must check it.
-//!
-//! A *step* is one configured action of a provider program, and its *undo* calls reverse it. A record is
-//! written to the log of the steps before and after each attempt, so that the call can be finished after a
-//! crash. That log belongs to one *cycle* (one try at provisioning a server), and a later cycle can take it
-//! over.
+//! A record is written before and after each attempt, so that the call can be finished after a crash. A later
+//! cycle can take the log of these records over, and the call then ends at its next write. All attempts use
+//! the same key.
 //!
 //! An error has one of three outcomes: `NotSent` (the provider never got the call), `Failed` (it has answered
-//! with the error) and `Unknown` (it was sent, but not answered).
+//! with the error) and `Unknown` (it was sent, but not answered). An unknown outcome is looked up by the
+//! call's key. If the provider doesn't support that, the call is repeated if the action is idempotent;
+//! otherwise an operator must check it.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -125,6 +123,7 @@ impl StepContext {
         // `made` counts all attempts, and `repeats` those that only serve to learn an unknown outcome.
         let (mut made, mut repeats, mut last_error) = (0, 0, String::new());
         let mut sent = None;
+
         loop {
             // With no earlier attempt in doubt, `Repeat` simply makes the next one, or the first.
             let known =
@@ -142,6 +141,7 @@ impl StepContext {
                     repeats += u32::from(pending.is_unknown);
                     made += 1;
                     pending.call.attempt = pending.call.attempt.saturating_add(1);
+
                     if !self.write(pending.sent((self.wall_ms)())).await {
                         return None;
                     }
@@ -149,10 +149,12 @@ impl StepContext {
                     if (self.stops)() {
                         return self.withdraw(pending).await;
                     }
+
                     sent = Some(Instant::now());
                     self.masked(self.port.execute(pending.call.clone()).await)
                 }
             };
+
             let error = match answer {
                 Err(error) if error.outcome == CallOutcome::Unknown => {
                     pending.is_unknown = true;
@@ -175,6 +177,7 @@ impl StepContext {
                     return self.write(record).await.then_some(CallEnd::Done);
                 }
             };
+
             pending.is_unknown = false;
             let was_sent = error.outcome == CallOutcome::Failed;
             let error = error.error;
@@ -186,9 +189,11 @@ impl StepContext {
             } else {
                 !is_refusal(&error.code.treated_as())
             };
+
             if !self.write(pending.failed(&error, clean)).await {
                 return None;
             }
+
             if !may_retry || made >= pending.tries {
                 return Some(CallEnd::Failed(reason(&error.to_string())));
             }
@@ -235,15 +240,18 @@ impl StepContext {
                     LOOKUP_DELAY.saturating_mul(failed)
                 }
             };
+
             if !self.wait(delay).await {
                 return Lookup::End(CallEnd::Stopped);
             }
         }
+
         let is_safe = if pending.is_readable {
             self.masked(self.port.repeatable(provider.clone(), action.clone()).await)
         } else {
             Ok(false)
         };
+
         match is_safe {
             Ok(true) if repeats == MAX_REPEATS => {
                 unknown("retries did not show the outcome".to_owned(), true)
@@ -358,15 +366,18 @@ impl Providers {
         Box::pin(async move {
             let handle = handle?;
             let StepCall { step, action, mut attrs, undo, key, attempt, timeout, is_undo, .. } = call;
+
             // Undo calls come from the provider itself, so their paths are already absolute.
             if !is_undo && let Some(declared) = handle.start().await?.actions.get(&action) {
                 absolute_paths(&declared.attrs, &mut attrs, handle.folder());
             }
+
             // A key begins with the id of the run: `RUN/STEP`.
             let run = key.split('/').next().unwrap_or_default().to_owned();
             let context = CallContext { run, step, attempt, key, deadline_ms: None, traceparent: None };
             let request = ProviderRequest::Execute(Execute { action, attrs, undo, context: Some(context) });
             let call = ProviderCall { request, timeout, about: None };
+
             let reply = handle.call_until(call, progress, cancelled).await?;
             reply.executed().ok_or_else(|| unexpected_reply(CallOutcome::Unknown))
         })

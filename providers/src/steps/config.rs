@@ -1,7 +1,4 @@
-//! The `steps` section: provider steps before and after a server is configured.
-//!
-//! A step calls one action of a provider, a program that acts on another system such as DNS. The steps run in
-//! each *cycle*, which is one attempt to provision a server.
+//! The `steps` section: the provider steps that run in each cycle, before and after a server is configured.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -80,10 +77,12 @@ impl StepsConfig {
                 step.check(&names, providers, faults);
                 names.push(step.name.clone());
             }
+
             steps.retain(|StepConfig { name, provider, action, .. }| {
                 [name, provider, action].iter().all(|value| !value.is_empty())
             });
         }
+
         if self.all().count() > MAX_STEPS {
             let help = "combine several steps in one action of a provider";
             faults.error("steps", format!("there are more than {MAX_STEPS} steps"), help);
@@ -100,6 +99,7 @@ impl StepConfig {
                 faults.error(path, format!("{key} is missing"), &format!("add `{key}: …`"));
             }
         }
+
         let key = format!("{path}.name");
         if names.contains(name) && !name.is_empty() {
             let what = format!("another step has the name {name:?}");
@@ -108,6 +108,7 @@ impl StepConfig {
             let help = "use letters, digits, _ and -, starting with a letter";
             faults.error(&key, format!("{name:?} is not a valid name"), help);
         }
+
         // A provider that is in the file but invalid has already been reported.
         if !provider.is_empty() && !faults.is_set(&format!("providers.{provider}")) {
             let known: Vec<&str> = providers.keys().map(String::as_str).collect();
@@ -136,9 +137,11 @@ impl StepConfig {
             key: format!("{}.{part}", self.path),
             what: complaints.first().map(ToString::to_string).unwrap_or_default(),
         };
+
         let attrs = StepTemplate::read(&self.attrs.clone().into()).map_err(|found| wrong("attrs", found))?;
         let when =
             self.when.as_ref().map(StepTemplate::read).transpose().map_err(|found| wrong("when", found))?;
+
         Ok(StepSpec {
             name: self.name.clone(),
             provider: self.provider.clone(),

@@ -1,10 +1,13 @@
 //! The state of the steps of one run, computed from their records: what was done, and what must still be
 //! undone.
 //!
-//! A *step* calls one action of a provider program, which can return *undo* calls that reverse it. A *run* is
-//! one pass through the configured steps. A record is written before and after each call, and kept on disk in
-//! the *journal*. Attributes, outputs and undos are encrypted there, so they can be unreadable while the rest
-//! is known.
+//! The records are the truth: one is written to the journal before and after each call, and applying them in
+//! order restores the `Ledger`. Attributes, outputs and undos are encrypted there, so they can be unreadable
+//! while the rest is known.
+//!
+//! `entries` has each step at most once, and in the order of completion, because steps are undone in the
+//! reverse order. Only the owner of a `StepLog` can write to it, so a cycle that was replaced can't. An
+//! operator's decision is the one exception.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -200,10 +203,12 @@ impl Ledger {
     pub fn apply_unreadable(&mut self, step: &str) {
         let error = "its record cannot be read".to_owned();
         let state = EntryState::Failed { clean: false, error, undo: None };
+
         if let Some(entry) = self.entry_mut(step) {
             entry.state = state;
             return;
         }
+
         self.entries.push(StepEntry {
             step: step.to_owned(),
             provider: "an unknown provider".to_owned(),
@@ -286,6 +291,7 @@ impl Ledger {
     /// The outputs of the steps so far; `null` for those that were skipped, failed or have an unknown outcome.
     pub fn outputs(&self) -> BTreeMap<String, Value> {
         let skipped = self.skipped.iter().map(|step| (step.clone(), Value::Null));
+
         let sent = self.entries.iter().map(|entry| {
             let outputs = match &entry.state {
                 EntryState::Done(outputs, _) => outputs.clone().map_or(Value::Null, Value::Object),
@@ -293,6 +299,7 @@ impl Ledger {
             };
             (entry.step.clone(), outputs)
         });
+
         skipped.chain(sent).collect()
     }
 
@@ -309,6 +316,7 @@ impl Ledger {
     /// Everything that is not undone yet, in the order in which to undo it.
     pub fn left(&self) -> Vec<UnresolvedStep> {
         let mut left = Vec::new();
+
         for entry in self.entries.iter().rev() {
             let mut add = |action: &str, why| {
                 left.push(UnresolvedStep {
@@ -319,6 +327,7 @@ impl Ledger {
                     why,
                 });
             };
+
             match &entry.state {
                 EntryState::Sent => add(&entry.action, UnresolvedReason::Unknown),
                 EntryState::Done(_, None) | EntryState::Failed { clean: false, undo: None, .. } => {
@@ -340,6 +349,7 @@ impl Ledger {
                 }
             }
         }
+
         left
     }
 }

@@ -1,6 +1,7 @@
-//! Provider steps: runs them in order, and undoes them in the reverse order if the run fails. A *step* calls
-//! one action of a provider program, which can return the calls that undo it. A run or an undo that was
-//! interrupted continues where its records end.
+//! Provider steps: runs them in order, and undoes them in the reverse order if the run fails.
+//!
+//! What comes next always follows from the records, so a run or an undo that was interrupted continues where
+//! they end. If a step was sent but not answered, its outcome is found out first.
 //!
 //! `call.rs` makes one call, with its retries and unknown outcomes. `record.rs` defines what is written down
 //! before and after each call, and `ledger.rs` computes from it what was done. `expression` evaluates the
@@ -122,10 +123,12 @@ impl StepContext {
         if !self.log.write(self.owner, &record) {
             return false;
         }
+
         (self.write)(record.clone()).await;
         if !self.log.is_of(self.owner) {
             return false;
         }
+
         self.log.look(|ledger| (self.told)(&record, ledger));
         true
     }
@@ -147,9 +150,11 @@ impl StepContext {
     /// besides the outputs of earlier steps. Returns `None` if another cycle owns the log now.
     pub async fn run(&self, specs: &[StepSpec], roots: Members) -> Option<StepsOutcome> {
         let mut scope = Scope::known(roots);
+
         for spec in specs {
             let failed = |error, unknown| StepsOutcome::Failed { step: spec.name.clone(), error, unknown };
             let entry = self.log.look(|ledger| ledger.entry(&spec.name).cloned());
+
             match entry.as_ref().map(|entry| &entry.state) {
                 Some(EntryState::Failed { error, .. }) if !spec.ignore_failure => {
                     return Some(failed(error.clone(), false));
@@ -158,9 +163,11 @@ impl StepContext {
                 None if self.log.look(|ledger| ledger.skipped.contains(&spec.name)) => continue,
                 Some(EntryState::Sent) | None => {}
             }
+
             if (self.stops)() {
                 return Some(StepsOutcome::Stopped);
             }
+
             let outputs = self.log.look(Ledger::outputs).into_iter();
             scope.steps = outputs.map(|(step, outputs)| (step, PartialValue::Known(outputs))).collect();
             let started = match entry {
@@ -171,6 +178,7 @@ impl StepContext {
                 })),
                 None => self.start(spec, &scope),
             };
+
             let mut pending = match started {
                 Ok(Some(pending)) => pending,
                 // Recorded, so that later steps see that this one has no outputs.
@@ -184,6 +192,7 @@ impl StepContext {
                 }
                 Err(error) => return Some(failed(error, false)),
             };
+
             match self.call(&mut pending).await? {
                 CallEnd::Stopped => return Some(StepsOutcome::Stopped),
                 CallEnd::Failed(error) if !spec.ignore_failure => return Some(failed(error, false)),
@@ -192,6 +201,7 @@ impl StepContext {
                 CallEnd::Done | CallEnd::Failed(_) | CallEnd::Unknown { .. } => {}
             }
         }
+
         Some(StepsOutcome::AllDone)
     }
 
@@ -205,11 +215,13 @@ impl StepContext {
             let first = complaints.first().map(ToString::to_string).unwrap_or_default();
             reason(&format!("{part}: {first}"))
         };
+
         if let Some(when) = &spec.when
             && when.condition(scope).map_err(|complaints| wrong("when", complaints))? != Some(true)
         {
             return Ok(None);
         }
+
         let attrs = spec.attrs.evaluate(scope).map_err(|complaints| wrong("attrs", complaints))?;
         let PartialValue::Known(Value::Object(attrs)) = attrs else {
             return Err("attrs: expected an object".to_owned());
@@ -251,6 +263,7 @@ impl StepContext {
         if is_new && !self.write(LedgerRecord::Undoing { why: why.to_owned() }).await {
             return None;
         }
+
         let mut result = UndoResult::default();
         // The calls that failed, or whose outcome is still unknown.
         let mut given_up = BTreeSet::new();
@@ -269,6 +282,7 @@ impl StepContext {
                 }
             }
         }
+
         result.left = self.log.look(Ledger::left);
         // `Lost`: the stored undo calls can't be read, so trying again won't help.
         let is_lost = result.left.iter().any(|left| left.why == UnresolvedReason::Lost);
@@ -326,6 +340,7 @@ fn undo_call(
         }
         EntryState::Done(_, undos) | EntryState::Failed { undo: undos, .. } => undos.as_ref()?,
     };
+
     // The undo calls of a step must run in order, so a failed one blocks the next ones.
     let (index, undo) = undos.iter().enumerate().find(|(_, undo)| undo.state != UndoState::Done)?;
     let call = StepCall {
@@ -339,6 +354,7 @@ fn undo_call(
         attempt: undo.attempts,
         timeout: None,
     };
+
     let is_unknown = undo.state == UndoState::Sent;
     let pending = PendingCall {
         call,

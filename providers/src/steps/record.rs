@@ -1,9 +1,8 @@
-//! The records of provider steps: before a call is sent, after its response, and when it is undone. The
-//! caller stores them and encrypts their secrets.
+//! The records of provider steps: before a call is sent, after its response, and when it is undone. From
+//! them, a run can be continued or undone after a crash.
 //!
-//! A *step* calls one action of a provider program, and a *run* is one pass through the configured steps.
-//! From these records, a run can be continued or undone after a crash. The fields that serde skips may be
-//! secret; `split` encodes them separately.
+//! The caller stores them and encrypts their secrets. Only the fields that serde skips may be secret; `split`
+//! encodes them separately.
 
 use quartermaster_kit::provider::{Invocation, Limits, Members, Value};
 use serde::{Deserialize, Serialize};
@@ -121,12 +120,14 @@ impl LedgerRecord {
             Self::Failed { undo, .. } => (None, undo.clone()),
             _ => (None, None),
         };
+
         if let Some((name, Some(members))) = values {
             secret.insert(name.to_owned(), Value::Object(members.clone()));
         }
         if let Some(undo) = undo {
             secret.insert("undo".to_owned(), undo.into_iter().map(Value::from).collect());
         }
+
         // The public part contains only strings and numbers, so this can't fail.
         let open = serde_json::to_string(self).unwrap_or_default();
         let secret = (!secret.is_empty()).then(|| Zeroizing::new(Value::Object(secret).to_json()));
@@ -137,9 +138,11 @@ impl LedgerRecord {
     /// public part is invalid.
     pub fn join(open: &str, secret: Option<&str>) -> Option<Self> {
         let mut record: Self = serde_json::from_str(open).ok()?;
+
         let secret = secret.and_then(|secret| Value::from_json(secret, &LIMITS).ok());
         let members = |name| secret.as_ref()?.get(name)?.as_object().cloned();
         let calls = || secret.as_ref()?.get("undo")?.as_list()?.iter().map(invocation).collect();
+
         match &mut record {
             Self::Began { scope, .. } => *scope = members("scope"),
             Self::Sent { attrs, .. } => *attrs = members("attrs"),
@@ -147,6 +150,7 @@ impl LedgerRecord {
             Self::Failed { undo, .. } => *undo = calls(),
             _ => {}
         }
+
         Some(record)
     }
 

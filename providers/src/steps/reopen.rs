@@ -19,6 +19,7 @@ pub async fn reopen_failed_step(
         }
         _ => None,
     };
+
     let Some((step, error, is_unreadable)) =
         context.log.look(|ledger| specs.iter().find_map(|spec| failure(ledger, spec)))
     else {

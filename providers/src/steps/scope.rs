@@ -1,8 +1,7 @@
 //! Selects the values that steps need, and the secrets to hide in their error messages.
 //!
-//! Steps are calls to provider programs while a server is provisioned. They refer to values by paths that
-//! begin with a *root*, such as `server` or `helper`. The latter is the reply of the program that decides on
-//! the server's configuration, and any string in it may be a key or a password.
+//! Any string in the helper's reply may be a key or a password. So all of them are hidden, except very short
+//! ones and the server's name.
 
 use quartermaster_kit::provider::{Mask, Members, Segment, Value};
 
@@ -32,12 +31,14 @@ fn keep(into: &mut Value, from: &Value, path: &[Segment]) {
         if !matches!(into, Value::Object(_)) {
             *into = Value::empty();
         }
+
         if let Value::Object(kept) = into {
             let start = if found.as_object().is_some() { Value::empty() } else { Value::Null };
             keep(kept.entry(name.clone()).or_insert(start), found, rest);
         }
         return;
     }
+
     *into = from.clone();
 }
 
@@ -82,6 +83,7 @@ mod tests {
             let template = StepTemplate::read(&text.into()).unwrap();
             Value::Object(pruned(&roots, template.references())).to_json()
         };
+
         assert_eq!(kept("${server.facts.os}"), r#"{"server":{"facts":{"os":"linux"}}}"#);
         assert_eq!(
             kept("${server.facts.os} ${server.facts.big.x[0]} ${helper.key} ${server.none.x}"),
@@ -98,6 +100,7 @@ mod tests {
     fn values_of_the_helper_are_masked_except_short_ones() {
         let roots = r#"{"server":{"identity":"web1.example.net"},"helper":{"key":"hunter2","msg":"yes","configuration":{"a":"s3cret","identity":"web1.example.net"}}}"#;
         let Ok(Value::Object(roots)) = Value::from_json(roots, &Limits::PROVIDER) else { panic!() };
+
         assert_eq!(
             mask(&roots).text("hunter2 and s3cret for web1.example.net: yes"),
             "*** and *** for web1.example.net: yes"

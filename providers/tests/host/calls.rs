@@ -24,8 +24,10 @@ note("left")
 async fn a_provider_as_in_the_tutorial_gets_the_expected_frames() {
     let site = provider(DNS);
     let bench = site.config(r#"{"endpoint":"https://dns.example.test"}"#).run();
+
     let schema = limited(bench.handle.start()).await.unwrap();
     assert_eq!((schema.name.as_str(), schema.version.as_str()), ("dns", "0.4.1"));
+
     let made = limited(
         bench.handle.call(undoable("record_create", r#"{"zone":"example.test","name":"www"}"#), None),
     )
@@ -38,13 +40,16 @@ async fn a_provider_as_in_the_tutorial_gets_the_expected_frames() {
         (undo.action.as_str(), json(&undo.attrs).as_str()),
         ("record_delete", r#"{"record_id":"r-81","zone":"example.test"}"#)
     );
+
     let unknown =
         limited(bench.handle.execute("record_sign", super::support::members(r#"{"zone":"example.test"}"#)))
             .await
             .unwrap_err();
     assert_eq!(shown(&unknown), "unknown_action Failed: no such action: record_sign");
+
     let gone = limited(bench.handle.execute(&undo.action, undo.attrs.clone())).await.unwrap();
     assert!(gone.outputs.is_empty() && gone.undo.is_none());
+
     bench.close().await;
     assert_eq!(
         bench.received(),
@@ -58,6 +63,7 @@ async fn a_provider_as_in_the_tutorial_gets_the_expected_frames() {
         ]
     );
     assert_eq!(bench.file("left"), "\n", "it left its loop by itself");
+
     let late = limited(bench.handle.execute("record_delete", undo.attrs.clone())).await.unwrap_err();
     assert_eq!((late.outcome, late.code().as_str()), (CallOutcome::NotSent, "host.closed"));
 }

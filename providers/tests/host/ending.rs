@@ -42,6 +42,7 @@ async fn children_of_a_provider_are_killed_with_it() {
     let bench = site.run();
     limited(bench.handle.start()).await.unwrap();
     let pids = bench.file("pids");
+
     bench.close().await;
     eventually("the child is gone too", || pids.lines().all(|pid| !alive(pid))).await;
 }
@@ -53,11 +54,13 @@ async fn a_runner_that_ends_kills_its_processes_and_fails_open_calls() {
     let bench = site.run();
     limited(bench.handle.start()).await.unwrap();
     let pids = bench.file("pids");
+
     let stop = async {
         eventually("sent", || bench.received().len() == 3).await;
         bench.handle.slot().addr().unwrap().do_send(quartermaster_runtime::supervise::Stop);
     };
     let (end, ()) = tokio::join!(bench.act("1"), stop);
+
     let error = end.unwrap_err();
     assert_eq!((error.outcome, error.code().as_str()), (CallOutcome::Unknown, "host.exited"), "{error}");
     eventually("gone with its child", || pids.lines().all(|pid| !alive(pid))).await;
@@ -103,11 +106,13 @@ async fn closing_without_a_drain_time_leaves_open_calls_unknown() {
     let site = provider("serve(LOOSE, lambda id, params: time.sleep(600))");
     let bench = site.with(|settings| settings.timeouts.shutdown = Duration::from_millis(500)).run();
     limited(bench.handle.start()).await.unwrap();
+
     let close = async {
         eventually("open", || bench.handle.snapshot().open == 1).await;
         bench.close().await;
     };
     let (end, ()) = tokio::join!(bench.act("1"), close);
+
     let error = end.unwrap_err();
     assert_eq!((error.outcome, error.code().as_str()), (CallOutcome::Unknown, "host.closed"), "{error}");
 }
@@ -116,9 +121,11 @@ async fn closing_without_a_drain_time_leaves_open_calls_unknown() {
 async fn an_idle_provider_is_stopped_and_started_for_the_next_call() {
     let site = provider("serve(LOOSE, lambda id, params: ok(id))\nnote('left')");
     let bench = site.with(|settings| settings.idle_stop = Some(Duration::from_millis(100))).run();
+
     bench.act("1").await.unwrap();
     eventually("it was told to end", || bench.file("left") == "\n").await;
     eventually("it has ended", || bench.has_fact("Ended(1)")).await;
+
     bench.act("2").await.unwrap();
     assert_eq!(bench.handle.snapshot().started, 2);
     bench.close().await;
@@ -131,8 +138,10 @@ async fn processes_start_with_the_first_call_or_with_the_runner() {
     let lazy = site.run();
     let site = provider(text);
     let eager = site.with(|settings| settings.start = StartMode::Eager).run();
+
     eventually("the eager one runs", || eager.handle.snapshot().ready == 1).await;
     assert_eq!((lazy.handle.snapshot().started, lazy.file("pids")), (0, String::new()));
+
     limited(lazy.handle.execute("do", members("{}"))).await.unwrap();
     assert_eq!(lazy.handle.snapshot().started, 1);
     lazy.close().await;

@@ -33,9 +33,11 @@ serve(declaring(max_in_flight=2), execute)
 "#;
     let site = provider(text);
     let bench = site.run();
+
     assert_eq!(json(&bench.act("\"bytes\"").await.unwrap().outputs), r#"{"y":"ü"}"#);
     let (first, second) = tokio::join!(bench.act("1"), bench.act("2"));
     assert_eq!([json(&first.unwrap().outputs), json(&second.unwrap().outputs)], [r#"{"y":4}"#, r#"{"y":5}"#]);
+
     bench.close().await;
 }
 
@@ -43,16 +45,19 @@ serve(declaring(max_in_flight=2), execute)
 async fn frames_over_sixteen_mebibytes_are_rejected() {
     let site = provider(SIZED);
     let bench = site.run();
+
     for size in [64 * 1024 - 1, 64 * 1024 + 1, 10 << 20, MIB16 - 1, MIB16] {
         let outputs = bench.act(&size.to_string()).await.unwrap().outputs;
         assert!(outputs["y"].as_str().unwrap().len() > size - 64);
     }
+
     let error = bench.act(&(MIB16 + 1).to_string()).await.unwrap_err();
     assert_eq!(
         shown(&error),
         "host.frame_too_large Unknown: provider `dns`: wrote a line of more than 16777216 bytes"
     );
     assert!(bench.act("100").await.is_ok(), "the next process serves");
+
     bench.close().await;
 }
 
@@ -61,9 +66,11 @@ async fn a_call_that_is_too_large_is_not_sent() {
     let site = provider("serve(LOOSE, lambda id, params: ok(id))");
     let bench = site.run();
     let frame = r#"{"id":3,"method":"execute","params":{"action":"do","attrs":{"x":""}}}"#.len();
+
     assert!(bench.act(&format!("\"{}\"", "a".repeat(MIB16 - 1 - frame))).await.is_ok());
     let error = bench.act(&format!("\"{}\"", "a".repeat(MIB16 + 1 - frame))).await.unwrap_err();
     assert_eq!((error.outcome, error.code().as_str()), (CallOutcome::NotSent, "host.frame_too_large"));
+
     bench.close().await;
     assert_eq!(bench.received().len(), 4, "describe, configure, the one that fits, shutdown");
 }
@@ -77,6 +84,7 @@ serve(LOOSE, execute)
 "#;
     let site = provider(text);
     let bench = site.run();
+
     let error = bench.act("1").await.unwrap_err();
     assert_eq!(error.code().as_str(), "host.frame_too_large", "{error}");
     bench.close().await;
@@ -114,6 +122,7 @@ serve(LOOSE, execute)
 "#;
     let site = provider(text);
     let bench = site.run();
+
     let error = bench.act("1").await.unwrap_err();
     assert_eq!(error.code().as_str(), "host.bad_frame");
     assert!(error.message().contains("UTF-8"), "{error}");
@@ -125,6 +134,7 @@ async fn a_reply_to_an_unknown_call_is_a_bad_frame() {
         let text = format!("def execute(id, params): send({answer}); ok(id)\nserve(LOOSE, execute)");
         let site = provider(&text);
         let bench = site.run();
+
         let error = bench.act("1").await.unwrap_err();
         assert_eq!(
             (error.outcome, error.code().as_str()),
@@ -154,9 +164,11 @@ serve(declaring(max_in_flight=3), execute)
 "#;
     let site = provider(text);
     let bench = site.with(|settings| settings.timeouts.abandon = Duration::from_millis(100)).run();
+
     bench.act("\"twice\"").await.unwrap();
     bench.act("1").await.unwrap();
     assert!(bench.has_fact("answered call 3 twice"), "{:?}", bench.facts());
+
     // Another call keeps the process running until the late reply has arrived.
     let mut late = quartermaster_providers::provider::ProviderCall::execute(
         "do",
@@ -169,10 +181,12 @@ serve(declaring(max_in_flight=3), execute)
         end
     };
     let (late, slow) = tokio::join!(late, bench.act("\"slow\""));
+
     assert_eq!(late.unwrap_err().outcome, CallOutcome::Unknown);
     slow.unwrap();
     super::support::eventually("the late answer was counted", || bench.has_fact("Late")).await;
     super::support::eventually("the process was replaced", || bench.has_fact("Replaced")).await;
+
     bench.close().await;
 }
 
@@ -181,8 +195,10 @@ async fn unicode_line_separators_are_passed_on() {
     let text = "serve(LOOSE, lambda id, params: ok(id, {\"outputs\": {\"y\": params[\"attrs\"][\"x\"]}}))";
     let site = provider(text);
     let bench = site.run();
+
     let outputs = bench.act("\"a\\u2028b\\u2029c\\u0085d\\fe\"").await.unwrap().outputs;
     assert_eq!(outputs["y"].as_str().unwrap(), "a\u{2028}b\u{2029}c\u{85}d\u{c}e");
+
     bench.close().await;
     let sent = &bench.received()[2];
     assert!(!sent.contains(['\u{2028}', '\u{2029}']), "escaped in what we send: {sent}");

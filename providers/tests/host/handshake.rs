@@ -39,6 +39,7 @@ kit.send = send
 serve(LOOSE, lambda id, params: send({"id": id, "result": {"outputs": {"y": params["attrs"]["x"]}}}))
 "#;
     let bench = once(text);
+
     assert_eq!(super::support::json(&bench.act("[1]").await.unwrap().outputs), r#"{"y":[1]}"#);
     bench.close().await;
 }
@@ -52,8 +53,10 @@ async fn a_provider_that_does_not_answer_describe_is_killed() {
             settings.restart.limit = 1;
         })
         .run();
+
     let error = limited(bench.handle.start()).await.unwrap_err();
     check_error(&error, "host.timeout", &["within 1 s"]);
+
     // On a busy machine it may have been killed before it wrote its PID.
     let pid = bench.file("pid");
     super::support::eventually("it is gone", || pid.is_empty() || !super::support::there(&pid)).await;
@@ -82,11 +85,13 @@ serve(LOOSE, lambda id, params: ok(id))
 "#;
     let site = provider(text);
     let bench = site.run();
+
     let (started, asked) = tokio::join!(limited(bench.handle.start()), bench.act("1"));
     for error in [started.unwrap_err(), asked.unwrap_err()] {
         check_error(&error, "host.exited", &["before answering `describe`"]);
         assert_eq!(error.stderr, ["[dns] no licence yet"]);
     }
+
     assert_eq!(bench.file("starts").lines().count(), 1);
     bench.act("2").await.unwrap();
     bench.close().await;
@@ -100,6 +105,7 @@ serve(SCHEMA, None, configured=configured)
 "#;
     let site = provider(text);
     let bench = site.config(r#"{"endpoint":"x"}"#).run();
+
     let error = limited(bench.handle.start()).await.unwrap_err();
     assert_eq!(shown(&error), "configure_failed NotSent: provider `dns`, configure: no such endpoint");
     assert_eq!(error.error.detail.as_deref(), Some("tried 3 times"));
@@ -109,6 +115,7 @@ serve(SCHEMA, None, configured=configured)
 async fn an_invalid_configuration_is_not_sent() {
     let site = provider("serve(SCHEMA, None)");
     let bench = site.config(r#"{"retries":"many","colour":1}"#).run();
+
     let error = limited(bench.handle.start()).await.unwrap_err();
     check_error(
         &error,
@@ -145,8 +152,10 @@ async fn a_crash_during_the_handshake_is_reported_with_the_last_lines() {
 async fn extensions_are_confirmed_to_a_provider_that_declares_some_and_to_nobody_else() {
     let text = "serve(declaring(max_in_flight=8, cancel=True, telepathy=True), lambda id, params: ok(id))";
     let bench = once(text);
+
     limited(bench.handle.start()).await.unwrap();
     bench.close().await;
+
     let hello = &bench.received()[1];
     assert!(hello.contains(r#""x_host":{"name":"quartermaster""#), "{hello}");
     assert!(

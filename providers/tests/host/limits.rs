@@ -28,9 +28,11 @@ serve(declaring(max_in_flight=4), execute)
         })
         .run();
     bench.act("1").await.unwrap();
+
     let large = format!("\"{}\"", "a".repeat(1 << 20));
     let error = bench.act(&large).await.unwrap_err();
     assert_eq!(shown(&error), "host.timeout Unknown: provider `dns`: `do` was not read within 500 ms");
+
     let pid = bench.file("pid");
     eventually("it was killed", || !alive(&pid)).await;
     assert!(bench.act("2").await.is_ok(), "another process serves");
@@ -51,8 +53,10 @@ serve(declaring(max_in_flight=2, progress=True), execute)
 "#;
     let site = provider(text);
     let bench = site.run();
+
     let large = format!("\"{}\"", "a".repeat(10 << 20));
     let (first, second) = tokio::join!(bench.act(&large), bench.act(&large));
+
     for end in [first, second] {
         assert_eq!(json(&end.unwrap().outputs), format!(r#"{{"y":{}}}"#, 10 << 20));
     }
@@ -69,10 +73,12 @@ serve(LOOSE, execute)
 "#;
     let site = provider(text);
     let bench = site.run();
+
     for _ in 0..3 {
         bench.act("1").await.unwrap();
     }
     bench.close().await;
+
     let said = bench.facts().iter().filter(|fact| fact.starts_with("Log")).count();
     assert!(bench.has_fact("log line") && bench.has_fact("more lines not logged"), "{said}");
 }
@@ -87,6 +93,7 @@ serve(LOOSE, execute)
 "#;
     let site = provider(text);
     let bench = site.run();
+
     bench.act("1").await.unwrap();
     eventually("told while it lives", || bench.has_fact("more lines not logged")).await;
     bench.close().await;
@@ -104,8 +111,10 @@ serve(LOOSE, execute)
     let site = provider(text);
     let bench = site.with(|settings| settings.timeouts.abandon = Duration::from_millis(100)).run();
     limited(bench.handle.start()).await.unwrap();
+
     let error = limited(bench.handle.call(within("1", Duration::from_secs(4)), None)).await.unwrap_err();
     assert_eq!(shown(&error), "host.timeout Unknown: provider `dns`: `do` did not finish within 4 s");
+
     let pids = bench.file("pids");
     assert_eq!(pids.lines().count(), 2);
     eventually("both are gone", || pids.lines().all(|pid| !alive(pid))).await;
@@ -120,8 +129,10 @@ async fn a_reply_shortly_after_the_timeout_is_accepted() {
     let site = provider(text);
     let bench = site.with(|settings| settings.timeouts.abandon = Duration::from_secs(30)).run();
     limited(bench.handle.start()).await.unwrap();
+
     let end = limited(bench.handle.call(within("1", Duration::from_millis(200)), None)).await;
     assert!(end.is_ok());
+
     bench.act("2").await.unwrap();
     assert_eq!(bench.handle.snapshot().started, 1, "the same process");
     bench.close().await;
@@ -157,12 +168,15 @@ async fn a_cancelled_call_returns_the_providers_reply() {
         let site = provider(&cancellable(how));
         let bench = site.run();
         limited(bench.handle.start()).await.unwrap();
+
         let end = limited(bench.handle.call(within("1", Duration::from_millis(300)), None)).await;
         let end =
             end.map(|answer| json(&super::support::executed(answer).outputs)).map_err(|error| shown(&error));
         assert_eq!(end, expected.map(str::to_owned).map_err(str::to_owned));
+
         bench.act("\"quick\"").await.unwrap();
         assert_eq!(bench.handle.snapshot().started, 1, "the same process");
+
         bench.close().await;
         let cancel = &bench.received()[3];
         assert_eq!(cancel, r#"{"method":"x/cancel","params":{"id":3,"reason":"timeout","grace_ms":10000}}"#);
@@ -174,8 +188,10 @@ async fn an_unanswered_cancel_replaces_the_process() {
     let site = provider(&cancellable("pass"));
     let bench = site.with(|settings| settings.timeouts.cancel = Duration::from_millis(300)).run();
     limited(bench.handle.start()).await.unwrap();
+
     let error = limited(bench.handle.call(within("1", Duration::from_millis(200)), None)).await.unwrap_err();
     assert_eq!((error.outcome, error.code().as_str()), (CallOutcome::Unknown, "host.timeout"));
+
     eventually("replaced", || bench.has_fact("Replaced")).await;
     bench.act("\"quick\"").await.unwrap();
     assert_eq!(bench.handle.snapshot().started, 2);
@@ -188,6 +204,7 @@ async fn dropped_callers_cancel_their_calls() {
     let site = provider(&cancellable(how));
     let bench = site.with(|settings| settings.max_in_flight = Some(std::num::NonZeroUsize::MIN)).run();
     limited(bench.handle.start()).await.unwrap();
+
     let (first, second) = (bench.act("1"), bench.act("2"));
     {
         tokio::pin!(first, second);
@@ -198,8 +215,10 @@ async fn dropped_callers_cancel_their_calls() {
             () = eventually("the first is open", || bench.file("open").lines().count() == 1) => {}
         }
     }
+
     bench.act("\"quick\"").await.unwrap();
     bench.close().await;
+
     let received = bench.received();
     assert!(received.iter().any(|frame| frame.contains(r#""reason":"cancelled""#)), "{received:?}");
     assert!(!received.iter().any(|frame| frame.contains(r#""x":2"#)), "the second was never sent");
@@ -218,9 +237,11 @@ serve(declaring(progress=True), execute)
     let site = provider(text);
     let bench = site.run();
     limited(bench.handle.start()).await.unwrap();
+
     let (sender, mut progress) = mpsc::channel(16);
     let call = within("1", Duration::from_millis(3_500));
     limited(bench.handle.call(call, Some(sender))).await.unwrap();
+
     let first = progress.recv().await.unwrap();
     assert_eq!((first.message.as_deref(), first.total.unwrap().as_str()), (Some("signing"), "4"));
     bench.close().await;
@@ -243,8 +264,10 @@ serve(declaring(ping=True), lambda id, params: ok(id), other=other)
             settings.timeouts.ping = Duration::from_secs(1);
         })
         .run();
+
     limited(bench.handle.start()).await.unwrap();
     eventually("restarted", || bench.has_fact("did not answer 3 pings in a row")).await;
+
     bench.act("1").await.unwrap();
     bench.close().await;
 }

@@ -31,6 +31,7 @@ async fn valid_and_invalid_output_of_the_schema_subcommand() {
     ] {
         let site = provider(&format!("assert sys.argv[1:] == ['schema']\n{text}"));
         let site = site.with(|settings| settings.timeouts.schema = Duration::from_secs(30));
+
         match (probed(&site).await, expected) {
             (Ok(probed), Ok(())) => assert_eq!(probed.schema.name, "loose"),
             (Err(error), Err((code, part))) => {
@@ -51,8 +52,10 @@ async fn valid_and_invalid_output_of_the_schema_subcommand() {
 async fn a_hanging_schema_subcommand_is_killed() {
     let site = provider("note('pid', str(os.getpid())); time.sleep(600)");
     let site = site.with(|settings| settings.timeouts.schema = Duration::from_secs(10));
+
     let error = probed(&site).await.unwrap_err();
     assert_eq!(error.code().as_str(), "host.timeout");
+
     let pid = fs::read_to_string(site.dir.path().join("pid")).unwrap();
     super::support::eventually("killed", || !super::support::alive(&pid)).await;
 }
@@ -63,9 +66,11 @@ const GOOD: &str = "if sys.argv[1:]: print(json.dumps(LOOSE))\nelse: serve(LOOSE
 async fn refusal(site: PythonProvider) -> Option<String> {
     let site = site.with(|settings| settings.timeouts.schema = Duration::from_secs(30));
     let first = probed(&site).await.err().map(|error| error.code().to_string());
+
     let bench = site.run();
     let second = limited(bench.handle.start()).await.err().map(|error| error.code().to_string());
     bench.close().await;
+
     assert_eq!(first, second, "asked for its schema and started alike");
     second
 }
@@ -76,6 +81,7 @@ async fn a_program_with_a_wrong_checksum_is_not_started() {
     let right = digest(site.settings.program()).unwrap();
     assert_eq!(ProgramDigest::parse(&right.to_string().to_uppercase()), Some(right));
     assert_eq!(refusal(site.with(|settings| settings.sha256 = Some(right))).await, None);
+
     let site = provider(GOOD);
     let wrong = ProgramDigest([7; 32]);
     let site = site.with(|settings| settings.sha256 = Some(wrong));
@@ -89,21 +95,26 @@ async fn a_private_copy_protects_from_replaced_programs() {
     let python = fs::read_to_string(site.settings.program()).unwrap().lines().next().unwrap().to_owned();
     let kit = "import sys, os; sys.path.insert(0, os.environ['KIT'])\nfrom kit import *";
     write_program(site.settings.program(), format!("{python}\n{kit}\n{text}\n"));
+
     let pinned = digest(site.settings.program()).unwrap();
     let program = site.settings.program().to_owned();
     let folder = site.dir.path().as_os_str().to_owned();
+
     let site = site.with(|settings| {
         settings.sha256 = Some(pinned);
         settings.pin = PinMode::Copy;
         settings.environment.push(("KIT".into(), folder));
     });
+
     let bench = site.run();
     limited(bench.handle.start()).await.unwrap();
+
     // The running program is the copy, which isn't in the kit's directory.
     let exe = |pid: u32| fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     let children =
         fs::read_dir("/proc").unwrap().filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
     assert!(children.map(exe).any(|line| line.contains("quartermaster-provider-") && !line.contains(program.to_str().unwrap())));
+
     write_program(&program, "#!/bin/sh\nexit 9\n");
     bench.act("1").await.unwrap();
     bench.close().await;
@@ -115,17 +126,21 @@ async fn programs_outside_of_the_directory_or_the_list_are_not_started() {
     let elsewhere = tempfile::TempDir::new().unwrap();
     let link = elsewhere.path().join("provider");
     std::os::unix::fs::symlink(site.settings.program(), &link).unwrap();
+
     let site = site.with(|settings| {
         settings.allowed.directory = Some(elsewhere.path().to_owned());
         settings.source = ProviderSource::Program(link);
     });
     assert_eq!(refusal(site).await.as_deref(), Some("host.checksum_mismatch"), "a link out of it");
+
     let site = provider(GOOD);
     let inside = site.dir.path().to_owned();
     assert_eq!(refusal(site.with(|settings| settings.allowed.directory = Some(inside))).await, None);
+
     let site = provider(GOOD);
     let right = digest(site.settings.program()).unwrap();
     assert_eq!(refusal(site.with(|settings| settings.allowed.digests = Some(vec![right]))).await, None);
+
     let site = provider(GOOD);
     assert!(refusal(site.with(|settings| settings.allowed.digests = Some(vec![]))).await.is_some());
 }

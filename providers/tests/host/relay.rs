@@ -27,9 +27,11 @@ async fn relay(bench: &RunningProvider, attrs: &str) -> Result<String, CallError
 async fn declared_attributes_are_sent_unchanged_and_others_removed() {
     let site = provider(&declaring("{'a': {'type': 'string'}, 'b': {'type': 'any'}, 'c': {'type': 'any'}}"));
     let bench = site.run();
+
     let attrs = "{\"secret\":\"s3cret\", \"c\":null,\n \"b\":{\"n\": 1.50,\t\"list\":[1,2]},\r\n\"a\":\"x\u{2028}\u{85}\\n\u{e9}\"}";
     relay(&bench, attrs).await.unwrap();
     let frame = bench.received().pop().unwrap();
+
     assert_eq!(
         frame,
         "{\"id\":3,\"method\":\"execute\",\"params\":{\"action\":\"do\",\"attrs\":{\"a\":\"x\\u2028\\u0085\\n\u{e9}\",\"b\":{\"n\": 1.50, \"list\":[1,2]}}}}"
@@ -53,6 +55,7 @@ async fn attributes_are_parsed_if_they_need_conversion_masking_or_defaults() {
         ),
         ("{'a': {'type': 'string', 'x_enum': ['u', 'v']}}", "{\"a\":\"v\"}", "{\"got\":[[\"a\",\"v\"]]}"),
     ];
+
     for (declared, attrs, got) in cases {
         let site = provider(&declaring(declared));
         let bench = site.run();
@@ -65,6 +68,7 @@ async fn attributes_are_parsed_if_they_need_conversion_masking_or_defaults() {
 async fn invalid_attributes_are_rejected_before_sending() {
     let site = provider(&declaring("{'a': {'type': 'string', 'required': True}}"));
     let bench = site.run();
+
     for (attrs, words) in [
         ("{\"b\":1}", "required"),
         ("{\"a\":null}", "required"),
@@ -80,6 +84,7 @@ async fn invalid_attributes_are_rejected_before_sending() {
         );
         assert!(error.message().contains(words), "{attrs}: {error}");
     }
+
     bench.close().await;
     assert_eq!(bench.received().len(), 3, "describe, configure, shutdown");
 }

@@ -31,6 +31,7 @@ async fn providers_get_only_the_allowed_variables() {
         let variables = ours.map(|name| (OsString::from(name), OsString::from("v")));
         rules.apply(variables).into_iter().map(|(name, _)| name.into_string().unwrap()).collect::<Vec<_>>()
     };
+
     assert_eq!(
         names(Inherit::Clean, &["AWS_PROFILE", "NATS_PASSWORD"]),
         ["PATH", "HOME", "LANG", "SSL_CERT_FILE", "https_proxy", "AWS_PROFILE", "TZ"]
@@ -57,8 +58,10 @@ async fn providers_get_only_the_allowed_variables() {
             settings.run = "20261101T093000Z_1f2e3d4c".to_owned();
         })
         .run();
+
     let outputs = json(&bench.act("1").await.unwrap().outputs);
     bench.close().await;
+
     assert!(outputs.contains(r#""argv":[]"#), "{outputs}");
     assert!(outputs.contains(r#""x":["1","dns","20261101T093000Z_1f2e3d4c"]"#), "{outputs}");
     let names: Vec<_> =
@@ -104,6 +107,7 @@ serve(schema, execute, configured=configured)
 "#;
     let site = provider(text);
     let bench = site.config(r#"{"key":"hunter2-config","db_password":"hunter5-by-name"}"#).run();
+
     let mut seen = Vec::new();
     for how in ["well", "error", "stray", "crash"] {
         let attrs = members(&format!(r#"{{"value":"hunter3-attr","how":"{how}"}}"#));
@@ -113,16 +117,20 @@ serve(schema, execute, configured=configured)
             Err(error) => seen.push(format!("{error} {error:?} {:?}", error.stderr)),
         }
     }
+
     let fetched = limited(bench.handle.execute("fetch", members("{}"))).await.unwrap();
     assert_eq!(fetched.outputs["secret"].as_str(), Some("hunter4-output"), "whoever asked gets it");
     bench.close().await;
+
     seen.extend(bench.facts());
     seen.extend(bench.trace.lock().unwrap().iter().map(|line| line.frame.clone()));
     seen.push(format!("{:?} {:?} {:?}", bench.handle, bench.handle.snapshot(), fetched));
     let everything = seen.join("\n");
+
     for secret in SECRETS {
         assert!(!everything.contains(secret), "{secret} in {everything}");
     }
+
     for part in [
         "storing ***",
         "cannot store *** *** ***",
@@ -143,13 +151,16 @@ async fn the_call_context_is_sent_if_the_provider_supports_it() {
         key: "r/www".to_owned(),
         ..CallContext::default()
     };
+
     for (schema, told) in [("declaring(call_context=True)", true), ("LOOSE", false)] {
         let site = provider(&format!("serve({schema}, lambda id, params: ok(id))"));
         let bench = site.run();
+
         let action =
             Execute { action: "do".to_owned(), context: Some(context.clone()), ..Execute::default() };
         limited(bench.handle.call(ProviderCall::new(ProviderRequest::Execute(action)), None)).await.unwrap();
         bench.close().await;
+
         let sent = bench.received()[2].clone();
         let part = r#""x_call":{"run":"r","step":"www","attempt":1,"key":"r/www","deadline_ms":600000}"#;
         assert_eq!(sent.contains(part), told, "{sent}");
@@ -164,20 +175,25 @@ def other(frame):
     else: ok(frame["id"], {"diagnostics": [{"severity": "error", "path": ["ttl"], "message": "ttl below 30"}]})
 serve(declaring(lookup=True, validate=True), None, other=other)
 "#;
+
     let lookup = || ProviderCall::new(ProviderRequest::Lookup("r/www".to_owned()));
     let site = provider(text);
     let bench = site.run();
+
     let found = limited(bench.handle.call(lookup(), None)).await.unwrap();
     assert!(format!("{found:?}").contains("Done"), "{found:?}");
+
     let action = Execute { action: "do".to_owned(), attrs: members(r#"{"x":null}"#), ..Execute::default() };
     let validate = ProviderRequest::Validate(action, vec![quartermaster_kit::provider::Path::of("x")]);
     let diagnosed = limited(bench.handle.call(ProviderCall::new(validate), None)).await.unwrap();
     assert!(format!("{diagnosed:?}").contains("ttl below 30"), "{diagnosed:?}");
+
     bench.close().await;
     assert_eq!(
         bench.received()[3],
         r#"{"id":4,"method":"x/validate","params":{"action":"do","attrs":{"x":null},"unknown":[["x"]]}}"#
     );
+
     let site = provider("serve(LOOSE, None)");
     let bench = site.run();
     let error = limited(bench.handle.call(lookup(), None)).await.unwrap_err();

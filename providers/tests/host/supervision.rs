@@ -20,11 +20,13 @@ serve(LOOSE, execute)
 "#;
     let site = provider(text);
     let bench = site.run();
+
     let (crash, next) = tokio::join!(bench.act("\"crash\""), bench.act("1"));
     let error = crash.unwrap_err();
     assert_eq!(shown(&error), "host.exited Unknown: provider `dns`: exited with status 7 during `do`");
     assert_eq!(error.stderr, ["[dns] out of cheese"]);
     next.unwrap();
+
     bench.close().await;
     let methods: Vec<_> =
         bench.received().iter().map(|frame| frame.split('"').nth(5).unwrap().to_owned()).collect();
@@ -35,6 +37,7 @@ serve(LOOSE, execute)
 async fn five_crashes_disable_the_provider() {
     let site = provider("note('starts'); sys.exit(1)");
     let bench = site.run();
+
     for started in 1..=5 {
         let error = bench.act("1").await.unwrap_err();
         assert_eq!((error.outcome, error.code().as_str()), (CallOutcome::NotSent, "host.exited"));
@@ -45,6 +48,7 @@ async fn five_crashes_disable_the_provider() {
         );
         assert_eq!(bench.handle.snapshot().started, started);
     }
+
     let again = bench.act("2").await.unwrap_err();
     assert!(again.message().contains("disabled"), "and the next ones fail at once");
     assert_eq!((bench.file("starts").lines().count(), bench.handle.snapshot().started), (5, 5));
@@ -63,9 +67,11 @@ serve(schema, lambda id, params: os._exit(1))
 "#;
     let site = provider(text);
     let bench = site.run();
+
     assert_eq!(bench.act("1").await.unwrap_err().outcome, CallOutcome::Unknown);
     // Another version alone is accepted, so the call is sent.
     assert_eq!(bench.act("2").await.unwrap_err().outcome, CallOutcome::Unknown);
+
     let error = bench.act("3").await.unwrap_err();
     assert_eq!((error.outcome, error.code().as_str()), (CallOutcome::NotSent, "host.schema_changed"));
     assert!(error.message().contains("added"), "{error}");
@@ -83,11 +89,13 @@ serve(LOOSE, execute)
 "#;
     let site = provider(text);
     let bench = site.with(|settings| settings.instances = NonZeroUsize::new(3).unwrap()).run();
+
     let ends = join_all((0..3).map(|number: i32| {
         let bench = &bench;
         async move { json(&bench.act(&number.to_string()).await.unwrap().outputs) }
     }))
     .await;
+
     let mut pids = ends.clone();
     pids.sort();
     pids.dedup();
@@ -117,6 +125,7 @@ serve(schema, execute)
         let handle = bench.handle.clone();
         async move { limited(handle.execute("alone", super::support::members("{}"))).await }
     };
+
     let ends = tokio::join!(
         bench.act("1"),
         bench.act("2"),
@@ -125,6 +134,7 @@ serve(schema, execute)
         alone(&bench),
         bench.act("4")
     );
+
     assert!(
         ends.0.is_ok()
             && ends.1.is_ok()
@@ -149,6 +159,7 @@ serve(LOOSE, execute)
 "#;
     let site = provider(text);
     let bench = site.run();
+
     let (first, second) = tokio::join!(bench.act("1"), bench.act("2"));
     assert_eq!(first.unwrap_err().outcome, CallOutcome::Unknown);
     second.unwrap();
@@ -165,6 +176,7 @@ async fn a_missing_program_is_reported_with_the_install_hint() {
             settings.restart.limit = 1;
         })
         .run();
+
     let error = bench.act("1").await.unwrap_err();
     assert_eq!((error.outcome, error.code().as_str()), (CallOutcome::NotSent, "host.spawn_failed"));
     assert!(error.message().contains("get it from the package dns-provider"), "{error}");
@@ -174,8 +186,10 @@ async fn a_missing_program_is_reported_with_the_install_hint() {
 async fn a_crash_during_a_shutdown_restarts_nothing() {
     let site = provider("serve(LOOSE, lambda id, params: os._exit(1))");
     let bench = site.with(|settings| settings.restart.min = Duration::from_secs(20)).run();
+
     assert!(bench.act("1").await.is_err());
     eventually("a restart is planned", || bench.has_fact("Crashed")).await;
+
     bench.close().await;
     assert_eq!(bench.handle.snapshot().started, 1);
 }
@@ -193,11 +207,13 @@ serve(declaring(max_in_flight=4), execute)
 "#;
     let site = provider(text);
     let bench = site.with(|settings| settings.at_once = NonZeroUsize::new(6)).run();
+
     let ends = join_all((0..6).map(|number: i32| {
         let bench = &bench;
         async move { bench.act(&number.to_string()).await.is_ok() }
     }))
     .await;
+
     assert!(ends.into_iter().all(|ok| ok));
     assert_eq!(bench.handle.snapshot().started, 2, "each takes four");
     bench.close().await;
@@ -214,12 +230,14 @@ serve(LOOSE, execute)
 "#;
     let site = provider(text);
     let bench = site.run();
+
     for host in ["web1", "web2"] {
         let about = Some(host.into());
         let call = ProviderCall { about, ..ProviderCall::execute("do", members("{}")) };
         limited(bench.handle.call(call, None)).await.unwrap();
     }
     bench.close().await;
+
     let said: Vec<String> = bench
         .facts
         .lock()

@@ -30,15 +30,18 @@ pub fn provider(text: &str) -> PythonProvider {
     let python = require::python();
     let dir = TempDir::new().unwrap();
     fs::write(dir.path().join("kit.py"), include_str!("kit.py")).unwrap();
+
     let program = dir.path().join("provider");
     let text = format!("#!{} -Ss\nfrom kit import *\n{text}\n", python.display());
     write_program(&program, &text);
+
     let mut settings = ProviderSettings::new("dns", program);
     settings = settings.with_environment();
     settings.restart.min = Duration::from_millis(20);
     settings.restart.max = Duration::from_millis(100);
     // An interpreter starts slowly on a busy machine.
     settings.timeouts.describe = Duration::from_secs(30);
+
     PythonProvider { dir, settings }
 }
 
@@ -68,6 +71,7 @@ impl PythonProvider {
         let trace: Arc<Mutex<Vec<TraceLine>>> = Arc::default();
         let (into, traced) = (Arc::clone(&facts), Arc::clone(&trace));
         let record = Arc::new(move |fact| into.lock().unwrap().push(fact));
+
         let parts = ProviderParts::new(self.settings, record, Orphans::unadopted())
             .traced(Arc::new(move |line| traced.lock().unwrap().push(line)));
         RunningProvider { dir: self.dir, handle: ProviderHandle::start_alone(parts), facts, trace }

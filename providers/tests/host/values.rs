@@ -40,12 +40,14 @@ async fn back(bench: &RunningProvider, attrs: &str) -> Result<String, CallError>
 async fn numbers_keep_every_digit() {
     let site = mirror(r#"{"n": {"type": "number"}, "x": {"type": "any"}}"#);
     let bench = site.run();
+
     for number in
         ["9223372036854775808", "0.1", "123456789012345678901234567890", "-0.000000000000000000000000000001"]
     {
         let expected = format!(r#"{{"n":{number},"x":[{number}]}}"#);
         assert_eq!(back(&bench, &format!(r#"{{"n":{number},"x":[{number}]}}"#)).await.unwrap(), expected);
     }
+
     // The same value, but exponents are never sent.
     let large = back(&bench, r#"{"n":1e400}"#).await.unwrap();
     assert_eq!(large, format!("{{\"n\":1{}}}", "0".repeat(400)));
@@ -59,6 +61,7 @@ async fn sets_and_maps_are_sorted_and_meaningful_nulls_kept() {
         "o": {"type": "object({a=string,b=optional(number)})"}, "l": {"type": "list(string)"}, "d": {"type": "number", "default": 7}}"#,
     );
     let bench = site.run();
+
     for (sent, expected) in [
         (r#"{"s":["b","a","b"]}"#, r#"{"d":7,"s":["a","b"]}"#),
         (r#"{"m":{"z":1,"a":2}}"#, r#"{"d":7,"m":{"a":2,"z":1}}"#),
@@ -69,6 +72,7 @@ async fn sets_and_maps_are_sorted_and_meaningful_nulls_kept() {
     ] {
         assert_eq!(back(&bench, sent).await.unwrap(), expected, "{sent}");
     }
+
     let error = back(&bench, r#"{"m":{"z":"many"},"o":{"b":1}}"#).await.unwrap_err();
     assert!(error.message().contains("m.z") && error.message().contains("o.a"), "{error}");
     bench.close().await;
@@ -89,6 +93,7 @@ async fn undo_of(result: &str) -> (Executed, Vec<String>) {
         "serve(LOOSE, lambda id, params: raw('{{\"id\":%d,\"result\":%s}}\\n' % (id, '''{result}''')))"
     );
     let bench = provider(&text).run();
+
     let answer = limited(bench.handle.call(undoable("do", "{}"), None)).await.unwrap();
     bench.close().await;
     let facts = bench.facts();
@@ -109,6 +114,7 @@ async fn undo_is_one_call_or_none() {
         assert_eq!((done.undo.is_some(), json(&done.outputs).as_str()), (undo, outputs), "{result}");
         assert!(done.undo.iter().all(|undo| undo.action == "do" && json(&undo.attrs) == r#"{"x":1}"#));
     }
+
     let (done, facts) = undo_of(r#"{"outputs":{},"undo":{"action":"elsewhere","attrs":{}}}"#).await;
     assert_eq!(done.undo.unwrap().action, "elsewhere", "kept");
     assert!(facts.iter().any(|fact| fact.contains("elsewhere")), "and told: {facts:?}");
@@ -118,10 +124,12 @@ async fn undo_is_one_call_or_none() {
 async fn invalid_outputs_warn_or_fail_and_keep_their_undo() {
     let text = r#"serve(SCHEMA, lambda id, params: ok(id, {"outputs": {"fqdn": 1, "record_id": {}}, "undo": {"action": "record_delete", "attrs": {}}}))"#;
     let attrs = r#"{"zone":"example.test","name":"www"}"#;
+
     for strict in [false, true] {
         let site = provider(text);
         let bench =
             site.config(r#"{"endpoint":"x"}"#).with(|settings| settings.strict_outputs = strict).run();
+
         let answer = limited(bench.handle.call(undoable("record_create", attrs), None)).await;
         if strict {
             let error = answer.unwrap_err();
@@ -146,12 +154,14 @@ serve(LOOSE, execute)
 "#;
     let site = provider(text);
     let bench = site.run();
+
     let error = bench.act("1").await.unwrap_err();
     assert_eq!(shown(&error), "quota_exhausted Failed: second record refused");
     let more = &error.error.more;
     assert_eq!((error.error.detail.as_deref(), more.undo.is_some()), (Some("10 of 10"), true));
     assert_eq!(more.retry_after, Some(Duration::from_millis(1500)));
     assert_eq!(more.diagnostics[0].path.to_string(), "records[1].ttl");
+
     assert!(
         bench.act("2").await.is_err_and(|error| error.code().as_str() == "quota_exhausted"),
         "and goes on"
@@ -171,10 +181,12 @@ serve(declaring(max_in_flight=8), execute)
 "#;
     let site = provider(text);
     let bench = site.run();
+
     let calls = (0..8).map(|number: i32| {
         let bench = &bench;
         async move { (number, json(&bench.act(&number.to_string()).await.unwrap().outputs)) }
     });
+
     for (number, outputs) in join_all(calls).await {
         assert_eq!(outputs, format!(r#"{{"y":{number}}}"#));
     }
@@ -193,12 +205,14 @@ serve(LOOSE, execute)
 "#;
     let site = provider(text);
     let bench = site.run();
+
     let ends = join_all((0..5).map(|number| {
         let number = number.to_string();
         let bench = &bench;
         async move { bench.act(&number).await }
     }))
     .await;
+
     assert!(ends.iter().all(Result::is_ok));
     assert_eq!(bench.file("crowded"), "");
     bench.close().await;
@@ -214,12 +228,14 @@ serve(declaring(max_in_flight=64), lambda id, params: ok(id, {"outputs": {"y": p
 "#;
     let site = provider(text);
     let bench = site.with(|settings| settings.queue = 10_000).run();
+
     let calls = (0..10_000).map(|number: i32| {
         let bench = &bench;
         async move {
             json(&bench.act(&number.to_string()).await.unwrap().outputs) == format!(r#"{{"y":{number}}}"#)
         }
     });
+
     assert!(join_all(calls).await.into_iter().all(|right| right));
     let snapshot = bench.handle.snapshot();
     assert_eq!((snapshot.open, snapshot.queued, snapshot.started), (0, 0, 1));
@@ -232,6 +248,7 @@ async fn a_full_queue_rejects_calls() {
     let site = provider(text);
     let bench = site.with(|settings| settings.queue = 2).run();
     limited(bench.handle.start()).await.unwrap();
+
     let calls = (0..4).map(|number: i32| {
         let bench = &bench;
         async move {
@@ -242,8 +259,10 @@ async fn a_full_queue_rejects_calls() {
             end
         }
     });
+
     let ends = join_all(calls).await;
     let refused: Vec<_> = ends.into_iter().filter_map(Result::err).collect();
+
     assert_eq!(refused.len(), 1);
     assert_eq!(shown(&refused[0]), "host.overloaded NotSent: provider `dns` already has 2 waiting calls");
     bench.close().await;

@@ -64,6 +64,7 @@ impl UnixAccount {
         if self.uid == geteuid() && self.gid == getegid() {
             return Ok(work());
         }
+
         std::thread::scope(|scope| {
             let thread = std::thread::Builder::new().spawn_scoped(scope, || -> io::Result<T> {
                 self.enter(rights)?;
@@ -119,6 +120,7 @@ pub(crate) fn spawn_with_rights(command: &mut Command) -> io::Result<Child> {
         // error.
         let _ = configure_capability_in_ambient_set(right, true);
     }
+
     let child = command.spawn();
     clear_ambient_capability_set()?;
     child
@@ -133,8 +135,10 @@ mod tests {
         let root = UnixAccount::find("root", None, &[]).unwrap();
         assert_eq!((root.name.as_str(), root.uid), ("root", Uid::ROOT));
         assert_eq!(UnixAccount::find("0", Some("0"), &[]).unwrap().name, "root");
+
         let no_user = UnixAccount::find("no-such-user", None, &[]).unwrap_err();
         assert_eq!(no_user.to_string(), "unknown user `no-such-user`");
+
         let no_group = UnixAccount::find("root", None, &["no-such-group"]).unwrap_err();
         assert_eq!(no_group.to_string(), "unknown group `no-such-group`");
     }

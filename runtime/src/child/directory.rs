@@ -159,6 +159,7 @@ impl LookupError {
 fn first_line(child: &mut Child, timeout: Duration) -> io::Result<String> {
     let output = child.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?;
     let (sender, receiver) = mpsc::sync_channel(1);
+
     std::thread::Builder::new().name("getent".into()).spawn(move || {
         let mut line = Vec::new();
         let result = BufReader::new(output.take(MAX_ANSWER)).read_until(b'\n', &mut line);
@@ -176,6 +177,7 @@ fn is_key_of(key: &str, name: &str, id: u32) -> bool {
 fn parse_user(line: &str) -> Option<UserEntry> {
     let fields: Vec<&str> = line.split(':').collect();
     let &[name, _password, uid, gid, _full_name, home, ..] = fields.as_slice() else { return None };
+
     Some(UserEntry {
         name: name.to_owned(),
         uid: uid.parse().ok()?,

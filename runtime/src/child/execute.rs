@@ -111,8 +111,10 @@ pub async fn execute(
         success: None,
         has_overflowed: false,
     };
+
     let ending = run.until_end(deadline, complete).await.map_err(RunError::Follow)?;
     let ProcessRun { output: stdout, lines, mut log, .. } = run;
+
     let status = leader.end().map_err(RunError::Follow)?;
     Ok(Execution { ending, status, stdout, stderr: lines.finish(&mut log) })
 }
@@ -144,6 +146,7 @@ impl<S: FnMut(String)> ProcessRun<'_, S> {
     ) -> io::Result<RunEnding> {
         let pipe_grace = self.limits.pipe_grace;
         let in_time = self.serve(deadline, |run| run.success.is_some() || run.has_overflowed).await?;
+
         // A child of the process may keep the pipes open. Wait a little for more output, and up to the
         // deadline for the rest of a reply.
         let mut checked = 0;
@@ -161,11 +164,13 @@ impl<S: FnMut(String)> ProcessRun<'_, S> {
                 return Ok(RunEnding::Ended);
             }
         }
+
         let ending = match (in_time, self.has_overflowed) {
             (_, true) => RunEnding::Overflowed,
             (true, false) => return Ok(RunEnding::Ended),
             (false, false) => RunEnding::TimedOut,
         };
+
         self.leader.signal(Signal::TERM);
         // If a shell exits at once, its children may still be cleaning up.
         if !self.serve(Instant::now() + self.limits.grace, Self::is_over).await? {
@@ -187,6 +192,7 @@ impl<S: FnMut(String)> ProcessRun<'_, S> {
     async fn serve(&mut self, until: Instant, is_done: impl Fn(&Self) -> bool) -> io::Result<bool> {
         let mut out = Zeroizing::new(vec![0; CHUNK]);
         let mut err = vec![0; CHUNK];
+
         while !is_done(self) {
             tokio::select! {
                 written = write_some(&mut self.stdin, self.input) => {
@@ -216,6 +222,7 @@ impl<S: FnMut(String)> ProcessRun<'_, S> {
                 () = sleep_until(until) => return Ok(false),
             }
         }
+
         Ok(true)
     }
 }
@@ -279,9 +286,11 @@ impl StderrLines {
         if !self.line.is_empty() || self.cut > 0 {
             self.end_line(log);
         }
+
         if self.unlogged_lines > 0 {
             log(format!("… {} more lines ({} bytes) not logged", self.unlogged_lines, self.unlogged_bytes));
         }
+
         self.tail.into()
     }
 
@@ -298,15 +307,19 @@ impl StderrLines {
         if self.cut > 0 {
             text = format!("{text}… ({} bytes more)", self.cut);
         }
+
         self.line.clear();
         self.cut = 0;
+
         if text.is_empty() {
             return;
         }
+
         if self.tail.len() == TAIL_LINES {
             self.tail.pop_front();
         }
         self.tail.push_back(shortened(&text));
+
         if self.lines < MAX_LINES && self.bytes + text.len() <= MAX_BYTES {
             self.lines += 1;
             self.bytes += text.len();

@@ -1,4 +1,8 @@
 //! A child process and its process group. Dropping a [`GroupLeader`] early kills the group.
+//!
+//! The group is only signalled while its leader hasn't been reaped, because the pid can be reused from then
+//! on. So waiting for the exit doesn't reap the process, and the rest of the group is killed before it is
+//! reaped.
 
 use std::ffi::OsStr;
 use std::io;
@@ -18,8 +22,8 @@ use super::account::{SETPRIV, command_as, spawn_with_rights};
 use super::orphans::{OwnChild, RunMark};
 use super::{Launch, find_program, missing_interpreter};
 
-/// The environment variable that identifies a *run*: one start of a program, with all processes that descend
-/// from it. They inherit it, so that those that left the group can be found.
+/// The environment variable that identifies a run. All processes of the run inherit it, so that those that
+/// left the group can be found.
 pub const MARK: &str = "QUARTERMASTER_RUN";
 
 /// Number of retries if the program file is busy or the process table is full, which often passes quickly.
@@ -61,6 +65,7 @@ impl GroupLeader {
             }
             wait *= 2;
         }
+
         Self::start_once(launch, mark).map_err(|error| explained(launch, error))
     }
 
@@ -72,6 +77,7 @@ impl GroupLeader {
         if let Some(directory) = &launch.directory {
             command.current_dir(directory);
         }
+
         command
             .args(&launch.arguments)
             .env_clear()
@@ -81,6 +87,7 @@ impl GroupLeader {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
+
         // `mark.start` registers the child as ours. To switch the user, it needs capabilities that
         // `spawn_with_rights` passes on to this child alone.
         let (mut child, own) = mark.start(|| match launch.user {
@@ -89,12 +96,14 @@ impl GroupLeader {
         })?;
         let pipes = (child.stdin.take(), child.stdout.take(), child.stderr.take());
         let pid = Pid::from_child(&child);
+
         // From here on, returning early kills the process.
         let mut leader = Self { pid, exit: None, child: Some((child, own)) };
         leader.exit = match pidfd_open(pid, PidfdFlags::NONBLOCK) {
             Ok(fd) => Some(pipe::Receiver::from_owned_fd_unchecked(fd)?),
             Err(_) => None,
         };
+
         let (Some(stdin), Some(stdout), Some(stderr)) = pipes else {
             return Err(io::Error::other("a pipe to the process is missing"));
         };
@@ -103,6 +112,7 @@ impl GroupLeader {
             stdout: ChildStdout::from_std(stdout)?,
             stderr: ChildStderr::from_std(stderr)?,
         };
+
         Ok((leader, pipes))
     }
 
@@ -113,6 +123,7 @@ impl GroupLeader {
         if let Some(exit) = &self.exit {
             exit.readable().await?;
         }
+
         loop {
             if let Some(status) = waitid(WaitId::Pid(self.pid), options)? {
                 return Ok(status.exit_status() == Some(0));
@@ -153,6 +164,7 @@ impl GroupLeader {
     fn kill_and_reap(&mut self) -> io::Result<Option<ExitStatus>> {
         self.signal(Signal::KILL);
         let Some((mut child, own)) = self.child.take() else { return Ok(None) };
+
         let status = child.try_wait();
         if !matches!(status, Ok(Some(_))) {
             reap_later(child, own);
@@ -188,11 +200,13 @@ fn explained(launch: &Launch, error: io::Error) -> io::Error {
     if error.kind() != io::ErrorKind::NotFound {
         return error;
     }
+
     if launch.user.is_some() {
         // With a user, the program that was started is `setpriv`.
         let why = format!("`{SETPRIV}`, which switches the user, is not in the PATH");
         return io::Error::new(error.kind(), why);
     }
+
     let path = launch.environment.iter().find(|(name, _)| name == "PATH");
     let path = path.map_or(OsStr::new(""), |(_, value)| value.as_os_str());
     let why =

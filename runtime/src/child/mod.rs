@@ -119,6 +119,7 @@ pub fn missing_interpreter(script: &Path, path: &OsStr) -> Option<String> {
     let mut words =
         line.strip_prefix(b"#!")?.split(|byte| b" \t".contains(byte)).filter(|word| !word.is_empty());
     let interpreter = Path::new(OsStr::from_bytes(words.next()?));
+
     let missing = if is_executable(interpreter) {
         // `env` runs the first word that is neither an option nor a variable.
         let is_env = interpreter.file_name() == Some(OsStr::new("env"));
@@ -131,6 +132,7 @@ pub fn missing_interpreter(script: &Path, path: &OsStr) -> Option<String> {
     } else {
         interpreter
     };
+
     let why = if missing.exists() { "is not executable" } else { "does not exist" };
     let hint = if line.ends_with(b"\r") { "; save the file with Unix line endings" } else { "" };
     Some(format!(

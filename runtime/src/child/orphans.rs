@@ -104,6 +104,7 @@ impl Orphans {
     pub fn adopt() -> io::Result<Self> {
         let this = Self::unadopted();
         set_child_subreaper(Some(getpid()))?;
+
         let registry = Arc::clone(&this.registry);
         std::thread::Builder::new().name("helper-orphans".into()).spawn(move || registry.run_thread())?;
         let thread = Arc::new(ThreadGuard(Arc::clone(&this.registry)));
@@ -206,16 +207,19 @@ impl OrphanRegistry {
         let pid = Pid::from_child(&child).as_raw_nonzero().get();
         state.own.insert(pid);
         state.unregistered.remove(&pid);
+
         Ok((child, OwnChild { registry: Arc::clone(self), pid }))
     }
 
     fn run_thread(&self) {
         loop {
             let again = self.scan();
+
             let state = self.lock();
             if state.closed {
                 return;
             }
+
             let (mut state, _) = self
                 .wake
                 .wait_timeout_while(state, if again { PAUSE } else { PERIOD }, |state| {
@@ -224,6 +228,7 @@ impl OrphanRegistry {
                 .unwrap_or_else(PoisonError::into_inner);
             state.run_ended = false;
             drop(state);
+
             std::thread::sleep(PAUSE);
         }
     }
@@ -233,12 +238,14 @@ impl OrphanRegistry {
     fn scan(&self) -> bool {
         let children = child_pids();
         let mut busy = false;
+
         for pid in &children {
             let Some(stat) = self.unregistered_stat(*pid) else { continue };
             // Reading the environment of a hung process may block, so don't hold the lock.
             let run = read_variable(*pid, MARK.as_bytes()).and_then(|mark| self.run_of(&mark));
             busy |= self.handle(*pid, stat, run);
         }
+
         self.lock().unregistered.retain(|pid, _| children.contains(pid));
         busy
     }
@@ -256,10 +263,12 @@ impl OrphanRegistry {
     fn handle(&self, pid: i32, seen: ProcessStat, run: Option<u64>) -> bool {
         let Some(id) = Pid::from_raw(pid) else { return false };
         let mut state = self.lock();
+
         // The process may have been reaped in the meantime and its pid reused for a child of ours.
         if state.own.contains(&pid) || read_stat(pid).is_none_or(|now| now.started != seen.started) {
             return false;
         }
+
         let now = Instant::now();
         let before = state.next;
         let child = state.unregistered.entry(pid).or_insert(UnregisteredChild {
@@ -272,6 +281,7 @@ impl OrphanRegistry {
         child.run = child.run.or(run);
         child.note(seen.defunct, now);
         let child = *child;
+
         match choose_action(&seen, self.process, &child, &state.active, now) {
             OrphanAction::Leave => false,
             OrphanAction::Kill => {
@@ -314,10 +324,12 @@ fn choose_action(
     let adopted = child.run.is_some()
         || stat.session != own.session
         || (stat.group != stat.pid && stat.group != own.group);
+
     if stat.defunct {
         let unclaimed = child.defunct_since.is_some_and(|since| now.duration_since(since) >= UNCLAIMED);
         return if adopted || unclaimed { OrphanAction::Reap } else { OrphanAction::Leave };
     }
+
     let over = match child.run {
         Some(run) => !active.contains(&run),
         // Without a mark, it may belong to any run that began before it was first seen.
@@ -398,6 +410,7 @@ mod tests {
         let mut child = UnregisteredChild { defunct_since: None, run, before: 5 };
         child.note(defunct, first_seen);
         let active = active.iter().copied().collect();
+
         assert_eq!(choose_action(&stat, OWN, &child, &active, first_seen + age), expected);
     }
 
@@ -431,9 +444,11 @@ mod tests {
         let born = Instant::now();
         let mut child = UnregisteredChild { defunct_since: None, run: None, before: 5 };
         child.note(false, born);
+
         let died = born + 10 * UNCLAIMED;
         child.note(true, died);
         child.note(true, died + UNCLAIMED / 2);
+
         let stat = ProcessStat { pid: 20, defunct: true, group: 10, session: 10, started: 1 };
         let action = |now| choose_action(&stat, OWN, &child, &BTreeSet::new(), now);
         assert_eq!(action(died + UNCLAIMED / 2), OrphanAction::Leave);

@@ -53,6 +53,7 @@ fn long_lines_are_truncated_with_the_number_of_dropped_bytes() {
 fn logged_lines_are_limited_and_the_last_ones_are_kept() {
     let text: String = (0..5_000).fold(String::new(), |text, n| text + &format!("line {n}\n"));
     let (logged, tail) = lines(&[text.as_bytes()]);
+
     assert_eq!(logged.len(), MAX_LINES + 1);
     assert_eq!(logged.last().unwrap(), "… 4800 more lines (42400 bytes) not logged");
     assert_eq!(tail.len(), TAIL_LINES);
@@ -82,6 +83,7 @@ fn check_environment(allowed: &[&str], expected: &[&str]) {
         "WATCHDOG_USEC",
         "OTEL_EXPORTER_OTLP_HEADERS",
     ];
+
     let variables = ours.into_iter().chain(secret).map(|name| (OsString::from(name), OsString::from("v")));
     let names: Vec<_> = allowed_environment(variables, allowed).into_iter().map(|(name, _)| name).collect();
     assert_eq!(names, expected, "{allowed:?}");

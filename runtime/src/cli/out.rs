@@ -43,6 +43,7 @@ impl Out {
                 safe.push(c);
             }
         }
+
         self.text(&safe);
     }
 
@@ -74,6 +75,7 @@ pub fn allows_color(variable: impl Fn(&str) -> Option<String>) -> bool {
 pub fn table(columns: &[&str]) -> Table {
     let mut table = Table::new();
     table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Dynamic);
+
     let header = columns.iter().map(|name| Cell::new(name.to_uppercase()).add_attribute(Attribute::Bold));
     let mut header = Row::from(header);
     header.max_height(1);
@@ -109,9 +111,11 @@ pub fn list_with_lines(mut table: Table, lines: usize) -> String {
         let line = |row: &Row| row.cell_iter().map(Cell::content).collect::<Vec<_>>().join("\t");
         return table.row_iter().map(|row| line(row) + "\n").collect();
     };
+
     for row in table.row_iter_mut() {
         row.max_height(lines);
     }
+
     for at in 0..table.column_count() {
         let longest = table.column_cells_iter(at).flatten().map(|cell| cell.content().chars().count()).max();
         let constraint = match longest.unwrap_or_default() {
@@ -126,12 +130,12 @@ pub fn list_with_lines(mut table: Table, lines: usize) -> String {
             column.set_constraint(constraint);
         }
     }
+
     table.trim_fmt() + "\n"
 }
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
 
     struct Closed;

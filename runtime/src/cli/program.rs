@@ -85,12 +85,15 @@ pub fn start<P: Program>() -> ExitCode {
     if let Some(code) = if_first_process() {
         return code;
     }
+
     // The capabilities are meant for the service only; without this call, every program it starts would
     // inherit them. Fails on kernels without ambient capabilities, where there is nothing to clear.
     let _ = rustix::thread::clear_ambient_capability_set();
+
     // For libraries that use the default provider; our own code always passes one. Fails only if a default is
     // already set.
     let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
+
     run::<P>().into()
 }
 
@@ -119,6 +122,7 @@ pub fn parse<P: Program>(arguments: &[OsString]) -> Result<CommandLine<P>, clap:
 /// Runs the command line of this process. If the shell requests completions, prints them instead.
 fn run<P: Program>() -> Exit {
     CompleteEnv::with_factory(definition::<P>).complete();
+
     let arguments: Vec<OsString> = std::env::args_os().collect();
     let CommandLine { command, log } = match P::parse(&arguments) {
         Ok(parsed) => parsed,
@@ -129,6 +133,7 @@ fn run<P: Program>() -> Exit {
             return if error.use_stderr() { Exit::Usage } else { Exit::Success };
         }
     };
+
     match command {
         AnyCommand::Own(command) => command.run(&log),
         AnyCommand::Completions(args) => completions(&args, P::NAME, &mut Out::stdout()),
@@ -149,6 +154,7 @@ pub fn definition<P: Program>() -> clap::Command {
     let examples = P::EXAMPLES.lines().filter(|line| !line.starts_with("# "));
     // Examples of commands that this build lacks would otherwise appear in the help of the program itself.
     let command = with_examples(command, P::NAME, examples.collect()).after_help(P::NOTES);
+
     let commands = grouped(&command, P::EXAMPLES);
     command.help_template(format!(
         "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{commands}{{options}}{{after-help}}"
@@ -167,6 +173,7 @@ fn with_examples(command: clap::Command, name: &str, mut examples: Vec<&str>) ->
         examples = rest;
         with_examples(sub, &name, own)
     });
+
     if examples.is_empty() {
         return command;
     }
@@ -180,6 +187,7 @@ fn grouped(command: &clap::Command, examples: &str) -> String {
     let header = command.get_styles().get_header();
     let help = clap::Command::new("help").about("Explain a command");
     let mut left: Vec<clap::Command> = command.get_subcommands().cloned().chain([help]).collect();
+
     let mut text = String::new();
     let mut sections = examples.trim_start_matches("# ").split("\n# ").peekable();
     while let Some(section) = sections.next() {
@@ -187,9 +195,11 @@ fn grouped(command: &clap::Command, examples: &str) -> String {
         let heading = lines.next().unwrap_or_default();
         let names: Vec<&str> = lines.filter_map(|line| line.split(' ').nth(1)).collect();
         let is_last = sections.peek().is_none();
+
         let (group, rest): (Vec<_>, Vec<_>) =
             left.into_iter().partition(|sub| is_last || names.contains(&sub.get_name()));
         left = rest;
+
         if group.is_empty() {
             continue;
         }
@@ -202,6 +212,7 @@ fn grouped(command: &clap::Command, examples: &str) -> String {
         let list = list.render_help().ansi().to_string();
         let _ = write!(text, "{header}{heading}:{header:#}\n{}\n\n", list.trim_end());
     }
+
     let _ = writeln!(text, "{header}Options:{header:#}");
     text
 }
@@ -228,10 +239,12 @@ fn completions(args: &CompletionsArgs, program: &str, out: &mut Out) -> Exit {
     let written = Shells::builtins()
         .completer(&shell)
         .map(|shell| shell.write_registration("COMPLETE", program, program, program, &mut script));
+
     if !matches!(written, Some(Ok(()))) {
         say(&format!("error: there is no completion for {shell}\n"));
         return Exit::Failure;
     }
+
     out.bytes(&script);
     if args.shell == Shell::Zsh {
         // Zsh loads a file from its `fpath` as the body of a function. The first call of that function must
@@ -256,6 +269,7 @@ fn man(args: &ManArgs, command: clap::Command, out: &mut Out) -> Exit {
         let mut page = Vec::new();
         clap_mangen::Man::new(command).render(&mut page).map(|()| out.bytes(&page))
     };
+
     match written {
         Ok(()) => Exit::Success,
         Err(error) => {
@@ -271,6 +285,7 @@ fn markdown(command: &mut clap::Command, level: usize) -> String {
     let help = command.render_help();
     let mut text =
         format!("{} {name}\n\n```text\n{}\n```\n\n", "#".repeat(level), help.to_string().trim_end());
+
     for sub in command.get_subcommands_mut().filter(|sub| !sub.is_hide_set()) {
         let _ = write!(text, "{}", markdown(sub, level + 1));
     }

@@ -42,6 +42,7 @@ impl Terminal {
     pub fn clip(self, text: &str, rows: usize) -> String {
         let mut kept = String::new();
         let mut used = 0;
+
         for line in text.split_inclusive('\n') {
             used += self.height(line);
             if used > rows && !kept.is_empty() {
@@ -49,6 +50,7 @@ impl Terminal {
             }
             kept.push_str(line);
         }
+
         kept
     }
 
@@ -148,6 +150,7 @@ fn wrapped(text: &str, indent: usize, terminal: Terminal) -> String {
             out.push(' ');
             column += 1;
         }
+
         out.push_str(word);
         column += width(word);
     }
@@ -175,6 +178,7 @@ impl Screen {
             left_out += 1;
             text = format!("{}  … and {left_out} more: {all}\n", self.render_with(mark, terminal));
         }
+
         terminal.clip(&text, rows)
     }
 
@@ -201,10 +205,12 @@ impl Screen {
         let gap = gap.map_or_else(|| "\n  ".to_owned(), |gap| " ".repeat(gap));
         let mut parts =
             vec![format!("{}{gap}{}\n", terminal.paint(style, &verdict), terminal.paint(DIM, &context))];
+
         let trouble = |(text, remedy): &(String, String)| {
             format!("  {}\n  → {}\n", wrapped(&safe(text), 2, terminal), terminal.paint(CYAN, &safe(remedy)))
         };
         parts.push(self.troubles.iter().map(trouble).collect());
+
         parts.push(
             self.counts
                 .iter()
@@ -213,6 +219,7 @@ impl Screen {
                 .concat(),
         );
         parts.push(self.table(terminal));
+
         let note = |(label, text): &(&str, String)| {
             format!(
                 "  {} {}\n",
@@ -221,6 +228,7 @@ impl Screen {
             )
         };
         parts.push(self.notes.iter().map(note).collect());
+
         parts.retain(|part| !part.is_empty());
         parts.join("\n")
     }
@@ -229,6 +237,7 @@ impl Screen {
         if self.problems.is_empty() {
             return String::new();
         }
+
         let [count, first, second] = self.columns;
         let head = [count, first, second, "example", "what to do"].map(str::to_uppercase);
         let cells = |ProblemRow { count, labels: [first, second], example, remedy }: &ProblemRow| {
@@ -243,6 +252,7 @@ impl Screen {
         let room = terminal.width.saturating_sub(counts + firsts + seconds + 8);
         let beside = room.checked_sub(remedies + 2).filter(|left| *left >= examples.min(MIN_EXAMPLE));
         let examples = beside.unwrap_or(room).min(examples);
+
         let mut out = String::new();
         for (at, [count, first, second, example, remedy]) in rows.iter().enumerate() {
             let start = format!(
@@ -258,6 +268,7 @@ impl Screen {
             };
             let _ = writeln!(out, "{line}");
         }
+
         out
     }
 }

@@ -73,6 +73,7 @@ impl std::fmt::Display for Fault {
             let line = self.place.map(|place| format!(":{}", place.line)).unwrap_or_default();
             write!(out, "{}{line}: ", file.display())?;
         }
+
         let key = self.key.as_ref().map(|key| format!("`{key}`: ")).unwrap_or_default();
         let help = self
             .help
@@ -145,6 +146,7 @@ impl Faults {
         let Some(text) = self.texts.get_mut(file) else { return };
         let range = place.offset..place.offset.saturating_add(place.length).min(text.len());
         let Some(secret) = text.get(range.clone()) else { return };
+
         let masked: String = secret.bytes().map(|b| if b == b'\n' { '\n' } else { '*' }).collect();
         text.replace_range(range, &masked);
     }
@@ -256,6 +258,7 @@ impl Faults {
             Some(if in_choria { self.files.choria.clone() } else { self.files.yaml.clone() })
         });
         let file = file.filter(|file| !file.as_os_str().is_empty());
+
         let help = (!help.is_empty()).then(|| help.to_owned());
         let kind = self.kind;
         self.push(Fault { severity, kind, file, place, key: Some(key.to_owned()), what: what.into(), help });
@@ -332,12 +335,14 @@ impl Faults {
 fn mask_secrets(text: &str, keys: &[&str]) -> String {
     let mut masked = String::with_capacity(text.len());
     let mut block: Option<usize> = None;
+
     for line in text.split_inclusive('\n') {
         let indent = line.len().saturating_sub(line.trim_start().len());
         if block.is_some_and(|outer| indent > outer || line.trim().is_empty()) {
             push_masked(&mut masked, line);
             continue;
         }
+
         block = None;
         if let Some(at) = secret_value(line, keys) {
             let (shown, hidden) = line.split_at_checked(at).unwrap_or((line, ""));
@@ -363,10 +368,12 @@ fn push_masked(out: &mut String, text: &str) {
 fn secret_value(line: &str, keys: &[&str]) -> Option<usize> {
     let lower = line.to_ascii_lowercase();
     let mut first: Option<usize> = None;
+
     for key in keys.iter().copied() {
         // Keys of the YAML file are written below the name of their section, so only their last part is on
         // the line. Those with `plugin.` belong to choria.cfg, which has them in full.
         let key = if key.starts_with("plugin.") { key } else { key.rsplit('.').next().unwrap_or(key) };
+
         for (at, _) in lower.match_indices(key) {
             let before = lower.get(..at).and_then(|text| text.chars().next_back());
             let after = lower.get(at.saturating_add(key.len())..).unwrap_or_default();

@@ -98,6 +98,7 @@ pub fn add_key<T: SettingType>(
     if key.is_empty() {
         return T::keys(outer, keys);
     }
+
     let path = join(outer, key);
     let own = path.clone();
     let description = description.trim().to_owned();
@@ -274,6 +275,7 @@ macro_rules! choices {
 pub fn read_choice<T: Choice + SettingType>(key: &str, node: YamlNode, faults: &mut Faults) -> Option<T> {
     let text = text(key, node, faults)?;
     let found = T::WORDS.iter().find(|(word, _)| word.eq_ignore_ascii_case(&text));
+
     if found.is_none() {
         faults.error(key, format!("{text:?} is not a valid value"), &format!("use {}", T::KIND));
     }
@@ -287,6 +289,7 @@ pub fn range_text<T: SettingType>(_: &T, range: &impl RangeBounds<T>) -> String 
         Included(value) | Excluded(value) => Some(shown(&T::show(value))),
         Unbounded => None,
     };
+
     match (limit(range.start_bound()), limit(range.end_bound())) {
         (Some(least), Some(most)) => format!("between {least} and {most}"),
         (Some(least), None) => format!("at least {least}"),
@@ -333,12 +336,14 @@ impl<'f> Map<'f> {
             // A section with `as ""` has its keys in this same map.
             return T::read_keys(self);
         }
+
         self.known.push(key);
         let (path, node) = (join(&self.path, key), self.take(key)?);
         if node.value == YamlValue::Null {
             self.faults.unset(&path);
             return None;
         }
+
         T::read(&path, node, self.faults)
     }
 
@@ -349,6 +354,7 @@ impl<'f> Map<'f> {
             .into_iter()
             .partition(|(known, _)| known.text.eq_ignore_ascii_case(key));
         self.entries = rest;
+
         found.sort_by(|(a, _), (b, _)| a.text.cmp(&b.text));
         let count = found.len();
         // `null` overrides an earlier value with the same spelling, but not one with another spelling.
@@ -360,9 +366,11 @@ impl<'f> Map<'f> {
         if at >= count {
             return None;
         }
+
         let (written, node) = found.remove(at);
         let path = join(&self.path, key);
         self.faults.locate(&path, written.place);
+
         if written.text != key {
             let what = format!("it is written `{}`", written.text);
             self.faults.error_if_strict(
@@ -371,6 +379,7 @@ impl<'f> Map<'f> {
                 &format!("write `{key}`; only its lower-case form is documented"),
             );
         }
+
         if count > 1 {
             let lines: Vec<String> = found.iter().map(|(other, _)| other.place.line.to_string()).collect();
             let what =
@@ -392,6 +401,7 @@ impl<'f> Map<'f> {
         range: &impl RangeBounds<T>,
     ) -> bool {
         let is_within = range.contains(value);
+
         if !is_within {
             let what = format!("it must be {} but is {}", range_text(value, range), shown(&value.show()));
             let help = match default.show() {
@@ -428,6 +438,7 @@ fn nearest(path: &str, known: &[&str], all: &[KeyDefinition], written: &str) -> 
     let name_of = |path: &'_ str| path.rsplit('.').next().unwrap_or_default().to_owned();
     let with_name = |name: &str| elsewhere.clone().find(|path| *path == name || name_of(path) == name);
     let names: Vec<String> = elsewhere.clone().map(name_of).collect();
+
     let misplaced = with_name(&written.to_ascii_lowercase()).map(str::to_owned);
     misplaced
         .or_else(|| near(written, known.iter().copied()).map(|key| join(path, key)))
@@ -454,5 +465,6 @@ pub fn wrong<T>(key: &str, value: &YamlValue, wanted: &str, help: &str, faults: 
         YamlValue::Text(value) => format!(" ({:?})", value.chars().take(40).collect::<String>()),
         YamlValue::Null | YamlValue::List(_) | YamlValue::Map(_) => String::new(),
     };
+
     faults.reject(key, format!("it must be {wanted} but is {}{found}", value.kind()), help)
 }

@@ -1,8 +1,9 @@
 //! Reads and shows the basic types of values in the YAML configuration.
 //!
-//! `KIND` is a type's name in the reference of all keys. It is empty for a *section*, a struct with fixed
-//! keys of its own. `read` returns `None` if the default applies. It reports problems to `Faults`, which also
-//! keeps the position of each key, and a copy of the file to quote from, in which secrets are hidden.
+//! `KIND` is a type's name in the reference of all keys, and is empty for a section. `read` returns `None` if
+//! the default applies. It reports problems to `Faults`, which also keeps the position of each key, and a
+//! copy of the file to quote from. A secret is hidden in that copy before its value is checked, so that no
+//! report quotes it.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
@@ -102,6 +103,7 @@ fn without_login(text: &str) -> String {
     if url.username().is_empty() && url.password().is_none() {
         return text.to_owned();
     }
+
     // Only fails for URLs without a host, which have no user either.
     if url.set_username("").and_then(|()| url.set_password(None)).is_err() {
         return REDACTED.to_owned();
@@ -156,6 +158,7 @@ impl SettingType for Duration {
             let help = format!("add a unit: `{name}: {number}s` or `{name}: {number}m`");
             return wrong(key, &node.value, "a duration", &help, faults);
         }
+
         match parse_duration(&text(key, node, faults)?) {
             Ok(duration) => Some(duration),
             Err(error) => {
@@ -206,6 +209,7 @@ impl<T: SettingType> SettingType for Vec<T> {
         let YamlValue::List(items) = node.value else {
             return wrong(key, &node.value, "a list", "start each entry on its own line with `- `", faults);
         };
+
         let read = |(index, item): (usize, YamlNode)| {
             read_entry(&format!("{key}[{index}]"), item.place, item, faults)
         };
@@ -230,6 +234,7 @@ impl<T: SettingType> SettingType for BTreeMap<String, T> {
             let help = "write a name on each line, and its value after a colon";
             return wrong(key, &node.value, "a map", help, faults);
         };
+
         let mut found = Self::new();
         for (name, node) in entries {
             let path = join(key, &name.text);
@@ -237,6 +242,7 @@ impl<T: SettingType> SettingType for BTreeMap<String, T> {
                 faults.error(&path, "this name is used twice", "remove one of the two");
                 continue;
             }
+
             found.extend(read_entry(&path, name.place, node, faults).map(|value| (name.text, value)));
         }
         Some(found)
@@ -279,8 +285,7 @@ fn read_entry<T: SettingType>(
     T::read(path, node, faults)
 }
 
-/// Free-form data for a *provider*, an external program that acts on another system. Such values may be
-/// secret, so they are never shown.
+/// Free-form data for a provider. Such values may be secret, so they are never shown.
 impl SettingType for ProviderValue {
     const KIND: &'static str = "any";
 

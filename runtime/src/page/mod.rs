@@ -61,6 +61,7 @@ fn is_harmful(c: char) -> bool {
 fn escape(text: &str, out: &mut String) {
     let end = text.floor_char_boundary(MAX_TEXT);
     let (shown, hidden) = text.split_at_checked(end).unwrap_or((text, ""));
+
     for c in shown.chars() {
         match c {
             '&' => out.push_str("&amp;"),
@@ -76,6 +77,7 @@ fn escape(text: &str, out: &mut String) {
             c => out.push(c),
         }
     }
+
     if !hidden.is_empty() {
         let _ = write!(out, "… ({} bytes more)", hidden.len());
     }
@@ -135,7 +137,6 @@ pub fn in_url(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
 
     fn shows(text: &str, expected: &str) {

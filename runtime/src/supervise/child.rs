@@ -1,9 +1,9 @@
 //! How a child is started and when it is restarted. A child is an actor, or a task: background work that
 //! answers no messages.
 //!
-//! The *owner* is the supervisor. Each start creates a new *instance*, which holds an *exit notice* that
-//! tells the owner when it is dropped. Others reach the current instance through the child's *slot*. A thread
-//! can't be killed, so a stuck instance is *abandoned*: taken out of the slot, and not waited for.
+//! A child has at most one current instance, which others reach through its slot. Each start abandons the
+//! previous one first. A thread can't be killed, so to *abandon* an instance means to take it out of the slot
+//! and not wait for it. Every instance holds an `ExitNotice`, which tells the supervisor when it is dropped.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -113,9 +113,11 @@ where
 
     fn start(&mut self, notice: ExitNotice) {
         self.end_instance();
+
         let (thread, factory) = (ActorThread::start(), Arc::clone(&self.factory));
         // If the factory panics, the notice is dropped and reports the end.
         let addr = thread.start_actor(move || factory(notice));
+
         self.slot.set(addr.clone());
         self.instance = Some((addr, thread));
     }
@@ -224,7 +226,6 @@ crate::supervised!(Task);
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
 
     #[test]
@@ -233,6 +234,7 @@ mod tests {
         let delays = [1, 2, 3, 7, 8, 200].map(|endings| policy.delay(endings, 0.0).as_millis());
         assert_eq!(delays, [250, 500, 1_000, 16_000, 30_000, 30_000]);
         assert_eq!(policy.delay(1, 0.5).as_micros(), 187_500);
+
         let delays = [1, 2, 3].map(|endings| policy.at_once().delay(endings, 0.0).as_millis());
         assert_eq!(delays, [0, 250, 500]);
     }

@@ -1,8 +1,7 @@
 //! The handle of the overseer, and the state of all children that it publishes for the status page and the
 //! health checks.
 //!
-//! The *overseer* supervises the actors of the process, its *children*. It pings them, and starts a new
-//! *instance* of one that has ended or is stuck.
+//! Reading that state never waits for the overseer, so it also works while the overseer is stuck.
 
 use std::time::Duration;
 

@@ -1,6 +1,4 @@
 //! Messages between supervisors and their children, and how a child's end is reported.
-//!
-//! A *child* is a supervised actor, and its *owner* is the supervisor. Each restart creates a new *instance*.
 
 use std::fmt;
 
@@ -107,6 +105,7 @@ impl Drop for ExitNotice {
         } else {
             ExitCause::Stopped
         };
+
         // `do_send` ignores the mailbox capacity, so the notice is only lost if the owner is gone.
         self.owner.do_send(ChildExited { child: self.child, cause, detail });
     }

@@ -9,8 +9,10 @@
 //! Background work that answers no messages is a [`task()`]: an async function with a name and a restart
 //! policy.
 //!
-//! An *instance* is one run of a child, numbered by its `generation`. A child *below* another starts after
-//! that one and ends with it, and is `OwnerDown` in between. A *retired* child was stopped for good.
+//! An *instance* is one run of a child, numbered by its `generation`. Only the first report of the end of the
+//! latest instance counts, because one that was abandoned still sends its exit notice later. A child *below*
+//! another starts after that one and ends with it, and is `OwnerDown` in between. A `Retired` child was
+//! stopped for good.
 
 mod child;
 #[cfg(feature = "testing")]
@@ -137,9 +139,11 @@ impl MonitoredChild {
         if let Some(count) = self.status.endings.get_mut(cause.index()) {
             *count = count.saturating_add(1);
         }
+
         let delay = self.spec.policy().delay(self.streak, rand::random());
         self.abandon(ChildState::Waiting { delay });
         self.permit = None;
+
         let detail = detail.map(|detail| format!(" ({detail})")).unwrap_or_default();
         self.status.last_decision = if delay.is_zero() {
             format!("{cause} after a stable run: restarting at once{detail}")
@@ -169,8 +173,10 @@ impl Overseer {
             heartbeat: heartbeat.clone(),
             stopping: false,
         };
+
         overseer.publish();
         snapshot.mark_unchanged();
+
         let addr = ActorThread::start().start_actor(move || overseer);
         OverseerHandle { addr, snapshot, heartbeat }
     }
@@ -199,12 +205,15 @@ impl Overseer {
     fn start_child(&mut self, name: &str, permit: Option<OwnedSemaphorePermit>, ctx: &mut Context<Self>) {
         let limit = self.settings.stuck_after;
         let Some(child) = self.child(name).filter(|child| !child.is_running()) else { return };
+
         child.status.child.generation += 1;
         child.status.state = ChildState::Starting;
         child.started = Instant::now();
         (child.awaits_ping, child.was_closed, child.permit) = (false, false, permit);
+
         child.spec.start(ExitNotice::new(child.status.child, ctx.address().recipient()));
         child.ping(limit, ctx);
+
         for below in self.names_below(Some(name)) {
             self.start_child(below, None, ctx);
         }
@@ -223,8 +232,10 @@ impl Overseer {
     fn pinged(&mut self, id: ChildId, outcome: PingOutcome, ctx: &mut Context<Self>) {
         let limit = self.settings.stuck_after;
         let Some(child) = self.instance(id) else { return };
+
         child.awaits_ping = false;
         let was_closed = std::mem::replace(&mut child.was_closed, outcome == PingOutcome::Gone);
+
         let (cause, detail) = match outcome {
             PingOutcome::Alive => {
                 if child.is_running() {
@@ -240,12 +251,14 @@ impl Overseer {
             PingOutcome::Silent => (ExitCause::Stuck, format!("no response within {}", rounded(limit))),
             PingOutcome::Stalled(why) => (ExitCause::Stuck, why),
         };
+
         self.ended(id, cause, Some(detail), ctx);
     }
 
     fn ended(&mut self, id: ChildId, cause: ExitCause, detail: Option<String>, ctx: &mut Context<Self>) {
         let stopping = self.stopping;
         let Some(child) = self.instance(id) else { return };
+
         if stopping {
             child.abandon(ChildState::Retired);
         } else if child.is_running() {
@@ -256,6 +269,7 @@ impl Overseer {
             (self.observer)(&ending);
             self.restart_later(id, delay, ctx);
         }
+
         self.publish();
     }
 
@@ -265,6 +279,7 @@ impl Overseer {
             sleep(delay).await;
             restarts.acquire_owned().await.ok()
         };
+
         ctx.spawn(ready.into_actor(self).map(move |permit, me, ctx| {
             // During the delay, the child above this one may have ended, or have started it again.
             let state = me.instance(id).map(|child| child.status.state);
@@ -286,12 +301,14 @@ impl Overseer {
             Some(child) if child.is_running() => child.spec.ask_to_stop(),
             _ => self.retire(name),
         }
+
         let mut changes = self.publish.subscribe();
         let is_late = async move {
             let retired = changes
                 .wait_for(|now| now.child(name).is_none_or(|child| child.state == ChildState::Retired));
             tokio::time::timeout(limit, retired).await.is_err()
         };
+
         Box::pin(is_late.into_actor(self).map(move |is_late, me, _| {
             me.retire(name);
             is_late.then_some(name)
@@ -315,6 +332,7 @@ impl Actor for Overseer {
             self.start_child(name, None, ctx);
         }
         self.publish();
+
         ctx.run_interval(self.settings.ping_every, |me, ctx| {
             me.heartbeat.beat();
             for child in &mut me.children {
@@ -346,6 +364,7 @@ impl Handler<StopAll> for Overseer {
     fn handle(&mut self, StopAll { each }: StopAll, _: &mut Self::Context) -> Self::Result {
         self.stopping = true;
         let names: Vec<_> = self.children.iter().rev().map(|child| child.spec.name()).collect();
+
         let stops =
             futures::stream::iter(names).into_actor(self).then(move |name, me, _| me.stop_child(name, each));
         Box::pin(stops.collect::<Vec<_>>().map(|abandoned, _, ctx| {

@@ -123,6 +123,7 @@ impl<A: Actor> Slot<A> {
         // Don't clone the address: actix gives each clone one extra place in the mailbox.
         let addr = self.addr.borrow();
         let addr = addr.as_ref().ok_or(SendRefused::Down { slot })?;
+
         addr.try_send(msg).map_err(|refused| match refused {
             actix::dev::SendError::Full(_) => SendRefused::Full { slot },
             actix::dev::SendError::Closed(_) => SendRefused::Down { slot },
@@ -140,6 +141,7 @@ impl<A: Actor> Slot<A> {
         let slot = self.name;
         let Ok(_permit) = self.asks.try_acquire() else { return Err(AskError::Full { slot }) };
         let addr = self.addr().ok_or(AskError::Down { slot })?;
+
         match tokio::time::timeout(deadline, addr.send(msg)).await {
             Ok(Ok(answer)) => Ok(answer),
             Ok(Err(actix::MailboxError::Closed)) => Err(AskError::Dropped { slot }),

@@ -1,7 +1,6 @@
 //! A plain thread that ends the process if the overseer makes no progress.
 //!
-//! The *overseer* is the actor that restarts all others. Nothing in the process can restart it, so that is
-//! left to the service manager.
+//! Nothing in the process can restart the overseer, so that is left to the service manager.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
@@ -61,6 +60,7 @@ impl Watchdog {
         last_resort: impl FnOnce(String) + Send + 'static,
     ) -> std::io::Result<Self> {
         let (disarm, disarmed) = mpsc::channel();
+
         std::thread::Builder::new().name("watchdog".to_owned()).spawn(move || {
             let (mut beats, mut missed) = (0, 0);
             while missed < patience.max(1) {
@@ -68,10 +68,12 @@ impl Watchdog {
                     Err(mpsc::RecvTimeoutError::Timeout) => {}
                     Ok(()) | Err(mpsc::RecvTimeoutError::Disconnected) => return,
                 }
+
                 let now = heartbeat.beats();
                 missed = if now == beats { missed + 1 } else { 0 };
                 beats = now;
             }
+
             last_resort(format!("the main supervisor has not responded for {}", rounded(every * patience)));
         })?;
         Ok(Self { _disarm: disarm })

@@ -47,6 +47,7 @@ impl LogLayer {
             LogLevel::Warn => Level::WARN,
             LogLevel::Error => Level::ERROR,
         };
+
         let host = host.map(str::to_owned);
         Self {
             format,
@@ -91,6 +92,7 @@ impl LogLayer {
             LogFormat::Text => text_line(&format!("{time} "), level, component, fields),
         };
         let line = if self.is_journal { priority_prefix(level).to_owned() + &line } else { line };
+
         // If the log can't be written, there is no other place to report it. Continue without it.
         let _ = (self.sink)(&line);
     }
@@ -200,11 +202,13 @@ where
     fn on_event(&self, event: &Event<'_>, ctx: Context<'_, S>) {
         // First, so that floods of events cost little.
         let Some(left_out) = self.limit.admit(event.metadata().callsite(), Instant::now()) else { return };
+
         let mut own = LogFields::default();
         event.record(&mut own);
         if left_out > 0 {
             own.set("left_out", FieldValue::Bare(left_out.to_string()));
         }
+
         let level = *event.metadata().level();
         // Events from the `log` crate have their original target in a field.
         let target = own.get("log.target").unwrap_or_else(|| event.metadata().target()).to_owned();
@@ -257,9 +261,11 @@ fn json_line(time: &str, level: Level, component: &str, fields: &LogFields) -> S
         json_text(fields.get("message").unwrap_or_default()),
         json_text(component)
     );
+
     if let Some(host) = fields.get("host") {
         let _ = write!(line, ",\"host\":{}", json_text(host));
     }
+
     for (name, value) in fields.others() {
         // A field must not replace one of the line's own keys.
         let own = ["time", "level", "msg"].contains(&name);
@@ -269,6 +275,7 @@ fn json_line(time: &str, level: Level, component: &str, fields: &LogFields) -> S
             FieldValue::Text(text) => write!(line, ",{name}:{}", json_text(text)),
         };
     }
+
     line.push_str("}\n");
     line
 }
@@ -277,12 +284,14 @@ fn text_line(time: &str, level: Level, component: &str, fields: &LogFields) -> S
     let message = plain_text(fields.get("message").unwrap_or_default(), false);
     let mut line =
         format!("{time}{:<7} {}: {message}", level_name(level).to_uppercase(), plain_text(component, false));
+
     if let Some(host) = fields.get("host").filter(|host| *host != component) {
         let _ = write!(line, " host={}", plain_text(host, true));
     }
     for (name, value) in fields.others() {
         let _ = write!(line, " {name}={}", plain_text(value.text(), true));
     }
+
     line.push('\n');
     line
 }
@@ -355,9 +364,11 @@ pub(crate) fn json_text(text: &str) -> String {
 fn escaped(text: &str, quote: bool, escape: fn(char) -> String) -> String {
     let (shown, hidden) = bounded(text);
     let mut out = String::with_capacity(shown.len().saturating_add(2));
+
     if quote {
         out.push('"');
     }
+
     for c in shown.chars() {
         match c {
             '\n' => out.push_str("\\n"),
@@ -368,6 +379,7 @@ fn escaped(text: &str, quote: bool, escape: fn(char) -> String) -> String {
             c => out.push(c),
         }
     }
+
     if hidden > 0 {
         let _ = write!(out, "… ({hidden} bytes more)");
     }

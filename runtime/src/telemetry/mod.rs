@@ -82,6 +82,7 @@ pub fn init(
             Arc::new(move |line| opened.line(line))
         }
     };
+
     let format = format.unwrap_or(if file.is_some() { LogFormat::Json } else { LogFormat::Text });
     let to_journal = match log.target {
         LogTarget::Stdout => is_journal(io::stdout()),
@@ -89,15 +90,18 @@ pub fn init(
         LogTarget::Discard | LogTarget::File(_) => false,
     };
     let lines = LogLayer::new(format, log.level, sink, to_journal, host);
+
     #[cfg(feature = "otel")]
     let (spans, traces) = self::otel::layer()?.unzip();
     let subscriber = tracing_subscriber::registry();
     #[cfg(feature = "otel")]
     let subscriber = subscriber.with(spans);
+
     // If it was already set up, as in tests, the first subscriber stays in use.
     if subscriber.with(lines).try_init().is_ok() {
         std::panic::set_hook(Box::new(log_panic));
     }
+
     if let Some(mode) = file.as_ref().and_then(|file| file.loose_mode()) {
         tracing::warn!(
             component = "log",
@@ -105,6 +109,7 @@ pub fn init(
             "Other users can read the log file, which contains server names and errors: chmod 0640"
         );
     }
+
     Ok(Telemetry {
         file,
         #[cfg(feature = "otel")]
@@ -142,6 +147,7 @@ impl Telemetry {
         if self.file.is_none() && !notify::is_managed() {
             return;
         }
+
         let telemetry = self.clone();
         let (starting, started) = std::sync::mpsc::sync_channel::<()>(0);
         let spawned = std::thread::Builder::new().name("log-reopen".to_owned()).spawn(move || {
@@ -151,11 +157,13 @@ impl Telemetry {
                 let hangup = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::hangup());
                 let Ok(mut hangup) = hangup else { return };
                 drop(starting);
+
                 while hangup.recv().await.is_some() {
                     telemetry.reopen();
                 }
             });
         });
+
         // Until the thread has its handler, SIGHUP would end the process.
         let _ = started.recv();
         if let Err(error) = spawned {
@@ -168,6 +176,7 @@ fn log_panic(panic: &std::panic::PanicHookInfo<'_>) {
     let what = panic.payload_as_str().unwrap_or_default();
     let place = panic.location().map(ToString::to_string).unwrap_or_default();
     tracing::error!(component = "panic", place, "A part of the program failed unexpectedly: {what}");
+
     // A panic of the main thread ends the process. The log may be a file, so also report it on standard
     // error.
     if std::thread::current().name() == Some("main") {

@@ -42,12 +42,14 @@ where
     if !ADDRESSES.iter().any(|name| std::env::var_os(name).is_some_and(|value| !value.is_empty())) {
         return Ok(None);
     }
+
     let exporter = SpanExporter::builder().with_http().build().map_err(TelemetryError::Traces)?;
     let mut resource =
         Resource::builder().with_attribute(KeyValue::new("service.version", env!("CARGO_PKG_VERSION")));
     if std::env::var_os("OTEL_SERVICE_NAME").is_none() {
         resource = resource.with_service_name("quartermaster");
     }
+
     let provider =
         SdkTracerProvider::builder().with_batch_exporter(exporter).with_resource(resource.build()).build();
     let layer = tracing_opentelemetry::layer()
@@ -59,5 +61,6 @@ where
         .with_filter(filter_fn(|metadata| {
             metadata.target().starts_with("quartermaster") && *metadata.level() <= Level::INFO
         }));
+
     Ok(Some((layer, Traces(provider))))
 }

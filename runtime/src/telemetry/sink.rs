@@ -55,10 +55,12 @@ impl OpenLogFile {
         if self.checked.elapsed() < CHECK_EVERY {
             return;
         }
+
         self.checked = Instant::now();
         if std::fs::metadata(path).is_ok_and(|now| place(&now) == self.place) {
             return;
         }
+
         match Self::at(path) {
             Ok(fresh) => *self = fresh,
             Err(error) if !self.is_orphan => {
@@ -175,8 +177,10 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         let about = file.as_file().metadata().unwrap();
         let named = format!("{}:{}", about.dev(), about.ino());
+
         assert!(is_stream(file.as_file(), &named));
         assert!(is_stream(File::open(file.path()).unwrap(), &named));
+
         let other = tempfile::tempfile().unwrap();
         assert!(!is_stream(&other, &named));
         assert!(!is_stream(file.as_file(), "") && !is_stream(file.as_file(), &format!("{named}0")));

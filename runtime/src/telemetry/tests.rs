@@ -48,6 +48,7 @@ fn a_json_line_has_its_keys_in_order() {
             "Provisioned n1"
         );
     });
+
     assert_eq!(
         lines,
         [
@@ -71,6 +72,7 @@ fn a_line_for_the_journal_has_its_priority_and_no_time_and_names_the_host() {
         });
         std::mem::take(&mut *lines.lock().unwrap())
     };
+
     assert_eq!(
         to_journal(LogFormat::Text),
         [
@@ -93,6 +95,7 @@ fn a_text_line_is_for_people() {
         tracing::warn!(component = "hosts", host = "n1", cause = "too slow", "Could not provision n1");
         tracing::info!(component = "n1", host = "n1", "Provisioning n1");
     });
+
     assert_eq!(
         lines,
         [
@@ -109,10 +112,12 @@ fn nothing_from_outside_forges_a_line() {
         let lines = logged(format, LogLevel::Info, || {
             tracing::info!(host = evil, component = evil, other = evil, "Adding {evil}");
         });
+
         let [line] = &lines[..] else { panic!("{lines:?}") };
         let body = line.strip_suffix('\n').unwrap();
         assert!(!body.contains(|c: char| c.is_control() || c == '\u{2028}' || c == '\u{202e}'), "{line:?}");
     }
+
     assert_eq!(json(|| tracing::info!(host = evil, "x"))["host"], evil, "and JSON readers get it back whole");
 }
 
@@ -134,6 +139,7 @@ fn fields_of_spans_are_part_of_the_line() {
         let _step = step.entered();
         tracing::info!(attempt = 3, "x");
     });
+
     assert_eq!(
         (line["host"].as_str(), line["step"].as_str(), line["attempt"].as_i64()),
         (Some("n1"), Some("jwt"), Some(3))
@@ -170,6 +176,7 @@ fn levels_are_the_peers_and_libraries_stay_quiet() {
         })
         .len()
     };
+
     let counts = [LogLevel::Debug, LogLevel::Info, LogLevel::Warn, LogLevel::Error].map(said);
     assert_eq!(counts, [5, 3, 2, 1]);
     assert_eq!(json(|| tracing::warn!("x"))["level"], "warning");
@@ -202,6 +209,7 @@ fn a_new_log_file_is_private_and_a_loose_one_is_noticed() {
     let file = LogFile::open(&path).unwrap();
     let mode = std::fs::metadata(&path).unwrap().permissions().mode();
     assert_eq!((mode & 0o027, file.loose_mode()), (0, None), "{mode:o}");
+
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o644)).unwrap();
     assert_eq!(file.loose_mode(), Some(0o644));
 }
@@ -213,11 +221,14 @@ fn a_log_file_is_appended_to_and_opened_anew() {
     std::fs::write(&path, "old\n").unwrap();
     let file = LogFile::open(&path).unwrap();
     file.line("one\n").unwrap();
+
     std::fs::rename(&path, &moved).unwrap();
     file.reopen().unwrap();
     file.line("two\n").unwrap();
+
     assert_eq!(std::fs::read_to_string(&moved).unwrap(), "old\none\n");
     assert_eq!(std::fs::read_to_string(&path).unwrap(), "two\n");
+
     std::fs::remove_dir_all(folder.path()).unwrap();
     assert!(file.reopen().is_err());
     file.line("three\n").unwrap();
@@ -239,8 +250,10 @@ fn a_log_file_that_was_moved_away_is_replaced_without_a_signal() {
     let (path, moved) = (folder.path().join("q.log"), folder.path().join("q.log.1"));
     let file = LogFile::open(&path).unwrap();
     file.line("one\n").unwrap();
+
     std::fs::rename(&path, &moved).unwrap();
     say_until(&file, "two\n", || path.exists());
+
     std::fs::remove_file(&path).unwrap();
     std::fs::write(&path, "made by whoever rotates\n").unwrap();
     say_until(&file, "three\n", || std::fs::read_to_string(&path).unwrap().ends_with("rotates\nthree\n"));
@@ -253,8 +266,10 @@ fn a_log_file_that_was_copied_and_emptied_goes_on_from_its_begin() {
     let path = folder.path().join("q.log");
     let file = LogFile::open(&path).unwrap();
     file.line("one\n").unwrap();
+
     std::fs::OpenOptions::new().write(true).truncate(true).open(&path).unwrap();
     file.line("two\n").unwrap();
+
     assert_eq!(std::fs::read_to_string(&path).unwrap(), "two\n");
 }
 
@@ -265,11 +280,13 @@ fn a_log_file_that_cannot_be_followed_stays_with_the_old_one() {
     std::fs::create_dir(&inside).unwrap();
     let path = inside.join("q.log");
     let file = LogFile::open(&path).unwrap();
+
     std::fs::rename(&path, &moved).unwrap();
     std::fs::remove_dir(&inside).unwrap();
     std::thread::sleep(Duration::from_millis(150));
     file.line("one\n").unwrap();
     assert_eq!(std::fs::read_to_string(&moved).unwrap(), "one\n");
+
     std::fs::create_dir(&inside).unwrap();
     say_until(&file, "two\n", || path.exists());
 }
@@ -291,12 +308,14 @@ proptest! {
 #[test]
 fn a_line_that_repeats_thousands_of_times_is_left_out_and_counted_and_others_are_not() {
     let say = |n| tracing::info!(component = "hosts", "Adding ghost{n} to the provision list");
+
     let lines = logged(LogFormat::Json, LogLevel::Info, || {
         (0..20_000).for_each(say);
         tracing::info!(component = "hosts", "another line");
         std::thread::sleep(Duration::from_millis(60));
         say(20_000);
     });
+
     assert!((5000..15_000).contains(&lines.len()), "{} lines", lines.len());
     let told: Vec<serde_json::Value> = lines.iter().map(|line| serde_json::from_str(line).unwrap()).collect();
     let left_out: u64 = told.iter().filter_map(|line| line["left_out"].as_u64()).sum();

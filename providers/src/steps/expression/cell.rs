@@ -1,8 +1,7 @@
-//! What a value of an inventory means. A spreadsheet has `TRUE`, `7` and an empty cell as text, where JSON
-//! has a boolean, a number and null. Both must give the same decision.
+//! What a cell of an inventory means in a comparison, and as a flag (true or false).
 //!
-//! The inventory is the site's table of servers, and a *cell* is one value in a server's row. Rules use cells
-//! in comparisons, and as *flags* (true or false).
+//! A spreadsheet has `TRUE`, `7` and an empty cell as text, where JSON has a boolean, a number and null. Both
+//! must give the same decision.
 
 use quartermaster_kit::provider::{Number, Value};
 

@@ -1,8 +1,8 @@
 //! The functions of expressions in `${…}`, except `try`.
 //!
-//! Their arguments are often *cells*: values from the site's inventory, a table of servers in which a number
-//! or a boolean may be written as text. While a configuration is only checked, an argument may be known by
-//! its type alone, and then so is the result.
+//! Their arguments are often cells of an inventory, in which a number or a boolean may be written as text.
+//! While a configuration is only checked, an argument may be known by its type alone, and then so is the
+//! result.
 
 use quartermaster_kit::provider::{Type, Value};
 

@@ -177,6 +177,7 @@ fn complain(message: impl Into<String>) -> Vec<ValidationError> {
 /// their paths.
 fn collect<T>(parts: impl IntoIterator<Item = (Segment, Checked<T>)>) -> Checked<Vec<T>> {
     let (mut found, mut complaints) = (Vec::new(), Vec::new());
+
     for (segment, part) in parts {
         match part {
             Ok(part) => found.push(part),
@@ -186,6 +187,7 @@ fn collect<T>(parts: impl IntoIterator<Item = (Segment, Checked<T>)>) -> Checked
             })),
         }
     }
+
     if complaints.is_empty() { Ok(found) } else { Err(complaints) }
 }
 
@@ -298,6 +300,7 @@ fn known_flag(flag: Option<bool>) -> PartialValue {
 
 fn text(parts: &[StepTemplate], scope: &Scope) -> Checked<PartialValue> {
     let mut all = Some(String::new());
+
     for part in parts {
         let expected = "only a string, a number or a bool can be part of a string";
         match (part.converted(scope, &Type::String, expected)?, &mut all) {
@@ -305,12 +308,14 @@ fn text(parts: &[StepTemplate], scope: &Scope) -> Checked<PartialValue> {
             _ => all = None,
         }
     }
+
     Ok(all.map_or(PartialValue::Unknown(Type::String), |text| PartialValue::Known(text.into())))
 }
 
 /// Errors don't contain the names, which may be secret.
 fn computed_object(members: &[[StepTemplate; 2]], scope: &Scope) -> Checked<PartialValue> {
     let (mut object, mut has_unknown_name) = (BTreeMap::new(), false);
+
     for [name, value] in members {
         let expected = "only a string, a number or a bool can be the name of a member";
         let value = value.evaluate(scope)?;
@@ -322,6 +327,7 @@ fn computed_object(members: &[[StepTemplate; 2]], scope: &Scope) -> Checked<Part
             return Err(complain(REPEATED_NAME));
         }
     }
+
     Ok(if has_unknown_name { PartialValue::Unknown(Type::Any) } else { PartialValue::object(object) })
 }
 
@@ -329,6 +335,7 @@ fn computed_object(members: &[[StepTemplate; 2]], scope: &Scope) -> Checked<Part
 /// next one may be used.
 fn first_with_value(items: &[StepTemplate], scope: &Scope) -> Checked<PartialValue> {
     let (mut found, mut error) = (Vec::new(), complain("`try` needs an argument"));
+
     for item in items {
         match item.evaluate(scope) {
             Ok(value) => {
@@ -344,6 +351,7 @@ fn first_with_value(items: &[StepTemplate], scope: &Scope) -> Checked<PartialVal
             Err(complaints) => error = complaints,
         }
     }
+
     if found.is_empty() { Err(error) } else { Ok(one_of(&found)) }
 }
 
@@ -352,6 +360,7 @@ fn one_of(values: &[PartialValue]) -> PartialValue {
     if let [value] = values {
         return value.clone();
     }
+
     let mut types: Vec<Type> = values.iter().map(PartialValue::ty).collect();
     types.dedup();
     PartialValue::Unknown(if let [ty] = types.as_slice() { ty.clone() } else { Type::Any })
@@ -359,6 +368,7 @@ fn one_of(values: &[PartialValue]) -> PartialValue {
 
 fn binary(operator: BinaryOperator, both: &[StepTemplate; 2], scope: &Scope) -> Checked<Option<bool>> {
     let [left, right] = both;
+
     if let BinaryOperator::And | BinaryOperator::Or = operator {
         // The value with which one side decides the result: true for `||`, false for `&&`.
         let decides = operator == BinaryOperator::Or;
@@ -370,11 +380,13 @@ fn binary(operator: BinaryOperator, both: &[StepTemplate; 2], scope: &Scope) -> 
         let right = right.flag(scope)?;
         return Ok(if right == Some(decides) { right } else { left.and(right) });
     }
+
     if let BinaryOperator::Equal | BinaryOperator::NotEqual = operator {
         let (left, right) = (left.evaluate(scope)?, right.evaluate(scope)?);
         let equal = left.known().zip(right.known()).map(|(left, right)| left == right);
         return Ok(equal.map(|equal| equal == (operator == BinaryOperator::Equal)));
     }
+
     let numbers = left.number(scope)?.zip(right.number(scope)?);
     Ok(numbers.map(|(left, right)| {
         let order = compare(&left, &right);
@@ -390,11 +402,13 @@ fn binary(operator: BinaryOperator, both: &[StepTemplate; 2], scope: &Scope) -> 
 /// Compares two numbers of any size exactly.
 fn compare(left: &Number, right: &Number) -> Ordering {
     let (left, right) = (left.normal(), right.normal());
+
     // The normal form has no padding zeros, so a longer whole part is larger, and the rest compares as text.
     let size = |number: &str| {
         let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
         (whole.len(), whole.to_owned(), fraction.to_owned())
     };
+
     match (left.strip_prefix('-'), right.strip_prefix('-')) {
         (None, None) => size(left).cmp(&size(right)),
         (Some(left), Some(right)) => size(right).cmp(&size(left)),

@@ -59,6 +59,7 @@ impl<'t> Parser<'t> {
     fn text(&mut self, end: TextEnd<'_>) -> Result<Vec<Piece>, String> {
         let mut pieces = Vec::new();
         let mut starts_line = true;
+
         loop {
             if let TextEnd::Heredoc(name) = end
                 && std::mem::take(&mut starts_line)
@@ -68,6 +69,7 @@ impl<'t> Parser<'t> {
                 self.rest = rest;
                 return Ok(pieces);
             }
+
             if self.take_here("$${") {
                 push_literal(&mut pieces, "${");
             } else if self.take_here("%%{") {
@@ -102,6 +104,7 @@ impl<'t> Parser<'t> {
         if name.is_empty() || !(self.take_here("\n") || self.take_here("\r\n")) {
             return Err("`<<` must be followed by a name and a line break".to_owned());
         }
+
         let mut pieces = self.text(TextEnd::Heredoc(name))?;
         dedent(&mut pieces);
         Ok(join(pieces))
@@ -142,6 +145,7 @@ impl<'t> Parser<'t> {
         if !self.take("?") {
             return Ok(condition);
         }
+
         let value = self.nested(Self::expression)?;
         self.expect(":")?;
         Ok(StepTemplate::Conditional(Box::new([condition, value, self.nested(Self::expression)?])))
@@ -150,6 +154,7 @@ impl<'t> Parser<'t> {
     /// Parses operators of this precedence or a higher one.
     fn binary(&mut self, level: usize) -> Result<StepTemplate, String> {
         let Some(operators) = OPERATORS.get(level) else { return self.nested(Self::value) };
+
         let mut left = self.binary(level + 1)?;
         while let Some((_, operator)) = operators.iter().find(|(sign, _)| self.take(sign)) {
             let right = self.binary(level + 1)?;
@@ -159,6 +164,7 @@ impl<'t> Parser<'t> {
                 return Err(too_deep());
             }
         }
+
         Ok(left)
     }
 
@@ -169,6 +175,7 @@ impl<'t> Parser<'t> {
         if self.depth == MAX_DEPTH {
             return Err(too_deep());
         }
+
         self.depth += 1;
         let parsed = parse(self);
         self.depth -= 1;
@@ -179,6 +186,7 @@ impl<'t> Parser<'t> {
         if self.take("!") {
             return Ok(StepTemplate::Not(Box::new(self.nested(Self::value)?)));
         }
+
         if self.take("-") {
             let StepTemplate::Literal(Value::Number(number)) = self.nested(Self::value)? else {
                 return Err("the operator `-` is not supported".to_owned());
@@ -188,11 +196,13 @@ impl<'t> Parser<'t> {
                 &digits.strip_prefix('-').map_or_else(|| format!("-{digits}"), str::to_owned),
             );
         }
+
         if self.take("(") {
             let inner = self.expression()?;
             self.expect(")")?;
             return Ok(inner);
         }
+
         if self.take("[") {
             return self.items("]").map(StepTemplate::List);
         }
@@ -205,6 +215,7 @@ impl<'t> Parser<'t> {
         if self.take("<<") {
             return self.heredoc();
         }
+
         if self.at_digit() { literal_number(self.number()) } else { self.named() }
     }
 
@@ -224,11 +235,13 @@ impl<'t> Parser<'t> {
     /// Parses an object after its `{`.
     fn object(&mut self) -> Result<StepTemplate, String> {
         let (mut members, mut computed) = (BTreeMap::new(), Vec::new());
+
         while !self.take("}") {
             let name = self.member_name()?;
             if !self.take(":") {
                 self.expect("=")?;
             }
+
             let value = self.expression()?;
             if let StepTemplate::Literal(Value::String(name)) = &name {
                 if members.insert(name.to_string(), value).is_some() {
@@ -237,15 +250,18 @@ impl<'t> Parser<'t> {
             } else {
                 computed.push([name, value]);
             }
+
             // A line break separates members like a comma.
             if !self.take(",") && self.line_start != Some(self.rest.len()) {
                 self.expect("}")?;
                 break;
             }
         }
+
         if computed.is_empty() {
             return Ok(StepTemplate::Object(members));
         }
+
         computed.extend(members.into_iter().map(|(name, value)| [StepTemplate::Literal(name.into()), value]));
         Ok(StepTemplate::ComputedObject(computed))
     }
@@ -260,6 +276,7 @@ impl<'t> Parser<'t> {
                 return Ok(StepTemplate::Literal(name.into()));
             }
         }
+
         self.rest = start;
         self.expression()
     }
@@ -272,6 +289,7 @@ impl<'t> Parser<'t> {
             "true" | "false" => return Ok(StepTemplate::Literal((name == "true").into())),
             _ => {}
         }
+
         // In an object, a `(` after a reference can begin the name of the next member.
         if !self.roots.contains(&name) && self.take("(") {
             return self.call(name);
@@ -280,6 +298,7 @@ impl<'t> Parser<'t> {
             let name = escape_bounded(name, SHOWN);
             return Err(format!("there is no `{name}`; known: {}", self.roots.join(", ")));
         }
+
         let mut path = vec![Segment::Key(name.to_owned())];
         loop {
             self.skip_space();
@@ -335,6 +354,7 @@ impl<'t> Parser<'t> {
             let index = digits.parse().ok().or_else(|| digits.parse::<Number>().ok()?.normal().parse().ok());
             index.map(Segment::Index)
         };
+
         index.ok_or_else(|| "an index must be a number or a name in quotes".to_owned())
     }
 
@@ -370,6 +390,7 @@ impl<'t> Parser<'t> {
                 break;
             }
         }
+
         if all.strip_suffix(self.rest).is_some_and(|space| space.contains('\n')) {
             self.line_start = Some(self.rest.len());
         }
@@ -411,6 +432,7 @@ impl<'t> Parser<'t> {
         if !self.rest.starts_with(|first: char| first.is_alphabetic() || first == '_') {
             return Err(self.unexpected("a value or a name"));
         }
+
         Ok(self.word(continues_name))
     }
 
@@ -435,10 +457,12 @@ fn continues_name(next: char) -> bool {
 fn literal_number(text: &str) -> Result<StepTemplate, String> {
     /// Enough for every floating-point number.
     const MAX_ADDED_DIGITS: usize = 400;
+
     let number = text.parse::<Number>().map_err(|error| error.to_string())?;
     if number.as_str().len() > text.len() + MAX_ADDED_DIGITS {
         return Err(format!("an exponent of more than {MAX_ADDED_DIGITS} zeros"));
     }
+
     Ok(StepTemplate::Literal(number.into()))
 }
 

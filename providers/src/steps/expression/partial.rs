@@ -68,6 +68,7 @@ impl PartialValue {
         let Self::Known(value) = self else {
             return path.iter().try_fold(self.ty(), part_of).map(Self::Unknown);
         };
+
         let mut at = value;
         for segment in path {
             at = match (at, segment) {
@@ -78,6 +79,7 @@ impl PartialValue {
             }
             .ok_or("it does not exist")?;
         }
+
         Ok(Self::Known(at.clone()))
     }
 
@@ -133,11 +135,13 @@ fn checked_fields(
 ) -> Vec<(Segment, Checked<()>)> {
     let unknown = members.keys().filter(|name| !fields.contains_key(*name));
     let unknown = unknown.map(|name| (name, Err(complain(no_such(name, fields.keys())))));
+
     let known = fields.iter().map(|(name, field)| match members.get(name) {
         Some(part) => (name, part.check(&field.ty)),
         None if field.optional => (name, Ok(())),
         None => (name, Err(complain(format!("expected {}, found nothing", named(&field.ty))))),
     });
+
     unknown.chain(known).map(|(name, checked)| (Segment::Key(name.clone()), checked)).collect()
 }
 

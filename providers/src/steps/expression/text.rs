@@ -1,7 +1,7 @@
 //! The pieces of a string with `${…}`, and the rules for the white space between them.
 //!
-//! The parser of expressions collects the pieces of a string or of a *heredoc* (`<<NAME`, a text of several
-//! lines), and joins them into a template that is evaluated later.
+//! The parser of expressions collects the pieces of a string or of a heredoc (`<<NAME`), and joins them into
+//! a template that is evaluated later.
 
 use super::StepTemplate;
 
@@ -27,6 +27,7 @@ pub(super) fn join(pieces: Vec<Piece>) -> StepTemplate {
     let mut parts = Vec::new();
     let mut trims_start = false;
     let mut pieces = pieces.into_iter().peekable();
+
     while let Some(piece) = pieces.next() {
         match piece {
             Piece::Literal(text) => {
@@ -40,6 +41,7 @@ pub(super) fn join(pieces: Vec<Piece>) -> StepTemplate {
             }
         }
     }
+
     if parts.len() > 1 {
         return StepTemplate::Text(parts);
     }
@@ -49,6 +51,7 @@ pub(super) fn join(pieces: Vec<Piece>) -> StepTemplate {
 /// Removes the indentation that all lines of a heredoc have in common. Empty lines don't count.
 pub(super) fn dedent(pieces: &mut [Piece]) {
     let Some(indent) = indentation(pieces).filter(|indent| *indent > 0) else { return };
+
     for (position, piece) in pieces.iter_mut().enumerate() {
         let Piece::Literal(text) = piece else { continue };
         let plain = text.replace("\r\n", "\n");
@@ -65,6 +68,7 @@ pub(super) fn dedent(pieces: &mut [Piece]) {
 fn indentation(pieces: &[Piece]) -> Option<usize> {
     let mut indents = Vec::new();
     let mut starts_line = true;
+
     for piece in pieces {
         match piece {
             Piece::Literal(text) => {
@@ -78,5 +82,6 @@ fn indentation(pieces: &[Piece]) -> Option<usize> {
             Piece::Expression { .. } => {}
         }
     }
+
     indents.into_iter().min()
 }

@@ -1,10 +1,9 @@
 //! Checks what steps insert into the paths, files and commands of the builtin providers. Other providers get
 //! each attribute as a typed value, and only they know how it is read.
 //!
-//! An *insertion* is the value of a `${…}` with the text before and after it, and is *whole* if there is no
-//! such text. What a server reports about itself, such as its facts, is untrusted and must not become syntax.
-//! The *site's* values come from the operator's own data and programs, and may even be code if they are
-//! whole.
+//! What a server reports about itself, such as its facts, is untrusted and must not become syntax. The site's
+//! values, which come from the operator's own data and programs, may even be code if there is no text before
+//! or after them.
 
 use super::{Insertion, InsertionError, InsertionProblem, InsertionResult, TracedText, TracedValue};
 

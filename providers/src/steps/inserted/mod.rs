@@ -1,6 +1,5 @@
-//! Keeps text that `${…}` inserts from becoming syntax in its *destination*, such as a path or an address.
-//! What a server reports is untrusted; the values of the *site*, that is the operator, get more freedom. See
-//! docs/rules.md#inserted-values.
+//! Keeps text that `${…}` inserts from becoming syntax in its destination, such as a path or an address. What
+//! a server reports is untrusted; the site's own values get more freedom. See docs/rules.md#inserted-values.
 //!
 //! `trace.rs` finds out which parts of an evaluated value were inserted. Each destination then judges every
 //! [`Insertion`] by the text around it. This file has the checks that destinations share, and `builtin.rs`

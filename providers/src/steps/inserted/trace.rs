@@ -1,8 +1,9 @@
 //! Finds out which parts of a value are written in its template, and which are inserted.
 //!
 //! Callers then check that no value of a `${…}` becomes syntax in the text around it. How strict they are
-//! depends on its origin: the *site* (the operator's own data and programs), or the untrusted server that is
-//! being provisioned.
+//! depends on its origin: the site's own data and programs, or the untrusted server that is being
+//! provisioned. A template must be evaluated before it is traced, because a part that fails is only null
+//! here.
 
 use std::ops::Range;
 
@@ -153,6 +154,7 @@ impl<'t> TracedText<'t> {
                 after: self.text.get(bytes.end..).unwrap_or_default(),
                 origin: *origin,
             };
+
             judge(insertion).map_err(|problem| InsertionError {
                 place: escape_bounded(place, 100),
                 reference: reference.to_string(),

@@ -77,10 +77,12 @@ async fn make(made: Made, is_unknown: bool, says: Vec<Says>) -> String {
         attempt: 0,
         timeout: None,
     };
+
     let undo_index = (made == Made::Undo).then_some(0);
     let tries = if made == Made::Settle { 0 } else { 2 };
     let mut pending =
         PendingCall { call, undo_index, tries, retry: StepRetry::DEFAULT, is_unknown, is_readable: true };
+
     let clean = Arc::new(AtomicBool::new(false));
     let told = Arc::clone(&clean);
     let write: WriteRecord = Arc::new(move |record| {
@@ -88,6 +90,7 @@ async fn make(made: Made, is_unknown: bool, says: Vec<Says>) -> String {
         Box::pin(ready(()))
     });
     let context = StepContext { write, ..context(script.clone(), Ledger::default()) };
+
     let ended = match context.call(&mut pending).await.unwrap() {
         CallEnd::Done => "done".to_owned(),
         CallEnd::Failed(error) => {
@@ -97,6 +100,7 @@ async fn make(made: Made, is_unknown: bool, says: Vec<Says>) -> String {
         CallEnd::Unknown { later, .. } => format!("unknown, later {later}"),
         CallEnd::Stopped => "stopped".to_owned(),
     };
+
     assert!(script.says.lock().unwrap().is_empty(), "it asks less than expected");
     let mut asked = std::mem::take(&mut *script.asked.lock().unwrap());
     asked.push(ended);
@@ -150,6 +154,7 @@ async fn only_calls_without_an_effect_are_repeated() {
             "send 1, send 2, failed internal_error",
         ),
     ];
+
     for (made, says, expected) in cases {
         assert_eq!(make(made, false, says).await, expected);
     }
@@ -158,6 +163,7 @@ async fn only_calls_without_an_effect_are_repeated() {
 #[tokio::test(start_paused = true)]
 async fn unknown_outcomes_are_looked_up_or_retried_if_idempotent() {
     use Made::{Settle, Step, Undo};
+
     let found = |found| Says::Found(Ok(found));
     let failed = |code| found(LookupResult::Failed(Box::new(ProviderError::new(code, "x"))));
     let down = || Says::Found(Err(CallError::host(CallOutcome::NotSent, HostCode::Closed, "x")));
@@ -217,6 +223,7 @@ async fn unknown_outcomes_are_looked_up_or_retried_if_idempotent() {
             "lookup, repeatable?, send 1, done",
         ),
     ];
+
     for (made, is_unknown, says, expected) in cases {
         assert_eq!(make(made, is_unknown, says).await, expected);
     }
@@ -229,6 +236,7 @@ async fn the_number_of_attempts_is_limited() {
         says.extend([no_lookup(), Says::Repeatable(Ok(true)), no_answer()]);
     }
     says.extend([no_lookup(), Says::Repeatable(Ok(true))]);
+
     let made = make(Made::Settle, true, says).await;
     assert!(made.ends_with("send 3, lookup, repeatable?, unknown, later true"), "{made}");
 }
@@ -241,11 +249,14 @@ async fn the_state_and_undo_of_a_failure_are_used() {
         error.more.retry_after = Some(Duration::from_secs(9));
         Says::Executed(Err(CallError::answered(error)))
     };
+
     let began = Instant::now();
     let again = make(Made::Step, false, vec![failure(DoneState::None, None), done()]).await;
     assert_eq!((again.as_str(), began.elapsed()), ("send 1, send 2, done", Duration::from_secs(9)));
+
     let partial = make(Made::Step, false, vec![failure(DoneState::Partial, None)]).await;
     assert_eq!(partial, "send 1, failed unavailable");
+
     let undo = Some(Invocation { action: "drop".to_owned(), attrs: BTreeMap::default() });
     let with_undo = make(Made::Step, false, vec![failure(DoneState::None, undo)]).await;
     assert_eq!(with_undo, "send 1, failed unavailable");

@@ -14,11 +14,13 @@ fn scope() -> Scope {
             "helper":{"configuration":{"dns":"yes"},"key":"PEM","defer":false}}"#,
     );
     let mut scope = Scope::known(roots.as_object().unwrap().clone());
+
     let record = r#"{"id":"r-1","big":12345678901234567890.5,"nested":{"list":[1]},"optional":null}"#;
     scope.steps.insert("record".to_owned(), PartialValue::Known(json(record)));
     scope.steps.insert("skipped".to_owned(), PartialValue::Known(Value::Null));
     let later = "object({id=string,size=number,tags=list(string),any=any})".parse().unwrap();
     scope.steps.insert("later".to_owned(), PartialValue::Unknown(later));
+
     scope
 }
 
@@ -79,6 +81,7 @@ fn expressions_are_evaluated() {
         ("${\"a-${server.facts.os}\"}", r#""a-linux""#),
         ("${\"line\\n\\\"quoted\\\" \\\\\"}", r#""line\n\"quoted\" \\""#),
     ];
+
     for (text, expected) in cases {
         assert_eq!(evaluate(text).as_deref(), Ok(expected), "{text}");
     }
@@ -119,9 +122,11 @@ fn unknown_values_have_a_type() {
         ("${try(steps.later.id, \"none\")}", "<string>"),
         ("${try(steps.later.size, \"none\")}", "<any>"),
     ];
+
     for (text, expected) in cases {
         assert_eq!(evaluate(text).as_deref(), Ok(expected), "{text}");
     }
+
     let part = StepTemplate::read(&json(r#"{"a":"${steps.later.id}","b":1}"#)).unwrap().evaluate(&scope());
     assert_eq!(shown(&part.unwrap()), "{a:<string>,b:1}");
 }
@@ -175,6 +180,7 @@ fn an_invalid_expression_is_explained_without_a_value() {
         ("${1 /* x}", "the comment must end with `*/`"),
         ("${1.}", "not a decimal number"),
     ];
+
     for (text, expected) in cases {
         assert_eq!(evaluate(text), Err(expected.to_owned()), "{text}");
     }
@@ -212,12 +218,14 @@ fn every_invalid_text_is_reported_with_its_path() {
     let told = |complaints: Vec<quartermaster_kit::provider::ValidationError>| -> Vec<String> {
         complaints.iter().map(ToString::to_string).collect()
     };
+
     let found = StepTemplate::read(&json(r#"{"a":["${x.y}"],"b":{"c":"${1 - 2}"}}"#)).unwrap_err();
     let expected = [
         "`a[0]`: there is no `x`; known: server, machine, helper, row, steps",
         "`b.c`: the operator `-` is not supported",
     ];
     assert_eq!(told(found), expected);
+
     let template = StepTemplate::read(&json(r#"{"a":["${server.x}"],"b":{"c":"${helper.x}"}}"#)).unwrap();
     let expected = ["`a[0]`: `server.x`: it does not exist", "`b.c`: `helper.x`: it does not exist"];
     assert_eq!(told(template.evaluate(&scope()).unwrap_err()), expected);
@@ -226,9 +234,11 @@ fn every_invalid_text_is_reported_with_its_path() {
 #[test]
 fn a_condition_is_true_false_or_an_expression() {
     let condition = |text: &str| StepTemplate::read(&text.into()).unwrap().condition(&scope());
+
     assert_eq!(condition("true"), Ok(Some(true)));
     assert_eq!(condition("${helper.defer}"), Ok(Some(false)));
     assert_eq!(condition("${steps.later.size > 1}"), Ok(None));
+
     let error = condition("server.identity").unwrap_err();
     assert_eq!(error[0].to_string(), "expected true, false or an expression in `${…}`");
     assert!(condition("${steps.record.nested}").is_err());
@@ -244,6 +254,7 @@ fn a_type_is_checked_as_far_as_it_is_known() {
             Err(complaints) => complaints[0].to_string(),
         }
     };
+
     let cases = [
         (r#""${server.identity}""#, "string", "fits"),
         (r#""${steps.later.size}""#, "string", "fits"),
@@ -284,6 +295,7 @@ fn a_type_is_checked_as_far_as_it_is_known() {
             "`any`: there is no `any`; known: id, size, tags",
         ),
     ];
+
     for (text, ty, expected) in cases {
         assert_eq!(check(text, ty), expected, "{text} as {ty}");
     }

@@ -36,6 +36,7 @@ fn records_can_be_restored_and_their_open_part_has_no_secrets() {
         LedgerRecord::UndoFailed { step: step(), index: 1, error: "no".to_owned() },
         LedgerRecord::Decided,
     ];
+
     for record in records {
         let (open, secret) = record.split();
         assert!(!open.contains("hunter2"), "{open}");
@@ -43,6 +44,7 @@ fn records_can_be_restored_and_their_open_part_has_no_secrets() {
         let again = LedgerRecord::join(&open, secret.as_ref().map(|secret| secret.as_str()));
         assert_eq!(again, Some(record));
     }
+
     assert_eq!(LedgerRecord::join("{}", None), None);
 }
 

@@ -19,11 +19,13 @@ async fn points(skill: Skill) -> usize {
 #[tokio::test(start_paused = true)]
 async fn finished_steps_are_undone_newest_first() {
     let world = World::new(Skill::Plain);
+
     let (ended, undone) = world.live(&NAMES).await.unwrap();
     assert!(matches!(ended, StepsOutcome::Failed { step, unknown: false, .. } if step == "fails"));
     assert_eq!(undone, Some(UndoResult { undone: 3, ..UndoResult::default() }));
     assert_eq!(world.state().log, ["+r/a", "+r/b", "+r/c", "-r/c", "-r/b", "-r/a"]);
     assert_eq!(world.ledger().left(), []);
+
     // A second run has nothing left to undo.
     assert_eq!(world.recover().await, UndoResult::default());
 }
@@ -40,16 +42,19 @@ async fn after_two_crashes_at_any_point_everything_is_undone_exactly_once() {
     for skill in [Skill::Lookup, Skill::Idempotent] {
         let all = points(skill).await;
         assert!(all > 30, "{all}");
+
         for first in 1..=all {
             for second in 0..=all {
                 let world = World::new(skill);
                 world.state().cut = Some(first);
                 assert_eq!(world.live(&NAMES).await, Err(Cut), "{first}");
+
                 world.state().cut = (second > 0).then_some(first + second);
                 let undone = match world.undo().await {
                     Ok(undone) => undone,
                     Err(_) => world.recover().await,
                 };
+
                 let state = world.state();
                 assert_eq!(undone.left, [], "{skill:?} {first} {second}: {:?}", state.log);
                 assert!(state.things.is_empty(), "{skill:?} {first} {second}: {:?}", state.log);
@@ -73,24 +78,29 @@ async fn after_two_crashes_at_any_point_everything_is_undone_exactly_once() {
 async fn a_step_with_an_unknown_outcome_is_left_and_the_others_are_undone() {
     let all = points(Skill::Plain).await;
     let mut asked = 0;
+
     for cut in 1..=all {
         let world = World::new(Skill::Plain);
         world.state().cut = Some(cut);
         assert_eq!(world.live(&NAMES).await, Err(Cut));
+
         let made = world.state().log.clone();
         let undone = world.recover().await;
         assert_eq!(undone.asks_operator, !undone.left.is_empty(), "{cut}");
         assert!(undone.left.len() <= 2, "{cut}: {:?}", undone.left);
+
         let unknown: Vec<_> = undone.left.iter().filter(|left| left.asks_operator()).collect();
         if unknown.is_empty() {
             assert!(undone.left.is_empty() && world.state().things.is_empty(), "{cut}");
             continue;
         }
         asked += 1;
+
         // Without an operator's decision, it is not sent again.
         let before = world.state().log.clone();
         assert!(world.recover().await.asks_operator);
         assert_eq!(world.state().log, before, "{cut}");
+
         // After an operator's decision, steps count as cleaned up, and undo calls are sent again.
         world.state().journal.push(LedgerRecord::Decided);
         assert_eq!(world.recover().await.left, [], "{cut}");
@@ -104,6 +114,7 @@ async fn a_step_with_an_unknown_outcome_is_left_and_the_others_are_undone() {
             state.log
         );
     }
+
     assert!(asked > 10, "{asked}");
 }
 
@@ -113,10 +124,12 @@ async fn a_failed_undo_is_retried_and_then_left_for_the_next_one() {
     world.state().broken_undos = 2;
     let (_, undone) = world.live(&["a", "fails"]).await.unwrap();
     assert_eq!(undone.unwrap().left, [], "tried three times");
+
     let world = World::new(Skill::Plain);
     world.state().broken_undos = 3;
     let (_, undone) = world.live(&["a", "b", "fails"]).await.unwrap();
     let undone = undone.unwrap();
+
     assert!(!undone.asks_operator);
     assert_eq!(undone.left.len(), 1);
     assert_eq!(undone.left[0].to_string(), "step b: the undo p drop failed: unavailable: later");
@@ -131,6 +144,7 @@ async fn no_step_starts_after_a_stop_and_an_undo_can_be_continued() {
         StepContext { stops: Arc::new(|| true), ..context(Arc::new(world.clone()), Ledger::default()) };
     assert_eq!(stopped.run(&specs(&["a"]), Members::new()).await, Some(StepsOutcome::Stopped));
     assert!(world.state().log.is_empty());
+
     world.live(&["a"]).await.unwrap();
     let stopped = StepContext { log: StepLog::of(world.ledger()), ..stopped };
     let undone = stopped.undo("a test", 3).await.unwrap();
@@ -143,15 +157,18 @@ async fn conditions_and_references_decide_what_is_sent() {
     let world = World::new(Skill::Plain);
     let template = |text: &str| StepTemplate::read(&text.into()).unwrap();
     let mut specs = specs(&["a", "skipped", "b", "wrong", "last"]);
+
     specs[1].when = Some(template("${steps.a.id == \"other\"}"));
     specs[2].when = Some(template("${steps.skipped.id == null && steps.a.id == \"r/a\"}"));
     specs[3].attrs =
         StepTemplate::read(&[("x", Value::from("${steps.a.none}"))].into_iter().collect()).unwrap();
     specs[3].ignore_failure = true;
+
     let ledger = Ledger::of(&[LedgerRecord::Began { run: "r".to_owned(), scope: None }]);
     let context = context(Arc::new(world.clone()), ledger);
     assert_eq!(context.run(&specs, Members::new()).await, Some(StepsOutcome::AllDone));
     assert_eq!(world.state().log, ["+r/a", "+r/b", "+r/last"]);
+
     specs[3].ignore_failure = false;
     let context = StepContext { log: StepLog::default(), ..context };
     let Some(StepsOutcome::Failed { step, error, unknown: false }) =
@@ -191,8 +208,10 @@ fn an_undo_that_cannot_be_read_is_reported() {
         attrs: None,
     });
     ledger.apply(&LedgerRecord::Ok { step: "a".to_owned(), ms: 1, outputs: None, undo: None });
+
     assert_eq!(ledger.left()[0].why, UnresolvedReason::Lost);
     assert!(ledger.left()[0].asks_operator());
+
     ledger.apply(&LedgerRecord::Decided);
     assert_eq!(ledger.left(), []);
 }
@@ -213,6 +232,7 @@ async fn a_call_is_not_sent_after_a_stop_during_its_journal_entry() {
     let (world, specs) = (World::new(Skill::Plain), specs(&["a"]));
     assert_eq!(stopped_while_writing(&world).run(&specs, Members::new()).await, Some(StepsOutcome::Stopped));
     assert!(world.state().log.is_empty());
+
     // Neither the step nor its undo is unknown afterwards, so both can be continued without an operator.
     assert_eq!(world.context().run(&specs, Members::new()).await, Some(StepsOutcome::AllDone));
     assert!(stopped_while_writing(&world).undo("a test", 3).await.unwrap().stopped);
@@ -225,6 +245,7 @@ async fn an_outcome_stays_unknown_after_a_stop_during_the_journal_entry_of_its_r
     let world = World::new(Skill::Idempotent);
     world.live(&["a"]).await.unwrap();
     world.state().journal.pop();
+
     let undone = stopped_while_writing(&world).undo("a test", 3).await.unwrap();
     assert_eq!(undone.left[0].why, UnresolvedReason::Unknown);
     assert_eq!(world.recover().await.undone, 1);

@@ -144,6 +144,7 @@ impl World {
             context.write(LedgerRecord::Began { run: "r".to_owned(), scope: Some(Members::new()) }).await;
             context.run(&specs, Members::new()).await
         };
+
         let ended = self.until_cut(run).await?;
         let undone = if ended == StepsOutcome::AllDone { None } else { Some(self.undo().await?) };
         Ok((ended, undone))
@@ -177,11 +178,13 @@ impl State {
             }
             return Ok(made_thing(&thing));
         }
+
         assert!(call.is_undo && call.undo == UndoRequest::Never && call.attrs["id"].as_str() == Some(&thing));
         if self.broken_undos > 0 {
             self.broken_undos -= 1;
             return Err(CallError::answered(ProviderError::new(ErrorCode::Unavailable, "later")));
         }
+
         match self.things.remove(&thing) {
             Some(_) => {
                 self.log.push(format!("-{thing}"));
@@ -195,6 +198,7 @@ impl State {
         if self.skill != Skill::Lookup {
             return Err(CallError::refused(ErrorCode::UnknownMethod, "no such method"));
         }
+
         let thing = World::thing(key);
         let exists = self.things.contains_key(&thing);
         // An undo call was executed if the thing no longer exists.

@@ -3,8 +3,8 @@
 //! `parsers` reads the syntax, `tree` builds the values within limits, and `scalar` gives them their types.
 //! Only the first document is used; aliases and merge keys are resolved.
 //!
-//! There are two parsers, and a text that either one reads is accepted. The *strict* one follows YAML 1.2.
-//! The *lenient* one tolerates what the Choria Provisioner does, whose configuration files must keep working.
+//! There are two parsers, and a text that either one reads is accepted. The strict one follows YAML 1.2.
+//! The lenient one tolerates what the Choria Provisioner does, whose configuration files must keep working.
 
 mod merge;
 mod parsers;
@@ -55,6 +55,7 @@ impl YamlNode {
             YamlValue::Integer(number) => number.to_string(),
             YamlValue::Float(number) => number.to_string(),
         };
+
         let written = text.get(self.source.offset..self.source.offset.saturating_add(self.source.length));
         // An anchor or a tag may come first.
         if let Some(written) = written
@@ -157,6 +158,7 @@ fn parse_in(dialect: Dialect, text: &str, max_nodes: usize) -> Result<YamlDocume
     // Both parsers mishandle a block scalar in a last line without a line end.
     let ended = if text.ends_with('\n') { Cow::Borrowed(text) } else { Cow::Owned(format!("{text}\n")) };
     parsers::check_tag_prefixes(text)?;
+
     let mut tree = TreeBuilder::new(dialect, text, max_nodes);
     // The strict parser reads all that is in brackets before it reports the first value, with a hundred bytes
     // for each. So a large text goes to the lenient one first, where the limits apply in time.
@@ -175,6 +177,7 @@ fn parse_in(dialect: Dialect, text: &str, max_nodes: usize) -> Result<YamlDocume
         Err(error) if error.help.is_none() => error,
         read => return read.map(|()| tree.finish()),
     };
+
     tree = TreeBuilder::new(dialect, text, max_nodes);
     match parsers::read_leniently(&ended, &mut tree) {
         Ok(()) => Ok(tree.finish()),

@@ -20,6 +20,7 @@ fn syntax_error(what: &str, place: TextPosition) -> YamlError {
 /// could take a lot of memory.
 pub(super) fn check_tag_prefixes(text: &str) -> Result<(), YamlError> {
     const MAX_DIRECTIVE: usize = 1024;
+
     let mut offset = 0;
     for (line, content) in (1..).zip(text.split_inclusive(['\n', '\r'])) {
         if content.len() > MAX_DIRECTIVE && content.trim_start_matches('\u{feff}').starts_with("%TAG") {
@@ -52,6 +53,7 @@ pub(super) fn read_strictly(text: &str, tree: &mut TreeBuilder<'_>) -> Result<()
         length: offset(end).saturating_sub(offset(start)),
     };
     let named = |anchor: usize| (anchor > 0).then(|| anchor.to_string());
+
     let mut parser = saphyr_parser::Parser::new_from_str(text);
     while let Some(next) = parser.next_event().filter(|_| !tree.is_done()) {
         let (event, span) = match next {
@@ -60,6 +62,7 @@ pub(super) fn read_strictly(text: &str, tree: &mut TreeBuilder<'_>) -> Result<()
             Err(_) if tree.has_ended() => break,
             Err(error) => return Err(syntax_error(error.info(), place(*error.marker(), *error.marker()))),
         };
+
         let event = match event {
             Event::DocumentStart(_) => YamlEvent::DocumentStart,
             Event::DocumentEnd => YamlEvent::DocumentEnd,
@@ -82,6 +85,7 @@ pub(super) fn read_strictly(text: &str, tree: &mut TreeBuilder<'_>) -> Result<()
             Event::StreamEnd => break,
             _ => continue,
         };
+
         tree.take(event, place(span.start, span.end))?;
     }
     Ok(())
@@ -92,6 +96,7 @@ pub(super) fn read_strictly(text: &str, tree: &mut TreeBuilder<'_>) -> Result<()
 /// Returns `None` if nothing was replaced.
 fn with_bells_for_apostrophes(text: &str) -> Option<String> {
     const MAX_ESCAPES: usize = 100;
+
     let first_error = |text: &str| {
         let mut parser = libyaml_safer::Parser::new();
         parser.set_input(text.as_bytes());
@@ -103,6 +108,7 @@ fn with_bells_for_apostrophes(text: &str) -> Option<String> {
             }
         }
     };
+
     // A real bell could not be told from ours.
     let has_bells = ["\\a", "\\x07", "\\u0007", "\\U00000007"].iter().any(|bell| text.contains(bell));
     if has_bells || text.len() > super::LARGE_TEXT || !text.contains("\\'") {
@@ -123,6 +129,7 @@ fn with_bells_for_apostrophes(text: &str) -> Option<String> {
 pub(super) fn read_leniently(text: &str, tree: &mut TreeBuilder<'_>) -> Result<(), YamlError> {
     let with_bells = with_bells_for_apostrophes(text);
     let text = with_bells.as_deref().unwrap_or(text);
+
     let number = |count: u64| usize::try_from(count).unwrap_or(usize::MAX);
     let place = |start: Mark, end: Mark| TextPosition {
         line: number(start.line).saturating_add(1),
@@ -130,6 +137,7 @@ pub(super) fn read_leniently(text: &str, tree: &mut TreeBuilder<'_>) -> Result<(
         offset: number(start.index).min(text.len()),
         length: number(end.index).min(text.len()).saturating_sub(number(start.index)),
     };
+
     let mut parser = libyaml_safer::Parser::new();
     parser.set_input(text.as_bytes());
     let mut last = Mark::default();
@@ -149,6 +157,7 @@ pub(super) fn read_leniently(text: &str, tree: &mut TreeBuilder<'_>) -> Result<(
             }
             Err(_) => return Err(syntax_error("the next value cannot be read", place(last, last))),
         };
+
         let found = match event.data {
             EventData::DocumentStart { .. } => YamlEvent::DocumentStart,
             EventData::DocumentEnd { .. } => YamlEvent::DocumentEnd,
@@ -165,6 +174,7 @@ pub(super) fn read_leniently(text: &str, tree: &mut TreeBuilder<'_>) -> Result<(
             EventData::StreamStart { .. } => continue,
             EventData::StreamEnd => break,
         };
+
         last = event.end_mark;
         tree.take(found, place(event.start_mark, last))?;
     }
@@ -187,5 +197,6 @@ pub(super) fn explain(text: &str, error: YamlError) -> YamlError {
         }
         offset += content.len();
     }
+
     YamlError { place: TextPosition { offset: error.place.offset.min(text.len()), ..error.place }, ..error }
 }

@@ -50,10 +50,12 @@ fn plain(text: &str) -> YamlValue {
         }
         _ => {}
     }
+
     let looks_numeric = text.starts_with(|c: char| c.is_ascii_digit() || matches!(c, '+' | '-' | '.'));
     if !looks_numeric {
         return YamlValue::Text(text.to_owned());
     }
+
     let bare = text.replace('_', "");
     if let Some(number) = integer(&bare) {
         return YamlValue::Integer(number);
@@ -88,6 +90,7 @@ fn integer(text: &str) -> Option<i64> {
     if digits.starts_with(['+', '-']) {
         return None;
     }
+
     let number = i128::from_str_radix(digits, base).ok()?;
     i64::try_from(if negative { -number } else { number }).ok()
 }

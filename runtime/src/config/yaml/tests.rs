@@ -52,6 +52,7 @@ fn aliases_and_merge_keys_are_followed() {
     let YamlValue::Map(entries) = root("a: &x {p: 1, q: 2}\nb: *x\nc: {p: 9, <<: *x, q: 3}\n") else {
         panic!()
     };
+
     assert_eq!(entries[0].1.value, entries[1].1.value);
     let YamlValue::Map(merged) = &entries[2].1.value else { panic!() };
     let seen: Vec<_> = merged.iter().map(|(key, node)| (key.text.as_str(), &node.value)).collect();

@@ -198,9 +198,11 @@ impl<'t> TreeBuilder<'t> {
                     source: place,
                     style,
                 };
+
                 if !self.needs_key() {
                     return self.add_node(node(text), anchor);
                 }
+
                 if let Some(anchor) = anchor {
                     self.keep(anchor, &node(text.clone()))?;
                 }
@@ -248,6 +250,7 @@ impl<'t> TreeBuilder<'t> {
         if let Some(anchor) = &anchor {
             self.anchors.remove(anchor);
         }
+
         self.open.push((what, place, anchor));
         Ok(())
     }
@@ -274,6 +277,7 @@ impl<'t> TreeBuilder<'t> {
         self.handled_nodes += size.nodes;
         self.copied_bytes += size.bytes;
         self.check(0, node.place)?;
+
         self.anchors.insert(anchor, (node.clone(), size));
         Ok(())
     }
@@ -288,6 +292,7 @@ impl<'t> TreeBuilder<'t> {
                 "mark the value with `&name`, or put text that begins with `*` in quotes",
             ));
         };
+
         self.nodes += size.nodes;
         self.copied_bytes += size.bytes;
         self.check(size.depth, place)?;
@@ -310,6 +315,7 @@ impl<'t> TreeBuilder<'t> {
         if let Some(anchor) = anchor {
             self.keep(anchor, &node)?;
         }
+
         match self.open.last_mut() {
             Some((OpenNode::List(items), ..)) => items.push(node),
             Some((OpenNode::Map { entries, key, merged }, ..)) => match key.take() {
@@ -339,6 +345,7 @@ fn merged_maps(node: YamlNode) -> Result<Vec<Entries>, YamlError> {
         YamlValue::List(maps) => maps,
         _ => vec![node],
     };
+
     let entries = |map: YamlNode| match map.value {
         YamlValue::Map(found) => Ok(found),
         YamlValue::Null => Ok(Vec::new()),
@@ -360,6 +367,7 @@ fn merge(entries: &mut Vec<(YamlKey, YamlNode)>, node: YamlNode) -> Result<(), Y
         merged.extend(found.into_iter().rev().filter(|(key, _)| names.insert(key.text.clone())));
         merged.get_mut(first_new..).unwrap_or_default().reverse();
     }
+
     entries.retain(|(key, _)| !names.contains(&key.text));
     entries.append(&mut merged);
     Ok(())
