@@ -1,8 +1,5 @@
-//! `quartermaster-lab demo`: starts a broker, the provisioner and a *fleet* of emulated servers, and shows
-//! how they are provisioned. It is one run of `bench`, explained as it goes.
-//!
-//! In the summary, a *cycle* is one attempt for one server, and a server is *confirmed* if the provisioner
-//! has seen it running after its restart.
+//! `quartermaster-lab demo`: starts a broker, the provisioner and a fleet of emulated servers, and shows how
+//! they are provisioned. It is one run of `bench`, explained as it goes.
 
 use std::io::Write as _;
 use std::path::PathBuf;

@@ -1,14 +1,11 @@
 //! Creates the handles and child specs of all actors of an instance, and connects them.
 //!
-//! Nothing runs yet. A *child spec* tells the supervisor how to start and restart an actor. A *handle*
-//! reaches the actor through its *slot*, which has its current address, so handles can be passed around
-//! before the start. A *link* is a connection to the broker.
+//! Nothing runs yet. A handle reaches its actor through a slot, which has the current address, so handles can
+//! be passed around before the start. The journal is opened before anything starts, so that no cycle is
+//! started twice. The actors are started in the order of `children`, and stopped in the reverse one.
 //!
-//! The actor `fleet` queues the servers that wait in provisioning mode, and runs *cycles*: attempts to
-//! provision one. The `fleet_links` use a second login, also named `fleet`, which reaches running servers.
-//! The `rollout` limits how many servers are changed at once, and renews their credentials. The `journal`
-//! saves progress for a restart, and the `vault` holds this instance's keys.
-//! The `recorder` collects metrics, and `control` says whether the instance is paused, leading or stopping.
+//! `fleet` is the actor that runs the cycles, whereas the `fleet_links` use the login of the same name, which
+//! reaches running servers.
 
 use std::sync::Arc;
 
@@ -358,8 +355,7 @@ fn discoverer(
     .below("fleet")
 }
 
-/// Creates the site's helper, which decides what each server gets: rules, a long-running program (a
-/// *provider*), or else a process for each request.
+/// Creates the site's helper: rules, a provider, or else a process for each request.
 fn build_helper(
     config: &Config,
     rules: Option<Arc<Rules>>,

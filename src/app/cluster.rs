@@ -1,7 +1,7 @@
 //! Creates the actors with which several instances work as a cluster.
 //!
 //! With `cluster.mode: election`, one leader provisions all servers. With `shared`, all instances work, and
-//! each *claims* a server in a key-value bucket before it provisions it.
+//! each claims a server in a key-value bucket before it provisions it.
 
 use std::sync::Arc;
 use std::time::Duration;

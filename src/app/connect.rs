@@ -1,8 +1,8 @@
 //! Broker connections of commands: the test login of `check --connect`, and the client that talks to running
 //! instances.
 //!
-//! An instance has up to three connections, or *links*: for servers in provisioning mode, for running servers
-//! (`fleet`), and for operators' commands (`control`). The actor `vault` holds the keys of a login.
+//! An instance has up to three links: for servers in provisioning mode, for running servers (`fleet`), and
+//! for operators' commands (`control`).
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,9 +1,11 @@
 //! The daemon: creates, connects, starts and stops all actors of an instance.
 //!
-//! `build` connects the actors, and `daemon` runs them under a supervisor, the *overseer*. A watchdog thread
-//! ends the process if the overseer hangs. `shutdown` decides when the instance stops, for example after a
-//! *drain*: an operator's request to finish the current work and exit. *Providers* are child programs that
-//! act on other systems, such as DNS.
+//! `build` connects the actors, `daemon` runs them under the overseer, and `shutdown` decides when the
+//! instance stops. A watchdog thread ends the process if the overseer hangs.
+//!
+//! The web listener is bound before any actor starts, so that a wrong address fails the start before anything
+//! has happened. The service manager is only told that the instance is ready after the actors and the
+//! listener have been started.
 
 mod build;
 mod cluster;

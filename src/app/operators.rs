@@ -2,8 +2,13 @@
 //!
 //! A Choria broker can't revoke a login, and with certificates it lets every client and server use every
 //! subject. So the instance decides: each operator shares a key with it, which encrypts and authenticates
-//! requests and replies. `Seal::close` encrypts, and `Seal::open` only decrypts with the same key and the
-//! same *context* text. Readers may only send queries; admins may also send commands, which change something.
+//! requests and replies. A message only opens with the same key and the same *context*, a text that binds a
+//! request to its verb and addressee, and a reply to its request. Readers may only send queries; admins may
+//! also send commands, which change something.
+//!
+//! The file of operators is read for each request, so a removed operator is refused at once. `seen` keeps the
+//! ID of a request for longer than its time is accepted, which stops replays. It is lost at a restart, so
+//! commands that are dated before `started` are refused too.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};

@@ -1,7 +1,4 @@
 //! Creates providers from their configuration.
-//!
-//! A *provider* is a program that changes another system for a server, such as DNS, or that decides what
-//! servers get. Its *runner* is the actor that starts it and exchanges JSON messages, or *frames*, with it.
 
 use std::path::Path;
 

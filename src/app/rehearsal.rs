@@ -1,7 +1,4 @@
 //! Creates the [`Rehearser`], for an instance or for a command that tries other rules or another helper.
-//!
-//! A *rehearsal* works out what a running server would get if it were provisioned again, without contacting
-//! it. It uses the server's *snapshot*: its stored, encrypted facts.
 
 use std::path::Path;
 use std::sync::Arc;

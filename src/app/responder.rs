@@ -1,7 +1,7 @@
 //! The control service: its endpoints, and the handler of their requests.
 //!
 //! Commands such as `quartermaster status` reach an instance through this NATS service. Each endpoint stands
-//! for a *verb*, an operation that `crate::operate` defines and carries out.
+//! for a verb, which `crate::operate` defines and carries out.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};

@@ -1,9 +1,9 @@
-//! Creates what the *rollout* needs from the rest of the instance. The rollout tries each change on a few
-//! servers first (*staging*), and provisions running servers again before their credentials expire.
+//! Creates what the rollout needs from the rest of the instance.
 //!
-//! That is the login `fleet`, which reaches running servers, the store that the instances of a cluster share,
-//! and the digest of everything that decides what servers get, such as the rules or the site's *helper*
-//! program. A new digest means a new *revision*, for which staging starts again with a few servers.
+//! That is the login `fleet`, the store that the instances of a cluster share, and the digest of everything
+//! that decides what servers get, such as the rules or the helper. A new digest means a new revision, for
+//! which staging starts again with a few servers. So a key that earlier releases lack must not change the
+//! digest while it has its default.
 
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt as _;

@@ -1,9 +1,8 @@
 //! Creates the settings of each actor from the configuration.
 //!
 //! An instance has up to three logins: for servers in provisioning mode, for running servers (`fleet`) and
-//! for operators (`control`). Each has a *link*, which is its connection, a *vault*, which reads its keys,
-//! and *hints*, which say what to change when it can't connect. A *cycle* is one attempt to provision a
-//! server, in which the site's *rules* or its *helper* program decide what the server gets.
+//! for operators (`control`). Each has a link, a vault, and *hints*, which say what to change when it can't
+//! connect.
 //!
 //! A `position` is an actor's name in the supervision tree. With `Security::File`, logins are certificates,
 //! and with `Security::Choria` they are tokens. `Generation` is the version of Choria's protocol.
@@ -37,7 +36,7 @@ const IDLE_STOP: Duration = Duration::from_mins(5);
 /// Concurrent requests on the control connection. It publishes audit records and little else.
 const CONTROL_CALLS: usize = 256;
 
-/// The settings of the *roster*, which lists and queues the servers to provision.
+/// The settings of the roster.
 pub fn roster(config: &Config) -> RosterSettings {
     RosterSettings { confirm_within: config.staging.confirm_within, ..config.roster }
 }

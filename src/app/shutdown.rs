@@ -1,12 +1,13 @@
 //! How a running instance ends: after a signal, after an operator's drain, or because of a fatal error.
 //!
-//! A *cycle* is one attempt to provision a server. A drain waits for all running cycles, a signal gives them
-//! a few seconds, and a second signal stops at once. The caller stops the actors afterwards.
+//! A drain waits for all running cycles, a signal gives them a few seconds, and a second signal stops at
+//! once. A drain and the first signal also wait for the servers that this instance has called back, because
+//! it has taken them out of service. The caller stops the actors afterwards.
 //!
-//! They also wait for servers that were *called back*: this instance has taken them out of service to
-//! provision them again. A cycle can end at a *safe point*, but not between the requests `configure` and
-//! `restart`, which would leave a server with a configuration that it doesn't run. Only a leader's successor
-//! may take over there.
+//! A cycle can end at a safe point, but not between the requests `configure` and `restart`, which would leave
+//! a server with a configuration that it doesn't run. Only a leader's successor may take over there. The run
+//! state changes before the cycles are told to end, so that no queued server takes the place of one that
+//! gives up.
 
 use std::convert::Infallible;
 use std::time::Duration;

@@ -1,8 +1,4 @@
 //! Reads the steps of a site and creates their providers.
-//!
-//! A *step* is a change to another system, such as a DNS record, before or after a server is configured. It
-//! is made by a *provider*, a child program with which we exchange JSON messages, or *frames*. The server's
-//! *ledger* records its steps, so that they can be undone even after a restart.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

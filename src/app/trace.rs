@@ -1,6 +1,8 @@
-//! Writes the messages (*frames*) between this program and its providers to the file of `--trace-wire`, as
-//! one JSON object in each line. A *provider* is a child program that acts on another system, such as DNS;
-//! this program is its *host*.
+//! Writes the frames between this program and its providers to the file of `--trace-wire`, as one JSON object
+//! in each line.
+//!
+//! All providers share the file, and each line is written under its lock, so lines never mix. After the first
+//! failed write, nothing more is written.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};

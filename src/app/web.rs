@@ -1,6 +1,8 @@
 //! Connects the web listener with the [`Operator`], which executes requests such as `status` or `pause`. It
-//! also reads the listener's *tokens*, the passwords for reading and for changes, and its certificate, which
-//! is reloaded when its files change.
+//! also reads the listener's tokens for reading and for changes, and its certificate.
+//!
+//! The certificate is reloaded during a TLS handshake if its files have changed. `current` always has a
+//! usable pair: if the new one can't be used, the error is logged once and the old one stays.
 
 use std::fmt;
 use std::io::Read as _;

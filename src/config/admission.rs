@@ -1,7 +1,6 @@
 //! Checks the section `admission` against the other keys, and reads its secret.
 //!
-//! With admission, a server's name is bound to the SSH host key of its machine (docs/admission.md). The
-//! secret authenticates these *bindings*, which the instances of a cluster share.
+//! The secret authenticates the bindings, which the instances of a cluster share (docs/admission.md).
 
 use quartermaster_runtime::config::{FaultKind, Faults};
 use quartermaster_runtime::file::{SMALL_FILE, read_text};

@@ -1,8 +1,8 @@
 //! The names under which instances send requests to running servers.
 //!
-//! Each Choria request names its *caller*, such as `choria=one.mcollective`. A server checks that name
-//! against the sender's certificate, and looks it up in its action policies. An instance is a running
-//! provisioner, and its *identity* is its own name from choria.cfg.
+//! Each Choria request names its caller, such as `choria=one.mcollective`. A server checks that name against
+//! the sender's certificate, and looks it up in its action policies. An instance's own name is `identity` in
+//! choria.cfg.
 
 use quartermaster_proto::choria::certificate::CertificateFacts;
 use quartermaster_runtime::config::Faults;

@@ -1,8 +1,7 @@
 //! The secrets with which the stored facts of servers are encrypted.
 //!
-//! *Facts* are what a server reports about itself when it is provisioned. They are kept to predict what it
-//! would get next time. The provisioners of a cluster share them, and so need a secret that all of them have
-//! and servers don't.
+//! Facts are kept for rehearsals. The instances of a cluster share them, and so need a secret that all of
+//! them have and servers don't.
 
 use quartermaster_runtime::config::{FaultKind, Faults};
 use quartermaster_runtime::file::{SMALL_FILE, read_text};

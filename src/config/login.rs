@@ -1,8 +1,8 @@
 //! Loads a configuration for the commands that only need its login, so that a mistake elsewhere in the file
 //! doesn't keep an operator from pausing the instance.
 //!
-//! The *login* is how a command reaches the broker: the section `control`, or else choria.cfg, whose keys are
-//! `identity` and `plugin.*`. An *instance* is the running daemon.
+//! The login comes from the section `control`, or else from choria.cfg, whose keys are `identity` and
+//! `plugin.*`.
 
 use std::path::Path;
 

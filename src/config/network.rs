@@ -4,8 +4,8 @@
 //! stored in the [`Config`]. The *security provider* is Choria's term for the source of credentials: `file`
 //! and `puppet` use certificates, and `choria` uses tokens.
 //!
-//! Certificates go with version 1 of Choria's protocol, and tokens with version 2. The *identity* is this
-//! provisioner's name, and the *caller ID* names the sender in its requests. Defaults follow those of Choria.
+//! Certificates go with version 1 of Choria's protocol, and tokens with version 2. Defaults follow those of
+//! Choria.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};

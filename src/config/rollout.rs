@@ -1,8 +1,4 @@
 //! Defines the section `fleet`, and checks it together with `renewal` and `staging` (docs/renewal.md).
-//!
-//! *Staging* provisions a few servers first, and pauses if they don't come up. *Renewal* calls running
-//! servers back for new credentials, through the login `fleet`. A *collective* is Choria's namespace for
-//! subjects.
 
 use std::path::PathBuf;
 

@@ -1,13 +1,9 @@
 //! Checks what the definition of a single key can't: combinations of keys, and values that depend on the
 //! machine.
 //!
-//! This runs after both files are read. The methods report faults and fill in defaults. It has nothing to do
-//! with the key `rules`, which `decisions.rs` checks.
-//!
-//! The *helper* is the program that decides a server's configuration. *Providers* are long-running programs,
-//! which *steps* call for each server; the helper can be one too. `roster` has the settings of the queue of
-//! servers, `cycle` those of one attempt to provision a server, and `vault` the keys. `control` is the
-//! connection for commands such as `status`.
+//! This runs after both files are read. The methods report faults and fill in defaults, so their order
+//! matters: for example, `certificates` needs the state folder and turns on a feature. This file has nothing
+//! to do with the key `rules`, which `decisions.rs` checks.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};

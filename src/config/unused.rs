@@ -1,8 +1,9 @@
 //! Settings that no enabled feature uses. A mistake in one of them is a warning, unless the site has chosen
 //! `strict`.
 //!
-//! A *provider* is a program that acts on another system. It is used if a provisioning *step* calls it, or if
-//! it is the *helper*, which decides the configuration of servers.
+//! A provider is used if a step calls it, or if it is the helper. Faulty settings that could be used after
+//! all are removed: the undo of a step from before a restart would still run its provider, and renewal would
+//! still read the signing key.
 
 use quartermaster_providers::provider::HELPER_PROVIDER;
 use quartermaster_runtime::config::Faults;

@@ -1,8 +1,4 @@
-//! The operations, or *verbs*, that decide which machine may have which name: `invite`, `invitations`,
-//! `uninvite` and `accept`.
-//!
-//! Admission *binds* a server's name to the SSH host key of its machine. An *invitation* is a secret with
-//! which machines get new names. A machine that is not admitted is *pending* until an operator accepts it.
+//! The verbs that decide which machine may have which name: `invite`, `invitations`, `uninvite` and `accept`.
 //! See docs/admission.md.
 
 use std::sync::Arc;

@@ -1,7 +1,9 @@
 //! What all changes by operators have in common: who requests them and why, their result, and the audit log.
 //!
-//! An instance makes one change at a time. The audit log appends each to a file and publishes it on a
-//! subject; a failure of one doesn't affect the other.
+//! An instance makes one change at a time; one that waits too long for `change_lock` is refused as busy. A
+//! change is audited after it was made, with its outcome. The audit log appends each to a file and publishes
+//! it on a subject; a failure of one affects neither the other nor the change. Invalid requests and the dry
+//! runs of `forget` and `remove` are not audited.
 
 use std::fs::OpenOptions;
 use std::io;
@@ -93,7 +95,7 @@ fn take_line(fields: &mut RequestFields, name: &str) -> Result<String, OperateEr
     Ok(text.to_owned())
 }
 
-/// What a *verb*, an operation such as `pause` or `retry`, has done. [`ChangeReport`] describes the fields.
+/// What a verb has done. [`ChangeReport`] describes the fields.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ChangeEffect {
     /// False if there was nothing to do.

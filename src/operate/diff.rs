@@ -1,9 +1,8 @@
-//! The operations, or *verbs*, that compare what servers have with what they would get: `diff`, and
-//! `snapshots` for commands that do it themselves.
+//! The verbs that compare what servers have with what they would get: `diff`, and `snapshots` for commands
+//! that do it themselves.
 //!
-//! A *rehearsal* works out from a server's *snapshot*, its stored and encrypted facts, what it would get if
-//! it were provisioned now. The rollout's `outlook` keeps the results. Responses come in pages, so that each
-//! fits into a message and arrives before its timeout.
+//! The rollout's `outlook` keeps the results of rehearsals. Responses come in pages, so that each fits into a
+//! message and arrives before its timeout.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

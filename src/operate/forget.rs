@@ -1,10 +1,7 @@
 //! The operation `forget`, which drops servers and their history from an instance, and its dry run.
 //!
-//! Unlike `remove`, it doesn't keep their machines out. A *committed* server can't be forgotten: it may have
+//! Unlike `remove`, it doesn't keep their machines out. A committed server can't be forgotten: it may have
 //! got its new configuration, and must still be told to restart.
-//!
-//! The `Operator` is this instance as its operators see it, and its `fleet` lists the servers. A boolean
-//! converts into a `ChangeEffect` that only says whether anything has changed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

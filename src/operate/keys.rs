@@ -1,9 +1,8 @@
-//! The operations, or *verbs*, from which `quartermaster rotate` learns who has which keys.
+//! The verbs from which `quartermaster rotate` learns who has which keys.
 //!
 //! A rotation only continues when nobody depends on the old key. `keys` reports the fingerprints of what an
 //! instance uses, and `holders` those of what each server has. The keys are the signer of server tokens, the
-//! CAs, and the *provisioning token*: a secret in each machine's image, without which a server that waits to
-//! be configured (*provisioning mode*) doesn't obey us.
+//! CAs, and the provisioning token, without which a server in provisioning mode doesn't obey us.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,9 +1,8 @@
-//! The operations, or *verbs*, that an instance offers to operators.
+//! The verbs that an instance offers to operators.
 //!
 //! `verbs.rs` defines each of them once; the control service, the commands, the HTTP API and the web page are
 //! generated from it. Verbs reach the instance through [`Operator`]. Every change requires a name and a
 //! reason, and is logged and audited in `change.rs`.
-//! An *instance* is one running daemon, and its *peers* are the other instances of its cluster.
 
 mod admission;
 mod change;
@@ -81,7 +80,7 @@ pub struct Operator {
     pub cluster_mode: &'static str,
     /// The active configuration without secrets.
     pub config: Value,
-    /// Whether the instance works, is paused, is on standby, or *drains*: finishes its work and exits.
+    /// Whether the instance works, is paused, is on standby, or drains.
     pub control: ControlHandle,
     /// The actor that queues servers and provisions them.
     pub fleet: FleetHandle,

@@ -1,12 +1,11 @@
 //! The operations `remove`, which takes machines out of the fleet, and `removed`, which lists them.
 //!
-//! `Admissions` *binds* each server's name to the SSH host key of one machine. A machine that asks for a name
-//! and is not let in is *pending*. `rollout.state` is only known for a server that has been configured or
-//! seen running.
-//!
 //! A removal ends the binding, keeps that machine from taking the name again, and forgets the server. With
 //! `revoke`, the key is barred under all names. A machine that was renamed when it was provisioned has a
 //! second name, its *alias*, and loses that too. See docs/admission.md#remove-machines.
+//!
+//! The removal is stored before the server is forgotten, because the census could otherwise list it again.
+//! `rollout.state` is only known for a server that has been configured or seen running.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;

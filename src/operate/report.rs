@@ -1,9 +1,7 @@
 //! Reports about an instance, as JSON for the web page, the control service and scripts.
 //!
 //! The types are the JSON form, and their comments appear in the OpenAPI document. The functions after them
-//! fill them from the snapshots that the actors publish. In a cluster, either an elected leader does all the
-//! work, or the instances share it, and each *claims* a server before it provisions it. An instance that
-//! *drains* finishes its work and exits.
+//! fill them from the snapshots that the actors publish.
 
 use quartermaster_actors::claim::ClaimSnapshot;
 use quartermaster_actors::control::RunState;

@@ -1,9 +1,8 @@
 //! The operations that need the login `fleet`, which reaches running servers: `reprovision`, `progress` and
 //! `reject`.
 //!
-//! To *call a server back* is to send it into provisioning mode again. `reprovision` only records that
-//! request; the rollout makes the calls later. Each is *rehearsed* first, from stored facts, to find those
-//! that would fail, and the servers that would get something else now (*outdated*). The results are in
+//! `reprovision` only records the request to call servers back; the rollout makes the calls later. Each is
+//! rehearsed first, to find those that would fail, and the servers that are outdated. The results are in
 //! `outlook`.
 
 use std::collections::BTreeSet;

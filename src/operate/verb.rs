@@ -1,10 +1,7 @@
 //! What all verbs have in common: where they are offered, and how requests are checked.
 //!
-//! A *verb* is an operation for operators, such as `status` or `pause`; `verbs.rs` lists them. [`Verb`] wraps
-//! a function with its own types of request and response, so that every caller can run it with JSON.
-//!
-//! The `Operator` is the instance on which a verb runs, and `Via` says whether the request came over NATS or
-//! the web. A `Reason` says who asks for a change, and why.
+//! [`Verb`] wraps a function with its own types of request and response, so that every caller can run it with
+//! JSON. `verbs.rs` lists them.
 
 use std::fmt;
 use std::future::ready;

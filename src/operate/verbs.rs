@@ -1,12 +1,10 @@
-//! The table of all *verbs*, which are what operators can ask and change, and the functions of the basic
-//! ones.
+//! The table of all verbs, and the functions of the basic ones.
 //!
 //! Each verb has a row in [`VERBS`] and a function. To add one, write both; the endpoint, command, HTTP
 //! routes, their documentation and the button on the web page are generated from the row.
 //!
-//! Verbs reach the instance through `Operator`. Its `fleet` is the actor that queues and provisions the
-//! servers that wait for a configuration (*provisioning mode*). Its `rollout` knows the provisioned ones, and
-//! *rehearses* them: it works out from stored facts what they would get now.
+//! Verbs reach the instance through `Operator`. Its `fleet` has the servers in provisioning mode, and its
+//! `rollout` the provisioned ones.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, LazyLock};

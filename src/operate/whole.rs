@@ -3,8 +3,11 @@
 //! A request about servers runs on this instance and on its peers, and their responses are merged. The
 //! NATS service for commands doesn't need this, because its clients ask all instances themselves.
 //!
-//! A *verb* is an operation such as `status`. A waiting server is listed by the instance that works on it.
-//! A provisioned one has a *record*, which instances may share; it must then be counted only once.
+//! A waiting server is listed by the instance that works on it. A provisioned one has a record, which
+//! instances may share; it must then be counted only once.
+//!
+//! A change runs on this instance first, and any error other than an unknown server ends it there. Otherwise
+//! a success on any instance makes it a success.
 
 use std::sync::Arc;
 

@@ -1,7 +1,6 @@
 //! The HTTP API `/api/v1`: the routes of all verbs, and the OpenAPI document that describes them.
 //!
-//! A *verb* is an operation for operators, defined in `crate::operate`. Routes and document are both
-//! generated from the table of verbs, so they always agree.
+//! Routes and document are both generated from the table of verbs in `crate::operate`, so they always agree.
 
 use actix_web::http::{Method, StatusCode};
 use actix_web::{HttpRequest, HttpResponse, Route, web};

@@ -1,8 +1,7 @@
 //! The handlers of the web pages and their forms.
 //!
-//! Each checks the visitor's permission, gets its data, and lets `pages` render it. Most data comes from
-//! *verbs*, the operations that the command line and the API use too. Forms that change something all go to
-//! [`change`].
+//! Each checks the visitor's permission, gets its data, and lets `pages` render it. Most data comes from the
+//! same verbs that the command line and the API use. Forms that change something all go to [`change`].
 
 use actix_web::http::StatusCode;
 use actix_web::http::header::{LOCATION, SET_COOKIE};

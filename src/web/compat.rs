@@ -1,6 +1,5 @@
 //! The route `/events` of the first release. It sends the same parts of the overview page as `/events/`, and
-//! the part `numbers`, which today's page doesn't have. A *part* is the ID and content of an HTML element,
-//! which an open page gets as a server-sent event.
+//! the part `numbers`, which the current page doesn't have.
 
 use maud::{Markup, html};
 use quartermaster_actors::model::Counts;

@@ -4,6 +4,10 @@
 //! A *part* is the content of one HTML element. The parts that all viewers share are rendered once, as a
 //! *frame*, at regular intervals and when the run state (working, paused, on standby, stopping) changes.
 //!
+//! Each stream's `sent` has what its page shows, and only parts that differ from it are sent. No frame is
+//! rendered while nobody watches, so a new stream renders one first. Streams end after `STREAM_LIMIT`, so a
+//! viewer's permission is checked again when the browser reconnects.
+//!
 //! Ordinary page loads (`browse.rs`) use the page data and the query parameters defined here, too.
 
 use std::collections::BTreeMap;

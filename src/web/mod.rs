@@ -35,7 +35,7 @@ use self::live::LivePages;
 use crate::config::ListenAddress;
 use crate::operate::{OperateError, Operator, RequestFields, Verb, VerbFuture, Via, find_verb};
 
-/// Runs a *verb*, one of the operations that the instance offers to operators.
+/// Runs a verb for the listener.
 pub type RunVerb = Arc<dyn Fn(&'static Verb, RequestFields) -> VerbFuture + Send + Sync>;
 
 /// The parts of the instance that the web listener uses.

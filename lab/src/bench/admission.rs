@@ -1,7 +1,6 @@
 //! `bench --admission`: runs in which the provisioner checks which machine gets which name.
 //!
-//! Each emulated machine then shows two things: an *invitation*, a secret from the provisioner that allows
-//! new names, and *evidence*, a signature by its SSH host key over the key that its server has just made.
+//! Each emulated machine then shows an invitation, and evidence for the key that its server has just made.
 
 use std::time::Duration;
 

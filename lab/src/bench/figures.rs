@@ -1,7 +1,4 @@
 //! The figures of one run, their spread over several runs, and the comparison with another provisioner.
-//!
-//! In a run, a *fleet* of emulated servers is provisioned. A *cycle* is one attempt for one server, and the
-//! *helper* is the program that the provisioner asks what the server gets.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,9 +1,7 @@
-//! The helpers of measurements. A *helper* is the program that the provisioner asks what a server gets; its
-//! reply is the *decision*.
+//! The helpers of measurements.
 //!
 //! `answer` runs once for each server of a network with certificates (x509), and signs its request. `serve`
-//! keeps running and answers many requests, as a *provider*: a program that declares its actions in a schema
-//! and is called over standard input and output.
+//! keeps running as a provider, and answers many requests.
 
 use std::io::{IsTerminal as _, Write as _, stdin, stdout};
 use std::path::Path;

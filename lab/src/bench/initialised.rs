@@ -1,9 +1,8 @@
 //! Benchmark runs with the keys and configuration that `quartermaster init` writes for a new site.
 //! nats-server stands in for the Choria broker.
 //!
-//! There, a file of *rules* decides what servers get; a run can use a *helper* program instead. *Staging*
-//! configures only a few servers at once, and raises that limit as they are *confirmed*: seen running after
-//! their restart, through a second login named `fleet`. `other` is another provisioner, for comparison.
+//! In such a site, rules decide what servers get, and the login `fleet` confirms them after their restart. A
+//! run can use a helper instead of the rules. `other` is another provisioner, for comparison.
 
 use std::path::Path;
 

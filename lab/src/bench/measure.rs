@@ -1,9 +1,10 @@
 //! One run: starts all processes, warms them up, provisions the fleet and computes the figures.
 //!
-//! The *fleet* is a process with emulated servers. The provisioner asks its *rules* or a *helper* program
-//! what each gets, and counts a server as *confirmed* when it sees it running after the restart. *Staging*
-//! limits the number of unconfirmed servers, and raises that limit as they are confirmed. Options that only
-//! Quartermaster has are skipped when another provisioner (`other`) is measured.
+//! The figures leave out the warm-up: its response times are dropped, and its messages and usage are
+//! subtracted. In a run that measures discovery, the servers start before the provisioner, so that it misses
+//! their startup events. Such a run has no warm-up, and is timed from the first request.
+//!
+//! Options that only Quartermaster has are skipped when another provisioner (`other`) is measured.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};

@@ -1,9 +1,5 @@
 //! `quartermaster-lab bench`: runs broker, fleet and provisioner as processes on this machine, measures them,
 //! and compares the results with another provisioner.
-//!
-//! The *fleet* consists of emulated servers. The provisioner asks its *rules* or a *helper* program what each
-//! gets. With *staging*, it configures a few servers first, and more at once as it sees them running again;
-//! the *fleet login* is a second connection on which it pings them for that.
 
 mod admission;
 mod chart;

@@ -1,5 +1,8 @@
-//! Measures the provisioner while it works: response times of `/metrics` and of *control*, its NATS service
-//! for operators' commands, and latencies from its histograms.
+//! Measures the provisioner while it works: response times of `/metrics` and of the control service, and
+//! latencies from its histograms.
+//!
+//! `latest` is the sum over all instances, and is only replaced when all of them have answered. Latencies are
+//! the difference between two such scrapes, so a partial sum would distort them.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

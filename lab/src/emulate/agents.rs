@@ -1,9 +1,5 @@
 //! The RPC actions of an emulated Choria server, with the exact texts of real servers.
 //!
-//! A new server waits in *provisioning mode*. A provisioner reads its token (`jwt`), has it make a key
-//! (`gen25519`) or a certificate request (`gencsr`), and sends `configure` and `restart`. The server is then
-//! *serving*, until `reprovision` sends it back. A `ServerFault` is a failure that a test has asked for.
-//!
 //! `configure` also checks what a broker or TLS would check later. A real server would not notice these
 //! problems, so the action succeeds, and they are only recorded as *complaints*.
 

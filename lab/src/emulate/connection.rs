@@ -1,5 +1,8 @@
-//! Connects a fleet of emulated servers to the broker like real Choria servers. A server has one login while
-//! it waits for its configuration (*provisioning mode*), and another afterwards.
+//! Connects a fleet of emulated servers to the broker like real Choria servers. A server has one login in
+//! provisioning mode, and another afterwards.
+//!
+//! Rejected logins and unreachable brokers are retried forever. Only `HANDSHAKES` connections are opened at
+//! once, because with thousands, each would time out and start again.
 
 use std::io;
 use std::os::unix::process::CommandExt as _;

@@ -1,10 +1,8 @@
 //! The facts with which an emulated machine shows who it is, as the script of `quartermaster init` writes
 //! them.
 //!
-//! *Facts* are the JSON with which a server describes its machine. While it is provisioned, the server makes
-//! a *fresh key* for its new credentials. The *evidence* is a signature over that key and the server's name
-//! by the machine's SSH host key, which ties both to this machine. The *invitation* is a secret from an
-//! operator that allows the machine to take a new name.
+//! The machine's SSH host key signs the server's fresh key together with its name, which ties both to this
+//! machine.
 
 use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::evidence::{EVIDENCE_FACT, FreshKey, INVITATION_FACT, NAMESPACE, SSH};

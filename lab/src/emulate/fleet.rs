@@ -1,7 +1,8 @@
 //! Starts a fleet of emulated servers and controls it.
 //!
-//! Each server waits in *provisioning mode* until a provisioner configures it, and then restarts in *normal
-//! mode*. The servers are dealt out to *groups*, each with one broker connection and one task.
+//! The servers are dealt out to *groups*, each with one broker connection and one task. A server stays in its
+//! group, and only that task starts it, cuts its power or resets it. So the methods for these only queue a
+//! command, and return before it has taken effect.
 
 use std::collections::BTreeMap;
 use std::path::Path;

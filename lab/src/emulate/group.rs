@@ -1,9 +1,12 @@
 //! The emulated servers that share one connection: delivers requests to them and executes their actions.
 //!
-//! A server is a state machine without I/O, which returns what to publish, when to wake it and how to
-//! connect. Its subjects begin with a *collective*, a Choria group of servers. While it waits for its
-//! configuration (*provisioning mode*), that is `COLLECTIVE`. Afterwards, in *normal mode*, it has the
-//! collectives and the name from its configuration. Broadcasts have a subject for each *agent*, or service.
+//! The lock on `servers` is held while a server decides, and released before its actions are executed in
+//! their order. A server subscribes before it publishes its startup event, because the provisioner may reply
+//! at once.
+//!
+//! In provisioning mode, a server's subjects begin with `COLLECTIVE`, and `index` finds it by its original
+//! name. In normal mode, it has the collectives and the name from its configuration, and `serving` finds it.
+//! Broadcasts have a subject for each agent.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Arc, Mutex, PoisonError};

@@ -1,9 +1,8 @@
 //! The life cycle of an emulated server: start, restart, shutdown and power cuts.
 //!
-//! A server without a configuration starts in *provisioning mode*, and waits for one. It *relapses* if it
-//! starts in that mode although it has one. `Down` means not started yet, `Off` without power for a while,
-//! and `Vanished` gone for good. *Faults* are failures that a test has asked for, such as a wrong clock
-//! (`own_time`). The public methods return the actions that the caller has to carry out on the network.
+//! A restart or a power cut clears `memory` and keeps `disk`. `boot` then chooses the mode from what is on
+//! the disk, unless a fault makes the server *relapse*: start in provisioning mode although it has a
+//! configuration. The public methods return the actions that the caller has to carry out on the network.
 //!
 //! A fault can be limited to the remote call of one name, its `action`. Outside of a call, that is empty.
 

@@ -330,9 +330,7 @@ pub(crate) struct ProgressLine {
 
 /// Prints the counters. Returns false if standard output is closed.
 ///
-/// A server is `down` before its start, and `off` during a power cut. It *relapses* if it returns to
-/// provisioning mode although it was configured. A *complaint* is a fault in what it was sent, such as a
-/// token that doesn't verify.
+/// A server is `down` before its start, and `off` during a power cut.
 fn show(args: &EmulateArgs, fleet: &Fleet) -> bool {
     let stats = fleet.stats();
     let line = if args.json {

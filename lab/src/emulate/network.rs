@@ -1,9 +1,8 @@
 //! The credentials of a fleet's network: provisioning token, signing key, certificate authority, and the
 //! servers' certificate requests.
 //!
-//! The *provisioning token* is the JWT with which emulated servers log in until they are configured
-//! (*provisioning mode*); its claim `chu` lists the brokers. Afterwards each has a certificate from the CA
-//! or, in an *issuer network*, a *server token* that goes back to one key, the issuer.
+//! Emulated servers log in with provisioning.jwt until they are configured; its claim `chu` lists the
+//! brokers. Afterwards each has a certificate from the CA, or a server token that goes back to the issuer.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};

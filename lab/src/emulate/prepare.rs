@@ -1,10 +1,9 @@
 //! `emulate --prepare`: writes all files of a test network (broker, fleet, helper and provisioner) to one
 //! directory.
 //!
-//! There is a folder for each way in which servers log in: without a check (`plain`), with tokens that go
-//! back to one key of the organisation (`issuer`), and with certificates (`x509`). Each has the
-//! `provisioning.jwt` with which new servers connect, and a *helper*: the program that the provisioner asks
-//! what a server gets.
+//! There is a folder for each way in which servers log in: without a check (`plain`), with tokens (`issuer`),
+//! and with certificates (`x509`). Each has a `provisioning.jwt` and a helper. `x509` is written before
+//! `issuer` and the broker's configuration, because they use the broker's certificate that it makes.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};

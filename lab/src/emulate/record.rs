@@ -1,11 +1,10 @@
 //! The history of each emulated server and the fleet's counters, for reports and tests.
 //!
-//! A server waits in *provisioning mode* until a provisioner sends `configure` and restarts it; `reprovision`
-//! sends it back there. Tests use the history to show that no server was configured twice without a reason.
-//! A *fault* is a failure that a test has asked for.
+//! Tests use the history to show that no server was configured twice without a reason, such as a return to
+//! provisioning mode.
 //!
-//! A server has a *lock*, which reserves it for one provisioner at a time. *Protocol 1* is the older of
-//! Choria's two message formats.
+//! The counters change under one lock, and a change of phase moves a server from one counter to another. So
+//! the counters of the phases always add up to `servers`.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};

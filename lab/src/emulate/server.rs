@@ -3,9 +3,8 @@
 //! It uses no socket and no clock. Call `start` once, `receive` for each request, and `wake` when the delay
 //! of an [`ServerAction::Wake`] has passed. `agents.rs` has its RPC actions, `life.rs` its starts and ends.
 //!
-//! A server waits in *provisioning mode* until it is configured, and then restarts in *normal mode*. In
-//! Choria, an *agent* is a set of RPC actions, and a *collective* a group of servers with its own subjects.
-//! *Faults* are failures that a test has asked for, for all RPC actions or for one.
+//! `record.phase` is the server's phase. It changes through `enter`, which also reports the change to the
+//! fleet's counters. `actions` is empty between calls, because each call returns all that it has collected.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

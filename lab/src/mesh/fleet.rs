@@ -1,9 +1,8 @@
 //! A mesh with many machines on this one. Broker, service and vault are processes. The machines run the real
 //! client and engine, each with its own keys, connections and folder, on a few threads of this process.
 //!
-//! A *mesh* keeps files up to date: a machine's *client* fills the templates of its *modules*, with secrets
-//! from the *vault*, and its *engine* writes them. A new machine *joins* by showing an *invitation*, a secret
-//! for which the service (`serve`) gives it its logins.
+//! A machine's folder says whether it has joined, so one that is started again uses its logins and doesn't
+//! join a second time.
 #![expect(clippy::disallowed_types, reason = "compares the times of files")]
 
 use std::fs::{self, Permissions};

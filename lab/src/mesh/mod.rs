@@ -1,8 +1,9 @@
 //! Runs the programs of a mesh on this machine, for the demo and measurements: broker, vault, and engines and
 //! clients.
 //!
-//! A *mesh* keeps files on machines up to date. Each machine's *client* fills templates, with secrets from
-//! the *vault*, and passes the results over `fill.sock` to its *engine*, which writes the files.
+//! Starting the vault or an engine only returns when its socket exists, so a client that is started
+//! afterwards finds `fill.sock`. The programs are stopped in the reverse order of their start, and killed on
+//! drop.
 
 pub(crate) mod bench;
 mod cli;

@@ -2,10 +2,6 @@
 //!
 //! The checks use the permissions of the current user. Each adds what it finds to `Faults`, under the
 //! configuration key concerned and with a remedy, so that one run reports all problems.
-//!
-//! The *helper* is the site's program that decides how a new server is configured, and *providers* are
-//! programs that act on other systems for it. `vault` is the daemon's module for keys and signing. The
-//! section `fleet` is a second login, which reaches servers once they are in service.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;

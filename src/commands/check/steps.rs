@@ -1,9 +1,8 @@
 //! Checks the steps against the schemas of their providers: actions, attributes, references and conditions.
 //!
-//! A *provider* is a program that offers actions, such as creating a DNS record, and a *step* calls one of
-//! them while a server is provisioned. Values that only exist then are checked by their types. The schema of
-//! a helper that is a provider is checked here too. Programs are only asked for their schema, with the
-//! subcommand `schema` or a `describe` request; no provider is configured.
+//! Values that only exist while a server is provisioned are checked by their types. The schema of a helper
+//! that is a provider is checked here too. Programs are only asked for their schema, with the subcommand
+//! `schema` or a `describe` request; no provider is configured.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,11 +1,6 @@
 //! Formats the replies about admission, for `invite`, `invitations`, `removed`, `hosts` and `host`.
 //!
-//! With admission, the name of a server is bound to the key of one machine. An *invitation* lets new machines
-//! take names, and a *pending* machine waits for an operator to accept it. A *removed* machine is one whose
-//! name an operator has taken away. Every running daemon (instance) replies, so lists are merged.
-//!
-//! *Labels* are values that an operator gives a machine for the site's rules. A machine with an *ephemeral*
-//! invitation loses its name when it stays away.
+//! Every instance replies, so lists are merged.
 
 use std::cmp::Reverse;
 use std::fmt::Write as _;

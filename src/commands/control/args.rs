@@ -1,8 +1,8 @@
-//! The command line of the commands that talk to instances, the running daemons.
+//! The command line of the commands that talk to instances.
 //!
-//! A *verb* is a request that instances answer, such as `status` or `pause`. Its subcommand is generated from
-//! its entry in `VERBS`, with an argument for each field of the request. The shell completion for the names
-//! of servers and instances is here too; it asks the instances for them.
+//! The subcommand of a verb is generated from its entry in `VERBS`, with an argument for each field of the
+//! request. The shell completion for the names of servers and instances is here too; it asks the instances
+//! for them.
 
 use std::ffi::OsStr;
 use std::path::PathBuf;

@@ -1,11 +1,10 @@
-//! Sends requests over NATS to instances, the running daemons, and collects their replies.
+//! Sends requests over NATS to instances, and collects their replies.
 //!
 //! The number of instances is not known in advance. So a request to all of them is sent together with a ping,
 //! and ends when everybody who answered the ping has replied and nothing more arrives. With the login of an
 //! admin or reader, requests and replies are encrypted with that operator's key.
 //!
-//! `reprovision` asks to *call servers back*: to send running servers through provisioning again. Only one
-//! instance does that, and only its reply has a *plan* of these calls. A *host* is a server.
+//! Only one instance calls servers back, so only its reply to `reprovision` has a plan.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,12 +1,9 @@
 //! `quartermaster diff`: shows what would change if the servers were provisioned again.
 //!
-//! A *rehearsal* makes the decisions for one server from its stored facts, without side effects. This command
-//! collects the rehearsals of all servers from the instances, page by page, and groups equal results. *Rules*
-//! are the file that decides a server's configuration, and may look it up in a *table*; a *helper* program
-//! can take their place.
+//! It collects the rehearsals of all servers from the instances, page by page, and groups equal results.
 //!
-//! Other rules or another helper are tried in this process, with the encrypted facts from the instance. Rules can copy secrets
-//! into what is shown, so only somebody who has the site's keys may run them.
+//! Other rules or another helper are tried in this process, with the encrypted facts from the instance. Rules
+//! can copy secrets into what is shown, so only somebody who has the site's keys may run them.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

@@ -1,8 +1,6 @@
 //! Formats the replies to `hosts`, a table of servers, and to `host`, one server with its history.
 //!
-//! Each running daemon (instance) replies with the servers that it knows, its *fleet*. An *attempt*, or
-//! cycle, is one try to provision a server. A *rehearsal* predicts from stored facts what a new attempt would
-//! change.
+//! Each instance replies with the servers that it knows. The history calls a cycle an attempt.
 
 use std::fmt::Write as _;
 

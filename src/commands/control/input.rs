@@ -1,8 +1,7 @@
 //! Fetches the input of a real server from the instances, for `helper test`.
 //!
-//! A *helper* is the site's program that decides how a server is configured, and the *input* is what it is
-//! told about that server. Instances, the running daemons, keep it in an encrypted snapshot, which is
-//! decrypted here with the keys that the configuration leads to.
+//! Instances keep it in an encrypted snapshot, which is decrypted here with the keys that the configuration
+//! leads to.
 
 use std::sync::Arc;
 use std::time::Duration;

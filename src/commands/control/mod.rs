@@ -1,8 +1,8 @@
 //! Control over NATS: runs the commands that talk to running instances, once or repeatedly (`watch`).
 //!
-//! Instances offer the requests in `src/operate/verbs.rs`, the *verbs*, as NATS endpoints. `args` makes
-//! commands of them, `route` finds the broker and the login, `ask` sends requests and collects the replies,
-//! and `show` formats them.
+//! Instances offer the verbs in `src/operate/verbs.rs` as NATS endpoints. `args` makes commands of them,
+//! `route` finds the broker and the login, `ask` sends requests and collects the replies, and `show` formats
+//! them.
 
 mod admission;
 mod args;

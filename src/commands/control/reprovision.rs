@@ -1,7 +1,7 @@
 //! `quartermaster reprovision`: shows the plan, and with `--wait` follows the request to its end.
 //!
-//! To *call back* a running server is to send it into provisioning mode, where it is provisioned again. One
-//! instance makes these calls. It answers the request with a plan, and this command polls it for progress.
+//! One instance calls the servers back. It answers the request with a plan, and this command polls it for
+//! progress.
 
 use std::fmt::Write as _;
 use std::time::Duration;

@@ -1,10 +1,8 @@
 //! Finds the broker and the login of a command, in its options or in the configuration of an instance.
 //!
 //! The first of these counts: `--server`, `--config`, the configuration of a site or an operator in the
-//! working directory, and that of the packaged service.
-//!
-//! An *instance* is a running daemon, and a *site* is the folder that `init` writes. An *operator* is a
-//! person with a login of their own, whose folder has control.yaml and the key that encrypts their commands.
+//! working directory, and that of the packaged service. An operator's folder has control.yaml and the key
+//! that encrypts their commands.
 
 use std::io::IsTerminal as _;
 use std::os::unix::fs::MetadataExt as _;

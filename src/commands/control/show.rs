@@ -1,7 +1,7 @@
-//! Formats the replies of instances, the running daemons, as text or JSON.
+//! Formats the replies of instances as text or JSON.
 //!
-//! Replies arrive as JSON, and the *verb*, the name of the request, tells their type. Verbs with a long
-//! output have their own modules; those that change something share one short format, which is here.
+//! Replies arrive as JSON, and the verb tells their type. Verbs with a long output have their own modules;
+//! those that change something share one short format, which is here.
 
 use std::time::Duration;
 

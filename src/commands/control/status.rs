@@ -3,11 +3,6 @@
 //! A terminal gets one screen for each site, with the verdict at the top and as much detail as fits. Other
 //! programs get all lines of every instance, followed by the findings and the verdict. This file only renders
 //! verdicts; `operate::verdict` draws them.
-//!
-//! A *site* is a group of instances (running daemons). Its *verdict* sums up the *findings*: it is good, bad,
-//! or unproven if too little is known. *Renewal* calls running servers back for new credentials. *Staging*
-//! limits how many servers may be *unconfirmed*, that is, restarted and not seen since. The limit belongs to
-//! a *revision*, one version of the provisioner's rules and configuration.
 
 use quartermaster_actors::fleet::{CANNOT_CONFIRM, FleetOverview, Problem};
 use quartermaster_actors::model::{HostState, RolloutView};

@@ -1,11 +1,8 @@
 //! The verdict of `status` on each site that has answered, as JSON and as an exit code.
 //!
-//! Instances of several sites can share a broker, so the replies are grouped by site, and `FleetVerdict`
-//! judges each group. A verdict only changes the exit code if `--fail-on` asks for that.
-//!
-//! An instance is a running daemon, and its *site* is a label in its configuration. A *verdict* sums up the
-//! *findings*, such as failing servers: it is good, bad, or neither if a finding is `Unproven`, which means
-//! that too little is known. docs/control.md explains each value of `--fail-on`.
+//! Instances of several sites can share a broker, so the replies are grouped by the label `site` from their
+//! configurations, and `FleetVerdict` judges each group. A verdict only changes the exit code if `--fail-on`
+//! asks for that. docs/control.md explains each value of `--fail-on`.
 
 use std::collections::BTreeMap;
 

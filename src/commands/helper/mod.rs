@@ -1,8 +1,8 @@
 //! `quartermaster helper test`: runs the site's helper once, exactly like the daemon, and shows its input,
 //! its output and the requests that would be sent to the server. Nothing is sent.
 //!
-//! The *helper* decides what a server becomes. It is a program that runs once for each server, a long-running
-//! provider, or a file of rules. `sample.rs` invents its input, and `outcome.rs` judges its reply.
+//! The helper can be a program that runs once for each server, a provider, or a file of rules. `sample.rs`
+//! invents its input, and `outcome.rs` judges its reply.
 
 mod outcome;
 mod report;

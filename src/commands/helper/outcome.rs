@@ -4,8 +4,8 @@
 //! This is the judging part of `helper test`. It builds the requests with the daemon's own functions, but
 //! puts placeholders where the daemon would sign or encrypt something.
 //!
-//! The *helper* is the site's program that decides how a new Choria server is configured. With `features.pki`
-//! servers log in with a certificate, and with `features.ed25519` with a token that the daemon signs.
+//! With `features.pki` servers log in with a certificate, and with `features.ed25519` with a token that the
+//! daemon signs.
 
 use quartermaster_actors::host::{
     Features, HelperWish, OwnParts, ServerSoftware, configure_request, restart_request, update_request,

@@ -1,8 +1,5 @@
 //! The report of `helper test`, as text or JSON: what the helper got, how it ran, what it replied, and what
 //! would be sent to the server. It is filled in as the test proceeds, and secrets are redacted at the end.
-//!
-//! The *helper* decides how a server is configured. It is a program that runs once and exits, a long-running
-//! *provider* that answers calls, or a file of rules.
 
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;

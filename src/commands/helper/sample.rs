@@ -1,8 +1,8 @@
 //! Creates realistic input for `helper test`, with newly generated keys.
 //!
-//! The *helper* is the site's program that decides how a new Choria server is configured, and its input is
-//! what the daemon has fetched from that server. Features add parts to it: `pki` a certificate request,
-//! `ed25519` a public key, `jwt` the claims of the server's first login, and `admission` its SSH host key.
+//! It stands for what the daemon fetches from a server. Features add parts to it: `pki` a certificate
+//! request, `ed25519` a public key, `jwt` the claims of the server's first login, and `admission` its SSH
+//! host key.
 
 use std::collections::BTreeMap;
 

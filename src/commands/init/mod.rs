@@ -1,10 +1,8 @@
 //! `quartermaster init`: creates everything that a Choria network with Quartermaster needs, or renews its
 //! logins.
 //!
-//! It turns its command line into a description (site.yaml), from which `commands::site` makes the *site*: a
-//! folder with the configurations, and with the *logins*, which are keys with their tokens or certificates.
-//! `network` makes or loads the keys of the whole network. `mesh` adds a mesh, the optional service that
-//! keeps files on the servers up to date.
+//! It turns its command line into a description, from which `commands::site` makes the site. `network` makes
+//! or loads the keys of the whole network, and `mesh` adds the optional mesh.
 
 mod mesh;
 mod network;

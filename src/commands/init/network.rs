@@ -1,10 +1,7 @@
 //! Makes the keys and secrets of a new network, or loads those of an existing one.
 //!
-//! A network uses either tokens, which its *issuer* signs, or certificates from a CA. The *image* is what new
-//! servers boot from; its provisioning.jwt lets them reach the provisioner. New files are only staged here,
-//! and `Site::create` writes them.
-//!
-//! The *site* is the folder that `init` writes. It has `joined` if the network existed before.
+//! A network uses either tokens, which its issuer signs, or certificates from a CA. New files are only staged
+//! here, and `Site::create` writes them.
 
 use std::path::Path;
 

@@ -1,8 +1,7 @@
 //! What `init` tells the user: which file goes where, and what to do next.
 //!
-//! `init` has written a *site*, the folder with the files of a Choria network. The site has `joined` if the
-//! network existed before, so that its brokers only need additional settings. provisioning.jwt is the login
-//! with which new servers ask to be configured; with `--admission`, they also need an invitation.
+//! If the site has joined an existing network, its brokers only need additional settings. New servers need
+//! provisioning.jwt, and with `--admission` also an invitation.
 
 use super::InitArgs;
 use crate::commands::site::Site;

@@ -1,7 +1,8 @@
 //! Restricts a provider's process: this program applies the restrictions to itself and then replaces itself
 //! with the provider.
 //!
-//! A *provider* is a program that Quartermaster starts to act on other systems, such as DNS.
+//! The resource limits are set last, because this process may already exceed them, which would make other
+//! system calls fail.
 
 use std::ffi::OsString;
 use std::io;

@@ -1,8 +1,7 @@
 //! `quartermaster provider …`: tests, describes, pins, wraps and replays providers.
 //!
-//! A *provider* is a long-running program that executes actions, such as creating a DNS record, for a *host*
-//! such as Quartermaster (docs/writing-a-provider.md). This file dispatches the subcommands and has what they
-//! share.
+//! This file dispatches the subcommands and has what they share. For the protocol, see
+//! docs/writing-a-provider.md.
 
 mod check;
 mod confined;

@@ -3,8 +3,8 @@
 //! The recording is read into pairs of request and response. Each request on standard input then gets the
 //! response of the pair that matches it best, so that a run can be repeated without the real provider.
 //!
-//! A *provider* is a program that executes actions for its *host*, such as Quartermaster. They exchange
-//! *frames*, which are lines of JSON.
+//! `played` is all that changes during a replay. Equal requests get their responses in the recorded order,
+//! and then the last one again.
 
 use std::io::{BufRead as _, Write as _, stdin, stdout};
 use std::path::{Path, PathBuf};

@@ -2,9 +2,8 @@
 //! records digests to detect changed programs, and other commands keep the schemas of pinned programs in a
 //! cache.
 //!
-//! A *provider* is a program that executes actions for Quartermaster, and its *schema* declares these actions
-//! and its settings. To *probe* it is to run it with the argument `schema`, or with `by_describe` to send it
-//! the request `describe`. A program is *pinned* if its settings name its SHA-256 digest.
+//! To *probe* a provider is to run it with the argument `schema`, or with `by_describe` to send it the
+//! request `describe`. A program is *pinned* if its settings name its SHA-256 digest.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,9 +1,5 @@
 //! Runs this program as a provider: `provider builtin NAME` serves a builtin, and `provider wrap -- CMD`
 //! serves a helper that needs one process per server.
-//!
-//! A *provider* is a long-running program that executes actions for its *host*, over standard input and
-//! output; a *builtin* is one that is part of Quartermaster. A *helper* reads a server's data as JSON, prints
-//! how that server is to be configured, and exits.
 
 use std::ffi::OsString;
 use std::io::IsTerminal as _;

@@ -1,12 +1,8 @@
 //! Compares what was observed in the network with the goal of a rotation's phase.
 //!
 //! A broker, instance or server is *behind* if it doesn't have the keys of the phase yet. What could not be
-//! observed is behind too, because ending the phase might lock it out. A server catches up when it is *called
-//! back* into provisioning mode and provisioned again. Nothing here does I/O.
-//!
-//! A rotation replaces the root CA, the *signer* of the servers' credentials, or the *token*, the secret in
-//! the servers' provisioning.jwt. An *instance* is a running provisioner, and the *survey* is what they
-//! reported.
+//! observed is behind too, because ending the phase might lock it out. A server catches up when it is called
+//! back, and its new keys only count once it has served with them. Nothing here does I/O.
 //!
 //! A key that is `None` in the goal doesn't matter in this phase. The goal's `side` is "new", or "old" in a
 //! rollback. The survey's `gap` says why its list of servers may be incomplete.

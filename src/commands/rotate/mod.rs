@@ -1,12 +1,13 @@
 //! `quartermaster rotate`: replaces the signer, the CA or the provisioning token of a running network.
 //!
-//! A rotation has phases, and each ends when no broker, instance or server is *behind*, that is, without the
-//! keys of that phase. `site::rotation` has the phases and their files. Here, `survey` and `broker` observe
-//! the network, `behind` judges what they have found, and `watch` repeats that until the phase may end.
+//! A rotation has phases, and each ends when no broker, instance or server is behind. `site::rotation` has
+//! the phases and their files, which the operator copies to brokers and instances. Here, `survey` and
+//! `broker` observe the network, `behind` judges what they have found, and `watch` repeats that until the
+//! phase may end.
 //!
-//! The *signer* signs the credentials of servers, and the *token* is the secret in their provisioning.jwt.
-//! The *site* is the folder of `init`, from which the operator copies files to brokers and instances (the
-//! running provisioners). Servers get new keys by being *called back* to be provisioned again.
+//! The site is not locked during that wait, so that its files can be installed. It is opened again
+//! afterwards, and the next phase only begins if the rotation and the description are still the ones that
+//! were observed.
 //!
 //! Of the phases, `Trust` adds the new CA beside the old one, `Switch` changes to its certificates or to the
 //! new provisioning.jwt, and `Retire` ends the old key. A server is *left behind* if `--force` has ended a

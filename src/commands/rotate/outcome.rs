@@ -2,9 +2,6 @@
 //!
 //! The command fills one [`Outcome`] as it goes. Each `show_` method sets the members for `--json` and adds
 //! the matching paragraphs of the text, so that the two agree.
-//!
-//! A rotation replaces a key in phases: the root CA, the *signer* of the servers' credentials, or the *token*
-//! that servers must have to be provisioned. The last phase, `Retire`, drops the old CA or token.
 
 use std::collections::BTreeMap;
 

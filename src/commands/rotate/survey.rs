@@ -1,8 +1,8 @@
-//! Asks the instances (the running provisioners) which keys they and the servers have, and has servers called
-//! back. `rotate` uses this to follow the replacement of a key.
+//! Asks the instances which keys they and the servers have, and has servers called back. `rotate` uses this
+//! to follow the replacement of a key.
 //!
-//! Every instance reports its own keys. One of them is *responsible* for calling servers back into
-//! provisioning mode, where they get new credentials, and that one also lists the keys of the servers.
+//! Every instance reports its own keys. One of them is *responsible* for calling servers back, and that one
+//! also lists the keys of the servers.
 
 use std::time::Duration;
 

@@ -1,7 +1,8 @@
 //! Watches the running network until it has reached the goal of one phase in the replacement of a key.
 //!
-//! A broker, instance or server without the keys of the phase is *behind*. Servers catch up when they are
-//! *called back* to be provisioned again, which the watch requests. The others need the operator.
+//! The watch has the servers that are behind called back, each at most once; brokers and instances need the
+//! operator. No server is called while one of those is behind, because it could be given the keys of another
+//! phase, or be refused with those of this one.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};

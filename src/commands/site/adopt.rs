@@ -1,15 +1,11 @@
 //! Adopts a folder that an earlier release of `init` wrote, before sites had a description (site.yaml).
 //!
-//! The description and the shared secrets are worked out from the configuration files. Then the texts that
-//! `init` must have written are reconstructed, so that later merges can tell what the operator has edited.
+//! The description and the shared secrets are worked out from the configuration files, so that description
+//! counts as the one that was applied last. Then the texts that `init` must have written are reconstructed,
+//! so that later merges can tell what the operator has edited. They go into the site's history, with every
+//! list of brokers that servers may still use.
 //!
-//! A *site* is that folder, with the files of a Choria network. It has `joined` if the network and its
-//! brokers existed before `init`. The *home* of files is the path at which they are used, often on another
-//! machine. `image/` has the files for new servers, among them their first login, provisioning.jwt.
-//!
-//! Each later change of the site generates its files anew and *merges* them with the operator's edits. The
-//! *history* has what that needs: the texts as they were last generated, and every list of brokers that
-//! servers may still use.
+//! The first broker is adopted last. So where the brokers differ, it counts, and the others are edits.
 
 use std::path::{Path, PathBuf};
 

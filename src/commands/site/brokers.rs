@@ -3,11 +3,8 @@
 //! It compares the description that the files follow (`applied`) with the new one. A broker that is renamed
 //! keeps its keys, the operator's edits and its name in the cluster, and its former address stays valid.
 //!
-//! The *description* is site.yaml, from which `init` and `site` generate the files of a Choria network. To
-//! *stage* a change is to make it in memory; the caller writes all of them at the end.
-//!
-//! `own_brokers` are those whose files the site has: all, or none if it has joined an existing network. The
-//! site's `history` is what it remembers from earlier runs.
+//! Changes are only staged; the caller writes all of them at the end. `own_brokers` are those whose files the
+//! site has: all, or none if it has joined an existing network.
 
 use std::collections::BTreeMap;
 

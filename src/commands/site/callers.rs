@@ -4,8 +4,8 @@
 //! or `deny`, callers such as `choria=ann`, actions, facts and classes. They are edited as text, so the rest
 //! of the file stays as the operator wrote it.
 //!
-//! The *operators* are listed in the site's description: *admins* may call everything, and *readers* only the
-//! actions in `READING`. rules.yaml has the policies that servers get when they are provisioned.
+//! Admins may call everything, and readers only the actions in `READING`. Servers get these policies when
+//! they are provisioned.
 
 use regex::{Captures, Regex};
 

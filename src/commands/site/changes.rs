@@ -4,8 +4,9 @@
 //! The log is a hidden file that is copied with the folder. With it, `site install` refuses files that are
 //! older than the installed ones, and repeats the renames of operators in rules that were edited there.
 //!
-//! `provisioner/` has the daemon's generated configuration and keys, and `site install` copies it to where
-//! the daemon runs. *Operators* are the admins and readers whom the policies in its rules.yaml name.
+//! `count` rises with each commit that changes the folder, and the log is written in the same commit.
+//! `renames` is only appended to, because `site install` takes the entries beyond the installed log's length
+//! for the new ones.
 
 use serde::{Deserialize, Serialize};
 

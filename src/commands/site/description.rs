@@ -1,10 +1,7 @@
-//! site.yaml, the *description*: the brokers, instances and operators of a site, and how they are set up.
+//! site.yaml, the description: the brokers, instances and operators of a site, and how they are set up.
 //!
 //! All generated files follow from it and from the keys; it has no secrets itself. Values from the file and
 //! from the command line both go through [`Description::set`], so they get the same checks.
-//!
-//! A *site* is the folder that `init` writes for a Choria network. Its *operators* are the admins, who may do
-//! everything, and the readers, who may only query.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};

@@ -1,8 +1,9 @@
-//! The files of a site, the folder of `init`, with changes that stay in memory until all of them are written.
+//! The files of a site, with changes that stay in memory until all of them are written.
 //!
-//! Commands *stage* new contents and removals in [`Files`], and read them back as if they were on disk. A
-//! commit first records the whole change in one file and then replaces the others, so after a crash the next
-//! command can finish it.
+//! Commands stage new contents and removals in [`Files`], and read them back as if they were on disk: an
+//! entry in `staged` always goes before the file. A commit first records the whole change in one file and
+//! then replaces the others, so after a crash the next command can finish it. That record is deleted last,
+//! and each replacement can be repeated. A file that was edited in between is saved as `NAME.edited`.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};

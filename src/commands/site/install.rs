@@ -5,8 +5,9 @@
 //! three-way merge between the installed file and the site's new one. The command needs only `provisioner/`,
 //! so it also runs on machines without the site, and each step can be repeated.
 //!
-//! The *site* is the folder of `init`, in which the files are generated. The *state* is the running daemon's
-//! own folder, with the *journal*, its database of servers.
+//! All conflicts are found before anything is installed. The daemon's state folder is moved first, so that
+//! the service never starts with the new files and without its journal. The new bases are recorded after the
+//! files.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

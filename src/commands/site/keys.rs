@@ -1,7 +1,7 @@
 //! Creates and loads the keys of a network.
 //!
-//! A *seed* is a private Ed25519 key in hexadecimal, and the *issuer* is the key that signs a network's
-//! tokens. The signing code has no clock and no source of randomness, so it gets both from here, as *terms*.
+//! Seeds are private Ed25519 keys in hexadecimal. The signing code has no clock and no source of randomness,
+//! so it gets both from here, as *terms*.
 
 use std::path::Path;
 use std::time::Duration;

@@ -3,8 +3,8 @@
 //! Files are written below the site's folder, and often copied to another machine. Their *home* is the
 //! absolute path at which they are used, and so the one that the generated configurations contain.
 //!
-//! A *site* is what `init` generates for a Choria network, and its description is site.yaml. It has `joined`
-//! if the network existed before; then the brokers are not its own, and share one folder of additions.
+//! If the site has joined an existing network, the brokers are not its own, and share one folder of
+//! additions.
 
 use std::collections::BTreeSet;
 use std::path::Path;

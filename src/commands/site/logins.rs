@@ -1,11 +1,10 @@
 //! Makes the keys, tokens and certificates that a site lacks.
 //!
-//! A *login* is a private key with its token or certificate. Unlike configurations, logins are not generated
-//! each time: a missing one has usually been moved to where it is used. This file also signs
-//! provisioning.jwt, the token in the image of servers. All files are only staged.
+//! Unlike configurations, logins are not generated each time: a missing one has usually been moved to where
+//! it is used. This file also signs provisioning.jwt, the token in the image of servers. All files are only
+//! staged.
 //!
-//! A *site* is the folder of `init`; `applied` is its description before this change. In a network with
-//! tokens, the *issuer* is the key that signs them. It is in `offline/`, which is usually kept elsewhere.
+//! In a network with tokens, signing needs the issuer. It is in `offline/`, which is usually kept elsewhere.
 
 use quartermaster_actors::link::ServerAddress;
 use quartermaster_proto::choria::authority::{Authority, CertificateUse};

@@ -4,8 +4,10 @@
 //! files match it. Keys and logins are made once (`logins`). All other files are generated each time
 //! (`texts`), and merged with the operator's edits (`merge`). `files` writes all changes or none.
 //!
-//! The *description* is site.yaml, which lists the brokers, provisioners and operators of a Choria network. A
-//! *login* is a key with its token or certificate.
+//! `applied` is the description that the files on disk follow, and `description` the one that they will
+//! follow after the commit. `applied` comes from the stored state, not from site.yaml, so an edit of that
+//! file is a change like any other. The folder is locked from `open` until the `Site` is dropped, if its file
+//! system allows that.
 
 mod adopt;
 mod brokers;

@@ -1,11 +1,9 @@
-//! Follows a change of a site's *operators*, its admins and readers.
+//! Follows a change of a site's operators, its admins and readers.
 //!
 //! Each has a Choria login, a *control key* that encrypts commands to the instances, and lines in the action
 //! policies of servers. A login can't be revoked, so a removal takes effect through the other two.
 //!
-//! A *site* is the folder of `init`, and `applied` is its description before the change. Files are only
-//! *staged*, that is, changed in memory. Instances, the running provisioners, give servers the policies in
-//! rules.yaml.
+//! Files are only staged. Servers get the policies in rules.yaml when they are provisioned.
 
 use super::layout::SiteOperator;
 use super::state::SecretText;
@@ -68,8 +66,8 @@ impl Site {
         Ok(())
     }
 
-    /// Changes the *callers* in rules.yaml, the names that its action policies allow. Most sites write their
-    /// own rules, into which a newly generated file can't be merged, so the names are changed in place.
+    /// Changes the callers in the action policies of rules.yaml. Most sites write their own rules,
+    /// into which a newly generated file can't be merged, so the names are changed in place.
     fn update_policies(&mut self) -> Result<(), SiteError> {
         self.require_editable(RULES)?;
 

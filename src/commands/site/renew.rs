@@ -3,8 +3,8 @@
 //! The keys stay the same, and only what the given issuer or CA has signed before is signed again. It needs
 //! no description (site.yaml), and also works on a part of the folder.
 //!
-//! A *site* is the folder that `init` wrote, and a *login* is a key with its token or certificate. The
-//! *issuer* is the key that signs the tokens of a network.
+//! The folder is locked meanwhile, and all renewed logins are written in one commit. So if one of them is
+//! refused, none is replaced.
 
 use std::path::Path;
 use std::time::Duration;

@@ -4,13 +4,10 @@
 //! steps for that follow from the staged files and from the descriptions before and after the change. The
 //! commands in them are only printed, never run.
 //!
-//! The *site* is the folder of `init`, and has `joined` if its brokers existed before and are managed by
-//! others. An *instance* is a running provisioner. Its *state* is the folder with its records of servers,
-//! which the instances of a cluster also share in JetStream.
-//!
-//! A *description* is the content of site.yaml. The *home* of a broker or an instance is the folder in which
-//! it uses its files; if that is within the site, nothing has to be copied. Machine images contain
-//! provisioning.jwt, which tells new servers where the brokers are.
+//! Nothing has to be copied for a broker or an instance whose home is within the site. If the site has joined
+//! an existing network, others manage its brokers. An instance that ran alone has to share its records in
+//! JetStream before another one starts. Machine images contain provisioning.jwt, which tells new servers
+//! where the brokers are.
 
 use std::collections::BTreeSet;
 use std::fmt;

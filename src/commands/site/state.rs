@@ -3,8 +3,8 @@
 //! It is stored as JSON in the site's hidden folder. [`encode`] and [`load`] wrap it with the version of the
 //! format, and are also used for other records of a site.
 //!
-//! A *site* is the folder in which `init` and `site` generate the files of a Choria network, and its
-//! *description* is site.yaml.
+//! The state is staged with the files that it describes, so both change in one commit. A record with a newer
+//! format is refused.
 //!
 //! In names, *image* stands for provisioning.jwt, which is part of the images from which servers start.
 

@@ -3,9 +3,7 @@
 //! They are generated anew for every change, without regard to the operator's edits, which `update` merges
 //! in afterwards. The logins that they refer to are made in `logins`.
 //!
-//! A *site* is the folder of `init`, and its description is site.yaml. Its network uses certificates, or
-//! tokens that the *issuer* signs. *Operators* are its admins and readers. The *image* is what new servers
-//! boot from, and image.public verifies the provisioning.jwt with which they first log in.
+//! image.public verifies the provisioning.jwt with which new servers first log in.
 
 use quartermaster_actors::link::ServerAddress;
 use quartermaster_proto::choria::network::BrokerFile;

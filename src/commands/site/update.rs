@@ -4,12 +4,12 @@
 //! (`applied`) with the new one, refuses harmful changes, and stages the logins, the generated files and the
 //! site's own records. Nothing is written here, so an error leaves the folder as it was.
 //!
-//! A *site* is the folder with the files of a Choria network, and its *description* is site.yaml. An
-//! *instance* is a running provisioner. Its *state* is what it knows about servers, such as their *bindings*:
-//! which machine owns each name. With `cluster`, instances share that in JetStream.
+//! `history.generated` always has the generated texts without the operator's edits, because they are the base
+//! of the next merge. The site's state is staged last, after every step that changes it.
 //!
 //! With `service`, instances run as the packaged service, from a copy of `provisioner/` that `site install`
-//! makes. A `joined` site belongs to an existing network, and doesn't make the files of its brokers.
+//! makes. With `cluster`, they share their records and bindings in JetStream. A `joined` site belongs to an
+//! existing network, and doesn't make the files of its brokers.
 
 use std::collections::{BTreeMap, BTreeSet};
 

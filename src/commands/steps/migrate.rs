@@ -4,9 +4,6 @@
 //! A record is only ever appended to, so its old lines stay on the disk as they are and are converted while
 //! they are read. A line `format` separates them from the lines that this version adds.
 //!
-//! A *run* is one `apply`. Its record notes each call to a provider program, the result, and the calls that
-//! would undo it.
-//!
 //! `began` has the run's variables. `sent` precedes a call, and `ok` or `failed` follows it; a failure is
 //! `clean` if it certainly had no effect. `undoing` starts the rollback, whose lines have the `index` of the
 //! call among those that undo one step.

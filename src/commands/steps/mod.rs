@@ -3,10 +3,6 @@
 //! There is one function for each of `plan`, `apply` and `undo`. They check the steps like
 //! `quartermaster check` and run them like the daemon. `session.rs` starts the providers, `output.rs` shows
 //! what happens, and `record.rs` is the file that `undo.rs` needs.
-//!
-//! A *step* calls an action of a *provider*, a program that acts on another system such as DNS. It can refer
-//! to the server's data, and to the reply of the *helper*, the program that decides the server's
-//! configuration.
 
 pub(crate) mod key;
 mod migrate;

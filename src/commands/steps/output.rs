@@ -3,10 +3,6 @@
 //!
 //! A run reports [`RunEvent`]s to its [`RunOutput`], which masks secrets and prints. The wording comes from a
 //! [`RunView`], because the commands for HCL scenarios print other lines for the same events.
-//!
-//! A *step* calls an action of a *provider* program, which may return an *undo*, the call that reverses it.
-//! Each change of a step's state is a *record* in the run's file, and the *ledger* is the sum of these
-//! records.
 
 use std::fmt::{Debug, Write as _};
 use std::sync::Arc;

@@ -2,11 +2,12 @@
 //!
 //! `apply` writes it, and `undo` continues it. The first line is the [`RunHeader`]. Most others are a
 //! [`LedgerRecord`], whose kind is in the member `t`; replaying them gives the [`Ledger`], the state of all
-//! steps. Secrets are encrypted in place, and are *lost* if the key is missing.
+//! steps. The outcome of a call is *unknown* if it was sent and no result was recorded. Secrets, which an
+//! undo may contain too, are encrypted in place, and are *lost* if the key is missing.
 //!
-//! A *run* executes *steps*, which are calls to provider programs, from YAML or from an HCL *scenario*. The
-//! outcome of a call is *unknown* if it was sent and no result was recorded.
-//! An *undo* is the call that reverses a step. Its provider returns it, and it may contain secrets.
+//! The file is locked while it is in use, and complete lines are never changed. Opening it removes an
+//! incomplete last line, which a crash may have left, but only after all other lines were understood. So a
+//! damaged record stays as it is, and no step is undone from it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, OpenOptions};

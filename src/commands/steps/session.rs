@@ -3,9 +3,9 @@
 //! [`RunProviders`] owns the processes of the providers. [`StepsSession`] sends the calls of steps to them,
 //! writes each change of state to the record of the run, and shows it with secrets masked.
 //!
-//! A *step* calls an action of a *provider* program, which may return an *undo*, the call that reverses it.
-//! The *record* is the run's file. The *ledger* is the same state in memory, and the *log* is the shared
-//! handle to it. A call's *key* identifies it across attempts.
+//! `log` is the shared handle to the ledger, and only its owner may write to it. If the record can't be
+//! written, the steps lose the log and stop, because a step that isn't recorded could not be undone later.
+//! The secrets in an entry are learned before it is written. A call's *key* identifies it across attempts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};

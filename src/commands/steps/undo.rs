@@ -3,8 +3,8 @@
 //! The record has the calls that undo each step. The file of the run is read again for the settings of the
 //! providers. A step is *left* while it isn't undone; progress is recorded, so the command can be repeated.
 //!
-//! A *step* is a call to a *provider*, a program that acts on another system. The *record* is the log that
-//! `apply` wrote, and the *ledger* is the state of the steps that follows from it.
+//! Unless the operator accepts the changes, nothing is undone if a provider's schema differs from the
+//! recorded one, because an undo could then do something else.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

@@ -1,9 +1,7 @@
-//! The evidence that servers *serve* (run after their provisioning) and can be *renewed* (provisioned again
-//! before their credentials expire), and where it is missing.
+//! The evidence that servers serve and can be renewed, and where it is missing.
 //!
-//! The absence of faults is not enough for a good verdict of `status`. The evidence is in each instance's
-//! *outlook*: the *census*, which counts the running servers, and the *rehearsals*, which work out whether
-//! their renewal would succeed. Only an instance with the login `fleet` can reach running servers
+//! The absence of faults is not enough for a good verdict of `status`. The evidence is the census and the
+//! rehearsals in each instance's outlook. Only an instance with the login `fleet` can reach running servers
 //! (`sees_servers`). An `Unproven` finding keeps the verdict from being good; a `Note` does not.
 
 use quartermaster_actors::fleet::CANNOT_CONFIRM;

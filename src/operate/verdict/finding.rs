@@ -1,5 +1,5 @@
-//! A finding: one statement in the *verdict*, with which `status` and the web page say whether all is well.
-//! It is a fault (`Bad`), a lack of proof that servers work (`Unproven`), or a note.
+//! A finding: one statement in the verdict. It is a fault (`Bad`), a lack of proof that servers work
+//! (`Unproven`), or a note, which leaves the verdict good.
 //!
 //! A verdict sorts its findings by level and kind, and takes the first as the root cause. So the order of the
 //! variants in both enums matters.

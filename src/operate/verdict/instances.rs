@@ -1,11 +1,5 @@
 //! The part of the verdict that is about the instances: which of them are missing, not ready or paused, and
 //! whether one leads. It follows from their status reports alone.
-//!
-//! The *verdict* tells operators whether all is well. A `Bad` finding is a fault, an `Unproven` one means
-//! that we can't tell, and a note leaves the verdict good.
-//!
-//! An *instance* is a running daemon. Those of a cluster either share the work, or elect a leader while the
-//! others are on *standby*.
 
 use std::collections::BTreeSet;
 

@@ -3,7 +3,7 @@
 //! A good verdict needs two things: `instances` and `servers` find no fault, and `evidence` shows that
 //! provisioned servers are running. `logins` has what each instance finds out about its own connections.
 //!
-//! Each of them returns *findings*. These sort by level: faults (`Bad`), then missing evidence (`Unproven`),
+//! Each of them returns findings. These sort by level: faults (`Bad`), then missing evidence (`Unproven`),
 //! then harmless notes. Within a level, causes come before their consequences. So the first finding decides
 //! the verdict, and is its root cause.
 

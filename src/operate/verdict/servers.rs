@@ -1,11 +1,6 @@
 //! The part of the verdict that is about the servers: what is wrong with them, or would be at their renewal.
-//! For a *renewal*, a running server is *called back* to provisioning mode and gets new credentials.
 //!
-//! Most figures come from each instance's *outlook*, its summary of the running servers. That includes the
-//! results of *rehearsals*, which work out what would happen if a server were provisioned again.
-//!
-//! The *verdict* tells operators whether all is well. A `Bad` finding is a fault, an `Unproven` one means
-//! that we can't tell, and a note leaves the verdict good.
+//! Most figures come from each instance's outlook, which includes the results of rehearsals.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -68,7 +63,7 @@ impl<'a> ServerFigures<'a> {
         all.saturating_sub(self.retired())
     }
 
-    /// Of the *absent* servers, which have been silent for long, those that were shut down on purpose.
+    /// Of the absent servers, those that were shut down on purpose.
     fn retired(&self) -> usize {
         self.count(|outlook| outlook.retired).min(self.counts.absent)
     }

@@ -1,10 +1,6 @@
 //! Renders the invitations (`/invitations`), and the machine on the page of a host.
 //!
-//! An *invitation* is a secret with which new machines get names. Each name is then *bound* to the host key
-//! of its machine. Inputs that are named `field.NAME` become fields of the request that `/change` makes.
-//!
-//! *Labels* are what an operator says about a machine, for the site's rules to read. An *ephemeral* machine
-//! loses its name when it stays away.
+//! Inputs that are named `field.NAME` become fields of the request that `/change` makes.
 
 use maud::{Markup, html};
 use quartermaster_actors::admission::{Labels, ListedInvitation};
@@ -34,7 +30,7 @@ pub(super) fn flag(name: &str, label: &str, [off, on]: [&str; 2]) -> Markup {
     }
 }
 
-/// The key that owns a name, and that of a *pending* machine, which asks for the name and was not let in.
+/// The key that owns a name, and that of a pending machine that asks for it.
 pub(super) fn machine(machine: &BindingView) -> Markup {
     let key = machine.key.as_deref().unwrap_or("the name is not bound");
 

@@ -1,10 +1,9 @@
 //! Renders the list of hosts (`/hosts`), and one host with its history (`/hosts/NAME`).
 //!
-//! Each page has a fixed frame with its forms, and *parts*, which are sent again when they change. By its
+//! Each page has a fixed frame with its forms, and parts, which are sent again when they change. By its
 //! `data-key`, the page's script keeps a `details` element open or closed across such updates.
 //!
-//! The history lists the attempts to provision the host; `cycle` numbers all attempts of an instance. The
-//! *helper* is the site's program that decides what a host gets.
+//! The history lists the attempts to provision the host; `cycle` numbers all attempts of an instance.
 
 use std::collections::BTreeMap;
 
@@ -173,9 +172,8 @@ pub(in crate::web) fn host(
 
 /// The form with the buttons that apply to a host in its current state.
 fn host_controls(report: &HostReport, host: &HostView, session: &LoginSession) -> Markup {
-    // `host.machine` is only set on sites that bind each name to the host key of one machine. A *pending*
-    // machine asks for the name and was not let in. It can't be accepted if the name has an owner and it has
-    // shown no key, as an impostor would.
+    // `host.machine` is only set on sites that bind each name to the host key of one machine. A pending
+    // machine can't be accepted if the name has an owner and it has shown no key, as an impostor would.
     let is_pending = host.accept_command().is_some();
     let is_here = |place| match place {
         ButtonPlace::Host { .. } => true,

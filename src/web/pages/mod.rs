@@ -1,8 +1,8 @@
 //! Renders web pages. This file has what all of them share (header, navigation, footer and forms), the login
 //! page and messages.
 //!
-//! A page consists of a fixed frame and of *parts*: elements whose content is sent again when it changes.
-//! Pages are written with `maud`, and `Text` escapes what comes from outside.
+//! A page consists of a fixed frame and of parts, which `web::live` sends again when they change. Pages are
+//! written with `maud`, and `Text` escapes what comes from outside.
 
 mod admission;
 mod chart;

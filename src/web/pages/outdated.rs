@@ -1,7 +1,4 @@
 //! Renders the results of rehearsals: for all servers (`/outdated`), and on the page of a host.
-//!
-//! A *rehearsal* works out what a running server would get if it were *called back*, that is, provisioned
-//! again.
 
 use maud::{Markup, html};
 use quartermaster_actors::model::{Rehearsal, RehearsalGroup, RehearsalResult};

@@ -1,7 +1,6 @@
 //! Renders the overview of the fleet (`/`), and the live parts that all viewers share.
 //!
-//! A *part* is the content of one HTML element, which is sent again when it changes. The same functions
-//! render the first view and all updates.
+//! The same functions render the first view and all updates.
 
 use maud::Markup;
 use maud::html;
@@ -112,8 +111,7 @@ pub(in crate::web) fn title(data: &PageData) -> Markup {
     }
 }
 
-/// CSS class and label for the state of the instance. The first that applies wins. An instance that is
-/// *draining* finishes its work and exits.
+/// CSS class and label for the state of the instance. The first that applies wins.
 fn badge(status: &StatusReport) -> (&'static str, &'static str) {
     match status.ready.role.as_str() {
         "draining" => ("busy", "Draining"),
@@ -225,9 +223,7 @@ fn states(data: &PageData) -> Markup {
     }
 }
 
-/// The limit of staging, and when credentials expire. *Staging* limits how many servers may have got a
-/// *revision*, one version of the rules and the configuration, without having been seen running since.
-/// Servers are *called back* to be provisioned again.
+/// The limit of staging, and when credentials expire.
 fn rollout(view: &RolloutView) -> Markup {
     let credentials = &view.credentials;
     let figures = [

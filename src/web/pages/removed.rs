@@ -1,7 +1,4 @@
 //! Renders the removed machines (`/removed`), with a form that removes servers by a pattern.
-//!
-//! A *removed* machine has lost its name and is kept out. If its host key is also *revoked*, that holds for
-//! all names.
 
 use maud::{Markup, html};
 use quartermaster_actors::admission::RemovedMachine;

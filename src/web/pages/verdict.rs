@@ -1,8 +1,7 @@
 //! Renders the banner at the top of every page, and the table of what needs attention.
 //!
-//! The banner shows the *verdict*, which says whether all is right with the site. Its *findings* are sorted,
-//! with the root cause first. Its *mark* is `Bad`, `Unproven` (no fault is known, but neither that servers
-//! work) or `Good`, in ascending order. A finding that is only a note is never a root cause.
+//! The banner shows the verdict, whose findings are sorted with the root cause first. Its *mark* is `Bad`,
+//! `Unproven` or `Good`, in ascending order. A finding that is only a note is never a root cause.
 
 use maud::{Markup, html};
 use quartermaster_actors::fleet::Problem;

@@ -1,9 +1,5 @@
 //! `quartermaster-lab bench-node`: measures broker, vault, engine and client of one machine with many
 //! modules, each in its own process. `bench-mesh` measures many machines.
-//!
-//! A *module* is a set of file templates. The machine's *client* fills them with config values from the
-//! broker and secrets from the *vault*, and its *engine* writes the files. The client then reports the module
-//! as *applied*.
 
 mod machines;
 mod setup;

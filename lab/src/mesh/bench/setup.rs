@@ -1,8 +1,4 @@
 //! Sets up what is measured: a mesh with one machine, whose programs run in a temporary directory.
-//!
-//! A *module* is a set of file templates, and a signed *assignment* gives it to a machine. The machine's
-//! *client* fills the templates with config values from the broker and secrets from the *vault*, and its
-//! *engine* writes the files. The *registry* tells the client where each kind of value comes from.
 
 use std::fmt::Write as _;
 use std::fs;

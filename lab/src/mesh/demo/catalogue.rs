@@ -1,8 +1,4 @@
 //! The demo's modules: a web app, its database on another machine, and a collector of shell snippets.
-//!
-//! A *module* describes files by templates, whose `${KIND:NAME}` each machine fills in; a *catalogue* is a
-//! folder of modules. `owner-at-runtime` says how much of a file the mesh keeps up to date: all of it
-//! (`owned`), only the template's keys (`managed`), or nothing once it exists (`seed`).
 
 use std::io;
 use std::path::{Path, PathBuf};

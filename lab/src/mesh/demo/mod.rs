@@ -1,9 +1,8 @@
 //! `quartermaster-lab demo-node`: runs a mesh of two machines on this one and shows how they join, a rotated
 //! secret and a reverted manual edit. Ten more machines show how a bad secret is stopped.
 //!
-//! A *mesh* keeps files on machines up to date. On each machine, an unprivileged *client* fills the templates
-//! of *modules*, and an *engine* writes the files and restarts services. `serve` lets machines join, and the
-//! `vault` stores the secrets. This file starts them all; `steps.rs` has what is shown.
+//! This file starts the programs; `steps.rs` has what is shown. On each machine, the client is the
+//! unprivileged part, and the engine writes the files and restarts services.
 
 mod catalogue;
 mod reports;

@@ -1,7 +1,8 @@
 //! Collects and shows the reports of the demo's machines, so that its steps can wait for them.
 //!
-//! A report is about one *module*, a set of files that are filled from templates. The module is *waiting* if
-//! values are missing. It is *applied* once its files are written and the programs that use them notified.
+//! `reports` only grows, so its length marks a position from which a later step can search. A module's state
+//! is that of its latest report. Reports are only collected while `until` runs, and those of `app` are left
+//! out.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,9 +1,8 @@
 //! The steps of the demo. It ends at the first step that fails.
 //!
-//! The demo assigns three *modules*, sets of file templates, to two machines. Each machine's client writes
-//! the files once it has all their values, and reports the module as *applied*. The web app is a *consumer*
-//! of the database: both get the same generated password (`pair`), and the web app also needs the database's
-//! *binding*, its answer with user and address, whose values have the kind `bound`.
+//! The demo assigns three modules to two machines, which write a module's files once they have all its
+//! values. The web app is a consumer of the database: both get the same generated password (`pair`), and the
+//! web app also waits for the database's answer with user and address (`bound`).
 #![expect(clippy::disallowed_types, reason = "compares the times of files")]
 
 use std::io;

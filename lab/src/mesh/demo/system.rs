@@ -1,8 +1,7 @@
 //! Root rights and systemd, which the demo uses if they are available.
 //!
-//! Each machine of the demo has a *client*, which talks to the network and should be unprivileged, and an
-//! *engine*, which writes files and restarts services. Only root can run them as different users, and only
-//! with systemd is there a real service to restart.
+//! A machine's client talks to the network and should be unprivileged, unlike its engine. Only root can run
+//! them as different users, and only with systemd is there a real service to restart.
 
 use std::path::Path;
 use std::process::{Command, Output, Stdio};

@@ -4,12 +4,9 @@
 //! nothing. Orchard is the program from which the protocol comes; it tolerates less than Quartermaster, so
 //! what would break it has a verdict of its own.
 //!
-//! A *provider* is a program that executes actions for a *host* such as Quartermaster, over JSON lines. With
-//! its result it can return an *undo*, the call that reverses the action. `setup.hello` has the extensions
-//! that both sides support, and is `None` for a provider that declares none.
-//!
 //! `Odd` is a minor deviation, and `Bad` a violation of the protocol that doesn't affect Orchard.
 //! `setup.described()` starts a process and reads its schema; `setup.ready()` also configures it.
+//! `setup.hello` has the extensions that both sides support, and is `None` for a provider that declares none.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -3,9 +3,6 @@
 //!
 //! The protocol comes from Orchard, another program that runs providers. Quartermaster tolerates more, so the
 //! report marks what would break Orchard. The cases are in `cases.rs`.
-//!
-//! A *provider* executes actions, such as creating a DNS record, for a *host* that talks to it in JSON lines.
-//! Its *schema* declares its settings, its actions and the optional extensions of the protocol that it has.
 
 mod cases;
 mod process;

@@ -1,9 +1,8 @@
 //! A running process of the program under test, with control over every byte that is written.
 //!
-//! The program is a *provider*: it answers requests in *frames*, lines of JSON, from the *host* that has
-//! started it. `provider check` uses this in place of the real host, in order to send unusual requests and to
-//! notice output that the host would tolerate. Orchard, from which the protocol comes, is a stricter host.
-//! Errors are texts for the report, in which "it" is the provider.
+//! `provider check` uses this in place of the real host, in order to send unusual requests and to notice
+//! output that the host would tolerate. Orchard, from which the protocol comes, is a stricter host. Errors
+//! are texts for the report, in which "it" is the provider.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

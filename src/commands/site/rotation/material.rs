@@ -1,12 +1,11 @@
 //! Makes the new key of a rotation, keeps it beside the old one, and puts those of each phase in place.
 //!
 //! While a rotation lasts, the site keeps a copy of both *sides*, the old key and the new one. Each phase
-//! copies from the side that the rotation moves to, so a rollback uses the same code. The *signer* is the key
-//! that signs the credentials of servers. All changes are only staged.
+//! copies from the side that the rotation moves to, so a rollback uses the same code. All changes are only
+//! staged. The key of a root never leaves `offline/`, and nothing moves to a root whose key is missing.
 //!
-//! The *site* is the folder of `init`, and the *token* is the secret in the servers' provisioning.jwt. A CA
-//! moves in the phases `Trust` (both roots are trusted), `Reissue` (the signer changes), `Switch` (the site's
-//! own certificates, its *logins*, change) and `Retire` (the other root is dropped).
+//! A CA moves in the phases `Trust` (both roots are trusted), `Reissue` (the signer changes), `Switch` (the
+//! site's own logins change) and `Retire` (the other root is dropped).
 
 use quartermaster_proto::choria::authority::Authority;
 use quartermaster_proto::choria::certificate::{CERTIFICATE, armour, blocks, expiry_dates, leads_to};

@@ -134,8 +134,7 @@ impl StoredState {
     }
 }
 
-/// The functions that take `&mut Site` only change its files in memory (*stage* them), and the caller writes
-/// them to the site, the folder of `init`.
+/// The functions that take `&mut Site` only stage its files, and the caller commits them.
 impl Rotation {
     /// The rotation that is under way, if there is one.
     pub fn of(site: &Site) -> Result<Option<Self>, SiteError> {

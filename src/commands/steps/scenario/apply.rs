@@ -1,11 +1,7 @@
 //! `quartermaster apply`: runs the actions of a scenario as steps, one after the other.
 //!
-//! A *scenario* is an HCL file of provider actions. An action's attributes may refer to the outputs of
-//! earlier ones, so each is evaluated only when its turn comes. The code of `quartermaster steps` then
-//! executes and records it.
-//!
-//! A *provider* is a program that acts on another system, and can return an *undo* for each action. The
-//! *record* is the file from which a run is undone later, and the *ledger* is the same state in memory.
+//! An action's attributes may refer to the outputs of earlier ones, so each is evaluated only when its turn
+//! comes. The code of `quartermaster steps` then executes and records it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

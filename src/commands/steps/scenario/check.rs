@@ -2,11 +2,8 @@
 //! executed.
 //!
 //! The result is the [`Plan`] that `plan` shows and `apply` runs. The outputs of actions don't exist yet, so
-//! references to them are checked by their declared types. An action's *number* is its index in the file.
-//!
-//! A *scenario* is an HCL file of actions, and *providers* are the programs that execute them. An action's
-//! *step* is its name, `TYPE.NAME`. Its *teardown* is the call that undoes it, and sees its outputs as
-//! `self`.
+//! references to them are checked by their declared types. An action's *number* is its index in the file, and
+//! the name of its step is `TYPE.NAME`.
 
 use std::collections::{BTreeMap, BTreeSet};
 

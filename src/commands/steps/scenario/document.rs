@@ -1,11 +1,8 @@
 //! A scenario as it is written, before anything is evaluated. Lines are counted from 1.
 //!
-//! A *scenario* is a block of an HCL file with providers, variables, the actions that the providers execute,
-//! and outputs (docs/reference/earlier-releases.md#hcl-scenarios). `read.rs` builds these types, which keep
-//! their lines for error messages.
-//!
-//! A *provider* is a program that acts on another system, such as DNS. For each action it can return an
-//! *undo*, the call that reverses it. A `sensitive` value is masked wherever it is shown.
+//! It is a block of an HCL file with providers, variables, actions and outputs
+//! (docs/reference/earlier-releases.md#hcl-scenarios). `read.rs` builds these types, which keep their lines
+//! for error messages. A `sensitive` value is masked wherever it is shown.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -2,9 +2,6 @@
 //!
 //! This lies between `read.rs`, which parses the HCL, and `check.rs`, which checks the actions. The providers
 //! are converted to a [`Config`], so that they are checked and started like those of a YAML file.
-//!
-//! A *scenario* is an HCL file of actions. *Providers* are the programs that execute them, and each declares
-//! its settings and actions in a *schema*.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

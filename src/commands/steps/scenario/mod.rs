@@ -5,8 +5,8 @@
 //! checks and orders its actions. `apply.rs` translates each action to a step when its turn comes. The steps
 //! are executed, recorded and undone by the code of `quartermaster steps`.
 //!
-//! A *scenario* lists actions for *providers*, programs that act on other systems such as DNS. It is the
-//! older form of the *steps* in a YAML configuration, so these commands are hidden.
+//! A *scenario* lists actions for providers. It is the older form of the steps in a YAML configuration, so
+//! these commands are hidden.
 
 mod apply;
 mod check;

@@ -1,9 +1,6 @@
 //! `quartermaster plan`: shows what an HCL scenario would do, as text or JSON.
 //!
 //! Nothing is executed, so a value that depends on the output of an action is shown by its type.
-//!
-//! A *scenario* lists actions for provider programs. An action is undone by its *teardown*, a call that the
-//! scenario names, or else by the call that its provider returns.
 
 use std::fmt::Write as _;
 

@@ -2,8 +2,6 @@
 //!
 //! Whatever isn't supported is refused with its name and line. Reading continues after an error, so that one
 //! run shows all of them: a method that returns `None` has added its reason to the [`LineFaults`].
-//!
-//! A *scenario* lists actions, the *providers* (programs) that execute them, input variables and outputs.
 
 use std::collections::BTreeSet;
 

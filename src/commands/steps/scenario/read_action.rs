@@ -1,10 +1,8 @@
 //! Reads the `action "TYPE" "NAME"` blocks of an HCL scenario.
 //!
 //! `provider`, `depends_on` and the block `lifecycle` say how the action is run: its timeout, its retries,
-//! and the *teardown* that undoes it. All other attributes are for the provider. Errors are collected in the
+//! and the teardown that undoes it. All other attributes are for the provider. Errors are collected in the
 //! [`Reader`].
-//!
-//! The *provider* is the program that executes the action, and an action's *step* is its name, `TYPE.NAME`.
 
 use std::time::Duration;
 

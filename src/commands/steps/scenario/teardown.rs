@@ -2,10 +2,7 @@
 //!
 //! Normally a provider says how to undo an action. A *teardown* is the scenario's own call for that. It may
 //! refer to the action's outputs as `self`, so it is evaluated when the action is done, and recorded with its
-//! result.
-//!
-//! A *scenario* is a file of actions, which *providers*, external programs, execute as the *steps* of a run.
-//! The *ledger* has the state of each step; one that is still `Sent` has an unknown outcome.
+//! result. A step that is still `Sent` in the ledger has an unknown outcome.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

@@ -4,8 +4,8 @@
 //! outputs are known, so every result is a [`PartialValue`]. A result is secret if anything that it refers to
 //! is.
 //!
-//! A *scenario* lists actions for provider programs, which declare the attributes and outputs of each. In a
-//! `teardown`, the call that undoes an action, `self` stands for the outputs of that action.
+//! All references are checked before an expression is evaluated, because evaluation skips the branch of a
+//! condition that isn't taken. In a teardown, `self` stands for the outputs of its action.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

@@ -1,10 +1,7 @@
 //! Finds the values of an HCL scenario's variables, and checks them against their types.
 //!
 //! `--var` takes precedence over `--var-file`. Then come the environment, for an undo the record of the run,
-//! and the default.
-//!
-//! A *scenario* is a file of actions that `apply` runs. The *record* is the log of that run, and has the
-//! values of all variables that are not sensitive.
+//! and the default. The record only has the values of variables that are not sensitive.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

@@ -2,9 +2,6 @@
 //!
 //! These commands for HCL scenarios get the same [`RunEvent`]s as `quartermaster steps`, but keep their own
 //! wording and JSON members, on which scripts rely.
-//!
-//! Each action of a scenario runs as a *step*, a call to a provider program. A *record* is a change of a
-//! step's state that was written to the run's file, and the *ledger* is the resulting state of all steps.
 
 use std::fmt::Write as _;
 use std::sync::{Mutex, MutexGuard, PoisonError};

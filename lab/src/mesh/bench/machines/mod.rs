@@ -1,7 +1,8 @@
 //! The command `quartermaster-lab bench-mesh`: what many machines cost, and how that grows with their number.
 //!
-//! A *mesh* keeps files on machines up to date through NATS; a *module* is a set of files. For each build
-//! and number of machines, this starts a new mesh on this host and runs the phases of `phases.rs` in it.
+//! For each build and number of machines, this starts a new mesh on this host and runs the phases of
+//! `phases.rs` in it. A run is listed before it begins, so that its figures so far are printed after an
+//! interruption.
 
 mod phases;
 mod results;

@@ -1,9 +1,7 @@
 //! The phases of `bench-mesh`, and the processor time that each program uses in them.
 //!
-//! A *mesh* fills files on machines with values from the broker and secrets from the `vault`. Here all
-//! machines are in the group `@web`, and get *modules* (sets of files); the file of `app` has the value
-//! `title` and a password. A module is *applied* once its files are written. `serve` lets machines join and
-//! runs *rollouts*, which give a change to a few machines at a time; `--now` skips that.
+//! All machines are in the group `@web`. The file of the module `app` has the value `title` and a password. A
+//! change with `--now` skips the rollout.
 #![expect(clippy::disallowed_types, reason = "compares the times of files")]
 
 use std::path::Path;

@@ -1,8 +1,7 @@
 //! The input of `bench-mesh`, and the files that its machines must get from it.
 //!
-//! A *module* describes files by templates, whose `${config:…}` and `${secret:…}` each machine fills in. Here
-//! each module has one file with one value in each line; `owned` means that the mesh writes all of it. The
-//! *declaration*, `mesh.yaml`, gives all modules and their values to the group `web`, which has all machines.
+//! Each module has one `owned` file with one value in each line. The declaration gives all modules and their
+//! values to the group `web`, which has all machines.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
