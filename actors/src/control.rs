@@ -1,10 +1,12 @@
 //! The run state: whether this instance may work. Only [`ControlHandle`] changes it. Everybody reads it from
 //! a watch channel before each step, so that changes aren't delayed by full queues.
 //!
-//! Operators pause and drain an instance, and in a cluster the election puts it on standby. A *cycle*
-//! provisions one server. A server is *called back* when we send it into provisioning mode again, for example
-//! to renew its certificate. It is out of service until its cycle ends, so a pause doesn't stop that cycle.
-//! The *helper* is the site's program that a cycle runs to decide what its server (or *host*) gets.
+//! Operators pause and drain an instance, and in a cluster the election puts it on standby. A server that we
+//! have called back is out of service until its cycle ends, so a pause doesn't stop that cycle.
+//!
+//! The deadline of leadership is checked on every read, so a frozen process doesn't act as the leader when it
+//! continues. It then sends nothing more, not even the restart of a server that it has just configured; the
+//! next leader finds that server again.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};

@@ -1,10 +1,8 @@
-//! The values by which *admission* decides which machine may have a server's name: one for each name, each
-//! *invitation* (a secret that lets machines take new names), and each host key that was removed.
+//! The values that admission stores: one for each name, each invitation, and each host key that was removed.
 //!
-//! A name is *bound* to the host key of its machine. A machine that loses its name may keep running under it,
-//! so the entry remembers that machine: as a [`Vacancy`] until the next one is admitted, and then as part of
-//! a [`Successor`]. These types are written as JSON to the local journal and to the bucket that instances
-//! share.
+//! A machine that loses its name may keep running under it, so the entry remembers that machine: as a
+//! [`Vacancy`] until the next one is admitted, and then as part of a [`Successor`]. These types are written
+//! as JSON to the local journal and to the bucket that instances share.
 
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::evidence::{MachineKey, MachineMark};
@@ -49,7 +47,7 @@ pub(super) struct NameEntry {
     /// The machine's other name, if its configuration has renamed it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub alias: Option<Identity>,
-    /// The name as its machine spells it, if that is *ephemeral*: it loses the name when it stays away.
+    /// The name as its machine spells it, if that is ephemeral.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ephemeral: Option<Identity>,
     /// When the entry is deleted, in Unix seconds. Until then it tells other instances that the name is free.

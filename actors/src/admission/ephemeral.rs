@@ -1,10 +1,9 @@
-//! Frees the names of *ephemeral* machines, which are expected to come and go. Other names stay bound to
-//! their machine's host key. A machine is ephemeral if its invitation, the secret that got it the name, says
-//! so.
+//! Frees the names of ephemeral machines. A machine is ephemeral if its invitation says so; all other names
+//! stay bound to their machine's host key.
 //!
-//! The census, which pings running servers, reports such a machine as *away* when it has been silent for long
-//! enough. From then on, another ephemeral machine may take its name. Who is away is kept in memory only,
-//! while `release` frees a name in the store.
+//! The census reports such a machine as *away* when it has been silent for long enough. From then on, another
+//! ephemeral machine may take its name. Who is away is kept in memory only, while `release` frees a name in
+//! the store.
 
 use std::collections::HashMap;
 use std::sync::{MutexGuard, PoisonError};

@@ -1,8 +1,8 @@
-//! Chooses the SSH host key by which *admission* decides whether a machine may have the name that it claims.
+//! Chooses the SSH host key by which admission decides whether a machine may have the name that it claims.
 //!
-//! A machine proves all of its host keys, but a name is *bound* (reserved) to only one, and an operator's
-//! *removal* of a machine names only one. The keys are therefore ranked by what is known of them, so that
-//! adding a key neither costs a machine its name nor hides its removal.
+//! A machine proves all of its host keys, but a name is bound to only one, and an operator's removal of a
+//! machine names only one. The keys are therefore ranked by what is known of them, so that adding a key
+//! neither costs a machine its name nor hides its removal.
 
 use std::cmp::Reverse;
 

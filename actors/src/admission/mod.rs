@@ -1,16 +1,13 @@
-//! Admission makes sure that a name belongs to one machine, by *binding* the name to the machine's host key.
-//! An operator's *invitation* lets a machine take a new name. See docs/admission.md.
+//! Admission makes sure that a name belongs to one machine, by binding the name to the machine's host key.
+//! See docs/admission.md.
 //!
 //! `verdict.rs` decides whether a machine gets a name, `store.rs` keeps the bindings and invitations, and
-//! `orders.rs` has what operators do with them. A *cycle* (attempt to provision) asks twice: `examine` before
-//! the site's *helper* decides what the machine gets, and `admit` before it issues a credential. So a machine
-//! that the helper turns down binds no name and uses no invitation.
+//! `orders.rs` has what operators do with them. A cycle asks twice: `examine` before the helper decides, and
+//! `admit` before it issues a credential. Only `admit` binds the name and counts the invitation, so a machine
+//! that the helper turns down uses up neither.
 //!
 //! Machines lose names in `removal.rs` and `ephemeral.rs`. They may keep running, and `succession.rs` tells
 //! them from the next machine with the name. See docs/admission.md#remove-machines.
-//!
-//! An *ephemeral* machine loses its name when it stays away. A running server is *called back* when we send
-//! it into provisioning mode again. The *applicant* is the machine that asks for a name.
 
 mod entry;
 mod ephemeral;

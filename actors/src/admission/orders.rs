@@ -1,9 +1,8 @@
 //! Carries out the commands by which operators decide which machines get names: `invite`, `uninvite` and
 //! `accept`.
 //!
-//! An *invitation* is a secret with which a number of machines may take new names; only its digest is stored.
-//! To *accept* a machine is to *bind* a name to its host key directly, so that no other machine gets it.
-//! `removal.rs` takes names away, and *bars* the keys of their machines.
+//! Only the digest of an invitation's secret is stored. `accept` binds a name to a host key directly, without
+//! an invitation. `removal.rs` takes names away.
 
 use std::cmp::Reverse;
 

@@ -1,16 +1,15 @@
 //! Removes machines, and keeps them out.
 //!
-//! A name is *bound* to the host key of its machine, and an *invitation* is an operator's secret with which
-//! machines take new names. The host key of a removed machine is *barred*: the machine comes back only with
-//! an invitation that is newer than its removal, or if an operator accepts it. If it was also *revoked*, no
-//! invitation admits it.
+//! The host key of a removed machine is barred: the machine comes back only with an invitation that is newer
+//! than its removal, or if an operator accepts it. If it was also revoked, no invitation admits it.
 //!
-//! A removal is stored twice. The name's entry gets a *vacancy*, which lasts until the next machine is
+//! A removal is stored twice. The name's entry gets a vacancy, which lasts until the next machine is
 //! admitted, so that the removed one is neither listed nor renewed while it keeps running. The entry of the
-//! host key follows the machine to other names.
+//! host key follows the machine to other names, and is the copy that counts. It is written first, so that
+//! after a failure in between the server is still listed and can be removed again.
 //!
-//! When the next machine is admitted, the entry notes it as the *successor*, and keeps the removal as its
-//! `earlier_removal`. An *applicant* is a machine that asks for a name.
+//! When the next machine is admitted, the name's entry notes it as the successor, and keeps the removal as
+//! its `earlier_removal`.
 
 use std::collections::BTreeMap;
 

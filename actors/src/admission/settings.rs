@@ -1,9 +1,5 @@
 //! The section `admission` of the configuration file, which says what a machine needs to get a new name.
 //!
-//! *Evidence* is a machine's proof that it has its host key. A name is *bound* to that key when the machine
-//! is admitted, so that no other machine gets it. An *invitation* is a secret that an operator gives to new
-//! machines, and a *cycle* is one attempt to provision one.
-//!
 //! The comments on the fields become the reference of the configuration keys. Fields after `and` are not
 //! keys.
 

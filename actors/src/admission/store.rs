@@ -1,9 +1,12 @@
-//! Stores which host key each name is *bound* to, the *invitations* with which machines take new names, and
-//! the keys of removed machines. Every instance has them in its journal on disk; several also share a bucket.
+//! Stores the bindings of names, the invitations, and the keys of removed machines. Every instance has them
+//! in its journal; several also share a bucket.
 //!
 //! Running servers may be able to write to the bucket. So a value there only counts if it is authenticated
 //! and has a higher version than our copy. In place of any other, and of one that has disappeared, our copy
-//! is written back.
+//! is written back. No watch reports a purge, so the whole bucket is also compared periodically.
+//!
+//! In a cluster, `change` writes to the bucket before it changes our copy, so an edit whose write fails has
+//! no effect here.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::num::NonZeroU32;
@@ -138,8 +141,8 @@ struct StoreState {
     entries: HashMap<String, AdmissionEntry>,
     /// The keys whose value in the bucket may be older than ours.
     unwritten: BTreeSet<String>,
-    /// The keys of the names whose machine or *labels* (values that operators give a machine for the site's
-    /// rules) have changed since they were last taken. Predictions of what these servers would get are stale.
+    /// The keys of the names whose machine or labels have changed since they were last taken. Predictions of
+    /// what these servers would get are stale.
     rebound: BTreeSet<String>,
 }
 

@@ -1,9 +1,8 @@
 //! Tells the machine that has a name from those that had it before. Choria can't revoke their credentials, so
 //! they may answer under the name for as long as they run.
 //!
-//! A name is *vacant* from when a machine loses it until the next one is admitted. That one is the
-//! *successor*. It is recognized by the age of its token and by its *mark*, a part of its host key that is
-//! among its facts.
+//! A name is vacant from when a machine loses it until the next one is admitted. That *successor* is
+//! recognized by the age of its token and by its mark.
 
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::evidence::MachineMark;

@@ -1,9 +1,8 @@
 //! Decides whether a machine gets the name that it claims. It has no side effects. Times are Unix seconds.
 //!
-//! A name that is *bound* to a host key goes only to the machine that proves this key; the proof is its
-//! *evidence*. A new name needs an *invitation*, a secret from an operator, unless the settings or an
-//! operator allow it, or we have *called* the running server *back* into provisioning mode. A machine that is
-//! not admitted is *pending*: it waits for an operator.
+//! A bound name goes only to the machine that proves its host key. A new name needs an invitation, unless the
+//! settings or an operator allow it, or we have called the running server back. A machine that is not
+//! admitted is pending.
 
 use std::collections::BTreeMap;
 

@@ -1,12 +1,17 @@
 //! Decides which instance of a cluster provisions which host. Does no I/O: time is an argument.
 //!
-//! Instances share a bucket whose values expire. It has a key for each running instance (*member*), and one
-//! for each host that an instance has *claimed* for itself. This file works from the values seen so far.
+//! It works from the values seen so far in the bucket of claims, which has a key for each running instance (a
+//! *member*) and for each claimed host.
 //!
-//! Rendezvous hashing assigns each host to one of the running instances, which takes it at once. The others
-//! remember the host and take it if the first instance hasn't started after a while and they have free
-//! capacity. This only distributes the work evenly and avoids conflicts. That no host is provisioned twice is
-//! ensured by the compare-and-set on its key.
+//! Rendezvous hashing assigns each host to one of the members, which takes it at once. The others remember
+//! the host, and take it if the first instance hasn't started within `HEAD_START` and they have free
+//! capacity. They take only a limited number per second, so that an instance that is slow for a moment
+//! doesn't lose all its work. This only distributes the work evenly and avoids conflicts. That no host is
+//! provisioned twice is ensured by the compare-and-set on its key.
+//!
+//! A restarted instance takes its own claims back at once, unless the host may be configured already. That
+//! host may be about to come up, so its claim has to expire first, except for a cycle that resumes the
+//! interrupted one.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;

@@ -1,12 +1,9 @@
 //! The actor that keeps the claims: opens and watches the bucket, renews claims, and takes over servers of
 //! other instances.
 //!
-//! A *claim* is an instance's exclusive right to provision one host. It is a key in a bucket whose values
-//! expire, so it has to be renewed. Each instance also renews a *member* key, which tells the others that it
-//! takes part.
-//!
-//! The *assignments* spread the hosts over the members, and remember those left to others. The *fleet* is
-//! this instance's queue of hosts, which runs a *cycle* (an attempt to provision) for each.
+//! The bucket's values expire, so each claim has to be renewed, and so has the member key that tells the
+//! others that this instance takes part. Cycles only claim hosts once `shared.ttl` is set, which is delayed
+//! so that the watch can read the existing keys first.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;

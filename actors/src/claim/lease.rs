@@ -1,12 +1,12 @@
-//! The claim of one host, and how it is written to the bucket. A claim is an instance's exclusive right to
-//! provision the host. It is taken by compare-and-set, and expires with the bucket's TTL unless it is
-//! renewed.
+//! The claim of one host, and how it is written to the bucket. A claim covers one cycle. It is taken by
+//! compare-and-set, and expires with the bucket's TTL unless it is renewed.
 //!
 //! There is one key for each host (`host.<name>`) and one for each instance (`member.<name>`); the values are
 //! JSON. All instances have to write exactly the same format.
 //!
-//! A claim covers one *cycle*, an attempt to provision the host. The cycle is *committed* once the host may
-//! have received its configuration.
+//! A claim holds for three quarters of the TTL, counted from when its last successful write was sent, so it
+//! ends here before it expires in the bucket. A renewal only replaces a value of this process. So deleting a
+//! key frees its host: the cycle renews its claim before it sends `configure`, and notices the loss then.
 
 use std::sync::PoisonError;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

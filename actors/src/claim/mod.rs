@@ -1,10 +1,12 @@
 //! Claims let several instances work at the same time. An instance claims a host with a compare-and-set on
 //! the host's key in a JetStream bucket whose values expire.
 //!
-//! [`ClaimHandle`] stands between discovery and the *fleet*, this instance's queue of hosts, and passes on
-//! those that `assignments.rs` gives to this instance. Each *cycle* (attempt to provision a host) then takes
-//! its claim through the handle. A *lease* (`lease.rs`) writes the claims of one host, and the actor in
-//! `keeper.rs` renews them.
+//! [`ClaimHandle`] stands between discovery and the fleet, and passes on the hosts that `assignments.rs`
+//! gives to this instance. Each cycle then takes its claim through the handle. A *lease* (`lease.rs`) writes
+//! the claims of one host, and the actor in `keeper.rs` renews them.
+//!
+//! A cycle whose claim was not renewed in time, for example because the process was frozen, stops at its next
+//! safe point and sends its host nothing more.
 
 mod assignments;
 mod keeper;

@@ -1,8 +1,8 @@
-//! Finds hosts in *provisioning mode*, in which a Choria server waits for its configuration. It uses periodic
-//! broadcasts, called *discoveries*, and the lifecycle events that servers publish.
+//! Finds hosts in provisioning mode, by periodic discoveries and by the lifecycle events that servers
+//! publish.
 //!
-//! It only reports what was seen. The *fleet*, the actor that queues hosts for provisioning, decides what to
-//! do. `plan.rs` decides when to send a broadcast.
+//! It only reports what was seen, and the fleet decides what to do. `plan.rs` decides when to send a
+//! discovery.
 
 mod plan;
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! Decides when to send a *discovery*, the broadcast that finds the servers that wait to be provisioned: at
-//! regular intervals, on request and after failures. Requests during a discovery are combined into one.
+//! Decides when to send a discovery: at regular intervals, on request and after failures. Requests during a
+//! discovery are combined into one.
 
 use std::time::{Duration, Instant};
 

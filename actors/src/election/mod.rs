@@ -3,6 +3,13 @@
 //! same election. A leader that stops tells the other Quartermaster instances the revision of its last write,
 //! so that one of them can take over without waiting for the key to expire.
 //!
+//! If the leader dies, the others have to wait until its key expires; they try every 2.5 to 7.5 s. A Choria
+//! Provisioner also waits for that after a handover, and for the expiry of a delete marker. A leader that
+//! loses its broker stops at its first failed renewal, and drops its queue.
+//!
+//! A missing bucket, or one whose values don't expire, is reported and tried again. A broker can take up to
+//! 69 s after its start to create its streams.
+//!
 //! This file has the handle and what it reports. `plan.rs` has the rules, and `elector.rs` runs them.
 
 mod elector;

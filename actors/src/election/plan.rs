@@ -4,6 +4,11 @@
 //! An instance leads after two successful writes in a row, until the first write that fails. It needs two
 //! because the connection may be lost right after the first.
 //!
+//! Leadership also ends three quarters of the TTL after the last successful write was sent, so a frozen
+//! leader stops before another can get the key. A suspended virtual machine whose clock stands still can't
+//! notice that. It stops at its first renewal, within a second after it resumes. A write by anybody else,
+//! such as `choria election evict`, blocks all instances, including the leader, until it expires.
+//!
 //! A candidate creates the key, which works once the last leader's value has expired. In two cases it
 //! replaces the last write instead, naming its revision, so that a write by anybody else in between leads to
 //! a conflict:

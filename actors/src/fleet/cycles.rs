@@ -1,9 +1,10 @@
 //! Starts the actors of cycles, monitors them and their threads, and handles their results.
 //!
-//! A *cycle* is one attempt to provision one server, and runs in a [`HostProvisioner`]. These actors share a
-//! few threads. The *keeper*, which owns them, pings both, and retries the server if its actor or thread
-//! stops answering. The *roster* holds each waiting server's state and decides whose cycle starts, and the
-//! *journal* keeps that on disk.
+//! Each cycle runs in a [`HostProvisioner`], and these actors share a few threads. The keeper pings both, and
+//! retries the server if its actor or thread stops answering.
+//!
+//! The end of a cycle is recorded before its provider steps are dropped. Otherwise the journal could contain
+//! an unfinished cycle without its steps.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};

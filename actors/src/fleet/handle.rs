@@ -1,5 +1,4 @@
-//! The cloneable handle of the [`FleetKeeper`], the actor that lists the servers in provisioning mode (its
-//! *roster*) and runs their *cycles*, the attempts to provision them.
+//! The cloneable handle of the [`FleetKeeper`].
 //!
 //! Other parts use it to query the fleet, pass on operators' commands and report sightings. Each call sends a
 //! closure that runs inside the keeper. Commands for many servers are split into batches, so that they don't
@@ -102,8 +101,7 @@ impl FleetHandle {
         self.call(move |keeper, ctx| keeper.retry(&identity, ctx)).await
     }
 
-    /// Asks the machine with this name again if it is *pending*, which means that it was refused the name.
-    /// Returns the host key that it has shown.
+    /// Asks the machine with this name again if it is pending. Returns the host key that it has shown.
     pub async fn retry_pending(&self, identity: Identity) -> Result<Option<BindingView>, AskError> {
         self.call(move |keeper, ctx| keeper.retry_pending(&identity, ctx)).await
     }

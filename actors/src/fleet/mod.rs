@@ -1,12 +1,14 @@
-//! The servers in provisioning mode, and the scheduling of their *cycles*, the attempts to provision them.
+//! The servers in provisioning mode, and the scheduling of their cycles.
 //!
-//! The [`Roster`] lists these servers, makes the decisions and has no side effects. The [`FleetKeeper`]
-//! carries them out: it starts and owns one [`HostProvisioner`] per cycle, and saves the roster in the
-//! *journal* on disk. If instances elect a leader, only that one starts cycles, and the others are
-//! *standbys*.
+//! The [`Roster`] lists these servers, makes the decisions and has no side effects. The [`FleetKeeper`], or
+//! *keeper*, carries them out: it starts and owns one [`HostProvisioner`] per cycle, and saves the roster in
+//! the journal. If instances elect a leader, only that one starts cycles.
 //!
-//! From its `configure` on, a server's state is in its stored *record* (`crate::rollout`); `recorded.rs`
-//! joins roster and records for operators.
+//! The roster is kept outside the actor, so that it survives a panic. A keeper that was stuck may still run
+//! after it has been replaced, so only the latest one may start cycles.
+//!
+//! From its `configure` on, a server's state is in its stored record (`crate::rollout`); `recorded.rs` joins
+//! roster and records for operators.
 
 mod cycles;
 mod handle;
@@ -52,8 +54,8 @@ pub use crate::journal::Clocks;
 #[doc(hidden)]
 pub use crate::model::{Counts, HostState};
 
-/// Mailbox capacity. Senders count the *sightings* (news of a waiting server) that don't fit; the next
-/// discovery finds those servers again.
+/// Mailbox capacity. Senders count the sightings that don't fit; the next discovery finds those servers
+/// again.
 const MAILBOX: usize = 65_536;
 /// Default interval for checking that the cycles' actors respond.
 pub const HOST_PING_EVERY: Duration = Duration::from_secs(10);

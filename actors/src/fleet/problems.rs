@@ -1,8 +1,7 @@
 //! Groups the servers that need attention by reason, for the operator's overview.
 //!
-//! These are servers whose provisioning fails, that are *pending* (refused their name until an operator
-//! accepts them), or that are *unconfirmed* (not seen since their restart). The first two kinds are in the
-//! *roster*, the list of servers in provisioning mode. Each group has one example, with advice on what to do.
+//! These are servers whose provisioning fails, and those that are pending or unconfirmed. The first two kinds
+//! are in the roster. Each group has one example, with advice on what to do.
 
 use std::collections::BTreeMap;
 use std::time::Instant;

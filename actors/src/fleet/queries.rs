@@ -1,12 +1,8 @@
 //! Answers operators' queries and commands: list, retry and forget servers.
 //!
-//! They arrive through [`super::FleetHandle`] at the *keeper*, the actor that runs the *cycles* (attempts to
-//! provision a server). The view of a server combines its entry in the *roster*, which covers provisioning
-//! mode, with its stored *record*, which covers the time from its `configure` on.
-//!
-//! An entry is *hidden* if another instance has tried the server since, and lists it. A machine is *pending*
-//! if it was refused the name that it claims, and a server is *unconfirmed* if it was not seen after its
-//! restart.
+//! They arrive at the keeper through [`super::FleetHandle`]. The view of a server combines its entry in the
+//! roster, which covers provisioning mode, with its record, which covers the time from its `configure` on. A
+//! hidden entry is left to the instance that has tried the server since.
 
 use std::collections::BTreeSet;
 use std::time::Instant;

@@ -88,7 +88,7 @@ impl FleetKeeper {
             return;
         }
 
-        // Instances that share the work *claim* each server before they provision it. Our list of claims also
+        // Instances that share the work claim each server before they provision it. Our list of claims also
         // remembers the servers of other instances in order to take them over, so these must leave it too.
         if let Some(claims) = &self.settings.cycles.claims {
             claims.forget(&|host| forgotten.contains(host));

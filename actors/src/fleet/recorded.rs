@@ -1,8 +1,8 @@
 //! Joins the two sources of a server's state into the states and counts that operators see.
 //!
-//! The *roster* has the servers that are in provisioning mode or have recently left it. The *records* have
-//! all servers from their `configure` on, and the instances of a cluster may share them. A count visits the
-//! whole fleet, so it runs at intervals. It changes nothing: `reconcile.rs` makes the roster follow the records.
+//! The roster has the servers that are in provisioning mode or have recently left it. The records have all
+//! servers from their `configure` on, and the instances of a cluster may share them. A count visits the whole
+//! fleet, so it runs at intervals. It changes nothing: `reconcile.rs` makes the roster follow the records.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -53,8 +53,8 @@ impl Recount {
     }
 }
 
-/// The state that operators see. A server that has left provisioning mode is *unconfirmed*, not known to be
-/// running, unless its record knows better.
+/// The state that operators see. A server that has left provisioning mode is unconfirmed, unless its record
+/// knows better.
 pub(super) fn shown_state(entry: &RosterEntry, record: impl FnOnce() -> Option<HostState>) -> HostState {
     // A machine that was refused its name stays pending while it is asked again.
     if entry.is_asked_again {

@@ -1,8 +1,8 @@
-//! Handles news about a server in the *keeper*, the actor that runs the *cycles* (attempts to provision).
+//! Handles news about a server in the keeper.
 //!
-//! Its *roster* lists the servers in provisioning mode, and never decides that a server serves. That is up to
-//! the *rollout*, which keeps a *record* of each configured server and whose `census` pings it. A startup
-//! event goes there (`Serves`), and the rollout reports back when it has confirmed the server (`Confirmed`).
+//! The roster never decides that a server serves. That is up to the rollout, whose `census` pings it. A
+//! startup event goes there (`Serves`), and the rollout reports back when it has confirmed the server
+//! (`Confirmed`).
 //!
 //! Three kinds of news show a server in provisioning mode: it has `Started` there, `Answered` a discovery, or
 //! `Returned` after we told it to. `CalledBack` only says that it was told. `Elsewhere` means that another

@@ -1,13 +1,8 @@
 //! The states of servers, and the queries for servers with their results, as published by the API and all
 //! other interfaces.
 //!
-//! *Host* and *server* mean the same. The *cause* of a failure mostly names the step, and its *reason* what
-//! went wrong. A name is *bound* to the host key of its machine, *evidence* is the proof of such a key, and a
-//! machine that is refused its name is *pending*. The site's *helper* decides what a server gets.
-//! A server is *stranded* if its credentials have expired, or if it has not served since we changed it.
-//!
-//! In a cluster, each instance knows its own servers in provisioning mode, while all may share the *records*
-//! of configured ones. The `join` methods merge their answers without counting those twice.
+//! In a cluster, each instance knows its own servers in provisioning mode, while all may share the records of
+//! configured ones. The `join` methods merge their answers without counting those twice.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,8 +1,7 @@
-//! Runs the site's *helper*, which decides how a host is configured. Each run is a process that reads its
-//! input from standard input and writes the reply to standard output, a call to a *provider* (a program that
-//! keeps running and answers many calls), or an evaluation of the site's file of rules.
+//! Runs the site's helper. Each run is a process that reads its input from standard input and writes the
+//! reply to standard output, a call to a provider, or an evaluation of the site's file of rules.
 //!
-//! Each run needs one of a fixed number of *slots*, and waits in a queue until it gets one. [`HelperRunner`]
+//! Each run needs one of a fixed number of slots, and waits in a queue until it gets one. [`HelperRunner`]
 //! manages both, [`execute()`] is one run, and [`quartermaster_runtime::child`] handles the process. The
 //! content of the reply is not interpreted here.
 

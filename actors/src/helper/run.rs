@@ -1,7 +1,6 @@
-//! One run of the *helper*, the site's program that decides how a host is configured, and its errors.
+//! One run of the helper, and its errors.
 //!
-//! A run is a new process, or a call if the helper is a *provider*: a program that keeps running and answers
-//! many calls. Dropping the future ends the run.
+//! A run is a new process, or a call if the helper is a provider. Dropping the future ends the run.
 
 use std::io;
 use std::os::unix::process::ExitStatusExt as _;

@@ -1,8 +1,8 @@
-//! Runs helpers, in the order of the requests. A semaphore of *slots* limits how many run at once.
+//! Runs helpers, in the order of the requests. A semaphore of slots limits how many run at once.
 //!
-//! The *helper* decides how a server is configured. It is a program that is started for each run, a
-//! *provider* (a program that keeps running and answers calls), or the site's file of rules. Requests come
-//! from [`super::HelperHandle`], and each becomes a task of the [`HelperRunner`] actor.
+//! Requests come from [`super::HelperHandle`], and each becomes a task of the [`HelperRunner`] actor.
+//! Dropping the runner ends these tasks and kills their process groups. The permits that limit the queue
+//! belong to the callers, so they aren't lost with it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

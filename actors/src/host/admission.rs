@@ -1,13 +1,12 @@
 //! Finds out which machine is behind a name, and whether it may have it.
 //!
-//! A *server* is the Choria program on a machine, and a *cycle* is one attempt to provision it. The machine
-//! shows *evidence* among the server's facts: a script signs the key that the server has made in this cycle
-//! with the machine's SSH host keys. With *admission*, a name is *bound* to one host key before the server is
-//! configured. A machine that may not have the name is *pending*: its cycle ends, and it waits for an
-//! operator.
+//! The evidence is among the server's facts: a script signs the key that the server has made in this cycle
+//! with the machine's SSH host keys. A machine without evidence costs `evidence_within` of waiting in each
+//! attempt. Its cycle counts as silent meanwhile, so that it doesn't delay others.
 //!
-//! *Labels* are names and values that an operator has given a machine, for the site's rules to read. A
-//! machine is *removed* if an operator has taken its name away. The *census* tracks which servers run.
+//! A machine that may not have the name is pending. Its cycle ends before the helper runs, and takes no slot
+//! of staging. With admission, the name is bound after the helper has decided to configure the server, and
+//! before it is configured.
 
 use std::time::Duration;
 
@@ -28,8 +27,7 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 const EVIDENCE_FILE: &str = "/etc/choria/evidence.json";
 
 impl Cycle {
-    /// Whether anything depends on the machine's key: admission, the site's steps, or the *helper*, which
-    /// decides what the server gets.
+    /// Whether anything depends on the machine's key: admission, the site's steps, or the helper.
     pub(super) fn needs_evidence(&self) -> bool {
         let settings = &self.context.settings;
         settings.features.admission || self.context.helper.reads_machine() || settings.steps.read("machine")
@@ -175,7 +173,7 @@ impl Cycle {
     }
 
     /// Starts over if the machine has lost its name since it was admitted, in this cycle or in an earlier
-    /// one. The name is then *vacant*.
+    /// one. The name is then vacant.
     pub(super) async fn check_name_is_kept(&self) -> Result<(), CycleStop> {
         let Some(admissions) = self.context.rollout.admissions() else { return Ok(()) };
 

@@ -1,9 +1,12 @@
 //! Whether a server may be configured already, and what is then left to do.
 //!
-//! A *cycle*, one attempt to provision the server, *commits* just before it sends `configure`. From then on,
-//! the server has to be restarted, by this cycle or the next one. The *roster* lists the servers and
-//! schedules their cycles. When it ends or replaces a cycle, it *revokes* the commitment, so that the old
-//! cycle can't change what the next one sees.
+//! A cycle commits just before it sends `configure`. From then on, the server has to be restarted, by this
+//! cycle or the next one. When the roster ends or replaces a cycle, it revokes the commitment, so that the
+//! old cycle can't change what the next one sees.
+//!
+//! If `configure` had no reply, the next cycle sends the same configuration again, even after the instance
+//! has died and become the leader again. Should another instance have provisioned the server meanwhile, that
+//! call fails after its retries, and the server is not changed.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -1,8 +1,5 @@
-//! Lets a *cycle*, one attempt to provision a server, go on with the right machine when several wait in
-//! provisioning mode under one name. Their different replies raise the cycle's `conflict`.
-//!
-//! A name may be *bound* to the SSH host key of the machine that owns it. Each machine has *evidence* among
-//! its facts, a signature by its host keys. Its *mark* is a line of that signature with a part of the key.
+//! Lets a cycle go on with the right machine when several wait in provisioning mode under one name. Their
+//! different replies raise the cycle's `conflict`.
 //!
 //! All machines hear every request, but Choria drops those whose filter doesn't match its facts. So the cycle
 //! starts again with a filter on the mark of one machine. It then verifies that evidence as always, and a
@@ -66,7 +63,7 @@ impl Cycle {
     }
 
     /// The machine with the bound key. If none shows it in time, the only machine with evidence whose keys
-    /// are not *barred*, as those of a machine are that an operator has removed.
+    /// are not barred by a removal.
     async fn choose_machine(&self, admissions: &Admissions) -> Option<(MachineKey, MachineMark)> {
         let bound = admissions.binding(&self.identity).key;
         self.ask_for_keys().await;

@@ -1,11 +1,11 @@
 //! One server's cycle: its state, how it ends, and the code shared by all remote calls.
 //!
-//! A *cycle* is one attempt to provision a server; `provision.rs` has its steps. It can stop after any step
-//! until it is *committed*, which means that `configure` may have been sent. After that, a pause no longer
-//! stops it, but a loss of *authority* does: the instance's leadership has expired, or its *claim*, the lock
-//! that keeps other instances off the server.
+//! `provision.rs` has the steps. A cycle can stop after any of them until it is committed. After that, a
+//! pause no longer stops it, but a loss of *authority* does: the instance's leadership or its claim has
+//! expired.
 //!
-//! The *roster* lists the waiting servers, runs a limited number of cycles at once, and replaces stuck ones.
+//! Before a request that changes the server, the intent is written to the journal. Authority is checked after
+//! that write, because the disk may be slow.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,7 +52,7 @@ pub(super) struct Cycle {
     pub(super) context: CycleContext,
     pub(super) commitment: Commitment,
     pub(super) progress: CycleProgress,
-    /// The log of the *provider steps* for this server, which change other systems, such as DNS.
+    /// The log of the provider steps for this server.
     pub(super) steps: StepLog,
     owner: Recipient<CycleReport>,
     /// Cancelled to end the cycle at its next safe point.

@@ -1,8 +1,8 @@
 //! What follows from a helper's reply. It has no side effects, so that the command `helper test` shows
 //! exactly what provisioning does.
 //!
-//! The *helper* is the site's program or rules. This file reads what it wants for a server, and builds the
-//! Choria requests that carry that out: `release_update`, `configure` and `restart`.
+//! It reads what the helper wants for a server, and builds the Choria requests that carry that out:
+//! `release_update`, `configure` and `restart`.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;

@@ -1,5 +1,5 @@
-//! A *cycle*, which is one attempt to provision one server, and the actor that runs it. Its owner is the
-//! fleet actor, which keeps the waiting servers in its *roster*, and can stop, monitor and replace cycles.
+//! A cycle and the actor that runs it. Its owner is the fleet actor, which can stop, monitor and replace
+//! cycles.
 //!
 //! `provision.rs` contains the steps and their sequence, and `cycle.rs` the code that all steps share.
 
@@ -150,8 +150,8 @@ pub struct CycleReport {
 
 #[derive(Debug)]
 pub enum CycleEvent {
-    /// The server has not answered its first call soon, or its *evidence* is awaited: the proof of its
-    /// machine's host key. Another cycle may start meanwhile.
+    /// The server has not answered its first call soon, or its evidence is awaited. Another cycle may start
+    /// meanwhile.
     Silent,
     /// The server has answered for the first time, or the wait for its evidence is over.
     Answered,

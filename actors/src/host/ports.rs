@@ -1,5 +1,4 @@
-//! The interfaces through which a *cycle*, one attempt to provision a server, uses the other actors. Tests
-//! replace them with fakes.
+//! The interfaces through which a cycle uses the other actors. Tests replace them with fakes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,7 +35,7 @@ impl LinkPort for LinkHandle {
     }
 }
 
-/// Runs the site's *helper*: the program or rules that decide what a server gets.
+/// Runs the site's helper.
 pub trait HelperPort: Send + Sync {
     /// Runs the helper for a server, after waiting if too many runs are in progress.
     fn run(&self, identity: Identity, input: Vec<u8>) -> Boxed<HelperAnswer>;

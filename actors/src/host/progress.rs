@@ -1,5 +1,4 @@
-//! The progress of a *cycle*, one attempt to provision a server: its own steps, and the site's *provider
-//! steps*, which change other systems such as DNS and are undone after a failure.
+//! The progress of a cycle: its own steps, and the site's provider steps.
 //!
 //! The cycle's actor writes it; its owner and queries read it, even after the actor has ended. The lock is
 //! never held for longer than it takes to copy the data.

@@ -1,16 +1,15 @@
-//! Runs and undoes the provider steps of a *cycle*, which is one attempt to provision a server.
+//! Runs and undoes the provider steps of a cycle.
 //!
-//! A *provider step* changes something outside of the server, such as a DNS record, before or after
-//! `configure`. Steps refer to values below the *roots* `server`, `helper`, `machine` and `row`. Each step is
-//! written to the server's *ledger*, so that it can be undone if provisioning fails, even by a later process.
+//! Steps run before or after `configure`, and refer to values below the roots `server`, `helper`, `machine`
+//! and `row`. Each step is written to the server's ledger, so that it can be undone if provisioning fails,
+//! even by a later process. Only the server's latest cycle may write there.
 //!
-//! Nothing is undone that a server may rely on. One that holds its configuration can start at any moment, so its
-//! remaining steps are retried instead. For one that has been in service, an undo can't tell what this run has
-//! made from what the server had before.
+//! Nothing is undone that a server may rely on. One that holds its configuration can start at any moment, so
+//! its remaining steps are retried instead. For one that has been in service, an undo can't tell what this
+//! run has made from what the server had before.
 //!
-//! A cycle is *committed* once `configure` may have been sent. It has lost its *authority* if this instance's
-//! leadership or its claim on the server has expired. It must then do nothing more, not even undo, because
-//! another instance may be at work.
+//! A cycle whose leadership or claim has expired must do nothing more, not even undo, because another
+//! instance may be at work.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,15 +1,11 @@
 //! The sequence of steps that takes a server from provisioning mode to service. [`Cycle::provision`] shows
 //! the whole sequence; each step is a function below it.
 //!
-//! A *cycle* is one attempt at this sequence, and the *helper* is the site's program or rules that decide
-//! what the server gets. A *server* is the Choria program, known only by the name that it claims. The
-//! *machine* on which it runs proves who it is by *evidence* among the facts: a signature of the server's new
-//! key by the machine's SSH host keys. From that, *admission* decides whether the machine may have the name.
+//! Evidence signs the server's new key, so it can only be fetched after `gen25519` or `gencsr`. The facts are
+//! kept only once the machine may have the name, or another machine could replace those of its owner.
 //!
-//! The *site's token* is the shared secret that servers expect in our requests. The *provisioning token*
-//! (provisioning.jwt) is a waiting server's login, and the *server token* is the one that we issue for its
-//! service. The last argument of `call` and `call_with_token` says where the next cycle continues if this one
-//! is interrupted after the request was sent.
+//! The last argument of `call` and `call_with_token` says where the next cycle continues if this one is
+//! interrupted after the request was sent.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -497,9 +493,9 @@ impl Cycle {
         Ok(sealed.map_err(CycleError::SealKey)?)
     }
 
-    /// Waits for the permission to configure the server. *Staging* limits how many servers are configured but
-    /// not yet seen serving, so that a mistake reaches only a few. It judges each *revision* separately:
-    /// `revision` is the digest of helper and configuration from before the helper ran.
+    /// Waits for the permission to configure the server. Staging limits how many servers are unconfirmed, so
+    /// that a mistake reaches only a few. It judges each revision separately: `revision` is the digest of
+    /// helper and configuration from before the helper ran.
     async fn take_slot(
         &mut self,
         mut revision: String,

@@ -1,11 +1,10 @@
 //! Checks whether a server would come into service with the configuration in the helper's reply.
 //!
-//! The *helper* is the site's program or rules that decide what a server gets. A reply with which the server
-//! would not come up is *unfit*. With the setting `strict`, such a reply fails the attempt to provision it.
-//! Otherwise it is sent, and remembered for a warning in `status`.
+//! A reply with which the server would not come up is *unfit*. With the setting `strict`, such a reply fails
+//! the cycle. Otherwise it is sent, and remembered for a warning in `status`.
 //!
-//! More is asked of the reply for a running server, if it need not be sent: with renewal on, it must also leave
-//! us a way to call the server again.
+//! More is asked of the reply for a running server, if it need not be sent: with renewal on, it must also
+//! leave us a way to call the server again.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};

@@ -1,9 +1,7 @@
 //! Tells staging about a server that may have been rescued.
 //!
-//! In a *rescue*, a script returns a server to provisioning mode, because its configuration or expired
-//! credentials have locked it out. Staging, which limits how many servers a bad configuration can reach,
-//! compares the old and the new *reply* (what the site's rules or helper give the server), so that the same
-//! mistake isn't simply sent again. Each reply is summarized in an encrypted *snapshot*.
+//! Staging compares the old reply with the new one, so that the mistake that has locked the server out isn't
+//! simply sent again. Each reply is summarized in an encrypted snapshot.
 
 use quartermaster_proto::helper::HelperReply;
 

@@ -1,5 +1,4 @@
-//! The settings of all *cycles*, the attempts to provision a server. The *helper* is the site's program or
-//! rules, whose reply says what a server gets.
+//! The settings of all cycles.
 //!
 //! `section!` defines a struct together with its configuration keys; fields after `and` are not keys. `(+)`
 //! marks a key that the Choria Provisioner doesn't have.

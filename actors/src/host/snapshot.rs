@@ -1,9 +1,7 @@
-//! Keeps what a *cycle*, one attempt to provision a server, has learned of it. Rehearsals need that, and so
-//! does `helper test`, which tries the site's rules or helper program on a real server's input.
+//! Keeps what a cycle has learned of its server, as a snapshot that is encrypted into the server's record.
+//! Rehearsals need that, and so does `helper test`, which tries the helper on a real server's input.
 //!
-//! A *snapshot* has what the server reported and what it was sent, and is encrypted into its *record*, the
-//! stored state of the server. A *rehearsal* later repeats the cycle's decisions on it, without touching the
-//! server.
+//! All snapshots are kept in memory, so their total size is limited.
 
 use quartermaster_proto::helper::{HelperInput, HelperReply};
 

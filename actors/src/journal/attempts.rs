@@ -1,9 +1,9 @@
 //! The history of the attempts to provision each host, which is limited by number, size and age. The same
-//! records are stored in the journal, an instance's state on disk, and shown to operators.
+//! records are stored in the journal and shown to operators.
 //!
-//! An attempt is also called a *cycle*. Cycles are numbered across all hosts, so that number is the key here.
-//! An attempt is *lost* if the process or its actor ended during it. Methods that remove attempts return
-//! their numbers, so that the caller can delete them on disk too.
+//! Cycles are numbered across all hosts, so that number is the key here. An attempt counts as lost if the
+//! process or its actor ended during it. Methods that remove attempts return their numbers, so that the
+//! caller can delete them on disk too.
 
 use std::collections::{BTreeMap, HashMap};
 

@@ -1,9 +1,8 @@
 //! What a server has reported and what it was sent, without secrets. Only operators read it.
 //!
-//! The *facts* are the JSON with which a Choria server describes itself, and `configure` is the request that
-//! gives it its settings and credentials. Both are kept as one value for each server in the journal, an
-//! instance's state on disk. Facts are stored once: if the journal has a snapshot with them, they are read
-//! from that, and copied only when it is removed.
+//! Its facts and what `configure` has given it are kept as one value for each server in the journal. Facts
+//! are stored once: if the journal has a snapshot with them, they are read from that, and copied only when it
+//! is removed.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -1,8 +1,6 @@
-//! What the journal stores of a server and of its running *cycle*, so that a restarted process can continue.
+//! What the journal stores of a server and of its running cycle, so that a restarted process can continue.
 //!
-//! A cycle is one attempt to provision a server: the site's *helper* decides on a configuration, the request
-//! `configure` delivers it, and a restart takes the server out of *provisioning mode*, in which it has
-//! waited. Times are in Unix milliseconds; [`Clocks`] converts them.
+//! Times are in Unix milliseconds; [`Clocks`] converts them.
 
 use std::borrow::Cow;
 use std::time::{Duration, Instant};
@@ -33,7 +31,7 @@ pub struct Intent {
     pub helper: Option<HelperRecord>,
 }
 
-/// A server's entry in the *roster*, the list in memory of the servers that an instance works on.
+/// A server's entry in the roster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SavedServer {
     pub state: SavedState,
@@ -71,7 +69,7 @@ pub struct ServerHistory<T> {
 pub struct AttemptFailure<T> {
     /// One of a fixed set of causes, also used as a metric label.
     pub cause: Cow<'static, str>,
-    /// What has happened. `None` if the helper has *deferred* the server, that is, put it off until later.
+    /// What has happened. `None` if the helper has deferred the server.
     pub reason: Option<FailureReason>,
     /// The full error message, limited in length and without control characters.
     pub error: String,

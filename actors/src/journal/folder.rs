@@ -1,5 +1,4 @@
-//! The state folder: its lock, the *journal* (the database with what an instance must remember across
-//! restarts), and the key that encrypts the secrets in it.
+//! The state folder: its lock, the journal, and the key that encrypts the secrets in it.
 //!
 //! A damaged journal or a full disk must not stop provisioning. The file is then *set aside* under another
 //! name, and the instance works from memory until it can write a new one.

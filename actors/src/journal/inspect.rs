@@ -1,8 +1,7 @@
 //! Reads a journal without changing the file. Opening a database writes to it, and one that was
 //! not closed can't be opened read-only, so these writes are kept in memory.
 //!
-//! The *journal* is the database with an instance's state, and its *format* is a version number in it. The
-//! file of a newer release must be refused untouched, so that the newer one can still use it.
+//! The journal of a newer release must be refused untouched, so that the newer one can still use it.
 
 use std::fs::File;
 use std::io;

@@ -1,11 +1,9 @@
 //! The journal's state, without side effects. Each change also adds the rows to write to the file, from which
 //! the same state can be restored.
 //!
-//! A *cycle* is one attempt to provision a host, which ends with the requests `configure` and `restart`. It
-//! records its *intent* before each request that changes its host, so that the next process knows what may
-//! have happened. *Material* is the encrypted input of `configure`, which is kept for as long as it may have
-//! to be sent again. *Provider steps* are a cycle's changes to other systems, such as DNS; they are recorded
-//! so that they can be undone.
+//! A cycle records its *intent* before each request that changes its host, so that the next process knows
+//! what may have happened. *Material* is the encrypted input of `configure`, which is kept for as long as it
+//! may have to be sent again. Provider steps are recorded so that they can be undone.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

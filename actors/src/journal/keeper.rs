@@ -1,8 +1,9 @@
-//! The actor that writes the *journal*, the state that must survive a restart of the process, to disk. Others
-//! change that state in memory and queue their entries, which it writes in batches on its own thread.
+//! The actor that writes the journal to disk. Others change the state in memory and queue their entries,
+//! which it writes in batches on its own thread.
 //!
 //! After a disk error, the journal continues in memory until the actor can write all of it to a new file. A
 //! supervisor replaces an actor that blocks, so each instance has a *generation*, and only the latest writes.
+//! A replacement also writes a new file, because a batch may have been lost with its predecessor.
 
 use std::sync::MutexGuard;
 use std::time::Duration;

@@ -1,9 +1,8 @@
-//! Converts the *journal*, an instance's database, from the formats of earlier releases. It converts a copy
-//! and then renames that, so a crash leaves either the old journal or the complete new one.
+//! Converts the journal from the formats of earlier releases. It converts a copy and then renames that, so a
+//! crash leaves either the old journal or the complete new one.
 //!
-//! `ROSTER` has each server's state, `CYCLES` the running attempts to provision one, `ATTEMPTS` the finished
-//! ones, and `STEPS` their changes to other systems. `VALUES` has each server's *record*: its credentials,
-//! and whether it is *confirmed*, that is, known to have come up.
+//! `ROSTER` has each server's state, `CYCLES` the running cycles, `ATTEMPTS` the finished ones, and `STEPS`
+//! their provider steps. `VALUES` has each server's record: its credentials, and whether it is confirmed.
 //!
 //! Two releases wrote the number 1: the first with rows of format 1, and the second with rows of format 2. A
 //! file that both have used has rows of both formats, so each row is recognized by its shape. A row of

@@ -1,14 +1,15 @@
 //! The journal: the history of each host, and the state that must survive a restart of the process. That is
-//! retry delays, an operator's pause, and the running *cycles* (attempts to provision a host) with their
-//! *provider steps*: changes to other systems, such as DNS, that are undone if the attempt fails.
+//! retry delays, an operator's pause, and the running cycles with their provider steps.
+//!
+//! The state in memory is the truth, and the file follows it. Only the methods that say so wait for the disk.
 //!
 //! `journal.rs` keeps the state and the changes to write, without side effects. [`JournalHandle`] is used by
 //! all other code, `keeper.rs` writes the changes in batches to the file in `store.rs`, and `folder.rs`
 //! manages the state folder. At the start, `migrate.rs` converts the file of an earlier release, and
 //! `unreadable.rs` handles rows that can't be read.
 //!
-//! The *actor* is the writer in `keeper.rs`, and the *seal* is the folder's key for encrypting secrets.
-//! *Values* are JSON texts that other parts save under keys of their own, such as the servers' expiry dates.
+//! The *seal* is the folder's key for encrypting secrets. *Values* are JSON texts that other parts save under
+//! keys of their own, such as the servers' expiry dates.
 
 mod attempts;
 mod details;

@@ -1,7 +1,9 @@
-//! Notices that the journal is not the one that this instance wrote last, so that servers may be newer than it.
+//! Notices that the journal is not the one that this instance wrote last, so that servers may be newer than
+//! it.
 //!
-//! The journal has the *stamp* of its own file, which a copy doesn't keep. A snapshot of a whole volume does, so an
-//! operator can also say so with a file `restored`. A file `moved` says that a copy is the latest state.
+//! The journal has the *stamp* of its own file, which a copy doesn't keep. A snapshot of a whole volume does,
+//! so an operator can also say so with a file `restored`. A file `moved` says that a copy is the latest
+//! state. These files are only removed once the pause and the new stamp are on disk.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;

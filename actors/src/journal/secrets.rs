@@ -1,9 +1,8 @@
-//! Encrypts the secrets in the journal, an instance's state on disk.
+//! Encrypts the secrets in the journal. Each is encrypted for one host, and doesn't open for another.
 //!
-//! One kind is the input of `configure`, the request with a host's credentials, which must stay on disk as
-//! long as its reply may be lost. The other is in the *records* of provider steps, which change other
-//! systems, such as DNS. A record notes one event, such as that a step was sent. Replaying a host's records
-//! gives its *ledger*, which says what was done and how to undo it.
+//! One kind is the input of `configure`, which must stay on disk as long as its reply may be lost. The other
+//! is in the records of provider steps. Each of these notes one event, such as that a step was sent, and
+//! replaying them gives the host's ledger.
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, NONCE_LEN, Nonce, RandomizedNonceKey};
 use base64::Engine as _;

@@ -1,9 +1,6 @@
 //! The journal's file: a redb database, with one transaction per batch.
 //!
 //! It is read once at the start, into a [`Journal`] in memory. After that it only receives [`RowChange`]s.
-//!
-//! The journal has what an instance must remember across restarts, above all the progress of its *cycles*,
-//! the attempts to provision a server.
 
 use std::io;
 use std::panic::AssertUnwindSafe;

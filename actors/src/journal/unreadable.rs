@@ -1,8 +1,6 @@
-//! Handles rows of the journal, an instance's database, that can't be read at the start. Rows describe
-//! servers, their running *cycles* (attempts to provision them), and *provider steps*: a cycle's changes to
-//! other systems, which are normally undone if it fails.
+//! Handles rows of the journal that can't be read at the start.
 //!
-//! A copy of each unreadable row is kept for ever. Its server is *in doubt*: the row may say that the server
+//! A copy of each unreadable row is kept for ever. Its server is in doubt: the row may say that the server
 //! uses the results of its provider steps, such as a DNS record, so these are not undone until an operator
 //! decides. Rows of finished attempts are only history, and put no server in doubt.
 

@@ -1,8 +1,8 @@
 //! Addresses one of several machines that listen under the same name.
 //!
 //! A machine that was removed or replaced may keep running, and then receives the requests for its successor.
-//! Two things tell them apart: the *mark*, a part of the host key that a request's fact filter can ask for,
-//! and the time at which the token in a reply was issued.
+//! Two things tell them apart: the mark, which a request's fact filter can ask for, and the time at which the
+//! token in a reply was issued.
 
 use quartermaster_proto::choria::evidence::MachineMark;
 use quartermaster_proto::choria::token::parse_server;

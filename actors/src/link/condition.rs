@@ -1,9 +1,9 @@
 //! What can be wrong with a connection although it is up: the broker refuses a subject, or its certificate is
 //! about to expire.
 //!
-//! The *link*, the actor that owns the connection, records both in a [`LinkCondition`], which others read
-//! through its handle. A broker doesn't answer a request that it refuses, so a caller can also wait for the
-//! refusal instead of running into a timeout.
+//! The link records both in a [`LinkCondition`], which others read through its handle. A broker doesn't
+//! answer a request that it refuses, so a caller can also wait for the refusal instead of running into a
+//! timeout.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;

@@ -4,8 +4,13 @@
 //! backoff separates the rounds. The link also gives up a working connection in two cases: the broker refuses
 //! the subjects for replies (`reply_digest.rs`), or its JetStream keeps failing (`isolation.rs`).
 //!
-//! The *link* is the actor that owns the connection. A supervisor replaces it if it fails or blocks, so an
-//! older *instance* may still be running, and has to give way.
+//! A supervisor replaces the link if it fails or blocks, so an older instance of the actor may still be
+//! running, and has to give way.
+//!
+//! Choria brokers allow a login all subjects below the digest of its caller ID. With `Inbox::OwnCalls`, which
+//! clusters use, servers reply on `<collective>.reply.<digest>.<link>.<request>`. `<link>` is random, so that
+//! processes with one login don't get each other's replies. The inboxes for JetStream have another random
+//! token in its place.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;

@@ -1,7 +1,7 @@
 //! Broadcast discovery: sends the request, checks the replies and decides when it ends.
 //!
 //! A discovery pings all servers that have the provisioning agent, and passes each one that replies to the
-//! caller's *sink*. Nobody knows how many will reply, so it ends when the replies stop, or at its timeout.
+//! caller's sink. Nobody knows how many will reply, so it ends when the replies stop, or at its timeout.
 
 use std::collections::{BTreeSet, HashSet};
 use std::rc::Rc;

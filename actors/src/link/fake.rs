@@ -1,5 +1,5 @@
-//! An in-memory broker, credentials and DNS resolver, with which tests run the *link*, the actor that owns
-//! the broker connection, without sockets and with paused time.
+//! An in-memory broker, credentials and DNS resolver, with which tests run the link without sockets and with
+//! paused time.
 //!
 //! A published message goes to the subscribers of its subject. If there are none, it is recorded and passed
 //! to the test's [`Responder`], which plays the servers.

@@ -1,8 +1,8 @@
 //! A client for a Choria Governor, which is a semaphore that several instances share.
 //!
-//! A governor is a JetStream stream with a limited number of messages. Publishing one takes a *slot*, whose
+//! A governor is a JetStream stream with a limited number of messages. Publishing one takes a slot, whose
 //! number is the message's sequence number, and deleting it frees the slot. A cluster uses one to limit how
-//! many servers have been configured but are not yet known to have come up.
+//! many servers are unconfirmed.
 
 use std::time::Duration;
 

@@ -341,8 +341,7 @@ impl LinkInstance {
         }
     }
 
-    /// Runs `log` inside the tracing span of the *cycle*, the attempt to provision a server, that sent this
-    /// request.
+    /// Runs `log` inside the tracing span of the cycle that sent this request.
     fn in_cycle_span(&self, id: &str, log: impl FnOnce()) {
         let flag = self.pending.borrow().cycle_of(id);
         let span = flag.and_then(|flag| flag.span()).unwrap_or_else(tracing::Span::none);

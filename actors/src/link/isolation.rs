@@ -1,9 +1,10 @@
 //! Notices a broker that has lost its peers. It still accepts connections and answers some requests from its
 //! own replicas, but others keep failing.
 //!
-//! The results of JetStream requests update a [`JetStreamHealth`]. When that becomes `Lost`, the *link* (the
-//! actor that owns one connection) connects to another broker. Its *companions*, other links of this process,
-//! prefer the same broker and leave it too.
+//! The results of JetStream requests update a [`JetStreamHealth`]. When they have failed for `LEAVE_AFTER`,
+//! it becomes `Lost`, and the link connects to another broker. Its *companions*, other links of this process,
+//! prefer the same broker and leave it too, because a link that doesn't use JetStream can't notice the
+//! failure by itself.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;

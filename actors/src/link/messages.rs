@@ -1,8 +1,7 @@
 //! Requests to the link, and what it reports: replies, errors, events, state and counters.
 //!
-//! The *link* is the connection to the broker. Its main users are *cycles*, each of which provisions one
-//! server by a series of [`AgentCall`]s. In Choria, an *agent* is a service on a server, and an *action* is
-//! one of its remote procedures.
+//! Its main users are cycles, each of which makes a series of [`AgentCall`]s. In Choria, an agent is a
+//! service on a server, and an action is one of its remote procedures.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};

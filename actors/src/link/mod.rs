@@ -1,5 +1,5 @@
-//! The *link*: the connection to the broker. All requests to Choria servers, their replies and events, and
-//! the broadcasts that find servers (*discoveries*) use it.
+//! The link: the connection to the broker. All requests to Choria servers, their replies and events, and
+//! discoveries use it.
 //!
 //! Other parts hold a [`LinkHandle`], which sends their requests to the actor [`BrokerLink`]. A supervisor
 //! restarts that actor, so what has to outlast it is kept in `LinkShared`.

@@ -5,9 +5,9 @@
 //! replies. It only shortens the deadline, so that a call to a broken host ends early.
 //!
 //! Answered requests are remembered for a while: a second reply with a different payload means a clone or a
-//! forgery, and sets the [`ConflictFlag`] of the *cycle*, the attempt to provision that host. A reply that
-//! arrives after its request timed out is recorded in the same flag. The host may have executed that request
-//! after later ones, because a suspended broker can deliver queued messages when it resumes.
+//! forgery, and sets the cycle's [`ConflictFlag`]. A reply that arrives after its request timed out is
+//! recorded in the same flag. The host may have executed that request after later ones, because a suspended
+//! broker can deliver queued messages when it resumes.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::{Duration, Instant};

@@ -1,8 +1,5 @@
 //! The settings of a link, which is one connection to the broker: where it connects, what it subscribes to,
 //! and its timeouts. They don't change while it runs and contain no secrets.
-//!
-//! In Choria, an *agent* is a service on a server that answers remote calls, and a *collective* is a group of
-//! servers whose subjects share a prefix.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -113,8 +110,7 @@ pub struct LinkSettings {
     pub action_ttl: Option<u32>,
     /// Timeout of one attempt to connect to one broker.
     pub connect_timeout: Duration,
-    /// Added to each agent's timeout. Also the maximum duration of a *discovery*, the broadcast that finds
-    /// servers.
+    /// Added to each agent's timeout. Also the maximum duration of a discovery.
     pub discovery_timeout: Duration,
     /// A broadcast discovery ends if no reply arrives for this long.
     pub discovery_window: Duration,

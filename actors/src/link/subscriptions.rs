@@ -1,8 +1,8 @@
 //! Streams from the broker that are subscribed again on every new connection.
 //!
-//! The *link*, the actor that keeps us connected, creates a new client for each connection, and subscriptions
-//! end with their client. The streams here hide that from their users: [`listen`] for plain subjects, and
-//! [`watch_rebuilding`] for the keys of a bucket.
+//! The link creates a new client for each connection, and subscriptions end with their client. The streams
+//! here hide that from their users: [`listen`] for plain subjects, and [`watch_rebuilding`] for the keys of a
+//! bucket.
 
 use std::future::{pending, ready};
 use std::sync::Arc;

@@ -1,10 +1,4 @@
 //! Metrics and log lines of admission, which decides whether a machine may have the name that it claims.
-//!
-//! A name is *bound* to the host key of one machine, and a machine that is not admitted is *pending*. The
-//! instances of a cluster share the bindings in a NATS key-value *bucket*.
-//!
-//! An *invitation* permits a new name. A running server is *called back* to be provisioned again, for example
-//! to renew its credentials, and then has to be admitted again.
 
 use prometheus::{IntCounter, IntGauge};
 

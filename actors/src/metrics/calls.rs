@@ -1,5 +1,4 @@
-//! Metrics and log lines of calls to servers, and of runs of the *helper*, the site's program that decides on
-//! their configuration. Both are steps of a *cycle*, one attempt to provision a server.
+//! Metrics and log lines of calls to servers, and of runs of the helper.
 //!
 //! Their durations are recorded twice: in a histogram, and in a summary with the name that it has in the
 //! Choria Provisioner, so that dashboards for that program keep working.

@@ -1,7 +1,4 @@
-//! Metrics and log lines of a cluster.
-//!
-//! Its instances either elect one leader that does all the work, or share the work. When they share it, an
-//! instance *claims* a server before its *cycle*, the attempt to provision it, so that no other works on it.
+//! Metrics and log lines of a cluster, whose instances either elect a leader or share the work by claims.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;

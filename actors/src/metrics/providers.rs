@@ -1,9 +1,7 @@
 //! Events of providers and of a server's provider steps. The series are created for each provider in the
 //! configuration. Their number is limited by the configuration and the actions in the schemas.
 //!
-//! A *provider* is a program that acts on another system, such as DNS. A *step* is a call to it while a
-//! server is provisioned, and is undone if that fails. A server's *ledger* has the state of its steps, and
-//! each `LedgerRecord` is one change of it.
+//! Each `LedgerRecord` is one change of a server's ledger.
 
 use prometheus::{HistogramVec, IntCounterVec, IntGaugeVec};
 use quartermaster_providers::provider::ProviderEvent;

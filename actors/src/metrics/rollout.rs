@@ -1,8 +1,4 @@
-//! Metrics and log lines of staging and renewal.
-//!
-//! *Staging* limits how many servers may be configured but not yet confirmed as running. *Renewal* calls
-//! running servers back into provisioning mode before their credentials expire. The *outlook* predicts what
-//! such a call would do to each server.
+//! Metrics and log lines of staging, renewal and rehearsals.
 
 use prometheus::{GaugeVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec};
 

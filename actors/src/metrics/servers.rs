@@ -1,9 +1,8 @@
-//! Metrics and log lines of servers: how they are found, how their cycles (attempts to provision them) end,
-//! and whether they come up afterwards.
+//! Metrics and log lines of servers: how they are found, how their cycles end, and whether they come up
+//! afterwards.
 //!
-//! A *discovery* is the broadcast that finds waiting servers. The *helper* is the site's program that decides
-//! whether one is configured, updated, shut down, or *deferred* until later. Metrics named
-//! `choria_provisioner_*` exist in the Choria Provisioner too, whose dashboards should keep working.
+//! Metrics named `choria_provisioner_*` exist in the Choria Provisioner too, whose dashboards should keep
+//! working.
 
 use std::time::Duration;
 

@@ -1,9 +1,7 @@
 //! Which keys an instance uses, and which ones servers have. Keys appear as fingerprints.
 //!
 //! The API reports these, so that a rotation of keys can see which instances and servers still have old ones.
-//!
-//! The *provisioning token* is the shared secret in a server's provisioning.jwt. A running server gets new
-//! keys by being *called back* into provisioning mode.
+//! A running server only gets new keys by being called back.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

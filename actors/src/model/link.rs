@@ -1,4 +1,4 @@
-//! The events of the *link*, our connection to the Choria broker through which servers are reached.
+//! The events of the link to the Choria broker.
 
 /// An event of the connection, for the log and the metrics.
 #[derive(Debug, Clone, PartialEq, Eq)]

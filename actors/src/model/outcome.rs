@@ -1,9 +1,7 @@
 //! How a cycle can end, what each outcome is called, and whether the server is retried.
 //!
-//! A *cycle* is one attempt to provision one server, and the *helper* is the site's program that decides what
-//! it gets. A failed cycle has a *cause*, which mostly names the step and is a metric label, and a *reason*,
-//! which says what has happened and selects the advice for operators. *Provider steps* change other systems,
-//! such as DNS, and are undone if the cycle fails.
+//! A failed cycle has a cause, which mostly names the step and is a metric label, and a reason, which says
+//! what has happened and selects the advice for operators.
 
 use quartermaster_kit::text::escape_bounded;
 use quartermaster_proto::choria::evidence::MachineKey;

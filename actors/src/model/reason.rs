@@ -1,8 +1,6 @@
 //! What has happened to a server that needs attention, and what to do about it.
 //!
-//! The *cause* of a failure mostly names the step at which provisioning failed. Its *reason* says what went
-//! wrong, such as a missing reply. Operators see servers grouped by reason, each group with a remedy and a
-//! runbook.
+//! Operators see servers grouped by reason, each group with a remedy and a runbook.
 
 use quartermaster_kit::named_enum;
 use serde::{Deserialize, Serialize};

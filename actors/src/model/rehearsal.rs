@@ -1,11 +1,5 @@
-//! What rehearsals find: for one server, and for many.
-//!
-//! To renew or change a running server, we *call it back* into provisioning mode and provision it again. A
-//! *rehearsal* predicts the result of that call from stored data, without contacting the server. These types
-//! carry the predictions to the API and to `quartermaster diff`.
-//!
-//! What a server (or *host*) gets is decided by the site's *rules*, or by its own program, the *helper*. To
-//! return at all, the server needs its provisioning.jwt, which names the brokers and is its login there.
+//! What rehearsals find: for one server, and for many. These types carry the predictions to the API and to
+//! `quartermaster diff`.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,7 +1,4 @@
 //! How an attempt to provision a server can end.
-//!
-//! The *helper* is the site's program or rules that decide what a server (or *host*) gets, or *defer* it
-//! until later. *Provider steps* change other systems, such as DNS.
 
 use quartermaster_kit::named_enum;
 use serde::{Deserialize, Serialize};

@@ -1,9 +1,4 @@
 //! What operators see of staging and of the servers' credentials.
-//!
-//! *Staging* limits how many servers may be configured but not yet confirmed as running, so that a bad
-//! configuration reaches only a few. *Renewal* calls a running server back into provisioning mode before its
-//! token or certificate expires. The *helper* is the site's program or rules that decide what a server gets.
-//! A server is *pending* if its machine was refused the name, and waits for an operator.
 
 use quartermaster_kit::named_enum;
 use serde::{Deserialize, Serialize};

@@ -1,8 +1,4 @@
 //! The states of servers, as operators see them.
-//!
-//! The *helper* is the site's program or rules that decide what a server (or *host*) gets. A machine is
-//! *admitted* if it may have its name, for which it shows *evidence* of its host key. *Provider steps* change
-//! other systems, such as DNS.
 
 use quartermaster_kit::named_enum;
 use serde::{Deserialize, Serialize};

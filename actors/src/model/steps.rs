@@ -1,8 +1,4 @@
-//! The steps of a cycle, which is one attempt to provision a server, and the Choria actions that they call on
-//! it.
-//!
-//! The *helper* is the site's program or rules, whose reply says what the server gets. *Provider steps*
-//! change other systems, such as DNS. A server is *confirmed* when it is seen running after its restart.
+//! The steps of a cycle, and the Choria actions that they call on its server.
 
 use quartermaster_kit::named_enum;
 

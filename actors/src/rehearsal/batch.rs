@@ -1,15 +1,13 @@
-//! Rehearses servers: predicts what would happen if we *called them back* into provisioning mode now.
+//! Rehearses servers: predicts what would happen if we called them back into provisioning mode now.
 //!
-//! [`RehearsalBatch::rehearse`] takes the decisions of that call and of `Cycle::provision` without contacting
-//! the server. Its input is the server's *snapshot*, which has what it reported and was sent in its last
-//! cycle. Each check may give a [`Finding`]: a reason why the call would fail, or why its result is unknown.
+//! [`RehearsalBatch::rehearse`] takes the decisions of that call and of `Cycle::provision` from the server's
+//! snapshot, without contacting the server. Each check may give a [`Finding`]: a reason why the call would
+//! fail, or why its result is unknown.
 //!
-//! A *cycle* is one attempt to provision a server. What it gets (the *reply*) is decided by the site's
-//! *rules*, which a rehearsal evaluates, or by a *helper* program, which it only runs if the site allows that.
+//! A whole batch uses one version of the site's rules. A helper program is only run if the site allows that.
 //!
-//! A server's provisioning.jwt names the brokers that it uses in provisioning mode, and is its login there.
-//! `features` are the optional parts of a cycle: `jwt` checks that file, `pki` gives the server a
-//! certificate, and `ed25519` a token. A *trial* token or certificate only shows whether we could sign one.
+//! `features` are the optional parts of a cycle: `jwt` checks the server's provisioning.jwt, `pki` gives it a
+//! certificate, and `ed25519` a token. A trial token or certificate only shows whether we could sign one.
 
 use std::collections::HashMap;
 use std::sync::Arc;

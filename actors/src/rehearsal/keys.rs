@@ -1,7 +1,7 @@
 //! Reports fingerprints of the keys that this instance uses and that a server has, for rotations of keys.
 //!
 //! Our signer is found by signing a trial token or certificate, which also shows that it works. A server's
-//! keys come from its *snapshot*, the stored account of when it was last provisioned.
+//! keys come from its snapshot.
 
 use quartermaster_proto::choria::token::parse_provisioning;
 use quartermaster_runtime::text::chain;

@@ -1,9 +1,8 @@
-//! Works out what would happen to a running server if it were *called back* into provisioning mode now.
+//! Works out what would happen to a running server if it were called back into provisioning mode now.
 //!
-//! A rehearsal repeats the decisions of a *cycle* (an attempt to provision) from the server's *snapshot*:
-//! what it reported and was sent last time. It sends nothing to the server, and runs no step.
-//! `batch.rs` has the sequence, `programs.rs` asks the site's helper if that is allowed, and `route.rs` checks
-//! the *route*: whether the server's provisioning.jwt still leads to our brokers. See docs/diff.md.
+//! A rehearsal repeats the decisions of a cycle from the server's snapshot. It sends nothing to the server,
+//! and runs no step. `batch.rs` has the sequence, `programs.rs` asks the site's helper if that is allowed,
+//! and `route.rs` checks whether the server's provisioning.jwt still leads to our brokers. See docs/diff.md.
 
 mod batch;
 mod keys;
@@ -41,7 +40,7 @@ pub type BindingLookup = Box<dyn Fn(&Identity) -> NameBinding + Send + Sync>;
 /// The settings, rules and keys with which real cycles decide. Rehearsals use the same.
 pub struct RehearsalSite {
     pub cycle: Arc<CycleSettings>,
-    /// They decide what a server gets. `None` if the site's own program, the *helper*, does.
+    /// They decide what a server gets. `None` if the site's helper program does.
     pub rules: Option<Arc<Rules>>,
     /// What decides whether a machine gets the name that it claims. `None` if the site doesn't check that.
     pub admission: Option<(AdmissionSettings, BindingLookup)>,

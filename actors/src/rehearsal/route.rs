@@ -26,8 +26,7 @@ const SERVICE: &str = "_choria-provisioner._tcp";
 const KEPT_FOR_CYCLES: Duration = Duration::from_mins(10);
 /// The same if the probe may have failed for a passing reason.
 const KEPT_IF_DOUBTFUL: Duration = Duration::from_secs(30);
-/// The same for *rehearsals*, the dry runs that decide whether a server is sent back. They need a fresh
-/// result.
+/// The same for rehearsals, which decide whether a server is sent back. They need a fresh result.
 const KEPT_FOR_REHEARSALS: Duration = Duration::from_secs(1);
 /// Maximum number of remembered probes. Sites have one provisioning.jwt for each kind of server.
 const MAX_PROBES: usize = 256;

@@ -1,8 +1,7 @@
 //! Reports which keys this instance and its servers have, so that a rotation can tell who is behind.
 //!
-//! A server's keys are read from its *snapshot*: an encrypted copy of what it reported and was sent in its
-//! last *cycle* (attempt to provision it). The *rehearser*, which makes dry runs of cycles, can open
-//! snapshots; without one, no keys are known.
+//! A server's keys are read from its snapshot. Only the rehearser can open snapshots; without one, no keys
+//! are known.
 
 use std::ops::Bound;
 

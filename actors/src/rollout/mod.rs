@@ -13,9 +13,7 @@
 //! | `outlook` | keeps the latest rehearsal of each server |
 //! | `renewal` | calls servers back |
 //!
-//! A *cycle* is one attempt to provision a server. To *call a server back* is to restart it in provisioning
-//! mode, and a *rehearsal* works out beforehand what its cycle would do. A server is *unconfirmed* from its
-//! `configure` until it is seen serving. Running servers can only be reached with the optional login `fleet`.
+//! Running servers can only be reached with the optional login `fleet`.
 
 mod census;
 mod keys;
@@ -84,7 +82,7 @@ pub trait InstancePort: Send + Sync {
     fn pki_problem(&self) -> Option<String> {
         None
     }
-    /// The current digest of the configuration and of the *helper*, which decides what each server gets.
+    /// The current digest of the configuration and of the helper.
     fn digest(&self) -> String;
     /// Whether this instance calls servers back. Only one of those that share the work does.
     fn renews(&self) -> bool;

@@ -1,12 +1,8 @@
 //! Reports on staging and on the servers' credentials, for operators and for the metrics.
 //!
 //! [`Rollout::view`] has the figures. Texts come in three grades: *obstacles* stop provisioning, *warnings*
-//! include them and need a fix, and *advice* can wait. A server is *stranded* if it is out of service since
-//! we changed it, or if its credentials have expired and it was not *absent* (silent for long).
-//!
-//! *Staging* limits how many new servers are *unconfirmed*: configured, but not yet seen serving. Each
-//! *revision* (version of the site's helper and configuration) has a *brake*, which sets that limit and
-//! pauses if too many don't come up. *Renewal* calls servers back into provisioning mode for new credentials.
+//! include them and need a fix, and *advice* can wait. A server counts as stranded if it is out of service
+//! since we changed it, or if its credentials have expired and it was not absent.
 
 use std::collections::BTreeSet;
 use std::sync::PoisonError;

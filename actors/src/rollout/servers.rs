@@ -1,4 +1,4 @@
-//! Talks to running servers: pings them, takes a *census* of all, and calls them back into provisioning mode.
+//! Talks to running servers: pings them, takes a census of all, and calls them back into provisioning mode.
 //!
 //! The provisioner's own login only reaches machines in provisioning mode, so this needs a second one,
 //! `fleet`. The rest of the rollout uses the trait [`RunningServers`], which [`FleetLogin`] implements over

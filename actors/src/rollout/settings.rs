@@ -1,8 +1,7 @@
 //! The sections `staging` and `renewal` of the configuration.
 //!
-//! Staging limits how many servers may be *unconfirmed*: configured, but not yet seen serving. So a mistake
-//! in the configuration, or in the *helper* that decides what servers get, reaches only a few. Seeing and
-//! renewing running servers needs a second login to the broker, `fleet`.
+//! Staging limits how many servers may be unconfirmed, so that a mistake in the configuration or the helper
+//! reaches only a few. Seeing and renewing running servers needs a second login to the broker, `fleet`.
 //!
 //! `section!` defines a struct together with its keys, their defaults and their ranges. Fields after `and`
 //! are not keys.

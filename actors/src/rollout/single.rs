@@ -1,8 +1,7 @@
 //! A ready-made [`Rollout`] for tests: that of a single instance that can't reach running servers.
 //!
-//! The rollout follows servers after they are configured. Its *brakes* pause provisioning if too many don't
-//! come up. It would ping them through `servers`, which needs the login `fleet` of the configuration. The
-//! field `fleet` is something else: it is told of the servers that were seen, and ignores them here.
+//! A rollout would ping them through `servers`, which needs the login `fleet` of the configuration. The field
+//! `fleet` is something else: it is told of the servers that were seen, and ignores them here.
 
 use std::sync::Arc;
 

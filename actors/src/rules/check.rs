@@ -4,9 +4,8 @@
 //! `machine` and `row` (the server's row in the inventory), which reveals wrong names and types. Rules that
 //! are valid but risky get a warning, such as those that grant permissions by facts that a server can forge.
 //!
-//! The first rule whose `names` and `when` match decides. Its *endings*, `defer` and `shutdown`, may put the
-//! server off or stop it. Otherwise it gives a *reply* with the server's settings and permissions, from its
-//! `own` keys and those `shared` by all rules in the section `all`.
+//! The first rule whose `names` and `when` match decides. Its endings may put the server off or stop it.
+//! Otherwise it gives a reply from its `own` keys and those `shared` by all rules in the section `all`.
 
 use quartermaster_kit::provider::{Field, Segment, Type, Value};
 use quartermaster_kit::text::escape_bounded;

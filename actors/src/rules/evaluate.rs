@@ -5,8 +5,8 @@
 //! applies, its reply has three layers: the site's defaults, the section `all`, and the rule's own keys on
 //! top.
 //!
-//! To *defer* a server is to put it off until later. Expressions can read `server` (what it reports),
-//! `machine` (what was verified about it) and `row` (its entry in the site's inventory).
+//! Expressions can read `server` (what it reports), `machine` (what was verified about it) and `row` (its
+//! entry in the site's inventory).
 
 use std::fmt;
 

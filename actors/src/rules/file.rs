@@ -4,8 +4,7 @@
 //! share, and `rules` lists the rules in the order in which they are tried. Every problem is an error with
 //! its line, because a rule that is half understood may match too much.
 //!
-//! A rule's *reply* is what a matching server gets, in the form in which a *helper* (a program that a site
-//! can use in place of rules) would write it.
+//! A rule's reply has the form in which a helper program would write it.
 
 use std::collections::BTreeSet;
 use std::path::Path;

@@ -1,5 +1,4 @@
-//! Completes a rule's *reply*, the settings and policies that it gives a Choria server, with everything that
-//! Quartermaster knows already.
+//! Completes a rule's reply with everything that Quartermaster knows already.
 //!
 //! [`RulesSite`] builds the default reply: the server's name, its brokers, its security settings, and a
 //! policy that lets us send it back into provisioning mode. [`merge`] puts a rule's keys on top of that, and
@@ -81,8 +80,8 @@ impl RulesSite {
         Value::object([("choria_provision.policy", policy.into())])
     }
 
-    /// The public key of the *issuer*, from which all tokens of a network derive: that of our own token, or
-    /// else the key that verifies provisioning.jwt, the token with which new servers log in.
+    /// The public key of the network's issuer: that of our own token, or else the key that verifies
+    /// provisioning.jwt, the token with which new servers log in.
     fn issuer(&self, trust: &NetworkTrust) -> Option<[u8; 32]> {
         if let NetworkTrust::Issuer { public_key: Some(key) } = trust {
             return Some(*key);

@@ -1,9 +1,9 @@
-//! Compresses and encrypts *snapshots*: what a server reported and was sent when it was last provisioned.
-//! They have its facts and provisioning.jwt, and so may be secret.
+//! Compresses and encrypts snapshots. They have a server's facts and provisioning.jwt, and so may be secret.
+//! A sealed snapshot only opens under the name of its server.
 //!
-//! To *seal* is to encrypt, and to *open* is to decrypt. There are two kinds of keys. *Site keys* are derived
-//! from secrets of the configuration, so other instances and commands have them too. The instance's *own key*
-//! is that of its journal. Opening tries all of them, so that a secret can be replaced.
+//! There are two kinds of keys. *Site keys* are derived from secrets of the configuration, so other instances
+//! and commands have them too. The instance's *own key* is that of its journal. Opening tries all of them, so
+//! that a secret can be replaced.
 
 use std::borrow::Cow;
 use std::io::Read as _;
@@ -26,8 +26,8 @@ use zeroize::Zeroizing;
 use super::ServerSnapshot;
 use crate::journal::{Seal, existing_key};
 
-/// Maximum size of an encrypted snapshot, in bytes. With the rest of the server's stored state (its
-/// *record*), it fits into a bucket for values of 64 KiB.
+/// Maximum size of an encrypted snapshot, in bytes. With the rest of the server's record, it fits into a
+/// bucket for values of 64 KiB.
 const MAX_SEALED: usize = 48 << 10;
 /// Maximum size before compression, in bytes.
 const MAX_OPEN: usize = 1 << 20;

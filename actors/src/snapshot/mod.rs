@@ -1,4 +1,4 @@
-//! A *snapshot* has what a server reported when it was last provisioned, and what it was sent. A rehearsal
+//! A snapshot has what a server reported when it was last provisioned, and what it was sent. A rehearsal
 //! repeats the decisions from it, to predict what the server would get now.
 //!
 //! Facts and provisioning.jwt may be secret, so a snapshot is encrypted wherever it is kept or sent
@@ -27,9 +27,9 @@ pub(crate) use crate::digest::short_digest;
 pub struct ServerSnapshot {
     /// Unix seconds.
     pub taken: i64,
-    /// The input of the site's rules or *helper* program, which decide what a server gets. It lacks the
-    /// claims, which follow from `provisioning_jwt`. The inventory, which has the facts, is as the server
-    /// sent it, or empty if there was no room for it.
+    /// The input of the site's rules or helper program. It lacks the claims, which follow from
+    /// `provisioning_jwt`. The inventory, which has the facts, is as the server sent it, or empty if there
+    /// was no room for it.
     pub(crate) input: HelperInput,
     /// The server's login for provisioning mode, which also names its brokers. Empty if it was not fetched.
     pub(crate) provisioning_jwt: String,

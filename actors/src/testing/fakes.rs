@@ -1,5 +1,4 @@
-//! Fakes for tests of *cycles*, the attempts to provision a host: the hosts, the *helper* that decides on
-//! their configuration, and the *vault* that signs their credentials.
+//! Fakes for tests of cycles: the hosts, the helper and the vault.
 //!
 //! They implement the traits through which a cycle reaches the outside world, so a test needs no broker and
 //! no child process. They wait on tokio's clock, which a test can pause.

@@ -1,12 +1,12 @@
 //! Checks all keys, tokens and certificates of the configuration before they are needed: at startup, and for
 //! `quartermaster check`.
 //!
-//! These are our own login to the broker, and the *signer* that issues tokens or certificates for servers.
+//! These are our own login to the broker, and the signer that issues tokens or certificates for servers.
 //! Checks continue after a problem, so that an operator sees all of them at once, each with the name of its
 //! setting.
 //!
-//! The file choria.cfg has our login: a certificate in Choria's protocol 1, or a token and its *seed*
-//! (private key) in protocol 2. Brokers only accept tokens that derive from one key, the *issuer*.
+//! The file choria.cfg has our login: a certificate in Choria's protocol 1, or a token and its seed (private
+//! key) in protocol 2. Brokers only accept tokens that derive from one key, the issuer.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -111,8 +111,7 @@ pub fn examine_fleet(token_file: &Path, seed_file: &Path, shared: bool, now: Wal
     require(granted.fleet_management, "fleet_management", "no server can be confirmed");
     require(granted.events_viewer, "events_viewer", "servers are confirmed later");
     if shared {
-        // Instances share their records in a bucket, and limit concurrent changes with a *governor*, Choria's
-        // semaphore in JetStream.
+        // Instances share their records in a bucket, and limit concurrent changes with a governor.
         require(granted.streams_user, "streams_user", "no server is configured");
         require(granted.governor, "governor", "no server is configured");
     }

@@ -2,9 +2,7 @@
 //!
 //! A Choria network trusts either a CA or an issuer of tokens. Our login in choria.cfg shows which, so
 //! replies for servers can be completed and checked without further settings. The login `fleet` is a second
-//! one, with which we *call servers back* into provisioning mode; their policies must allow its *caller ID*.
-//!
-//! A *reply* is the configuration that the site's rules or helper program have chosen for a server.
+//! one, with which we call servers back; their policies must allow its caller ID.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

@@ -2,10 +2,7 @@
 //! tokens of servers, and issuing new ones.
 //!
 //! The methods of [`Store`] read files and compute signatures, so they block. The vault's actor calls them on
-//! its signing threads.
-//!
-//! Our *client token* is our login, and its *seed* is the private key. A new server shows a *provisioning*
-//! JWT from its image, and is issued a *server token* as its own login.
+//! its signing threads. Each key and token is read on first use, and again when its file changes.
 
 use std::collections::VecDeque;
 use std::path::Path;

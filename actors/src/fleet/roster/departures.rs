@@ -1,11 +1,9 @@
 //! Servers that have left provisioning mode, and what it means if one of them answers there again.
 //!
-//! Their stored *records* say what has become of them; a server is *confirmed* once it is seen serving. The
-//! *roster*, which lists the servers in provisioning mode and schedules their *cycles* (attempts to
-//! provision), keeps their history for a while. It also keeps their *provider steps*: changes on other
-//! systems, such as DNS, that have to be undone if the server doesn't come up.
+//! Their records say what has become of them. The roster keeps their history for a while, and also their
+//! provider steps, which have to be undone if the server doesn't come up.
 //!
-//! A cycle can leave work for the next one, its *commitment*: to go on where it was interrupted
+//! A cycle can leave work for the next one in its commitment: to go on where it was interrupted
 //! (`must_continue`), or only to undo its steps (`must_undo`). `drop_resume` gives up the former and has any
 //! steps undone, while `finish_steps` makes them final by dropping their log.
 

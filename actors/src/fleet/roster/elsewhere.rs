@@ -1,5 +1,4 @@
-//! Servers on which other instances work too. Each instance has its own *roster* of the servers in
-//! provisioning mode, and runs its own *cycles*, the attempts to provision them.
+//! Servers on which other instances work too. Each instance has its own roster and runs its own cycles.
 //!
 //! Instances that share the work take turns with a server that keeps failing, each with its own delays. Only
 //! the one that has tried it last lists and counts it. On the others, its entry is *hidden*.

@@ -1,9 +1,8 @@
-//! The state of one server in the *roster*, the list of servers in provisioning mode.
+//! The state of one server in the roster.
 //!
-//! A server waits in the queue, gets a *cycle* (one attempt to provision it), and then either leaves
-//! provisioning mode or waits for another attempt. The site's *helper* decides what it gets, or *defers* it
-//! until later. Its entry also holds what must outlive a cycle: earlier failures, *provider steps* (changes
-//! on other systems, such as DNS), and the point from which an interrupted cycle continues.
+//! A server waits in the queue, gets a cycle, and then either leaves provisioning mode or waits for another
+//! attempt. Its entry also holds what must outlive a cycle: earlier failures, provider steps, and the point
+//! from which an interrupted cycle continues.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -23,8 +22,8 @@ use crate::model::{AttemptResult, CycleError, CycleOutcome, FailureReason, HostS
 pub enum ContactPhase {
     /// The first call is in progress.
     Contacting,
-    /// The server did not answer soon. The cycle keeps waiting, but no longer takes up one of the *slots*
-    /// that limit how many run at once.
+    /// The server did not answer soon. The cycle keeps waiting, but no longer takes up one of the slots that
+    /// limit how many run at once.
     Silent,
     /// The server has answered.
     Talking,
@@ -54,12 +53,12 @@ pub enum ServerState {
         /// The server has left provisioning mode since the start of the cycle.
         serves: bool,
     },
-    /// It has left provisioning mode, or is about to. What has become of it is in its *record*, which
+    /// It has left provisioning mode, or is about to. What has become of it is in its record, which
     /// `crate::rollout` keeps. `began` is the start of its cycle.
     Left { how: Departure, since: Instant, began: Instant },
     /// Waiting for the next attempt, after a failure or because the helper deferred the server.
     Retrying { since: Instant, until: Instant, began: Instant, deferred: bool },
-    /// Not *admitted*: its machine has not shown its right to the name. It is asked again at `until`, because
+    /// Not admitted: its machine has not shown its right to the name. It is asked again at `until`, because
     /// the proof of its host key or an operator's invitation may come late.
     Pending { since: Instant, until: Instant },
     /// Not retried, until an operator requests it or the server sends a new startup event.
@@ -188,8 +187,8 @@ impl RosterEntry {
             && matches!(self.state, ServerState::Provisioning { phase: ContactPhase::Contacting, .. })
     }
 
-    /// Whether it waits for an attempt, and not for an operator's decision. It needs that if it is *in
-    /// doubt*: stored data that may concern it can't be read.
+    /// Whether it waits for an attempt, and not for an operator's decision. It needs that if it is in doubt:
+    /// stored data that may concern it can't be read.
     pub(crate) fn is_idle(&self) -> bool {
         self.state.name().is_some_and(|name| name != HostState::Provisioning) && !self.is_in_doubt()
     }

@@ -1,17 +1,16 @@
-//! The *roster*: the servers in provisioning mode, and the order of their *cycles* (attempts to provision
-//! them). An actor, the *keeper*, runs the cycles. The current time and random numbers are parameters.
+//! The roster: the servers in provisioning mode, and the order of their cycles, which the keeper runs. The
+//! current time and random numbers are parameters.
 //!
 //! A server is added before its first remote call. It has one entry and one state, so it can't be queued
-//! twice. To *admit* a server here means to let its cycle start, which takes one of `in_flight` slots. A
-//! cycle whose server doesn't answer soon is *silent*: it keeps waiting, but frees its slot.
+//! twice. The entries in `hosts` are the truth. Every change of a state goes through `set`, which keeps the
+//! counters, the queue and the timeouts in step with them.
 //!
-//! Servers are found by *discovery*, a broadcast once per `interval`, or announce themselves by a startup
-//! event. *Provider steps* change other systems, such as DNS; a server stays here until they are final or
-//! undone. `must_undo` says that its next cycle only undoes them.
+//! To *admit* a server here means to let its cycle start, which takes one of `in_flight` slots. A cycle whose
+//! server doesn't answer soon is *silent*: it keeps waiting, but frees its slot. A server whose last cycle
+//! was interrupted, or that we told to update itself or to come back, is *urgent*, and goes first.
 //!
-//! A server has *returned* if we told it to update itself or to come back into provisioning mode, and is
-//! *unfinished* if its last cycle was interrupted. Both are *urgent*, and go first. A *pending* machine was
-//! refused the name that it claims.
+//! A server stays here until its provider steps are final or undone. `must_undo` says that its next cycle
+//! only undoes them.
 
 mod departures;
 mod elsewhere;

@@ -1,8 +1,4 @@
-//! Operators' commands and queries on the *roster*, the list of servers in provisioning mode: list, retry and
-//! remove servers.
-//!
-//! A *cycle* is one attempt to provision a server. The *cause* of its failure mostly names the step, and the
-//! *reason* what went wrong there.
+//! Operators' commands and queries on the roster: list, retry and remove servers.
 
 use std::collections::BTreeMap;
 use std::time::Instant;

@@ -1,11 +1,9 @@
-//! Decides what the end of a *cycle*, one attempt to provision a server, means for that server: it has left
-//! provisioning mode, is retried, is given up, or is removed from the *roster* of waiting servers.
+//! Decides what the end of a cycle means for its server: it has left provisioning mode, is retried, is given
+//! up, or is removed from the roster.
 //!
-//! A server is *committed* once `configure` may have reached it. Its next cycle must then continue the
-//! interrupted one instead of starting over. The entry's `commitment` says where, or that the next cycle only
-//! undoes *provider steps*, the changes on other systems such as DNS.
-//!
-//! A *discovery* asks which servers are in provisioning mode, once in every `settings.interval`.
+//! Once `configure` may have reached a server, its next cycle must continue the interrupted one instead of
+//! starting over. The entry's `commitment` says where, or that the next cycle only undoes provider steps. The
+//! actor of an ended cycle may still run, so it loses the right to change that commitment.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -190,10 +188,9 @@ impl Roster {
             .is_some_and(|entry| (is_crowded || !entry.answered) && entry.has_nothing_open())
     }
 
-    /// Puts all servers with a running cycle back into the queue. The *keeper*, the actor that owns the
-    /// cycles, calls this when it has restarted and lost them. A server that may already be configured first
-    /// gets time to restart; if its actor is still running, it completes the restart. Returns the lost cycles
-    /// and their servers.
+    /// Puts all servers with a running cycle back into the queue. The keeper calls this when it has restarted
+    /// and lost them. A server that may already be configured first gets time to restart; if its actor is
+    /// still running, it completes the restart. Returns the lost cycles and their servers.
     pub fn recover(&mut self, now: Instant) -> Vec<(u64, Identity)> {
         self.keepers += 1;
         let lost: Vec<_> = self.cycles.drain().collect();

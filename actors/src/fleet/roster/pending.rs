@@ -1,8 +1,11 @@
-//! *Pending* machines: those that are not *admitted*, which means allowed to have the name that they claim.
+//! Pending machines, which were refused the name that they claim.
 //!
-//! They stay in the *roster* of waiting servers and are asked again, because the proof of their host key or
-//! an operator's invitation may come late. Anybody with provisioning.jwt, the login in every image, can
-//! invent any number of them, so their number is limited and they are asked last.
+//! They stay in the roster and are asked again, because their evidence or an operator's invitation may come
+//! late. The delay begins at `retry.first` and grows with the time for which a machine has been pending. A
+//! machine that restarts is asked again too, because it may have got an invitation.
+//!
+//! Anybody with provisioning.jwt, the login in every image, can invent any number of them, so their number is
+//! limited and they are asked last.
 
 use std::time::Instant;
 

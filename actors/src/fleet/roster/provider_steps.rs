@@ -1,10 +1,9 @@
-//! Handles provider steps in the *roster*, the list of servers in provisioning mode. A server stays there
-//! until its steps are finished or undone, and is not provisioned afresh before they are undone.
+//! Handles provider steps in the roster. A server stays there until its steps are finished or undone, and is
+//! not provisioned afresh before they are undone.
 //!
-//! A *provider step* changes something outside of the server, such as a DNS record. The server's *ledger*
-//! lists these steps; those that are *left* would have to be undone if provisioning fails. A *cycle* is one
-//! attempt to provision the server. The entry's `commitment` tells the next cycle whether to start over, to
-//! continue after a `configure` that may have arrived, or only to undo.
+//! The steps in a server's ledger that are *left* would have to be undone if provisioning fails. The entry's
+//! `commitment` tells the next cycle whether to start over, to continue after a `configure` that may have
+//! arrived, or only to undo.
 
 use std::time::Instant;
 

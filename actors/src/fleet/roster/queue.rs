@@ -1,6 +1,9 @@
 //! The order in which waiting servers are provisioned.
 //!
-//! A server becomes known by answering a *discovery*, our regular broadcast, or by its own startup event.
+//! Servers are taken by `Priority`, and within a priority in the order of their arrival. One that is known
+//! only from its startup event moves up when it answers a discovery. So that a full queue blocks nobody, one
+//! in five turns goes to a retry, and two in five go to the first servers that answered the latest discovery.
+//! Urgent servers go before all of these, and use no turn.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Instant;
@@ -15,7 +18,7 @@ const RETRY_EVERY: u32 = 5;
 /// Why a server is waiting. Ordered by priority.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Priority {
-    /// An earlier *cycle*, an attempt to provision it, was interrupted between two steps.
+    /// An earlier cycle was interrupted between two steps.
     Unfinished,
     /// The server was called back into provisioning mode or has updated itself.
     Returned,

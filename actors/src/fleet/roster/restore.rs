@@ -1,8 +1,8 @@
-//! Saves the *roster*, the list of servers in provisioning mode, to the journal on disk and restores it.
+//! Saves the roster to the journal and restores it.
 //!
-//! This lets a new process continue retry delays and interrupted *cycles* (attempts to provision a server).
-//! An entry's `commitment` says what such a cycle has left to do. The roster uses monotonic instants, which
-//! mean nothing to another process, so [`Clocks`] converts them to and from wall-clock milliseconds.
+//! This lets a new process continue retry delays and interrupted cycles. An entry's `commitment` says what
+//! such a cycle has left to do. The roster uses monotonic instants, which mean nothing to another process, so
+//! [`Clocks`] converts them to and from wall-clock milliseconds.
 
 use std::time::{Duration, Instant};
 

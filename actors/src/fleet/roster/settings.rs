@@ -1,5 +1,4 @@
-//! The settings of the *roster*, which queues the servers in provisioning mode and schedules their *cycles*
-//! (attempts to provision them). A *discovery* is the broadcast that finds these servers.
+//! The settings of the roster.
 //!
 //! `section!` defines a struct together with its configuration keys; fields after `and` are not keys. `(+)`
 //! marks a key that the Choria Provisioner doesn't have.

@@ -1,5 +1,4 @@
-//! Handles *sightings* of servers in provisioning mode: replies to discovery (our regular broadcast), and
-//! startup events. The *roster* lists these servers, and queues them for a *cycle*, an attempt to provision.
+//! Handles sightings of servers in provisioning mode: replies to discovery, and startup events.
 //!
 //! Startup events are only hints, because anyone with a provisioning token can publish them in the name of
 //! any server. An event can add a new server to the queue, but can't do any harm otherwise. For example, a

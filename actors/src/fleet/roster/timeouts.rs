@@ -1,5 +1,4 @@
-//! The timeouts of servers in the *roster*, the list of those in provisioning mode, and the delay before a
-//! failed server is retried.
+//! The timeouts of servers in the roster, and the delay before a failed server is retried.
 
 use std::time::{Duration, Instant};
 

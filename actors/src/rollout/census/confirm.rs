@@ -1,16 +1,21 @@
-//! Follows each server that any instance has configured or *called back* into provisioning mode, until it is
-//! seen serving. The phase in the server's stored *record* says how far that change has come.
+//! Follows each server that any instance has configured or called back, until it is seen serving. The phase
+//! in the server's record says how far that change has come.
 //!
-//! Such a server is *awaited*. [`CensusTaker::confirm_servers`] pings it, and *confirms* it when it answers.
-//! If it doesn't answer in time, it is *lost*, and is pinged less and less often. Pings need the optional
-//! login `fleet` (`sees_servers`); without it, a startup event stands for the answer.
+//! Such a server is *awaited*. [`CensusTaker::confirm_servers`] pings it, and confirms it when it answers. If
+//! its record names a token, as in issuer networks, the answer must be signed with that one, because another
+//! token doesn't show that this change has worked. A server that doesn't answer in time is lost, and is
+//! pinged less and less often. The result of a ping is dropped if the record has changed since it was sent.
 //!
-//! The other public methods take news from the fleet actor, which queues the servers in provisioning mode and
-//! runs their *cycles*: attempts to provision them.
+//! The instance that has configured a server pings it alone at first: for an eighth of `confirm_within`, but
+//! for 5 to 15 s. Otherwise all would confirm it and write its record. If that instance is gone, any other
+//! confirms the server.
 //!
 //! A change goes from `Called` (only after a call or an update) through `Configuring` and `Restarting` to
-//! `Serving`; the first three are *pending*. Without pings, a server that isn't seen in time becomes
-//! `Unverified` (by the event `Unseen`) instead of `Lost`. *Renewal* calls servers back for new credentials.
+//! `Serving`; the first three are pending. Pings need the optional login `fleet` (`sees_servers`). Without
+//! it, a startup event stands for the answer, and a server that isn't seen in time becomes `Unverified` (by
+//! the event `Unseen`) instead of `Lost`.
+//!
+//! The other public methods take news from the fleet actor.
 
 use std::collections::HashSet;
 use std::time::Duration;

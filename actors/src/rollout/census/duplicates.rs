@@ -1,17 +1,14 @@
 //! Detects duplicates, and shuts them down.
 //!
 //! A *duplicate* is a machine in provisioning mode whose name also answers as a running server, the
-//! *original*. Most often it is a clone. Each *cycle* (attempt to provision) starts a [`DuplicateCheck`] and
-//! then follows the site's [`DuplicatePolicy`]. Renewal removes a duplicate before it *calls* the original
-//! back into provisioning mode.
+//! *original*. Most often it is a clone. Each cycle starts a [`DuplicateCheck`] and then follows the site's
+//! [`DuplicatePolicy`]. Renewal removes a duplicate before it calls the original back.
 //!
-//! A name may be *bound* to the SSH host key of the one machine that may have it. It is *vacant* if an
-//! operator has taken it from a machine, and the next one has not come yet. Whatever runs under a vacant name
-//! is therefore the former machine, and no original.
+//! Whatever runs under a vacant name is the former machine, and no original.
 //!
-//! A *record* is what we have stored about a server. Its configuration may have given it another name, so
-//! `running_name` and `recorded_name` translate between the two. `ping_waiting` asks the machines in
-//! provisioning mode, and other pings ask running servers.
+//! A server's configuration may have given it another name than that of its record, so `running_name` and
+//! `recorded_name` translate between the two. `ping_waiting` asks the machines in provisioning mode, and
+//! other pings ask running servers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -206,7 +203,7 @@ impl CensusTaker {
     }
 
     /// Whether the name has had earlier machines, and they too answer the pings for its server. A ping can
-    /// only exclude them by a *mark*: a piece of the server's host key among its facts.
+    /// only exclude them by the server's mark.
     fn lacks_mark(&self, running: &Identity) -> bool {
         self.records.addressee(running).is_some_and(|addressee| addressee.mark.is_none())
     }

@@ -1,8 +1,7 @@
 //! Frees the names of ephemeral machines that stay away, and later forgets them.
 //!
-//! Admission binds each name to the host key of one machine. For an *ephemeral* machine, that binding ends by
-//! itself when the machine is gone. Running servers may be able to forge the *records* in which instances
-//! share each server's state, so only this instance's own pings show that a machine is away.
+//! Running servers may be able to forge the records that instances share. So every instance pings these
+//! machines itself, and only its own pings show that one is away.
 
 use std::collections::HashMap;
 

@@ -1,11 +1,12 @@
-//! Compares the *records*, which hold the last known state of each server, with the servers that are running.
+//! Compares the records with the servers that are running.
 //!
-//! A *census* asks all running servers at once: at the start, after a reconnect, and periodically. One that
-//! doesn't answer is *silent*. If it stays so for a census interval and then misses a ping too, it is
-//! *absent*.
+//! A census runs at the start, after a reconnect, and at an interval of five times `confirm_within`, but at
+//! most an hour. A server that doesn't answer is silent. If it stays so for an interval and then misses a
+//! ping too, it is absent. After a start or a reconnect, a census comes sooner if that time is over for a
+//! server that was silent before.
 //!
-//! An *ephemeral* machine is expected to go away, and then loses its name. A server may run under another
-//! name than that of its record, if its configuration gave it one.
+//! In a cluster, a census waits until the bucket has been read, or its servers would seem unknown. A server
+//! may run under another name than that of its record, if its configuration gave it one.
 //!
 //! `confirm.rs` follows single servers after a change, and `duplicates.rs` handles two machines with one
 //! name. `removed.rs` and `ephemeral.rs` drop the records of machines that have lost their names. `shared.rs`

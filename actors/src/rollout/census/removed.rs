@@ -1,8 +1,7 @@
-//! Keeps machines that an operator has removed or replaced out of the *records*, our list of servers.
+//! Keeps machines that an operator has removed or replaced out of the records.
 //!
-//! Choria can't disconnect such an *ousted* machine. So under the name that it has lost, it still answers a
-//! *census*, the broadcast to all running servers. If that name has a new owner, the age of a reply's token
-//! tells the two apart.
+//! Choria can't disconnect such an *ousted* machine, so it still answers a census under the name that it has
+//! lost. If that name has a new owner, the age of a reply's token tells the two apart.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -95,7 +94,7 @@ impl CensusTaker {
         found
     }
 
-    /// Whether only an ousted machine can answer, because the name is *vacant*: its next owner has not come
+    /// Whether only an ousted machine can answer, because the name is vacant: its next owner has not come
     /// yet. A server that was replaced but not removed keeps its record until then.
     fn is_ousted(&self, name: &Identity) -> bool {
         if !self.records.is_vacant(name) {

@@ -1,8 +1,18 @@
-//! Lets one instance of a cluster take the *census* for all: the broadcast that finds the running servers.
+//! Lets one instance of a cluster take the census for all.
 //!
-//! Instances share a *record* of each server's state in a bucket. The *responsible* instance, which is the
-//! one that renews servers, adds a report with what the records don't say. The others only ask the servers
-//! themselves if no report arrives in time.
+//! The responsible instance, which is the one that renews servers, writes a report to the key `census`. It
+//! has what the records don't say: the servers that are silent, have no record, answer twice, or answer
+//! although they were removed. It only makes sense with the records that the census has changed, so those are
+//! written first.
+//!
+//! Another instance asks the servers itself in these cases:
+//!
+//! - It has just started or reconnected, or its last census has failed. Only its own census shows that it can
+//!   hear the servers.
+//! - It has become responsible. Running servers may be able to forge a report, so no renewal may rely on one.
+//! - A census is due, and no report follows within half an interval (5 to 60 s). Instances of earlier
+//!   releases write none. Neither is there one if it would exceed `MAX_REPORT_BYTES`, which is about 2,500
+//!   names, and it is ignored if the clocks differ by a minute.
 
 use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;

@@ -1,11 +1,7 @@
 //! Keeps the latest rehearsal of every server.
 //!
-//! A *rehearsal* predicts what would happen if a server were *called back* into provisioning mode. It repeats
-//! the decisions of a *cycle* (an attempt to provision) on the *snapshot* in the server's stored record: what
-//! the server reported and was sent last time.
-//!
-//! The *edition* stands for the site's rules, their table, our keys, the last restore, and whether this instance
-//! makes the calls. When it changes, all results are stale.
+//! The *edition* stands for the site's rules, their table, our keys, the last restore, and whether this
+//! instance makes the calls. When it changes, all results are stale.
 
 mod losses;
 pub(super) mod port;

@@ -1,8 +1,7 @@
-//! What the rollout, which follows and renews running servers, needs of the part that rehearses.
+//! What the rollout needs of the part that rehearses.
 //!
-//! A *rehearsal* is a dry run of a *cycle*, an attempt to provision a server. It uses the server's
-//! *snapshot*: what it reported and was sent last time. That needs the cycle's code, which itself depends on
-//! the rollout, so the rollout only knows it by this trait.
+//! A rehearsal needs the cycle's code, which itself depends on the rollout, so the rollout only knows it by
+//! this trait.
 
 use futures::future::BoxFuture;
 use quartermaster_proto::choria::Identity;

@@ -157,8 +157,8 @@ impl Outlook {
         FleetOutlook { reasons: reasons.into_values().collect(), ..summary }
     }
 
-    /// Adds what is known of a server without a rehearsal. It is *retired* if we have shut it down, *locked
-    /// out* if its certificate expired while it was away, and *unbound* if its name is tied to no host key.
+    /// Adds what is known of a server without a rehearsal. It is retired if we have shut it down, locked out
+    /// if its certificate expired while it was away, and unbound if its name is tied to no host key.
     fn count_record(
         &self,
         summary: &mut FleetOutlook,

@@ -1,9 +1,7 @@
-//! What admission means for the servers' stored *records*, and for renewal, which *calls* running servers
-//! back into provisioning mode.
+//! What admission means for the servers' records, and for renewal.
 //!
-//! With a section `admission`, a name is *bound* to the key of one machine, until an operator *removes* it or
-//! gives it to another key. A machine that is not admitted under its name is *pending*: it waits in
-//! provisioning mode. Without that section, no name is bound or removed.
+//! With a section `admission`, a name is bound to the key of one machine, until an operator removes it or
+//! gives it to another key. Without that section, no name is bound or removed.
 
 use quartermaster_proto::choria::Identity;
 

@@ -1,12 +1,18 @@
 //! What the instances of a cluster share in JetStream.
 //!
-//! A bucket holds a *record* of each server's state and the operators' *orders* to pause or resume, but no
-//! secret. A governor (Choria's semaphore) has a *slot* for each new server that is not yet seen serving, and
-//! keeps two instances from taking the last one.
+//! A bucket holds the records and the operators' orders to pause or resume, but no secret. A governor has a
+//! slot for each new server that is unconfirmed, and keeps two instances from taking the last one.
 //!
-//! Every instance has a copy of the bucket. After each reconnect it compares the two, and writes back what
-//! the bucket has lost. The bucket gives each write a *sequence number*, which compare-and-swap uses. Which
-//! of two records counts depends on their own *versions*. An empty value stands for a removed record.
+//! Every instance has a copy of the bucket, and one watch on it for both records and bindings. After each
+//! interruption it compares the two, and writes back what the bucket has lost, whichever instance wrote it.
+//! The bucket gives each write a sequence number, which compare-and-swap uses. Which of two records counts
+//! depends on their own versions. An empty value stands for a removed record, and is purged later if the
+//! login is allowed to do so.
+//!
+//! A watch can come from a broker that is behind, for example after it has lost its disk. So an instance asks
+//! the stream's leader before it writes a record back, and before a value with an old sequence number adds or
+//! removes one. An instance that has just started knows no sequence numbers yet. If it reads from such a
+//! broker, it can list a forgotten server again, and the operator has to repeat `forget`.
 //!
 //! A record is *unwritten* while our change of it has not reached the bucket. Earlier releases kept their
 //! automatic pause under the key `OLD_STAGES`.

@@ -1,11 +1,10 @@
-//! What the servers' stored *records* say about calls and about the operators' requests for them.
+//! What the servers' records say about calls and about the operators' requests for them.
 //!
-//! A *call* tells a running server to restart in provisioning mode. A *request*, which `quartermaster
-//! reprovision` makes, stays in the server's record until the server is configured or the request is
-//! cancelled. `renewal` decides when each call is made.
+//! A request, which `quartermaster reprovision` makes, stays in the server's record until the server is
+//! configured or the request is cancelled. `renewal` decides when each call is made.
 //!
-//! A server needs a valid provisioning.jwt, the login from its image, to return after a call. That token is
-//! *unknown* if the record doesn't have its expiry.
+//! A server needs a valid provisioning.jwt to return after a call. That token counts as unknown if the record
+//! doesn't have its expiry.
 
 use quartermaster_proto::choria::Identity;
 

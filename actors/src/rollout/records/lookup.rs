@@ -1,12 +1,11 @@
-//! Read-only questions about the *records*, which hold each server's state from its `configure` on.
+//! Read-only questions about the records.
 //!
 //! The fleet actor asks them, because it only knows servers in provisioning mode. It shows operators each
 //! server's state, a note that explains it, and the dates of its credentials.
 //!
-//! To renew these, we *call a server back* into provisioning mode. It is *stranded* if it is out of service
-//! after a change of ours, *retired* if we have shut it down, and *absent* if it has fallen silent by itself.
-//! It is `Lost` if it wasn't seen in time after a change, and `Returned` if it has followed a call but its
-//! provisioning fails or is deferred. `Called` without `called_back` means that it was told to update itself.
+//! A server is `Lost` if it wasn't seen in time after a change, and `Returned` if it has followed a call but
+//! its provisioning fails or is deferred. `Called` without `called_back` means that it was told to update
+//! itself.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

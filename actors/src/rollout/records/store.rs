@@ -1,4 +1,4 @@
-//! Loads and stores the *record* of each server's state, and the operators' *orders* to pause or resume.
+//! Loads and stores the servers' records, and the operators' orders to pause or resume.
 //!
 //! A single instance keeps them in its journal on disk. In a cluster, records are only marked as unwritten
 //! here, and `bucket.rs` writes them to JetStream. What earlier releases have stored is converted when read.

@@ -1,7 +1,7 @@
 //! Lets one task at a time write a server's record to the bucket that instances share.
 //!
-//! The task that provisions the server (its *cycle*) and the background writer would otherwise send the same
-//! compare-and-set, and the loser would have to read the record again.
+//! The server's cycle and the background writer would otherwise send the same compare-and-set, and the loser
+//! would have to read the record again.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;

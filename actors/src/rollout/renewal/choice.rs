@@ -1,7 +1,8 @@
 //! Which server is called next.
 //!
 //! The servers that are in line for a call and expire first become *candidates*: a short list that `mod.rs`
-//! checks and calls in that order.
+//! checks and calls in that order. After a loss, the probe is one that is about to expire, or else the one
+//! whose name differs most from that of the lost server.
 
 use std::collections::VecDeque;
 

@@ -1,11 +1,16 @@
 //! Calls running servers back into provisioning mode, when their renewal is due or an operator asks for it.
 //!
-//! `state/decision.rs` says who may be called, and `choice.rs` who of them is next. The loop in this file chooses
-//! a list of candidates, checks that they are running and pass a rehearsal, and then calls them one by one at
-//! `renewal.rate`. Each is provisioned like any other server when it returns.
+//! `state/decision.rs` says who may be called, and `choice.rs` who of them is next. The loop in this file
+//! chooses a list of candidates, checks that they are running and pass a rehearsal, and then calls them one
+//! by one at `renewal.rate`. Each is provisioned like any other server when it returns. A call is stored
+//! before it is sent, so that the server is still expected after a crash or a failover.
 //!
-//! A *duplicate* is another machine that waits in provisioning mode under a candidate's name. It holds the
-//! call up, because both machines would answer our requests.
+//! No server is called while the connection is down, and afterwards renewal begins with one server again.
+//! While `jwt_signing_token` can't be used, rehearsals fail and hold back all but last calls; without a
+//! rehearser, no server is called.
+//!
+//! A duplicate that waits in provisioning mode under a candidate's name holds the call up, because both
+//! machines would answer our requests.
 
 mod choice;
 pub(super) mod requests;
@@ -34,8 +39,8 @@ use crate::vault::signing_ends;
 
 /// Candidates that have waited this long are chosen and checked again.
 const RECHECK_AFTER: Duration = Duration::from_secs(20);
-/// If this many candidates have fallen silent together, a *census* (a broadcast to all running servers) finds
-/// the others that have, but at most this often.
+/// If this many candidates have fallen silent together, a census finds the others that have, but at most this
+/// often.
 const MANY_SILENT: usize = 16;
 const CENSUS_EVERY: Duration = Duration::from_secs(30);
 /// The shortest and the longest time between two pings of a silent server.

@@ -1,8 +1,8 @@
 //! Handles `quartermaster reprovision`, an operator's request to call servers back into provisioning mode.
 //!
-//! The request is stored in the *record* of each of its servers, and the loop in `mod.rs` makes the calls
-//! later. The operator gets a [`CallPlan`] at once, which follows from each server's latest *rehearsal* (a
-//! dry run of its provisioning), and can then ask for the [`CallProgress`].
+//! The request is stored in the record of each of its servers, and the loop in `mod.rs` makes the calls
+//! later. The operator gets a [`CallPlan`] at once, which follows from each server's latest rehearsal, and
+//! can then ask for the [`CallProgress`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

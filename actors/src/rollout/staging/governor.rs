@@ -1,13 +1,12 @@
 //! Takes slots from the governor that the instances of a cluster share, and frees them.
 //!
-//! A *slot* is the permission to have one server that is configured but not yet seen serving, and a
-//! *governor* is Choria's semaphore in JetStream. Each *cycle* (attempt to provision a new server) waits for
-//! a slot, and stores it in the server's *record*. An *orphan* is a slot that no record names, which any
-//! instance frees after a while.
+//! Each slot is one message, as for every Choria governor. The cycle of a new server waits for a slot, and
+//! stores it in the server's record. Any instance frees a slot that no record has named for a while.
 //!
-//! Each slot is one message, as for every Choria governor. A busy instance takes a *block*: slots for the
-//! cycles that wait, and spare ones for the next second. Far below the limit, it takes them whatever other
-//! instances do meanwhile, and works out from their numbers whether it may use them.
+//! A busy instance takes a *block*: slots for the cycles that wait, and spare ones for the next second, which
+//! carry the name of the instance instead of a server's. Far below the limit, it takes them whatever other
+//! instances do meanwhile, and works out from their numbers whether it may use them. A slot is only used if
+//! fewer slots than the limit of the revision were in use when it was taken.
 
 use std::collections::BTreeMap;
 
@@ -39,8 +38,8 @@ impl Staging {
         self.grant_block(shared, usage).await
     }
 
-    /// The *clearance* of each version of the site's rules for which cycles wait: a limit of slots, a pause,
-    /// or one trial server during a pause. There are none while this instance may be ignorant of a pause.
+    /// The clearance of each revision for which cycles wait. There are none while this instance may be
+    /// ignorant of a pause.
     fn shared_clearances(&self) -> BTreeMap<String, Clearance> {
         let is_current = self.records.read().is_current();
         if is_current { self.sort_out_requests() } else { BTreeMap::new() }

@@ -1,15 +1,14 @@
-//! Limits how many servers a bad configuration can reach. Each *cycle* (attempt to provision a server) asks
-//! here before it sends what the site's *helper* has decided.
+//! Limits how many servers a bad configuration can reach. Each cycle asks here before it sends what the
+//! helper has decided.
 //!
-//! A new machine needs a *slot*, which its stored *record* holds while it is *unconfirmed*: not yet seen
-//! serving. Its cycle queues a request in [`Staging::take_slot`], and [`Staging::manage_slots`] grants it.
-//! Each *revision* (version of helper and configuration) has a brake (`state/brake.rs`), whose *clearance* is a
-//! limit, a pause, or a single trial server during a pause, the *probe*. In a cluster, the slots come from a
-//! shared semaphore (`governor.rs`). Servers that we have *called back* into provisioning mode for renewal
-//! are out of service already, so they go at once.
+//! A new machine needs a slot, which its record holds while it is unconfirmed. Its cycle queues a request in
+//! [`Staging::take_slot`], and [`Staging::manage_slots`] grants it. Each revision has a brake
+//! (`state/brake.rs`), whose *clearance* is a limit, a pause, or a single probe during a pause. Servers that
+//! we have called back are out of service already, so they go at once; `state/pace.rs` is the separate brake
+//! for their calls.
 //!
-//! That semaphore is the *governor*. The *pace* is the separate brake for renewals, which can put a *hold* on
-//! further calls.
+//! In a cluster, the slots come from a governor (`governor.rs`). The brakes of other instances depend on the
+//! server's record, so a cycle only goes on once that is in the bucket, unless there is no brake.
 
 mod governor;
 mod rescue;

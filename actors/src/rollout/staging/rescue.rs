@@ -1,10 +1,8 @@
 //! Counts a rescue against the revision that made it necessary, and keeps one reply from locking a server out
 //! again and again.
 //!
-//! In a *rescue*, a script on a server that can't serve puts it back into provisioning mode. The *reply* is
-//! what the rules or the helper decide for a server, and the *revision* identifies helper and configuration.
-//! A revision's *brake* pauses new machines if too many are lost, and `pace` does the same for renewals,
-//! until an operator runs `resume`. Each server's stored *record* has a *snapshot* of its last reply.
+//! If too many servers are lost, the revision's brake pauses new machines, and `pace` does the same for
+//! renewals, until an operator runs `resume`. A server's last reply is known from the snapshot in its record.
 
 use std::time::Duration;
 

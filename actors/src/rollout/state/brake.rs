@@ -1,15 +1,18 @@
 //! The brake for new machines: how many may be unconfirmed, and when provisioning pauses. It follows from the
 //! servers' stored states alone, so all instances agree, and a pause ends when its servers turn up.
 //!
-//! Each *revision*, a version of the configuration and of the helper that decides what servers get, has its
-//! own [`Brake`]. Its limit begins at the setting `canary` and grows as servers are *confirmed* (seen
-//! serving). It pauses if more than the share `pause_at` are *lost* (don't come up). If the revision is
-//! *proven* by earlier results, or the lost servers got replies that work elsewhere, single servers are then
-//! tried as *probes*, and enough good ones end the pause.
+//! Each revision has its own [`Brake`]. Its limit begins at the setting `canary` and grows as servers are
+//! confirmed. It pauses if more than the share `pause_at` are lost. `is_too_many(bad, all)` makes that
+//! comparison, but a single bad result is never too many.
 //!
-//! A *change* is the provisioning of one server, and is *pending* until it has a result.
+//! During a pause, single servers are tried as *probes*, and `canary` good ones in a row end it. Only a
+//! *proven* revision gets probes, that is, one that was within `pause_at` after `PROOF` new servers, or as
+//! many renewals. So does one whose lost servers all got a reply with which another server works, apart from
+//! its name and credentials, or never answered `configure`.
 //!
-//! `is_too_many(bad, all)` compares with `pause_at`, but a single bad result is never too many.
+//! Broken machines tend to come in batches, so the probe is the server whose name differs most from those of
+//! the lost ones. The first starts `confirm_within` after the latest loss. After each probe that doesn't come
+//! up, that wait doubles, up to an hour.
 
 use std::collections::VecDeque;
 use std::time::Duration;

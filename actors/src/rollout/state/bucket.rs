@@ -58,8 +58,8 @@ impl BucketState {
         self.removed.insert(host.clone(), [version, stored]);
     }
 
-    /// Whether a stored record counts instead of ours. A *cycle* (attempt to provision) that ends without a
-    /// change removes its record, and meanwhile another instance may have configured the server.
+    /// Whether a stored record counts instead of ours. A cycle that ends without a change removes its record,
+    /// and meanwhile another instance may have configured the server.
     pub fn prevails(&self, host: &Identity, found: &ServerRecord, own: Option<&ServerRecord>) -> bool {
         match own {
             Some(own) => found.version >= own.version,

@@ -18,7 +18,7 @@ pub struct CensusState {
     /// The names under which a machine has answered in the last census although it was removed or replaced.
     pub ousted: BTreeSet<Identity>,
     /// Servers that are called back into provisioning mode although another machine waits there under their
-    /// name. The name is *bound* to one host key, which tells the two apart.
+    /// name. The name is bound to one host key, which tells the two apart.
     pub contested: BTreeSet<Identity>,
     /// Since when each ephemeral machine has been silent while this instance could have heard it.
     pub away_since: HashMap<Identity, Instant>,

@@ -1,5 +1,5 @@
-//! The dates of a server's token or certificate. They are a part of what is stored of the server, its
-//! *record*, and decide when it gets a new one.
+//! The dates of a server's token or certificate. They are a part of its record, and decide when it gets a new
+//! one.
 
 use std::cmp::Ordering;
 use std::time::Duration;

@@ -1,5 +1,4 @@
 //! Why a server is not serving, as its record stores it: a kind for decisions, and a text for operators.
-//! A *call* is our request to a running server to restart in provisioning mode.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,5 +1,13 @@
-//! What this instance knows about the slots of a cluster's governor: those that it has taken in advance, those
-//! that it has to free, and orphans, which no record names.
+//! What this instance knows about the slots of a cluster's governor: those that it has taken in advance,
+//! those that it has to free, and orphans, which no record names.
+//!
+//! The slots are counted at the start, when a cycle could get one, when the last server has given up its
+//! slot, and once a second while the governor fails or had more slots than the records name. The record of a
+//! slot may still be on its way, so orphans are only freed after `ORPHANED_AFTER`.
+//!
+//! A block has as many spare slots as the last one had slots, if that is younger than `SPARE_FOR`. They are
+//! at most `BLOCK`, and at most an eighth of the free slots. Unused ones are freed after `SPARE_FOR`, which
+//! must stay well below `ORPHANED_AFTER`, or another instance would take them for orphans.
 
 use std::collections::{HashSet, VecDeque};
 use std::time::Duration;

@@ -1,10 +1,22 @@
 //! The brake for renewals: how many servers may be called back at the same time.
 //!
-//! A renewal takes a working server down, so this brake is more careful than that for new machines. It begins
-//! with one server, and allows `canary` once that is confirmed.
+//! A renewal takes a working server down, so this brake is more careful than that for new machines. After a
+//! pause, an idle time or a change, it begins with one server, and allows `canary` once that is confirmed.
+//! More are only away at once in a hurry: after `quartermaster reprovision`, when they are about to expire,
+//! or if the due servers would otherwise use up half of their remaining time.
 //!
 //! Each hold has one cause, and says by itself when a single server may test whether that is gone. No hold
-//! keeps servers back that are about to expire, unless many were lost and cycles fail too.
+//! keeps servers back that are about to expire (by default, in the last tenth of their credential's life),
+//! unless many were lost and cycles fail too.
+//!
+//! - While the helper fails, only servers that are about to expire are called. The failures of a single
+//!   server may be its own, so another one is tried after `confirm_within`.
+//! - While a called server is lost, one server is called at a time. After `canary` losses, only those that
+//!   are about to expire are called, until the revision changes or an operator runs `resume`. If their
+//!   replies are not to blame and the site has worked before, single servers are tried first, until two of
+//!   them are lost too.
+//! - After a server was put back, the next one is called after `confirm_within`, or at once on request. From
+//!   `canary` such servers in a row on, that delay doubles, up to an hour. One renewal ends it.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -365,7 +377,7 @@ impl RenewalPace {
     }
 
     /// A mistake in the rules or the helper must not shut the whole fleet down. So renewal is held if the
-    /// latest servers were all *retired*: shut down by the helper's decision instead of configured. A later
+    /// latest servers were all retired: shut down by the helper's decision instead of configured. A later
     /// change of the data may have corrected the mistake.
     fn retiring(&self, inputs: &PaceInputs<'_>, settings: &StagingSettings) -> Option<Hold> {
         let ended = self.results.iter().rev().filter(|(_, result)| !result.is_pending());

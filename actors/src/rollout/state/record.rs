@@ -1,11 +1,12 @@
 //! The record of a server, and the state machine that changes it: [`ServerRecord::after`].
 //!
-//! A new machine goes from `configuring` through `restarting` to `serving`. A renewal begins with a *call*,
-//! which restarts a running server in provisioning mode, and then takes the same way. The other phases say
-//! how a server has left that way; ARCHITECTURE.md draws them all. This file has no I/O and no clock.
+//! A new machine goes from `configuring` through `restarting` to `serving`. A renewal begins with a call, and
+//! then takes the same way. The other phases say how a server has left that way; ARCHITECTURE.md draws them
+//! all. This file has no I/O and no clock.
 //!
-//! A *cycle* is one attempt to provision a server, in which the site's *helper* decides what it gets. Results
-//! are counted for each *revision* of helper and configuration, and too many lost servers pause it.
+//! Of two records of a server, the one with the higher `version` counts. A change begins with the current
+//! time as its version, and each later event adds one, so an instance that was frozen can't overwrite a newer
+//! change.
 
 use std::time::Duration;
 

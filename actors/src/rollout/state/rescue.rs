@@ -1,11 +1,9 @@
 //! Recognises servers that were locked out and have returned to provisioning mode. See docs/rescue.md.
 //!
-//! A script on the server performs this *rescue*. A server doesn't say why it is in provisioning mode, so the
-//! cause is inferred from its record, and a reset by hand looks like one by the script. The *record* has its
-//! phase, when it was last seen, and its latest *change*: our last attempt to configure it.
-//!
-//! A server is *locked out* if it can't connect with its configuration or its credentials. In a record,
-//! `seen` is the time of its last answer, and `since` the start of its phase.
+//! A script on the server performs this rescue if the server can't connect with its configuration or its
+//! credentials. A server doesn't say why it is in provisioning mode, so the cause is inferred from its
+//! record, and a reset by hand looks like one by the script. In a record, `seen` is the time of the server's
+//! last answer, and `since` the start of its phase.
 
 use std::time::Duration;
 

@@ -1,8 +1,7 @@
 //! A sliding window of the latest results of changes. If too many are bad, provisioning and renewal pause.
 //!
-//! A *change* is the provisioning or renewal of one server. Results are ordered by the start of their
-//! changes. The order of their ends would mislead, because those of lost servers arrive last, and all
-//! together.
+//! Each server has at most one result. Results are ordered by the start of their changes. The order of their
+//! ends would mislead, because those of lost servers arrive last, and all together.
 
 use std::collections::{BTreeMap, HashMap};
 

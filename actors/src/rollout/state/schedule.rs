@@ -1,7 +1,7 @@
 //! When each server is renewed, and the dates of our signer and the CA.
 //!
-//! Each server has its own moment within `renewal.between` of its credential's life. It is *planned* until
-//! then, and *due* afterwards. Both sets may have outdated entries, so the record is checked when one is taken.
+//! Each server has its own moment within `renewal.between` of its credential's life. It is planned until
+//! then, and due afterwards. Both sets may have outdated entries, so the record is checked when one is taken.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

@@ -1,11 +1,8 @@
-//! The *records* of all servers in memory, each with a server's state, and everything derived from them.
+//! The records of all servers in memory, and everything derived from them.
 //!
-//! [`RecordTable::set`] keeps the derived parts up to date: the indexes, the schedule of renewals, and the
-//! results by which `brakes` limits new machines and `pace` limits renewals. Nothing is stored from here. A
-//! renewal begins with a *call*, which sends a running server back into provisioning mode.
-//!
-//! A *change* is one provisioning or renewal of a server, and its *result* says whether the server came up
-//! afterwards. A server is *due* when the time for its renewal has come.
+//! `servers` is the truth. [`RecordTable::set`] keeps the derived parts up to date: the indexes, the schedule
+//! of renewals, and the results by which `brakes` limits new machines and `pace` limits renewals. Nothing is
+//! stored from here.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -37,7 +34,7 @@ pub struct RecordTable {
     servers: BTreeMap<Identity, ServerRecord>,
     /// The names of servers that serve under another, by that name.
     renamed: HashMap<Identity, Identity>,
-    /// Servers with a change under way (*pending*), or out of service after one (*stranded*).
+    /// Servers with a change under way (pending), or out of service after one (stranded).
     pub(super) awaited: HashMap<Identity, Awaited>,
     /// The number of the slot that each new server holds until it is seen serving. Slots are limited.
     slots: HashMap<Identity, u64>,
@@ -47,8 +44,7 @@ pub struct RecordTable {
     pub(super) brakes: Brakes,
     pub(super) pace: RenewalPace,
     pub(super) schedule: RenewalSchedule,
-    /// What a call of each server would lead to. It is predicted from the *snapshot* in its record, which has
-    /// what the server reported and was sent last time.
+    /// What a call of each server would lead to. It is predicted from the snapshot in its record.
     pub rehearsals: Rehearsals,
     /// Servers that an operator wants called back, and that have not been called yet.
     pub(super) requested: BTreeSet<Identity>,
@@ -268,7 +264,7 @@ impl RecordTable {
     }
 
     /// Gives `pace` the result of the server's renewal. The brakes learn of it too, because it may show that
-    /// a *revision*, one version of the site's rules and configuration, works.
+    /// a revision works.
     fn update_pace(&mut self, host: &Identity, new: Option<&ServerRecord>) {
         let result = new.and_then(ChangeResult::of);
         if let Some(result) = &result {

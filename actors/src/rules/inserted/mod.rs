@@ -1,10 +1,9 @@
 //! Keeps the values that rules insert with `${…}` from becoming syntax, as in an injection attack.
 //!
-//! This file picks the check for each part of a *reply*, the settings, credentials and policies that a rule
-//! gives a server, by the way in which Choria reads that part. An [`Insertion`] is one inserted value with
-//! the text before and after it. It is *whole* if that text is blank. Values that come from the site, such as
-//! those of its inventory, may do more than those that a server reports: a whole one is *meant as syntax*.
-//! See docs/rules.md#inserted-values.
+//! This file picks the check for each part of a reply, by the way in which Choria reads that part. An
+//! [`Insertion`] is one inserted value with the text before and after it. It is *whole* if that text is
+//! blank. Values that come from the site, such as those of its inventory, may do more than those that a
+//! server reports: a whole one is *meant as syntax*. See docs/rules.md#inserted-values.
 //!
 //! `check_word` and `refuse` take the name of the syntax, for the error message, and the characters that the
 //! value must not contain.

@@ -5,8 +5,8 @@
 //! [`Insertion`] is the value with the text around it, and `between` narrows that text to the value's line,
 //! field or word.
 //!
-//! A policy says who may call what on a Choria server. The site's own values, such as those of its inventory,
-//! are trusted more than what a server reports: one that fills a whole word or line is *meant as syntax*.
+//! The site's own values are trusted more than what a server reports: one that fills a whole word or line is
+//! meant as syntax.
 
 use quartermaster_providers::steps::{Insertion, InsertionProblem, InsertionResult};
 

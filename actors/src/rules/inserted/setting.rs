@@ -4,9 +4,7 @@
 //! of one. The name of the setting says what its items are. Line breaks need no check here: the code that
 //! reads a reply refuses them in every setting.
 //!
-//! An `Insertion` is a value from `${…}` with the text around it, and is *whole* if that text is blank. A
-//! value from the site, such as one of its inventory, is *meant as syntax* if it is a whole item. One that a
-//! server reports never is.
+//! A value from the site is meant as syntax if it is a whole item. One that a server reports never is.
 
 use quartermaster_proto::choria::Identity;
 use quartermaster_providers::steps::{

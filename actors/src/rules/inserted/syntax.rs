@@ -1,9 +1,8 @@
 //! Checks that keep a value from changing the NATS subject, pattern or line into which a rule inserts it.
 //!
-//! An [`Insertion`] is a value from `${…}` with the text before and after it, and is *whole* if that text is
-//! blank. A whole value from the site, such as one of its inventory, is *meant as syntax*; one that a server
-//! reports never is. Only the site's values and the server's host name *may have dots* where these are
-//! syntax, unless the value is a whole subject.
+//! A whole [`Insertion`] from the site is meant as syntax; one that a server reports never is. Only the
+//! site's values and the server's host name may have dots where these are syntax, unless the value is a whole
+//! subject.
 
 use quartermaster_providers::steps::{Insertion, InsertionProblem, InsertionResult};
 

@@ -1,8 +1,7 @@
-//! Asks the site's inventory over HTTP for the *row* of a server: its entry, which the rules read to decide
-//! on its configuration. It is used when the rules have `lookup.url`.
+//! Asks the site's inventory over HTTP for the row of a server. It is used when the rules have `lookup.url`.
 //!
-//! The *key*, usually the server's name, replaces `{key}` in the address. The response may be one row or a
-//! list with several pages. This file fetches the pages, and [`Search`] picks the row from them.
+//! The key replaces `{key}` in the address. The response may be one row or a list with several pages. This
+//! file fetches the pages, and [`Search`] picks the row from them.
 
 use std::path::{Path, PathBuf};
 

@@ -1,6 +1,5 @@
-//! Picks a server's *row*, its entry in the site's HTTP inventory, from the pages of a response. The *key*
-//! that was searched for is usually the server's name. A search may also return similar names, and an
-//! inventory that doesn't know a filter may return all of its rows.
+//! Picks a server's row from the pages of an HTTP inventory's response. A search for a key may also return
+//! similar names, and an inventory that doesn't know a filter may return all of its rows.
 //!
 //! Most rules see that row as `row`. Some read the page around it instead, as in `row.results[0]`. They get
 //! the first page, changed so that it lists only the matching row.

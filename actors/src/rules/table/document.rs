@@ -1,11 +1,10 @@
 //! Finds the rows in JSON: a list of rows, a map from keys to rows, or a page around one of these.
 //!
-//! A *row* is an inventory's entry for one server, its *key* is usually the server's name, and a *page* is
-//! the object that an API puts around its results. Rows are added to the table's index as slices of the text,
-//! and [`row`] decodes one when its server needs it.
+//! Rows are added to the table's index as slices of the text, and [`row`] decodes one when its server needs
+//! it.
 //!
 //! The `layout` has what the site's rules say about the inventory, such as the columns that they read. A row
-//! with a *defect* is indexed too, so that its server gets an error and doesn't count as unknown.
+//! with a defect is indexed too, so that its server gets an error and doesn't count as unknown.
 
 use std::borrow::Cow;
 

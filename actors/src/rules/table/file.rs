@@ -4,8 +4,7 @@
 //! There are three grades of problems. An *error* refuses the whole file. A *defect* concerns one row and
 //! fails only the server of that row. A *remark* fails nothing. Defects and remarks are reported as warnings.
 //!
-//! The inventory is a table with one row for each server, found by a *key* such as its name. The *audit* adds
-//! warnings about values that the rules may misread, and about columns that no row has.
+//! The audit adds warnings about values that the rules may misread, and about columns that no row has.
 
 use std::path::{Path, PathBuf};
 

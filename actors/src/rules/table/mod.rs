@@ -1,5 +1,4 @@
-//! The one reader of *inventories*, for files and for HTTP responses. An inventory is the site's list of
-//! servers, in which rules look one up to decide on its configuration. See docs/inventories.md.
+//! The one reader of inventories, for files and for HTTP responses. See docs/inventories.md.
 //!
 //! A [`Table`] keeps its text and an `index` of the keys, and decodes a row when a server needs it.
 //! `spreadsheet` finds the rows in CSV, `document` those in JSON, and `ansible` the hosts of its inventories.
@@ -165,8 +164,7 @@ enum RowDecoder {
     Ansible(AnsibleInventory),
 }
 
-/// An inventory with a *row* for each server. Rows are found by their *key*, which is usually the server's
-/// name.
+/// An inventory with a row for each server. Rows are found by their key, which is usually the server's name.
 pub(super) struct Table {
     text: Zeroizing<String>,
     layout: TableLayout,

@@ -1,9 +1,9 @@
 //! Recognises the object that an API puts around a list of rows, and reads what it says about further pages.
 //!
-//! An inventory may answer with the *row* of one server, or with a *page* such as
-//! `{"count": 1, "results": […]}`. No standard tells them apart, so this file goes by usual names, and by the
-//! members that the site's rules read (`layout.wants`). The *envelope* is the members that describe the
-//! response itself. Values are slices of JSON.
+//! An inventory may answer with the row of one server, or with a page such as `{"count": 1, "results": […]}`.
+//! No standard tells them apart, so this file goes by usual names, and by the members that the site's rules
+//! read (`layout.wants`). The *envelope* is the members that describe the response itself. Values are slices
+//! of JSON.
 
 use std::borrow::Cow;
 

@@ -1,8 +1,8 @@
 //! Reads the site's inventory of servers from CSV as spreadsheets save it: with any usual delimiter, and with
 //! titles and empty rows around the data. A column is *wanted* if the rules that configure servers read it.
 //!
-//! It finds the header and the column with the *keys*, usually the names of servers, and adds each row to the
-//! table's index. A row with a *defect* fails only its own server, and a *remark* is just a warning.
+//! It finds the header and the column with the keys, and adds each row to the table's index. A row with a
+//! defect fails only its own server, and a remark is just a warning.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;

@@ -1,6 +1,6 @@
 //! Asks the PKI of Vault or OpenBao for the certificates of servers, and checks what comes back.
 //!
-//! The *role* in Vault decides what a certificate contains. One that is too generous could let a server take
+//! The role in Vault decides what a certificate contains. One that is too generous could let a server take
 //! another name or pose as a broker, so such certificates are refused here.
 
 use std::collections::BTreeSet;

@@ -1,8 +1,8 @@
-//! Learns whether HashiCorp Vault signs for a name by letting it sign: a short-lived *trial* certificate for a
+//! Learns whether HashiCorp Vault signs for a name by letting it sign: a short-lived trial certificate for a
 //! throwaway key. Only Vault knows what its policies and roles allow.
 //!
-//! Vault stores and audits each certificate, so [`TrialLog`] remembers the results and limits the rate. Where it has
-//! no result and allows no trial, nothing is held against a server.
+//! Vault stores and audits each certificate, so [`TrialLog`] remembers the results and limits the rate. Where
+//! it has no result and allows no trial, nothing is held against a server.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! Lets the rules that configure servers look them up in Ansible's inventories. The *row* of a host, which
-//! the rules read, has its variables as `ansible-inventory --host` shows them.
+//! Lets the rules look servers up in Ansible's inventories. The row of a host has its variables as
+//! `ansible-inventory --host` shows them.
 //!
 //! `ini` and `tree` read groups and hosts, whose names can be `patterns`. `folders` adds `group_vars` and
 //! `host_vars`, and `literal` gives values their types.
