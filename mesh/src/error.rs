@@ -1,7 +1,4 @@
 //! The errors of the operator's commands, of joining and of rollouts.
-//!
-//! A *mesh* keeps files on machines up to date through a NATS broker. Its *site* is the operator's folder
-//! with the keys, `serve` is its central service, and the *vault* stores its secrets.
 
 use std::path::PathBuf;
 

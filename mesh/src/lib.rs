@@ -3,9 +3,6 @@
 //!
 //! Reading order for the client: `files::template`, [`files::archive`], [`files::check`] (validates a plan
 //! with its templates), and `machine::client::module`, whose `Module::reconcile` is what happens to a module.
-//!
-//! A *node* is a managed machine. A *module* describes files with templates, and its *plan* lists these files
-//! and what they need on one node.
 
 pub mod bus;
 pub mod command;

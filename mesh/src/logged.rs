@@ -1,4 +1,7 @@
 //! Logs the errors that a program goes on after.
+//!
+//! An error that a retry repairs is only logged at the level `debug`. The tasks of `serve` also warn when
+//! they begin to fail.
 
 use std::fmt::Display;
 

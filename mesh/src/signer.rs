@@ -1,5 +1,5 @@
-//! Signing keys: the *controller's*, with which operators sign what machines are to do, and a machine's own,
-//! for its requests to the vault. Readers *pin* a public key by configuring it as trusted.
+//! Signing keys: the controller's, with which operators sign what machines are to do, and a machine's own,
+//! for its requests to the vault.
 
 use std::fmt;
 use std::path::Path;

@@ -1,9 +1,9 @@
-//! Follows the assignments bucket. The operators' commands sign its entries with the *controller's* key. If
-//! such keys are *pinned*, that is, configured as trusted, only entries signed with one of them are accepted.
+//! Follows the assignments bucket. If keys of the controller are pinned, only entries signed with one of them
+//! are accepted.
 //!
-//! An *assignment* gives a machine the plan of a module. Its signature has a serial number, and the last one
-//! of each key is saved in a file, so that nobody can replay an older assignment. Changes are returned in
-//! batches, because each batch writes that file.
+//! The last serial number of each key is saved in a file before a change takes effect, so that nobody can
+//! replay an older assignment, even after a crash. Changes are returned in batches, because each batch writes
+//! that file.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,7 +1,4 @@
 //! How long the mesh's programs wait before they try again, for each kind of failure.
-//!
-//! A mesh fills files on machines from *archives* of templates, values in the broker's *buckets*, and secrets
-//! from its *vault*. Machines read the buckets through `serve`, its central service.
 
 use std::time::Duration;
 

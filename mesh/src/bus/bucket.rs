@@ -1,7 +1,7 @@
 //! Follows a bucket or a part of it. Compares what the broker delivers with the known entries, and delays
 //! removals if the bucket seems to be lost or restored from a backup.
 //!
-//! The broker first sends a *snapshot* of all entries, and then the changes; after an interruption it begins
+//! The broker first sends a snapshot of all entries, and then the changes; after an interruption it begins
 //! with a new snapshot. A snapshot whose highest revision is lower than one seen before shows such a loss.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,12 +1,12 @@
 //! Reads and watches streams with consumers of our own. They are named after the account, so that a login has
 //! at most one on a stream, and recreated whenever an entry may have been missed.
 //!
-//! A watcher first gets a *snapshot*, the last entry of each subject, and then the changes. The broker
-//! numbers its deliveries and sends heartbeats while it is idle, so a gap or a silence shows that something
-//! was missed.
+//! A watcher first gets a snapshot, and then the changes. The broker numbers its deliveries and sends
+//! heartbeats while it is idle, so a gap or a silence shows that something was missed. But replacing the
+//! consumers of a late broker would add to its load, so a silent one gets more time unless JetStream promptly
+//! answers another request.
 //!
-//! A machine that has *joined* got its login from `serve`, the mesh's central service. It reads through that
-//! service instead (`relay`), and only falls back to a consumer.
+//! A machine that has joined reads through `serve` instead (`relay`), and only falls back to a consumer.
 
 use std::time::Duration;
 

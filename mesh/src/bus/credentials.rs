@@ -1,7 +1,6 @@
 //! Credentials of an account: a seed, alone or with its JWT in a NATS credentials file.
 //!
-//! A *seed* is a private NATS key. A machine has *joined* if it got its JWT by asking the mesh's service for
-//! one. Its file then has further lines after the standard blocks.
+//! On a machine that has joined, the file has further lines after the standard blocks.
 
 use std::fmt;
 use std::path::{Path, PathBuf};

@@ -3,6 +3,9 @@
 //! A cluster places a consumer on any broker with a copy of the stream, even on one that has just returned
 //! and is still catching up. Such a consumer reports too few entries, and no error. So the stream's leader is
 //! asked for the newest entry first, and a read only counts if it gets that far.
+//!
+//! This doesn't reveal an entry that was purged but is still on that broker. Watchers don't need it, because
+//! they get the missing entries as changes. Machines and the vault may not ask the leader.
 
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
 //! Reads and writes bucket entries with the rights of an operator or a service. Writes are acknowledged and,
 //! if requested, signed.
 //!
-//! A *bucket* is a NATS key-value store, which is a stream with one subject for each key. The *revision* of
-//! an entry is its sequence number there, and a write can demand that it is unchanged (compare-and-swap).
+//! The revision of an entry is its sequence number in the bucket's stream, and a write can demand that it is
+//! unchanged (compare-and-swap).
 
 use std::io::Read as _;
 

@@ -3,7 +3,8 @@
 //! The broker copies the buckets into one stream that is sorted by machine. Watchers get the same events as
 //! from the buckets, with the original subjects and revisions, so signatures stay valid.
 //!
-//! A *snapshot* is the last entry of every subject. Each watcher gets one first, and then the changes.
+//! Each watcher gets a snapshot first, and then the changes. Changes are sent while `entries` is locked, so
+//! the two neither overlap nor leave a gap.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;

@@ -1,7 +1,7 @@
 //! Logins to a mesh's own broker: reads their claims, and connects with them.
 //!
-//! A login is a NATS JWT. Those of machines are signed with a *scoped* key, for which the broker has fixed
-//! permissions, so the key that signs a login decides its role.
+//! The JWTs of machines are signed with a scoped key, for which the broker has fixed permissions, so the key
+//! that signs a login decides its role.
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use quartermaster_kit::named_enum;

@@ -1,9 +1,9 @@
-//! Keeps the broker login valid for a machine's two programs: the client, which fills templates, and the
-//! engine, which writes the files.
+//! Keeps the broker login valid for a machine's client and engine.
 //!
 //! A machine that has joined logs in with a JWT that expires, and asks `quartermaster-mesh serve` for the
-//! next one in time. The reply can also announce a successor of the *controller's* key, which signs the
-//! assignments. The public keys that the machine trusts for that are its *pins*.
+//! next one in time. The reply can also announce a successor of the controller's key, which only becomes a
+//! pin if a trusted key has signed it. The learned pins are saved, because the machine would otherwise trust
+//! a retired key again.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -106,8 +106,7 @@ impl Membership {
     }
 
     /// Starts to connect. If the credentials were written by `join`, adds the task that renews them and runs
-    /// the *feed*, which follows this machine's entries in all buckets. Other credentials are used as they
-    /// are, and there is no `Membership`.
+    /// the feed. Other credentials are used as they are, and there is no `Membership`.
     pub(crate) async fn connect(
         settings: BusSettings,
         pins: &[PublicNkey],

@@ -4,8 +4,7 @@
 //! refused. The modules below it read, watch and write buckets. Watchers create their own consumers, because
 //! those of the library can't be restricted with permissions.
 //!
-//! A mesh either uses a broker with a fixed list of users, or has its *own broker*, whose logins are JWTs.
-//! Only there can machines *join*, and get their logins from `quartermaster-mesh serve`.
+//! Only in a mesh with its own broker are logins JWTs, and only there can machines join.
 
 pub(crate) mod assigned;
 pub(crate) mod backoff;
@@ -100,8 +99,8 @@ pub struct Bus {
     refused: watch::Receiver<Option<Refusal>>,
     /// Set on a machine that has joined: its part of all buckets, which it receives as one stream.
     pub(crate) feed: Option<Arc<MachineFeed>>,
-    /// On such a machine: the keys that it trusts to sign for the operators (the *controller*), if they are
-    /// no longer those that it has joined with.
+    /// On such a machine: the controller's keys that it trusts, if they are no longer those that it has
+    /// joined with.
     pub(crate) pins: Arc<Mutex<Option<Vec<PublicNkey>>>>,
     /// The login is a JWT, so the mesh has its own broker.
     has_jwt: bool,

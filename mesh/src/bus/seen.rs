@@ -1,9 +1,9 @@
 //! Remembers what earlier runs saw, to detect outdated data: assignments that are replayed, and buckets or a
 //! vault that were restored from a backup.
 //!
-//! An *assignment* is a signed bucket entry that gives a machine a module. Its age shows in the *serial
-//! number* of its signature, which rises with each change. Unsigned entries only have the revision and the
-//! time that the broker gave them.
+//! The age of a signed entry shows in the serial number of its signature, which rises with each change.
+//! Unsigned entries only have the revision and the time that the broker gave them. Neither is reliable alone,
+//! so such an entry is only outdated if both are lower.
 
 mod migrate;
 

@@ -1,11 +1,7 @@
 //! `quartermaster-mesh diff`, `apply` and `export`: a mesh as a folder in git.
 //!
-//! The broker has the mesh's *declaration*: its groups, assignments and values. `diff` and `apply` both work
-//! out a [`Proposal`], which is that declaration with the folder applied; `diff` shows it, and `apply` stores
-//! it. `export` writes the declaration as a folder.
-//!
-//! A *revision* is one version of a module's files and values. A *staged* change reaches a few machines at a
-//! time, in a rollout, and is rolled back if they fail. *Members* are the machines that have joined.
+//! `diff` and `apply` both work out a [`Proposal`], which is the mesh's declaration with the folder applied;
+//! `diff` shows it, and `apply` stores it. `export` writes the declaration as a folder.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

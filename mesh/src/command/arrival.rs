@@ -1,11 +1,11 @@
 //! `--wait`: waits until machines have a change, by the states that `status` shows.
 //!
-//! It repeats a *survey*, which asks the machines what they have. `apply --wait` is strict, and fails unless
-//! the whole change has arrived ([`Arrival`]). Commands that make a single change only fail if a machine
-//! does, and warn of machines that are offline or waiting ([`follow_active`]).
+//! It repeats a survey. `apply --wait` is strict, and fails unless the whole change has arrived
+//! ([`Arrival`]). Commands that make a single change only fail if a machine does, and warn of machines that
+//! are offline or waiting ([`follow_active`]).
 //!
-//! A *finding* is the state of a module on a machine. It is *settled* if nothing on its way will change it,
-//! *expected* if the machine only waits for a rollout, and a *leftover* if the module should be gone.
+//! A finding is *settled* if nothing on its way will change it, *expected* if the machine only waits for a
+//! rollout, and a leftover if the module should be gone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};

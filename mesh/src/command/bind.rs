@@ -1,8 +1,7 @@
 //! `quartermaster-mesh bind`: sets the values of a provider that has no helper.
 //!
-//! A module, the *consumer*, can ask for a *provision*, such as a database, from another module, the
-//! *provider*. Normally the provider's helper program answers with the values to use. This command writes
-//! that answer instead, with the helper's account.
+//! Normally the provider's helper program answers a consumer with the values to use. This command writes that
+//! answer instead, with the helper's account.
 
 use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::exit::Exit;
@@ -92,8 +91,7 @@ pub(super) async fn bind(site_args: &SiteArgs, args: &BindArgs, out: &mut Out) -
     Ok(Exit::Success)
 }
 
-/// Returns the provision's entry in the consumer's *plan*, the part of its assignment that says what it needs
-/// from which provider.
+/// Returns the provision's entry in the consumer's plan.
 async fn planned_provision(site_args: &SiteArgs, args: &BindArgs) -> Result<ProvisionPlan, MeshError> {
     let (site, bus) = site_args.connect(&Account::Controller).await?;
     let selection = Selection { node: Some(args.node.clone()), module: Some(args.module.clone()) };

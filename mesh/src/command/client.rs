@@ -1,8 +1,5 @@
 //! `quartermaster-mesh node …`: runs the client that fills in a machine's files, and shows the state of its
 //! modules.
-//!
-//! The client gathers the templates and values of the machine's modules from the broker, and hands the filled
-//! files to the *engine*, a separate process that writes them.
 
 use std::path::PathBuf;
 use std::sync::Arc;

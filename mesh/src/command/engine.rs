@@ -1,7 +1,7 @@
 //! `quartermaster-mesh engine`: writes the machine's files. `engine status` shows what it wrote.
 //!
 //! The engine has the rights to write files, and gets their contents from the machine's client. It reads the
-//! *declarations*, which say what each module may write, by itself: from the broker, or from a folder.
+//! declarations by itself: from the broker, or from a folder.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -1,8 +1,6 @@
 //! The part of the text of `diff` that is about files and programs.
 //!
-//! Each change has a heading and a unified diff; the programs that will be notified follow at the end. A
-//! *seed* is a file that is only written if it doesn't exist. Of a *managed* file, a module writes only a
-//! part. Any other file belongs to its module as a whole.
+//! Each change has a heading and a unified diff; the programs that will be notified follow at the end.
 
 use std::collections::{BTreeMap, BTreeSet};
 

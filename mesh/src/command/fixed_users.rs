@@ -1,10 +1,10 @@
 //! Commands in a mesh with a fixed list of users: changes are written directly into the buckets.
 //!
-//! In this kind of mesh, the broker's configuration names every account. There are neither groups nor
-//! rollouts, so commands that need them are refused. `own_broker` implements [`Mesh`] for the other kind.
+//! This kind of mesh has neither groups nor rollouts, so commands that need them are refused. `own_broker`
+//! implements [`Mesh`] for the other kind.
 //!
-//! An assignment has the module's *plan*, which describes its files, and is written with the account
-//! `Controller`. `guard_direct` fills the machine's files in memory, to warn of what a change would break.
+//! An assignment is written with the account `Controller`. `guard_direct` fills the machine's files in
+//! memory, to warn of what a change would break.
 
 use std::collections::BTreeSet;
 use std::path::Path;

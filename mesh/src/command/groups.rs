@@ -1,12 +1,7 @@
 //! `quartermaster-mesh group …`, and how other commands change what is declared for groups and machines.
 //!
-//! Modules and values are declared for a *target*: a machine, a group such as `@web`, or `@all`. Each command
-//! gives [`Operator::declare`] a function that edits the declaration, and then prints which machines were
-//! updated and which rollouts have begun.
-//!
-//! The *declaration* is the mesh's desired state. A *setting* in it is a config value of a module or, without
-//! `config`, its *assignment*, which gives the module to a target. A *rollout* changes a few machines at a
-//! time.
+//! Each command gives [`Operator::declare`] a function that edits the declaration, and then prints which
+//! machines were updated and which rollouts have begun.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -2,14 +2,8 @@
 //! broker. `quartermaster-mesh accounts` only prints the broker permissions of the given accounts.
 //!
 //! `init` can be run again at any time. Without a broker to connect to, it only writes the operator's folder.
-//! A mesh either has its *own broker* (`--broker`), which machines join by themselves, or a *fixed list of
-//! users* in the configuration of another one (`--server`).
-//!
-//! The *controller's* key is the operator's signing key, and the *pin* its public half. The *registry* tells
-//! machines where each kind of value is, and has the *box key*, which encrypts *deposits* into the vault.
-//!
-//! With its own broker, a mesh also runs `serve`, the service that gives machines their logins. `trust` names
-//! the issuers and CAs whose Choria servers may join.
+//! `--broker` creates a mesh with its own broker, and `--server` one with a fixed list of users. In the
+//! former, `trust` names the issuers and CAs whose Choria servers may join.
 
 use std::path::Path;
 

@@ -1,10 +1,7 @@
 //! The one place where commands choose between the two kinds of mesh.
 //!
-//! With a *fixed list of users*, commands write directly into the broker's buckets. A mesh with its *own
-//! broker* has a signed declaration with groups and rollouts, and members that have joined by themselves.
-//!
-//! The *declaration* says which machines get which *modules* (sets of files), and with which config values. A
-//! *target* is a machine or a group. The *folder*, or site, has the operator's keys and settings.
+//! With a fixed list of users, commands write directly into the broker's buckets. A mesh with its own broker
+//! has a signed declaration with groups and rollouts, and members that have joined by themselves.
 //!
 //! A command that works in both asks the [`Mesh`]. One that needs a declaration or members calls
 //! [`SiteArgs::own_broker`], which refuses the other kind.

@@ -1,11 +1,8 @@
 //! `quartermaster-mesh machine …`: the accounts of machines.
 //!
-//! A machine gets its logins in one of two ways. `machine add` creates a key for each of its programs in the
-//! operator's folder; these are its *accounts*. Or it joins with keys of its own, and becomes a *member*.
-//! `remove` handles both.
-//!
-//! The programs are the *client* (the account `Provisioner`), which fetches templates and values, the
-//! *engine*, which writes the files, a tool runner, and a helper for each module that *provides* a service.
+//! A machine gets its logins in one of two ways. `machine add` creates a key for each of its accounts in the
+//! operator's folder: the client (`Provisioner`), the engine, a tool runner, and a helper for each provider.
+//! Or it joins with keys of its own, and becomes a member. `remove` handles both.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -250,8 +247,8 @@ struct ListedMachine {
     is_ephemeral: bool,
 }
 
-/// Merges what is known of machines. A *pending* request, one to join with new keys under a known name, takes
-/// precedence over that member, because it waits for the operator.
+/// Merges what is known of machines. A pending request takes precedence over the member with that name,
+/// because it waits for the operator.
 fn listed_machines(
     declared: &DeclaredState,
     members: Vec<MeshMember>,

@@ -1,9 +1,7 @@
 //! `quartermaster-mesh publish`, `assign`, `unassign` and `check`: upload templates, assign modules, and
 //! check them offline.
 //!
-//! A *module* is a `module.json` that describes files, with their templates. Templates go to the broker's
-//! object store as one archive, which an assignment names by its *reference*. *Placement* values, such as
-//! ports and directories, are part of the assignment.
+//! Templates go to the broker's object store as one archive, which an assignment names by its reference.
 
 use std::path::{Path, PathBuf};
 
@@ -199,7 +197,7 @@ impl PackedTemplates {
         Ok(Self { templates, name: object_name(module, &Digest::of(&bytes)), bytes })
     }
 
-    /// Checks the *plan*, the module's file as this machine gets it, with these templates.
+    /// Checks the plan with these templates.
     fn check(&self, order: &NewAssignment) -> Result<(), MeshError> {
         let Some(file) = &order.file else { return Ok(()) };
         let reference = Reference::NatsObject { bucket: key::TEMPLATES.to_owned(), name: self.name.clone() };

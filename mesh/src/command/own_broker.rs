@@ -1,7 +1,7 @@
 //! Commands in a mesh with its own broker: changes are declared first, and machines can be asked.
 //!
-//! An [`Operator`] stores each change in the mesh's signed *declaration*, from where machines get it at once
-//! or in a rollout. `fixed_users` implements [`Mesh`] for the other kind of mesh.
+//! An [`Operator`] stores each change in the mesh's signed declaration, from where machines get it at once or
+//! in a rollout. `fixed_users` implements [`Mesh`] for the other kind of mesh.
 
 use std::collections::BTreeSet;
 use std::path::Path;

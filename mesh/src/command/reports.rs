@@ -1,8 +1,7 @@
 //! `quartermaster-mesh report` and `needs`: show the reports of the machines' clients.
 //!
-//! The broker stores each client's last *report* on a module, and its *needs*, the values that the module's
-//! templates use. A report may be outdated, so `report` also asks the machines for their *present* state, if
-//! the mesh has its own broker.
+//! The broker only stores each client's last report on a module. That may be outdated, so `report` also asks
+//! the machines for their present state, if the mesh has its own broker.
 
 use std::collections::BTreeMap;
 

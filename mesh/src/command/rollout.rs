@@ -1,10 +1,10 @@
 //! `quartermaster-mesh rollout …`: shows and controls rollouts.
 //!
-//! A *rollout* gives a change of a module to a few machines at a time. The service `quartermaster-mesh serve`
-//! runs it; these commands only read and edit its record. A new secret is first *staged* in the vault, and
-//! has no rollout until somebody notices it there, so the commands see to that before they look.
+//! `quartermaster-mesh serve` runs the rollouts; these commands only read and edit their records. A new
+//! secret is first staged in the vault, and has no rollout until somebody notices it there, so the commands
+//! see to that before they look.
 //!
-//! A finished rollout is *superseded* once its module has been changed again without a rollout.
+//! A finished rollout is superseded once its module has been changed again without a rollout.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

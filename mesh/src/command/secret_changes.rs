@@ -1,8 +1,7 @@
 //! Secrets that change together with the declaration: those of `apply`, and those for groups.
 //!
 //! Secrets are in the vault, and all other values are in the mesh's declaration. To change both as one, the
-//! vault first prepares the secrets as a *batch*, which only takes effect when the declaration names it. A
-//! *staged* secret reaches machines through a rollout.
+//! vault first prepares the secrets as a batch, which only takes effect when the declaration names it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -112,8 +111,8 @@ pub(super) fn modules_with_group_secrets<'a>(names: impl IntoIterator<Item = &'a
 }
 
 /// Declares that modules have secrets for groups. Moving a machine to another group can then change its
-/// files, so it waits for a rollout. Warns about secrets that no machine gets, because no member's *plan*,
-/// its description of the module, lists them.
+/// files, so it waits for a rollout. Warns about secrets that no machine gets, because no member's plan lists
+/// them.
 pub(super) async fn declare_group_secrets(operator: &Operator, names: &[&str]) -> Result<(), MeshError> {
     update_vault(operator).await?;
 

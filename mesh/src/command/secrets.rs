@@ -1,8 +1,7 @@
 //! Operators' requests to a running vault: over its socket, or from any other machine over the broker.
 //!
-//! The vault stores the mesh's secrets. If a module has rollouts, the vault only *stages* a new value, and a
-//! rollout then gives it to a few machines at a time. This file reads values, sends the request, starts such
-//! rollouts, and prints the reply.
+//! If a module has rollouts, the vault only stages a new value, and a rollout then gives it to a few machines
+//! at a time. This file reads values, sends the request, starts such rollouts, and prints the reply.
 
 use std::collections::BTreeSet;
 use std::fs::File;

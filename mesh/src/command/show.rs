@@ -1,12 +1,7 @@
 //! `quartermaster-mesh show`: lists the assignments and their state, or the details of one module.
 //!
 //! It combines what the broker has stored, the signed assignments and the last reports of the machines'
-//! clients, with what the machines say now, if they can be asked.
-//!
-//! An assignment's *plan* describes the module's files, and its *needs* are the values that its templates
-//! use. The *registry* tells machines where each kind of value is, so its faults concern all modules.
-//! *Placement* values, such as ports, are in the plan itself. A *provision* is a service, such as a database,
-//! that one module provides to another.
+//! clients, with what the machines say now, if they can be asked. Faults of the registry concern all modules.
 
 use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::cli::{list, table};

@@ -1,8 +1,7 @@
 //! `quartermaster-mesh status` and `watch`, and what `report` and `show` learn from the machines themselves.
 //!
-//! These commands ask the machines what they have, instead of relying on stored reports. A *finding* is the
-//! resulting state of a module on a machine. [`MeshStatus`] draws the verdict; this file only prints it, as a
-//! screen for a terminal or as plain text.
+//! These commands ask the machines what they have, instead of relying on stored reports. [`MeshStatus`] draws
+//! the verdict; this file only prints it, as a screen for a terminal or as plain text.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,10 +1,6 @@
 //! `quartermaster-mesh config …`: sets and shows config values.
 //!
-//! Templates are filled with these values. Each is set for a *target*, which is a machine or a group such as
-//! `@web`. A machine's own value takes precedence over those of its groups.
-//!
-//! *Declared* values are those that operators have set. A *rollout* brings a change to a few machines at a
-//! time.
+//! A machine's own value takes precedence over those of its groups.
 
 use std::path::PathBuf;
 

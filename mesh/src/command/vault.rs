@@ -1,8 +1,7 @@
 //! `quartermaster-mesh vault`: runs the vault. Its subcommands send requests to a running vault, and never
 //! print secret values.
 //!
-//! The vault keeps the mesh's secrets in an encrypted file, its *store*, or in OpenBao or HashiCorp Vault,
-//! and gives each to the machines that need it. Only `init` and `rekey` work on that file directly.
+//! Only `init` and `rekey` work on the vault's store directly.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -1,9 +1,9 @@
 //! Keeps copies of what machines need besides their own entries, and writes them back if the broker loses
 //! them.
 //!
-//! These are the archives of templates, and the *registry*, whose signed entries tell machines where to find
-//! each kind of value, such as config values or secrets. The *copy* is the folder on disk that also has the
-//! *state*: what operators have declared, including the *plans* that describe each module's files.
+//! These are the archives of templates and the registry. They are in the same folder on disk as the copy of
+//! the state. Of two versions of an entry in the registry, the validly signed one with the higher serial
+//! number wins.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,8 @@
 //! The control plane of a mesh with its own broker: what is declared, who is a member, and how changes reach
 //! the machines.
+//!
+//! In `rollout`, `survey` and `service`, the code that decides has neither I/O nor a clock, so that unit
+//! tests can run it in simulated time. The other files act on its decisions.
 
 pub(crate) mod archives;
 pub(crate) mod kept;

@@ -1,9 +1,8 @@
 //! The file that `init` writes for `quartermaster-mesh serve`, and the connections that `serve` makes with
 //! it.
 //!
-//! `serve` is the central service of a mesh. It gives machines their logins, and brings them what operators
-//! have *declared*. The file has a login (a JWT) for each of the broker's NATS accounts: that of the machines
-//! (`mesh`), that of the declared state, and the system's.
+//! The file has a login (a JWT) for each of the broker's NATS accounts: that of the machines (`mesh`), that
+//! of the declared state, and the system's.
 
 use serde::{Deserialize, Serialize};
 

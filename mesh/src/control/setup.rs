@@ -1,11 +1,10 @@
-//! Creates what a mesh needs on the broker: buckets, the object store, a stream, and the *registry*, whose
-//! signed entries tell machines where to find each kind of value, such as config values or secrets.
+//! Creates what a mesh needs on the broker: buckets, the object store, a stream, and the registry.
 //!
 //! Every step can be repeated. In a mesh with its own broker, the broker also copies the buckets into one
 //! stream with the machine's name at the front of each subject, so that a machine can follow all its entries
 //! at once.
 //!
-//! A *provider* is a module that serves other modules. The values that it gives them are in `NAME_bound`.
+//! The values that a provider gives its consumers are in the bucket `NAME_bound`.
 
 use async_nats::jetstream::{
     context::{CreateStreamErrorKind, UpdateStreamError},

@@ -1,7 +1,6 @@
 //! Checks modules, plans and templates without a broker, for their authors.
 //!
-//! A *plan* describes a module's files, and its *items*: texts for the files of other modules. It comes from
-//! the module's file, or from an *assignment*, the bucket entry that gives the module to one node.
+//! A plan comes from the module's file, or from an assignment.
 
 use std::collections::BTreeMap;
 use std::fs::File;

@@ -1,7 +1,7 @@
 //! Converts a value in YAML to the text that is stored for it, which keeps its type, spelling and order.
 //!
-//! The stored text is JSON, with one *mark* for each string. A string is marked if Ansible would read more
-//! than text there: a scalar without quotes such as `yes` or `0640`, or text that contains Jinja.
+//! The stored text is JSON, with one mark for each string. A string is marked if Ansible would read more than
+//! text there: a scalar without quotes such as `yes` or `0640`, or text that contains Jinja.
 
 use std::collections::BTreeSet;
 

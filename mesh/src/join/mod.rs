@@ -4,8 +4,9 @@
 //! `quartermaster-mesh serve` checks the proof ([`JoinTrust`]) and replies with logins for the broker, which
 //! client and engine renew from then on (`Membership`).
 //!
-//! The *client* fetches the machine's templates and values, and the *engine* writes its files. The proof is
-//! an operator's invitation, or the token or certificate of the Choria server on the machine.
+//! The proof is an operator's invitation, or the token or certificate of the Choria server on the machine.
+//! The key from which the others are derived is stored before they are sent, so that a retry has the same
+//! ones.
 
 mod proof;
 

@@ -3,8 +3,6 @@
 //! A machine that joins has a document that ties its name to a key: a Choria token, a certificate, or an
 //! operator's invitation. The proof is that document, and a signature of the machine's new keys with that
 //! key.
-//!
-//! The *controller* is the operator's signing key, and a *pin* is its public half, which identifies the mesh.
 
 use aws_lc_rs::signature::{ED25519, UnparsedPublicKey};
 use quartermaster_kit::time::WallClock;

@@ -1,11 +1,9 @@
 //! Changes the list of revoked keys on the broker, and sends it to the broker's accounts.
 //!
-//! Operators share this *access list* as a signed entry, and each keeps a copy in their folder. It takes
-//! effect when the broker receives it as the JWTs of its accounts. The list also has the *generation* of the
-//! service's keys, a number that grows whenever they are replaced.
-//!
-//! The *service* is `quartermaster-mesh serve`. The *controller's* key is the operator's signing key, from
-//! which the service's keys are derived.
+//! Operators share this access list as a signed entry, and each keeps a copy in their folder. It takes effect
+//! when the broker receives it as the JWTs of its accounts. The list also has the *generation* of the
+//! service's keys, a number that grows whenever they are replaced. Those keys are derived from the
+//! controller's key.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

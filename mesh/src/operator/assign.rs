@@ -1,10 +1,8 @@
 //! Checks modules, assigns them to nodes and removes them, with signed entries in the assignments bucket.
 //!
-//! An assignment contains the module's *plan*: its files, and where their templates are. The signature has a
-//! serial number that grows with each change, so that a machine can refuse an old entry. A *provider* is a
-//! module that offers something to others, such as a database.
-//!
-//! A plan lists what it offers under `provides`, and what it needs from providers under `provisions`.
+//! The serial number of the signature grows with each change, so that a machine can refuse an old entry. A
+//! provider that doesn't offer what a plan requests is an error. A missing one is only a warning, because it
+//! may be assigned later.
 
 use quartermaster_runtime::suggest::{hint, near};
 

@@ -3,13 +3,12 @@
 //!
 //! It has two NATS accounts besides the system's: one for machines and everything they read, and one for
 //! groups, members and rollouts. They are separate because any user can make the broker write into its
-//! account's buckets, by naming them as reply subject. Machines get their JWTs from *scoped* signing keys,
-//! whose permissions the account fixes. These keys change with each *epoch*, and those of `serve` with each
-//! *generation*. The broker accepts the last two epochs, but only the current generation.
+//! account's buckets, by naming them as reply subject. Machines get their JWTs from scoped signing keys,
+//! whose permissions the account fixes. These keys change with each epoch, and those of `serve` with each
+//! generation. The broker accepts the last two epochs, but only the current generation.
 //!
-//! A new epoch makes old revocations unnecessary. The *controller's* key is the operator's signing key.
-//! `serve` is the service that lets machines join and signs their JWTs. A machine's *role* is that of its
-//! engine, of its client, or of a client that may read all assignments (`Provider`).
+//! A new epoch makes old revocations unnecessary. A machine's role is that of its engine, of its client, or
+//! of a client that may read all assignments (`Provider`).
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::DirBuilderExt as _;

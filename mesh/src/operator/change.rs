@@ -1,12 +1,10 @@
 //! Works out what a change of the declaration means for each module and machine. It needs no broker.
 //!
-//! A *setting* is a module's plan or one of its values, declared for a *target*: a machine, a group or
-//! `@all`. A machine's *inputs* are the settings that apply to it, and a [`Revision`] has those of all
-//! machines. During a rollout, machines move from the module's `base` revision to its `target` revision, or
-//! back if the rollout is undone. A change either begins a rollout, or is made *at once*, in both revisions.
+//! A machine's inputs are the settings that apply to it, and a [`Revision`] has those of all machines. During
+//! a rollout, machines move from the module's `base` revision to its `target` revision, or back if the
+//! rollout is undone. A change either begins a rollout, or is made *at once*, in both revisions.
 //!
-//! A *plan* describes a module's files, and may have the *policy* that calls for rollouts. The *declared*
-//! revision is the target, or the base once the rollout is undone.
+//! The *declared* revision is the target, or the base once the rollout is undone.
 
 mod patch;
 

@@ -4,8 +4,7 @@
 //! Today's format has a signed declaration with up to two revisions of each module. An operator's first
 //! change converts the state. Machines keep exactly what they have, and a rollout continues where it was.
 //!
-//! A *revision* has the *plan*, which describes the module's files, and the config values of every machine. A
-//! rollout leads from the `base` revision to the `target`. In a key, a target is a machine or a group.
+//! In a key of format 2, a target is a machine or a group, and not a revision.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,13 +1,15 @@
 //! Stores a change of the declaration, and gives it to the machines that needn't wait for a rollout.
 //!
-//! The *declaration* is the signed record of a mesh's groups, assignments and values. [`Operator::declare`]
-//! works out what a change means for each module, checks and signs it, and stores it by compare-and-swap.
+//! [`Operator::declare`] works out what a change means for each module, checks and signs it, and stores it by
+//! compare-and-swap.
 //!
-//! A *plan* describes a module's files on a machine, and is signed with a serial number that must never fall.
-//! A module's `named` settings are those that change or that the operator has set again, by machine.
+//! The serial number with which a plan is signed must never fall. If a declaration is lost, some machines may
+//! have seen its signatures, and `serve` has no key to make newer ones. So all assignments are signed again
+//! with the first change after the state was written back, and with every change while `serve` does not
+//! respond. `serve` then gives the new signatures to each machine whose client or engine stays behind.
 //!
-//! A *rollout* gives a change to a few machines at a time; the *staged* ones wait for their turn. A change
-//! that is made `at_once` has none. `serve` is the service that runs rollouts and repairs the broker.
+//! A module's `named` settings are those that change or that the operator has set again, by machine. The
+//! `staged` machines wait for their turn; a change that is made `at_once` has no rollout.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -185,8 +187,7 @@ impl Operator {
         Ok(done)
     }
 
-    /// Has the vault put into effect the *batches*: the secrets that it has kept aside until this change was
-    /// stored.
+    /// Has the vault activate the batches that it has kept aside until this change was stored.
     async fn activate(&self, batches: &BTreeMap<String, BatchId>) -> Result<(), MeshError> {
         if batches.is_empty() {
             return Ok(());

@@ -1,8 +1,5 @@
 //! The two kinds of mesh, and the change of an operator's folder from one to the other.
 //!
-//! With a *fixed list of users*, the broker's configuration names every key. A mesh's *own broker* trusts
-//! JWTs instead, so machines can join by themselves.
-//!
 //! A broker of one kind refuses all logins of the other, so the kind only changes on request, and the change
 //! can be undone.
 

@@ -1,14 +1,11 @@
 //! The operator's decisions about machines that have joined.
 //!
-//! Such a machine is a *member*, and the broker has a record with its keys. An operator can accept new keys
-//! for it or remove it; both decisions are signed with the controller's key. The records can also be exported
-//! to a file, a [`MemberRoll`], and written back when the broker has lost them.
+//! The broker has a record with the keys of each member. An operator can accept new keys for it or remove it;
+//! both decisions are signed with the controller's key. The records can also be exported to a file, a
+//! [`MemberRoll`], and written back when the broker has lost them.
 //!
-//! The *controller's* key is the operator's signing key. A machine's *proof* is the invitation, token or
-//! certificate that shows its name; `has_its_keys` checks that it owns the keys in its request.
-//!
-//! The *access list* is the signed list of revoked keys. `catch_up` comes before a change, so that it doesn't
-//! build on the old records of a broker that was restored from a backup.
+//! `catch_up` comes before a change, so that it doesn't build on the old records of a broker that was
+//! restored from a backup. `has_its_keys` checks that a machine owns the keys in its request.
 
 use std::collections::BTreeMap;
 

@@ -6,8 +6,7 @@
 //! number than the value had: a machine that has seen a later value still refuses it. Old removals have no
 //! signature, so they aren't signed either.
 //!
-//! The *controller* is the operator's signing key, which machines check if they have it as their *pin*. It
-//! signs the assignments of modules, and the *registry*, which says where each kind of value is.
+//! The signed entries are the assignments and the registry.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

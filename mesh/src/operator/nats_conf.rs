@@ -1,9 +1,9 @@
 //! The configuration files of the mesh's own brokers. They are written once, and operators may edit them.
 //!
 //! A single nats-server uses `nats.conf`. A cluster has `nats-1.conf`, `nats-2.conf` and so on, with the
-//! *routes* between its brokers. Existing files only change to add TLS or to trust a new controller's key.
+//! routes between its brokers. Existing files only change to add TLS or to trust a new controller's key.
 //!
-//! The *controller's* key is the operator's signing key. The keys and the password here are derived from it.
+//! The keys and the password here are derived from the controller's key.
 
 use std::path::{Path, PathBuf};
 

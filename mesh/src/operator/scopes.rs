@@ -1,11 +1,9 @@
 //! Writes each machine's groups into its plan, so that they are signed, staged and rolled back with it.
 //!
-//! A *plan* describes a module's files. The declared plan is the same for a whole group; a machine gets it
-//! with a *scope*, which lists its groups if the plan needs them. Plans are stored as texts and passed by ID.
+//! The declared plan is the same for a whole group; a machine gets it with a scope, which lists its groups if
+//! the plan needs them. Plans are stored as texts and passed by ID.
 //!
-//! Groups matter if the plan has secrets, which can be set for a group, or templates that can read them. A
-//! machine's *inputs* are its plan and values. A *staged* change reaches it at its turn in a rollout, which
-//! leads from the module's `base` revision to its `target`.
+//! Groups matter if the plan has secrets, which can be set for a group, or templates that can read them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,11 +1,8 @@
 //! An operator's connection to a mesh with its own broker.
 //!
-//! The brokers may lose the mesh's state, for example when they are restored from a backup. The service
+//! The brokers may lose the mesh's state, for example when they are restored from a backup.
 //! `quartermaster-mesh serve` keeps a copy and writes it back. So a command waits for `serve` before a
 //! change, to build on the latest state, and after it, to have the change copied.
-//!
-//! The *state* is the rollouts and the *declaration* of groups, modules and values, which is signed with the
-//! operator's key, the *controller's*.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -96,9 +93,8 @@ impl Operator {
         Ok(())
     }
 
-    /// Creates what the modules of a declaration need: these archives of templates, the *registry*, which
-    /// tells machines where each kind of value is, and a bucket for each module that provides values to
-    /// others.
+    /// Creates what the modules of a declaration need: these archives of templates, the registry, and a
+    /// bucket for each provider.
     pub async fn prepare_for(
         &self,
         declared: &DeclaredState,

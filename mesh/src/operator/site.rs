@@ -1,11 +1,8 @@
 //! The operator's folder: the controller's key, a key for each account, and the broker configuration
 //! generated from them.
 //!
-//! The *controller's* key signs the assignments that machines follow. An *account* is the login of one
-//! program, such as the vault or a machine's client, with the permissions that this program needs.
-//!
-//! A mesh's *own broker* trusts JWTs, so keys must be revoked there. Any other broker has a list of all keys
-//! in its configuration, and refuses those that are no longer in it.
+//! A mesh's own broker trusts JWTs, so keys must be revoked there. Any other broker has a list of all keys in
+//! its configuration, and refuses those that are no longer in it.
 
 use std::fmt::Write as _;
 use std::fs;

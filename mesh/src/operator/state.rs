@@ -1,7 +1,6 @@
 //! Reads the state of a mesh, for display.
 //!
-//! It comes from the broker's buckets: the modules that are assigned to machines, the machines' *reports* on
-//! them, and their *needs*, the values that the modules use. The *registry* says where each kind of value is.
+//! It comes from the broker's buckets: the assignments, the machines' reports and needs, and the registry.
 
 use std::collections::BTreeMap;
 

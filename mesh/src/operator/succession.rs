@@ -1,12 +1,11 @@
 //! Replaces the controller's key. First the old key tells the machines about the new one; then the new one
 //! signs everything again.
 //!
-//! Machines only follow what is signed with a key that they have *pinned*. So the steps are
+//! Machines only follow what is signed with a key that they have pinned. So the steps are
 //! [`Operator::announce_key`], then [`Operator::retire_key`] once all machines have pinned the new key, and
 //! finally [`Operator::sign_with_new_key`], when the operator next connects for a change.
 //!
-//! The *controller's* key is the operator's signing key. The `AccessList` is the shared record of who may log
-//! in; its *succession* is the announcement that machines get with each new login.
+//! The announcement is the `succession` in the `AccessList`, which machines get with each new login.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -212,8 +211,7 @@ impl Operator {
     /// The requests with which the members joined name the former key, and would no longer be valid. So each
     /// that was valid gets an operator's acceptance, signed with the new key.
     ///
-    /// A *member* is a machine that has joined, and its *proof* is the invitation, token or certificate with
-    /// which it did. One that is `decided` with the new key was dealt with by an earlier run.
+    /// A member that is `decided` with the new key was dealt with by an earlier run.
     async fn sign_members_again(&self, former: PublicNkey) -> Result<(), MeshError> {
         let state = &self.connections.state;
         let roll = MemberRoll::new(&[former]);

@@ -2,9 +2,6 @@
 //!
 //! A value is used if a template in any of its module's assignments has a placeholder for it. If the
 //! templates can't be read, there is no warning.
-//!
-//! A *setting* is either a value, named in `config`, or without `config` the module's assignment (`PLAN`).
-//! The text of an assignment is a *plan*, which names the module's templates.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};

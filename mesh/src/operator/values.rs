@@ -2,8 +2,7 @@
 //! would otherwise write them.
 //!
 //! These functions write directly to the buckets from which machines fill their templates, and return the
-//! entry's revision. A *provider* is a module that offers something to others, such as a database. A
-//! [`Binding`] names one use of it by a module on a machine.
+//! entry's revision.
 
 use super::assign::check_names;
 use crate::bus::Bus;

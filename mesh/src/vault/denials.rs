@@ -1,8 +1,8 @@
 //! Tells machines when one of the site's `deny` rules takes a secret away from them.
 //!
 //! The client on each machine keeps secrets in memory, so it would not notice a new rule. The vault knows
-//! what each machine uses from the *plans* of its assigned modules. After loading these, it announces a
-//! change of every secret that a plan uses and a rule denies.
+//! what each machine uses from the plans of its assigned modules. After loading these, it announces a change
+//! of every secret that a plan uses and a rule denies.
 
 use quartermaster_kit::time::WallClock;
 

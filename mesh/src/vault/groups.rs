@@ -1,6 +1,6 @@
 //! Tells machines that have entered or left a group to request their secrets again.
 //!
-//! Machines request a secret by its *shared* name, `own/MODULE/NAME`, and the members of a group get
+//! Machines request a secret by its shared name, `own/MODULE/NAME`, and the members of a group get
 //! `own/MODULE/NAME/@GROUP` if that exists. So a machine's value can change although nothing in the store
 //! has. Clients of earlier releases don't ask again by themselves.
 

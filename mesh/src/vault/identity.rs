@@ -4,12 +4,9 @@
 //! machine's proof of its name. Neither the NATS server nor `quartermaster-mesh serve` is trusted, so they
 //! can't send requests on behalf of a machine.
 //!
-//! A *member* is a machine that has joined the mesh. An *ephemeral* one comes and goes, so its name can be
-//! used again with another key. *Pins* are the trusted public keys of the controller, which signs for the
-//! operators.
-//!
-//! An *account* names a program: `Provisioner` is a machine's client, `Provider` acts for a module that
-//! offers a service to others, and `Service` is `serve`, which passes the members on to the vault.
+//! Only the first key of a name, or of one that was ephemeral, is accepted with the machine's own proof; any
+//! other needs the controller's signature. A replayed proof doesn't bring a retired key back. Requests that
+//! were signed before the vault started are rejected, because they may have been answered already.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,8 +1,7 @@
 //! The vault's two keys, and the encryption of its store.
 //!
 //! The *store key* comes from the operator's key file and encrypts each row of the store. The *box key* is
-//! kept in the store; providers use its public half to encrypt *deposits*, the credentials that they hand to
-//! the vault.
+//! kept in the store; providers use its public half to encrypt deposits.
 
 use std::fmt;
 use std::io::Read as _;

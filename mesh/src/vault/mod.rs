@@ -6,12 +6,8 @@
 //! requests and answers them. Values can also be kept in an external store ([`kv`]) instead of the vault's
 //! own file.
 //!
-//! An *assignment* says that a machine has a module, and so which secrets it needs. A *deposit* is a
-//! credential that a *provider*, a module such as a database, has issued to another module and hands to the
-//! vault. An *announcement* tells an account that a value it reads has changed.
-//!
-//! An *account* is the login of a machine or a provider. The store gives each change a rising number, and a
-//! value's *version* is that of its last change.
+//! The store gives each change a rising number, and a value's version is that of its last change. No value is
+//! sent without an entry in the audit log.
 
 mod audit;
 mod denials;

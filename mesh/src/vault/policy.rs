@@ -1,10 +1,11 @@
 //! Decides who may read or deposit a value, based on the assignments and the site's rules. Requests can't
 //! influence it.
 //!
-//! An *assignment* gives a machine a module, and its *plan* lists the module's own secrets (`own/…`) and its
-//! *bindings*: what it consumes from another module, the provider. The consumer requests the credential of a
-//! binding as `provision/…`, and the provider as `pair/…`. `Account::Provisioner` is the client on a machine.
-//! `Account::Provider` is the login of a provider's own software.
+//! A plan lists the module's own secrets (`own/…`) and its bindings. The consumer requests the credential of
+//! a binding as `provision/…`, and the provider as `pair/…`. `Account::Provisioner` is the client on a
+//! machine. `Account::Provider` is the login of a provider's own software.
+//!
+//! The site's `deny` rules come first, then the assignments, and then its `allow` rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -231,7 +232,7 @@ fn uses_provider_on(entry: &ProvisionPlan, node: &str) -> bool {
     entry.at.as_deref().is_none_or(|at| at == node)
 }
 
-/// Checks whether an account may *deposit* a value: only a provider may, for a credential that a consumer's
+/// Checks whether an account may deposit a value: only a provider may, for a credential that a consumer's
 /// plan asks it to issue. Returns the name to store it under.
 ///
 /// # Errors

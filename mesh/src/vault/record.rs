@@ -1,7 +1,8 @@
 //! The record of all changes of a module's secrets that are under way, and its transitions.
 //!
-//! A new value is *prepared* until the declaration names its batch, *written* while the store takes it, and
-//! *staged* while a rollout hands it out. It may skip the first and the last of these.
+//! A new value is prepared until the declaration names its batch, *written* while the store takes it, and
+//! staged while a rollout hands it out. It may skip the first and the last of these. The record keeps the
+//! last 16 prepared batches.
 //!
 //! - [`ModuleChanges::next`] is the only way to another record. It does no I/O.
 //! - While `writing` is set, the store may have some of the values only, so no machine gets any.

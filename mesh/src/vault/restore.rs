@@ -1,8 +1,10 @@
 //! Tells which secrets a store from a backup has lost, so that no machine gets their old values.
 //!
-//! A machine that has seen a newer version refuses an older one, but a new machine can't, and a rollout
-//! would give the old value a new version. So the broker keeps a *mark* with the last change of each secret
-//! and of its staged value. A secret is *lost* for as long as its mark is newer than its row.
+//! A machine that has seen a newer version refuses an older one, but a new machine can't, and a rollout would
+//! give the old value a new version. So the broker keeps a *mark* with the last change of each secret and of
+//! its staged value. A secret is *lost* for as long as its mark is newer than its row. The marks are on
+//! `mesh-vault.secret-changed.last.<row>`, and the number of the last change on
+//! `mesh-vault.secret-changed.last.last`.
 
 use std::collections::{BTreeMap, BTreeSet};
 

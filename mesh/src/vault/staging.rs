@@ -9,7 +9,7 @@
 //! stored under that name followed by `/MACHINE` or `/@GROUP`, and the most specific value wins.
 //!
 //! Every write or deletion of a row gets a rising number, which `change_of` returns; `version_among` is the
-//! highest of several rows. An *announcement* tells machines to request a secret again.
+//! highest of several rows.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -307,9 +307,8 @@ impl Vault {
         Ok(None)
     }
 
-    /// Says with which *revisions* of a module an answer may be used. A revision is one version of its files
-    /// and values, and names a batch of secrets; machines wait until all parts fit. Returns `None` unless the
-    /// machine's module lists this secret.
+    /// Says with which revisions of a module an answer may be used. Machines wait until all parts fit.
+    /// Returns `None` unless the machine's module lists this secret.
     pub(super) fn context(
         &self,
         record: &ModuleChanges,

@@ -2,11 +2,8 @@
 //!
 //! The broker's configuration and its tests are generated from these permissions. An account reads a bucket
 //! by creating a consumer, whose name and filter are part of the request's subject. So the permission to
-//! publish that request decides what the account can read.
-//!
-//! An *assignment* gives a machine a module, and the *registry* says where each kind of value is stored. A
-//! *provider* is a module that serves others, which it finds in the assignments of all machines. A machine is
-//! either in the broker's fixed list of users, or has *joined* and got its login from `mesh-service`.
+//! publish that request decides what the account can read. A provider finds its consumers in the assignments
+//! of all machines, so its machine may read those.
 //!
 //! Clients publish their reports on `prov.applied`. A tool runner asks its machine's client for config values
 //! on `prov.ask`, and hears of changes on `prov.changed`. An account that answers requests may publish to the

@@ -1,8 +1,6 @@
-//! NATS requests for config values, and the client's replies. They come from the tool runner: an external
-//! program that runs the code of modules on a machine.
+//! NATS requests of the tool runner for config values, and the client's replies.
 //!
-//! The *client* is the mesh's program on that machine. It has the values because it fills the modules'
-//! templates with them.
+//! The client answers because it already has the values, to fill the modules' templates.
 
 use quartermaster_kit::json::{self, Limits, to_secret_bytes};
 use quartermaster_kit::named_enum;

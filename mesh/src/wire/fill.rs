@@ -1,9 +1,8 @@
 //! The protocol of the engine's socket: one JSON object per line. Replies have the same order as requests,
 //! unless the client's greeting allows any.
 //!
-//! Two programs run on each machine. The *client* fills a module's templates with values, and sends the
-//! resulting files over this socket. The *engine* checks them against its own copy of the module's *plan*,
-//! the list of files in its assignment, writes them, and notifies the programs that use them.
+//! The client sends the files that it has filled. The engine checks them against its own copy of the module's
+//! plan, writes them, and notifies the programs that use them.
 
 mod greeting;
 mod notice;
@@ -77,7 +76,7 @@ pub struct Write {
 pub struct FillFile {
     /// The engine's own copy of the plan must contain this path.
     pub path: String,
-    /// The whole file, or the module's part of a *managed* file, whose other content stays.
+    /// The whole file, or the module's part of a managed file.
     #[serde(serialize_with = "json::as_base64")]
     pub content: Zeroizing<Vec<u8>>,
     /// SHA-256 of the content in lower-case hex.

@@ -1,8 +1,7 @@
 //! Messages with which a machine joins a mesh and renews its logins, and patterns for the names of machines.
 //!
 //! A machine creates its own keys, and proves its name with a Choria token, a certificate or an invitation.
-//! In return it gets *logins* for the broker. The *controller* signs the operators' decisions, and its
-//! trusted public keys are called *pins*.
+//! In return it gets logins for the broker.
 
 use std::fmt;
 use std::ops::RangeInclusive;

@@ -1,7 +1,7 @@
 //! The names of the mesh's NATS buckets, streams and subjects, and the keys of the entries in its buckets.
 //!
-//! Keys and subjects are tokens separated by dots. The name of a machine (*node*), module or value is escaped
-//! so that it is exactly one token: `web1.example` becomes `web1=2Eexample`.
+//! Keys and subjects are tokens separated by dots. The name of a machine, module or value is escaped so that
+//! it is exactly one token: `web1.example` becomes `web1=2Eexample`.
 
 pub use quartermaster_proto::escape::{esc, unesc};
 
@@ -13,8 +13,7 @@ pub const ASSIGNMENTS: &str = "mesh-controller_assignments";
 pub const REGISTRY: &str = "mesh-provisioner_registry";
 /// Bucket with the values that templates refer to, `<node>.<module>.<kind>.<name>`.
 pub const NEEDS: &str = "mesh-provisioner_needs";
-/// Bucket with the pieces of text that modules contribute to a shared *collection*,
-/// `<node>.<collection>.<contributor>`.
+/// Bucket with the items of collections, `<node>.<collection>.<contributor>`.
 pub const COLLECT: &str = "mesh-provisioner_collect";
 /// Bucket with the latest report of each module, `<node>.<module>`.
 pub const APPLIED: &str = "mesh-provisioner_applied";

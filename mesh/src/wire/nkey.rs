@@ -1,4 +1,4 @@
-//! Public keys in the text format of NATS, called *nkeys*.
+//! Public keys in the text format of NATS, called nkeys.
 //!
 //! The text is the base32 of a byte for the type of key, the 32 bytes of an Ed25519 key, and a CRC-16.
 

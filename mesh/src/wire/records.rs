@@ -1,9 +1,5 @@
 //! What modules need from and offer to each other: needs, bindings, items of collections, and lists of
 //! consumers.
-//!
-//! A *provision* is something that one module, the provider, offers to others, its *consumers*, such as a
-//! database. A *binding* is the provider's answer to one consumer. A *collection* joins the *items* of text
-//! that several modules on a machine contribute.
 
 use std::collections::BTreeMap;
 use std::fmt;

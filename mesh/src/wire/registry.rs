@@ -1,11 +1,11 @@
 //! The kinds of placeholders, and the registry: who owns the values of each kind, and where they are stored.
 //!
-//! A template refers to a value with a *placeholder*, `${KIND:NAME}`. The *registry* is a bucket with one
-//! entry for each kind, which tells machines where to find such values: in a bucket, in the vault, or among
-//! the *placement values* that a module's plan carries itself.
+//! A template refers to a value with `${KIND:NAME}`. The registry has one entry for each kind, which tells
+//! machines where to find such values: in a bucket, in the vault, or among the placement values that a
+//! module's plan carries itself.
 //!
-//! A *module* is a set of templates, and its *plan* is what one machine gets of it. The placement kinds are
-//! all looked up in the same way, as `placement.KIND.NAME`; what their values mean is up to the module.
+//! The placement kinds are all looked up in the same way, as `placement.KIND.NAME`; what their values mean is
+//! up to the module.
 
 use quartermaster_kit::json::{Limits, to_secret_bytes};
 use quartermaster_kit::named_enum;
@@ -33,11 +33,11 @@ named_enum! {
         Machine = "machine",
         /// A secret or credential named in the plan.
         Secret = "secret",
-        /// All modules that use a service (*provision*) of this module, as a JSON list.
+        /// All modules that use a provision of this module, as a JSON list.
         Consumers = "consumers",
-        /// A value that a *provider*, a module whose service this one uses, offers to it.
+        /// A value that a provider offers to this module.
         Bound = "bound",
-        /// A *collection*: the pieces of text that the modules on this machine contribute under one name.
+        /// A collection: the items that the modules on this machine contribute under one name.
         Collected = "collected",
         /// Old name for the collection `shell:…`.
         Shell = "shell",

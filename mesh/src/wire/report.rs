@@ -1,8 +1,5 @@
 //! The report in which a machine's client says what has become of a module: its files are applied, it waits
 //! for something, it has failed, or it was removed. The same bytes are published and stored in a bucket.
-//!
-//! The *client* is the program that fills a module's templates. The module's *assignment* gives the machine
-//! its *plan*, the list of files to write.
 
 use quartermaster_kit::json::{self, Limits, to_secret_bytes};
 use quartermaster_kit::named_enum;

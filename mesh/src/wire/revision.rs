@@ -1,15 +1,14 @@
 //! How a machine knows that its plan, values and secrets belong to one revision, although they arrive
 //! separately and in any order.
 //!
-//! The [`Manifest`] names the plan, the values, and a *batch*: the last secrets that were set together with
-//! other inputs of the module. Each answer of the vault has a [`SecretContext`], which says with which
-//! manifests and which other answers it may be used.
+//! The [`Manifest`] names the plan, the values, and a batch. Each answer of the vault has a
+//! [`SecretContext`], which says with which manifests and which other answers it may be used.
 //!
-//! A *revision* is one version of all these inputs. The *plan* lists the module's files, and reaches the
-//! machine in a signed *assignment*. The *declaration* is the operators' description of the whole mesh.
+//! Vault and declaration can't be changed in one step. So a batch is first prepared in the vault, then named
+//! in the declaration, and only then activated, by the command or by any `serve`. Storing the declaration is
+//! the one step that decides.
 //!
-//! Vault and declaration can't be changed in one step. So a batch is first *prepared* in the vault, then
-//! named in the declaration, and only then *applied*.
+//! The manifest costs each machine one more write of an entry for each change, and no consumer.
 
 use std::collections::BTreeMap;
 
@@ -167,8 +166,8 @@ pub(crate) struct SecretAnswer {
     pub context: Option<SecretContext>,
 }
 
-/// The batches in the manifests of a module. They only differ during a rollout, which changes a few machines
-/// at a time, and *stages* the new secrets beside the old ones.
+/// The batches in the manifests of a module. They only differ during a rollout, which stages the new secrets
+/// beside the old ones.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ActiveBatches {
     /// The batch of the machines that the rollout hasn't reached.

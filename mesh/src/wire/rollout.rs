@@ -1,15 +1,13 @@
 //! Rollouts: their policy in a plan, and what `quartermaster-mesh serve` asks machines and the vault.
 //!
-//! A *rollout* brings a change of a module to a few machines at a time, and rolls it back if too many of them
-//! fail. `serve` runs it: it sends a [`HealthRequest`] to the client on each changed machine, and a
-//! [`ServiceRequest`] to the vault to hand out a new, *staged* secret machine by machine.
+//! `serve` sends a [`HealthRequest`] to the client on each changed machine, and a [`ServiceRequest`] to the
+//! vault to hand out a new, staged secret machine by machine.
 //!
 //! `serve` starts a rollout for each staged secret that it finds, unless the secret is *held*. The command
 //! `apply` has the vault hold its secrets, so that it can start their rollout together with its other
 //! changes. A hold ends by itself after a short time, in case that command was killed.
 //!
-//! `serve` also tells the vault about the *members*, the machines that have joined the mesh. Each has a
-//! *proof* of its name: a token, certificate or invitation whose key has signed the machine's own keys.
+//! `serve` also tells the vault about the members, each with the proof of its name.
 
 use std::{collections::BTreeMap, fmt, str::FromStr, time::Duration};
 
@@ -146,8 +144,7 @@ impl fmt::Display for PolicyDuration {
 
 as_string!(PolicyDuration);
 
-/// Asks a client how a module is doing with these *inputs*: its assignment, which lists its files, and its
-/// config values and secrets.
+/// Asks a client how a module is doing with these inputs: its assignment, config values and secrets.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HealthRequest {
     pub module: String,
@@ -239,7 +236,7 @@ pub struct StagedSecret {
     pub version: u64,
 }
 
-/// A text with a signature, usually by the *controller's* key, with which operators sign.
+/// A text with a signature, usually by the controller's key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SignedText {
     pub text: String,

@@ -1,7 +1,8 @@
-//! The messages of a *survey*, which asks the client on each machine what it has at this moment, to compare
-//! that with what the operators have declared.
+//! The messages of a survey.
 //!
-//! The texts in a reply are for people; programs decide by the [`Cause`].
+//! The texts in a reply are for people; programs decide by the [`Cause`]. Only three places translate the
+//! fixed texts of other programs, which have no codes: this file for clients up to version 0.2,
+//! `bus/refusal.rs` for errors of the NATS protocol, and `vault/kv/wire.rs` for a lost check-and-set.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,8 +35,8 @@ pub(crate) struct RecheckReply {
     pub unchanged: bool,
 }
 
-/// Identifies a module with the digests of its *assignment*, the entry with the `plan` of its files, and of
-/// its config values, which must be sorted by name.
+/// Identifies a module with the digests of its assignment (`plan`) and of its config values, which must be
+/// sorted by name.
 pub(crate) fn inputs_id<'a>(
     module: &str,
     plan: TextId,

@@ -1,12 +1,11 @@
-//! What the engine, which writes a machine's files, must know about a change of a module besides its new
-//! assignment: why it happens, and which paths move between modules.
+//! What the engine must know about a change of a module besides its new assignment: why it happens, and which
+//! paths move between modules.
 //!
 //! It is a header with a signature of its own, because a removal has no body, and because a rollback repeats
 //! the old assignment byte for byte.
 //!
-//! An *assignment* is the signed bucket entry that lists a module's files for one machine. The *serial
-//! number* in its signature rises with each change. The entries of two modules can arrive in either order,
-//! and a file that moves between them must never be missing.
+//! The entries of two modules can arrive in either order, and a file that moves between them must never be
+//! missing.
 
 use std::collections::BTreeSet;
 

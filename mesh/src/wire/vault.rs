@@ -1,9 +1,7 @@
-//! The messages of the vault, which keeps the mesh's secrets: requests, replies, and announcements of
-//! changes.
+//! The messages of the vault: requests, replies, and announcements of changes.
 //!
-//! Values only travel in *sealed boxes*, encrypted for the receiver's public key, so the broker can't read
-//! them. Besides the secrets of modules, the vault has the credentials for *provisions*: what one module, the
-//! provider, offers to another, the consumer.
+//! Values only travel in sealed boxes, encrypted for the receiver's public key, so the broker can't read
+//! them. Besides the secrets of modules, the vault has the credentials for provisions.
 
 use std::{fmt, str::FromStr};
 
@@ -120,8 +118,8 @@ pub struct GetRequest {
     /// The X25519 public key with which the answer is sealed.
     #[serde(serialize_with = "json::as_base64")]
     pub key: [u8; 32],
-    /// The revision of the *assignment*, the bucket entry that entitles the machine to the value. The vault
-    /// waits briefly for its own copy to reach this revision, so that it doesn't refuse a new one.
+    /// The revision of the assignment that entitles the machine to the value. The vault waits briefly for its
+    /// own copy to reach this revision, so that it doesn't refuse a new one.
     pub revision: u64,
     /// A random number that is unique among the requests with this key.
     pub nonce: u64,

@@ -1,8 +1,8 @@
 //! Fetches template archives, verifies their digests and caches them.
 //!
-//! The *plan* of a module, which lists the files to write, names an archive by its place and its digest.
-//! [`TemplateStore`] looks for it in memory, then in the [`Cache`] on disk, and only then has the [`Fetcher`]
-//! get it.
+//! A plan names an archive by its place and its digest. [`TemplateStore`] looks for it in memory, then in the
+//! [`Cache`] on disk, and only then has the [`Fetcher`] get it. An archive is in memory only once, and
+//! concurrent calls for it share one fetch.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs::{File, Permissions};

@@ -1,7 +1,8 @@
 //! Puts the messages of a batched direct get together, and notices if one is missing.
 //!
-//! With a *direct get*, the broker sends entries of a stream without a consumer: one message for each, which
-//! names the sequence number of the one before, and then a status that ends the batch.
+//! With a direct get, the broker sends entries of a stream without a consumer: one message for each, which
+//! names the sequence number of the one before, and then a status that ends the batch. A batch with a gap
+//! never completes, so the caller asks again after its timeout.
 
 use async_nats::{HeaderMap, Message};
 use time::OffsetDateTime;

@@ -1,13 +1,13 @@
 //! Follows a stream with notices and a cursor, or with a consumer while that isn't possible.
 //!
-//! The broker publishes a *notice* for each new entry. The machine then reads through `serve` from its
-//! *cursor*, the position that it has reached, and polls unless `serve` says that the stream
-//! ends there. Both messages may be lost or forged, so they only decide when to read: entries come from
-//! answers alone.
+//! The broker publishes a notice for each new entry. The machine then reads through `serve` from its cursor,
+//! and polls unless `serve` says that the stream ends there. Both messages may be lost or forged, so they
+//! only decide when to read: entries come from answers alone. The cursor only advances when an answer is
+//! complete.
 //!
-//! `quartermaster-mesh serve` checks each read and passes it to the broker. A read can *overlap* with known
-//! entries: if one comes back unchanged, the stream was not restored or created anew. If it was, the receiver
-//! gets a new *snapshot*, the last entry of every subject.
+//! A read can overlap with known entries: if one comes back unchanged, the stream was not restored or created
+//! anew. If it was, the receiver gets a new snapshot. One poll in five minutes is never skipped, because it
+//! also detects such a stream.
 
 use std::convert::Infallible;
 use std::time::Duration;

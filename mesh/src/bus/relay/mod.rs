@@ -1,10 +1,13 @@
-//! Reads streams through `quartermaster-mesh serve`, the mesh's central service, as [`crate::wire::relay`]
-//! describes. If that isn't possible, callers use a consumer.
+//! Reads streams through `quartermaster-mesh serve`, as [`crate::wire::relay`] describes. If that isn't
+//! possible, callers use a consumer.
 //!
 //! `serve` checks a machine's request and passes it on, and the broker answers to the machine's inbox.
 //!
 //! A consumer makes the broker scan the entries of all other machines, so a change for all costs the square
 //! of their number. These reads use the broker's index, and leave nothing behind in it.
+//!
+//! A consumer is used while no `serve` answers, for a stream whose answer would exceed 1,024 keys (including
+//! deleted ones) or 4 MiB, with nats-server before 2.15, and with accounts from an earlier release's `init`.
 
 mod answer;
 mod cursor;

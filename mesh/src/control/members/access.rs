@@ -1,7 +1,7 @@
 //! The keys that the broker must refuse, and the JWTs of its accounts that tell it so.
 //!
 //! Revocations are part of an account's JWT, whose size is limited. To keep the list short, machines' logins
-//! are signed with the keys of an *epoch*. When the list grows too long, a new epoch begins, and the
+//! are signed with the keys of an epoch. When the list grows too long, a new epoch begins, and the
 //! revocations of logins that the broker no longer accepts anyway are dropped.
 
 use std::collections::BTreeMap;
@@ -50,7 +50,7 @@ pub struct AccessList {
     revoked_in: BTreeMap<PublicNkey, u32>,
     /// The time of issue of the accounts' last JWTs.
     pub(crate) updated: i64,
-    /// Tells machines the next key of the *controller*, the operator's signing key, while it is replaced.
+    /// Tells machines the next key of the controller while it is replaced.
     pub(crate) succession: Option<KeySuccession>,
     /// The last key of the controller that was retired.
     pub(crate) retired: Option<PublicNkey>,

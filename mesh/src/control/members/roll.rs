@@ -1,12 +1,9 @@
 //! The newest members and revocations that a program has seen, in a file of JSON lines. It contains no
 //! secrets.
 //!
-//! The originals are on the broker. Each record that is read there is *offered* to this *roll*, which keeps
-//! it unless it knows a newer one. So a broker that is restored from a backup can't bring back a removed
-//! machine. The *controller* is the operator's signing key, and *pins* are its public keys.
-//!
-//! A *member* is a machine that has joined the mesh; its record has its name and public keys. An *ephemeral*
-//! member was invited as one that comes and goes: its name may be forgotten or pass on.
+//! The originals are on the broker. Each record that is read there is offered to the roll, which keeps it
+//! unless it knows a newer one. So a broker that is restored from a backup can't bring back a removed
+//! machine. An operator's decisions are synced to disk, because losing one could let old keys back in.
 
 use std::collections::BTreeMap;
 use std::fs::OpenOptions;
@@ -174,7 +171,7 @@ impl MemberRoll {
     }
 
     /// Whether a record from outside of the broker can be believed: an operator has signed it, or it has a
-    /// valid *proof* of its name, which is an invitation, a token or a certificate.
+    /// valid proof of its name.
     pub fn is_proven(&self, member: &MeshMember, trust: &JoinTrust) -> bool {
         if self.decided(member).is_some() {
             return true;

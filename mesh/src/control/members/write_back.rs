@@ -1,8 +1,8 @@
 //! Gives the broker the members and revocations that it has lost, for example in a restore from a backup.
-//! They come from a [`MemberRoll`], the copy that a program keeps of them.
+//! They come from a [`MemberRoll`].
 //!
-//! A *member* is a machine that has joined under a name. The *controller's* key signs revocations, and only
-//! operators have it; `pin` is its public half.
+//! A record is never written over a newer one. Revocations need the controller's key, which only operators
+//! have, so an intruder's keys and unmerged lists are kept until an operator's command deals with them.
 
 use super::roll::joined_before;
 use super::{ACCESS, Access, DISPLACED, MemberRoll, UNMERGED, member_key, save_member};

@@ -1,7 +1,7 @@
 //! The machines of a rollout by how far they are, so that a decision needn't look at each of them.
 //!
-//! A rollout gives a module's new revision, its *target*, to a few machines at a time. Its schedule uses this
-//! index to count the machines that are changing or have failed, and to pick the next ones.
+//! The schedule uses this index to count the machines that are changing or have failed, and to pick the next
+//! ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 

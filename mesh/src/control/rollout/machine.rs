@@ -1,10 +1,9 @@
 //! Gives one machine the entries and secrets of a revision, and asks it how it is doing.
 //!
-//! A rollout is between two revisions of a module, and a [`Side`] chooses one. Its new secrets are *staged*
-//! in the vault, which gives them only to the machines for which they were applied.
+//! A [`Side`] chooses one of the rollout's two revisions. The vault gives staged secrets only to the machines
+//! for which they were applied.
 //!
-//! A machine's *entries* on the broker are its *plan*, which describes the module's files, and its config
-//! values. The *target* is the new revision, and the *state* is the stored record of revisions and rollouts.
+//! The state is read after the machine's entries, so that a suspended worker can't overwrite a rollback.
 
 use std::time::Duration;
 

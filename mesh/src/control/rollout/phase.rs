@@ -1,11 +1,7 @@
 //! Finds the active rollouts, and connects their workers to the broker and the vault.
 //!
-//! A rollout goes through *phases*: running, which includes its pauses, and then finishing or rolling back.
+//! A rollout goes through phases: running, which includes its pauses, and then finishing or rolling back.
 //! Each phase gets a worker of its own, for which [`RolloutPhase`] does all reading and writing.
-//!
-//! The *state* is the broker's record of each module's revisions and rollouts, and the *progress* says how
-//! far each machine has come towards the new revision, the *target*. A *staged* secret is a new value that
-//! the vault gives only to the machines that the rollout names.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;

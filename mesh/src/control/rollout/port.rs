@@ -1,8 +1,7 @@
 //! Everything that the worker of a rollout reads and changes, as a trait, so that it can be tested without a
 //! broker. The module `phase` implements it with the broker and the vault.
 //!
-//! A worker lives for one *phase* of a rollout: running, finishing or rolling back. The *progress* records
-//! how far each machine has come towards the *target*, the module's new revision.
+//! A worker lives for one phase of a rollout.
 
 use std::collections::BTreeSet;
 

@@ -1,16 +1,13 @@
 //! Decides whose turn it is in a rollout, and when a phase is over. It does no I/O, and time is an argument.
 //!
 //! Only a few machines may change at once, and each of them takes one of the rollout's *places* for its turn.
-//! A *phase* is running, finishing or rolling back. A machine is *carried* if it still has the target of a
-//! rollout that this one has replaced.
+//! A machine is carried if it still has the target of a rollout that this one has replaced, and *unsettled*
+//! if it never was healthy with that target.
 //!
-//! The *target* is the new revision. A carried machine is *unsettled* if it never was healthy with the
-//! replaced target.
-//!
-//! A turn consists of *steps*, which the caller runs. The first *prepares* a `Waiting` machine by recording
-//! how it is doing, and makes it `Changing`. The second gives it the target and watches its health. In a
-//! rollback, a step restores each machine that `is_changed`. A `Stage` is a machine's state with such
-//! flags, and the index groups the machines by it.
+//! A turn consists of steps, which the caller runs. The first prepares a `Waiting` machine by recording how
+//! it is doing, and makes it `Changing`. The second gives it the target and watches its health. In a
+//! rollback, a step restores each machine that `is_changed`. A `Stage` is a machine's state with such flags,
+//! and the index groups the machines by it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,13 +1,10 @@
 //! Keeps the rollouts in step with the values that the vault has staged.
 //!
-//! A new value of a secret is *staged* if it must reach the machines a few at a time. This file starts a
-//! rollout for such values, and tells the vault to commit or drop those that no rollout will take care of.
+//! This file starts a rollout for staged values, and tells the vault to commit or drop those that no rollout
+//! will take care of. Only machines whose module has a rollout policy get changes a few at a time.
 //!
-//! The *state* is the broker's record of each module's rollouts and *revisions*, the versions of its files
-//! and values. Only machines whose module has a rollout *policy* get changes a few at a time.
-//!
-//! A *commit* gives a staged value to all its readers. `parts` splits a secret's name into its module and
-//! its own name. A module's `base` is the revision from before its last rollout.
+//! The state is read before the vault, so that a secret that was staged for a later state doesn't look
+//! deleted.
 
 use std::collections::BTreeSet;
 

@@ -1,10 +1,10 @@
 //! The steps of one machine in a rollout. Each can be repeated, and returns the machine's next state.
 //!
-//! A machine is first *prepared*, which records how it is doing, and then *changed* to the new revision, the
-//! target. In a rollback it is *restored*.
+//! A machine is first prepared, which records how it is doing, and then changed to the target. In a rollback
+//! it is restored.
 //!
-//! A *revision* is one version of a module's files and values. `port.give` writes one for a machine and
-//! returns the inputs that the machine should then have; `port.health` asks how it is doing with them.
+//! `port.give` writes a revision for a machine and returns the inputs that the machine should then have;
+//! `port.health` asks how it is doing with them.
 
 use std::time::Duration;
 

@@ -2,11 +2,8 @@
 //!
 //! Each round reads the rollout, decides, stores the progress, and starts the machines' next steps. A step
 //! only begins after the stored progress says so. That is written by compare-and-swap, so two workers
-//! together can't change more machines at once than the rollout allows.
-//!
-//! A rollout gives a change of a module to a few machines at a time. A *step* prepares, changes or restores
-//! one of them, and the *progress* has the state of each. A *phase* is running, finishing or rolling back.
-//! The *port* does all I/O for one phase, and a *roll call* asks which machines are online.
+//! together can't change more machines at once than the rollout allows. After an error, the worker starts
+//! again from the stored progress.
 
 use std::collections::HashMap;
 use std::rc::Rc;

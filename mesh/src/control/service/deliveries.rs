@@ -4,9 +4,15 @@
 //! A comparison needs a reason. A new version of the module, or a write to its entries, is one for the
 //! machines concerned. A sign that the broker has lost something is one for all machines.
 //!
-//! The *state* is what operators have declared. A module's *entries* are the assignments and config values
-//! that machines read from two buckets on the broker; a comparison rewrites those that differ. The *stores*
-//! are the other things that machines need there, such as streams and archives of templates.
+//! While nothing changes, only the counters of the two buckets are read. Otherwise, this is compared:
+//!
+//! - All modules after a start, a new connection or a state that was written back, and when a bucket is new,
+//!   has fewer entries or has a lower sequence number. Also about once an hour, because new entries can hide
+//!   a loss from the counters.
+//! - For a new version of a module, its machines that have changed or were written to, once the command has
+//!   stopped writing, or after a minute.
+//! - After any other write, the machines that were written to, at most about once a minute.
+//! - After a repair, that module again, with backoff.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

@@ -1,9 +1,8 @@
 //! Notices when the broker has stopped copying a bucket into the stream that machines read, and creates that
 //! stream again. Also tells the machines where it ends.
 //!
-//! That stream, the *feed*, has the entries of several buckets, with the machine's name at the front of each
-//! subject. In a cluster, it can stay behind for good after the brokers' stores were restored. It only holds
-//! copies, so deleting it loses nothing. Of several instances of `serve`, only the elected leader does this.
+//! In a cluster, the feed can stay behind for good after the brokers' stores were restored. It only holds
+//! copies, so deleting it loses nothing. Only the leader does this.
 
 use std::time::{Duration, Instant};
 

@@ -1,11 +1,11 @@
 //! Gives logins to the machines that prove their name, and renews them.
 //!
-//! A name belongs to the first machine that joins with it. A request with other keys is *pending* until an
-//! operator accepts it. Only the name of an *ephemeral* machine passes on by itself, once that machine has
-//! been offline for a while.
+//! A name belongs to the first machine that joins with it. A request with other keys is pending until an
+//! operator accepts it. Only the name of an ephemeral machine passes on by itself, once that machine has been
+//! offline for a while.
 //!
-//! Each *member* has a record on the broker. The *roll* is this program's copy of these records and of the
-//! revoked keys, in case the broker loses them. The vault, which has the secrets, keeps another copy.
+//! Requests wait until the vault was asked for its copy of the members, and the broker has all of the roll.
+//! Before that, a name whose record the broker has lost would look free.
 
 use std::time::Duration;
 

@@ -1,15 +1,16 @@
 //! Keeps the broker's buckets and the entries of all machines as the state says, whatever was interrupted or
 //! lost.
 //!
-//! The *state* is what operators have declared, with the rollouts. `serve` has a *copy* of it on disk, from
-//! which it repairs the broker. [`Deliveries`] decides when the entries of each module are compared.
+//! `serve` repairs the broker from its copy of the state on disk. Reading a module's entries and rewriting
+//! those that differ is costly, so the counters of the buckets are watched, which show writes and losses
+//! without reading entries. [`Deliveries`] decides when the entries of each module are compared.
 //!
-//! The *entries* are the assignments and config values that machines read. The *stores* are the streams, the
-//! archives of templates and whatever else they need on the broker.
+//! Instead of single machines, the whole module is read if more than 64 machines have changed or more than 64
+//! entries were written, if an entry was not written from the state, and in a rollout.
 //!
-//! To *deliver* a module is to read its entries and rewrite those that differ. That is
-//! costly, so the *counters* of the buckets are watched, which show writes and losses without reading
-//! entries. A *run* of the vault, which holds the secrets, lasts until it restarts.
+//! The vault's batches are compared with the declaration periodically, and after a change, a new connection
+//! or a start of the vault. The declaration always wins, so no machine waits for a batch that a restored
+//! vault or broker has lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -61,9 +62,8 @@ impl Service {
         }
     }
 
-    /// A *batch* has the secrets that were set together with a change of a module. This has the vault put
-    /// into effect those that the state names. It is a task of its own, because the rest must not wait for a
-    /// vault.
+    /// Has the vault activate the batches that the state names. It is a task of its own, because the rest
+    /// must not wait for a vault.
     pub(super) async fn keep_batches(&self) -> Result<(), String> {
         let mut failures = FailureLog::default();
         // With which state, connection and run of the vault they last agreed, and when.

@@ -1,4 +1,4 @@
-//! Chooses the *leader*: the one instance of `serve` that runs the rollouts.
+//! Chooses the one instance of `serve` that runs the rollouts.
 //!
 //! The leader writes its ID into an entry on the broker every second. The others watch the revision of that
 //! entry, and take over when it stops changing; [`Election`] decides when. Two leaders at once do no harm,
@@ -59,7 +59,7 @@ impl Service {
     }
 
     /// One round of the election: writes the leader's entry if it is free, ours, or has stayed the same for
-    /// longer than the *lease*, a few seconds.
+    /// longer than the lease.
     async fn try_to_lead(&self, instance_id: &str, election: &mut Election) -> Result<(), MeshError> {
         let state = &self.connections.state;
         let (holder, revision) = get(state, ROLLOUTS, LEADER).await?;

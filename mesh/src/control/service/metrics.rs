@@ -1,7 +1,6 @@
 //! The metrics of `quartermaster-mesh serve`. No label names a machine or a module.
 //!
-//! Most come from the last *survey*, in which `serve` asks all machines about the state of their modules.
-//! A *rollout* gives a change to a few machines at a time, and has *stalled* if it makes no progress.
+//! Most come from the last survey. A rollout counts as stalled if it makes no progress.
 
 use prometheus::{IntGauge, IntGaugeVec, Opts, Registry};
 

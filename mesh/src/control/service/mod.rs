@@ -1,12 +1,11 @@
 //! `quartermaster-mesh serve`: lets machines join, runs rollouts, watches the machines, and repairs a broker
 //! that has lost data.
 //!
-//! Its *state*, what operators have declared and the rollouts, is on the broker, so several can run at once;
-//! one of them is the `leader`. It has neither the operator's signing key nor any secret of the vault. This
-//! file starts its tasks; `policy` and `deliveries` decide when they act.
+//! Its state is on the broker, so several can run at once; one of them is the `leader`. It has neither the
+//! operator's signing key nor any secret of the vault. This file starts its tasks; `policy` and `deliveries`
+//! decide when they act.
 //!
-//! The *members* are the machines that have joined. Their records are on the broker, with copies in each
-//! instance's *roll* and in the vault, the program that keeps the secrets.
+//! The records of the members are on the broker too, with copies in each instance's roll and in the vault.
 
 mod deliveries;
 mod feed;

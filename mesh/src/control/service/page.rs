@@ -1,7 +1,7 @@
 //! The read-only web page of `quartermaster-mesh serve`. It shows the same as `quartermaster-mesh status`,
 //! from the last survey of the machines.
 //!
-//! A *finding* is a module that is not applied, with the machines that have the same reason for that.
+//! It lists the modules that are not applied, each with the machines that have the same reason for that.
 
 use std::future::ready;
 use std::sync::Arc;

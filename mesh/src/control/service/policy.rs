@@ -4,7 +4,8 @@
 //! Each type is the memory of one task, which tells it what it has observed. There is no I/O here, and time
 //! is an argument.
 //!
-//! A *survey* asks all machines what they have. A *repair* sends one of them again what it has missed.
+//! A machine is only repaired when it is behind in two surveys in a row, because the first time, the change
+//! may still be on its way.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};

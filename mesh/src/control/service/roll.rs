@@ -1,13 +1,13 @@
 //! Keeps the members and the revoked keys the same in the roll, on every broker and in the vault.
 //!
-//! The *roll* is this instance's own copy of both, on disk. It takes what is newer from the broker and from
-//! the vault, and gives them what they have lost. *Access* is the signed list of revoked keys, together with
-//! the JWTs of the NATS accounts through which brokers enforce it.
+//! The roll takes what is newer from the broker and from the vault, and gives them what they have lost. The
+//! vault needs a member's key to answer its requests for secrets. `unsent` names the members that the vault
+//! has yet to get, and `has_members` is true while the broker has all members of the roll.
 //!
-//! A *member* is a machine that has joined. The vault needs its key to answer its requests for secrets.
-//!
-//! `unsent` names the members that the vault has yet to get, and `has_members` is true while the broker has
-//! all members of the roll. `system` is the connection that may read and replace the accounts' JWTs.
+//! Brokers enforce the signed list of revoked keys through the JWTs of the NATS accounts, which the
+//! connection `system` may read and replace. A broker that was down during a removal, or has lost its store,
+//! accepts the revoked keys until the other brokers or `serve` have told it. The machine gets no new
+//! assignment or config value in this time, because none is written for it.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};

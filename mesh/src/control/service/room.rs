@@ -1,10 +1,7 @@
 //! Lets the buckets that machines write grow with the mesh.
 //!
 //! They have a limit, so that a machine can't fill the brokers' disks. Brokers reserve all of it, so it is
-//! only raised when a bucket needs the room.
-//!
-//! These buckets have the machines' reports, for example. Of several instances of `serve`, only the leader
-//! does this. The *members* are the machines that have joined the mesh.
+//! only raised when a bucket needs the room. Only the leader does this.
 
 use std::time::Duration;
 

@@ -1,13 +1,8 @@
 //! Looks at all machines again and again. The leader also records when they were seen, helps those that have
 //! missed a change, and forgets ephemeral ones that stay away.
 //!
-//! Each look is a *survey*, which asks the machines what they have. The *leader* is the elected one among the
-//! instances of `serve`, and the *roll* is each instance's copy of the members. An *ephemeral* machine was
-//! invited as one that comes and goes; it is *away* while it is offline.
-//!
-//! A machine's *entries* are what it reads from the broker's buckets for a module: the *plan*, which
-//! describes the files, and one entry for each config value. It fetches secrets from the vault, which
-//! notifies it of new versions.
+//! The pause between two surveys grows with the number of machines. While a removed machine answers, the
+//! leader keeps making the brokers check their connections.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -44,8 +39,8 @@ const RECHECK_EVERY: Duration = Duration::from_secs(10);
 #[derive(Default)]
 struct SurveyMemory {
     repairs: Repairs,
-    /// The ephemeral machines that were forgotten in the last round. Deleting a member leaves a *marker* in
-    /// the bucket, from which the other instances learn of it. They have seen it by now, so it can be erased.
+    /// The ephemeral machines that were forgotten in the last round. Deleting a member leaves a marker in the
+    /// bucket, from which the other instances learn of it. They have seen it by now, so it can be erased.
     forgotten: BTreeSet<String>,
     /// When the brokers were last made to check their connections.
     rechecked: Option<Instant>,

@@ -1,9 +1,7 @@
-//! Makes the vault's batches of secrets follow the *state*, the broker's record of what operators have
-//! declared and of the rollouts. Anybody may do this at any time.
+//! Makes the vault's batches of secrets follow the state. Anybody may do this at any time.
 //!
-//! A *batch* holds secrets that are set together with a revision of a module's files and values. The vault
-//! first only *prepares* it, and is told here to *activate* it once the state names it. A machine writes no
-//! files until the vault's answers are valid for the batch of its revision.
+//! The vault first only prepares a batch, and is told here to activate it once the state names it. A machine
+//! writes no files until the vault's answers are valid for the batch of its revision.
 //!
 //! This finishes a command that was killed, and ends that wait after the vault or the brokers were restored:
 //! the vault takes the declared batch as its own even if it has lost that batch's values.

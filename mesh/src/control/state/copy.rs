@@ -3,9 +3,6 @@
 //!
 //! The original is on the broker. With this copy, a program notices that the broker has lost something, and
 //! can write it back.
-//!
-//! The *state* is what operators have declared, with the rollouts. Its *head* is the small record that names
-//! the larger parts by their digests. The *registry* tells machines where each kind of value is.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

@@ -1,8 +1,7 @@
 //! What operators declare for groups and machines, and which of it applies to a machine.
 //!
-//! A *module* is a set of files that are filled from templates. Its *assignment*, or plan, gives it to a
-//! machine, and *config values* go into the templates. Both are settings. A machine's own setting wins over
-//! those of its groups, and `@all` comes last.
+//! A module's assignment and its config values are both settings. A machine's own setting wins over those of
+//! its groups, and `@all` comes last. Values are never merged.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -54,7 +53,7 @@ impl ModuleSetting {
     }
 }
 
-/// What operators have declared. A *target* is the name of a machine, or that of a group with its `@`.
+/// What operators have declared. The names of groups include their `@`.
 #[derive(Debug, Clone, Default)]
 pub struct DeclaredState {
     pub groups: Groups,

@@ -3,9 +3,8 @@
 //! Anybody may do this at any time. Entries are read before the state and written with compare-and-swap, so a
 //! writer with an old state doesn't overwrite one with a newer state.
 //!
-//! The *state* is the record of what operators have declared; the *entries* are what each machine reads of it
-//! from the broker's buckets. During a rollout, a module has an old revision and a new one, the *target*, and
-//! the rollout's worker switches each machine when it is its *turn*.
+//! During a rollout, a machine whose turn is under way is left to the rollout's worker, because only that
+//! also switches its secrets.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -117,8 +116,7 @@ pub(crate) fn setting_of_key(key: &str) -> Option<(String, String)> {
     }
 }
 
-/// Reads these settings of these machines, and their *manifests*: the entries that list the others, so that a
-/// machine can tell when it has a whole revision.
+/// Reads these settings of these machines, and their manifests.
 async fn read_one_by_one(
     mesh: &Bus,
     module: &str,

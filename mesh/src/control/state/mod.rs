@@ -5,8 +5,6 @@
 //! [`ModuleRevisions`] of each module. The [`StateStore`] reads and writes them, and keeps a copy from which
 //! it repairs a broker that has lost them. [`deliver()`] makes the entries of machines match, without the
 //! controller's key and as often as necessary.
-//!
-//! The *controller's* key is the operator's signing key. *Entries* are the assignments and values in buckets.
 
 mod batches;
 mod compared;

@@ -1,8 +1,7 @@
 //! How far a rollout has come on each machine.
 //!
-//! A rollout moves machines from a module's old revision to the new one, the *target*. A later change can
-//! replace a rollout before its end, and such rollouts form a *chain*. A machine that already had the
-//! replaced target is *carried* over: it keeps that target until its turn in the new rollout.
+//! A later change can replace a rollout before its end, and such rollouts form a *chain*. A machine that
+//! already had the replaced target is *carried* over: it keeps that target until its turn in the new rollout.
 
 mod layers;
 mod stored;

@@ -1,16 +1,14 @@
 //! The revisions of a module: what is declared for it, and what that means for each machine.
 //!
-//! A module has a *target* revision and, with a rollout, the *base* that machines come from. Its *settings*
-//! are the assignment, which has the plan, and the config values. Each text is stored once, and named by a
-//! [`TextId`]. Assignments are signed ahead for every machine, so that `serve` can deliver them without the
-//! key.
+//! A module has a target revision and, with a rollout, the base that machines come from. `Side::Before` and
+//! `Side::Undo` both mean the base: before a machine's turn, and in a rollback. A new change can replace the
+//! target of a rollout that is under way.
 //!
-//! A *plan* describes the module's files. If it has a rollout *policy*, machines get a change in *turns*, a
-//! few at a time. `Side::Before` and `Side::Undo` both mean the base: before the turn, and in a rollback.
+//! Each text is stored once, and named by a [`TextId`]. Assignments are signed ahead for every machine, so
+//! that `serve` can deliver them without the key.
 //!
-//! A machine reads each setting from its own *entry* in a bucket. A new change can *replace* the target of a
-//! rollout that is under way. A *staged* secret is a new value that machines only get in their turn; its name
-//! is `own/MODULE/NAME`, followed by a machine or group if it isn't for all.
+//! A machine only gets a staged secret in its turn. Its name is `own/MODULE/NAME`, followed by a machine or
+//! group if it isn't for all.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -44,7 +42,7 @@ pub(crate) struct Revision {
     /// These follow from the values and the groups, unless a change of a group was rolled back.
     #[serde(with = "super::shared_inputs")]
     pub machines: BTreeMap<String, Arc<Inputs>>,
-    /// Identifies the *batch*: the last secrets that were set together with other inputs.
+    /// Identifies the last batch of secrets that were set together with other inputs.
     #[serde(default)]
     pub batch: BatchId,
 }

@@ -1,12 +1,10 @@
 //! The records of a module's rollouts: the last one, which may still be active, and the results of earlier
 //! ones.
 //!
-//! A rollout brings a change to a few machines at a time. It goes from `Running` through `Finishing` to
-//! `Done`, or through `RollingBack` to `RolledBack`. How far each machine has come is stored apart, in
-//! `progress`.
+//! A rollout goes from `Running` through `Finishing` to `Done`, or through `RollingBack` to `RolledBack`. How
+//! far each machine has come is stored apart, in `progress`.
 //!
-//! A *revision* is one version of what is declared for a module; the *target* is the one being rolled out.
-//! `apply` is the command that declares a whole folder of modules, and refuses what was rolled back before.
+//! Revisions that were rolled back are remembered, so that `apply` can refuse them.
 
 use quartermaster_kit::named_enum;
 use serde::{Deserialize, Serialize};

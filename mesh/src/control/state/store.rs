@@ -1,12 +1,13 @@
 //! Reads and changes the state on the broker, and never goes back to an older one.
 //!
-//! The state is a small *head*, which is changed by compare-and-swap, and large, immutable *parts* that it
+//! The state is a small head, which is changed by compare-and-swap, and large, immutable *parts* that it
 //! names by their digests: one for the groups and one for each module. A [`Snapshot`] has them all. Every
-//! state that is read or written also goes into the *copy* on disk, from which it is written back if the
-//! broker loses it.
+//! state that is read or written also goes into the copy on disk, from which it is written back if the broker
+//! loses it.
 //!
-//! The head has the rollouts and the *declaration*, which the operator signs: the list of the parts, and a
-//! *serial* number, a time in milliseconds, above which the next assignments are numbered.
+//! The head has the rollouts and the signed declaration: the list of the parts, and a serial number, a time
+//! in milliseconds, above which the next assignments are numbered. New parts are stored before the head that
+//! names them.
 
 use std::collections::BTreeMap;
 use std::ops::Deref;

@@ -5,8 +5,8 @@
 //! signed header of the assignment.
 //!
 //! Assignments arrive in any order, so without this a moving file could be deleted or refused in between.
-//! Each is signed for up to three *sides*: the new revision (`Target`), and the old one before the machine's
-//! turn in a rollout (`Before`) and in a rollback (`Undo`). A *plan* lists a module's files.
+//! Each is signed for up to three sides: the new revision (`Target`), and the old one before the machine's
+//! turn in a rollout (`Before`) and in a rollback (`Undo`).
 
 use std::collections::{BTreeMap, BTreeSet};
 

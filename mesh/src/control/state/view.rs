@@ -1,7 +1,4 @@
 //! A rollout as operators see it: its record joined with the progress of its machines, as JSON or as text.
-//!
-//! A *rollout* gives a change of a module to a few machines at a time, and is rolled back if they fail. The
-//! service `serve` runs it and stores its progress.
 
 use std::collections::BTreeMap;
 

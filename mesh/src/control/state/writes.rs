@@ -1,12 +1,11 @@
 //! Decides which entries of one machine and module must be written. It needs no broker.
 //!
-//! A machine has an entry for the module's plan, one for each config value, and a *manifest* that lists them,
+//! A machine has an entry for the module's plan, one for each config value, and a manifest that lists them,
 //! so that it can tell when a revision is complete. Each entry carries a *mark*, which changes when the
 //! broker has lost data. An entry with another mark is *stale*, and is written again.
 //!
-//! The *plan* is the signed description of the module's files. A *replaced target* is the revision of a
-//! rollout that a later one has cut short. It is no longer stored, except in the entries of the machines that
-//! got it, which keep it until their turn in the new rollout.
+//! The target of a rollout that a later one has replaced is no longer stored, except in the entries of the
+//! machines that got it. They keep it until their turn in the new rollout.
 
 use std::collections::BTreeSet;
 

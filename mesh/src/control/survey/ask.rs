@@ -1,6 +1,10 @@
 //! Sends a request to many machines, some at a time. The broker says at once which of them are not connected.
 //!
-//! A *survey* asks them what they have of each module. Two replies under one name reveal a cloned machine.
+//! Two replies under one name reveal a cloned machine. A request without a reply soon gives its place to the
+//! next, so that silent machines don't hold up the others.
+//!
+//! Each reply has a digest of itself, its `state`. The reply is kept, and the next survey sends only that
+//! digest. If nothing has changed, the machine says so; otherwise it is asked again in full.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;

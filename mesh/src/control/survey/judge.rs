@@ -3,8 +3,6 @@
 //! The machine's reply to a survey has the digests of its plans and values, and the versions of its secrets.
 //! They are compared with what is [`Expected`]. Each [`Finding`] also says whether the state will pass by
 //! itself, and what `serve` can send again to repair it.
-//!
-//! A *plan* describes a module's files. A machine's *entries* are its plan and values on the broker.
 
 use std::collections::{BTreeMap, BTreeSet};
 

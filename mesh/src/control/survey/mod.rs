@@ -4,9 +4,8 @@
 //! This file, `ask` and `services` collect the facts. `judge` and `status` draw the conclusions in plain
 //! code.
 //!
-//! Operators declare a *revision* of each module: the plan of its files, and its config values. These reach a
-//! machine's *client* as *entries* in buckets, and with a *rollout* only a few machines at a time. `serve` is
-//! the mesh's central service, which repeats the survey and sends machines what they have missed.
+//! The client's latest report is the source of its reply. A survey adds what the machine can't know: that it
+//! is offline, cloned or behind. `serve` repeats the survey, and sends machines what they have missed.
 
 mod ask;
 mod judge;

@@ -1,8 +1,7 @@
 //! Looks for problems of `serve`, the vault and the brokers, for the status of the mesh.
 //!
-//! `serve` is the service that lets machines join and runs rollouts, and the vault hands out secrets. The
-//! brokers keep streams in two NATS accounts: `mesh` for what machines read, and `state` for groups, members
-//! and rollouts. A *revocation* bars the key of a removed machine.
+//! The brokers keep streams in two NATS accounts: `mesh` for what machines read, and `state` for groups,
+//! members and rollouts.
 
 use std::collections::BTreeMap;
 

@@ -1,9 +1,9 @@
 //! The state of a whole mesh, with a verdict. `status`, the page and the metrics of `serve` show it.
 //!
-//! It sums up a survey, which has a *view* of each machine with a *finding* for each of its modules.
+//! It sums up a survey, which has a view of each machine with a finding for each of its modules.
 //!
-//! A *module* is a set of files. It is `Applied` if the machine has what is declared, `Behind` if it has an
-//! older revision or older secrets, and `Waiting` if it lacks a value or a service.
+//! A module is `Applied` if the machine has what is declared, `Behind` if it has an older revision or older
+//! secrets, and `Waiting` if it lacks a value or a service.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,6 @@
 //! Surveys in simulated time. Each machine is in a situation for which the manual names a state.
+//!
+//! Replies are delayed, missing or repeated.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;

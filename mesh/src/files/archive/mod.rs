@@ -1,4 +1,6 @@
 //! Reads template archives into memory, with limits. Nothing is unpacked to disk.
+//!
+//! An archive with a link, a device, a duplicate name or a path that leads outside is rejected as a whole.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};

@@ -1,11 +1,11 @@
 //! Fills a template, and ensures that each value changes only its own setting.
 //!
-//! If a plan declares the format of a text, the template is also filled with *stand-ins*: harmless numbers,
-//! one for each placeholder. Both texts are parsed and must have the same settings. A value that *spreads*,
-//! for example by closing a quote or by adding a line with another key, is refused.
+//! If a plan declares the format of a text, the template is also filled with stand-ins: harmless numbers, one
+//! for each placeholder. Both texts are parsed and must have the same settings. A value that *spreads*, for
+//! example by closing a quote or by adding a line with another key, is refused.
 //!
 //! A value is `written` with the quotes and escapes of its filter, and `meant` is what the program should
-//! read. A *collection* is a value that joins whole lines from several modules.
+//! read. The value of a collection consists of whole lines from several modules.
 
 use std::borrow::Cow;
 

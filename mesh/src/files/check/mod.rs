@@ -1,15 +1,14 @@
 //! Checks a plan with its templates before any value is available: what they need, and whether they can be
 //! filled at all.
 //!
-//! A *plan* lists a module's files and its *items*, the texts that it contributes to collections. [`read`]
-//! parses their templates. [`prepare`] then finds the *meaning* of each placeholder, which says where its
-//! value comes from, and gathers the *wants*: the values that must be fetched from outside of the plan.
+//! [`read`] parses the templates of a plan's files and items. [`prepare`] then finds the *meaning* of each
+//! placeholder, which says where its value comes from, and gathers the wants: the values that must be fetched
+//! from outside of the plan.
 //!
-//! A *collection* joins the items of a machine's modules into one value. A *provision* is a service, such as
-//! a database, that one module (the provider) offers to others (its *consumers*). A consumer reads *bound*
-//! values from the provider, and the provider reads the list of its consumers with their credentials.
-//!
-//! An error is *permanent* if waiting for values can't cure it: the plan or a template has to change.
+//! An error is *permanent* if waiting for values can't cure it: the plan or a template has to change. A
+//! module with such an error fails before any value is requested. Items are stored in a bucket, where secrets
+//! are not allowed, so an item that uses a secret or consumers is such an error. So is one that uses a
+//! collection.
 
 mod format;
 mod line_breaks;

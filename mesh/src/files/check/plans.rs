@@ -1,8 +1,4 @@
 //! Checks of whole plans, for the operator's commands with and without a broker.
-//!
-//! A *plan* is what a node gets of a module: the contents of the module's file, the address of its templates,
-//! and *placement* values such as ports and directories. In a *managed* file, the module sets only some keys
-//! or a block.
 
 use crate::files::archive::Templates;
 use crate::files::template::near_misses;

@@ -1,9 +1,7 @@
-//! Resolves the placeholders of a *plan*, the description of a module's files: where the value of each comes
-//! from.
+//! Resolves the placeholders of a plan: where the value of each comes from.
 //!
-//! A placeholder is written `${kind:name}`. Its value is either in the plan itself (a *placement* value, such
-//! as a port) or must be fetched (a [`Want`]). A *provision* is something that one module, the provider,
-//! offers to others, its consumers; the values that it serves to one of them are *bound* values.
+//! The value of `${kind:name}` is either in the plan itself, as a placement value, or must be fetched (a
+//! [`Want`]).
 
 use quartermaster_kit::text::escape_bounded;
 use quartermaster_runtime::suggest::{hint, misspells};
@@ -218,8 +216,7 @@ pub(crate) fn secret_of(module: &str, node: &str, plan: &Plan, name: &str) -> Op
     Some(SecretName::Provision(binding(entry, node, module)))
 }
 
-/// Returns the *binding* for an entry in the plan of this module: which consumer uses which provision. It
-/// names their credential in the vault.
+/// Returns the binding for an entry in the plan of this module. It names their credential in the vault.
 pub(crate) fn binding(entry: &ProvisionPlan, node: &str, module: &str) -> Binding {
     Binding {
         provider: entry.provider.clone(),

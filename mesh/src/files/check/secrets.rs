@@ -1,12 +1,12 @@
 //! Ensures that a program reads each secret as the text that is in the vault.
 //!
-//! The text of a file is parsed twice: once with *stand-ins*, harmless numbers, in place of the secrets, and
+//! The text of a file is parsed twice: once with stand-ins, harmless numbers, in place of the secrets, and
 //! once with the secrets. Putting the secrets into the settings of the first must give those of the second.
 //! Otherwise the format has interpreted a part of a secret, such as a backslash or a `#`. A file of plain
-//! `ini` is checked in every dialect that can read it.
+//! `ini`, whose module names no dialect, is checked in every dialect that can read it.
 //!
-//! *Plain* means that the module names no dialect. A secret is `written` with the escapes of its filter and
-//! the quotes `around` it; `meant` is what the program should read.
+//! A secret is `written` with the escapes of its filter and the quotes `around` it; `meant` is what the
+//! program should read.
 
 use std::collections::BTreeMap;
 

@@ -1,8 +1,8 @@
 //! The index of the modules that use each provision.
 //!
-//! A *provision* is something that a module offers to others, such as a database. A module whose plan asks
-//! for it is a *consumer*, and that entry of its plan is a *binding*. The provider's templates can list all
-//! consumers, so the index says which lists are affected when a module's assignment to a node changes.
+//! A provider's templates can list all its consumers, so the index says which lists are affected when a
+//! module's assignment to a node changes. `bound` has the bindings of each assignment, and `keys` is its
+//! reverse index.
 
 use std::collections::{BTreeMap, BTreeSet};
 

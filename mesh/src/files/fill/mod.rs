@@ -1,13 +1,8 @@
 //! Fills files and collection items with values, and determines which ones are missing or refused. Machines
 //! and previews both use this; they differ only in where their values come from.
 //!
-//! The caller looks up each [`Want`], a value that a module's *plan* (the description of its files) doesn't
-//! have itself, and puts the results into [`Values`]. It calls `complete` to learn whether anything is
-//! missing, and only then `fill` for each file.
-//!
-//! A *collection* joins texts, its *items*, from several modules. A *provision* is a service, such as a
-//! database, that one module (the provider) offers to others (its *consumers*). A consumer reads *bound*
-//! values from the provider, and the provider reads the list of its consumers with their credentials.
+//! The caller looks up each [`Want`], and puts the results into [`Values`]. It calls `complete` to learn
+//! whether anything is missing, and only then `fill` for each file.
 
 mod consumers;
 mod state;

@@ -1,10 +1,6 @@
 //! What is known of the values that a module reads.
 //!
-//! These types are the input for filling files. The *registry* says for each kind of placeholder who owns
-//! its values and which bucket has them.
-//!
-//! A *provision* is a service, such as a database, that one module (the *provider*) offers to others (its
-//! *consumers*). *Bound* values are what the provider tells one consumer.
+//! These types are the input for filling files.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! Manages a block of lines between two marker lines.
 //!
-//! This is for files whose syntax the mesh doesn't know. The *target* is the file's text, and the *fragment*
-//! is what belongs between `# quartermaster begin MODULE` and `# quartermaster end MODULE`.
+//! This is for files whose syntax the mesh doesn't know. The fragment belongs between
+//! `# quartermaster begin MODULE` and `# quartermaster end MODULE`.
 
 use std::ops::Range;
 

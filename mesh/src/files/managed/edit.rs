@@ -1,11 +1,10 @@
 //! The merge by path, for every format with keys. A [`Syntax`] reads a text and makes single edits; this file
 //! decides which.
 //!
-//! The *target* is the text of the file, and the *fragment* has the keys that the engine, the mesh's writer
-//! of files, wants in it. The engine *claims* each key that it sets. If the key existed, it *takes* it and
-//! keeps the old text, to *give it back* when the key is *stale*: no longer in the fragment. A map is either
-//! a *branch*, whose members are merged one by one, or a *whole*, which counts as one value. A *vacant* node
-//! is null or an empty map.
+//! The engine claims each key of the fragment that it sets in the target. If the key existed, it *takes* it
+//! and keeps the old text, to *give it back* when the key is *stale*: no longer in the fragment. A map is
+//! either a *branch*, whose members are merged one by one, or a *whole*, which counts as one value. A
+//! *vacant* node is null or an empty map.
 //!
 //! Edits are made in rounds, and the text is read again after each. So the result is only accepted if the
 //! format's reader finds the wanted values in it, and all others unchanged.

@@ -2,7 +2,7 @@
 //! changed.
 //!
 //! The *target* is the file's present content, and the *fragment* is the filled template that is merged into
-//! it. The *engine* is the part of the mesh that writes files.
+//! it.
 //!
 //! The functions are pure. The caller stores the engine's [`FileClaims`] and passes them to the next merge,
 //! so that keys that are no longer in the fragment are removed or given back. `edit` is the merge; each

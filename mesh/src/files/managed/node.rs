@@ -2,8 +2,6 @@
 //!
 //! The reader of each format builds a tree of [`TextNode`]s. The merge compares their meanings, and uses
 //! their byte ranges to edit the text without touching its comments and layout.
-//!
-//! The *merge* puts a module's keys into a file that also has keys of others.
 
 use std::ops::Range;
 

@@ -5,7 +5,7 @@
 //! *implicit* table has no header, and exists only through those below it.
 //!
 //! `old` and `ours` are nodes of the file, and `new` is one of the filled template. The merge works in
-//! *rounds*, and reads the text again after each. `old_text` saves a key before it is first replaced, for
+//! rounds, and reads the text again after each. `old_text` saves a key before it is first replaced, for
 //! `restore`.
 //!
 //! A node's *form* is `Inline` for a value after `=`, `Lines` for a table with a header and for the root, and

@@ -1,6 +1,5 @@
 //! Finds out whether a secret may remain in a shared file, because a program or a person has copied it. The
-//! file must then stay private when the *engine*, the mesh's writer of files, takes out its part: the
-//! *fragment*.
+//! file must then stay private when the engine takes out its fragment.
 //!
 //! The engine isn't told which values are secret. So it notes every value, and every long word of one, that
 //! is new to the file. A *trace* is the hash of such a value or word.

@@ -3,8 +3,7 @@
 //! Whatever isn't exactly `${kind:name}` is copied as text, so a typing mistake would reach the file
 //! unnoticed. These *near misses* become warnings for the template's author.
 //!
-//! The *kind* says where a value comes from, such as `config`, `secret` or `port`. A Jinja template writes
-//! `{{ kind.name }}` instead, so there even a correct `${kind:name}` is a miss.
+//! A Jinja template writes `{{ kind.name }}`, so there even a correct `${kind:name}` is a miss.
 
 use quartermaster_kit::text::escape_bounded;
 

@@ -11,8 +11,7 @@
 //! Dollar signs are escaped by doubling them. If the number n of dollars before the brace is odd, the result
 //! is (n-1)/2 dollars and the value. If n is even, the result is n/2 dollars and the rest as written.
 //!
-//! The *kind* says where a value comes from, as in `${config:port}` or `${secret:password}`. The rule for
-//! `first` keeps the forms of a shell, such as `${v:-x}`, from being placeholders.
+//! The rule for `first` keeps the forms of a shell, such as `${v:-x}`, from being placeholders.
 
 mod filter;
 pub(crate) mod jinja;

@@ -1,8 +1,7 @@
 //! Follows the assignments bucket, and runs a task for each module that is assigned to this node.
 //!
-//! An *assignment* gives one module to one node, usually with the plan of its files. A *provider* is a module
-//! that serves values to other modules, its *consumers*. These can be on any node, so the index of consumers
-//! is built from the assignments of all nodes.
+//! A provider's consumers can be on any node, so the index of consumers is built from the assignments of all
+//! nodes. If keys are pinned, only a signed removal unassigns a module.
 
 use std::collections::BTreeSet;
 use std::panic::AssertUnwindSafe;

@@ -1,4 +1,4 @@
-//! The client's side of the socket of the engine, which is the program that writes the files.
+//! The client's side of the engine's socket.
 //!
 //! The write requests of all modules go through one queue and share one connection. Every other request opens
 //! a connection of its own, so that it doesn't wait behind them. Each request and each reply is one line.
@@ -96,10 +96,10 @@ impl EngineClient {
         }
     }
 
-    /// Sends a *notice*: which version of its plan and values a module has, and whether its files can be
-    /// filled. If a rollback leads to a version that can't be filled, the engine restores the files that it
-    /// has saved, and so replies as to a write. The notice uses a connection of its own, so that it doesn't
-    /// wait while the programs of other modules are restarted.
+    /// Sends a notice: which revision a module has, and whether its files can be filled. If a rollback leads
+    /// to a revision that can't be filled, the engine restores the files that it has saved, and so replies as
+    /// to a write. The notice uses a connection of its own, so that it doesn't wait while the programs of
+    /// other modules are restarted.
     pub(super) async fn announce(&self, node: &str, notice: RevisionNotice) -> EngineReply {
         let Some(socket) = self.socket.get() else { return EngineReply::Unavailable };
         let Ok(_permit) = self.notices.acquire().await else { return EngineReply::Unavailable };

@@ -1,9 +1,7 @@
 //! Looks up the values that a module's templates read, without asking the broker.
 //!
-//! A [`Want`] names such a value. Most come from the *mirrors*, the local copies of buckets: config values,
-//! the texts (*items*) that the modules of a node contribute to a shared *collection*, and *bound* values. A
-//! provider is a module that offers a *provision*, such as a database, to other modules, its consumers; bound
-//! values are what it tells one of them. Secrets and the lists of consumers have indexes of their own.
+//! A [`Want`] names such a value. Config values, items and bound values come from the mirrors. Secrets and
+//! the lists of consumers have indexes of their own.
 
 use bytes::Bytes;
 

@@ -1,11 +1,9 @@
 //! Keeps local copies of the buckets with values for this node: the registry, config values, items of
 //! collections, and what providers serve.
 //!
-//! Such a copy is a *mirror*. The *registry* says which bucket has the values of each kind, and so decides
-//! which other buckets are mirrored. When an entry changes, the modules that read it are woken.
-//!
-//! A *collection* joins texts, its *items*, from several modules of a node. A *provider* is a module that
-//! offers a service to others, and has a bucket of its own with the *bound* values for each of them.
+//! The registry decides which other buckets are mirrored; each provider has one of its own. When an entry
+//! changes, the modules that read it are woken. A known value stays in use if its new entry is invalid, or if
+//! a restore has brought back an older one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

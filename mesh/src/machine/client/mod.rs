@@ -1,6 +1,5 @@
-//! The client that runs on each node. It keeps the files of the node's modules as their assignments say. An
-//! *assignment* gives a module to a node, with the *plan* that lists its files and templates. The client
-//! fills them, and another program, the engine, writes them.
+//! The client that runs on each node. It keeps the files of the node's modules as their assignments say: it
+//! fills their templates, and the engine writes the results.
 //!
 //! Each module has a task that runs `module::Module::reconcile` whenever something that it has read changes.
 //! What it reads is in `Node`, which all tasks share and which outlives each of them. `assignments`,
@@ -8,10 +7,8 @@
 //! all tasks.
 //!
 //! Whoever changes a value wakes the modules that read it. A module reads all its values at once, and from
-//! then on is woken by changes, so it can't miss one.
-//!
-//! A *mirror* is the local copy of a bucket with values, and a *want* names a value that a module reads. The
-//! *vault* is the service that has the secrets. A *rollout* brings a change to a few machines at a time.
+//! then on is woken by changes, so it can't miss one. Whoever needs both `state` and `records` locks `state`
+//! first.
 
 mod assignments;
 mod engine;

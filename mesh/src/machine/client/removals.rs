@@ -1,8 +1,8 @@
-//! Follows the modules that have lost their *plan*, the list of their files in their assignment to this node,
-//! until the engine has removed those files. Only then are they reported as removed.
+//! Follows the modules that have lost their plan, until the engine has removed their files. Only then are
+//! they reported as removed.
 //!
 //! The engine is a separate program, and removes files on its own when an assignment goes. So the client
-//! polls it. A module whose removal is unfinished is a *leftover*; it gets a report if that is slow or has
+//! polls it. A module whose removal is unfinished is a leftover; it gets a report if that is slow or has
 //! failed.
 
 use std::collections::{BTreeMap, BTreeSet};

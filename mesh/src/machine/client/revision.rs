@@ -1,10 +1,12 @@
-//! Decides whether a module's plan (the list of its files), its values and its secrets belong to one
-//! *revision*: one version of what the operator has declared.
+//! Decides whether a module's plan, values and secrets belong to one revision.
 //!
-//! They arrive separately and in any order, and files must not get a mix of old and new ones. The *manifest*,
-//! an entry in the config bucket, has the digests of the plan and the values. It also names a *batch*: the
-//! last secrets that were set together with other inputs. Each answer of the vault has a *context* with the
-//! batches that it fits and the versions that the module's secrets had at that moment.
+//! They arrive separately and in any order, and files must not get a mix of old and new ones. The manifest,
+//! an entry in the config bucket, has the digests of the plan and the values. It also names a batch. Each
+//! answer of the vault has a context with the batches that it fits and the versions that the module's secrets
+//! had at that moment.
+//!
+//! The client compares all three parts before each write. A secret whose context doesn't fit is requested
+//! again at once, and then like one without an answer.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -5,8 +5,8 @@
 //! carries out. It limits the number of open requests, retries with backoff, and never goes back to an older
 //! version of a secret.
 //!
-//! A module's *plan* names its secrets, and comes with its entry in the assignments bucket. A request has the
-//! *revision* of that entry, so that the vault doesn't answer before it knows the plan too.
+//! A request has the revision of the assignment whose plan names the secret, so that the vault doesn't answer
+//! before it knows the plan too.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;

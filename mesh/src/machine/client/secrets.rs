@@ -2,10 +2,11 @@
 //! the vault announces a change.
 //!
 //! [`Secrets`] has the values and knows which modules use them, [`SecretRequests`] decides when to ask, and
-//! the task [`ask_vault`] sends the requests. The *registry* says where the vault is, and can change.
+//! the task [`ask_vault`] sends the requests. The registry says where the vault is, and can change.
 //!
-//! A module's *assignment* to this node names the secrets that it may read. A request has that entry's
-//! *revision* in its bucket, so that the vault doesn't answer before it has seen the assignment too.
+//! Secrets are only kept in memory, and the old value stays in use until the new one arrives. A request has
+//! the revision of the assignment that names the secret, so that the vault doesn't answer before it has seen
+//! that too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

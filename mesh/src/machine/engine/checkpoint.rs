@@ -1,13 +1,11 @@
 //! Rolls a module back to a revision that could not be written, because it waited for a value or failed.
 //!
-//! A *revision* is a module's plan, which lists its files, with its values. The client, which fills the
-//! templates, can't produce the files of such a revision, so the engine must remember what the machine had at
-//! that time. The revision gets an empty [`Checkpoint`] in the *ledger*, the engine's database, and later
-//! revisions add each file to it before they change it. A *job* is the change of one file; to *stage* it is
-//! to prepare it without touching the target.
+//! The client can't produce the files of such a revision, so the engine must remember what the machine had at
+//! that time. The revision gets an empty [`Checkpoint`] in the ledger, and later revisions add each file to
+//! it, encrypted, before they change it. A job has the file's entry from before and after the change, as
+//! `previous` and `next`.
 //!
-//! The ledger has an *entry* for each file, with its module and how it is written. A job has that entry from
-//! before and after the change, as `previous` and `next`. *Declarations* are all modules' present plans.
+//! A checkpoint is deleted when its revision is written, when the module leaves, or after 16 other revisions.
 
 use std::collections::{BTreeMap, BTreeSet};
 

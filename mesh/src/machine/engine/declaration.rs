@@ -1,9 +1,8 @@
 //! The engine's copy of each module's declaration: which files it may write, and with which owner and mode.
 //!
-//! The client, which fills templates, sends only the contents of files. The engine itself reads each module's
-//! *assignment* to this machine, so that a client can't make it write a path or run a command that the *plan*
-//! in it doesn't list. An *owned* file is wholly the engine's; in a *managed* one it has only some keys, or a
-//! block between marker lines.
+//! The client sends only the contents of files. The engine itself reads each module's assignment to this
+//! machine, so that a client can't make it write a path or run a command that the plan in it doesn't list. If
+//! a plan can't be read, the module's files are kept.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;

@@ -2,11 +2,7 @@
 //! has to notify.
 //!
 //! [`EngineLedger`] has all of it in memory, and [`LedgerStore`] commits each change to disk before it
-//! applies it there. A row that can't be read is set aside, and doesn't keep the engine from starting. A
-//! *managed* file is one in which the engine owns only some keys or a block.
-//!
-//! The *engine* is the program that writes the files of a machine's modules. To *notify* a program is to
-//! restart or reload it, or to run a command, because its files have changed.
+//! applies it there. A row that can't be read is set aside, and doesn't keep the engine from starting.
 
 mod checkpoints;
 mod history;

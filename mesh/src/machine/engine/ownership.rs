@@ -1,11 +1,10 @@
 //! Which module may write a path, and when a file is no longer anybody's.
 //!
 //! A module whose plan lists a path is a *claimant*, and the one that last wrote it is its *holder*. When a
-//! path moves between modules, their new assignments arrive one after the other. Each comes with a *handover*
+//! path moves between modules, their new assignments arrive one after the other. Each comes with a handover
 //! that names the other module, so that the file is neither removed nor refused in between.
 //!
-//! An *assignment* gives a module to this machine, and its *plan* lists the files. `arrivals` has the last
-//! change of each assignment, with its serial number, its cause and its handovers.
+//! `arrivals` has the last change of each assignment, with its serial number, its cause and its handovers.
 
 use super::declaration::{Declaration, Declarations, DeclaredFile};
 use super::disk::FilePath;

@@ -1,8 +1,8 @@
 //! Notifies programs of changes: restarts or reloads systemd units and runs commands.
 //! Commands come from the allowed folder and run without a shell, with an empty environment.
 //!
-//! An *action* is one of these. A module's *plan*, the list of its files, names one for each file that needs
-//! it.
+//! A plan names one such action for each file that needs it. systemd is called through `systemctl`; on a
+//! machine without systemd, actions on units are skipped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

@@ -1,12 +1,10 @@
 //! Removes files that no module declares any more, or gives them back as they were.
 //!
-//! What remains depends on how the file was written. An *owned* file is deleted, or gets back the original
-//! that it replaced. A *managed* file loses only the engine's keys or block. A *seed*, which is only initial
-//! content, stays if its program has changed it. The ledger, the engine's database, has what is needed to
-//! decide this.
+//! What remains depends on how the file was written. An owned file is deleted, or gets back the original that
+//! it replaced. A managed file loses only the engine's keys or block. A seed stays if its program has changed
+//! it. The ledger has what is needed to decide this.
 //!
-//! A *declaration* is the engine's copy of a module's *plan*, which lists its files. Their contents come in
-//! *requests* from the client, the program that fills the templates.
+//! If a request of the client is expected, the old files only go after it has written the new ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

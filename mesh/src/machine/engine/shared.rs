@@ -1,9 +1,8 @@
-//! Merges the engine's part into a *managed* file, which it shares with other programs.
+//! Merges the engine's part into a managed file, which it shares with other programs.
 //!
-//! That part, the *fragment*, is a set of keys or a marked block. The file's record has the engine's
-//! *claims*: its keys and their old values, which are given back when it withdraws. If the fragment has a
-//! secret, the file is made private. It stays so while it has a *trace*: a copy of such a value outside of
-//! the fragment.
+//! The fragment is a set of keys or a marked block. The file's record has the engine's claims: its keys and
+//! their old values, which are given back when it withdraws. If the fragment has a secret, the file is made
+//! private. It stays so while it has a trace of such a value outside of the fragment.
 
 use zeroize::Zeroizing;
 

@@ -1,14 +1,11 @@
 //! Decides what a requested file should become.
 //!
-//! There are three write modes: the engine controls all of an *owned* file, only some keys or a block of a
-//! *managed* file, and only the first content of a *seed*. The result is a [`Job`], with the new content and
-//! the file's next entry in the ledger, the engine's database. Most cases here are changes of mode or module,
-//! which must keep enough in that entry to be rolled back.
+//! The result is a [`Job`], with the new content and the file's next entry in the ledger. Most cases here are
+//! changes of write mode or module, which must keep enough in that entry to be rolled back.
 //!
-//! An entry has a *record* of the last write and a *history*. There, `original` is what the path had before
-//! it was first owned (`Intact` if it never was), `displaced` is an owned file's last state in another mode
-//! or module, and `undeclared` has the attributes from before the module declared them.
-//! *Attributes* are a file's user, group and permissions.
+//! An entry has a record of the last write and a history. There, `original` is what the path had before it
+//! was first owned (`Intact` if it never was), `displaced` is an owned file's last state in another mode or
+//! module, and `undeclared` has the attributes from before the module declared them.
 
 use super::declaration::{DeclaredAttributes, DeclaredFile};
 use super::disk::{ExistingFile, FileAttributes, FilePath, FolderCache, OpenFolder};

@@ -1,6 +1,6 @@
 //! Shows the new content of a module to its `validate` commands.
 //!
-//! The commands get *candidates*: copies of the new files in hidden folders. The files are written anew
+//! The commands get candidates: copies of the new files in hidden folders. The files are written anew
 //! afterwards, so other modules needn't wait for a command, and a command can't change what is written. A
 //! *verdict* links the two by the hash of the accepted content.
 

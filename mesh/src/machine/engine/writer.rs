@@ -1,12 +1,11 @@
-//! Writes files to disk and records them in the ledger, the engine's database.
+//! Writes files to disk and records them in the ledger.
 //!
 //! Each file is a [`Job`]. It is first *staged* as a temporary file beside its target, then recorded together
 //! with the programs to notify, and only then *placed*. So after a crash, the ledger knows of every file that
 //! may have changed. Start reading at [`FileWriter::write`].
 //!
-//! A *candidate* is a temporary file that is only written for a `validate` command. A *checkpoint* saves a
-//! module's files as they were while it had a version that could not be written, for example for lack of a
-//! value. A rollback to that version has no other source for them.
+//! All files of a request are staged before any target is replaced, so that a module never has a mix of
+//! versions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -37,7 +36,7 @@ pub struct FileWriter {
 
 /// The requested files of one module, with what the service has found out for them.
 pub(super) struct ModuleRequest {
-    /// The engine's copies of all modules' *plans*, which list the files that each may write.
+    /// The engine's copies of all modules' plans.
     pub declarations: Arc<Declarations>,
     /// The plan of this module.
     pub declaration: Arc<Declaration>,

@@ -1,7 +1,6 @@
 //! Describes how two declarations differ, and which machines that concerns.
 //!
-//! The commands `diff` and `apply` show the result. A *setting* is a module's assignment or one of its
-//! values, and its *target* is the machine or group that it is declared for.
+//! The commands `diff` and `apply` show the result.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -234,8 +233,8 @@ fn value_change(old: Option<&str>, new: Option<&str>) -> String {
     old.into_iter().chain(new).map(shown).collect::<Vec<_>>().join(" → ")
 }
 
-/// Says which part of an assignment differs: the archive of templates, or the *plan*, which is the rest, such
-/// as the files' paths, the commands that validate them, and ports.
+/// Says which part of an assignment differs: the archive of templates, or the rest of the plan, such as the
+/// files' paths, the commands that validate them, and ports.
 fn plan_change(old: Option<&str>, new: Option<&str>) -> &'static str {
     let Some((old, new)) = old.zip(new) else { return "" };
     let validates_alike = read_validators(old.as_bytes()) == read_validators(new.as_bytes());

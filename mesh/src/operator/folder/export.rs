@@ -1,12 +1,8 @@
 //! Writes a declaration as a folder that reads back as exactly the same.
 //!
 //! This is the command `export`, the reverse of `apply`. Groups, assignments and short values go into
-//! `mesh.yaml`, and other values into `files`. Each distinct *plan*, the description of a module's files,
-//! gets a folder in `modules` with its templates.
-//!
-//! The *declaration* is what the broker stores of the operators' wishes. It has each setting by *target*, a
-//! machine or `@group`. A setting without a `config` name is the module's assignment, whose text has the
-//! plan.
+//! `mesh.yaml`, and other values into `files`. Each distinct plan gets a folder in `modules` with its
+//! templates.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

@@ -1,11 +1,10 @@
 //! Turns the modules of a folder into checked assignments.
 //!
 //! `mesh.yaml` only says which machines get a module. Its description and templates are in `modules/NAME`.
-//! This file packs the templates into an archive, and builds the *plan* that tells machines which files to
-//! fill from it.
+//! This file packs the templates into an archive, and builds the plan that tells machines which files to fill
+//! from it.
 //!
-//! A *reference* is the address of an archive, and a *target* is a machine or a group. A *fault* refuses the
-//! folder; a warning doesn't.
+//! A fault refuses the folder; a warning doesn't.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,6 +1,5 @@
 //! Reads `mesh.yaml`, the file in which an operator declares groups of machines, their modules and values,
-//! and the names of secrets. Modules and values belong to a *target*: a machine, a group such as `@web`, or
-//! `@all`.
+//! and the names of secrets.
 //!
 //! The reader continues after a mistake, so that it can report all of them at once, each with its line.
 
@@ -302,8 +301,7 @@ impl Reader<'_> {
         }
     }
 
-    /// With `plan: false`, the module is assigned without a *plan*, the description of its files, and so
-    /// needs no folder.
+    /// With `plan: false`, the module is assigned without a plan, and so needs no folder.
     fn assignment(&mut self, target: &str, module: String, place: TextPosition, options: Entries) {
         let mut from = Some(module.clone());
         let mut placement = Placement::new();

@@ -1,10 +1,9 @@
 //! Checks a folder with `mesh.yaml` as a whole, and names the place of each finding.
 //!
 //! The [`Preview`] finds what would go wrong in the machines' files. This adds secrets that are unused or
-//! missing, and names of machines that look misspelled. A *fault* refuses the change; a warning doesn't.
+//! missing, and names of machines that look misspelled. A fault refuses the change; a warning doesn't.
 //!
-//! The folder declares which machines get which modules. Each *assignment* gives a module to a *target*: a
-//! machine, a group or all. Secrets are only named there; their values are in the vault.
+//! Secrets are only named in the folder; their values are in the vault.
 
 use std::collections::BTreeSet;
 

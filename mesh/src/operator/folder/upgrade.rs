@@ -1,7 +1,7 @@
 //! Keeps what version 0.2.0 has stored from the same folder, so that an unchanged folder is no change.
 //!
-//! That version stored some values as another text: without the *marks* that give `no` its YAML type, with
-//! the entries of a merge key in another order, and with an exponent in very small or large numbers. Only
+//! That version stored some values as another text: without the marks that give `no` its YAML type, with the
+//! entries of a merge key in another order, and with an exponent in very small or large numbers. Only
 //! Ansible's rules need today's text, so a module gets it with its first file that follows them.
 
 use std::collections::BTreeSet;

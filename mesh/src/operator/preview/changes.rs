@@ -1,8 +1,7 @@
 //! How the files of machines change, grouped by equal change.
 //!
 //! [`ChangeList`] compares each machine's files before and after a change, so that an operator sees one diff
-//! for all machines that share it. A module writes an *owned* file as a whole, a *seed* only if it doesn't
-//! exist, and only a part of a *managed* file.
+//! for all machines that share it.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};

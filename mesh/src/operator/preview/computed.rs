@@ -1,7 +1,5 @@
 //! Finds the values that a Jinja template computes with. A stand-in for any other value only appears in the
 //! output, so it can neither cause an error elsewhere nor change the text around it.
-//!
-//! A *stand-in* is what the preview of a change inserts for a value that it doesn't know, such as a secret.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;

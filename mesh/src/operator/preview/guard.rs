@@ -1,10 +1,7 @@
 //! Refuses a change that is certain to fail on a machine.
 //!
 //! Before a change is stored, a [`Preview`] fills the machines' files with it. Certain failures are its
-//! *faults*; everything else, such as a value that is still missing, is a warning.
-//!
-//! The *declaration* is the stored description of which machines get which modules and values, and `apply`
-//! changes many parts of it in one step. A *setting* is a module's assignment (`PLAN`) or one config value.
+//! faults; everything else, such as a value that is still missing, is a warning.
 
 use std::collections::BTreeMap;
 

@@ -1,11 +1,7 @@
 //! The files of one machine, and what keeps it from writing them.
 //!
-//! The preview of a change works this out on the operator's side, before and after the change. Besides files,
-//! a module can fill *items*: texts for a *collection* that a template on the same machine inserts. Its
-//! *consumers* are the modules that use what it provides.
-//!
-//! A *plan* describes a module's files, and `Placed` is a module on this machine with its values. Values that
-//! the operator doesn't know, such as secrets, are filled with made-up *stand-ins*.
+//! The preview works this out on the operator's side, before and after a change, with stand-ins for the
+//! values that the operator doesn't know. Items are filled first, because files contain them.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};

@@ -4,8 +4,8 @@
 //! each machine that the change concerns, and compares their problems and their files. A template is filled
 //! once for each combination of the values that it reads, however many machines have it.
 //!
-//! A *plan* describes a module's files, and `Placed` is a module on one machine. A change *names* it if it
-//! alters its plan or values there, or if the operator has set them again.
+//! `Placed` is a module on one machine. A change *names* it if it alters its plan or values there, or if the
+//! operator has set them again.
 
 mod changes;
 mod collectors;

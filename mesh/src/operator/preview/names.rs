@@ -1,7 +1,6 @@
 //! Finds names of machines that are probably misspelled. Machines needn't exist yet, so none is refused.
 //!
-//! The names that an operator has declared are compared with each other, and with those of the *members*, the
-//! machines that have joined the mesh.
+//! The names that an operator has declared are compared with each other, and with those of the members.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -2,9 +2,6 @@
 //!
 //! The preview of a change warns of them, because the file is written but is probably wrong. Examples are
 //! `port` in place of `config.port`, and a `no` that is stored as text and so counts as true.
-//!
-//! `Placed` is a module on a machine, with its config values as `inputs`. Its *plan* names its secrets, and
-//! has its *placement* values, such as ports.
 
 use std::collections::BTreeSet;
 

@@ -1,10 +1,7 @@
 //! Reads each plan of a mesh once, and the templates of those that a change concerns.
 //!
-//! A *plan* describes a module's files and its *items*, the texts that it contributes to other templates.
-//! Many machines share a plan, so the preview of a change parses it once and caches the filled texts.
-//!
-//! Items are gathered in named *collections*. `Placed` is a module on one machine, and a plan's *placement*
-//! has the values that differ between assignments, such as ports.
+//! Many machines share a plan, so the preview of a change parses it once and caches the filled texts. Plans
+//! that differ only in their placement values share their templates and results.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -125,7 +122,7 @@ impl Plans {
     }
 
     /// Collects the assignments that use another module's service, which they list under `provisions`. The
-    /// templates of that module can list these *consumers*.
+    /// templates of that module can list these consumers.
     pub fn consumers(&self, view: &MeshView<'_>) -> Consumers {
         let mut consumers = Consumers::default();
         if self.plans.values().flatten().all(|plan| plan.contents.provisions.is_empty()) {

@@ -2,9 +2,7 @@
 //!
 //! The review of a folder finds unused and missing secrets with this, from their names alone. A module's own
 //! secret has the *general* name `own/MODULE/NAME`, and can also be stored for a group or a single machine.
-//!
-//! A *target* is such a machine or group. A module's *plan* lists its secrets and its *provisions*, the
-//! services that it uses from other modules. Each use, a `Binding`, may have a credential in the vault.
+//! Each use of a provision, a `Binding`, may have a credential in the vault.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -4,11 +4,6 @@
 //! The preview of a change has no secrets, no values of providers, and none that are yet to be set. It
 //! inserts a made-up token for each, and replaces that with a label such as `<secret:key>` in the result.
 //!
-//! An *item* is a text that a module contributes to a *collection*, which another template inserts. A
-//! *provider* is a module that offers a service, a *provision*, to its *consumers*, and gives them *bound*
-//! values, such as an address. *Placement* values, such as ports, are in the module's plan.
-//!
-//! A placeholder's `Meaning` says where its value comes from, and a `Want` names a value outside the plan.
 //! `Computations` knows which values a Jinja template computes with, instead of only printing them.
 
 use std::borrow::Cow;

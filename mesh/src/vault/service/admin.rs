@@ -1,9 +1,6 @@
 //! The vault's Unix socket for operators: its requests and replies, its client, and its server.
 //!
 //! Each message is one line of JSON. Only root and the vault's own user account have access.
-//!
-//! A *rollout* gives a new value to a few machines at a time. *Deposits* are the credentials that modules
-//! issue to each other and store in the vault.
 
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::os::unix::net::{UnixListener, UnixStream};

@@ -1,7 +1,11 @@
 //! Keeps the vault and the mesh in sync: follows the assignments, and announces changes of values.
 //!
-//! The *assignments* say which machine has which module, and so who reads a secret. An *announcement* tells a
-//! reader of a change; it stays in the vault's store until the broker has confirmed it.
+//! The assignments say who reads a secret. An announcement stays in the vault's store until the broker has
+//! confirmed it, so it is sent later if the broker or its stream is unavailable, even after a crash.
+//!
+//! The vault only answers when it knows all assignments. With pins, only signed assignments and removals
+//! count. Without them, after the bucket was lost or restored, it uses the last known assignments for ten
+//! minutes; if it has just started, it answers nobody in this time.
 
 use std::sync::Arc;
 use std::time::Duration;

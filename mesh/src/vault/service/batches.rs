@@ -1,8 +1,7 @@
-//! Changes several secrets of a module as one *batch*, so that no machine sees only some of the new values.
+//! Changes several secrets of a module as one batch, so that no machine sees only some of the new values.
 //!
-//! A batch takes effect at once (`set_all`), or is *prepared* and waits until the mesh's signed declaration
-//! names it. Each value is then either stored for all machines, or *staged* for a rollout that hands it out
-//! machine by machine.
+//! A batch takes effect at once (`set_all`), or is prepared and waits until the mesh's signed declaration
+//! names it. Each value is then either stored for all machines, or staged for a rollout.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -107,7 +106,7 @@ impl VaultService {
         Ok(AdminReply::Changed { stored, staged })
     }
 
-    /// Returns the batches of all modules. Before that, it *activates* batches if the request asks for it: it
+    /// Returns the batches of all modules. Before that, it activates batches if the request asks for it: it
     /// writes the prepared values that the declaration now names, and records which batches machines get.
     pub(super) async fn answer_batches(
         self: &Arc<Self>,

@@ -1,13 +1,8 @@
 //! Starts and stops the vault, which answers machines and providers over NATS and operators on a socket, and
 //! defines its metrics.
 //!
-//! [`run`] opens the files and supervises the tasks. A mesh has its *own broker* if its logins are JWTs, and
-//! not a fixed list of users. There, several vaults can run. The one that holds the *lease*, a message that
-//! it keeps renewing, answers. It also takes the requests of `quartermaster-mesh serve`, which lets machines
-//! join and rolls out changes.
-//!
-//! A *provider* is a module that offers a service, such as a database, to others. It can *deposit* their
-//! credentials in the vault. *Assignments* say which machine has which module, and so who may read a secret.
+//! [`run`] opens the files and supervises the tasks. In a mesh with its own broker, several vaults can run.
+//! Only the one that holds the lease answers, and it also takes the requests of `quartermaster-mesh serve`.
 
 mod admin;
 mod announcements;

@@ -1,9 +1,9 @@
 //! What the vault does for accounts and operators, whether the values are in its own store or in an external
 //! one.
 //!
-//! Machines read values (`get`), providers *deposit* credentials (`put`), and operators change values and
-//! keys (`administrate`). A *staged* value is one that a rollout hands out machine by machine. A *refusal* is
-//! sent to the account with its reason; after any other error it gets no reply and retries.
+//! Machines read values (`get`), providers deposit credentials (`put`), and operators change values and keys
+//! (`administrate`). A refusal is sent to the account with its reason; after any other error it gets no reply
+//! and retries.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

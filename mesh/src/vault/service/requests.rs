@@ -1,5 +1,4 @@
-//! Receives the vault's requests from NATS: machines get values, and modules put (*deposit*) the credentials
-//! that they issue to other modules.
+//! Receives the vault's requests from NATS: machines get values, and providers deposit credentials.
 //!
 //! The subject of a request ends with the sender's account. This file limits the concurrent requests, has
 //! their signatures verified, and sends the replies; `operations.rs` decides what they say.

@@ -2,6 +2,9 @@
 //!
 //! No machine gets a secret, and no staged or prepared value is used, before that. Nothing is announced
 //! either, because that would overwrite the evidence.
+//!
+//! The comparison is made at the start and after each new connection, and the marks that the broker lacks are
+//! then written. If they can't be read five times, the vault answers without them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,6 +1,6 @@
 //! The vault's part in the rollout of a secret.
 //!
-//! The new value, or the deletion, is *staged* beside the old value. `quartermaster-mesh serve` then has the
+//! The new value, or the deletion, is staged beside the old value. `quartermaster-mesh serve` then has the
 //! vault switch machines to it one by one, and finally commit or discard it.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,9 +1,8 @@
 //! The vault's answers to `quartermaster-mesh serve` and to operators' commands, over the broker.
 //!
-//! `serve` reports the *members*, the machines that have joined, and steers the rollouts of secrets. The
-//! vault keeps a copy of the members, the *roll*, which `serve` can read back. An operator's request is
-//! *sealed*: encrypted for this run of the vault, and signed with the controller's key. `ask_sealed` sends
-//! one.
+//! `serve` reports the members, and steers the rollouts of secrets. The vault keeps its own roll, which
+//! `serve` can read back. An operator's request is *sealed*: encrypted for this run of the vault, and signed
+//! with the controller's key. `ask_sealed` sends one.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -48,8 +47,7 @@ const MAX_SEALED: usize = 2 * 1024 * 1024;
 /// What the vault needs to answer these requests.
 #[derive(Clone)]
 pub(super) struct ServeSide {
-    /// Whose proofs are accepted from machines that join. A *proof*, such as an invitation, shows that a
-    /// machine may do so.
+    /// Whose proofs are accepted from machines that join.
     pub trust: JoinTrust,
     /// The trusted public keys of the controller, which signs for the operators.
     pub pins: Vec<PublicNkey>,
@@ -176,8 +174,7 @@ impl Responder<'_> {
         })
     }
 
-    /// Registers or removes the key of a member, and keeps the member in the roll unless it is *ephemeral*: a
-    /// short-lived machine, which is forgotten when it stays away.
+    /// Registers or removes the key of a member, and keeps the member in the roll unless it is ephemeral.
     async fn update_member(&self, member: &MeshMember, now: WallClock) -> Result<ServiceReply, SecretError> {
         let trust = self.side.trust.clone();
         let pins = self.side.pins.clone();
@@ -201,9 +198,9 @@ impl Responder<'_> {
         Ok(ServiceReply::Done)
     }
 
-    /// Adds a member to the roll, unless that has a record of the same name which takes precedence
-    /// (*outranks* it). Returns an account whose key must be removed: an operator has removed its name, and
-    /// it has joined again with other keys while that was not known.
+    /// Adds a member to the roll, unless that has a record of the same name which outranks it. Returns an
+    /// account whose key must be removed: an operator has removed its name, and it has joined again with
+    /// other keys while that was not known.
     fn add_to_roll(&self, member: &MeshMember) -> Option<String> {
         let mut roll = lock(&self.roll);
 

@@ -40,7 +40,7 @@ impl VaultService {
     }
 
     /// Sets the kept values of all these names as one change, or none of them. Without `at_once`, it may go
-    /// through a *rollout*, which gives it to a few machines at a time.
+    /// through a rollout.
     pub(super) async fn undo(
         self: &Arc<Self>,
         names: Vec<String>,

@@ -1,7 +1,7 @@
 //! Converts the vault's store from the format of an earlier release.
 //!
-//! No value changes. The *head row*, an encrypted checksum of all other rows, gets its present form with the
-//! next change. `vault/migrate.rs` converts the rows about changes of secrets.
+//! No value changes. The head row gets its present form with the next change. `vault/migrate.rs` converts the
+//! rows about changes of secrets.
 
 use std::path::Path;
 

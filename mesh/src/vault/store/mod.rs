@@ -4,8 +4,8 @@
 //! of all rows, which reveals a row that was removed or replaced by an older one. Each change is one
 //! transaction, which also updates the head row. If it fails, nothing is changed.
 //!
-//! An *announcement* is a NATS message that tells a reader of a secret about its change. It is stored in the
-//! same transaction, so that a crash can't lose it.
+//! The announcements of a change are stored in the same transaction, so that a crash can't lose them. The
+//! state in memory only follows once the transaction is committed.
 
 mod migrate;
 mod recovery;

@@ -1,7 +1,8 @@
 //! Two summaries of the vault's store: a checksum of all rows, and an overview of the secrets.
 //!
-//! The checksum is stored encrypted in the *head row*, and verified when the store is opened. Both summaries
-//! combine rows with XOR, so that a change can update them without looking at the other rows.
+//! The checksum is stored encrypted in the head row, and verified when the store is opened. Both summaries
+//! combine rows with XOR, so that a change can update them without looking at the other rows. The checksum
+//! has an HMAC-SHA-256 of each row's name, version and existence.
 
 use std::collections::BTreeSet;
 

@@ -1,10 +1,8 @@
-//! The request `revision` on the engine's socket. With it a machine's client, which fills templates, tells
-//! the engine, which writes the files, which revision a module has and whether it can be written.
+//! The request `revision` on the engine's socket. With it the client tells the engine which revision a module
+//! has and whether it can be written.
 //!
-//! A *revision* is one version of a module's inputs: its *plan* (the list of its files), its config values,
-//! and its *batch* (the secrets that were set with them). Its *manifest* lists these. A revision that can't
-//! be written leaves the files of an earlier one in place. The client can't fill those again after a
-//! rollback, so the engine keeps them. The reply is that of a `write`.
+//! A revision that can't be written leaves the files of an earlier one in place. The client can't fill those
+//! again after a rollback, so the engine keeps them. The reply is that of a `write`.
 
 use serde::{Deserialize, Serialize};
 

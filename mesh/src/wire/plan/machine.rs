@@ -1,8 +1,7 @@
 //! Makes the name and the groups of a machine available to Jinja templates.
 //!
-//! A module's *plan* lists its files, and carries some values itself, the *placement values*. These are added
-//! there, with the kind `machine`. They also get the names of Ansible's variables, so that templates from
-//! Ansible work.
+//! They are added to the plan's placement values, with the kind `machine`. They also get the names of
+//! Ansible's variables, so that templates from Ansible work.
 
 use std::borrow::Cow;
 

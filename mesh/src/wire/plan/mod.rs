@@ -1,8 +1,8 @@
 //! Assignments and their plans.
 //!
-//! An *assignment* gives a machine a module. Its *plan* says which files to write and which secrets they
-//! need, and names the archive with their templates by [`Reference`] and [`Digest`]. `shape` has the types,
-//! `read` decodes and validates them, and `write` encodes them.
+//! A plan says which files to write and which secrets they need, and names the archive with their templates
+//! by [`Reference`] and [`Digest`]. `shape` has the types, `read` decodes and validates them, and `write`
+//! encodes them.
 
 mod machine;
 mod read;

@@ -1,8 +1,8 @@
-//! Decodes and validates *plans*, which say what files a module has and what it needs to fill them.
+//! Decodes and validates plans.
 //!
-//! A plan comes either from the module's file, which an operator writes, or from an *assignment*, the bucket
-//! entry that gives the module to one machine. Errors name their *place*, such as `files[2].path`. Unknown
-//! members are no error; their places are collected for the caller to report.
+//! A plan comes either from the module's file, which an operator writes, or from an assignment. Errors name
+//! their place, such as `files[2].path`. Unknown members are no error; their places are collected for the
+//! caller to report.
 
 use std::collections::BTreeSet;
 
@@ -186,8 +186,7 @@ fn contents(origin: Origin, fields: &mut Fields<'_>, unknown: &mut Unknown) -> R
     Ok(Contents { files, secrets, provisions, provides, items, collections, rollout })
 }
 
-/// Reads a piece of text that the module contributes to a *collection*, which joins those of all modules on a
-/// machine.
+/// Reads an item that the module contributes to a collection.
 fn item(inner: &mut Fields<'_>, seen: &mut UsedNames) -> Result<ItemPlan, FieldError> {
     let item = ItemPlan {
         collection: inner.needed_checked("collection", check_line)?,

@@ -1,9 +1,6 @@
-//! The types of a *plan*, which says what files a module has on a machine and what it needs to fill them.
+//! The types of a plan.
 //!
-//! A *provision* is something that one module, the provider, offers to others, such as a database. A
-//! *collection* joins the *items* of text that several modules on a machine contribute. *Placement values*,
-//! such as ports and directories, are carried by the plan itself. The types that can be deserialized are also
-//! stored in the ledger of the engine, the program that writes the files.
+//! Those that can be deserialized are also stored in the engine's ledger.
 
 use std::{collections::BTreeMap, fmt};
 

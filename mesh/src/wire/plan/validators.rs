@@ -1,7 +1,6 @@
-//! Reads the member `validate` of the files in a *plan*, the list of a module's files.
+//! Reads the member `validate` of the files in a plan.
 //!
-//! It is a command that must accept a file's new content, the *candidate*, before the engine, the program
-//! that writes the files, moves it into place.
+//! It is a command that must accept a file's new content before the engine moves it into place.
 
 use std::collections::BTreeMap;
 
@@ -20,8 +19,7 @@ pub(crate) const CANDIDATE: &str = "%s";
 /// validate would ignore the member `validate`, but refuses an unknown mode.
 pub(super) const MODE_SUFFIX: &str = "+validate";
 
-/// Reads the commands of an *assignment*, the bucket entry that gives a machine a plan as its member
-/// `provisioning`.
+/// Reads the commands of an assignment, which has the plan as its member `provisioning`.
 pub(crate) fn read_validators(assignment: &[u8]) -> Result<Validators, FieldError> {
     let mut fields = Fields::read(assignment, &Limits::FRAME)?;
     let Some(plan) = fields.object("provisioning")? else { return Ok(Validators::new()) };

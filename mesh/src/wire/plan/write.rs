@@ -1,4 +1,4 @@
-//! Encodes an *assignment*, the bucket entry that gives a machine a module and the plan of its files.
+//! Encodes an assignment.
 //!
 //! The types in shape.rs determine most of the JSON. The `…Out` types here are for the parts whose JSON
 //! differs from their Rust form; read.rs is the counterpart.

@@ -1,5 +1,10 @@
 //! The events of a month. Every seed has every event; it only chooses their order, and which two of the
 //! indirect changes are bad.
+//!
+//! The events are dealt from a shuffled deck into four weeks. Before each week, `apply --prune` adds, renames
+//! or removes a module, and one finished rollout is undone. A week begins with two or three changes that have
+//! the healthy mesh to themselves, one of them indirect. The other events overlap: changes, events of
+//! machines, killed services, partitions, and backups and losses of stores.
 
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;

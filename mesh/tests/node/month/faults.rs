@@ -1,4 +1,9 @@
 //! Kills brokers and services, and takes their data away.
+//!
+//! The brokers lose their data right after an `apply` whose own copy is deleted too, and another operator
+//! makes the next change at once. The services are healthy before that `apply`, and the next event waits
+//! until they are again. The vault is restored right after a new secret; the test then restarts a machine,
+//! adds a new one, sets the secret again and restarts the vault.
 
 use std::time::{Duration, Instant};
 

@@ -5,6 +5,8 @@
 //! | `app`, with a policy | renames a file, gives one file of a package back and takes another over |
 //! | `left`, `right` | pass a file to each other |
 //! | the *tenant* | has taken `/etc/motd` over. Only a folder that is applied with `--prune` renames or removes it |
+//!
+//! Machines have files before they join. A bad `apply` also adds a seed file and managed keys.
 
 use std::collections::BTreeMap;
 

@@ -2,6 +2,10 @@
 //!
 //! The file of `app` has three words: one from its template, the title and the secret. No two changes use the
 //! same word, so a file says which changes it comes from.
+//!
+//! Of two commands that overlap, either may win, and one that failed may have taken effect. The model accepts
+//! two excuses from the product: a staged change may be missing if `serve` has logged a rollback since it
+//! began, and a change may be lost with the brokers if its command warned that `serve` does not respond.
 
 use std::collections::BTreeSet;
 use std::time::Instant;

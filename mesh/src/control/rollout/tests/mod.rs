@@ -1,5 +1,16 @@
 //! Rollouts in simulated time. They are judged by what the simulated machines went through, not by their
 //! records.
+//!
+//! One or two real workers run at once. Requests and acknowledgements are lost, workers are killed, and
+//! rollouts are paused, undone or replaced. This must hold:
+//!
+//! - Fewer than `max_parallel` + `max_failures` machines have an unproven revision at once, and a good change
+//!   uses exactly `max_parallel` places.
+//! - `healthy`, `failed`, `restored` and `unconfirmed` are true when they are stored.
+//! - A good change reaches every machine that is online, and no machine keeps a bad one.
+//!
+//! Staged secrets, bucket entries and restored brokers are not simulated; `mesh/tests/node/month` has those.
+//! To run more seeds: `QM_SIM_SEEDS=1000 cargo test --workspace --lib control::`.
 
 mod world;
 

@@ -1,8 +1,8 @@
 //! Passes the machines' reads on to the broker, as [`crate::wire::relay`] describes. Every instance does
 //! this.
 //!
-//! A machine asks `serve` for entries. `serve` checks that it may read them, and sends the broker a *direct
-//! get* with the machine's inbox as the reply subject, so the entries themselves don't pass through here.
+//! A machine asks `serve` for entries. `serve` checks that it may read them, and sends the broker a direct
+//! get with the machine's inbox as the reply subject, so the entries themselves don't pass through here.
 //!
 //! Machines may not send direct gets themselves, because permissions don't apply to the subjects in their
 //! bodies. Without this relay, they fall back to NATS consumers, which cost the broker more.

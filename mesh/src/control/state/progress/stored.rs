@@ -1,9 +1,8 @@
 //! Reads and writes the progress on the broker and in the copy. Layers are written before the record that
 //! names them, and deleted after it was replaced.
 //!
-//! The progress of a rollout is one small *record*, which is changed by compare-and-swap, and immutable
-//! *layers* with earlier changes. The *copy* is this program's folder, from which the broker is repaired
-//! after a loss.
+//! The record is changed by compare-and-swap, and layers never change. A layer that the broker has lost is
+//! written back from the copy on disk. Without a copy, reading the progress fails.
 
 use std::io;
 

@@ -1,8 +1,7 @@
 //! Signs of how a file of plain `ini` is meant, where its syntax allows several readings.
 //!
-//! A format is *plain* `ini` if the plan names no dialect. These heuristics rule out dialects that could
-//! parse the file, but are unlikely to be its own. The *target* is the file's text, and the *fragment* has
-//! the keys that are merged into it.
+//! If the plan names no dialect, these heuristics rule out dialects that could parse the file, but are
+//! unlikely to be its own.
 
 use std::collections::BTreeSet;
 

@@ -1,12 +1,12 @@
 //! Edits the dialects of INI, and files whose dialect isn't named.
 //!
-//! This is the [`Syntax`] with which `edit` merges a *fragment*, the wanted keys, into a *target*, the file.
-//! A text is read as a map of sections, each a map of keys, each the list of the key's *occurrences*. A
-//! *flag* is a key without a value. An *implicit* occurrence is an assignment that a shell may or may not
-//! execute, which is never edited in place. An *unclear* one has a value whose end isn't certain.
+//! This is the [`Syntax`] with which `edit` merges a fragment into a target. A text is read as a map of
+//! sections, each a map of keys, each the list of the key's *occurrences*. A *flag* is a key without a value.
+//! An *implicit* occurrence is an assignment that a shell may or may not execute, which is never edited in
+//! place. An *unclear* one has a value whose end isn't certain.
 //!
 //! `old` and `ours` are nodes of the target, and `new` is one of the fragment. `taken` is the text that a key
-//! had before the *engine*, the mesh's writer of files, first set it; `restore` gives that back.
+//! had before the engine first set it; `restore` gives that back.
 //!
 //! A `Placed` is a node with its text and its parents. A section has one of its `pieces` for each time that
 //! its header appears, and the keys before the first header form a section with an empty `id`.
@@ -484,8 +484,7 @@ impl Syntax for IniSyntax {
     }
 }
 
-/// Merges a fragment into a file. The *claims* record which keys the engine has set and what they had before;
-/// `before` are those of the last merge.
+/// Merges a fragment into a file. `before` are the claims of the last merge.
 pub(super) fn merge(
     format: Format,
     target: &str,

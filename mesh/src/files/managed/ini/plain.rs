@@ -1,12 +1,11 @@
 //! Edits a file whose dialect isn't named. An edit is made if all dialects that the file may have agree on
 //! it.
 //!
-//! The wanted keys (the *fragment*) are merged into the file (the *target*) once in each dialect that can
-//! read both. If the results differ, a second attempt replaces comments along with their values, and a third
-//! leaves out the dialects that `hints` finds unlikely.
+//! The fragment is merged into the target once in each dialect that can read both. If the results differ, a
+//! second attempt replaces comments along with their values, and a third leaves out the dialects that `hints`
+//! finds unlikely.
 //!
-//! A *dialect* is one program's way to read INI files, such as that of MySQL or Python. A merge returns the
-//! new text and its *claims*: which keys are ours, so that a later merge can take them out.
+//! A merge returns the new text and its claims, so that a later merge can take our keys out.
 
 use super::dialect::{COMMON, DIALECTS, Dialect};
 use super::{IniSyntax, hints};

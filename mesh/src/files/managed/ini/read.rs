@@ -1,9 +1,9 @@
 //! Reads a text in a dialect of INI: a map of sections, each a map of keys, each the list of its occurrences.
 //!
-//! Keys before the first header are in the section with the empty name. A *flag* is a key without a value.
-//! The dialect is a *guess* if the plan doesn't name it; the reader is then stricter, because a refusal only
-//! rules out that dialect. All positions are byte offsets. `Format::Ini` stands for the rules that the
-//! dialects have in common, and `Format::Env` for a shell's file.
+//! Keys before the first header are in the section with the empty name. The dialect is a *guess* if the plan
+//! doesn't name it; the reader is then stricter, because a refusal only rules out that dialect. All positions
+//! are byte offsets. `Format::Ini` stands for the rules that the dialects have in common, and `Format::Env`
+//! for a shell's file.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

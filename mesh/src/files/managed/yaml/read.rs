@@ -1,5 +1,4 @@
-//! Reads *managed* YAML files, in which we change some keys and leave the rest of the text. It uses a port of
-//! libyaml, as most programs that read those files do.
+//! Reads managed YAML files. It uses a port of libyaml, as most programs that read those files do.
 //!
 //! The parser's events become a tree of [`TextNode`]s with their byte ranges. An alias is a copy of its
 //! anchor's value, and each copy counts against the reader's limits, so a small file can't fill the memory.

@@ -2,7 +2,7 @@
 //!
 //! Fuel pays for the slots of a list, but not for what is in them. So a few steps can build a value that is
 //! nested without end, or that has one large part a million times. Printing or comparing it would exhaust the
-//! stack or the memory, so values are *measured* first.
+//! stack or the memory, so values are measured first.
 
 use minijinja::value::{DynObject, ObjectRepr};
 use minijinja::{Error, ErrorKind, Value};

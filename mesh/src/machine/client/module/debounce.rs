@@ -3,7 +3,8 @@
 //! Each module has a [`Debounce`], which says when to fill its files again after a value has changed. It
 //! reads no clock: all times are arguments, and count from the start of the client.
 //!
-//! To *notify* a program is to restart or reload it, or to run a command, because its files have changed.
+//! After a restart, reload or command, the module's next change waits for a second, so ten changes within a
+//! second cause at most two restarts.
 
 use std::time::Duration;
 

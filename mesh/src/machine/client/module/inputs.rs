@@ -1,8 +1,7 @@
 //! Waits until a module has all inputs of one revision. Its files stay as they are meanwhile.
 //!
-//! A *revision* is a plan with the config values and secrets that were declared for it. They arrive
-//! separately and in any order, and the *manifest* says which belong together. Without this wait, a file
-//! could get a new user name with the old password.
+//! Plan, config values and secrets arrive separately and in any order, and the manifest says which belong
+//! together. Without this wait, a file could get a new user name with the old password.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,13 +1,12 @@
 //! Keeps the files of one module of this node up to date: loads its templates, fills in the values, sends the
 //! files to the engine and reports the result. Start reading at [`Module::reconcile`].
 //!
-//! The module's *assignment* has a *plan*, which names its templates and files. Besides files, a plan can
-//! have *items*: texts that the module contributes to a collection, which other modules read. The *engine* is
-//! the program that writes the files and restarts their programs. *Records* are what the module publishes in
-//! the broker's buckets: the names of the values that it needs, its items and its report.
+//! A run of `reconcile` depends only on current state, so it can be repeated, and cancelled while it waits.
+//! Changes that arrive meanwhile schedule the next run. A module is not applied until the broker has taken
+//! its items.
 //!
-//! A *notice* announces to the engine which version of plan and values the module has. For a version that
-//! can't be filled, the engine remembers the files as they are, so that a rollback to it can restore them.
+//! Each revision is announced to the engine. For one that can't be filled, the engine remembers the files as
+//! they are, so that a rollback to it can restore them.
 
 mod debounce;
 mod inputs;

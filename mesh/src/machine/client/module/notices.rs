@@ -1,9 +1,8 @@
-//! Tells the engine, which writes the files, which revision a module has, so that it can roll back to one
-//! that was never written.
+//! Tells the engine which revision a module has, so that it can roll back to one that was never written.
 //!
-//! A *revision* is a plan with its values. The client usually rolls back by filling the older revision again,
-//! but it can't if that one is *blocked*, for example by a missing value. So it sends a *notice* for each
-//! revision. For a blocked one, the engine remembers the files as they are, and restores them in a rollback.
+//! The client usually rolls back by filling the older revision again, but it can't if that one is blocked,
+//! for example by a missing value. So it sends a notice for each revision. For a blocked one, the engine
+//! remembers the files as they are, and restores them in a rollback.
 
 use std::time::Duration;
 

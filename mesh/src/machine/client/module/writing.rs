@@ -1,10 +1,8 @@
-//! Selects the files of a module to send to the engine, which writes them, and interprets its reply.
+//! Selects the files of a module to send to the engine, and interprets its reply.
 //!
 //! After a change, only files whose content the engine hasn't accepted yet are sent. Once a minute, in a
-//! *round*, all files are sent, so that the engine can restore those that somebody has edited.
-//!
-//! A *module* is a set of files, which its *plan* lists. After a change, the engine *notifies* their programs
-//! by a restart, a reload or a command. The result goes into a *report* for operators.
+//! *round*, all files are sent, so that the engine can restore those that somebody has edited. Until the
+//! engine has answered, it isn't known what was written, so a lost answer also causes all files to be sent.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

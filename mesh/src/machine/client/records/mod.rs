@@ -3,13 +3,9 @@
 //! `task.rs` does it.
 //!
 //! [`Records`] compares what each module wants in the buckets with the digests of what they hold, and turns
-//! the differences into [`RecordTask`]s. A failed task isn't kept: its module is simply compared again.
-//!
-//! An *item* is a text; a *collection* joins those of several modules for a template. A *run* lasts from one
-//! start of the client to its end, so the buckets may have entries that this one knows nothing of.
-//!
-//! A *need* names a value that a module's templates refer to. A *report* says how the module is doing, such
-//! as whether its files are applied. To *fill* an item is to render its template.
+//! the differences into [`RecordTask`]s. A failed task isn't kept: its module is simply compared again. Each
+//! key has at most one task at a time. The buckets outlive a run of the client, so they may have entries that
+//! this one knows nothing of.
 
 mod task;
 

@@ -1,8 +1,7 @@
 //! Writes the records of the modules to the buckets, and retries until the latest of each is acknowledged.
 //!
-//! The *records* of a module are the names of the values that it needs, its *items* (texts that it
-//! contributes to other modules' files), and its report. The parent module decides what to write; this file
-//! talks to the broker. It reads the buckets after each connect, so that only the differences are written.
+//! The parent module decides what to write; this file talks to the broker. It reads the buckets after each
+//! connect, so that only the differences are written.
 
 use std::sync::Arc;
 use std::time::Duration;

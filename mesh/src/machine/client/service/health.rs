@@ -3,11 +3,7 @@
 //! A rollout asks about one module: it can *hold* the module, so that several inputs take effect together,
 //! and releases it by naming the inputs that it expects. `survey.rs` answers for all modules.
 //!
-//! A module's *inputs* are its assignment with the plan of its files, its config values and its secrets. The
-//! *engine* is the program that writes those files.
-//!
-//! Each module has a task, whose *reader* lists the values that it *wants*. The module is *reconciled* when
-//! that task has processed all changes of them.
+//! A module's report only counts when its task has processed all changes of the values that it reads.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,9 +1,8 @@
 //! Says where missing values were looked for, and which similar names exist.
 //!
 //! These hints appear in `quartermaster-mesh node status` for a module that waits, and help to find a typing
-//! error. The place depends on the value's *kind*, as in `${kind:name}`. *Placement* values, such as ports,
-//! are in the module's plan, which describes its files. For other kinds the *registry*, a table in the
-//! broker, names a bucket or the vault.
+//! error. The place depends on the value's kind, as in `${kind:name}`. Placement values are in the module's
+//! plan. For other kinds, the registry names a bucket or the vault.
 
 use quartermaster_runtime::suggest::near;
 

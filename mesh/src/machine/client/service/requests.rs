@@ -1,7 +1,6 @@
 //! Answers requests over NATS: the node's tool runner gets config values and is told when they change.
 //!
-//! The *tool runner* is an external program that runs the code of modules on this machine. It only gets
-//! config values; secrets and all other kinds are available in files alone.
+//! Secrets and all other kinds of values are available in files alone.
 
 use std::future::Future;
 use std::sync::Arc;

@@ -1,7 +1,8 @@
 //! The status of each module. It never contains a value, and is kept in memory.
 //!
 //! The tasks of the modules record their progress in [`Statuses`]. The status socket, the metrics and the
-//! health requests read it. [`Status`] is the form that the socket sends as JSON.
+//! health requests read it. [`Status`] is the form that the socket sends as JSON. A state is set together
+//! with its report, so that a status never contradicts itself.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,7 +21,7 @@ named_enum! {
     /// State of a module, as shown to users.
     #[derive(Default, PartialOrd, Ord)]
     pub enum ModuleState {
-        /// The module is assigned without a *plan*, the description of its files.
+        /// The module is assigned without a plan.
         #[default]
         Unplanned = "unplanned",
         /// Waiting for the template archive.

@@ -1,9 +1,8 @@
-//! Stores checkpoints in the ledger, the engine's database.
-//! The *engine* is the program that writes the files of a machine's modules.
+//! Stores checkpoints in the ledger.
 //!
-//! A *revision* is one version of a module's templates and values. A *checkpoint* has the module's files as
-//! they were while it had a revision that could not be written, for example because a value was missing. They
-//! can't be filled from that revision, so a rollback to it takes them from here.
+//! A checkpoint has a module's files as they were while it had a revision that could not be written, for
+//! example because a value was missing. They can't be filled from that revision, so a rollback to it takes
+//! them from here.
 
 use std::collections::BTreeMap;
 

@@ -1,9 +1,7 @@
-//! What the ledger, the engine's database, keeps in order to take the changes of a file back.
+//! What the ledger keeps in order to take the changes of a file back.
 //!
-//! A file is written in one of three modes: the engine controls all of an *owned* file, only some keys or a
-//! block of a *managed* file, and only the first content of a *seed*. A [`FileHistory`] has what was at the
-//! path before, and the state before a change of mode or module. Saved contents may be secret, and are
-//! encrypted.
+//! A [`FileHistory`] has what was at the path before, and the state before a change of mode or module. Saved
+//! contents may be secret, and are encrypted.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -24,7 +22,7 @@ use crate::wire::fill::{FileCode, FileFailure};
 use crate::wire::plan::{Digest, OnChange, WriteMode};
 
 /// By path. A row without the record of a file either has the original of a file that was deleted, or is
-/// empty. An empty one says that its folder may have *candidates* for `validate` commands, which must be
+/// empty. An empty one says that its folder may have candidates for `validate` commands, which must be
 /// removed after a crash.
 pub(super) const HISTORIES: TableDefinition<'_, &str, &str> = TableDefinition::new("histories");
 

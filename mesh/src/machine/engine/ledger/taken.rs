@@ -1,8 +1,8 @@
 //! Encrypts what files had before the engine changed them, because it may be secret. The key is in a file
 //! beside the ledger.
 //!
-//! The *ledger* is the engine's database. [`Taken`] has the old values of the keys that the engine has taken
-//! over in a file that it shares with others. The same key encrypts the saved contents of whole files.
+//! [`Taken`] has the old values of the keys that the engine has taken over in a file that it shares with
+//! others. The same key encrypts the saved contents of whole files.
 
 use std::io;
 use std::path::{Path, PathBuf};

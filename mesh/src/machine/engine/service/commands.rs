@@ -1,8 +1,8 @@
 //! Runs the commands of modules, and describes their failures without secrets.
 //!
-//! A `validate` command sees the new contents before they are written, as *candidates*: copies in
-//! hidden folders. Any command may quote a file in its standard error, which goes into reports. So that
-//! output is compared with all files that have secrets, and masked.
+//! A `validate` command sees the new contents before they are written, as candidates. Any command may quote a
+//! file in its standard error, which goes into reports. So that output is compared with all files that have
+//! secrets, and masked.
 
 use std::io::{self, Seek as _, Write as _};
 use std::process::Stdio;

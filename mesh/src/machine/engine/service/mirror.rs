@@ -1,11 +1,10 @@
 //! Declarations from this machine's assignments in NATS, with a copy on disk.
 //!
-//! An *assignment* gives a module to this machine, and its *declaration* is what the engine needs of it: the
-//! files that it may write. The engine removes the files of a module that has no declaration, so an
-//! assignment that is invalid, or missing without a required signature, never takes the declaration away.
+//! The engine removes the files of a module that has no declaration, so an assignment that is invalid, or
+//! missing without a required signature, never takes the declaration away.
 //!
-//! Each signature has a rising *serial number*. `Seen` remembers the last one of each assignment, so that an
-//! old one can't be replayed. A *snapshot* is one reading of all of this machine's assignments.
+//! `Seen` remembers the last serial number of each assignment, so that an old one can't be replayed. The copy
+//! on disk may be out of date, so no module is removed until the first snapshot from the broker is complete.
 
 mod migrate;
 

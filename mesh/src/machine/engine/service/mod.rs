@@ -1,12 +1,11 @@
 //! The engine as a service: writes the files of requests, notifies programs, removes files that are no longer
 //! declared, and writes its status.
 //!
-//! The client sends the contents of files. A request is only carried out if it matches the module's
-//! *declaration*, the engine's own copy of its plan. All work on files and on the *ledger*, the engine's
-//! database, goes through `Engine::on_disk`, one operation at a time. Start reading at `Engine::write_files`.
+//! The client sends the contents of files. A request is only carried out if it matches the engine's own
+//! declaration of the module. All work on files and on the ledger goes through `Engine::on_disk`, one
+//! operation at a time. Start reading at `Engine::write_files`.
 //!
-//! A module's *plan* lists its files. To *notify* a program is to run the action that the plan has for a
-//! changed file: a restart, a reload or a command. The action is *pending* in the ledger until it has run.
+//! The action for a changed file is pending in the ledger until it has run.
 
 mod commands;
 mod mirror;

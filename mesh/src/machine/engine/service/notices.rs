@@ -1,9 +1,8 @@
 //! Processes the request `revision`, which begins a checkpoint or rolls back to one.
 //!
-//! The client, which fills the templates, announces each *revision* of a module: its plan, which lists the
-//! files, with its values. If it can't fill them, the revision is *blocked*, and a *checkpoint* remembers the
-//! files as they are. When a rollback returns to that revision, the client still can't fill them, so the
-//! engine restores the checkpoint.
+//! The client announces each revision of a module. If that is blocked, a checkpoint remembers the files as
+//! they are. When a rollback returns to that revision, the client still can't fill its files, so the engine
+//! restores the checkpoint.
 
 use std::sync::Arc;
 

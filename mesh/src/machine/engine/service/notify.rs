@@ -1,10 +1,7 @@
 //! Notifies the programs of a module after its files have changed, until that succeeds.
 //!
-//! To *notify* is to run a file's `on-change` action: a restart or a reload of a unit, or a command. The
-//! action is recorded as *pending* in the ledger, the engine's database, before the file changes, and stays
-//! there until it has run. So neither a failure nor a crash loses it.
-//!
-//! A module's *plan* lists its files and their actions; a *declaration* is the engine's copy of it.
+//! A file's `on-change` action is recorded as pending in the ledger before the file changes, and stays there
+//! until it has run. So neither a failure nor a crash loses it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

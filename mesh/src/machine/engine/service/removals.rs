@@ -1,10 +1,7 @@
 //! Removes the files of modules that are no longer assigned, and tells the client how far that has come.
 //!
-//! No request asks for this: it follows from the *declarations*, the engine's own copies of the modules'
-//! plans. A removal is complete when the files are dealt with and the module has no pending restart, reload
-//! or command.
-//!
-//! A *plan* lists a module's files. The *ledger* is the engine's database of the files that it has written.
+//! No request asks for this: it follows from the declarations. A removal is complete when the files are dealt
+//! with and the module has no pending restart, reload or command.
 
 use std::path::Path;
 use std::sync::Arc;

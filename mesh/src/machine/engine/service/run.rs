@@ -1,8 +1,8 @@
-//! Starts and stops the engine, the program that writes the files which the client has filled.
+//! Starts and stops the engine.
 //!
-//! It opens the ledger (its database) and the client's socket, and runs its tasks under a supervisor. One of
-//! them follows the *declarations*, which say what each module may write. They come from NATS or from a
-//! folder.
+//! It opens the ledger and the client's socket, and runs its tasks under a supervisor. One of them follows
+//! the declarations, which come from NATS or from a folder. State that this release can't read is refused
+//! before anything is changed.
 
 use std::fs;
 use std::path::PathBuf;

@@ -1,7 +1,7 @@
 //! Declarations from a folder, instead of the assignments in NATS.
 //!
-//! A *declaration* says which files the engine may write for a module. The folder has one JSON file for each
-//! module, and is polled. Deleting that file removes the module; making it invalid changes nothing.
+//! The folder has one file `<escaped module name>.json` for each module, in the format of an assignment, and
+//! is polled. Deleting that file removes the module; making it invalid changes nothing.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;

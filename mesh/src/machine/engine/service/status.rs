@@ -1,9 +1,6 @@
 //! What the engine shows of itself: Prometheus metrics, whose labels never contain module, file or unit
 //! names, and the file for `quartermaster-mesh engine status`, which can't read the ledger while the engine
 //! runs.
-//!
-//! The *engine* writes a machine's files, and the *ledger* is its database. A *declaration* is its copy of a
-//! module's *plan*, the list of the files that the module may write.
 
 use std::collections::BTreeMap;
 use std::path::Path;

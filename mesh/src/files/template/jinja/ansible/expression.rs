@@ -1,8 +1,8 @@
 //! Translates expressions to chains of the filters in `runtime`, and refuses unknown names.
 //!
 //! MiniJinja's own operators don't behave like Python's, so each method here returns source code in which a
-//! filter does the work: `a + b` becomes roughly `a|operator("+", b)`. On the way, it records each
-//! *reference* to a value of the mesh, such as `config.port`, where `config` is the value's *kind*.
+//! filter does the work: `a + b` becomes roughly `a|operator("+", b)`. On the way, it records each reference
+//! to a value of the mesh, such as `config.port`.
 //!
 //! An undefined value is an object that carries its name; the filter `variable` makes one. The filter
 //! `defined` fails with that name, so it is added wherever MiniJinja itself would test or call a value.

@@ -4,8 +4,6 @@
 //! change a list, and compares a text with a number. So `translate` and `expression` check the template and
 //! rewrite it, until only control flow is left to MiniJinja. Every operation becomes a call of a filter in
 //! `runtime`.
-//!
-//! A *reference* is a use of a value of the mesh, such as `config.port`, where `config` is its *kind*.
 
 mod call;
 mod changes;

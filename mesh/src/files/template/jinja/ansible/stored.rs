@@ -1,7 +1,7 @@
 //! Converts stored values to those of a template, with the types that Ansible gives them.
 //!
-//! Values are stored as JSON, with one *mark* for each of their strings. A marked string was more than text
-//! in the YAML that it came from, such as `yes` or `0640` without quotes, and gets its type back here.
+//! Values are stored as JSON, with one mark for each of their strings. A marked string was more than text in
+//! the YAML that it came from, such as `yes` or `0640` without quotes, and gets its type back here.
 
 use minijinja::Value as JinjaValue;
 

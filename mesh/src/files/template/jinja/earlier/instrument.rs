@@ -1,4 +1,4 @@
-//! Adds the calls of the *guards* to a template that follows the rules of version 0.2.0.
+//! Adds the calls of the guards to a template that follows the rules of version 0.2.0.
 //!
 //! MiniJinja has no hook for its operators and literals. So the calls are inserted into the compiled
 //! template, where they can't change what its syntax means.

@@ -2,8 +2,8 @@
 //! because an upgrade would then change files.
 //!
 //! MiniJinja runs these templates with its own rules; `guards` only keeps them within their limits. The
-//! values that they need, such as `config.port` with the *kind* `config`, are found by scanning their tokens
-//! for *free* variables: those that the template doesn't set.
+//! values that they need, such as `config.port`, are found by scanning their tokens for *free* variables:
+//! those that the template doesn't set.
 
 mod copied;
 mod guards;

@@ -1,9 +1,8 @@
-//! Ansible's filters that quote, encode or hash a value. The *run*, one rendering of a template, notes their
-//! inputs, in order to check that a secret reaches its program unchanged.
+//! Ansible's filters that quote, encode or hash a value. The run notes their inputs, in order to check that a
+//! secret reaches its program unchanged.
 //!
-//! The check parses the finished file, and compares what a program would read with what was *meant*: the
-//! value before it was quoted. For that the template runs again, and prints numbered *marks* in place of its
-//! outputs. A [`Builtin`] has a filter's names, its parameters and its function.
+//! The check parses the finished file, and compares what a program would read with what was meant: the value
+//! before it was quoted. For that the template runs again, and prints numbered marks in place of its outputs.
 
 use aws_lc_rs::digest;
 use base64::Engine as _;
