@@ -81,7 +81,7 @@ test:
 	  $(CARGO) test --quiet $(WORKSPACE) --doc && \
 	  PATH="$$python/bin:$$PATH" RUST_BACKTRACE=0 tools/run-tests $(WORKSPACE) $(SLOW_TESTS) $(TEST_ARGS)
 
-# Months in simulated time, with an optimised build; see docs/development/simulation.md.
+# Months in simulated time, with an optimised build; see tests/simulation/README.md.
 SEEDS = 0-199
 simulate:
 	@QM_SEEDS='$(SEEDS)' QM_PLAN='$(PLAN)' QM_SHRINK='$(SHRINK)' RUST_BACKTRACE=0 \

@@ -22,66 +22,58 @@ plugins:
 validation: {links: {anchors: warn}}
 nav:
   - Overview: index.md
+  - contents.md
   - Get started:
       - tutorial.md
-      - tutorial-mesh.md
       - concepts.md
   - Set up:
-      - operations.md
-      - switching.md
       - production.md
-      - init.md
+      - switching.md
       - kubernetes.md
-      - clusters.md
-      - certificates.md
   - Decide what servers become:
       - rules.md
       - inventories.md
       - helpers.md
-      - steps.md
-      - writing-a-provider.md
+      - certificates.md
   - Operate:
       - control.md
-      - watching.md
       - diff.md
-      - admission.md
       - renewal.md
+      - admission.md
   - Maintain:
       - site.md
       - rotation.md
       - upgrading.md
+      - performance.md
   - Solve a problem:
       - troubleshooting.md
       - reasons.md
-      - rescue.md
-  - Manage files with the mesh:
-      - mesh.md
-      - modules.md
-      - mesh-changes.md
-      - vault.md
-      - node.md
-      - mesh-fixed.md
+  - Providers:
+      - providers/index.md
+      - providers/steps.md
+      - providers/writing.md
+  - The mesh:
+      - mesh/index.md
+      - mesh/tutorial.md
+      - mesh/setup.md
+      - mesh/changes.md
+      - mesh/modules.md
+      - mesh/files.md
+      - mesh/jinja.md
+      - mesh/vault.md
+      - mesh/operations.md
+      - mesh/fixed-users.md
   - Reference:
       - commands.md
-      - configuration.md
       - reference/configuration.md
       - reference/metrics.md
       - reference/log.md
-      - reference/modules.md
-      - templates.md
-      - performance.md
-      - reference/earlier-releases.md
-  - Development:
-      - development/emulator.md
+      - reference/limits.md
       - reference/faults.md
-      - development/benchmarks.md
-      - development/faults.md
-      - development/protocols.md
-      - development/storage.md
+  - Development:
       - development/interfaces.md
-      - development/provisioner.md
-      - development/mesh.md
-      - development/compatibility.md
+      - development/formats.md
+      - development/testing.md
   - The project:
       - SECURITY.md
       - ARCHITECTURE.md

@@ -4,7 +4,7 @@
 #   quartermaster steps apply examples/steps/records.yaml --server examples/steps/server.json --record-dir /tmp
 #   quartermaster steps undo  /tmp/steps_….jsonl
 #
-# In the configuration of a provisioner, the same steps run for each server. docs/steps.md explains the keys.
+# In the configuration of a provisioner, the same steps run for each server. docs/providers/index.md explains the keys.
 providers:
   dns: {source: "exec:../providers/python/dns.py", config: {file: /tmp/records.json}}
 

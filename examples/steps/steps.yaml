@@ -1,5 +1,5 @@
 # For a provisioner's YAML file: creates a DNS record and a certificate before a server is configured, and an inventory entry after
-# that. docs/steps.md explains the keys.
+# that. docs/providers/index.md explains the keys.
 providers:
   dns:
     source: exec:registry.py

@@ -15,6 +15,32 @@ use zeroize::Zeroizing;
 
 use crate::text::escape_bounded;
 
+// limit: a message from a server: {bytes}
+const FRAME_BYTES: usize = 8 * 1024 * 1024;
+// limit: a message from a server: {} levels
+const FRAME_DEPTH: usize = 64;
+// limit: a message from a server: {} values
+const FRAME_ITEMS: usize = 200_000;
+
+// limit: an event from a server: {bytes}
+const EVENT_BYTES: usize = 64 * 1024;
+// limit: an event from a server: {} levels
+const EVENT_DEPTH: usize = 16;
+// limit: an event from a server: {} values
+const EVENT_ITEMS: usize = 2_000;
+
+// limit: a provider's line: {} levels
+// limit: a provider's schema: {} levels
+// limit: `--server`, `--helper`, `--config @FILE`: {} levels
+// limit: an inventory: {} levels of JSON
+const PROVIDER_DEPTH: usize = 128;
+// limit: a provider's line: {} values
+// limit: a provider's schema: {} values
+// limit: `--server`, `--helper`, `--config @FILE`: {} values
+const PROVIDER_ITEMS: usize = 200_000;
+// limit: a provider's schema: {bytes}
+const SCHEMA_BYTES: usize = 4 * 1024 * 1024;
+
 /// Limits for a JSON document, checked before parsing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
@@ -28,13 +54,14 @@ pub struct Limits {
 
 impl Limits {
     /// For messages from the broker and each layer inside them: 8 MiB, 64 levels, 200,000 values.
-    pub const FRAME: Self = Self { max_bytes: 8 * 1024 * 1024, max_depth: 64, max_items: 200_000 };
+    pub const FRAME: Self = Self { max_bytes: FRAME_BYTES, max_depth: FRAME_DEPTH, max_items: FRAME_ITEMS };
     /// For lifecycle events and other small messages: 64 KiB, 16 levels, 2,000 values.
-    pub const EVENT: Self = Self { max_bytes: 64 * 1024, max_depth: 16, max_items: 2_000 };
+    pub const EVENT: Self = Self { max_bytes: EVENT_BYTES, max_depth: EVENT_DEPTH, max_items: EVENT_ITEMS };
     /// For single lines from a provider: 16 MiB, 128 levels, 200,000 values.
-    pub const PROVIDER: Self = Self { max_bytes: 16 * 1024 * 1024, max_depth: 128, max_items: 200_000 };
+    pub const PROVIDER: Self =
+        Self { max_bytes: 16 * 1024 * 1024, max_depth: PROVIDER_DEPTH, max_items: PROVIDER_ITEMS };
     /// For the output of a provider's `schema` subcommand: 4 MiB, 128 levels, 200,000 values.
-    pub const PROVIDER_SCHEMA: Self = Self { max_bytes: 4 * 1024 * 1024, ..Self::PROVIDER };
+    pub const PROVIDER_SCHEMA: Self = Self { max_bytes: SCHEMA_BYTES, ..Self::PROVIDER };
 }
 
 /// Why a JSON document was refused. Messages don't repeat its content.

@@ -88,7 +88,7 @@ async fn a_real_store_does_what_a_store_does() {
     contract(KvSettings::new(address, "secret".to_owned(), auth)).await;
 }
 
-/// With a token that has the policy from docs/vault.md, then with `AppRole`, then over TLS.
+/// With a token that has the policy from docs/mesh/vault.md, then with `AppRole`, then over TLS.
 #[tokio::test]
 #[ignore = "long"]
 async fn hashicorp_vault_does_what_a_store_does() {

@@ -1,4 +1,4 @@
-//! The exit codes of all programs; docs/configuration.md documents them.
+//! The exit codes of all programs; docs/production.md#change-the-configuration documents them.
 
 use std::process::ExitCode;
 

@@ -8,8 +8,13 @@ use std::path::Path;
 use zeroize::Zeroizing;
 
 /// The limit for configuration files, keys, tokens and certificates, in bytes.
+// limit: the YAML configuration: {bytes}
+// limit: choria.cfg and each file that it includes: {bytes}
+// limit: certificates, keys, tokens, credentials: {bytes}
 pub const SMALL_FILE: u64 = 1 << 20;
 /// The limit for files with data for providers, in bytes.
+// limit: `--server`, `--helper`, `--config @FILE`: {bytes}
+// limit: a lock file: {bytes}
 pub const DATA_FILE: u64 = 16 << 20;
 
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";

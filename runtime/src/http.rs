@@ -32,10 +32,13 @@ use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 
 /// Maximum number of concurrent requests per listener. The next one replaces the oldest.
+// limit: an HTTP request: {} at once for each listener
 pub const MAX_REQUESTS: usize = 256;
 /// Timeout for the TLS handshake, and again for the request head.
+// limit: an HTTP request: {} s each for TLS and the header
 const HEAD_LIMIT: Duration = Duration::from_secs(10);
 /// Timeout for receiving the body and preparing the response.
+// limit: an HTTP request: {} s for the body and the response
 const BODY_LIMIT: Duration = Duration::from_secs(20);
 /// Maximum duration of a connection, for clients that read the response slowly.
 pub const CONNECTION_LIMIT: Duration = Duration::from_mins(2);

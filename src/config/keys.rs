@@ -96,14 +96,14 @@ section! {
         /// list means the default.
         cert_deny_list: DenyList = default_deny_list();
         /// (+) Names and IP addresses that certificate requests may contain besides the server's identity, see
-        /// docs/configuration.md#names-in-certificate-requests.
+        /// actors/src/vault/README.md#names-in-certificate-requests.
         csr_names: Vec<String> = Vec::new(), example "['${identity}.internal', www.example.net]";
         /// (+) Machines that may get a certificate although they have the name of a broker or of this instance. Such a
         /// certificate can be used to pose as that broker or instance.
         allow_reserved_names: Vec<String> = Vec::new(), example "[broker1.example.net]";
 
         /// Password of the broker user `provisioner`: the broker's `plugin.choria.network.provisioning.client_password`. Broker
-        /// addresses, identity and keys are in choria.cfg, see docs/configuration.md#choriacfg.
+        /// addresses, identity and keys are in choria.cfg, see src/config/README.md#choriacfg.
         broker_provisioning_password: SecretString = SecretString::default();
         /// (+) The choria.cfg of this instance, relative to this file. `--choria-config` takes precedence.
         choria_cfg: Option<PathBuf> = None, example "choria.cfg";
@@ -111,18 +111,18 @@ section! {
         choria_insecure: bool = false;
         /// Several instances, of which one works while the others stand by.
         leader_election: bool = false;
-        /// (+) Several instances side by side, see docs/clusters.md.
+        /// (+) Several instances side by side, see docs/site.md#clusters.
         cluster: ClusterConfig = ClusterConfig::default();
         /// (+) Requests to a running instance over NATS, such as `quartermaster status` and `quartermaster pause`, see
         /// docs/control.md.
         control: ControlConfig = ControlConfig::default();
 
-        /// (+) Long-lived programs that do work for servers, each under a name you choose, see docs/writing-a-provider.md. Only
+        /// (+) Long-lived programs that do work for servers, each under a name you choose, see docs/providers/writing.md. Only
         /// `source` is required.
         providers: BTreeMap<String, ProviderSettings> = BTreeMap::new();
         /// The programs that may be started as providers.
         allowed_providers as "": AllowedPrograms = AllowedPrograms::default();
-        /// (+) What providers do for a server, see docs/steps.md.
+        /// (+) What providers do for a server, see docs/providers/index.md.
         steps: StepsConfig = StepsConfig::default();
 
         /// `stdout`, `stderr`, `discard` or a file, which gets JSON lines and mode 0640. Log rotation works with or without
@@ -132,17 +132,17 @@ section! {
         loglevel: LogLevel = LogLevel::Info;
         /// Value of the label `site` on every metric.
         site: String = String::new();
-        /// Port of the web listener, on every address. 0: off. See docs/watching.md.
+        /// Port of the web listener, on every address. 0: off. See docs/control.md#the-web-page.
         monitor_port: u16 = 0;
         /// (+) Address of the web listener instead of every address, with or without a port. A port alone means 127.0.0.1.
         listen: Option<ListenAddress> = None, example "127.0.0.1:8322";
         /// (+) TLS for the web listener. Set both or none. Changed files are loaded automatically.
         listen_tls: Option<ListenTls> = None;
-        /// (+) Who may use the web page and the API, see docs/watching.md#access. A token is one line of 16 to
+        /// (+) Who may use the web page and the API, see docs/control.md#access. A token is one line of 16 to
         /// 1024 characters, in a file with mode 0640 or 0600.
         web: WebConfig = WebConfig::default();
 
-        /// (+) Folder for data that must survive a restart, one for each instance, see docs/configuration.md#the-state-folder.
+        /// (+) Folder for data that must survive a restart, one for each instance, see src/config/README.md#the-state-folder.
         /// Default: systemd's `STATE_DIRECTORY`. Without either, this data is in memory only.
         state_dir: Option<PathBuf> = None, example "/var/lib/quartermaster";
         /// (+) File with a secret of at least 16 characters, the same on all instances. It encrypts the facts of servers that

@@ -17,9 +17,12 @@ use serde_json::Value as Json;
 pub(crate) const DEFAULT_DENY_LIST: [&str; 4] =
     [r"\.privileged.mcollective$", r"\.privileged.choria$", r"\.mcollective$", r"\.choria$"];
 
+// limit: `cert_deny_list`: {} patterns
 const MAX_PATTERNS: usize = 1_000;
 /// Maximum number of patterns that take more than [`SMALL_PATTERN`] bytes when they are compiled.
+// limit: `cert_deny_list`: {} large patterns
 const MAX_LARGE_PATTERNS: usize = 50;
+// limit: `cert_deny_list`: a pattern is large above {bytes} compiled
 const SMALL_PATTERN: usize = 64 * 1024;
 /// How far to look for the end of `[:alpha:]`, `\p{Greek}` or `{1,3}`, in bytes.
 const LONGEST_NAME: usize = 64;

@@ -40,6 +40,7 @@ const OVERVIEW_LIMIT: Duration = Duration::from_millis(800);
 const OVERVIEW_MAX_AGE: Duration = Duration::from_millis(900);
 
 /// Maximum number of open live pages.
+// limit: an HTTP request: {} live pages at once
 pub(super) const MAX_VIEWERS: usize = 64;
 
 /// The ID of an HTML element, and its content in a form that is cheap to clone.

@@ -18,6 +18,7 @@ use crate::operate::OperateError;
 /// The content type that Prometheus expects for version 0.0.4 of its text format.
 const METRICS_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 /// Maximum size of a form or request body in bytes.
+// limit: an HTTP request: {bytes} for the body
 const MAX_BODY: usize = 16 * 1024;
 
 const SCRIPT: &str = include_str!("assets/app.js");

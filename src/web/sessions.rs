@@ -6,6 +6,7 @@ use sha2::{Digest as _, Sha256};
 use subtle::ConstantTimeEq as _;
 
 /// Maximum number of sessions. A new one replaces the one unused for longest.
+// limit: an HTTP request: {} sessions at once
 pub(super) const MAX_SESSIONS: usize = 64;
 /// A session expires after being unused for this long.
 pub(super) const IDLE_LIMIT: Duration = Duration::from_mins(30);

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 /// The mount of the key-value engine.
 pub const MOUNT: &str = "secret";
-/// The policy from docs/vault.md.
+/// The policy from docs/mesh/vault.md.
 const POLICY: &str = r#"path "secret/*" { capabilities = ["create", "read", "update", "delete", "list"] }"#;
 
 /// A running server with a key-value engine (version 2), `AppRole` login and a policy for the vault. It is

@@ -4,7 +4,7 @@ use quartermaster_testkit::broker::free_port;
 use super::admission::{AdmissionNetwork, CONFIG, PATIENT_ADMISSION, Shows};
 use super::first_server::five_commands;
 use super::support::PATIENCE;
-use super::support::folder::{Folder, block};
+use super::support::folder::{Folder, block, unchained};
 use super::support::process::Process;
 
 /// Stands for systemd on the machine of one instance.
@@ -48,7 +48,7 @@ impl Service {
 
     fn follow(&mut self, folder: &mut Folder, block: &str) {
         for line in block.lines() {
-            match line {
+            match unchained(line) {
                 "systemctl stop quartermaster" => self.stop(),
                 "systemctl start quartermaster" => self.start(folder),
                 _ => drop(folder.run(&line.replace("/var/lib/quartermaster", &self.name))),
@@ -60,11 +60,11 @@ impl Service {
 fn restore(option: &str, instances: usize) {
     let [back_up, go_on, replace, end_revived, resume, empty] = [
         "tar -czf",
-        "removed > removed.txt",
+        "removed > removed.new",
         "tar -xzf",
         "uninvite",
         "--expiry-unknown",
-        "stop quartermaster\nfind",
+        "stop quartermaster &&\nfind",
     ]
     .map(|words| block("production", words));
     // `reprovision --wait` fails if the evidence is too late for the first attempt.

@@ -31,6 +31,9 @@ fn serve_and_renew(folder: &mut Folder, credential: &str) {
     eventually_blocking_within(PATIENCE, "another credential", || {
         std::fs::read(&file).ok().filter(|now| *now != first)
     });
+    let logs = folder.run("cat *.log");
+    assert!(logs.contains("Login `fleet`: connected") && !logs.contains("Permissions Violation"), "{logs}");
+
     let check = folder.run("quartermaster check --connect");
     assert!(check.contains("No problems found"), "{check}");
     let status = folder.answer("status", |_| true);

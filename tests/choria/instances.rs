@@ -100,7 +100,7 @@ fn introduce_second(folder: &mut Folder, callers: [&str; 2]) {
 
     list_callers(folder, &callers);
     hand_over(folder, FIRST);
-    folder.run(&block("clusters", "--outdated"));
+    folder.run(&block("../actors/src/claim/README", "--outdated"));
 }
 
 #[test]

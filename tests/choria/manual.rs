@@ -8,11 +8,11 @@ use quartermaster_testkit::broker::free_port;
 use quartermaster_testkit::require;
 
 use super::first_server::five_commands;
-use super::support::folder::{Folder, block};
+use super::support::folder::{Folder, block, unchained};
 use super::support::{PATIENCE, eventually_blocking_within};
 
 fn lines(page: &str, words: &str) -> Vec<String> {
-    block(page, words).lines().map(str::to_owned).collect()
+    block(page, words).lines().map(|line| unchained(line).to_owned()).collect()
 }
 
 #[track_caller]
@@ -39,7 +39,7 @@ fn a_network_is_checked_and_controlled() {
     folder.change("provisioner/rules.yaml", "\nrules:\n", failing);
     folder.follow(&first[1]);
 
-    let checks = lines("configuration", "check --connect");
+    let checks = lines("production", "# also log in");
     until(&folder, &checks[..2].join("\n"), "No problems found");
     has(&folder.run(&format!("cd provisioner && {}", checks[2])), "No problems found");
     let tests = lines("helpers", "helper test");
@@ -48,19 +48,20 @@ fn a_network_is_checked_and_controlled() {
     fs::write(folder.file("recorded-input.json"), input).unwrap();
     has(&folder.run(&tests[1]), "good: the server would be configured");
 
-    folder.start(&format!("cd provisioner && {}", checks[3]));
+    folder.start(&format!("cd provisioner && {}", checks[2].replace("check", "run")));
     folder.follow(&first[3]);
     folder.follow(&first[4]);
     let renewal = lines("renewal", "--expires-within");
-    for line in &renewal[..4] {
+    for line in &renewal {
         until(&folder, line, "");
     }
+    until(&folder, "quartermaster reprovision web1.example.net --why 'new brokers'", "");
     folder.logs("Renewed web1.example.net");
-    until(&folder, &renewal[4], "");
+    until(&folder, "quartermaster reprovision --cancel --why 'wrong servers'", "");
     folder.logs("wrong servers");
 
     folder.follow(&first[3].replace("web1", "bad1"));
-    let retry = block("control", "xargs");
+    let retry = block("../src/operate/README", "xargs");
     until(&folder, &format!("{retry}cat provisioner/state/audit.log"), "the helper is fixed");
     folder.run(&format!("cd provisioner && {}", block("development/interfaces", "curl")));
     until(&folder, "quartermaster status || true", "broker upgrade");
@@ -83,7 +84,7 @@ fn machines_are_invited_accepted_and_removed() {
     has(&folder.run("quartermaster invitations"), "web*.example.net");
     folder.run(&commands[1]);
     has(&folder.run("quartermaster host web1.example.net"), key.trim());
-    folder.run(&commands[2]);
+    folder.run("quartermaster remove web1.example.net --why retired");
     has(&folder.text("provisioner/state/audit.log"), "retired");
 }
 
@@ -91,13 +92,15 @@ fn machines_are_invited_accepted_and_removed() {
 fn networks_are_created_joined_and_renewed() {
     let folder = Folder::new();
     let run = |name: &str, script: &str| folder.run(&format!("mkdir -p {name} && cd {name}\n{script}"));
-    let (new, joining) = (lines("init", "--certificates"), lines("init", "--issuer"));
-    for (index, kind) in ["tokens", "certificates"].into_iter().enumerate() {
-        has(&run(kind, &new[index]), &format!("network with {kind}"));
+    let (new, joining) = (&lines("tutorial", "init --broker")[0], lines("switching", "--issuer issuer.seed"));
+    for (index, (kind, option)) in
+        [("tokens", ""), ("certificates", "--certificates")].into_iter().enumerate()
+    {
+        has(&run(kind, &format!("{new} {option}")), &format!("network with {kind}"));
         let other = format!("other-{kind}");
         run(&other, &format!("cp ../{kind}/offline/* .\n{}\ntest -s broker/additions.conf", joining[index]));
         has(&run(&other, "quartermaster check"), "No problems found");
-        has(&run(kind, &block("init", "--renew")), "provisioner/");
+        has(&run(kind, &lines("production", "--renew")[0]), "provisioner/");
     }
     run("service", &lines("production", "--service")[0]);
     has(&folder.text("service/provisioner/provisioner.yaml"), "/etc/quartermaster/");
@@ -116,7 +119,9 @@ fn steps_and_scenarios_are_applied_and_undone() {
     folder.replacements =
         vec![(" /tmp", " .".into()), ("=/tmp/", format!("={own}")), ("\"/tmp/", format!("\"{own}"))];
     folder.replacements.push(("20261130T034154Z_a1a641dc", "*".into()));
-    for (page, words) in [("steps", "steps plan"), ("reference/earlier-releases", "quartermaster plan")] {
+    for (page, words) in
+        [("providers/steps", "steps plan"), ("../examples/scenarios/README", "quartermaster plan")]
+    {
         let commands = lines(page, words);
         has(&folder.run(&commands[0]), "record_create");
         folder.run(&commands[1]);
@@ -124,7 +129,7 @@ fn steps_and_scenarios_are_applied_and_undone() {
         folder.run(&commands[2]);
         assert_eq!(folder.text("records.json").trim(), "{}");
     }
-    has(&folder.run(&block("writing-a-provider", "./dns.py")), "record_create");
+    has(&folder.run(&block("providers/writing", "./dns.py")), "record_create");
 }
 
 #[test]
@@ -132,9 +137,9 @@ fn first_provider_passes_its_check() {
     require::programs(&["python3"]);
     let folder = Folder::new();
     folder.run(&format!("cp '{}/examples/providers/python/provider_kit.py' .", env!("CARGO_MANIFEST_DIR")));
-    fs::write(folder.file("hello.py"), block("writing-a-provider", "import provider_kit")).unwrap();
+    fs::write(folder.file("hello.py"), block("providers/writing", "import provider_kit")).unwrap();
 
-    has(&folder.run(&block("writing-a-provider", "./hello.py")), " 0 odd, 0 bad");
+    has(&folder.run(&block("providers/writing", "./hello.py")), " 0 odd, 0 bad");
 }
 
 /// The other examples are checked in `tests/provider`.
@@ -163,8 +168,8 @@ fn mesh() -> Folder {
     let mut folder = Folder::new();
     symlink(require::nats_server(), folder.file("bin/nats-server")).unwrap();
     folder.run("mkdir -p forge/templates site/modules && printf hunter2 > password.txt");
-    fs::write(folder.file("forge/module.json"), block("modules", "on-change")).unwrap();
-    fs::write(folder.file("forge/templates/app.ini"), block("modules", "${port:http}")).unwrap();
+    fs::write(folder.file("forge/module.json"), block("mesh/modules", "on-change")).unwrap();
+    fs::write(folder.file("forge/templates/app.ini"), block("mesh/modules", "${port:http}")).unwrap();
     folder.run(&format!("quartermaster-mesh init --broker 127.0.0.1:{}", free_port()));
     for service in ["nats-server -c keys/nats.conf", "quartermaster-mesh serve", "quartermaster-mesh vault"] {
         folder.start(service);
@@ -176,12 +181,12 @@ fn mesh() -> Folder {
 #[test]
 fn a_mesh_is_declared() {
     let mut folder = mesh();
-    fs::write(folder.file("site/mesh.yaml"), block("mesh", "assignments:")).unwrap();
+    fs::write(folder.file("site/mesh.yaml"), block("mesh/changes", "assignments:")).unwrap();
     folder.run("cp -r forge site/modules/");
     folder.change("site/modules/forge/module.json", "{\"files\"", "{\"rollout\":{},\"files\"");
-    has(&folder.run(&block("mesh", "--secret")), "updated 1000 machines");
+    has(&folder.run(&block("mesh/setup", "--secret")), "updated 1000 machines");
     folder.change("site/mesh.yaml", "workers: 4", "workers: 6");
-    let shown = lines("mesh", "diff site");
+    let shown = lines("mesh/changes", "diff site");
     has(&folder.run(&shown[0][2..]), &shown[1]);
     has(&folder.run(&shown[2][2..]), "no machine that it concerns is online");
 
@@ -190,7 +195,7 @@ fn a_mesh_is_declared() {
     for host in ["a.example.net:4222", "b.example.net:4222", "c.example.net:4222"] {
         folder.replacements.push((host, format!("localhost:{}", free_port())));
     }
-    folder.run(&format!("QM_MESH_SITE=three {}", block("mesh", "tls://")));
+    folder.run(&format!("QM_MESH_SITE=three {}", block("mesh/setup", "tls://")));
     has(&folder.text("three/nats-3.conf"), "broker.crt");
 }
 
@@ -200,27 +205,45 @@ fn a_module_gets_values_bindings_and_secrets() {
     let provisions =
         r#"{"provisions":[{"provision":"postgres","provider":"db","credential":"none"}],"files""#;
     folder.change("forge/module.json", "{\"files\"", provisions);
-    has(&folder.run(&block("modules", "check forge")), "0 faults");
+    has(&folder.run(&block("mesh/modules", "check forge")), "0 faults");
     has(&folder.run("quartermaster-mesh config get web1 forge title"), "our forge");
     fs::write(folder.file("db.json"), r#"{"provides":["postgres"]}"#).unwrap();
     folder.run("mkdir empty && quartermaster-mesh assign db1 db --module db.json --templates empty");
-    let binding = lines("modules", "bind web1");
+    let binding = [lines("mesh/modules", "bind web1"), lines("mesh/modules", "--refuse")].concat();
     folder.run(&binding[0]);
     for (line, state) in binding[1..].iter().zip(["bound", "refused"]) {
         has(&folder.run(&format!("{line} --json")), &format!("\"state\":\"{state}\""));
     }
 
     folder.replacements = vec![("FILE", "password.txt".into()), ("OLD", "keys/vault/key".into())];
-    let commands = lines("vault", "vault rotate");
-    folder.run(&commands[..2].join("\n"));
-    has(&folder.run(&commands[3]), "own/forge/admin-password");
-    folder.run(&commands[2]);
-    assert!(!folder.run(&commands[3]).contains("own/forge/admin-password"));
+    let vault = |command: &str| folder.run(&format!("quartermaster-mesh vault {command}"));
+    folder.run(&block("mesh/vault", "vault set"));
+    vault("rotate own/forge/admin-password");
+    has(&vault("list"), "own/forge/admin-password");
+    vault("delete own/forge/admin-password");
+    assert!(!vault("list").contains("own/forge/admin-password"));
+
     drop(folder.processes.pop());
     folder.run("umask 077 && head -c 32 /dev/urandom > NEW");
-    let rekey = |store: &str| commands[4].replace("rekey", &format!("rekey --store {store}"));
+    let rekey =
+        |store: &str| block("mesh/vault", "rekey").replace("rekey", &format!("rekey --store {store}"));
     let wrong = folder.attempt(&rekey("typo/store"));
     has(&String::from_utf8_lossy(&wrong.stderr), "there is no store at typo/store");
     assert!(!wrong.status.success() && !folder.file("typo").exists());
     until(&folder, &rekey("keys/vault/store"), "keys/vault/store is encrypted with the new key");
+}
+
+#[test]
+fn two_brokers_do_not_share_a_port() {
+    let folder = Folder::new();
+    let init = |mesh: &str| {
+        format!("quartermaster init --broker a.example.net --names '*.example.net' --mesh {mesh}")
+    };
+
+    let refused = folder.attempt(&init("a.example.net:4222"));
+    has(&String::from_utf8_lossy(&refused.stderr), "choose another port");
+    assert!(!folder.file("mesh").exists());
+
+    has(&folder.run(&init("tls://b.example.net:4222 --dir same")), "can't share a machine");
+    assert!(!folder.run(&init("a.example.net:4333 --dir other")).contains("can't share a machine"));
 }

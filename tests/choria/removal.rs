@@ -53,7 +53,11 @@ fn theft(option: &str) {
     ));
     let renamed = site.boot("false", "rack7-1", Shows::Evidence, Some("new.json"));
     site.is_pending(&renamed, "host key is revoked");
-    assert!(site.folder.run(&block("admission", "--dry-run")).contains("removed 1 server\n  rack7-1"));
+    assert!(
+        site.folder
+            .run(&[block("admission", "--dry-run"), block("admission", "is retired")].concat())
+            .contains("removed 1 server\n  rack7-1")
+    );
 }
 
 fn both_in_provisioning_mode(option: &str) {

@@ -37,7 +37,8 @@ fn stored(network: &Network, file: &str) -> Value {
 
 #[test]
 fn first_example_of_the_manual() {
-    let steps = block("steps", "providers:").replace("/usr/share/doc/quartermaster/examples", EXAMPLES);
+    let steps =
+        block("providers/index", "providers:").replace("/usr/share/doc/quartermaster/examples", EXAMPLES);
     let network = renew_ten_times(&steps.replace("/var/lib/quartermaster", "HOME"));
 
     assert_eq!(stored(&network, "dns.json"), json!({"web1.example.net": 300}));

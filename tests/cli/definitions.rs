@@ -1,6 +1,7 @@
 //! Tests the command lines of all programs: every command has a help text, and its examples are valid.
 
 use quartermaster_runtime::cli::{Program, definition};
+use quartermaster_testkit::terminal::on_terminal;
 
 fn check<P: Program>() {
     definition::<P>().debug_assert();
@@ -11,18 +12,36 @@ fn check<P: Program>() {
             panic!("{line}\n{error}");
         }
     }
-    let mut command = definition::<P>().disable_help_subcommand(true);
+    let mut command = definition::<P>().disable_help_subcommand(true).term_width(80);
     command.build();
-    check_help(&mut command);
+    check_help(&mut command, P::EXAMPLES);
 }
 
-fn check_help(command: &mut clap::Command) {
+fn check_help(command: &mut clap::Command, examples: &str) {
     let help = command.render_long_help().to_string();
+
+    // A shell reads each example that is shown as one of those that were written.
+    let shown = help.split_once("Examples:\n").map_or("", |(_, rest)| rest.split("\n\n").next().unwrap());
+    for line in shown.replace("\\\n", "").lines() {
+        let is_same = |example: &str| shell_words::split(example) == shell_words::split(line);
+        assert!(examples.lines().any(is_same), "{line}");
+    }
+
+    let name = command.get_bin_name().unwrap_or_else(|| command.get_name());
+    let mut words = name.split(' ');
+    let program = quartermaster_lab::program(words.next().unwrap()).unwrap();
+    let short =
+        on_terminal(std::process::Command::new(program).args(words).arg("-h").env("NO_COLOR", "1"), 80);
+    let fits = short.lines().count() < 24 && short.lines().all(|line| line.chars().count() <= 80);
+    assert!(fits && short.contains(&format!("Usage: {name}")), "{short}");
+
     let subs: Vec<_> = command.get_subcommands_mut().filter(|sub| !sub.is_hide_set()).collect();
     let is_explained =
         !help.starts_with("Usage:") && (!subs.is_empty() || help.contains("Examples:\n  quartermaster"));
     assert!(is_explained, "description or examples are missing:\n{help}");
-    subs.into_iter().for_each(check_help);
+    for sub in subs {
+        check_help(sub, examples);
+    }
 }
 
 #[test]
@@ -105,7 +124,7 @@ fn recommended_commands_are_whole() {
 fn commands_in_the_manual_are_valid() {
     let pages = quartermaster_testkit::require::success(
         "git",
-        std::process::Command::new("git").args(["ls-files", "README.md", "docs/*.md"]),
+        std::process::Command::new("git").args(["ls-files", "*README.md", "docs/*.md", ":!tests"]),
     );
     let command =
         regex::Regex::new(r"(?m)(?:^(?:\$ )?|\| )(quartermaster(?:-mesh|-lab)? [a-z][^#|<>&\n]*)").unwrap();
@@ -123,17 +142,18 @@ fn commands_in_the_manual_are_valid() {
 }
 
 #[test]
-fn the_readme_lists_every_page() {
+fn contents_list_every_page() {
     let pages = quartermaster_testkit::require::success(
         "git",
-        std::process::Command::new("git").args(["ls-files", "docs/*.md"]),
+        std::process::Command::new("git").args(["ls-files", "docs/*.md", ":!docs/contents.md"]),
     );
-    let readme = std::fs::read_to_string("README.md").unwrap();
-    let (_, table) = readme.split_once("## Documentation").unwrap();
-    assert_eq!(
-        pages.lines().filter(|page| !table.contains(&format!("]({page})"))).collect::<Vec<_>>(),
-        [""; 0]
-    );
+    let contents = std::fs::read_to_string("docs/contents.md").unwrap();
+
+    for page in pages.lines() {
+        let has_moved = std::fs::read_to_string(page).unwrap().starts_with("# Moved\n");
+        let is_listed = contents.contains(&format!("]({})", page.strip_prefix("docs/").unwrap()));
+        assert_ne!(is_listed, has_moved, "{page}");
+    }
 }
 
 #[test]

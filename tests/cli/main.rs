@@ -5,6 +5,7 @@ mod checks;
 mod definitions;
 mod dropin;
 mod moved;
+mod pasted;
 mod running;
 mod schemas;
 mod service;

@@ -255,3 +255,20 @@ fn rows_are_looked_up_over_http() {
         assert!(head.contains(&format!("authorization: Bearer {token}")), "{head:?}");
     }
 }
+
+#[test]
+fn verdict_and_rule_fit_a_small_terminal() {
+    let dir = initialised("");
+    let program = "stty rows 24; exec \"$0\" helper test --sample --identity web1.example.net";
+    let mut shell = Command::new("sh");
+    shell.args(["-c", program, env!("CARGO_BIN_EXE_quartermaster")]).current_dir(dir.path());
+
+    let screen = quartermaster_testkit::terminal::on_terminal(&mut shell, 80);
+
+    let rows: usize = screen.lines().map(|line| line.chars().count().div_ceil(80).max(1)).sum();
+    assert!(
+        rows < 24 && screen.contains(": matches\n") && screen.contains("  collectives = choria\n"),
+        "{screen}"
+    );
+    assert!(screen.ends_with("good: the server would be configured and restarted\n"), "{screen}");
+}

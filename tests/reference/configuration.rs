@@ -10,7 +10,7 @@ use super::check_page;
 
 const INTRODUCTION: &str = "# Configuration keys
 
-Every key of the [two configuration files](../configuration.md), with its type, default and meaning. \
+Every key of the [two configuration files](../../src/config/README.md), with its type, default and meaning. \
 `quartermaster check --print-default` prints the YAML file with all keys and defaults.
 
 (+) marks a key or a section that the Choria Provisioner doesn't have.
@@ -18,13 +18,16 @@ Every key of the [two configuration files](../configuration.md), with its type, 
 
 #[test]
 fn configuration() {
-    let link = Regex::new(r"docs/([a-z-]+\.md)((?:#[a-z0-9-]+)?)").unwrap();
+    let link = Regex::new(r"((?:docs|actors|src|providers)/[A-Za-z/-]+\.md)((?:#[a-z0-9-]+)?)").unwrap();
     let mut page = INTRODUCTION.to_owned();
     for key in KEYS.iter() {
         if let Some((_, heading)) = HEADINGS.iter().find(|(first, _)| *first == key.path) {
             write!(page, "\n## {heading}\n").unwrap();
         }
-        let text = link.replace_all(&key.description, "[$1](../$1$2)");
+        let text = link
+            .replace_all(&key.description, "[$1](../../$1$2)")
+            .replace("[docs/", "[")
+            .replace("../../docs/", "../");
         write!(page, "\n### `{}`\n\n{text}\n", key.path).unwrap();
         // Otherwise, it is a map with keys of its own.
         if !key.kind.is_empty() {

@@ -1,4 +1,4 @@
-//! Checks that docs/development/protocols.md lists every module that defines a wire format, with a fingerprint of the format. So a change of
+//! Checks that proto/README.md lists every module that defines a wire format, with a fingerprint of the format. So a change of
 //! a format can't be forgotten in the documentation.
 
 use std::{
@@ -85,7 +85,7 @@ fn modules() -> BTreeMap<String, String> {
 
 /// The fingerprints in the page, by module.
 fn listed() -> BTreeMap<String, String> {
-    let page = fs::read_to_string(repository().join("docs/development/protocols.md")).unwrap();
+    let page = fs::read_to_string(repository().join("proto/README.md")).unwrap();
     page.lines()
         .filter_map(|line| line.strip_prefix("| `"))
         .map(|line| {
@@ -107,7 +107,7 @@ fn the_page_lists_every_module_with_the_fingerprint_of_its_shapes() {
     let gone: Vec<&String> = listed.keys().filter(|module| !modules.contains_key(*module)).collect();
     assert!(
         stale.is_empty() && gone.is_empty(),
-        "read docs/development/protocols.md again, say there what changed on the wire, then set the fingerprints:\n{}\nno longer there: {gone:?}",
+        "read proto/README.md again, say there what changed on the wire, then set the fingerprints:\n{}\nno longer there: {gone:?}",
         stale.join("\n")
     );
 }

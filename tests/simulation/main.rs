@@ -1,4 +1,4 @@
-//! Whole sites in simulated time. See docs/development/simulation.md.
+//! Whole sites in simulated time. See tests/simulation/README.md.
 #![cfg(test)]
 
 mod model;

@@ -21,6 +21,7 @@ use url::{Host, Url};
 use zeroize::Zeroizing;
 
 /// Maximum size of a credential file, in bytes.
+// limit: certificates, keys, tokens, credentials: {bytes} for a credential of Vault or an HTTP inventory
 const MAX_CREDENTIAL: u64 = 64 * 1024;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -65,6 +65,7 @@ section! {
         /// How long to wait for more output after the helper has exited while a child of it still holds the pipe.
         pipe_grace: Duration = Duration::from_millis(200);
         /// Maximum size of the standard output, in bytes.
+        // limit: a helper's reply: {bytes}
         max_stdout: usize = 16 * 1024 * 1024;
         /// The helper's complete environment.
         environment: Vec<(OsString, OsString)> = Vec::new();

@@ -316,7 +316,8 @@ impl Cycle {
             Ok(decision) => Arc::<HelperReply>::from(decision),
             Err(HelperFailure::Paused) => return Err(CycleOutcome::Interrupted.into()),
             Err(HelperFailure::Failed { reason, retry }) => {
-                return Err(CycleError::Helper { reason, retry }.into());
+                let who = if self.context.helper.is_rules() { "the rules" } else { "the helper" };
+                return Err(CycleError::Helper { reason: format!("{who} failed: {reason}"), retry }.into());
             }
         };
 
@@ -628,7 +629,7 @@ impl Cycle {
     /// Sends the configuration to the server.
     async fn configure(&mut self, material: Material) -> Result<(), CycleStop> {
         let input: ConfigureInput<'_> = serde_json::from_str(material.expose()).map_err(|error| {
-            let reason = format!("its saved decision cannot be read: {error}");
+            let reason = format!("the attempt failed: its saved decision cannot be read: {error}");
             CycleError::Helper { reason, retry: RetryRule::Backoff }
         })?;
 

@@ -47,8 +47,8 @@ pub struct SavedServer {
 pub struct ServerHistory<T> {
     /// Number of consecutive failed attempts.
     pub failures: u32,
-    /// Number of attempts since the last success that were interrupted by a restart of the instance or of the
-    /// actor that keeps the roster.
+    /// Number of attempts since the last success that don't lengthen the wait: those that a restart of the
+    /// instance or of the roster's actor has interrupted, and those before an operator's `retry`.
     #[serde(default)]
     pub lost: u32,
     /// Time of the first of the consecutive failures.

@@ -35,7 +35,7 @@ use crate::model::LinkEvent;
 use crate::vault::PresentedCertificate;
 
 /// Last subject token of the messages that the link sends to itself, to check that the broker still delivers.
-const ECHO: &str = "echo";
+pub(super) const ECHO: &str = "echo";
 /// Timeout for such a message.
 const ECHO_WITHIN: Duration = Duration::from_secs(1);
 

@@ -30,6 +30,7 @@ use super::broker::{
     SessionFuture, printable,
 };
 use super::condition::Refusal;
+use super::instance::ECHO;
 use super::servers::ServerAddress;
 use crate::vault::{BrokerRefusal, Login};
 
@@ -136,14 +137,20 @@ fn connect_only_once(options: ConnectOptions, target: ServerAddr, nowhere: Serve
 
 /// Passes an event of the client library to [`Session::notices`] and [`Session::refusals`].
 fn forward_event(event: &Event, notices: &mpsc::Sender<String>, refusals: &mpsc::Sender<Refusal>) {
-    if let Event::ServerError(ServerError::Other(error)) = event
-        && let Some(refusal) = Refusal::parse(error)
-    {
+    let refusal = match event {
+        Event::ServerError(ServerError::Other(error)) => Refusal::parse(error),
+        _ => None,
+    };
+    // Many logins may not send to themselves, and the link works without that.
+    let is_echo = |subject: &str| subject.rsplit('.').next() == Some(ECHO);
+    let is_expected = matches!(&refusal, Some(Refusal::Publication(subject)) if is_echo(subject));
+
+    if let Some(refusal) = refusal {
         // If the channel is full, it has enough to report.
         let _ = refusals.try_send(refusal);
     }
 
-    if let Some(notice) = notice(event) {
+    if let Some(notice) = notice(event).filter(|_| !is_expected) {
         // If the channel is full, the notice is most likely a repeat and can be dropped.
         let _ = notices.try_send(notice);
     }

@@ -202,7 +202,8 @@ pub enum CycleError {
     KeyReplaced,
     #[error("its certificate request was refused: {0}")]
     Csr(String),
-    #[error("the helper failed: {reason}")]
+    /// `reason` begins with who has failed: the helper or the rules.
+    #[error("{reason}")]
     Helper { reason: String, retry: RetryRule },
     #[error("the helper returned an empty configuration")]
     EmptyConfiguration,

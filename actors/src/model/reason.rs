@@ -1,6 +1,8 @@
 //! What has happened to a server that needs attention, and what to do about it.
 //!
 //! Operators see servers grouped by reason, each group with a remedy and a runbook.
+//!
+//! docs/reasons.md is generated from the comments of the reasons, so their links are relative to docs/.
 
 use quartermaster_kit::named_enum;
 use serde::{Deserialize, Serialize};
@@ -16,47 +18,107 @@ named_enum! {
     #[derive(PartialOrd, Ord, Serialize, Deserialize)]
     #[serde(rename_all = "snake_case")]
     pub enum FailureReason {
+        /// The server answered a discovery, but not a later call. Check that it is on and reaches the broker.
+        /// If all servers fail like this, check the network and the broker's permissions.
+        ///
+        /// If the servers are gone for good, run `quartermaster forget --cause no_reply --why gone`.
         NoReply = "no_reply",
-        // The server expects another shared secret than our setting `token`.
+        /// The server refused the provisioner, because the setting `token` differs from the token in the
+        /// server's provisioning.jwt.
+        ///
+        /// If you have changed `token`, set it back and restart Quartermaster. Otherwise, put a
+        /// provisioning.jwt with your token into the image and onto these servers, and restart Choria on
+        /// them.
+        ///
+        /// Don't change `token` to suit them while other servers run. Those expect the present token when
+        /// they are called back, so all renewal would stop. To accept both, set theirs as `previous_token`,
+        /// unless you have retired it. To replace the token, use
+        /// [`rotate token`](rotation.md#the-provisioning-token).
         WrongToken = "wrong_token",
-        // The server has answered with an error.
+        /// The server answered with an error, which the message shows. A refused `configure` often means that
+        /// Choria can't write its files. A refused `restart` means that Choria can't read its new
+        /// configuration: compare it with the output of `quartermaster helper test --identity NAME`.
         Refused = "refused",
+        /// The server's reply has the wrong form. Check which version of Choria it runs, and read its log.
         InvalidReply = "invalid_reply",
-        // This and the next are about provisioning.jwt, the login of a server that waits for its
-        // configuration.
+        /// The server's provisioning.jwt has expired. Put a new one into the image and onto the waiting
+        /// servers, and restart Choria on them.
         ExpiredJwt = "expired_jwt",
+        /// The server's provisioning.jwt was not signed with the key in `jwt_verify_cert`, or it is not valid
+        /// yet. The server has the wrong image, or it belongs to a stranger. Treat many such servers at once
+        /// as an attack.
         InvalidJwt = "invalid_jwt",
+        /// The helper ended with an error, took longer than `helper_timeout`, or wrote an invalid reply, or
+        /// the rules failed. `quartermaster helper test --identity NAME` runs it as the service does. If it
+        /// works by hand but not as a service, the restrictions of the systemd unit are the likely cause.
         Helper = "helper",
-        // The helper's reply has no configuration, is too large, or would not bring the server into service.
+        /// The helper returned no configuration, a reply that is too large for the broker, or one with which
+        /// the server would not come into service. `quartermaster helper test --identity NAME` says what is
+        /// wrong. A reply from which the server had to be [rescued twice](../src/commands/init/image/README.md#what-quartermaster-does)
+        /// may pass that test; check its brokers and paths.
         UnfitReply = "unfit_reply",
-        // We have lost our connection to the broker; the server is not at fault.
+        /// The instance lost its connection to the broker during the attempt. The server is not at fault.
+        /// `quartermaster check --connect` tests the logins.
         Connection = "connection",
-        // The server has asked for a certificate that it must not have.
+        /// The server asked for a certificate that it must not have, such as one for a name in
+        /// `cert_deny_list` or for the name of a broker. Rename the server, or change the setting that the
+        /// message names.
         Csr = "csr",
-        // The server could not prove that it holds its new key, or a delayed request has replaced that key.
+        /// The server could not prove that it holds its new key, or a delayed request replaced the key. A
+        /// single case passes with the next attempt. If it lasts, somebody may be answering in the server's
+        /// name.
         KeyProof = "key_proof",
-        // We could not issue its token or certificate, or encrypt its key.
+        /// Quartermaster could not issue the server's token or certificate, or could not encrypt its key.
+        /// `quartermaster check` tests the signing keys and their dates.
         Signing = "signing",
-        // The server could not update its software.
+        /// The server could not update itself to the version that the helper asked for. Check that the server
+        /// reaches `upgrades_repository`, and that this version is there.
         Update = "update",
-        // A provider step, a change on another system such as DNS, has failed.
+        /// A provider step failed. The earlier steps were undone, unless the server
+        /// [may rely on them](providers/steps.md#failures). `quartermaster host NAME` shows the provider's error.
         Step = "step",
-        // It is not known whether such a step was done.
+        /// Quartermaster doesn't know whether a provider step was done, so the server waits for you, unless
+        /// it was called back. Check the system that the step changes, and undo the step there if it was
+        /// done. Then `quartermaster retry NAME --why checked` tries the server again, and
+        /// `quartermaster forget NAME --why checked` leaves everything as it is.
         StepUnknown = "step_unknown",
-        // Such steps could not be undone.
+        /// Provider steps could not be undone. The undo is retried, and the server waits until it succeeds.
+        /// The provider's lines in the log show why it fails.
         Undo = "undo",
-        // One request got two different replies, usually from clones.
+        /// One request got two different replies. Most often two machines in provisioning mode have one name,
+        /// because one is a clone. Rename one of them. Nothing was configured. With admission, the machine
+        /// with the bound key wins, so `accept` settles the conflict unless both have that key.
+        ///
+        /// If there is no clone, somebody with a provisioning.jwt answered in the server's name. Find out who
+        /// is connected to the broker's provisioning account, and block that machine. To replace the
+        /// provisioning token without stopping renewal, use `quartermaster rotate token`.
         Conflict = "conflict",
-        // A running server has the same name.
+        /// A running server has the same name. Rename one of the two, or shut down the one in provisioning
+        /// mode with `quartermaster reject NAME --why duplicate`.
         Duplicate = "duplicate",
-        // It was configured and restarted, and is in provisioning mode again.
+        /// The server was configured and restarted, and is in provisioning mode again. Either its new
+        /// configuration doesn't end provisioning mode, or Choria can't write it. Read Choria's log on the
+        /// server.
         CameBack = "came_back",
-        // Another provisioner holds the server's lock.
+        /// Another provisioner holds the server's lock. Quartermaster tries again when the lock has expired.
+        /// If this lasts, stop the other provisioner.
         Busy = "busy",
-        // A row of our database that may concern it can't be read, so its steps were not undone.
+        /// A row of the journal that may concern this server can't be read, so its provider steps were not
+        /// undone. Check them, and continue as for `step_unknown`.
         Journal = "journal",
+        /// The attempt was interrupted inside Quartermaster. That is normal when the instance has just lost
+        /// its leadership or its claim on the server. Otherwise, report a bug with the log.
         Internal = "internal",
+        /// The machine was not admitted under its name. `quartermaster host NAME` says why, and prints the
+        /// `accept` command. Before you run it, compare the key with the output of
+        /// `cat /etc/ssh/ssh_host_*_key.pub | ssh-keygen -lf -` on the machine. It prints no command for a
+        /// machine that may have been removed.
         Pending = "pending",
+        /// The server was told to restart, and has not been seen since. Check that Choria runs on it, that it
+        /// reaches the broker in its new configuration, and that its credentials are valid. If its
+        /// configuration is wrong, correct the rules or the helper: with the [rescue script](renewal.md#rescue-locked-out-servers), it
+        /// returns after about ten minutes. A server that comes up later becomes `serving` by itself. If it
+        /// is gone for good, run `quartermaster forget NAME --why gone`.
         Unconfirmed = "unconfirmed",
     }
 }

@@ -24,6 +24,7 @@ use super::table::CellAudit;
 use super::text::read_text;
 
 /// Maximum size of the file, in bytes.
+// limit: a rules file: {bytes}
 const MAX_FILE: u64 = 4 << 20;
 /// The keys of a reply that end the attempt without configuring the server: they put it off, or stop it.
 pub(super) const ENDINGS: [&str; 2] = ["defer", "shutdown"];

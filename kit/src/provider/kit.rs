@@ -1,4 +1,4 @@
-//! For programs that are providers, written in Rust. See docs/writing-a-provider.md for an example.
+//! For programs that are providers, written in Rust. See docs/providers/writing.md for an example.
 //!
 //! Most providers call [`main`], which reads the host's requests as lines of JSON from standard input. One
 //! with other streams calls [`serve`], and one with its own main loop uses [`Responder`].

@@ -1,4 +1,4 @@
-//! The provider protocol: JSON Lines between a host and its providers. See docs/development/protocols.md.
+//! The provider protocol: JSON Lines between a host and its providers. See proto/README.md.
 //!
 //! Suggested reading order: [`Value`]s and [`Type`]s, the [`Schema`] that a provider declares, and the
 //! messages.

@@ -7,6 +7,7 @@ use crate::json::JsonError;
 
 /// Maximum number of zeros that an exponent can add: `1e4096` is accepted. Without this limit, a short text
 /// could become a very long number.
+// limit: numbers in steps, rules and providers: one exponent may add {} digits
 const MAX_ZEROS: i64 = 4_096;
 
 /// A decimal number, stored as text without exponent. All digits are kept, because it is never converted to a
@@ -39,6 +40,7 @@ pub enum NumberError {
 }
 
 /// How many digits the exponents of one document may add, beyond its own length.
+// limit: numbers in steps, rules and providers: all exponents of a document may add {bytes} more than its length
 const MAX_ADDED_DIGITS: usize = 256 * 1024;
 
 /// Counts the digits that exponents add to the numbers of one document. `MAX_ZEROS` only limits each number,

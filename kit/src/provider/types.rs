@@ -100,6 +100,7 @@ impl fmt::Display for Type {
 /// Maximum length of the name of an action or attribute, in bytes.
 pub const MAX_NAME: usize = 255;
 /// Maximum nesting of a type.
+// limit: a provider's schema: {} levels in a type
 pub const MAX_TYPE_DEPTH: usize = 64;
 /// Maximum length of a name in errors, in characters.
 const MAX_SHOWN: usize = 40;

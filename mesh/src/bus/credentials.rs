@@ -13,6 +13,7 @@ use zeroize::Zeroizing;
 use crate::signer::SigningNkey;
 
 /// Largest credentials file, in bytes.
+// limit: certificates, keys, tokens, credentials: {bytes} for a credentials file of the mesh
 const MAX_FILE: usize = 64 * 1024;
 /// Prefixes of the additional lines on a machine that has joined.
 const JOIN_LOGIN: &str = "join-login: ";

@@ -34,6 +34,7 @@ pub const PROTOCOL: u64 = 1;
 /// Limits for one line.
 pub const LIMITS: Limits = Limits { max_bytes: 64 * 1024 * 1024, max_depth: 16, max_items: 200_000 };
 /// Maximum length of a file, in bytes.
+// limit: a file that the engine writes or edits: {bytes} to write
 pub const MAX_FILE: usize = 8 * 1024 * 1024;
 
 /// A request of the client.

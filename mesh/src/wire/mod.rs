@@ -1,5 +1,5 @@
 //! The mesh: contents of its buckets, messages between its programs, and the protocol of the engine's socket.
-//! See docs/node.md.
+//! See docs/mesh/operations.md.
 //!
 //! Suggested reading order: [`key`]s; assignments with their [`plan`]; the [`registry`] of owners;
 //! [`value`]s; the [`vault`]; [`report`]s; [`ask`]; [`accounts`]; [`signature`]s; the engine's socket

@@ -15,6 +15,7 @@ use zeroize::Zeroizing;
 use super::{FieldError, key::is_name, message::Fields, stamp};
 
 /// Maximum length of a value, in bytes.
+// limit: a secret of the mesh: {bytes}
 pub const MAX_VALUE: usize = 512 * 1024;
 /// Difference in length between a sealed box and its content, in bytes.
 pub(crate) const BOX_OVERHEAD: usize = 48;

@@ -163,7 +163,7 @@ async fn only_a_machine_with_a_provider_follows_all_assignments() {
 async fn the_tutorial_works_as_written() {
     let nats = require::nats_server();
     let dir = tempfile::tempdir().unwrap();
-    let blocks = include_str!("../../../docs/tutorial-mesh.md").split("```sh\n").skip(2);
+    let blocks = include_str!("../../../docs/mesh/tutorial.md").split("```sh\n").skip(2);
     let script: String = blocks.map(|block| block.split_once("```").unwrap().0).collect();
     let port =
         (30_000..32_000).find(|port| std::net::TcpListener::bind(("127.0.0.1", *port)).is_ok()).unwrap();
@@ -185,7 +185,7 @@ async fn the_tutorial_works_as_written() {
             "\nGood morning\n",
             "checked 100 machines, 0 faults\n",
             "==> /etc/motd (motd, owned) <==\nHello\n",
-            include_str!("../../../docs/tutorial-mesh.md")
+            include_str!("../../../docs/mesh/tutorial.md")
                 .split_once("```diff\n")
                 .unwrap()
                 .1

@@ -20,10 +20,12 @@ use super::pem;
 use super::token::shown;
 
 /// Maximum length of a request, in bytes.
+// limit: a message from a server: {bytes} for a certificate request
 pub const MAX_CSR: usize = 64 * 1024;
 /// Placeholder for the server's identity in [`CsrPolicy::names`].
 pub const IDENTITY: &str = "${identity}";
 /// Memory limit for one compiled pattern, in bytes.
+// limit: `cert_deny_list`: {bytes} for each compiled pattern
 const MAX_PATTERN_MEMORY: usize = 1 << 20;
 /// OID of the common name (2.5.4.3), as DER content.
 const COMMON_NAME: &[u8] = &[0x55, 0x04, 0x03];

@@ -6,7 +6,7 @@
 //!
 //! Evidence and invitation arrive among the facts in the reply to `inventory`. `AdmissionFacts::take_from`
 //! removes both, so that nothing else sees them, and keeps only the digest of the invitation. See
-//! docs/development/protocols.md#evidence.
+//! proto/README.md#evidence.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -36,6 +36,7 @@ pub const SSH: &str = "ssh";
 /// Keeps signatures that the host key makes for other purposes from counting as evidence.
 pub const NAMESPACE: &str = "evidence@quartermaster";
 /// Maximum size of each fact, in bytes.
+// limit: evidence, and an invitation: {bytes} each
 const MAX_FACT: usize = 8192;
 /// Maximum number of signatures that are looked at.
 const MAX_SIGNATURES: usize = 8;

@@ -1,4 +1,4 @@
-//! The Choria protocol: envelopes, agents, events and tokens. See docs/development/protocols.md.
+//! The Choria protocol: envelopes, agents, events and tokens. See proto/README.md.
 
 pub mod agents;
 pub mod authority;

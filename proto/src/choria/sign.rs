@@ -13,6 +13,7 @@ use zeroize::Zeroizing;
 use super::pem::{self, PemError};
 
 /// Maximum length of a key file, in bytes.
+// limit: certificates, keys, tokens, credentials: {bytes} for a signing or verification key
 pub const MAX_KEY_TEXT: usize = 64 * 1024;
 
 /// Why a key can't be used or a signature is invalid. Messages don't contain key material.

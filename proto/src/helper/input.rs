@@ -201,6 +201,7 @@ pub fn dry_run_json(input: &HelperInput) -> Vec<u8> {
 }
 
 /// The memory that the values of one server may take while steps or rules use them, in bytes.
+// limit: a server's facts, if steps or rules refer to them: {bytes} in memory
 const MAX_FACTS_MEMORY: usize = 8 << 20;
 
 /// Why steps and rules can't use a server's inventory.

@@ -1,5 +1,5 @@
 //! The interface of helpers, the programs with which a site decides how each server is configured: their
-//! input on stdin and their reply on stdout. See docs/development/protocols.md.
+//! input on stdin and their reply on stdout. See proto/README.md.
 
 pub(crate) mod input;
 pub(crate) mod needs;

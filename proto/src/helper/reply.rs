@@ -21,8 +21,12 @@ use crate::choria::Identity;
 use crate::choria::chain::ServerClaimsOrder;
 use crate::choria::token::ServerPermissions;
 
+// limit: a helper's reply: {} levels
+const MAX_DEPTH: usize = 64;
+// limit: a helper's reply: {} values
+const MAX_ITEMS: usize = 200_000;
 /// The length is limited where the output is read from the helper.
-const LIMITS: Limits = Limits { max_bytes: usize::MAX, max_depth: 64, max_items: 200_000 };
+const LIMITS: Limits = Limits { max_bytes: usize::MAX, max_depth: MAX_DEPTH, max_items: MAX_ITEMS };
 
 /// A helper's decision about a host. Missing and null members become false or empty.
 #[derive(Clone, Default)]

@@ -153,6 +153,7 @@ pub type TraceSink = Arc<dyn Fn(TraceLine) + Send + Sync>;
 /// Maximum number of bytes read at once.
 const CHUNK: usize = 64 * 1024;
 /// The longest line, in bytes; longer ones are split.
+// limit: a provider's line: a line of its log is split at {bytes}
 const MAX_LINE: usize = 64 * 1024;
 /// Maximum number of lines logged per second.
 const MAX_RATE: u32 = 1_000;

@@ -37,7 +37,7 @@ section! {
     /// The settings of a runner. The caller reads files and the environment.
     pub struct ProviderSettings {
         /// `exec:` and the path of the program, relative to this file. Or a provider that is part of Quartermaster:
-        /// `builtin/file` or `builtin/exec`, see docs/configuration.md#builtin-providers.
+        /// `builtin/file` or `builtin/exec`, see docs/providers/index.md#builtin-providers.
         source: ProviderSource = ProviderSource::default(), example "exec:/usr/lib/providers/dns";
         /// Configuration of the provider, by its schema. It may contain secrets and is never shown. Relative paths begin at
         /// this file.
@@ -73,7 +73,7 @@ section! {
         install_hint: Option<String> = None, example "apt install provider-dns";
         /// Maximum length of a line, in both directions.
         max_frame_bytes: usize = DEFAULT_MAX_FRAME, in 4_096..=1_073_741_824;
-        /// Restrictions for the processes and everything they start, see docs/configuration.md#restrict-a-provider.
+        /// Restrictions for the processes and everything they start, see docs/providers/index.md#restrict-a-provider.
         confine: ProviderConfine = ProviderConfine::default();
     }
     and {
@@ -113,6 +113,7 @@ section! {
 }
 
 /// The largest frame in either direction, in bytes.
+// limit: a provider's line: {bytes} by default (`max_frame_bytes`)
 pub const DEFAULT_MAX_FRAME: usize = 16 * 1024 * 1024;
 /// Maximum number of open calls on one process, if the provider allows as many.
 const DEFAULT_IN_FLIGHT: usize = 64;

@@ -33,7 +33,7 @@ section! {
         provider: String = String::new(), example "NAME";
         /// One of the provider's actions. Required.
         action: String = String::new(), example "record_create";
-        /// Attributes of the action, see docs/steps.md#references.
+        /// Attributes of the action, see docs/providers/steps.md#references.
         attrs: Members = Members::new(), example "{zone: example.net, name: '${server.identity}'}";
         /// `true`, `false` or an expression in `${…}`. The step is skipped if it is false. Default: true.
         when: Option<Value> = None, example r#"'${server.facts.os == "linux"}'"#;
@@ -45,7 +45,7 @@ section! {
         /// Maximum number of attempts. Only calls that surely did nothing are retried: the provider was down, or returned
         /// `unavailable` or `rate_limited`.
         tries: u32 = 1, in 1..=100;
-        /// `fail`: the attempt fails, see docs/steps.md#failures. `ignore`: log the failure and continue.
+        /// `fail`: the attempt fails, see docs/providers/steps.md#failures. `ignore`: log the failure and continue.
         on_failure: OnFailure = OnFailure::Fail;
     }
     and {

@@ -1,5 +1,7 @@
 //! The command line and the output of every program.
 
+pub(crate) mod columns;
+mod help;
 pub mod out;
 mod program;
 pub mod screen;

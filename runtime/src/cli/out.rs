@@ -5,9 +5,10 @@ use std::io;
 use std::io::Write;
 use std::os::fd::{AsFd, BorrowedFd};
 
-use comfy_table::{Attribute, Cell, ColumnConstraint, ContentArrangement, Row, Table, Width, presets};
+use comfy_table::{Attribute, Cell, ColumnConstraint, ContentArrangement, Row, Table, presets};
 use rustix::fs::fstat;
 
+use super::columns::fitted;
 use crate::telemetry::is_harmful;
 pub use crate::telemetry::say;
 
@@ -107,31 +108,19 @@ pub fn list_with_lines(mut table: Table, lines: usize) -> String {
     }
 
     // Only a terminal has a width.
-    let Some(width) = table.width() else {
+    if table.width().is_none() {
         let line = |row: &Row| row.cell_iter().map(Cell::content).collect::<Vec<_>>().join("\t");
         return table.row_iter().map(|row| line(row) + "\n").collect();
-    };
-
-    for row in table.row_iter_mut() {
-        row.max_height(lines);
     }
 
     for at in 0..table.column_count() {
-        let longest = table.column_cells_iter(at).flatten().map(|cell| cell.content().chars().count()).max();
-        let constraint = match longest.unwrap_or_default() {
-            0 => ColumnConstraint::Hidden,
-            // The first column identifies the row, so don't truncate it.
-            longest if at == 0 => ColumnConstraint::LowerBoundary(Width::Fixed(
-                u16::try_from(longest).unwrap_or(u16::MAX).saturating_add(2).min(width / 2),
-            )),
-            _ => continue,
-        };
-        if let Some(column) = table.column_mut(at) {
-            column.set_constraint(constraint);
+        let is_empty = table.column_cells_iter(at).flatten().all(|cell| cell.content().is_empty());
+        if is_empty && let Some(column) = table.column_mut(at) {
+            column.set_constraint(ColumnConstraint::Hidden);
         }
     }
 
-    table.trim_fmt() + "\n"
+    fitted(table, lines) + "\n"
 }
 
 #[cfg(test)]
@@ -176,10 +165,10 @@ mod tests {
     #[test]
     fn a_terminal_gets_columns_that_fit() {
         assert_eq!(
-            servers(Some(50)),
+            servers(Some(48)),
             "SERVER            STATE     LAST FAILURE\n\
              web1.example.net  serving\n\
-             web2.example.net  retrying  the helper exite…\n"
+             web2.example.net  retrying  the helper exited …\n"
         );
     }
 

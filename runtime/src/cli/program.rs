@@ -1,5 +1,4 @@
-//! What all programs share: the setup of the process, log options, grouped help, examples, completions and
-//! manual pages.
+//! What all programs share: the setup of the process, log options, completions and manual pages.
 
 use std::ffi::OsString;
 use std::fmt::Write as _;
@@ -11,6 +10,7 @@ use clap_complete::env::Shells;
 use clap_complete::{CompleteEnv, Shell};
 use rustix::process::{DumpableBehavior, Resource, Rlimit, set_dumpable_behavior, setrlimit};
 
+use super::help;
 use super::out::{Out, say};
 use crate::exit::Exit;
 use crate::init::if_first_process;
@@ -126,6 +126,10 @@ fn run<P: Program>() -> Exit {
     let arguments: Vec<OsString> = std::env::args_os().collect();
     let CommandLine { command, log } = match P::parse(&arguments) {
         Ok(parsed) => parsed,
+        Err(error) if help::needs_summary(&error, &arguments) => {
+            Out::stdout().text(&help::summary(definition::<P>(), P::EXAMPLES, &arguments));
+            return Exit::Success;
+        }
         Err(error) => {
             // Help and version are successful output. Ignore a failed write: the reader may have closed the
             // output.
@@ -151,70 +155,15 @@ pub fn log_to_stderr(log: &LogArgs) {
 
 pub fn definition<P: Program>() -> clap::Command {
     let command = CommandLine::<P>::command().name(P::NAME).about(P::ABOUT);
+    let command = command.term_width(help::width());
     let examples = P::EXAMPLES.lines().filter(|line| !line.starts_with("# "));
     // Examples of commands that this build lacks would otherwise appear in the help of the program itself.
-    let command = with_examples(command, P::NAME, examples.collect()).after_help(P::NOTES);
+    let command = help::with_examples(command, P::NAME, examples.collect()).after_help(P::NOTES);
 
-    let commands = grouped(&command, P::EXAMPLES);
+    let commands = help::grouped(&command, P::EXAMPLES);
     command.help_template(format!(
         "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{commands}{{options}}{{after-help}}"
     ))
-}
-
-/// Adds examples to the help of each command: those that start with its name, but not with the name of a
-/// subcommand.
-fn with_examples(command: clap::Command, name: &str, mut examples: Vec<&str>) -> clap::Command {
-    let command = command.mut_subcommands(|sub| {
-        let name = format!("{name} {}", sub.get_name());
-        let is_own = |line: &&str| {
-            line.strip_prefix(name.as_str()).is_some_and(|rest| rest.is_empty() || rest.starts_with(' '))
-        };
-        let (own, rest) = std::mem::take(&mut examples).into_iter().partition(is_own);
-        examples = rest;
-        with_examples(sub, &name, own)
-    });
-
-    if examples.is_empty() {
-        return command;
-    }
-    let notes = command.get_after_help().map(|notes| format!("\n\n{notes}")).unwrap_or_default();
-    command.after_help(format!("Examples:\n  {}{notes}", examples.join("\n  ")))
-}
-
-/// Returns the commands under their headings, followed by the heading of the options. clap itself supports
-/// only one heading for all commands.
-fn grouped(command: &clap::Command, examples: &str) -> String {
-    let header = command.get_styles().get_header();
-    let help = clap::Command::new("help").about("Explain a command");
-    let mut left: Vec<clap::Command> = command.get_subcommands().cloned().chain([help]).collect();
-
-    let mut text = String::new();
-    let mut sections = examples.trim_start_matches("# ").split("\n# ").peekable();
-    while let Some(section) = sections.next() {
-        let mut lines = section.lines();
-        let heading = lines.next().unwrap_or_default();
-        let names: Vec<&str> = lines.filter_map(|line| line.split(' ').nth(1)).collect();
-        let is_last = sections.peek().is_none();
-
-        let (group, rest): (Vec<_>, Vec<_>) =
-            left.into_iter().partition(|sub| is_last || names.contains(&sub.get_name()));
-        left = rest;
-
-        if group.is_empty() {
-            continue;
-        }
-
-        // A stand-in command with only this group lets clap format the list.
-        let mut list = clap::Command::new("list")
-            .disable_help_subcommand(true)
-            .subcommands(group)
-            .help_template("{subcommands}");
-        let list = list.render_help().ansi().to_string();
-        let _ = write!(text, "{header}{heading}:{header:#}\n{}\n\n", list.trim_end());
-    }
-
-    let _ = writeln!(text, "{header}Options:{header:#}");
-    text
 }
 
 #[derive(Debug, Clone, clap::Args)]

@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 use std::io::IsTerminal as _;
 
+use super::columns::wrap;
 use super::out::allows_color;
 use crate::telemetry::plain_text;
 
@@ -110,7 +111,7 @@ pub struct Screen {
     pub verdict: String,
     /// Whose status this is.
     pub context: String,
-    /// What is wrong with the whole, each with its remedy.
+    /// What is wrong with the whole, each with its remedy. The text is empty if the verdict has said it.
     pub troubles: Vec<(String, String)>,
     /// Lines with totals, shown above the table of problems.
     pub counts: Vec<String>,
@@ -132,11 +133,7 @@ fn width_without_styles(line: &str) -> usize {
 }
 
 fn cut(text: &str, most: usize) -> String {
-    if width(text) <= most {
-        text.to_owned()
-    } else {
-        text.chars().take(most.saturating_sub(1)).chain(['…']).collect()
-    }
+    if width(text) <= most { text.to_owned() } else { wrap(text, most, 1).concat() }
 }
 
 /// Breaks lines between words. `indent` is the column at which the text starts.
@@ -207,7 +204,12 @@ impl Screen {
             vec![format!("{}{gap}{}\n", terminal.paint(style, &verdict), terminal.paint(DIM, &context))];
 
         let trouble = |(text, remedy): &(String, String)| {
-            format!("  {}\n  → {}\n", wrapped(&safe(text), 2, terminal), terminal.paint(CYAN, &safe(remedy)))
+            let remedy = format!("  → {}\n", terminal.paint(CYAN, &safe(remedy)));
+            if text.is_empty() {
+                remedy
+            } else {
+                format!("  {}\n{remedy}", wrapped(&safe(text), 2, terminal))
+            }
         };
         parts.push(self.troubles.iter().map(trouble).collect());
 

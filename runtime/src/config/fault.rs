@@ -33,6 +33,8 @@ pub enum FaultKind {
     Broker,
 }
 
+// limit: the output of `check`: the first {} errors
+// limit: the output of `check`: the first {} warnings
 const MAX_FAULTS: usize = 200;
 
 /// A range of text in a file.

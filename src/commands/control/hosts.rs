@@ -9,19 +9,22 @@ use quartermaster_actors::fleet::HostView;
 use quartermaster_actors::journal::AttemptRecord;
 use quartermaster_actors::model::{CredentialView, HostState};
 use quartermaster_runtime::cli::screen::Terminal;
-use quartermaster_runtime::cli::{list_with_lines, table};
+use quartermaster_runtime::cli::{self, table};
 use quartermaster_runtime::clock::rfc3339;
+use quartermaster_runtime::internal::{fitted, wrap};
 
 use super::admission;
 use super::ask::InstanceReplies;
+use super::repeats::ShownTexts;
 use super::show::{readable, span};
 use crate::operate::{HostReport, HostsReport};
 
 /// The positions of the columns of `hosts` that are hidden if they would say nothing.
 const EXPIRES_COLUMN: usize = 5;
+const FAILURE_COLUMN: usize = 6;
 const INSTANCE_COLUMN: usize = 7;
-/// The maximum height of a row on a terminal.
-const MAX_ROW_LINES: usize = 4;
+/// On a terminal, a server's failure follows its row, on at most this many lines.
+const MAX_FAILURE_LINES: usize = 2;
 
 /// `in 29d04h` or `expired 3h04m ago`.
 fn expiry(credential: &CredentialView) -> String {
@@ -45,8 +48,9 @@ pub(super) fn list(replies: &InstanceReplies) -> String {
     rows.sort_by_key(|(host, _)| (&host.identity, host.rank()));
     rows.dedup_by_key(|(host, _)| &host.identity);
 
-    let is_terminal = Terminal::of_stdout().is_some();
-    for (host, instance) in rows {
+    let terminal = Terminal::of_stdout();
+    let is_terminal = terminal.is_some();
+    for (host, instance) in &rows {
         table.add_row([
             Cell::new(&host.identity),
             coloured(host.state),
@@ -60,12 +64,33 @@ pub(super) fn list(replies: &InstanceReplies) -> String {
     }
 
     let has_expiry = pages.iter().flat_map(|report| &report.page.hosts).any(|host| host.credential.is_some());
-    for (index, is_shown) in [(EXPIRES_COLUMN, has_expiry), (INSTANCE_COLUMN, pages.len() != 1)] {
+    let columns =
+        [(EXPIRES_COLUMN, has_expiry), (FAILURE_COLUMN, false), (INSTANCE_COLUMN, pages.len() != 1)];
+    for (index, is_shown) in columns {
         if !is_shown && let Some(column) = table.column_mut(index) {
             column.set_constraint(ColumnConstraint::Hidden);
         }
     }
-    list_with_lines(table, MAX_ROW_LINES)
+
+    let text = cli::list(table);
+    let Some(terminal) = terminal else { return text };
+    with_failures(&text, rows.iter().map(|(host, _)| last_failure(host, true)), terminal)
+}
+
+/// Puts each failure below its row, where it has the whole width. The first line of `table` is its heading.
+fn with_failures<'a>(
+    table: &str,
+    failures: impl Iterator<Item = Option<&'a str>>,
+    terminal: Terminal,
+) -> String {
+    let mut text = String::new();
+    for (row, failure) in table.lines().zip(std::iter::once(None).chain(failures)) {
+        let _ = writeln!(text, "{row}");
+        for line in wrap(failure.unwrap_or_default(), terminal.width.saturating_sub(2), MAX_FAILURE_LINES) {
+            let _ = writeln!(text, "  {line}");
+        }
+    }
+    text
 }
 
 /// Why the server has failed, or else why it is held back, or else why it was not renewed.
@@ -120,6 +145,11 @@ pub(super) fn host(report: &HostReport) -> String {
         }
     }
 
+    // Each attempt keeps its own error, so only the lines above it are shortened.
+    if Terminal::of_stdout().is_some() {
+        out = without_repeats(&out);
+    }
+
     let mut attempts: Vec<_> = report.history.iter().chain(&report.running).collect();
     // A terminal gets the newest attempt first, next to the present state.
     if Terminal::of_stdout().is_some() {
@@ -131,19 +161,28 @@ pub(super) fn host(report: &HostReport) -> String {
     out
 }
 
+fn without_repeats(text: &str) -> String {
+    let mut shown = ShownTexts::default();
+    let mut out = String::new();
+    for line in text.lines() {
+        let content = line.trim_start();
+        let _ = writeln!(out, "{:1$}{2}", "", line.len() - content.len(), shown.add(content));
+    }
+    out
+}
+
 /// Appends the present state of a server. It continues the line with the server's name.
 fn now_in_fleet(out: &mut String, now: &HostView, is_removed: bool) {
     let again = now.retry_in_ms.map(|wait| format!(", again in {}", span(wait))).unwrap_or_default();
     let _ = writeln!(out, "{} for {}{again}", now.state.name(), span(now.in_state_ms));
-    let _ = writeln!(
-        out,
-        "  first seen {} ago, last seen {} ago; attempt {}, {} failures in a row; waited {}",
-        span(now.first_seen_ms),
-        span(now.last_seen_ms),
-        now.attempt,
-        now.failures,
-        span(now.waited_ms)
-    );
+
+    let unsuccessful = match now.attempt.saturating_sub(1) {
+        0 => String::new(),
+        1 => "; 1 unsuccessful attempt".to_owned(),
+        count => format!("; {count} unsuccessful attempts"),
+    };
+    let [first, last, waited] = [now.first_seen_ms, now.last_seen_ms, now.waited_ms].map(span);
+    let _ = writeln!(out, "  first seen {first} ago, last seen {last} ago; waited {waited}{unsuccessful}");
 
     if let Some(note) = &now.note {
         let _ = writeln!(out, "  {note}");
@@ -206,7 +245,7 @@ fn attempt(out: &mut String, attempt: &AttemptRecord, came_back: bool) {
             };
             table.add_row([step.step.clone(), step.tries.to_string(), span(step.took_ms), error]);
         }
-        let _ = writeln!(out, "{}", table.trim_fmt());
+        let _ = writeln!(out, "{}", fitted(table, usize::MAX));
     }
 
     if let Some(helper) = &attempt.helper {

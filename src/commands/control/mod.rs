@@ -11,6 +11,7 @@ mod candidate;
 mod diff;
 mod hosts;
 mod input;
+mod repeats;
 mod reprovision;
 mod route;
 mod show;

@@ -11,6 +11,7 @@ use quartermaster_runtime::clock::{now, rfc3339};
 use quartermaster_runtime::page;
 
 use super::ask::InstanceReplies;
+use super::repeats::ShownTexts;
 use super::show::{each, problems, readable, span};
 use super::verdict::{JudgedSite, sites};
 use crate::operate::{Finding, FindingKind, FindingLevel, StatusReply, StatusReport, counts_of, servers};
@@ -57,16 +58,12 @@ fn verdict_lines(JudgedSite { name, overview, verdict, .. }: &JudgedSite, names_
     }
     // The problems above already describe the failing servers.
     for finding in verdict.findings.iter().filter(|finding| finding.kind != FindingKind::Failing) {
-        lines.push(format!("finding: {}\n", with_remedy(finding)));
+        lines.push(format!("finding: {} → {}\n", finding.text, finding.remedy));
     }
 
     let site = if names_site { format!(" (site {name})") } else { String::new() };
     lines.push(format!("verdict: {} {}{site}\n", verdict.mark().sign(), verdict.headline));
     lines.concat()
-}
-
-fn with_remedy(finding: &Finding) -> String {
-    format!("{} → {}", finding.text, finding.remedy)
 }
 
 fn screen(JudgedSite { replies, overview, verdict, .. }: &JudgedSite) -> Screen {
@@ -79,8 +76,19 @@ fn screen(JudgedSite { replies, overview, verdict, .. }: &JudgedSite) -> Screen 
     let deciding = if verdict.is_bad { FindingLevel::Bad } else { FindingLevel::Unproven };
     let (troubles, remarks): (Vec<_>, Vec<_>) = findings.partition(|finding| finding.level == deciding);
 
-    let mut lines: Vec<_> = remarks.into_iter().map(|finding| ("note", with_remedy(finding))).collect();
-    lines.extend(verdict.advice.iter().map(|advice| ("warning", advice.clone())));
+    // In the order of the screen, so that each message is shown where it first applies.
+    let mut shown = ShownTexts::default();
+    let trouble = |finding: &Finding| {
+        let is_headline = verdict.findings.first() == Some(finding);
+        let text = if is_headline { finding.beyond_summary() } else { &finding.text };
+        (shown.add(text), finding.remedy.clone())
+    };
+    let troubles = troubles.into_iter().map(trouble).collect();
+    let problems = overview.problems.iter().map(|problem| row(problem.clone(), &mut shown)).collect();
+
+    let remark = |finding: &Finding| ("note", format!("{} → {}", shown.add(&finding.text), finding.remedy));
+    let mut lines: Vec<_> = remarks.into_iter().map(remark).collect();
+    lines.extend(verdict.advice.iter().map(|advice| ("warning", shown.add(advice))));
 
     // A standby, which only waits to replace the leader, knows less about staging and renewal.
     let active = instances.iter().find(|instance| instance.run_state.leading).unwrap_or(first);
@@ -96,13 +104,10 @@ fn screen(JudgedSite { replies, overview, verdict, .. }: &JudgedSite) -> Screen 
         is_good: verdict.is_good,
         verdict: verdict.headline.clone(),
         context: context(first, &instances),
-        troubles: troubles
-            .into_iter()
-            .map(|finding| (finding.text.clone(), finding.remedy.clone()))
-            .collect(),
+        troubles,
         counts: vec![counts_line(overview)],
         columns: ["servers", "cause", "since"],
-        problems: overview.problems.iter().cloned().map(row).collect(),
+        problems,
         notes: lines,
     }
 }
@@ -120,12 +125,12 @@ fn counts_line(overview: &FleetOverview) -> String {
     counts.join("   ")
 }
 
-fn row(Problem { hosts, since_ms, example, advice }: Problem) -> ProblemRow {
+fn row(Problem { hosts, since_ms, example, advice }: Problem, shown: &mut ShownTexts) -> ProblemRow {
     let name = example.as_str().split('.').next().unwrap_or_default();
     ProblemRow {
         count: hosts,
         labels: [advice.reason, page::span(since_ms / 1000)],
-        example: format!("{name}: {}", advice.detail),
+        example: shown.add(&format!("{name}: {}", advice.detail)),
         remedy: advice.remedy,
     }
 }

@@ -29,6 +29,7 @@ use quartermaster_providers::provider::{
 };
 use quartermaster_runtime::child::Orphans;
 use quartermaster_runtime::cli::out::{Out, say};
+use quartermaster_runtime::cli::screen::Terminal;
 use quartermaster_runtime::config::Faults;
 use quartermaster_runtime::exit::Exit;
 use quartermaster_runtime::file::{DATA_FILE, decode, read_bytes, read_stream};
@@ -104,7 +105,13 @@ pub fn run(args: &HelperTestArgs, out: &mut Out) -> Exit {
     let Some((config, rules)) = configuration(args) else { return Exit::Failure };
     match test(args, &config, rules.as_ref()) {
         Ok(report) => {
-            out.escaped(&if args.json { report.json() } else { report.text() });
+            // Whoever asks for the secrets wants to see everything.
+            let screen = Terminal::of_stdout().zip(Terminal::rows_of_stdout()).filter(|_| !args.show_secrets);
+            out.escaped(&match screen {
+                _ if args.json => report.json(),
+                Some((terminal, rows)) => report.screen(terminal, rows.saturating_sub(2)),
+                None => report.text(),
+            });
             report.exit()
         }
         Err(error) => {

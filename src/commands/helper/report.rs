@@ -1,6 +1,7 @@
 //! The report of `helper test`, as text or JSON: what the helper got, how it ran, what it replied, and what
 //! would be sent to the server. It is filled in as the test proceeds, and secrets are redacted at the end.
 
+use std::fmt::Write as _;
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
 use std::time::Duration;
@@ -9,6 +10,7 @@ use quartermaster_actors::helper::{Execution, HelperSettings, RunEnding};
 use quartermaster_actors::rules::RuleVerdict;
 use quartermaster_kit::time::whole_ms;
 use quartermaster_proto::choria::identity::Identity;
+use quartermaster_runtime::cli::screen::Terminal;
 use quartermaster_runtime::exit::Exit;
 use serde::{Serialize, Serializer};
 use serde_json::Value;
@@ -155,22 +157,9 @@ impl HelperReport {
     }
 
     pub fn text(&self) -> String {
-        let command: Vec<String> = self.command.iter().map(|word| quoted(word)).collect();
-        let ms = self.took.as_millis();
-        let mut lines = vec![
-            format!("{}    {}", if self.rules.is_some() { "rules " } else { "helper" }, command.join(" ")),
-            format!("server    {} ({})", self.identity, self.input_from),
-            format!("ran       {ms} ms, {}, {} bytes of output", self.end(), self.stdout_bytes),
-            format!("\ninput\n{}", indented(&self.input)),
-        ];
-
-        if !self.stderr.is_empty() {
-            lines.push(format!("\nstandard error\n  {}", self.stderr.join("\n  ")));
-        }
-        if let Some(verdicts) = &self.rules {
-            lines.push("\nrules".to_owned());
-            lines.extend(verdicts.iter().map(|verdict| format!("  {verdict}")));
-        }
+        let mut lines = self.heading();
+        lines.push(format!("\ninput\n{}", indented(&self.input)));
+        lines.extend(self.explanation());
 
         lines.push("\nreply".to_owned());
         lines.push(match &self.stdout {
@@ -189,7 +178,60 @@ impl HelperReport {
             lines.push(format!("\nclaims of the server token\n{}", indented(token)));
         }
 
-        lines.push(String::new());
+        lines.extend(self.conclusion());
+        lines.join("\n") + "\n"
+    }
+
+    /// The verdict and what explains it, with as many of the server's settings as fit into `rows`.
+    pub fn screen(&self, terminal: Terminal, rows: usize) -> String {
+        let top = [self.heading(), self.explanation()].concat().join("\n") + "\n";
+        let end = self.conclusion().join("\n") + "\n";
+        let more = "  … add `| less` for the input and the whole reply\n";
+
+        let room = rows.saturating_sub(terminal.height(&end) + terminal.height(more));
+        let body = terminal.clip(&format!("{top}{}", self.settings()), room);
+        format!("{body}{more}{end}")
+    }
+
+    fn heading(&self) -> Vec<String> {
+        let command: Vec<String> = self.command.iter().map(|word| quoted(word)).collect();
+        let ms = self.took.as_millis();
+        vec![
+            format!("{}    {}", if self.rules.is_some() { "rules " } else { "helper" }, command.join(" ")),
+            format!("server    {} ({})", self.identity, self.input_from),
+            format!("ran       {ms} ms, {}, {} bytes of output", self.end(), self.stdout_bytes),
+        ]
+    }
+
+    fn explanation(&self) -> Vec<String> {
+        let mut lines = Vec::new();
+        if !self.stderr.is_empty() {
+            lines.push(format!("\nstandard error\n  {}", self.stderr.join("\n  ")));
+        }
+        if let Some(verdicts) = &self.rules {
+            lines.push("\nrules".to_owned());
+            lines.extend(verdicts.iter().map(|verdict| format!("  {verdict}")));
+        }
+        lines
+    }
+
+    /// The reply's `msg` and `configuration`, with a line for each setting.
+    fn settings(&self) -> String {
+        let part = |name| self.stdout.as_ref().and_then(|reply| reply.get(name));
+        let message = part("msg").filter(|text| **text != "").map(|text| ("msg", text));
+        let settings = part("configuration").and_then(Value::as_object).into_iter().flatten();
+
+        let mut text = String::new();
+        for (name, value) in message.into_iter().chain(settings.map(|(name, value)| (name.as_str(), value))) {
+            let value = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+            let _ = writeln!(text, "  {} = {}", printable(name), printable(&value));
+        }
+        if text.is_empty() { text } else { format!("\nreply\n{text}") }
+    }
+
+    /// The last line is the verdict.
+    fn conclusion(&self) -> Vec<String> {
+        let mut lines = vec![String::new()];
         if let Some(why) = &self.invented_because {
             lines.push(format!(
                 "note: the facts are invented, so a real server may get something else ({})",
@@ -198,8 +240,8 @@ impl HelperReport {
         }
         lines.extend(self.outcome.warnings.iter().map(|warning| format!("warning: {}", printable(warning))));
         lines.extend(self.outcome.errors.iter().map(|error| format!("error: {}", printable(error))));
-
-        format!("{}\n{}\n", lines.join("\n"), self.verdict())
+        lines.push(self.verdict().to_owned());
+        lines
     }
 
     fn end(&self) -> String {

@@ -8,6 +8,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
+use quartermaster_actors::link::ServerAddress;
 use quartermaster_runtime::child::{find_program, system_tool};
 use tempfile::NamedTempFile;
 
@@ -16,6 +17,31 @@ use crate::commands::site::{Site, SiteError};
 const PROGRAM: &str = "quartermaster-mesh";
 /// The mesh's folder, inside that of `init`.
 pub(super) const FOLDER: &str = "mesh";
+
+/// Refuses an address that a Choria broker has. Both kinds of broker listen on all addresses of their machine,
+/// so the same port under another name gets a note.
+pub(super) fn check_ports(site: &mut Site, brokers: &str) -> Result<(), SiteError> {
+    // The mesh's program reports addresses that can't be read.
+    let addresses = brokers.split(',').filter_map(|address| ServerAddress::parse(address.trim()).ok());
+
+    for own in addresses {
+        let port = own.port();
+        let others: Vec<_> = site.description.brokers.iter().filter(|other| other.port() == port).collect();
+        if others.iter().any(|other| other.host() == own.host()) {
+            let why =
+                format!("--mesh: Choria's broker has port {port} on {}; choose another port", own.host());
+            return Err(SiteError::Usage(why));
+        }
+
+        let note = format!(
+            "Warning: the brokers of Choria and of the mesh both use port {port}, so they can't share a machine."
+        );
+        if !others.is_empty() && !site.notes.contains(&note) {
+            site.notes.push(note);
+        }
+    }
+    Ok(())
+}
 
 /// Creates the mesh, and returns the settings with which a server joins it.
 pub(super) fn create(site: &Site, brokers: &str) -> Result<BTreeMap<String, String>, SiteError> {

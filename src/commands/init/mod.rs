@@ -20,7 +20,7 @@ use crate::commands::site::{Description, DescriptionError, FolderArgs, Site, Sit
 
 #[derive(Debug, Clone, clap::Args)]
 #[command(
-    after_help = "It overwrites nothing, except for the logins that --renew replaces. docs/init.md explains each file."
+    after_help = "It overwrites nothing, except for the logins that --renew replaces. docs/production.md#2-start-the-services explains each file."
 )]
 pub struct InitArgs {
     /// The broker as servers reach it, or three of them, separated by commas
@@ -151,6 +151,7 @@ fn create_with_mesh(site: &mut Site, brokers: &str) -> Result<(), SiteError> {
         return Err(SiteError::Exists(folder));
     }
 
+    mesh::check_ports(site, brokers)?;
     let created = mesh::create(site, brokers).and_then(|settings| {
         site.shared.mesh = settings;
         site.create()

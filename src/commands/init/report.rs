@@ -5,12 +5,14 @@
 
 use super::InitArgs;
 use crate::commands::site::Site;
-use crate::commands::site::report::{CREATE_SECRET, broker_commands, peer_warning, quoted, srv_records};
+use crate::commands::site::report::{
+    CREATE_SECRET, broker_commands, chained, peer_warning, quoted, srv_records,
+};
 
 const PUPPET_WARNING: &str = "\
 Warning: provisioning.jwt captures every running server whose configuration lacks
 `plugin.choria.server.provision = false`. At its next restart, its settings and policies are replaced.
-If Puppet manages your servers, keep this order, see docs/init.md#a-network-that-puppet-manages:
+If Puppet manages your servers, keep this order, see docs/switching.md#a-network-that-puppet-manages:
   1. Set `plugin.choria.server.provision = false` on all servers.
   2. Put their settings and policies into provisioner/rules.yaml.
   3. Set `manage_server_config: false` for the servers that Quartermaster is to take over.
@@ -23,7 +25,7 @@ pub(super) fn report(args: &InitArgs, site: &Site) -> String {
     text.extend(folders(args, site));
     text.extend(warnings(args, site).iter().map(|warning| format!("\n{warning}")));
     text.push("\nNext:".to_owned());
-    text.extend(commands(args, site).iter().map(|command| format!("  {command}")));
+    text.extend(chained(commands(args, site)).iter().map(|command| format!("  {command}")));
     text.join("\n") + "\n"
 }
 
@@ -63,7 +65,10 @@ fn folders(args: &InitArgs, site: &Site) -> Vec<String> {
         ("broker/", broker.as_str()),
         ("provisioner/", &provisioner),
         ("image/", image),
-        ("", "quartermaster-rescue lets a server that is locked out return, see docs/rescue.md"),
+        (
+            "",
+            "quartermaster-rescue lets a server that is locked out return, see docs/renewal.md#rescue-locked-out-servers",
+        ),
         ("client/", "for you: client/choria ping"),
         ("vault/", "setup.sh moves the CA for servers into Vault"),
         ("offline/", "the keys of the whole network: move them off this machine; only new logins need them"),
@@ -73,7 +78,7 @@ fn folders(args: &InitArgs, site: &Site) -> Vec<String> {
     // The line without a name continues that of `image/`, and always stays.
     written.retain(|(folder, _)| files.names().any(|name| name.starts_with(folder)));
     if args.mesh.is_some() {
-        written.push(("mesh/", "the keys of the mesh and the files of its brokers, see docs/mesh.md"));
+        written.push(("mesh/", "the keys of the mesh and the files of its brokers, see docs/mesh/index.md"));
     }
     written.into_iter().map(|(name, about)| format!("  {name:<14}{about}")).collect()
 }

@@ -1,7 +1,7 @@
 //! `quartermaster provider …`: tests, describes, pins, wraps and replays providers.
 //!
 //! This file dispatches the subcommands and has what they share. For the protocol, see
-//! docs/writing-a-provider.md.
+//! docs/providers/writing.md.
 
 mod check;
 mod confined;

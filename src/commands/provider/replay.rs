@@ -37,6 +37,7 @@ pub struct ReplayArgs {
 }
 
 /// Maximum size of a recording, in bytes.
+// limit: a recording for `provider replay`: {bytes}
 const MAX_TRACE: u64 = 64 << 20;
 /// Replaces a secret in a recording, also inside a longer text.
 const MASK: &str = "***";

@@ -357,7 +357,9 @@ fn commit_phase(site: Site, rotation: &Rotation, outcome: &mut Outcome) -> Resul
             "Once the instances have restarted, copy image/provisioning.jwt to /etc/choria of every server.",
         ),
         (KeyKind::Ca, Phase::Trust | Phase::Retire) if mesh_trusts_ca => {
-            outcome.say("Give the mesh and its vault provisioner/ca.pem as --ca; see docs/mesh.md#joining.");
+            outcome.say(
+                "Give the mesh and its vault provisioner/ca.pem as --ca; see docs/mesh/setup.md#joining.",
+            );
         }
         _ => {}
     }

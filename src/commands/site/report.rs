@@ -159,7 +159,7 @@ impl Steps<'_> {
     }
 
     fn add_commands(&mut self, sentence: impl Into<String>, commands: Vec<String>) {
-        self.list.push(OperatorStep { sentence: sentence.into(), commands });
+        self.list.push(OperatorStep { sentence: sentence.into(), commands: chained(commands) });
     }
 
     /// The changed files directly in a folder.
@@ -187,7 +187,8 @@ impl Steps<'_> {
         let has_other_brokers = before.brokers != after.brokers;
         let has_other_domain = before.srv_domain != after.srv_domain;
         if after.srv_domain.is_some() && (has_other_brokers || has_other_domain) {
-            self.add_commands("Publish these records in DNS:", srv_records(self.site));
+            let sentence = "Publish these records in DNS:".to_owned();
+            self.list.push(OperatorStep { sentence, commands: srv_records(self.site) });
         }
         if has_other_domain && let Some(old) = &before.srv_domain {
             self.add(format!(
@@ -363,7 +364,7 @@ impl Steps<'_> {
         }
         if self.changed_in("image").iter().any(|file| *file != "provisioning.jwt") {
             self.add(
-                "The scripts and units in image/ are optional; see docs/admission.md and docs/rescue.md.",
+                "The scripts and units in image/ are optional; see docs/admission.md and docs/renewal.md#rescue-locked-out-servers.",
             );
         }
         if after.admission && !before.admission {
@@ -372,6 +373,20 @@ impl Steps<'_> {
             );
         }
     }
+}
+
+/// Lets each command run only if the one before has succeeded. One that goes into the background stays on its
+/// own, because it would take the others with it.
+pub(crate) fn chained(commands: Vec<String>) -> Vec<String> {
+    let mut lines: Vec<String> = Vec::new();
+    for command in commands {
+        let before = lines.last_mut().filter(|before| !before.ends_with('&') && !command.ends_with('&'));
+        if let Some(before) = before {
+            before.push_str(" &&");
+        }
+        lines.push(command);
+    }
+    lines
 }
 
 /// The commands that deliver the files of a broker, and start or restart it.

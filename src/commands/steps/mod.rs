@@ -1,4 +1,4 @@
-//! `quartermaster steps`: runs the provider steps of a configuration without a broker (docs/steps.md).
+//! `quartermaster steps`: runs the provider steps of a configuration without a broker (docs/providers/index.md).
 //!
 //! There is one function for each of `plan`, `apply` and `undo`. They check the steps like
 //! `quartermaster check` and run them like the daemon. `session.rs` starts the providers, `output.rs` shows
@@ -313,7 +313,7 @@ fn load(file: &Path) -> Result<(Config, Faults), StepsError> {
         faults.error(
             "steps",
             "there are no steps",
-            "add `steps:` with `before:` and a list, see docs/steps.md",
+            "add `steps:` with `before:` and a list, see docs/providers/index.md",
         );
     }
     Ok((config, faults))

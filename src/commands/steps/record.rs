@@ -1,4 +1,4 @@
-//! The record of a run: one JSON object per line, each on disk before the run continues (docs/steps.md).
+//! The record of a run: one JSON object per line, each on disk before the run continues (docs/providers/index.md).
 //!
 //! `apply` writes it, and `undo` continues it. The first line is the [`RunHeader`]. Most others are a
 //! [`LedgerRecord`], whose kind is in the member `t`; replaying them gives the [`Ledger`], the state of all
@@ -34,6 +34,7 @@ use super::session::Schemas;
 /// format was continued.
 pub const FORMAT: u64 = 2;
 /// Maximum size of a record, in bytes.
+// limit: the record of a run: {bytes}
 const MAX_BYTES: u64 = 1 << 30;
 /// Maximum number of unreadable lines in an error message.
 const MAX_LISTED: usize = 10;
@@ -41,7 +42,9 @@ const MAX_LISTED: usize = 10;
 pub(crate) const SEALED: &str = "x_sealed";
 /// The members of a record that may contain secrets.
 const VALUES: [&str; 4] = ["scope", "attrs", "outputs", "undo"];
-const LIMITS: Limits = Limits { max_bytes: 256 * 1024 * 1024, max_depth: 140, max_items: 16_000_000 };
+// limit: the record of a run: {} levels
+const MAX_DEPTH: usize = 140;
+const LIMITS: Limits = Limits { max_bytes: 256 * 1024 * 1024, max_depth: MAX_DEPTH, max_items: 16_000_000 };
 
 /// Why a record can't be used.
 #[derive(Debug, thiserror::Error)]
@@ -63,7 +66,7 @@ pub enum RecordError {
     )]
     Newer { path: PathBuf, format: u64 },
     #[error(
-        "the record {} is damaged in {}, so no step is undone: restore it from a copy or repair it (docs/steps.md)",
+        "the record {} is damaged in {}, so no step is undone: restore it from a copy or repair it (docs/providers/index.md)",
         path.display(),
         listed(lines)
     )]

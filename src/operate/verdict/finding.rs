@@ -103,6 +103,14 @@ impl Finding {
         }
     }
 
+    /// What the text adds to a headline that has the summary. Empty if it adds nothing.
+    pub(crate) fn beyond_summary(&self) -> &str {
+        let subject = self.summary.split(':').next().unwrap_or_default();
+        let rest = self.text.strip_prefix(&self.summary).or_else(|| self.text.strip_prefix(subject));
+        rest.filter(|rest| !rest.starts_with(' '))
+            .map_or(&self.text, |rest| rest.trim_start_matches([',', ':', ';', ' ']))
+    }
+
     pub(crate) fn text(self, text: impl Into<String>) -> Self {
         Self { text: text.into(), ..self }
     }

@@ -11,6 +11,7 @@ mod evidence;
 mod finding;
 mod instances;
 mod logins;
+mod sentences;
 mod servers;
 #[cfg(test)]
 mod tests;
@@ -113,8 +114,9 @@ fn headline(findings: &[Finding], figures: &ServerFigures<'_>) -> String {
     let notes = distinct(notes.map(|note| note.summary.clone()));
 
     let (start, rest) = match findings.first() {
-        // This summary already says how many servers need attention.
-        Some(root) if root.kind == FindingKind::Failing => (root.summary.clone(), Vec::new()),
+        Some(root) if root.kind == FindingKind::Failing && figures.has_one_reason() => {
+            (root.summary.clone(), Vec::new())
+        }
         Some(root) if root.level == FindingLevel::Bad => {
             (root.summary.clone(), figures.need_attention().into_iter().collect())
         }

@@ -5,9 +5,11 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use quartermaster_actors::model::{Counts, FleetOutlook, HostState, RehearsalGroup, RehearsalReason};
+use quartermaster_actors::model::{
+    Counts, FailureReason, FleetOutlook, HostState, RehearsalGroup, RehearsalReason,
+};
 
-use super::{Finding, FindingKind, FindingLevel, SiteReports, StatusReport, by_number, servers};
+use super::{Finding, FindingKind, FindingLevel, SiteReports, StatusReport, by_number, sentences, servers};
 
 const LIST_EXPIRED: &str = "quartermaster hosts --expires-within 0";
 
@@ -113,26 +115,37 @@ impl<'a> ServerFigures<'a> {
         findings
     }
 
-    /// Such as `2 of 9 servers need attention`.
-    pub fn need_attention(&self) -> Option<String> {
+    fn count_in_need(&self) -> usize {
         // Instances that are busy, or of an earlier release, only report counts.
         let Counts { retrying, failed, pending, .. } = self.counts;
         let listed: usize = self.site.overview.problems.iter().map(|problem| problem.hosts).sum();
-        let count = listed.max(retrying + failed + pending);
+        listed.max(retrying + failed + pending)
+    }
 
+    /// Such as `2 of 9 servers need attention`.
+    pub fn need_attention(&self) -> Option<String> {
+        let count = self.count_in_need();
         let need = by_number(count, "needs", "need");
         (count > 0).then(|| format!("{count} of {} {need} attention", servers(self.all().max(count))))
     }
 
     fn failing(&self) -> Option<Finding> {
         let summary = self.need_attention()?;
-        let Some((first, others)) = self.site.overview.problems.split_first() else {
+        let Some(first) = self.site.overview.problems.first() else {
             return Some(Finding::bad(FindingKind::Failing, summary).remedy("quartermaster hosts"));
         };
 
-        let summary = if others.is_empty() { summary } else { format!("{summary}, most often") };
-        let finding = Finding::bad(FindingKind::Failing, summary).because(&first.advice.detail);
-        Some(finding.remedy(&first.advice.remedy))
+        let has_rules = self.any(|outlook| outlook.has_rules);
+        let reason = FailureReason::from_name(&first.advice.reason);
+        let summary = reason.map_or(summary, |reason| sentences::failing(reason, first.hosts, has_rules));
+
+        let text = format!("{summary}, such as {}: {}", first.example, first.advice.detail);
+        Some(Finding::bad(FindingKind::Failing, summary).text(text).remedy(&first.advice.remedy))
+    }
+
+    /// Whether the summary of the failing servers has counted all of them.
+    pub fn has_one_reason(&self) -> bool {
+        self.site.overview.problems.first().is_none_or(|first| first.hosts == self.count_in_need())
     }
 
     fn would_fail(&self, group: &RehearsalGroup) -> Finding {
@@ -147,7 +160,8 @@ impl<'a> ServerFigures<'a> {
             || self.total(|status| status.rollout.requested) > 0
             || group.rehearsal.reason == Some(RehearsalReason::CallRefused);
         let finding = if calls_back {
-            Finding::bad(FindingKind::WouldFail, summary).because(&cause)
+            let sentence = group.rehearsal.reason.and_then(sentences::would_fail);
+            Finding::bad(FindingKind::WouldFail, summary).because(sentence.unwrap_or(&cause))
         } else {
             Finding::note(FindingKind::WouldFail, summary)
         };

@@ -122,7 +122,7 @@ async fn headline_names_the_cause() {
 
     check(
         &json!({"rollout": late, "outlook": found("would_fail", "call_refused", 2)}),
-        "✗ 2 servers cannot be renewed: it is so for web1",
+        "✗ 2 servers cannot be renewed: the last call was refused",
     );
     check(
         &json!({"rollout": late, "warnings": ["cycles fail", "the signer has expired"]}),

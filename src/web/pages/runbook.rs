@@ -57,6 +57,8 @@ fn paragraph(markdown: &str) -> Markup {
 fn link(label: &str, target: &str) -> Markup {
     if target.starts_with('#') {
         html! { a href=(Text(target)) { (with_code(label)) } }
+    } else if let Some(beside_code) = target.strip_prefix("../") {
+        html! { (with_code(label)) " (see " (Text(beside_code)) ")" }
     } else {
         html! { (with_code(label)) " (see docs/" (Text(target)) ")" }
     }
@@ -95,7 +97,7 @@ mod tests {
     fn page_has_no_raw_markdown() {
         let page = runbooks().0;
 
-        assert!(page.contains("(see docs/rescue.md)"), "{page}");
+        assert!(page.contains("(see docs/renewal.md#rescue-locked-out-servers)"), "{page}");
         for syntax in ["](", "`", "<p>- ", "<p>|"] {
             assert!(!page.contains(syntax), "{syntax} in {page}");
         }

@@ -72,24 +72,18 @@ pub(super) fn banner(data: &PageData, admin: bool) -> Markup {
 }
 
 fn root_cause(root: &Finding, data: &PageData, admin: bool) -> Markup {
-    if root.kind == FindingKind::Failing
-        && let Some(first) = data.overview.problems.first()
-    {
-        return html! {
-            p.frequent {
-                "The most frequent cause is " b { (Text(&first.advice.reason)) }
-                ", as for " (host_link(first.example.as_str())) ": " (Text(&first.advice.detail))
-            }
-            p.frequent { "What to do: " (remedy(&first.advice.remedy)) " " (retry_button(first, admin)) }
-        };
+    // The table of failures has their example and their remedy.
+    if root.kind == FindingKind::Failing && !data.overview.problems.is_empty() {
+        return html! {};
     }
 
     let is_pause = root.kind == FindingKind::Paused;
     // After an automatic pause, these are the latest servers that did not come back from their restart.
     // The button only resumes this instance, so it is not offered for the pause of another one.
     let not_serving = &data.status.rollout.not_serving;
+    let more = root.beyond_summary();
     html! {
-        @if root.text != root.summary { p { (with_code(&root.text)) } }
+        @if !more.is_empty() { p { (with_code(more)) } }
         @if is_pause && !not_serving.is_empty() {
             p { "Not serving:" @for host in not_serving { " " (host_link(host)) } }
         }

@@ -41,7 +41,7 @@ follow() {
   local command
   echo "$1"
   while read -r command; do
-    operate "$command"
+    operate "${command% &&}"
     [[ $command != *restart* ]] || eventually instances_work 3
   done < <(sed -n '/^Next, in this order/,/^$/s/^       //p' <<<"$1")
 }

@@ -148,7 +148,7 @@ rotate_token() {
 backup() {
   manual production 'tar -czf'
   eventually instances_work 3
-  manual production 'the backup is done'
+  manual production 'removed > removed.new'
 }
 
 # The stolen machine keeps running, and is offered every way to new credentials.
@@ -193,7 +193,7 @@ wrong_port() {
 # All instances and all brokers lose their data. The backup is older than the theft.
 restore() {
   local name
-  for name in choria b c; do on "$name" bash -e -c "$(block production 'mindepth 1 -delete' | head -3)"; done
+  for name in choria b c; do on "$name" bash -e -c "$(block production 'tar -xzf' | sed -n '2,4s/ &&$//p')"; done
   for name in choria b c; do on "$name" sh -ec 'systemctl stop choria-broker; rm -r /var/lib/choria/*'; done
   for name in choria b c; do on "$name" systemctl start choria-broker; done
   power web2 start

@@ -90,7 +90,7 @@ fn issuer() {
 
     network.folder.run(&block("rotation", "init --dir ../new"));
     network.wait_for_end("instance");
-    for line in block("rotation", "cp -rp").lines() {
+    for line in [block("rotation", "cp -rp"), block("rotation", "broker run")].concat().lines() {
         network.folder.follow(line);
     }
 
@@ -135,7 +135,10 @@ fn signer_in_vault() {
     network.restart_instance();
     network.serve(&["web1"]);
 
-    network.folder.run(&format!("export VAULT_ADDR=http://{address}\n{}", block("rotation", "set-signed")));
+    network.folder.run(&format!(
+        "export VAULT_ADDR=http://{address}\n{}",
+        block("../src/commands/site/README", "set-signed")
+    ));
     network.folder.run("cat offline/ca.pem >> signer.pem");
     assert!(network.is_signed_by("web1", "."));
 }

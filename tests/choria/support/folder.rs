@@ -59,6 +59,11 @@ pub fn block(page: &str, words: &str) -> String {
     found.unwrap_or_else(|| panic!("no block of {page} has {words}")).1
 }
 
+/// A line of a block without its link to the next one.
+pub fn unchained(line: &str) -> &str {
+    line.strip_suffix(" &&").unwrap_or(line)
+}
+
 impl Folder {
     pub fn new() -> Self {
         let dir = tempfile::Builder::new().prefix("choria-").tempdir().unwrap();
@@ -88,6 +93,7 @@ impl Folder {
     }
 
     fn shell(&self, script: &str) -> Command {
+        let script = unchained(script);
         let script =
             self.replacements.iter().fold(script.to_owned(), |script, (old, new)| script.replace(old, new));
         let path = format!("{}:{}", self.file("bin").display(), std::env::var("PATH").unwrap());
@@ -123,7 +129,7 @@ impl Folder {
     pub fn start(&mut self, line: &str) {
         let line = line.trim_end_matches(['&', ' ']);
         let script = line
-            .rsplit_once("&& ")
+            .split_once("&& ")
             .map_or_else(|| format!("exec {line}"), |(first, last)| format!("{first} && exec {last}"));
         let log =
             (0..1000).map(|number| self.file(&format!("{number}.log"))).find(|log| !log.exists()).unwrap();
@@ -132,6 +138,7 @@ impl Folder {
 
     /// Runs a line as a person would, who repeats `hosts` until it shows the server.
     pub fn follow(&mut self, line: &str) {
+        let line = unchained(line);
         if line.ends_with('&') || line.contains("ssh ") {
             self.start(line);
         } else if line == "quartermaster hosts" {

@@ -89,7 +89,7 @@ fn go_kit_protects_the_protocol() {
 
 /// The first block of the guide in this language.
 fn from_guide(language: &str) -> String {
-    let guide = fs::read_to_string(repository().join("docs/writing-a-provider.md")).unwrap();
+    let guide = fs::read_to_string(repository().join("kit/README.md")).unwrap();
     guide.split_once(&format!("```{language}\n")).unwrap().1.split_once("```").unwrap().0.to_owned()
 }
 

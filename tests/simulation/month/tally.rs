@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 macro_rules! checks {
     ($($check:ident: $shipped:literal, $shortened:literal;)*) => {
-        /// docs/development/simulation.md says what each one demands.
+        /// tests/simulation/README.md says what each one demands.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Check { $($check),* }
 

@@ -1,4 +1,4 @@
-//! Follows docs/admission.md from power-on to a secret file: a real Choria broker and server, systemd, and the package.
+//! Follows docs/mesh/setup.md from power-on to a secret file: a real Choria broker and server, systemd, and the package.
 
 use std::fmt::Write as _;
 
@@ -13,7 +13,8 @@ use crate::support::free_port;
 pub mod lab;
 
 fn blocks(language: &str) -> Vec<String> {
-    let page = include_str!("../../../docs/admission.md");
+    let page =
+        concat!(include_str!("../../../docs/admission.md"), include_str!("../../../docs/mesh/setup.md"));
     page.split(&format!("```{language}\n"))
         .skip(1)
         .map(|rest| rest.split("```").next().unwrap().to_owned())
@@ -47,8 +48,10 @@ fn from_power_on_to_files(option: &str) {
     machine.must(&format!("chmod +x /usr/local/bin/choria && ln -s '{nats}' /usr/local/bin/nats-server"));
     // The operator's programs run on the same machine. A command is repeated until the one before it has started.
     let operator = |line: &str| {
-        let line = line.replace("choria.example.net", &format!("localhost:{choria}"));
-        let line = line.replace("mesh.example.net:4222", &format!("127.0.0.1:{mesh}"));
+        // Equal ports stay equal.
+        let line = line.replace("--broker choria.example.net", "--broker localhost:4222");
+        let line = line.replace(":4222", &format!(":{choria}")).replace(":4333", &format!(":{mesh}"));
+        let line = line.replace("mesh.example.net", "127.0.0.1");
         let line = line.replace("--admission", &format!("--admission --listen 127.0.0.1:{page} {option}"));
         let line =
             line.strip_suffix('&').map_or(line.clone(), |line| format!("{line} >> /tmp/operator.log 2>&1 &"));

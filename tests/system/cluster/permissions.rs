@@ -25,7 +25,7 @@ const RELEASED: [&str; 7] = [
 
 /// The subjects in the paragraph of a page that begins with these words.
 fn documented(page: &str, beginning: &str) -> Vec<String> {
-    let text = std::fs::read_to_string(repository().join("docs").join(page)).unwrap();
+    let text = std::fs::read_to_string(repository().join(page)).unwrap();
     let paragraph = text.split("\n\n").find(|paragraph| paragraph.starts_with(beginning)).unwrap();
 
     let is_subject = |code: &&str| code.starts_with('$') || code.starts_with("quartermaster.");
@@ -84,8 +84,8 @@ impl Cluster {
 #[tokio::test]
 async fn documented_permissions_suffice() {
     let mut publish = vec!["quartermaster.audit".to_owned()];
-    publish.extend(documented("clusters.md", "| for | subjects |"));
-    publish.extend(documented("control.md", "In a cluster,"));
+    publish.extend(documented("actors/src/claim/README.md", "| for | subjects |"));
+    publish.extend(documented("src/operate/README.md", "In a cluster,"));
     let mut cluster = Cluster::new(&json!(publish), true);
     cluster.share_a_batch().await;
 
@@ -134,7 +134,8 @@ async fn consumer_without_a_suffix_suffices() {
 /// With flow control, the broker would wait for a reply after 2 MB at most.
 #[tokio::test]
 async fn watch_needs_no_replies() {
-    let mut cluster = Cluster::new(&json!(documented("clusters.md", "| for | subjects |")), false);
+    let mut cluster =
+        Cluster::new(&json!(documented("actors/src/claim/README.md", "| for | subjects |")), false);
     cluster.members[0].start();
     let is_ready = || cluster.members[0].readiness().is_some_and(|(ready, _)| ready);
     eventually_within(PATIENCE, "the bucket exists", is_ready).await;

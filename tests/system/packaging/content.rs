@@ -61,7 +61,7 @@ fn the_package_holds_program_units_pages_and_completions() {
         ("usr/share/bash-completion/completions/quartermaster", 0o644),
         ("usr/share/zsh/vendor-completions/_quartermaster", 0o644),
         ("usr/share/fish/vendor_completions.d/quartermaster.fish", 0o644),
-        ("usr/share/doc/quartermaster/operations.md", 0o644),
+        ("usr/share/doc/quartermaster/production.md", 0o644),
         ("usr/share/doc/quartermaster/pictures/fleet.png", 0o644),
         ("usr/share/doc/quartermaster/examples/helpers/shell/simple.sh", 0o755),
         ("usr/share/doc/quartermaster/monitoring/alerts.yaml", 0o644),

@@ -1,6 +1,6 @@
 //! Checks that links in the documentation work.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::shipped::{REPOSITORY, run, text_of, unpacked};
 
@@ -15,24 +15,32 @@ fn anchor(heading: &str) -> String {
 
 #[test]
 fn every_link_of_the_documentation_leads_somewhere() {
-    let root = Path::new(REPOSITORY);
-    assert_links_work(&[
-        root,
-        &root.join("docs"),
-        &root.join("docs/reference"),
-        &root.join("docs/development"),
-    ]);
-    let package = unpacked();
-    let installed = package.join("usr/share/doc/quartermaster");
-    assert_links_work(&[&installed, &installed.join("reference"), &installed.join("development")]);
+    let pages = text_of(&run("git", &["-C", REPOSITORY, "ls-files", "*.md"]));
+    assert_links_work(pages.lines().map(|page| Path::new(REPOSITORY).join(page)));
+
+    let installed = unpacked().join("usr/share/doc/quartermaster");
+    let pages = text_of(&run("find", &[installed.to_str().unwrap(), "-name", "*.md"]));
+    assert_links_work(pages.lines().map(PathBuf::from));
+}
+
+#[test]
+fn links_of_releases_keep_working() {
+    let links = include_str!("../../upgrades/links.txt").lines().skip(1);
+
+    for link in links {
+        let (file, place) = link.split_once('#').unwrap_or((link, ""));
+        assert!(exists(&Path::new(REPOSITORY).join("docs").join(file), place), "{link}");
+    }
 }
 
 /// Messages, help texts and comments name pages too.
 #[test]
 fn pages_named_in_the_source_exist() {
-    let pattern = "docs/[a-z/-]+\\.md(#[a-z0-9_-]+)?";
-    let named =
-        text_of(&run("git", &["-C", REPOSITORY, "grep", "-ohE", pattern, "--", "*src/*", "examples"]));
+    let pattern = "(docs/[a-z/-]+|[a-z/]+/README)\\.md(#[a-z0-9_-]+)?";
+    let named = text_of(&run(
+        "git",
+        &["-C", REPOSITORY, "grep", "-ohE", pattern, "--", "*src/*", "examples", ":!*.md"],
+    ));
 
     let mut broken = Vec::new();
     for link in named.lines() {
@@ -54,12 +62,10 @@ fn exists(file: &Path, place: &str) -> bool {
     text.lines().any(|line| line.starts_with('#') && anchor(line) == place)
 }
 
-fn assert_links_work(folders: &[&Path]) {
+fn assert_links_work(pages: impl Iterator<Item = PathBuf>) {
     let link = regex::Regex::new(r"\]\(([^)\s]+)\)").unwrap();
-    let files = folders.iter().flat_map(|folder| std::fs::read_dir(folder).unwrap());
-    let pages = files.map(|file| file.unwrap().path());
     let mut broken = Vec::new();
-    for page in pages.filter(|path| path.extension().is_some_and(|end| end == "md")) {
+    for page in pages {
         let text = std::fs::read_to_string(&page).unwrap();
         for found in link.captures_iter(&text).filter(|found| !found[1].contains("://")) {
             let (file, place) = found[1].split_once('#').unwrap_or((&found[1], ""));

@@ -21,7 +21,7 @@ struct Installed {
 }
 
 impl Installed {
-    /// Does everything that docs/mesh-fixed.md asks for before the first start.
+    /// Does everything that docs/mesh/fixed-users.md asks for before the first start.
     fn new() -> Self {
         let machine = Machine::boot();
         let dir = tempfile::tempdir().unwrap();
@@ -217,7 +217,7 @@ fn units_that_nobody_has_configured_say_so_once() {
     }
 }
 
-/// Follows docs/mesh.md. The test writes the files that a Choria server gets from its provisioner.
+/// Follows docs/mesh/index.md. The test writes the files that a Choria server gets from its provisioner.
 #[test]
 fn a_machine_joins_by_itself_and_a_unit_that_dies_stops_a_rollout() {
     require::programs(&["/usr/bin/openssl"]);

@@ -53,7 +53,7 @@ start_services() {
 
   follow production 'init --broker'
   eventually broker_listens
-  follow production 'check --connect'
+  follow production 'check --connect &&'
   eventually quartermaster status
 }
 
@@ -64,7 +64,7 @@ add_server() {
   rm -f /etc/ssh/ssh_host_*
   ssh-keygen -q -t ed25519 -N '' -f /etc/ssh/ssh_host_ed25519_key
   follow admission quartermaster-evidence.path
-  follow rescue quartermaster-rescue.timer
+  follow renewal quartermaster-rescue.timer
 
   follow production 'quartermaster invite'
   eventually is_good
@@ -85,7 +85,7 @@ set_up_alerts() {
 back_up() {
   follow production 'tar -czf'
   eventually quartermaster status
-  follow production 'removed > removed.txt'
+  follow production 'removed > removed.new'
   eventually is_good
 }
 

@@ -1,11 +1,11 @@
-//! Tests the recipes of docs/modules.md as they are printed, with Debian's programs under the packaged unit.
+//! Tests the recipes of docs/mesh/modules.md as they are printed, with Debian's programs under the packaged unit.
 
 use quartermaster_testkit::require;
 
 use super::machine::Machine;
 use crate::support::free_port;
 
-const MANUAL: &str = include_str!("../../../docs/modules.md");
+const MANUAL: &str = include_str!("../../../docs/mesh/modules.md");
 
 /// The first block in this language after a heading.
 fn printed(heading: &str, language: &str) -> &'static str {

@@ -293,10 +293,10 @@ fn a_token_made_and_modes_set_as_documented_work_and_are_not_warned_about() {
     let installed = Installed::new();
     let machine = &installed.machine;
     let read = |page: &str| std::fs::read_to_string(format!("{REPOSITORY}/docs/{page}")).unwrap();
-    let page = read("watching.md");
+    let page = read("control.md");
     machine.must(page.lines().find(|line| line.starts_with("openssl rand")).unwrap());
     // For the site's own keys and tokens.
-    let page = read("operations.md");
+    let page = read("production.md");
     let modes = page.split('`').find(|code| code.starts_with("chgrp quartermaster FILE")).unwrap();
     machine.must(&modes.replace("FILE", "/etc/quartermaster/signer.seed"));
     machine.must("printf 'web:\\n  admin_token_file: /etc/quartermaster/admin.token\\n' >> /etc/quartermaster/provisioner.yaml");

@@ -1,10 +1,10 @@
-//! Follows docs/rescue.md under systemd, with a real Choria broker and server and the files of `init`.
+//! Follows docs/renewal.md#rescue-locked-out-servers under systemd, with a real Choria broker and server and the files of `init`.
 
 use crate::admission::boot::lab::lab;
 use crate::packaging::machine::Machine;
 use crate::support::free_port;
 
-const PAGE: &str = include_str!("../../../docs/rescue.md");
+const PAGE: &str = include_str!("../../../docs/renewal.md");
 const CONFIG: &str = "/etc/choria/server.conf";
 const STATUS: &str = "/var/log/choria-status.json";
 const INTERVAL: &str = "plugin.choria.status_update_interval";
@@ -44,7 +44,14 @@ impl RescueMachine {
         site.add_unit("quartermaster", "quartermaster run\nWorkingDirectory=/srv/site");
         site.add_unit("choria-server", &format!("lab choria-server {CONFIG}\nKillMode=process\n{unit}"));
 
-        site.must(PAGE.split("```sh\n").nth(1).unwrap().split("```").next().unwrap());
+        site.must(
+            PAGE.split("```sh\n")
+                .find(|block| block.starts_with("install"))
+                .unwrap()
+                .split("```")
+                .next()
+                .unwrap(),
+        );
         site.must("systemctl stop quartermaster-rescue.timer");
         site.edit(
             "service",

@@ -64,7 +64,7 @@ async fn verdict_follows_the_rules() {
     assert_eq!(run(&site, "status --fail-on outdated").await.code, Some(1));
 
     write_rules(&site, "{defer: not in the inventory}");
-    everywhere(&site, &process, "^✗ 2 servers cannot be renewed: .*not in the inventory").await;
+    everywhere(&site, &process, "^✗ 2 servers cannot be renewed: provisioning would be deferred").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -128,6 +128,34 @@ async fn changed_token_shows() {
     process.wait(crate::support::site::PATIENCE).await;
     site.yaml("token: another");
     on_the_web(&start(&site).await, "^✗ 2 servers cannot be renewed: .*token").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn broken_rule_is_shown_once() {
+    let site = site_with_rules();
+    site.yaml("retry: {first: 10m}");
+    let process = start(&site).await;
+    let _fleet = site.servers("web", 2, |_| ()).await;
+    on_the_web(&process, "^✓ 2 servers serve").await;
+    let screen = |command: &str| {
+        let program = format!("stty rows 24; exec \"$0\" {command} --server {}", site.broker.url());
+        on_terminal(Command::new("sh").args(["-c", &program, BINARY]).env("NO_COLOR", "1"), 80)
+    };
+
+    write_rules(&site, "{configuration: {a: '${server.facts.missing}'}}");
+    on_the_web(&process, "^✗ 2 servers cannot be renewed: the rules fail$").await;
+    let _new = site.servers("new", 1, |_| ()).await;
+    eventually("the new one fails", || process.fleet("retrying") == 1).await;
+    run(&site, "retry new1.example.net --why again").await;
+    eventually("it fails again", || screen("host new1.example.net").contains("; 2 unsuccessful attempts"))
+        .await;
+
+    let status = screen("status");
+    assert_eq!(status.matches("`server.facts.missing`").count(), 1, "{status}");
+    assert!(screen("hosts").contains("`server.facts.missing`"));
+    let history = screen("host new1.example.net");
+    assert!(history.contains("\nattempt 2 (") && history.matches("\nattempt 1 (").count() == 1, "{history}");
+    assert!(history.contains("the rules failed: rule 1") && !history.contains("helper failed"), "{history}");
 }
 
 #[tokio::test]

@@ -89,9 +89,9 @@ impl Roster {
     pub fn retry(&mut self, identity: &Identity, now: Instant) -> bool {
         let Some(entry) = self.hosts.get_mut(identity) else { return false };
         if !matches!(entry.state, ServerState::Provisioning { .. } | ServerState::Waiting { .. }) {
-            entry.history.failures = 0;
-            // These are the attempts that were lost in a crash.
-            entry.history.lost = 0;
+            // The waits begin anew, but the numbers of the attempts go on.
+            let failures = std::mem::take(&mut entry.history.failures);
+            entry.history.lost = entry.history.lost.saturating_add(failures);
             entry.history.failing_since = None;
 
             // The request counts as a sign of life, or the queue might drop the server as gone.

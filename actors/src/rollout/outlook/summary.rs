@@ -9,6 +9,7 @@ use quartermaster_proto::choria::Identity;
 use tokio::time::Instant;
 
 use super::Outlook;
+use super::port::Decider;
 use crate::model::{FleetOutlook, Rehearsal, RehearsalGroup, RehearsalReason, RehearsalResult};
 use crate::rollout::state::RolloutState;
 use crate::rollout::state::record::{RecordPhase, ServerRecord};
@@ -105,10 +106,12 @@ impl Outlook {
         let now = self.records.now_ms();
         let fleet = state.calm_conditions("");
         let mut reasons = BTreeMap::new();
+        let decider = self.rehearser.as_ref().map(|rehearser| rehearser.decider());
         let mut summary = FleetOutlook {
             sees_servers: self.records.sees_servers(),
             has_census: state.census.was_taken(),
             renews: self.settings.renewal.enabled,
+            has_rules: matches!(decider, Some(Decider::Rules | Decider::RulesOverHttp)),
             ..FleetOutlook::default()
         };
 

@@ -23,8 +23,10 @@ use crate::vault::is_closed_to_others;
 
 const PLACEHOLDER: &str = "{key}";
 /// Maximum size of a response, in bytes.
+// limit: an inventory: {bytes} for a page over HTTP
 const MAX_RESPONSE: usize = 1 << 20;
 /// Maximum number of pages for one key.
+// limit: an inventory: {} pages for a lookup over HTTP
 const MAX_PAGES: usize = 100;
 /// All but the unreserved characters of RFC 3986.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');

@@ -19,6 +19,7 @@ use crate::rules::SeenFiles;
 use crate::rules::text::{line_start, read_text};
 
 /// Maximum size of the file, in bytes.
+// limit: an inventory: {bytes}
 pub(super) const MAX_FILE: u64 = 64 << 20;
 /// Further defective rows are not reported.
 const MAX_DEFECTS: usize = 20;

@@ -15,8 +15,10 @@ use zeroize::Zeroizing;
 
 use super::{TableError, json};
 
+// limit: an inventory: {} levels of YAML
 const MAX_DEPTH: usize = 32;
 /// How many bytes anchors and aliases may copy.
+// limit: an inventory: aliases may copy {bytes}
 const MAX_COPIED: usize = 64 << 20;
 /// Maximum number of values in a file that is read as a tree.
 const MAX_TREE_VALUES: usize = 2_000_000;

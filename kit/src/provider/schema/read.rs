@@ -22,6 +22,7 @@ const FILE: &str = "file";
 /// Maximum number of errors reported for a schema.
 const MAX_FAULTS: usize = 50;
 /// Maximum memory for the defaults and allowed values of a schema, in bytes.
+// limit: a provider's schema: {bytes} in memory for defaults and allowed values
 const MAX_VALUES: usize = 16 << 20;
 
 /// An error in a schema.

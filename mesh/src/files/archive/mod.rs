@@ -14,12 +14,16 @@ use tar::EntryType;
 use crate::wire::report::MissingReason;
 
 /// Largest archive that is fetched, in bytes.
+// limit: a module's archive: {bytes}
 pub(crate) const MAX_FETCHED: usize = 32 * 1024 * 1024;
 /// Largest total size of an unpacked archive, in bytes.
+// limit: a module's archive: {bytes} unpacked
 pub(crate) const MAX_UNPACKED: u64 = 128 * 1024 * 1024;
 /// Most entries in an archive, directories included.
+// limit: a module's archive: {} files and folders
 pub(crate) const MAX_ENTRIES: usize = 4_096;
 /// Largest template, in bytes.
+// limit: a module's archive: {bytes} for a template
 pub(crate) const MAX_TEMPLATE: u64 = 1024 * 1024;
 
 /// Template contents by name.

@@ -10,7 +10,9 @@ use quartermaster_kit::provider::Number;
 use super::text::{SpanEdit, Spans as _};
 use super::{ManagedError, MergeInput};
 
+// limit: a file that the engine writes or edits: {} levels
 pub(super) const MAX_DEPTH: usize = 64;
+// limit: a file that the engine writes or edits: {} values
 pub(super) const MAX_VALUES: usize = 200_000;
 /// A number keeps its spelling if expanding its exponent lengthens it by this many bytes or more.
 const MAX_NUMBER_GROWTH: usize = 30;

@@ -40,7 +40,7 @@ use std::collections::BTreeMap;
 use quartermaster_kit::named_enum;
 
 named_enum! {
-    /// docs/development/mesh.md says what each of them demands.
+    /// mesh/README.md says what each of them demands.
     #[derive(PartialOrd, Ord)]
     pub enum Check {
         Succeeds = "succeeds",

@@ -19,6 +19,7 @@ use crate::choria::chain::CHAIN_PREFIX;
 use crate::choria::token::shown;
 
 /// Maximum length of a token, in bytes.
+// limit: certificates, keys, tokens, credentials: {bytes} for a token
 pub const MAX_TOKEN: usize = 64 * 1024;
 
 pub const PURPOSE_PROVISIONING: &str = "choria_provisioning";
@@ -28,8 +29,10 @@ pub const PURPOSE_CLIENT: &str = "choria_client_id";
 /// The organisation of tokens that don't name one.
 pub const DEFAULT_OU: &str = "choria";
 
+// limit: certificates, keys, tokens, credentials: {} levels in a token
+const MAX_DEPTH: usize = 32;
 /// Limits for the claims of one token, checked before parsing.
-const LIMITS: Limits = Limits { max_bytes: MAX_TOKEN, max_depth: 32, max_items: 4_096 };
+const LIMITS: Limits = Limits { max_bytes: MAX_TOKEN, max_depth: MAX_DEPTH, max_items: 4_096 };
 
 /// The claims that all Choria tokens have, in the order in which they are written.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]

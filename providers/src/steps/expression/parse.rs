@@ -9,6 +9,7 @@ use super::text::{Piece, dedent, join, push_literal};
 use super::{BinaryOperator, REPEATED_NAME, StepFunction, StepReference, StepTemplate};
 
 /// Maximum nesting of values, and of operators. Ensures that no string can overflow the stack.
+// limit: an expression of steps or rules: {} levels
 const MAX_DEPTH: usize = 100;
 /// Maximum length of a name in error messages, in characters.
 const SHOWN: usize = 40;
@@ -456,6 +457,7 @@ fn continues_name(next: char) -> bool {
 
 fn literal_number(text: &str) -> Result<StepTemplate, String> {
     /// Enough for every floating-point number.
+    // limit: an expression of steps or rules: an exponent may add {} digits
     const MAX_ADDED_DIGITS: usize = 400;
 
     let number = text.parse::<Number>().map_err(|error| error.to_string())?;

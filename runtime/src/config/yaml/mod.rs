@@ -127,6 +127,8 @@ pub struct YamlDocument {
 }
 
 /// Maximum number of nodes, including copies made by aliases.
+// limit: the YAML configuration: {} values, where an alias counts as a copy
+// limit: a rules file: {} values, where an alias counts as a copy
 const MAX_NODES: usize = 20_000;
 const LARGE_TEXT: usize = 256 * 1024;
 

@@ -19,6 +19,7 @@ fn syntax_error(what: &str, place: TextPosition) -> YamlError {
 /// Refuses a long `%TAG` directive. Both parsers copy its prefix into every tag that uses it, so a small file
 /// could take a lot of memory.
 pub(super) fn check_tag_prefixes(text: &str) -> Result<(), YamlError> {
+    // limit: the YAML configuration: {bytes} for a `%TAG` line
     const MAX_DIRECTIVE: usize = 1024;
 
     let mut offset = 0;

@@ -7,8 +7,12 @@ use super::merge::{Entries, override_entries};
 use super::scalar::{CORE_TAGS, resolve, style};
 use super::{ScalarStyle, TextPosition, YamlDocument, YamlError, YamlKey, YamlNode, YamlValue};
 
+// limit: the YAML configuration: {} levels
+// limit: a rules file: {} levels
 const MAX_DEPTH: usize = 32;
 /// How many bytes of text anchors and aliases may copy, beyond the length of the file.
+// limit: the YAML configuration: copies by aliases may add {bytes} of text
+// limit: a rules file: copies by aliases may add {bytes} of text
 const MAX_COPIED: usize = 4 << 20;
 
 #[derive(Clone, Copy, Default, PartialEq)]

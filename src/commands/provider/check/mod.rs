@@ -21,6 +21,7 @@ use quartermaster_runtime::cli::table;
 use quartermaster_runtime::duration::parse_cfg_duration;
 use quartermaster_runtime::exit::Exit;
 use quartermaster_runtime::file::{DATA_FILE, read_text};
+use quartermaster_runtime::internal::fitted;
 use serde::Serialize;
 
 use self::process::{LIMITS, TestedProcess};
@@ -271,6 +272,7 @@ impl CheckReport {
         let skipped = self.count(|verdict| matches!(verdict, Verdict::Skipped(_)));
         let good = self.count(|verdict| *verdict == Verdict::Good);
 
+        let table = fitted(table, usize::MAX);
         let who = self.provider.as_deref().unwrap_or("not a provider");
         format!(
             "{} ({who})\n{table}\n{good} good, {odd} odd, {bad} bad ({stops} would break Orchard), {skipped} not tried\n",

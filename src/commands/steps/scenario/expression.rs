@@ -20,6 +20,7 @@ use quartermaster_providers::steps::{BinaryOperator, StepReference, StepTemplate
 use super::faults::LineFaults;
 
 /// Maximum nesting of an expression.
+// limit: an HCL scenario: {} levels in an expression
 const MAX_DEPTH: usize = 64;
 /// The parser's whole numbers have 64 bits.
 const MAX_DIGITS: usize = 19;
@@ -131,12 +132,8 @@ struct Translator<'a> {
 
 impl Translator<'_> {
     fn unsupported<T>(&mut self, what: &str) -> Option<T> {
-        self.faults.reject(
-            self.line,
-            format!(
-                "{what} is not supported; docs/reference/earlier-releases.md#hcl-scenarios lists what is"
-            ),
-        )
+        self.faults
+            .reject(self.line, format!("{what} is not supported; examples/scenarios/README.md lists what is"))
     }
 
     /// Translates a nested expression, and keeps track of its line and depth.

@@ -23,6 +23,7 @@ use crate::commands::steps::session::Schemas;
 use crate::config::{Config, load_providers};
 
 /// Maximum size of a scenario or a file of variables.
+// limit: an HCL scenario: {bytes}
 pub const MAX_BYTES: usize = 16 << 20;
 /// The settings of a provider whose default is different in a scenario: the section, the key and the value.
 /// As in the earlier releases for which scenarios were written, providers inherit the environment and get

@@ -22,7 +22,9 @@ use crate::commands::steps::record::{RecordedVariables, RunSecrets};
 
 /// The prefix of variables in the environment. Providers never get them.
 const PREFIX: &str = "QM_VAR_";
-const LIMITS: Limits = Limits { max_bytes: MAX_BYTES, max_depth: 64, max_items: 1_000_000 };
+// limit: an HCL scenario: {} levels in a JSON file of variables
+const MAX_DEPTH: usize = 64;
+const LIMITS: Limits = Limits { max_bytes: MAX_BYTES, max_depth: MAX_DEPTH, max_items: 1_000_000 };
 
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct VariableArgs {

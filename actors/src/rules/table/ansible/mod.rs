@@ -31,6 +31,7 @@ const DEFAULT_PRIORITY: i64 = 1;
 /// Maximum nesting of groups.
 const MAX_DEPTH: usize = 64;
 /// Maximum number of hosts that all ranges together add.
+// limit: an inventory: Ansible's ranges may add {} hosts
 const MAX_EXPANDED: usize = 1_000_000;
 const INVALID_HOST: Remark = (
     "this is not a host or a range of hosts, so it is skipped",

@@ -13,11 +13,17 @@ use super::refuse;
 pub(super) const ITEM_SIZE: usize = 24;
 /// What each level adds to an item, because it is indented when it is printed.
 const LEVEL_SIZE: usize = 4;
+// limit: a Jinja value: {bytes}, where a part that it contains twice counts twice
+// limit: a Jinja template: {bytes} for the fields of a format
 const MAX_SIZE: usize = 64 << 20;
 /// A stored value may have 128 levels.
+// limit: a Jinja value: {} levels
 const MAX_DEPTH: usize = 150;
+// limit: a Jinja template: may go through {} items to check the size of its values
 const MAX_VISITS: usize = 200_000_000;
+// limit: a Jinja template with Ansible's rules: {bytes} for the output of all blocks and the inner lists that filters create, together
 const MAX_CREATED: usize = 128 << 20;
+// limit: a Jinja template: {} arguments for `map`
 const MAX_MAP_ARGUMENTS: usize = 100;
 
 /// What a run has used so far.

@@ -28,7 +28,12 @@ use super::{Inserted, Placeholder, Template, TemplatePart, Value, ValueFilter, j
 use crate::lock;
 use crate::wire::Kind;
 
+// limit: a Jinja template: {bytes} of output
+// limit: a Jinja template with Ansible's rules: {bytes} for a text or a captured block
+// limit: a Jinja template with the rules of 0.2.0: filters that split, quote or encode a text take {bytes}
 const MAX_OUTPUT: usize = 8 << 20;
+// limit: a Jinja template with the rules of 0.2.0: {} levels of recursion
+// limit: a Jinja value: only {} levels in some operations, such as conversion to JSON
 const MAX_RECURSION: usize = 50;
 const MAX_INDENT: usize = 200;
 /// Unicode reserves these for use inside of a program. They enclose the number of an output.

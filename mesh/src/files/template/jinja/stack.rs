@@ -11,7 +11,9 @@ use minijinja::syntax::SyntaxConfig;
 
 use super::JinjaError;
 
+// limit: a Jinja template: {} words and signs in an expression, where only the longest item of a list, map or call counts
 const MAX_EXPRESSION_TOKENS: usize = 10_000;
+// limit: a Jinja template: {} `elif` branches in nested `if` statements together
 const MAX_BRANCHES: usize = 10_000;
 /// Enough for both limits at once in a build without optimisation. Only the part in use takes memory.
 const STACK_SIZE: usize = 128 << 20;

@@ -19,6 +19,7 @@ use crate::logged::OrLog as _;
 use crate::wire::fill::{FileCode, FileFailure};
 
 /// Largest file that is read into memory.
+// limit: a file that the engine writes or edits: {bytes} to read
 pub(crate) const MAX_FILE_BYTES: usize = 8 * 1024 * 1024;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]

@@ -19,7 +19,9 @@ use crate::lock;
 
 /// Ansible's templates are translated into MiniJinja's, with a filter call for each operation. That takes
 /// about four steps for one of the original, so users are told of a limit of 1,000,000.
+// limit: a Jinja template with Ansible's rules: {} internal steps, about four for each step of the template
 pub(super) const FUEL: u64 = 4_000_000;
+// limit: a Jinja template with Ansible's rules: {} bytes that it creates count as an internal step
 const BYTES_PER_FUEL: usize = 16;
 
 /// A filter, test, function or method: its names, its parameters, and what it does. Names and parameters are

@@ -20,6 +20,7 @@ use crate::files::template::jinja::{JinjaRun, text_value};
 use crate::lock;
 
 /// An include counts as 10, and a call of a macro as about 6.
+// limit: a Jinja template with Ansible's rules: {} levels of recursion, where an include counts as 10 and a macro call as about 6
 const MAX_RECURSION: usize = 100;
 
 /// In Ansible, a macro, a block or a template whose whole output is one value gives that value, with its

@@ -27,8 +27,10 @@ use crate::wire::Kind;
 use crate::wire::scalar::has_jinja;
 
 /// The deepest nesting of statements, includes and expressions together. Each operator is a level.
+// limit: a Jinja template with Ansible's rules: {} levels with its includes, where each operator or filter is a level
 const MAX_DEPTH: usize = 150;
 /// The size of a template together with those that it includes.
+// limit: a Jinja template with Ansible's rules: {bytes} with the templates that it includes
 const MAX_SOURCE: usize = 4 << 20;
 
 pub(super) type Translated<T = String> = Result<T, JinjaError>;

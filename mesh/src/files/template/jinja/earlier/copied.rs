@@ -10,6 +10,7 @@ use minijinja::{Error, Value};
 use crate::files::template::jinja::refuse;
 
 /// Copies cost no fuel, because their originals cost none. This limits those that exist at the same time.
+// limit: a Jinja template with the rules of 0.2.0: {bytes} at one time for the results of joining, repeating and slicing lists
 const MAX_COPIED_BYTES: usize = 256 << 20;
 
 pub(super) struct CopiedSequence {

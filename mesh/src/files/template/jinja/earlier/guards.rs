@@ -22,6 +22,7 @@ use crate::files::template::jinja::fields::check_fields;
 use crate::lock;
 
 /// One for each step, and for each 64 bytes that a template creates.
+// limit: a Jinja template with the rules of 0.2.0: {} steps
 const FUEL: u64 = 1_000_000;
 /// The guards add at most two steps to each step of a template. They enforce `FUEL` without their own.
 const FUEL_WITH_GUARDS: u64 = 3 * FUEL;

@@ -29,6 +29,7 @@ use crate::lock;
 use crate::wire::Kind;
 use crate::wire::plan::Format;
 
+// limit: a Jinja template with the rules of 0.2.0: {} bytes that it creates count as a step
 const BYTES_PER_FUEL: usize = 64;
 
 /// As Ansible has it: a block takes its line break with it.

@@ -16,6 +16,7 @@ const COMPILE_COST: usize = 1024;
 const MATCH_COST: usize = 64;
 /// What the library keeps for each group of a match, in bytes.
 const GROUP_SIZE: usize = 16;
+// limit: a Jinja template with Ansible's rules: {bytes} for a regular expression
 const MAX_PATTERN: usize = 256 << 10;
 /// The library's own limit for each part of a pattern that it compiles separately.
 const MAX_COMPILED_PART: usize = 10 << 20;

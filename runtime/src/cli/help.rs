@@ -1,0 +1,247 @@
+//! What our help has beyond clap's: commands under headings, examples, and a summary for `-h`.
+//!
+//! An example must do the same when it is pasted as shown. So it is broken with backslashes, into lines that
+//! are shorter than the narrowest help, and clap never has to wrap it.
+
+use std::ffi::OsString;
+use std::fmt::Write as _;
+
+use clap::error::ErrorKind;
+use clap::{Arg, Command};
+
+use super::columns::wrap;
+use super::screen::Terminal;
+
+const SMALL_SCREEN: Terminal = Terminal { width: 80, has_color: false };
+/// The height of that screen, without the line of the next prompt.
+const ROWS: usize = 23;
+const MAX_WIDTH: usize = 100;
+/// With its indentation. A manual page indents it by seven more columns.
+const EXAMPLE_WIDTH: usize = 70;
+
+/// The width at which clap wraps. A terminal that is narrower wraps by itself, which doesn't affect copying.
+pub(super) fn width() -> usize {
+    Terminal::of_stdout().map_or(MAX_WIDTH, |terminal| terminal.width.clamp(SMALL_SCREEN.width, MAX_WIDTH))
+}
+
+/// Adds examples to the help of each command: those that start with its name, but not with the name of a
+/// subcommand.
+pub(super) fn with_examples(command: Command, name: &str, mut examples: Vec<&str>) -> Command {
+    let command = command.mut_subcommands(|sub| {
+        let name = format!("{name} {}", sub.get_name());
+        let is_own = |line: &&str| {
+            line.strip_prefix(name.as_str()).is_some_and(|rest| rest.is_empty() || rest.starts_with(' '))
+        };
+        let (own, rest) = std::mem::take(&mut examples).into_iter().partition(is_own);
+        examples = rest;
+        with_examples(sub, &name, own)
+    });
+
+    if examples.is_empty() {
+        return command;
+    }
+
+    let examples: Vec<_> = examples.into_iter().map(continued).collect();
+    let notes = command.get_after_help().map(|notes| format!("\n\n{notes}")).unwrap_or_default();
+    command.after_help(format!("Examples:\n{}{notes}", examples.join("\n")))
+}
+
+/// Indents a command line, and continues it on further lines if it is long.
+fn continued(line: &str) -> String {
+    let mut text = " ".to_owned();
+    let mut column = text.len();
+
+    for argument in arguments_of(line) {
+        if column + argument.len() + " ".len() + " \\".len() > EXAMPLE_WIDTH {
+            text.push_str(" \\\n   ");
+            column = "   ".len();
+        }
+        let _ = write!(text, " {argument}");
+        column += argument.len() + 1;
+    }
+    text
+}
+
+/// Splits a command line at spaces outside of quotes. An option stays with the word after it.
+fn arguments_of(line: &str) -> Vec<String> {
+    let mut quote = None;
+    let words = line.split(|c| {
+        match quote {
+            Some(open) if c == open => quote = None,
+            None if c == '"' || c == '\'' => quote = Some(c),
+            _ => {}
+        }
+        c == ' ' && quote.is_none()
+    });
+
+    let mut arguments: Vec<String> = Vec::new();
+    for word in words.filter(|word| !word.is_empty()) {
+        let option = arguments.last_mut().filter(|last| last.starts_with("--") && !last.contains(' '));
+        match option {
+            Some(option) if !word.starts_with('-') => *option = format!("{option} {word}"),
+            _ => arguments.push(word.to_owned()),
+        }
+    }
+    arguments
+}
+
+/// The program's commands under the headings of its examples.
+fn groups<'a>(command: &Command, examples: &'a str) -> Vec<(&'a str, Vec<Command>)> {
+    let mut left: Vec<Command> = command.get_subcommands().cloned().collect();
+    left.push(Command::new("help").about("Explain a command"));
+
+    let mut groups = Vec::new();
+    let mut sections = examples.trim_start_matches("# ").split("\n# ").peekable();
+    while let Some(section) = sections.next() {
+        let mut lines = section.lines();
+        let heading = lines.next().unwrap_or_default();
+        let names: Vec<&str> = lines.filter_map(|line| line.split(' ').nth(1)).collect();
+        let is_last = sections.peek().is_none();
+
+        let (group, rest): (Vec<_>, Vec<_>) =
+            left.into_iter().partition(|sub| is_last || names.contains(&sub.get_name()));
+        left = rest;
+        if !group.is_empty() {
+            groups.push((heading, group));
+        }
+    }
+    groups
+}
+
+/// Returns the commands under their headings, followed by the heading of the options. clap itself supports
+/// only one heading for all commands.
+pub(super) fn grouped(command: &Command, examples: &str) -> String {
+    let header = command.get_styles().get_header();
+
+    let mut text = String::new();
+    for (heading, group) in groups(command, examples) {
+        // A stand-in command with only this group lets clap format the list.
+        let list = Command::new("list").disable_help_subcommand(true).subcommands(group);
+        let list = list.term_width(width()).help_template("{subcommands}").render_help().ansi().to_string();
+        let _ = write!(text, "{header}{heading}:{header:#}\n{}\n\n", list.trim_end());
+    }
+
+    let _ = writeln!(text, "{header}Options:{header:#}");
+    text
+}
+
+/// Whether `-h` has asked for a help that doesn't fit a small screen.
+pub(super) fn needs_summary(error: &clap::Error, arguments: &[OsString]) -> bool {
+    let first_flag = arguments.iter().find(|argument| *argument == "-h" || *argument == "--help");
+    if error.kind() != ErrorKind::DisplayHelp || first_flag.is_none_or(|flag| flag != "-h") {
+        return false;
+    }
+
+    let help = error.to_string();
+    let is_too_wide = help.lines().any(|line| line.chars().count() > SMALL_SCREEN.width);
+    is_too_wide || help.lines().count() > ROWS
+}
+
+/// The help of the command that `arguments` name, with as much as fits a small screen.
+pub(super) fn summary(mut program: Command, examples: &str, arguments: &[OsString]) -> String {
+    let headings = list_of_groups(&program, examples);
+    program = program.disable_help_subcommand(true);
+    program.build();
+
+    let mut command = &program;
+    for argument in arguments.iter().skip(1) {
+        command = command.find_subcommand(argument).unwrap_or(command);
+    }
+
+    let name = command.get_bin_name().unwrap_or_else(|| command.get_name());
+    let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+    let usage = command.clone().render_usage().to_string();
+    let head = format!("{}\n{}\n", hanging("", &about), hanging("", &usage));
+    let foot = format!("\n{}More: {name} --help\n", first_example(command));
+
+    if std::ptr::eq(command, &raw const program) {
+        return format!("{head}{headings}{foot}");
+    }
+
+    let rows = ROWS.saturating_sub(SMALL_SCREEN.height(&head) + SMALL_SCREEN.height(&foot));
+    format!("{head}{}{foot}", list_within(&entries(command), rows))
+}
+
+fn list_of_groups(program: &Command, examples: &str) -> String {
+    let groups = groups(program, examples);
+    let indent = groups.iter().map(|(heading, _)| heading.len()).max().unwrap_or(0) + ":  ".len();
+
+    let mut text = String::new();
+    for (heading, group) in groups {
+        let names: Vec<_> = group.iter().filter(|sub| !sub.is_hide_set()).map(Command::get_name).collect();
+        text.push_str(&hanging(&format!("{:indent$}", format!("{heading}:")), &names.join(", ")));
+    }
+    text
+}
+
+/// Empty if the command has none.
+fn first_example(command: &Command) -> String {
+    let after = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+    let Some(examples) = after.strip_prefix("Examples:\n") else { return String::new() };
+
+    let mut text = "Example:\n".to_owned();
+    for line in examples.lines() {
+        let _ = writeln!(text, "{line}");
+        if !line.ends_with('\\') {
+            break;
+        }
+    }
+    text + "\n"
+}
+
+/// Name and description of the subcommands, arguments and options. Those that the command shares with others
+/// have a heading or are global, and are left out unless they are required.
+fn entries(command: &Command) -> Vec<(String, String)> {
+    let describe =
+        |text: Option<&clap::builder::StyledStr>| text.map(ToString::to_string).unwrap_or_default();
+    let subcommands = command.get_subcommands().filter(|sub| !sub.is_hide_set());
+    let subcommands = subcommands.map(|sub| (sub.get_name().to_owned(), describe(sub.get_about())));
+
+    let is_own = |arg: &&Arg| {
+        let is_builtin = ["help", "version"].contains(&arg.get_id().as_str());
+        let is_shared = arg.get_help_heading().is_some() && !arg.is_required_set();
+        !arg.is_hide_set() && !is_builtin && !is_shared
+    };
+    let mut own: Vec<_> = command.get_arguments().filter(is_own).collect();
+    own.sort_by_key(|arg| (!arg.is_positional(), !arg.is_required_set(), arg.is_global_set()));
+
+    subcommands.chain(own.into_iter().map(|arg| (arg.to_string(), describe(arg.get_help())))).collect()
+}
+
+/// Describes as many entries as fit into `rows`, and only names the others.
+fn list_within(entries: &[(String, String)], rows: usize) -> String {
+    let lists = (0..=entries.len()).rev().map(|count| {
+        let (described, named) = entries.split_at(count);
+        let indent = described.iter().map(|(name, _)| name.len()).max().unwrap_or(0) + "  ".len();
+        let mut text: String =
+            described.iter().map(|(name, about)| hanging(&format!("  {name:indent$}"), about)).collect();
+
+        if !named.is_empty() {
+            let names: Vec<_> = named.iter().filter_map(|(name, _)| name.split([' ', '[']).next()).collect();
+            text.push_str(&hanging("  Also: ", &names.join(", ")));
+        }
+        text
+    });
+    lists.into_iter().find(|text| SMALL_SCREEN.height(text) <= rows).unwrap_or_default()
+}
+
+/// Wraps `text` into the columns to the right of `start`.
+fn hanging(start: &str, text: &str) -> String {
+    let lines = wrap(text, SMALL_SCREEN.width.saturating_sub(start.len()), usize::MAX);
+    format!("{start}{}\n", lines.join(&format!("\n{:1$}", "", start.len())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_example_continues_between_arguments() {
+        let line = r#"quartermaster reprovision --expires-within 30d --why "the CA was replaced" --dry-run"#;
+
+        assert_eq!(
+            continued(line),
+            "  quartermaster reprovision --expires-within 30d \\\n    --why \"the CA was replaced\" --dry-run"
+        );
+    }
+}

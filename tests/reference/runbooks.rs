@@ -1,0 +1,78 @@
+//! What to do about each reason and each alert, from the comments beside their definitions.
+
+use std::fmt::Write as _;
+use std::fs;
+
+use quartermaster_actors::model::{FailureReason, RehearsalReason};
+use quartermaster_testkit::repository;
+
+use super::check_file;
+
+const REASONS: &str = "# Why a server needs attention
+
+`quartermaster status` and the web page group servers by the reasons below. `quartermaster host NAME` shows
+every attempt of one server.
+
+Failed servers are retried with growing delays. Once you have removed the cause,
+`quartermaster retry --cause helper --why TEXT` retries all servers with that reason at once. `hosts` and
+`forget` take `--cause` too.
+
+The reasons from [provisioning_jwt](#provisioning_jwt) on come from rehearsals, and `quartermaster diff` lists
+their servers. A server whose call would fail keeps serving, and is renewed once the cause is gone.
+Quartermaster can't see what you repair on the server itself, so such a repair ends with
+`reprovision --force`.
+
+Restart Quartermaster after you change a setting. Rules, their table and signing keys are read again by
+themselves.
+";
+/// The rest of troubleshooting.md is written by hand.
+const ALERTS: &str = "\n## Alerts\n";
+
+fn read(file: &str) -> String {
+    fs::read_to_string(repository().join(file)).unwrap()
+}
+
+/// The comment above the last line of `source` that ends with `ending`, without its `marker`.
+fn comment_above(source: &str, ending: &str, marker: &str) -> String {
+    let mut above = source.lines().rev().map(str::trim_start).skip_while(|line| !line.ends_with(ending));
+    assert!(above.next().is_some(), "no line ends with {ending}");
+
+    let comments =
+        above.skip_while(|line| line.starts_with("#[")).map_while(|line| line.strip_prefix(marker));
+    let mut lines: Vec<_> = comments.map(|line| line.strip_prefix(' ').unwrap_or(line)).collect();
+    assert!(!lines.is_empty(), "there is no comment above {ending}");
+
+    lines.reverse();
+    lines.join("\n")
+}
+
+#[test]
+fn reasons() {
+    let failures = read("actors/src/model/reason.rs");
+    let rehearsals = read("actors/src/model/rehearsal.rs");
+    let added = RehearsalReason::EVERY.iter().filter(|reason| !RehearsalReason::ALL.contains(reason));
+    let mut rehearsed: Vec<_> = RehearsalReason::ALL.iter().chain(added).collect();
+    rehearsed.sort_by_key(|reason| !reason.is_failure());
+
+    let mut page = REASONS.to_owned();
+    let failures = FailureReason::ALL.iter().map(|reason| (reason.name(), &failures));
+    for (name, source) in failures.chain(rehearsed.iter().map(|reason| (reason.name(), &rehearsals))) {
+        let text = comment_above(source, &format!(" = \"{name}\","), "///");
+        write!(page, "\n## {name}\n\n{text}\n").unwrap();
+    }
+
+    check_file("docs/reasons.md", &page);
+}
+
+#[test]
+fn alerts() {
+    let source = read("monitoring/alerts.yaml");
+    let mut page = read("docs/troubleshooting.md").split_once(ALERTS).unwrap().0.to_owned() + ALERTS;
+
+    for name in source.lines().filter_map(|line| line.trim_start().strip_prefix("- alert: ")) {
+        let text = comment_above(&source, &format!("- alert: {name}"), "#");
+        write!(page, "\n### {name}\n\n{text}\n").unwrap();
+    }
+
+    check_file("docs/troubleshooting.md", &page);
+}
