@@ -13,7 +13,7 @@ const SERVER: &str = "servers/web1.example.net";
 
 /// The five commands of the README.
 pub fn five_commands() -> Vec<String> {
-    let lines: Vec<_> = blocks("README.md")[0].lines().map(str::to_owned).collect();
+    let lines: Vec<_> = blocks("README.md").concat().lines().map(str::to_owned).collect();
     assert_eq!(lines.len(), 5);
     lines
 }

@@ -1,25 +1,20 @@
 //! What a server has reported and what it was sent, without secrets. Only operators read it.
 //!
 //! Its facts and what `configure` has given it are kept as one value for each server in the journal. Facts
-//! are stored once: if the journal has a snapshot with them, they are read from that, and copied only when it
-//! is removed.
+//! that the journal has in a snapshot are left out; `snapshot/in_journal.rs` adds them.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use quartermaster_kit::text::escape_bounded;
 use quartermaster_proto::choria::agents::ConfigureInput;
 use quartermaster_proto::choria::identity::Identity;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;
 
 use super::{Journal, JournalHandle};
-use crate::snapshot::SealedSnapshot;
 
 const PREFIX: &str = "details.";
-/// A snapshot is large, and changes less often than the rest of its server's record. So it has its own key.
-pub(crate) const SNAPSHOT: &str = "snapshot.";
 pub const REDACTED: &str = "[redacted]";
 /// Maximum size of the facts of one server, and of what it was sent, in bytes.
 const MAX_LIST: usize = 8 << 10;
@@ -231,46 +226,9 @@ impl Journal {
 }
 
 impl JournalHandle {
-    pub fn details(&self, host: &Identity) -> Option<ServerDetails> {
-        let stored: ServerDetails = self.value(PREFIX, host)?;
-        Some(self.with_snapshot_facts(host, &stored).unwrap_or(stored))
-    }
-
-    fn value<T: DeserializeOwned>(&self, prefix: &str, host: &Identity) -> Option<T> {
-        serde_json::from_str(self.lock().journal.values.get(&format!("{prefix}{host}"))?).ok()
-    }
-
-    /// `None` if the details have facts of their own, or are newer than the snapshot.
-    fn with_snapshot_facts(&self, host: &Identity, stored: &ServerDetails) -> Option<ServerDetails> {
-        if !stored.facts.is_empty() {
-            return None;
-        }
-
-        let snapshot = self.value::<SealedSnapshot>(SNAPSHOT, host)?.open(self.seal()?, host)?;
-        (snapshot.taken >= stored.at).then(|| stored.clone().with_facts(&snapshot.input.inventory))
-    }
-
-    /// Whether [`Self::details`] could read facts from this snapshot.
-    pub(crate) fn can_open(&self, host: &Identity, snapshot: &SealedSnapshot) -> bool {
-        self.seal().is_some_and(|seal| snapshot.has_key(seal, host))
-    }
-
-    pub(crate) fn put_snapshot(&self, host: &Identity, snapshot: &SealedSnapshot) {
-        self.put_json(format!("{SNAPSHOT}{host}"), snapshot.json());
-    }
-
-    /// The details keep its facts.
-    pub(crate) fn delete_snapshot(&self, host: &Identity) {
-        let key = format!("{SNAPSHOT}{host}");
-        if !self.lock().journal.values.contains_key(&key) {
-            return;
-        }
-
-        let stored = self.value(PREFIX, host);
-        if let Some(details) = stored.and_then(|stored| self.with_snapshot_facts(host, &stored)) {
-            self.save_details(host, details);
-        }
-        self.delete(&key);
+    /// Without the facts of its snapshot.
+    pub(crate) fn stored_details(&self, host: &Identity) -> Option<ServerDetails> {
+        serde_json::from_str(&self.text(&format!("{PREFIX}{host}"))?).ok()
     }
 
     /// Saves what an attempt to provision the host has learned. It may have ended before `configure`, or have
@@ -278,7 +236,7 @@ impl JournalHandle {
     pub(crate) fn save_details(&self, host: &Identity, new: ServerDetails) {
         let has_facts = new.at != 0;
         let is_complete = has_facts && new.sent_at.is_some();
-        let old = if is_complete { None } else { self.details(host) };
+        let old = if is_complete { None } else { self.stored_details(host) };
 
         let details = match old {
             Some(old) if !has_facts => ServerDetails { sent: new.sent, sent_at: new.sent_at, ..old },
@@ -301,56 +259,12 @@ impl JournalHandle {
 
 #[cfg(test)]
 mod tests {
-    use std::path::Path;
-
     use serde_json::json;
 
     use super::*;
-    use crate::journal::{HistoryLimits, RowChange};
-    use crate::snapshot::{ServerSnapshot, SnapshotKeys};
 
     fn reported(facts: &Value, at: i64) -> ServerDetails {
         ServerDetails::reported("0.29.4", at).with_facts(&json!({"facts": facts}).to_string())
-    }
-
-    /// A journal without a writer, in which a server has reported `facts` and has them in its snapshot.
-    fn journal_with_snapshot(dir: &Path, host: &Identity, facts: &Value) -> (JournalHandle, SealedSnapshot) {
-        let (journal, _) = JournalHandle::open(dir, HistoryLimits::default(), 0).unwrap();
-        let mut snapshot = ServerSnapshot::default();
-        snapshot.taken = 100;
-        snapshot.input.inventory = json!({"facts": facts}).to_string();
-        let sealed = SnapshotKeys::new(Vec::new(), Some(dir), false).seal(host, &mut snapshot).unwrap();
-
-        journal.put_snapshot(host, &sealed);
-        journal.save_details(host, ServerDetails::reported("0.29.4", 100));
-        (journal, sealed)
-    }
-
-    #[test]
-    fn facts_are_written_once_however_often_the_record_is() {
-        let (dir, host) = (tempfile::tempdir().unwrap(), Identity::parse("web1").unwrap());
-        let facts: Value = (0..300).map(|n| (format!("fact{n}"), json!(n * 7919))).collect();
-        let (journal, sealed) = journal_with_snapshot(dir.path(), &host, &facts);
-        for _ in 0..5 {
-            journal.put_snapshot(&host, &sealed);
-        }
-
-        let is_large = |write: &&RowChange| matches!(write, RowChange::Value { text: Some(text), .. } if text.len() > 300);
-        assert_eq!(journal.lock().queue.iter().filter(is_large).count(), 1);
-        assert_eq!(journal.details(&host).unwrap().facts.len(), 300);
-    }
-
-    #[test]
-    fn facts_outlast_their_snapshot_but_not_a_later_report() {
-        let (dir, host) = (tempfile::tempdir().unwrap(), Identity::parse("web1").unwrap());
-        let (journal, sealed) = journal_with_snapshot(dir.path(), &host, &json!({"rack": "r17"}));
-
-        journal.delete_snapshot(&host);
-        assert_eq!(journal.details(&host).unwrap().facts["rack"], "r17");
-
-        journal.put_snapshot(&host, &sealed);
-        journal.save_details(&host, ServerDetails::reported("0.29.4", 101));
-        assert_eq!(journal.details(&host).unwrap().facts, BTreeMap::new());
     }
 
     #[test]
@@ -375,9 +289,9 @@ mod tests {
             journal.save_details(&host(n), details);
         }
         journal.change(|journal| journal.limit_details(4 * MAX_LIST));
-        let kept: Vec<_> = (0..10).filter(|n| journal.details(&host(*n)).is_some()).collect();
+        let kept: Vec<_> = (0..10).filter(|n| journal.stored_details(&host(*n)).is_some()).collect();
         assert_eq!(kept, [0, 1, 2]);
         journal.forget(&host(1));
-        assert_eq!(journal.details(&host(1)), None);
+        assert_eq!(journal.stored_details(&host(1)), None);
     }
 }

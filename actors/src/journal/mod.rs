@@ -29,7 +29,7 @@ mod unreadable;
 
 pub use attempts::{AttemptRecord, HelperRecord, HistoryLimits, StepRecord};
 pub use details::ServerDetails;
-pub(crate) use details::{REDACTED, SNAPSHOT, is_open_setting};
+pub(crate) use details::{REDACTED, is_open_setting};
 pub(crate) use entry::{AttemptFailure, LastCommand};
 pub use entry::{Clocks, CycleStarted, Intent, SavedServer, SavedState, ServerHistory, Unfinished};
 pub(crate) use folder::existing_key;
@@ -286,7 +286,7 @@ impl JournalHandle {
     }
 
     /// Like [`Self::put`], for large JSON that the caller keeps too. Both then use the same memory.
-    fn put_json(&self, key: String, json: Arc<str>) {
+    pub(crate) fn put_json(&self, key: String, json: Arc<str>) {
         if self.folder.is_some() {
             self.change(|journal| journal.share_value(key, Some(json)));
         }
@@ -322,6 +322,17 @@ impl JournalHandle {
         values
     }
 
+    /// The saved value with this key, as JSON.
+    pub(crate) fn text(&self, key: &str) -> Option<Arc<str>> {
+        self.lock().journal.values.get(key).cloned()
+    }
+
+    /// The changes that wait for the disk.
+    #[cfg(test)]
+    pub(crate) fn queued(&self) -> Vec<RowChange> {
+        self.lock().queue.clone()
+    }
+
     /// The saved values whose key starts with `prefix`, as JSON, each with its whole key.
     pub(crate) fn texts(&self, prefix: &str) -> Vec<(String, String)> {
         let values = &self.lock().journal.values;
@@ -334,7 +345,7 @@ impl JournalHandle {
         self.lock().journal.history.of(host)
     }
 
-    fn seal(&self) -> Option<&Seal> {
+    pub(crate) fn seal(&self) -> Option<&Seal> {
         self.folder.as_ref()?.seal.as_ref()
     }
 

@@ -6,6 +6,7 @@
 
 mod fingerprint;
 mod kept;
+mod in_journal;
 mod keys;
 mod recent;
 mod sent;
@@ -18,6 +19,7 @@ use zeroize::Zeroize as _;
 
 pub use self::fingerprint::{key_fingerprint, root_fingerprints, signer_fingerprint, token_fingerprint};
 pub(crate) use self::kept::KeptReply;
+pub(crate) use self::in_journal::SNAPSHOT;
 pub use self::keys::{SealedSnapshot, SnapshotKeys};
 pub(crate) use self::recent::RecentSnapshots;
 pub(crate) use self::sent::{SentParts, Signer};

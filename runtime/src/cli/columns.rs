@@ -1,7 +1,7 @@
 //! Fits tables and texts into the width of a terminal.
 //!
-//! Lines only break between words. A word that is wider than its column is cut and ends with `…`; it never
-//! continues on the next line.
+//! Lines only break between words. A word that is wider than its column never continues on the next line.
+//! If the number of lines is limited, it is cut and ends with `…`. Otherwise it sticks out, and nothing is lost.
 
 use comfy_table::{Cell, ContentArrangement, Row, Table};
 
@@ -33,7 +33,8 @@ pub fn wrap(text: &str, width: usize, max_lines: usize) -> Vec<String> {
         last.push_str(" …");
     }
 
-    for line in lines.iter_mut().filter(|line| width_of(line) > width) {
+    let may_cut = max_lines != usize::MAX;
+    for line in lines.iter_mut().filter(|line| may_cut && width_of(line) > width) {
         *line = line.chars().take(width.saturating_sub(1)).chain(['…']).collect();
     }
     lines
@@ -95,6 +96,7 @@ mod tests {
         let text = "rule 1: `server.facts.missing` does not exist";
 
         assert_eq!(wrap(text, 16, 4), ["rule 1:", "`server.facts.m…", "does not exist"]);
+        assert_eq!(wrap(text, 16, usize::MAX)[1], "`server.facts.missing`");
         assert_eq!(wrap(text, 30, 1), ["rule 1: …"]);
         assert_eq!(wrap(text, 45, 1), [text]);
     }

@@ -6,6 +6,7 @@
 use std::ffi::OsString;
 use std::fmt::Write as _;
 
+use clap::builder::{PossibleValue, StyledStr};
 use clap::error::ErrorKind;
 use clap::{Arg, Command};
 
@@ -151,7 +152,8 @@ pub(super) fn summary(mut program: Command, examples: &str, arguments: &[OsStrin
     let name = command.get_bin_name().unwrap_or_else(|| command.get_name());
     let about = command.get_about().map(ToString::to_string).unwrap_or_default();
     let usage = command.clone().render_usage().to_string();
-    let head = format!("{}\n{}\n", hanging("", &about), hanging("", &usage));
+    let usage: String = usage.replacen("Usage:", "", 1).lines().map(|line| hanging("Usage: ", line)).collect();
+    let head = format!("{}\n{usage}\n", hanging("", &about));
     let foot = format!("\n{}More: {name} --help\n", first_example(command));
 
     if std::ptr::eq(command, &raw const program) {
@@ -193,7 +195,7 @@ fn first_example(command: &Command) -> String {
 /// have a heading or are global, and are left out unless they are required.
 fn entries(command: &Command) -> Vec<(String, String)> {
     let describe =
-        |text: Option<&clap::builder::StyledStr>| text.map(ToString::to_string).unwrap_or_default();
+        |text: Option<&StyledStr>| text.map(ToString::to_string).unwrap_or_default();
     let subcommands = command.get_subcommands().filter(|sub| !sub.is_hide_set());
     let subcommands = subcommands.map(|sub| (sub.get_name().to_owned(), describe(sub.get_about())));
 
@@ -205,7 +207,16 @@ fn entries(command: &Command) -> Vec<(String, String)> {
     let mut own: Vec<_> = command.get_arguments().filter(is_own).collect();
     own.sort_by_key(|arg| (!arg.is_positional(), !arg.is_required_set(), arg.is_global_set()));
 
-    subcommands.chain(own.into_iter().map(|arg| (arg.to_string(), describe(arg.get_help())))).collect()
+    subcommands.chain(own.into_iter().map(|arg| (arg.to_string(), describe(arg.get_help()) + &choices(arg)))).collect()
+}
+
+/// Empty unless the argument takes one of some words.
+fn choices(arg: &Arg) -> String {
+    let values = arg.get_possible_values();
+    let names: Vec<_> = values.iter().filter(|value| !value.is_hide_set()).map(PossibleValue::get_name).collect();
+
+    let has_choices = !names.is_empty() && !arg.is_hide_possible_values_set();
+    if has_choices { format!(" [{}]", names.join(", ")) } else { String::new() }
 }
 
 /// Describes as many entries as fit into `rows`, and only names the others.

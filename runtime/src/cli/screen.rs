@@ -257,11 +257,9 @@ impl Screen {
 
         let mut out = String::new();
         for (at, [count, first, second, example, remedy]) in rows.iter().enumerate() {
-            let start = format!(
-                "  {count:>counts$}  {first:<firsts$}  {second:<seconds$}  {}",
-                cut(example, examples)
-            );
-            let pad = " ".repeat(examples.saturating_sub(width(example)) + 2);
+            let example = cut(example, examples);
+            let start = format!("  {count:>counts$}  {first:<firsts$}  {second:<seconds$}  {example}");
+            let pad = " ".repeat(examples.saturating_sub(width(&example)) + 2);
             let line = match (at, beside) {
                 (0, Some(_)) => terminal.paint(BOLD, &format!("{start}{pad}{remedy}")),
                 (0, None) => terminal.paint(BOLD, &start),

@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 use comfy_table::{Cell, Color, ColumnConstraint};
 use quartermaster_actors::fleet::HostView;
 use quartermaster_actors::journal::AttemptRecord;
-use quartermaster_actors::model::{CredentialView, HostState};
+use quartermaster_actors::model::{CredentialView, HostState, Step};
 use quartermaster_runtime::cli::screen::Terminal;
 use quartermaster_runtime::cli::{self, table};
 use quartermaster_runtime::clock::rfc3339;
@@ -231,7 +231,9 @@ fn attempt(out: &mut String, attempt: &AttemptRecord, came_back: bool) {
         out.push_str("  it came back to provisioning mode after the attempt before\n");
     }
     if let Some(error) = &attempt.error {
-        let cause = attempt.cause.as_ref().map(|cause| format!("{cause}: ")).unwrap_or_default();
+        // The error of this step says by itself whether the rules or a helper have failed.
+        let cause = attempt.cause.as_ref().filter(|cause| *cause != Step::Helper.name());
+        let cause = cause.map(|cause| format!("{cause}: ")).unwrap_or_default();
         let _ = writeln!(out, "  {cause}{error}");
     }
 

@@ -11,16 +11,18 @@ pub(super) struct ShownTexts(Vec<String>);
 
 impl ShownTexts {
     /// Replaces the end of `text`, from a colon on, if an earlier text has ended in the same way.
-    pub(super) fn add(&mut self, text: &str) -> String {
+    pub(super) fn shortened(&self, text: &str) -> String {
         let starts = text.match_indices(": ").map(|(at, colon)| at + colon.len());
         let mut parts = std::iter::once(0).chain(starts).map(|at| text.split_at(at));
         let is_shown = |end: &str| end.len() >= MIN_LENGTH && self.0.iter().any(|shown| shown.ends_with(end));
 
-        if let Some((start, _)) = parts.find(|(_, end)| is_shown(end)) {
-            return format!("{start}as above");
-        }
+        parts.find(|(_, end)| is_shown(end)).map_or_else(|| text.to_owned(), |(start, _)| format!("{start}as above"))
+    }
 
-        self.0.push(text.to_owned());
-        text.to_owned()
+    /// Like [`Self::shortened`], for a text that is shown whole, so that later ones can refer to it.
+    pub(super) fn add(&mut self, text: &str) -> String {
+        let shown = self.shortened(text);
+        self.0.push(shown.clone());
+        shown
     }
 }

@@ -84,7 +84,7 @@ fn screen(JudgedSite { replies, overview, verdict, .. }: &JudgedSite) -> Screen 
         (shown.add(text), finding.remedy.clone())
     };
     let troubles = troubles.into_iter().map(trouble).collect();
-    let problems = overview.problems.iter().map(|problem| row(problem.clone(), &mut shown)).collect();
+    let problems = overview.problems.iter().map(|problem| row(problem.clone(), &shown)).collect();
 
     let remark = |finding: &Finding| ("note", format!("{} → {}", shown.add(&finding.text), finding.remedy));
     let mut lines: Vec<_> = remarks.into_iter().map(remark).collect();
@@ -125,12 +125,12 @@ fn counts_line(overview: &FleetOverview) -> String {
     counts.join("   ")
 }
 
-fn row(Problem { hosts, since_ms, example, advice }: Problem, shown: &mut ShownTexts) -> ProblemRow {
+fn row(Problem { hosts, since_ms, example, advice }: Problem, shown: &ShownTexts) -> ProblemRow {
     let name = example.as_str().split('.').next().unwrap_or_default();
     ProblemRow {
         count: hosts,
         labels: [advice.reason, page::span(since_ms / 1000)],
-        example: shown.add(&format!("{name}: {}", advice.detail)),
+        example: shown.shortened(&format!("{name}: {}", advice.detail)),
         remedy: advice.remedy,
     }
 }

@@ -10,6 +10,7 @@ pub(super) fn failing(reason: FailureReason, count: usize, has_rules: bool) -> S
 
     let who = servers(count);
     let are = by_number(count, "is", "are");
+    let were = by_number(count, "was", "were");
     let have = by_number(count, "has", "have");
     let their = by_number(count, "its", "their");
     let decider = if has_rules { "the rules" } else { "the helper" };
@@ -31,13 +32,13 @@ pub(super) fn failing(reason: FailureReason, count: usize, has_rules: bool) -> S
         Reason::Step => format!("a provider step failed for {who}"),
         Reason::StepUnknown => format!("{who} {have} a provider step that may be half done"),
         Reason::Undo => format!("provider steps cannot be undone for {who}"),
-        Reason::Conflict => format!("two machines answer for {who}"),
+        Reason::Conflict => format!("different replies came in the name of {who}"),
         Reason::Duplicate => format!("{who} {have} the name of a running server"),
         Reason::CameBack => format!("{who} {are} in provisioning mode again after {their} restart"),
         Reason::Busy => format!("{who} {are} locked by another provisioner"),
         Reason::Journal => format!("the saved state of {who} cannot be read"),
         Reason::Internal => format!("provisioning of {who} was interrupted inside Quartermaster"),
-        Reason::Pending => format!("{who} {are} waiting to be accepted"),
+        Reason::Pending => format!("{who} {were} not admitted"),
         Reason::Unconfirmed => format!("{who} {have} not been seen since {their} restart"),
     }
 }
@@ -75,7 +76,7 @@ mod tests {
     #[test]
     fn sentence_agrees_with_the_number() {
         assert_eq!(failing(FailureReason::ExpiredJwt, 8, true), "8 servers have an expired provisioning.jwt");
-        assert_eq!(failing(FailureReason::Pending, 1, true), "1 server is waiting to be accepted");
+        assert_eq!(failing(FailureReason::Pending, 1, true), "1 server was not admitted");
     }
 
     #[test]

@@ -72,9 +72,9 @@ pub(super) fn banner(data: &PageData, admin: bool) -> Markup {
 }
 
 fn root_cause(root: &Finding, data: &PageData, admin: bool) -> Markup {
-    // The table of failures has their example and their remedy.
+    // The table of failures has their example and their remedy. The page with that table hides this link.
     if root.kind == FindingKind::Failing && !data.overview.problems.is_empty() {
-        return html! {};
+        return html! { p.elsewhere { a href="/" { "See what to do" } } };
     }
 
     let is_pause = root.kind == FindingKind::Paused;

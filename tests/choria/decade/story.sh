@@ -43,7 +43,7 @@ service() {
   done < <(tac /srv/started)
 
   manual admission 'admission: {'
-  manual site 'mv broker/streams'
+  manual site 'mv -T broker/streams'
 }
 
 three_brokers() {

@@ -1,5 +1,5 @@
 //! Differential tests: go-choria, Go's resolver and the Choria Provisioner's libraries get the same set-ups and files as
-//! Quartermaster. Each difference is listed in the test and in docs/production.md#install or tests/choria/dropin/README.md.
+//! Quartermaster. Each difference is listed in the test and in the README beside it.
 
 mod names;
 mod patterns;

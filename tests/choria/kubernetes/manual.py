@@ -29,8 +29,9 @@ servers = []
 
 
 def manual(words):
-    """The first code block of the page that has these words."""
-    blocks = re.findall(r"```\w+\n(.*?)```", (REPOSITORY / "docs/kubernetes.md").read_text(), re.DOTALL)
+    """The first code block of the manual that has these words."""
+    pages = "".join((REPOSITORY / page).read_text() for page in ["docs/kubernetes.md", "packaging/README.md"])
+    blocks = re.findall(r"```\w*\n(.*?)```", pages, re.DOTALL)
     return next(block for block in blocks if words in block).replace("choria.example.net", "192.0.2.1")
 
 

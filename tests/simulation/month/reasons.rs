@@ -106,7 +106,11 @@ fn shows_verdict(kind: Kind, account: &Account) -> Option<bool> {
         Kind::Pause | Kind::Maintenance | Kind::BadHelper | Kind::BadBatch => {
             &["not connected", "not ready", "paused"]
         }
-        Kind::Clone | Kind::HelperFails | Kind::StepFails | Kind::WrongVerifyKey => &["servers need"],
+        // The headline only counts the servers that need attention if it names something else too.
+        Kind::Clone => &["servers need", "the name of a running server", "different replies", "not admitted"],
+        Kind::HelperFails => &["servers need", "the helper failed", "the rules failed"],
+        Kind::StepFails => &["servers need", "provider step"],
+        Kind::WrongVerifyKey => &["servers need", "provisioning.jwt that is not accepted"],
         _ if kind.is_latent() => &["no instance leads", "paused", "cannot be renewed"],
         // It is no fault once the others have taken over.
         Kind::Kill | Kind::LoseDisk => {

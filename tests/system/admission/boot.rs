@@ -62,9 +62,9 @@ fn from_power_on_to_files(option: &str) {
     machine.put("/srv/site/site/modules/app/templates/app.conf", "${secret:password}");
     let module = r#"{"files": [{"path": "/etc/app.conf", "template": "app.conf", "owner-at-runtime": "owned"}], "secrets": [{"name": "password"}]}"#;
     machine.put("/srv/site/site/modules/app/module.json", module);
-    let [image, network] = ["quartermaster-evidence.path", "--mesh"]
+    let [image, init, network] = ["quartermaster-evidence.path", "--mesh", "own/app/password"]
         .map(|word| blocks.iter().find(|block| block.contains(word)).unwrap());
-    network.lines().filter(|line| !line.starts_with("export")).for_each(operator);
+    init.lines().chain(network.lines()).filter(|line| !line.starts_with("export")).for_each(operator);
     operator(&format!("{image}systemctl enable quartermaster-join"));
     // The machine on which the image was built is switched off.
     machine.must(

@@ -36,7 +36,7 @@ fn links_of_releases_keep_working() {
 /// Messages, help texts and comments name pages too.
 #[test]
 fn pages_named_in_the_source_exist() {
-    let pattern = "(docs/[a-z/-]+|[a-z/]+/README)\\.md(#[a-z0-9_-]+)?";
+    let pattern = "(docs/[a-z/-]+|[a-z][a-z/]*/README)\\.md(#[a-z0-9_-]+)?";
     let named = text_of(&run(
         "git",
         &["-C", REPOSITORY, "grep", "-ohE", pattern, "--", "*src/*", "examples", ":!*.md"],

@@ -266,7 +266,7 @@ async fn the_page_fits_a_phone_and_works_without_scripts_and_in_a_terminal() {
     for failure in ["node3.example.net", REFUSED] {
         let order = [
             "Working",
-            "needs attention",
+            "failed for 1 server",
             "Failures by cause",
             failure,
             "Servers by state",

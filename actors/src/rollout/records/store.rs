@@ -11,7 +11,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::Records;
-use crate::journal::{LastCommand, SNAPSHOT, SavedState};
+use crate::journal::{LastCommand, SavedState};
 use crate::model::PausedBy;
 use crate::rollout::state::RolloutState;
 use crate::rollout::state::bucket::RECORD;
@@ -19,7 +19,7 @@ use crate::rollout::state::orders::OperatorOrders;
 use crate::rollout::state::record::{RecordEvent, RecordPhase, ServerRecord};
 use crate::rollout::state::silence::{SILENT, SilentServers};
 use crate::rollout::time::UnixMillis;
-use crate::snapshot::SealedSnapshot;
+use crate::snapshot::{SNAPSHOT, SealedSnapshot};
 
 /// Operators' requests to provision a server again, which earlier releases kept beside the records. A
 /// server's name follows the dot.
