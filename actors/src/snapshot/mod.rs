@@ -5,8 +5,8 @@
 //! (`keys.rs`).
 
 mod fingerprint;
-mod kept;
 mod in_journal;
+mod kept;
 mod keys;
 mod recent;
 mod sent;
@@ -18,8 +18,8 @@ use serde::{Deserialize, Serialize};
 use zeroize::Zeroize as _;
 
 pub use self::fingerprint::{key_fingerprint, root_fingerprints, signer_fingerprint, token_fingerprint};
-pub(crate) use self::kept::KeptReply;
 pub(crate) use self::in_journal::SNAPSHOT;
+pub(crate) use self::kept::KeptReply;
 pub use self::keys::{SealedSnapshot, SnapshotKeys};
 pub(crate) use self::recent::RecentSnapshots;
 pub(crate) use self::sent::{SentParts, Signer};

@@ -152,7 +152,8 @@ pub(super) fn summary(mut program: Command, examples: &str, arguments: &[OsStrin
     let name = command.get_bin_name().unwrap_or_else(|| command.get_name());
     let about = command.get_about().map(ToString::to_string).unwrap_or_default();
     let usage = command.clone().render_usage().to_string();
-    let usage: String = usage.replacen("Usage:", "", 1).lines().map(|line| hanging("Usage: ", line)).collect();
+    let usage: String =
+        usage.replacen("Usage:", "", 1).lines().map(|line| hanging("Usage: ", line)).collect();
     let head = format!("{}\n{usage}\n", hanging("", &about));
     let foot = format!("\n{}More: {name} --help\n", first_example(command));
 
@@ -194,8 +195,7 @@ fn first_example(command: &Command) -> String {
 /// Name and description of the subcommands, arguments and options. Those that the command shares with others
 /// have a heading or are global, and are left out unless they are required.
 fn entries(command: &Command) -> Vec<(String, String)> {
-    let describe =
-        |text: Option<&StyledStr>| text.map(ToString::to_string).unwrap_or_default();
+    let describe = |text: Option<&StyledStr>| text.map(ToString::to_string).unwrap_or_default();
     let subcommands = command.get_subcommands().filter(|sub| !sub.is_hide_set());
     let subcommands = subcommands.map(|sub| (sub.get_name().to_owned(), describe(sub.get_about())));
 
@@ -207,13 +207,16 @@ fn entries(command: &Command) -> Vec<(String, String)> {
     let mut own: Vec<_> = command.get_arguments().filter(is_own).collect();
     own.sort_by_key(|arg| (!arg.is_positional(), !arg.is_required_set(), arg.is_global_set()));
 
-    subcommands.chain(own.into_iter().map(|arg| (arg.to_string(), describe(arg.get_help()) + &choices(arg)))).collect()
+    subcommands
+        .chain(own.into_iter().map(|arg| (arg.to_string(), describe(arg.get_help()) + &choices(arg))))
+        .collect()
 }
 
 /// Empty unless the argument takes one of some words.
 fn choices(arg: &Arg) -> String {
     let values = arg.get_possible_values();
-    let names: Vec<_> = values.iter().filter(|value| !value.is_hide_set()).map(PossibleValue::get_name).collect();
+    let names: Vec<_> =
+        values.iter().filter(|value| !value.is_hide_set()).map(PossibleValue::get_name).collect();
 
     let has_choices = !names.is_empty() && !arg.is_hide_possible_values_set();
     if has_choices { format!(" [{}]", names.join(", ")) } else { String::new() }
@@ -222,13 +225,13 @@ fn choices(arg: &Arg) -> String {
 /// Describes as many entries as fit into `rows`, and only names the others.
 fn list_within(entries: &[(String, String)], rows: usize) -> String {
     let lists = (0..=entries.len()).rev().map(|count| {
-        let (described, named) = entries.split_at(count);
+        let (described, rest) = entries.split_at(count);
         let indent = described.iter().map(|(name, _)| name.len()).max().unwrap_or(0) + "  ".len();
         let mut text: String =
             described.iter().map(|(name, about)| hanging(&format!("  {name:indent$}"), about)).collect();
 
-        if !named.is_empty() {
-            let names: Vec<_> = named.iter().filter_map(|(name, _)| name.split([' ', '[']).next()).collect();
+        if !rest.is_empty() {
+            let names: Vec<_> = rest.iter().filter_map(|(name, _)| name.split([' ', '[']).next()).collect();
             text.push_str(&hanging("  Also: ", &names.join(", ")));
         }
         text

@@ -16,7 +16,9 @@ impl ShownTexts {
         let mut parts = std::iter::once(0).chain(starts).map(|at| text.split_at(at));
         let is_shown = |end: &str| end.len() >= MIN_LENGTH && self.0.iter().any(|shown| shown.ends_with(end));
 
-        parts.find(|(_, end)| is_shown(end)).map_or_else(|| text.to_owned(), |(start, _)| format!("{start}as above"))
+        parts
+            .find(|(_, end)| is_shown(end))
+            .map_or_else(|| text.to_owned(), |(start, _)| format!("{start}as above"))
     }
 
     /// Like [`Self::shortened`], for a text that is shown whole, so that later ones can refer to it.

@@ -160,7 +160,10 @@ async fn standbys_need_a_leader() {
     assert_eq!(line(&[&report(&changes), &leader]), "✓ 9 servers serve and can be renewed");
 
     changes["outlook"] = found("would_fail", "caller_denied", 9);
-    assert_eq!(line(&[&leader, &report(&changes)]), "✗ 9 servers cannot be renewed: the policy does not allow this instance to call");
+    assert_eq!(
+        line(&[&leader, &report(&changes)]),
+        "✗ 9 servers cannot be renewed: the policy does not allow this instance to call"
+    );
 }
 
 #[actix::test]

@@ -94,7 +94,7 @@ async fn facts_are_only_stored_in_the_snapshot() {
 
 /// Reads the fact as another program would, from the journal alone.
 fn rack_in_journal(state_dir: &Path) -> String {
-    let now_ms = i64::try_from(quartermaster_runtime::clock::now().nanos() / 1_000_000).unwrap();
+    let now_ms = quartermaster_runtime::clock::now().nanos() / 1_000_000;
     let (journal, _) = JournalHandle::open(state_dir, HistoryLimits::default(), now_ms).unwrap();
     journal.details(&"web1.example.net".parse().unwrap()).unwrap().facts["rack"].clone()
 }
