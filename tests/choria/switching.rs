@@ -4,7 +4,7 @@ use quartermaster_testkit::require;
 use serde_json::{Value, json};
 
 use super::support::PATIENCE;
-use super::support::folder::{Folder, code};
+use super::support::folder::{Folder, code, unchained};
 use super::support::lab::lab;
 use super::support::network::{Kind, Network};
 use super::support::provisioner::Provisioner;
@@ -77,9 +77,9 @@ impl Machine {
         let mut script = String::new();
 
         for line in block.lines() {
-            if line.starts_with("systemctl") || line == "quartermaster hosts" {
-                output += &self.folder.run(&std::mem::take(&mut script));
-                self.act(line);
+            if line.starts_with("systemctl") {
+                output += &self.folder.run(std::mem::take(&mut script).trim_end());
+                self.act(unchained(line));
             } else {
                 script.extend([line, "\n"]);
             }
@@ -145,6 +145,7 @@ fn ends_with_a_renewed_server(kind: Kind, language: &str, caller: &str, credenti
 
     machine.follow(allow);
     assert_eq!(machine.network.server(WEB).text(credential), first);
+    machine.act("quartermaster hosts");
     let renewed = machine.follow(renew);
     assert!(renewed.contains("up to date"), "{renewed}");
     machine.network.tap().startup(WEB, "server", 2);

@@ -283,7 +283,7 @@ fn rules(site: &Site) -> String {
         settings.extend([
             "# The facts for filters such as `choria ping -F role=web`.".to_owned(),
             format!("plugin.yaml: {}", flow(&json!(facts))),
-            "# Tells quartermaster-rescue whether the server has connected, see docs/renewal.md#rescue-locked-out-servers.".to_owned(),
+            "# Tells quartermaster-rescue whether the server has connected, see docs/rescue.md.".to_owned(),
             "plugin.choria.status_file_path: /var/log/choria-status.json".to_owned(),
         ]);
     }

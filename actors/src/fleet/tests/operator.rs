@@ -145,7 +145,8 @@ fn an_operators_retry_puts_a_retrying_host_and_one_given_up_into_the_queue() {
         }
         assert!(roster.retry(&id("a"), start + ended_at));
         let admission = roster.admit(start + ended_at).unwrap();
-        assert_eq!((admission.identity, admission.attempt), (id("a"), 1));
+        let attempt = if ended_at.is_zero() { 2 } else { 3 };
+        assert_eq!((admission.identity, admission.attempt), (id("a"), attempt));
         assert_eq!(roster.next_due(), None);
     }
 }
