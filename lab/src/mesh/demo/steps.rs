@@ -288,16 +288,18 @@ impl Demo {
     /// `before` is the unit's invocation ID before the rotation, which changes with each start.
     async fn was_restarted_once(&mut self, from: usize, before: Option<&str>) {
         self.reports.until(SOON, |reports| reports.programs_notified("web", from) > 0).await;
-        let (note, is_confirmed) = if let Some(unit) = &self.unit {
+        let (note, is_once) = if let Some(unit) = &self.unit {
             let now = unit.invocation();
-            (format!("{} was restarted", unit.name), now.is_some() && now.as_deref() != before)
+            let is_restarted = now.is_some() && now.as_deref() != before;
+            let is_reported_once = self.reports.programs_notified("web", from) == 1;
+            (format!("{} was restarted", unit.name), is_restarted && is_reported_once)
         } else {
             let told = std::fs::read_to_string(self.cli.dir.join(WEB).join("told")).unwrap_or_default();
-            // Once for the first writing, once for the rotation.
+            // Once for the first writing, once for the rotation. The lines are counted, and not the reports,
+            // because a later report can replace the one with the notification before it is seen.
             (format!("{} times in total", told.lines().count()), told.lines().count() == 2)
         };
-        let is_once = self.reports.programs_notified("web", from) == 1;
-        self.record("the web app was restarted once", is_once && is_confirmed, &note);
+        self.record("the web app was restarted once", is_once, &note);
     }
 
     /// Records each file with its last action, its digest, and whether the file on disk has this digest.
