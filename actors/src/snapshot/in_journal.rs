@@ -1,7 +1,7 @@
 //! Keeps the snapshots of a single instance in its journal.
 //!
-//! A server's facts are stored once. While the journal has a snapshot with them, its details have none, and are
-//! completed when they are read. The facts are copied into the details before the snapshot is deleted.
+//! A server's facts are stored once. While the journal has a snapshot with them, its details have none, and
+//! are completed when they are read. The facts are copied into the details before the snapshot is deleted.
 
 use quartermaster_proto::choria::Identity;
 

@@ -8,9 +8,8 @@ mod migrate;
 
 pub(crate) use migrate::serial_in_assignment;
 
-use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair as _};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use ed25519_dalek::{Signature, SigningKey, VerifyingKey};
+use ed25519_dalek::{Signature, Signer as _, SigningKey, VerifyingKey};
 use quartermaster_kit::time::WallClock;
 use sha2::{Digest as _, Sha256};
 
@@ -67,15 +66,9 @@ pub fn header(key: &PublicNkey, serial: u64, signature: &[u8; 64]) -> String {
 
 /// Signs a message and returns the value of the header.
 pub fn sign(seed: &[u8; 32], serial: u64, subject: &str, body: &[u8]) -> String {
-    // A command signs once for each module of each machine, and AWS-LC does that fastest.
-    let sign = || {
-        let pair = Ed25519KeyPair::from_seed_unchecked(seed).ok()?;
-        let signature = pair.try_sign(signed_text(serial, subject, body).as_bytes()).ok()?;
-        let key = PublicNkey::user(pair.public_key().as_ref().try_into().ok()?);
-        Some(header(&key, serial, signature.as_ref().try_into().ok()?))
-    };
-    // Every seed is a valid key, so this only fails without memory. Nobody accepts an empty header.
-    sign().unwrap_or_default()
+    let key = SigningKey::from_bytes(seed);
+    let signature = key.sign(signed_text(serial, subject, body).as_bytes());
+    header(&PublicNkey::user(key.verifying_key().to_bytes()), serial, &signature.to_bytes())
 }
 
 /// The public key that belongs to a seed.

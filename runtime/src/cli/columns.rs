@@ -1,14 +1,15 @@
 //! Fits tables and texts into the width of a terminal.
 //!
 //! Lines only break between words. A word that is wider than its column never continues on the next line.
-//! If the number of lines is limited, it is cut and ends with `…`. Otherwise it sticks out, and nothing is lost.
+//! If the number of lines is limited, it is cut and ends with `…`. Otherwise it sticks out, and nothing is
+//! lost.
 
 use comfy_table::{Cell, ContentArrangement, Row, Table};
 
 /// The space between two columns.
 const GAP: usize = 2;
 
-fn width_of(text: &str) -> usize {
+pub(super) fn width_of(text: &str) -> usize {
     text.chars().count()
 }
 

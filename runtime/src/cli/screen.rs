@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 use std::io::IsTerminal as _;
 
-use super::columns::wrap;
+use super::columns::{width_of, wrap};
 use super::out::allows_color;
 use crate::telemetry::plain_text;
 
@@ -122,25 +122,21 @@ pub struct Screen {
     pub notes: Vec<(&'static str, String)>,
 }
 
-fn width(text: &str) -> usize {
-    text.chars().count()
-}
-
 fn width_without_styles(line: &str) -> usize {
     let mut parts = line.split('\x1b');
-    let first = parts.next().map_or(0, width);
-    first + parts.filter_map(|part| part.split_once('m')).map(|(_, text)| width(text)).sum::<usize>()
+    let first = parts.next().map_or(0, width_of);
+    first + parts.filter_map(|part| part.split_once('m')).map(|(_, text)| width_of(text)).sum::<usize>()
 }
 
 fn cut(text: &str, most: usize) -> String {
-    if width(text) <= most { text.to_owned() } else { wrap(text, most, 1).concat() }
+    if width_of(text) <= most { text.to_owned() } else { wrap(text, most, 1).concat() }
 }
 
 /// Breaks lines between words. `indent` is the column at which the text starts.
 fn wrapped(text: &str, indent: usize, terminal: Terminal) -> String {
     let (mut out, mut column) = (String::new(), indent);
     for word in text.split(' ') {
-        if column > indent && column + width(word) >= terminal.width {
+        if column > indent && column + width_of(word) >= terminal.width {
             let _ = write!(out, "\n{:indent$}", "");
             column = indent;
         } else if column > indent {
@@ -149,7 +145,7 @@ fn wrapped(text: &str, indent: usize, terminal: Terminal) -> String {
         }
 
         out.push_str(word);
-        column += width(word);
+        column += width_of(word);
     }
     out
 }
@@ -197,8 +193,11 @@ impl Screen {
         let context = safe(&self.context);
 
         // The context is aligned to the right of the verdict, or goes below it if they would come too close.
-        let gap =
-            terminal.width.min(110).checked_sub(width(&verdict) + width(&context)).filter(|gap| *gap >= 3);
+        let gap = terminal
+            .width
+            .min(110)
+            .checked_sub(width_of(&verdict) + width_of(&context))
+            .filter(|gap| *gap >= 3);
         let gap = gap.map_or_else(|| "\n  ".to_owned(), |gap| " ".repeat(gap));
         let mut parts =
             vec![format!("{}{gap}{}\n", terminal.paint(style, &verdict), terminal.paint(DIM, &context))];
@@ -249,8 +248,9 @@ impl Screen {
 
         // The widths of the columns. The first three and their gaps are fixed, and examples get the rest.
         // `beside` is what remains for them if the remedies fit on the same line.
-        let [counts, firsts, seconds, examples, remedies] = [0, 1, 2, 3, 4]
-            .map(|at| rows.iter().filter_map(|row| row.get(at)).map(|cell| width(cell)).max().unwrap_or(0));
+        let [counts, firsts, seconds, examples, remedies] = [0, 1, 2, 3, 4].map(|at| {
+            rows.iter().filter_map(|row| row.get(at)).map(|cell| width_of(cell)).max().unwrap_or(0)
+        });
         let room = terminal.width.saturating_sub(counts + firsts + seconds + 8);
         let beside = room.checked_sub(remedies + 2).filter(|left| *left >= examples.min(MIN_EXAMPLE));
         let examples = beside.unwrap_or(room).min(examples);
@@ -259,7 +259,7 @@ impl Screen {
         for (at, [count, first, second, example, remedy]) in rows.iter().enumerate() {
             let example = cut(example, examples);
             let start = format!("  {count:>counts$}  {first:<firsts$}  {second:<seconds$}  {example}");
-            let pad = " ".repeat(examples.saturating_sub(width(&example)) + 2);
+            let pad = " ".repeat(examples.saturating_sub(width_of(&example)) + 2);
             let line = match (at, beside) {
                 (0, Some(_)) => terminal.paint(BOLD, &format!("{start}{pad}{remedy}")),
                 (0, None) => terminal.paint(BOLD, &start),

@@ -21,7 +21,7 @@ use crate::commands::provider::{SchemaWithWarnings, cached_schema};
 use crate::config::{Config, HelperProtocol};
 
 /// Help for errors in the values of a step.
-const VALUES: &str = "see docs/providers/index.md for the possible values";
+const VALUES: &str = "see docs/providers/steps.md#references for the possible values";
 /// The maximum number of allowed values that an error lists.
 const MAX_CHOICES_SHOWN: usize = 20;
 

@@ -20,7 +20,7 @@ use crate::commands::site::{Description, DescriptionError, FolderArgs, Site, Sit
 
 #[derive(Debug, Clone, clap::Args)]
 #[command(
-    after_help = "It overwrites nothing, except for the logins that --renew replaces. docs/production.md#2-start-the-services explains each file."
+    after_help = "It overwrites nothing, except for the logins that --renew replaces. docs/production.md#the-files explains each file."
 )]
 pub struct InitArgs {
     /// The broker as servers reach it, or three of them, separated by commas

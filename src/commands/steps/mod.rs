@@ -1,4 +1,5 @@
-//! `quartermaster steps`: runs the provider steps of a configuration without a broker (docs/providers/index.md).
+//! `quartermaster steps`: runs the provider steps of a configuration without a broker
+//! (docs/providers/index.md).
 //!
 //! There is one function for each of `plan`, `apply` and `undo`. They check the steps like
 //! `quartermaster check` and run them like the daemon. `session.rs` starts the providers, `output.rs` shows

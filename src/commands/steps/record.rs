@@ -1,4 +1,5 @@
-//! The record of a run: one JSON object per line, each on disk before the run continues (docs/providers/index.md).
+//! The record of a run: one JSON object per line, each on disk before the run continues
+//! (docs/providers/index.md).
 //!
 //! `apply` writes it, and `undo` continues it. The first line is the [`RunHeader`]. Most others are a
 //! [`LedgerRecord`], whose kind is in the member `t`; replaying them gives the [`Ledger`], the state of all
