@@ -228,12 +228,21 @@ async fn c43_what_the_broker_refuses_is_told_with_its_subject() {
         missing(&site, "forge").first().filter(|one| one["why"] == "not-loaded").map(drop)
     })
     .await;
+    // Two watches are refused, in any order. The log names both, and the status the last one.
+    let subjects = ["$KV.mesh-config_resolved.web1.>", "$KV.mesh-provisioner_collect.web1.>"];
+    let names = |line: &str, subject: &str| {
+        line.contains("Permissions Violation for Publish to") && line.contains(subject)
+    };
+    eventually("both subjects are logged", || {
+        let log = site.web1().log();
+        let warnings = || log.lines().filter(|line| line.contains(r#""level":"warning""#));
+        subjects.iter().all(|subject| warnings().any(|line| names(line, subject))).then_some(())
+    })
+    .await;
     eventually("the subject is named", || {
         let (_, out, _) = status(&site, &["forge"]);
         let said = out.lines().find(|line| line.starts_with("  broker: "))?;
-        let is_named = said.to_lowercase().contains("permissions violation for publish to")
-            && said.contains("$KV.mesh-config_resolved.web1.>");
-        is_named.then_some(())
+        subjects.iter().any(|subject| names(said, subject)).then_some(())
     })
     .await;
     site.config("web1", "forge", "a", "1").await;
