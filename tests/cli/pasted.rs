@@ -96,6 +96,24 @@ fn nothing_is_deleted_or_restarted_after_a_failure() {
 }
 
 #[test]
+fn steps_of_init_end_at_a_failure() {
+    require::success("unshare", namespace().arg("true"));
+    let folder = tempfile::tempdir().unwrap();
+    let mut init = Command::new(env!("CARGO_BIN_EXE_quartermaster"));
+    init.args(["init", "--dir", "site", "--broker", "localhost", "--names", "*.example.net"]);
+    let report = String::from_utf8(init.current_dir(&folder).output().unwrap().stdout).unwrap();
+    let steps = format!("{}\nwait", report.split_once("\nNext:\n").unwrap().1);
+
+    let commands = paste(folder.path(), &steps, "");
+    assert!(commands.iter().any(|command| command == "quartermaster run"), "{commands:?}");
+    assert!(commands.iter().any(|command| is_harmful(command)), "{commands:?}");
+
+    // The first step changes into the folder.
+    fs::remove_dir_all(folder.path().join("site")).unwrap();
+    assert_eq!(paste(folder.path(), &steps, ""), [""; 0], "{steps}");
+}
+
+#[test]
 fn restore_keeps_the_state_unless_the_archive_is_whole() {
     require::success("unshare", namespace().arg("true"));
     let restore = blocks("docs/production.md").into_iter().find(|block| block.contains("tar -xzf")).unwrap();

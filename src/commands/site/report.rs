@@ -375,16 +375,19 @@ impl Steps<'_> {
     }
 }
 
-/// Lets each command run only if the one before has succeeded. One that goes into the background stays on its
-/// own, because it would take the others with it.
+/// Lets each command run only if those before it have succeeded.
 pub(crate) fn chained(commands: Vec<String>) -> Vec<String> {
     let mut lines: Vec<String> = Vec::new();
     for command in commands {
-        let before = lines.last_mut().filter(|before| !before.ends_with('&') && !command.ends_with('&'));
-        if let Some(before) = before {
-            before.push_str(" &&");
-        }
-        lines.push(command);
+        // The shell learns no result of a command in the background, so those at the start need no chain.
+        let Some(before) = lines.last_mut().filter(|before| !before.ends_with('&')) else {
+            lines.push(command);
+            continue;
+        };
+
+        before.push_str(" &&");
+        // Without the braces, `&` would send the whole chain into the background.
+        lines.push(if command.ends_with('&') { format!("{{ {command} }}") } else { command });
     }
     lines
 }
