@@ -37,6 +37,8 @@ use crate::model::{CallFailure, CycleError, CycleOutcome, RemoteAction, Step, WR
 
 /// How long to wait for the first answer before the roster lets another cycle start in this one's place.
 const CONTACT_PATIENCE: Duration = Duration::from_secs(2);
+/// How often a cycle that waits for staging checks that it still has its claim.
+const CHECK_CLAIM_EVERY: Duration = Duration::from_secs(1);
 /// Maximum length of the recorded reason of a failed attempt, in characters.
 const MAX_REASON: usize = 300;
 /// How often delayed requests may replace the server's key before the cycle fails.
@@ -294,6 +296,14 @@ impl Cycle {
 
     pub(super) fn has_lost_claim(&self) -> bool {
         self.claim.as_ref().is_some_and(|claim| claim.has_expired())
+    }
+
+    /// Completes soon after the claim has expired, and never if the cycle needs none.
+    pub(super) async fn claim_expired(&self) {
+        let Some(claim) = &self.claim else { return std::future::pending().await };
+        while !claim.has_expired() {
+            sleep(CHECK_CLAIM_EVERY).await;
+        }
     }
 
     fn check_authority(&self) -> Result<(), CycleStop> {

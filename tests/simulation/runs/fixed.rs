@@ -40,5 +40,8 @@ plans! {
     server_with_steps_on_two_instances_counts_once_slow: "41 shared 1 rules admission put_back steps \
         AddressReused:7+10 AddressRetired:14+17 Freeze:16+9@68 BadData:1+189@70 Kill:12+15@218 Drain:8+26@251 \
         OtherHostKey:19+47@294 SignerExpired:19+116@309 BrokerDown:13+43@309 BadBatch:17+139@439",
+    lost_claim_ends_the_wait_for_a_slot_slow: "41 shared 1 rules admission put_back steps AddressReused:7+10 \
+        AddressRetired:14+17 Freeze:16+9@68 BadData:1+189@70 Kill:12+15@218 Drain:8+26@251 OtherHostKey:19+47@294 \
+        SignerExpired:19+116@309 BrokerDown:13+43@309 BadBatch:17+139@439 BrokerDown:15+210@586 InstanceCutOff:7+14@597",
     no_server_is_called_to_a_silent_address: "0 off 1 AddressDown:0+5",
 }
