@@ -253,7 +253,11 @@ async fn serve(parts: &HelperParts, mut run: QueueRun, must_panic: bool) {
 
     let took = started.elapsed();
     let error = result.as_ref().err().map(HelperError::chain);
-    parts.recorder.helper_ended(&host, took, waited, error.as_deref());
+    if parts.rules().is_some() {
+        parts.recorder.rules_ended(&host, took, waited, error.as_deref());
+    } else {
+        parts.recorder.helper_ended(&host, took, waited, error.as_deref());
+    }
     drop(running);
 
     let exited = matches!(parts.kind, HelperKind::Process);

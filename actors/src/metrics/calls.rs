@@ -92,8 +92,7 @@ impl Recorder {
     /// A helper run has ended after the time `took`, which includes the start of the process. Before that, it
     /// had `waited` in the queue. `error` is `None` if the helper returned a valid reply.
     pub fn helper_ended(&self, host: &str, took: Duration, waited: Duration, error: Option<&str>) {
-        self.metrics.calls.helper.observe(took, error.is_some());
-        self.metrics.calls.helper_wait.observe(waited.as_secs_f64());
+        self.count_decision(took, waited, error.is_some());
 
         let took_ms = took.as_millis();
         if let Some(error) = error {
@@ -101,6 +100,23 @@ impl Recorder {
         } else {
             log_event!(self, debug, host; "The helper answered"; took_ms);
         }
+    }
+
+    /// Like [`Self::helper_ended`], for rules. They count in the helper's metrics.
+    pub(crate) fn rules_ended(&self, host: &str, took: Duration, waited: Duration, error: Option<&str>) {
+        self.count_decision(took, waited, error.is_some());
+
+        let took_ms = took.as_millis();
+        if let Some(error) = error {
+            log_event!(self, error, host, error; "The rules failed: {error}"; took_ms);
+        } else {
+            log_event!(self, debug, host; "The rules have decided"; took_ms);
+        }
+    }
+
+    fn count_decision(&self, took: Duration, waited: Duration, has_failed: bool) {
+        self.metrics.calls.helper.observe(took, has_failed);
+        self.metrics.calls.helper_wait.observe(waited.as_secs_f64());
     }
 
     /// The helper wrote a line to standard error.

@@ -4,16 +4,26 @@ use maud::{Markup, html};
 
 use super::{MAX_TEXT, Text};
 
-/// A browser would break a line between the hyphens and the name of an option, so options are kept whole.
-fn code(text: &str) -> Markup {
+/// A time with the punctuation around it. A longer word must be able to break on a narrow screen.
+const MAX_TIME: usize = "(2000-01-01T00:00:00Z),".len();
+
+/// A browser breaks lines after hyphens, so the words that `is_whole` selects are marked.
+fn words(text: &str, is_whole: fn(&str) -> bool) -> Markup {
     html! {
-        code {
-            @for (at, word) in text.split(' ').enumerate() {
-                @if at > 0 { " " }
-                @if word.starts_with("--") { span.whole { (Text(word)) } } @else { (Text(word)) }
-            }
+        @for (at, word) in text.split(' ').enumerate() {
+            @if at > 0 { " " }
+            @if is_whole(word) { span.whole { (Text(word)) } } @else { (Text(word)) }
         }
     }
+}
+
+fn is_date(word: &str) -> bool {
+    let year = word.trim_start_matches('(').split_once('-').map_or("", |(year, _)| year);
+    year.len() == 4 && year.bytes().all(|byte| byte.is_ascii_digit()) && word.len() <= MAX_TIME
+}
+
+fn code(text: &str) -> Markup {
+    html! { code { (words(text, |word| word.starts_with("--"))) } }
 }
 
 /// Advice on how to fix a problem. All from the first name of a known program on is shown as a command,
@@ -22,8 +32,8 @@ pub fn remedy(text: &str) -> Markup {
     let programs = ["systemctl ", "quartermaster ", "quartermaster-mesh "];
     let start = programs.into_iter().filter_map(|program| text.find(program)).min();
     match start.and_then(|at| text.split_at_checked(at)) {
-        Some((words, command)) if text.len() <= MAX_TEXT && !command.contains('`') => {
-            html! { (with_code(words)) (code(command)) }
+        Some((before, command)) if text.len() <= MAX_TEXT && !command.contains('`') => {
+            html! { (with_code(before)) (code(command)) }
         }
         _ => with_code(text),
     }
@@ -35,7 +45,12 @@ pub fn with_code(text: &str) -> Markup {
     if text.len() > MAX_TEXT || text.matches('`').count() % 2 == 1 {
         return html! { (Text(text)) };
     }
-    html! { @for (at, piece) in text.split('`').enumerate() { @if at % 2 == 1 { (code(piece)) } @else { (Text(piece)) } } }
+
+    html! {
+        @for (at, piece) in text.split('`').enumerate() {
+            @if at % 2 == 1 { (code(piece)) } @else { (words(piece, is_date)) }
+        }
+    }
 }
 
 #[cfg(test)]
@@ -51,6 +66,8 @@ mod tests {
             ("run `quartermaster a` first", "run <code>quartermaster a</code> first"),
             ("<a> `<b>`", "&lt;a&gt; <code>&lt;b&gt;</code>"),
             ("one ` alone", "one ` alone"),
+            ("ended 2026-12-30T00:53:28Z, x", "ended <span class=\"whole\">2026-12-30T00:53:28Z,</span> x"),
+            ("2026-a-very-long-name.example.net", "2026-a-very-long-name.example.net"),
         ] {
             assert_eq!(remedy(text).0, expected);
         }

@@ -80,8 +80,8 @@ fn screen(JudgedSite { replies, overview, verdict, .. }: &JudgedSite) -> Screen 
     let mut shown = ShownTexts::default();
     let trouble = |finding: &Finding| {
         let is_headline = verdict.findings.first() == Some(finding);
-        let text = if is_headline { finding.beyond_summary() } else { &finding.text };
-        (shown.add(text), finding.remedy.clone())
+        let text = if is_headline { finding.beyond_summary() } else { finding.text.clone() };
+        (shown.add(&text), finding.remedy.clone())
     };
     let troubles = troubles.into_iter().map(trouble).collect();
     let problems = overview.problems.iter().map(|problem| row(problem.clone(), &shown)).collect();

@@ -104,11 +104,14 @@ impl Finding {
     }
 
     /// What the text adds to a headline that has the summary. Empty if it adds nothing.
-    pub(crate) fn beyond_summary(&self) -> &str {
-        let subject = self.summary.split(':').next().unwrap_or_default();
+    pub(crate) fn beyond_summary(&self) -> String {
+        let (subject, cause) = self.summary.split_at(self.summary.find(':').unwrap_or(self.summary.len()));
         let rest = self.text.strip_prefix(&self.summary).or_else(|| self.text.strip_prefix(subject));
-        rest.filter(|rest| !rest.starts_with(' '))
-            .map_or(&self.text, |rest| rest.trim_start_matches([',', ':', ';', ' ']))
+
+        match rest.filter(|rest| !rest.starts_with(' ')) {
+            Some(rest) => rest.trim_start_matches([',', ':', ';', ' ']).to_owned(),
+            None => self.text.replacen(cause, "", 1),
+        }
     }
 
     pub(crate) fn text(self, text: impl Into<String>) -> Self {

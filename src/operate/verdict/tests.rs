@@ -52,6 +52,15 @@ fn found(result: &str, reason: &str, hosts: usize) -> Value {
 }
 
 #[actix::test]
+async fn reason_of_a_pause_is_said_once() {
+    let paused = json!({"who": "ann", "why": "move: rack 4", "since": 0});
+    let verdict = judge(&[&report(&json!({"run_state": {"paused": paused}}))], true);
+
+    assert_eq!(verdict.headline, "provisioning is paused: move: rack 4");
+    assert_eq!(verdict.findings[0].beyond_summary(), "Paused by ann since 1970-01-01T00:00:00Z");
+}
+
+#[actix::test]
 async fn good_needs_evidence() {
     check(&json!({}), "✓ 9 servers serve and can be renewed");
     check(&json!({"fleet": {"serving": 0}}), "? no server has been seen yet");

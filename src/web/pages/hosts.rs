@@ -12,7 +12,7 @@ use maud::html;
 use quartermaster_actors::fleet::{FailureView, HostQuery, HostView, Problem};
 use quartermaster_actors::journal::{AttemptRecord, HelperRecord, ServerDetails};
 use quartermaster_actors::model::HostState;
-use quartermaster_runtime::page::{Text, clock, count, in_url, remedy, short_span, span};
+use quartermaster_runtime::page::{Text, clock, count, in_url, remedy, short_span, span, with_code};
 
 use super::chart::share_of_bar;
 use super::overview::{Part, facts, host_link, state_label};
@@ -136,7 +136,7 @@ pub(super) fn activity(host: &HostView) -> Markup {
         }
         @if let Some(failure) = &host.failure {
             @if host.step.is_some() { " · before: " }
-            span.cause { (Text(&failure.advice.reason)) } " " (Text(&failure.advice.detail))
+            span.cause { (Text(&failure.advice.reason)) } " " (with_code(&failure.advice.detail))
             " · " span.whole { "next try: " (next_try(host)) }
         }
         @if let Some(note) = &host.note { (Text(note)) }
@@ -259,7 +259,7 @@ fn current_state(host: &HostView, newest: Option<&AttemptRecord>, details: Optio
             span.doing { (activity(&HostView { failure: None, ..host.clone() })) }
         }
         @if let Some(FailureView { advice, .. }) = &host.failure {
-            p.why { span.cause { (Text(&advice.reason)) } " " (Text(&advice.detail)) }
+            p.why { span.cause { (Text(&advice.reason)) } " " (with_code(&advice.detail)) }
             p.why { "What to do: " (remedy(&advice.remedy)) " · " (runbook(&advice.reason)) }
         }
         (facts)

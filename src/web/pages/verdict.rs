@@ -83,7 +83,7 @@ fn root_cause(root: &Finding, data: &PageData, admin: bool) -> Markup {
     let not_serving = &data.status.rollout.not_serving;
     let more = root.beyond_summary();
     html! {
-        @if !more.is_empty() { p { (with_code(more)) } }
+        @if !more.is_empty() { p { (with_code(&more)) } }
         @if is_pause && !not_serving.is_empty() {
             p { "Not serving:" @for host in not_serving { " " (host_link(host)) } }
         }
@@ -128,7 +128,7 @@ pub(super) fn problems(problems: &[Problem], admin: bool) -> Markup {
                     th scope="row" { span.cause { (Text(&advice.reason)) } }
                     td.many { (count(problem.hosts)) }
                     td.time { (span(problem.since_ms / 1000)) " ago" }
-                    td.why { (host_link(problem.example.as_str())) div { (Text(&advice.detail)) } }
+                    td.why { (host_link(problem.example.as_str())) div { (with_code(&advice.detail)) } }
                     td.why.remedy {
                         (remedy(&advice.remedy))
                         div.actions {

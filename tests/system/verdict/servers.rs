@@ -156,6 +156,8 @@ async fn broken_rule_is_shown_once() {
     let history = screen("host new1.example.net");
     assert!(history.contains("\nattempt 2 (") && history.matches("\nattempt 1 (").count() == 1, "{history}");
     assert!(history.contains("the rules failed: rule 1") && !history.contains("helper failed"), "{history}");
+    let log = process.log();
+    assert!(log.contains("The rules failed: rule 1") && !log.contains("helper failed"), "{log}");
 }
 
 #[tokio::test]
