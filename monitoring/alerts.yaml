@@ -49,7 +49,7 @@ groups:
       # More servers arrive than are provisioned. If the queue is shrinking, do nothing. Otherwise:
       #
       # - Usually, all helpers are busy. Raise `workers` or make the helper faster.
-      # - If `in_flight` cycles are running, raise that setting.
+      # - If `in_flight` attempts are running, raise that setting.
       - alert: QuartermasterQueueIsOld
         expr: 'histogram_quantile(0.95, sum by (job, instance, site, le) (rate(quartermaster_queue_wait_seconds_bucket[15m]))) > 600'
         for: 15m
@@ -67,7 +67,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: '{{ $value | humanizePercentage }} of the cycles of {{ $labels.instance }} fail'
+          summary: '{{ $value | humanizePercentage }} of the attempts of {{ $labels.instance }} fail'
           description: 'quartermaster_cycle_ends_total shows the causes.'
           runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermastermanyfailures'
       # Continue with the reason [helper](reasons.md#helper). The log has the helper's standard error as
@@ -143,7 +143,7 @@ groups:
           severity: critical
         annotations:
           summary: 'Two machines answer {{ $labels.instance }} under one name'
-          description: 'Two different valid replies to one request: most often a cloned machine, otherwise a forged reply. The cycle was ended before anything was configured.'
+          description: 'Two different valid replies to one request: most often a cloned machine, otherwise a forged reply. The attempt was ended before anything was configured.'
           runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterreplyconflict'
       # The log line `Could not discover hosts` has the reason, usually the connection. Servers that send a startup
       # event are still found.
@@ -336,14 +336,17 @@ groups:
           summary: 'The {{ $labels.what }} of {{ $labels.instance }} expires within 30 days'
           description: 'A login is refused from then on, and what a signer or CA has signed expires with it. Replace it early enough to renew the whole fleet.'
           runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterissuerexpires'
-      # List them: `quartermaster hosts --expires-within 0`. A server with expired credentials works until it
-      # reconnects, so **don't restart brokers now**.
+      # List those with expired credentials: `quartermaster hosts --expires-within 0`. Such a server works until
+      # it reconnects, so **don't restart brokers now**.
       #
       # 1. Renew those that are still connected: `quartermaster reprovision --expires-within 0 --why TEXT`.
-      # 2. Those with the [rescue script](renewal.md#rescue-locked-out-servers) return by themselves. Quartermaster can't reach the others. Give
-      #    them a valid provisioning.jwt and restart Choria; x509 servers also need
-      #    `plugin.choria.server.provision = true`.
+      # 2. Those with the [rescue script](renewal.md#rescue-locked-out-servers) return by themselves.
+      #    Quartermaster can't reach the others. Give them a valid provisioning.jwt and restart Choria; x509
+      #    servers also need `plugin.choria.server.provision = true`.
       # 3. Remove retired servers: `quartermaster forget NAME --why TEXT`.
+      #
+      # Other servers are stranded because they [did not return from a restart](reasons.md#unconfirmed), or
+      # because their provisioning fails after a call-back. `quartermaster status` has the cause and the remedy.
       - alert: QuartermasterServersStranded
         expr: 'quartermaster_hosts_stranded > 0'
         for: 10m

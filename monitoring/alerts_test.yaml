@@ -138,7 +138,7 @@ tests:
               job: quartermaster
               site: lab
             exp_annotations:
-              summary: '25% of the cycles of prov1 fail'
+              summary: '25% of the attempts of prov1 fail'
               description: 'quartermaster_cycle_ends_total shows the causes.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermastermanyfailures'
   - interval: 1m
@@ -334,7 +334,7 @@ tests:
               site: lab
             exp_annotations:
               summary: 'Two machines answer prov1 under one name'
-              description: 'Two different valid replies to one request: most often a cloned machine, otherwise a forged reply. The cycle was ended before anything was configured.'
+              description: 'Two different valid replies to one request: most often a cloned machine, otherwise a forged reply. The attempt was ended before anything was configured.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterreplyconflict'
   - interval: 1m
     input_series:

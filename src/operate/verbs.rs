@@ -68,7 +68,7 @@ pub static VERBS: LazyLock<Vec<Verb>> = LazyLock::new(|| {
         ),
         Verb::change(
             "resume",
-            "End an operator's pause or else release the brakes, and start a discovery",
+            "End an operator's pause, or else an automatic one, and look for new servers",
             &["/resume"],
             Some(Button {
                 place: ButtonPlace::Paused,

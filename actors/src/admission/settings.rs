@@ -26,7 +26,7 @@ section! {
         new: NewNames = NewNames::Invited, example "invited";
         /// With `optional` and `new: anyone`, a machine without evidence gets a new name too, which then stays unbound.
         machine_keys: EvidenceRequirement = EvidenceRequirement::Required, example "required";
-        /// How long a cycle waits for the evidence of its machine.
+        /// How long an attempt waits for the evidence of its machine.
         evidence_within: Duration = EVIDENCE_WITHIN, in Duration::from_millis(100)..=Duration::from_mins(1), example "5s";
         /// How many machines with new names are listed as `pending`. Further ones are refused without being listed.
         max_pending: usize = 1000, in 1..=100_000, example "1000";

@@ -70,7 +70,7 @@ pub async fn too_few_workers(scene: &mut Scene) {
 
     let runbook = scene.consult("QueueIsOld");
     runbook.says("Raise `workers`");
-    runbook.says("If `in_flight` cycles are running, raise that setting");
+    runbook.says("If `in_flight` attempts are running, raise that setting");
     scene.restart("workers: 2\nin_flight: 4\nqueue: 10").await;
     for machine in &machines {
         scene.serves(machine, 1).await;
