@@ -17,7 +17,8 @@ use crate::corpus::differences;
 use crate::interface::CommandFolder;
 
 /// Each release, and about when its output in `seen` ends, in seconds since 1970.
-const RELEASES: [(&str, i64); 2] = [("0152f7e9", 1_798_493_350), ("4bc09311", 1_798_759_425)];
+const RELEASES: [(&str, i64); 3] =
+    [("0152f7e9", 1_798_493_350), ("4bc09311", 1_798_759_425), ("626db1af", 1_798_914_190)];
 
 fn sample(release: &str) -> CommandFolder {
     CommandFolder::in_folder(samples::unpack(release, "network"))

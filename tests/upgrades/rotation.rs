@@ -1,4 +1,4 @@
-//! The site that 0.3.0 stored in the middle of `rotate ca`.
+//! The sites that releases stored in the middle of `rotate ca`.
 
 use std::fs;
 use std::sync::Arc;
@@ -17,11 +17,11 @@ use serde_json::{Value, json};
 use crate::corpus::differences;
 use crate::interface::CommandFolder;
 
-/// About when the instance was killed, in seconds since 1970.
-const KILLED_AT: i64 = 1_798_759_257;
+/// Each release, and about when its instance was killed, in seconds since 1970.
+const RELEASES: [(&str, i64); 2] = [("4bc09311", 1_798_759_257), ("626db1af", 1_798_914_258)];
 
-fn sample() -> CommandFolder {
-    CommandFolder::in_folder(samples::unpack("4bc09311", "rotation"))
+fn sample(release: &str) -> CommandFolder {
+    CommandFolder::in_folder(samples::unpack(release, "rotation"))
 }
 
 fn seen(site: &CommandFolder, name: &str) -> Value {
@@ -31,7 +31,11 @@ fn seen(site: &CommandFolder, name: &str) -> Value {
 
 #[test]
 fn folder_keeps_phase_keys_edits_and_operators() {
-    let site = sample();
+    check_folder(&sample("4bc09311"), false);
+    check_folder(&sample("626db1af"), true);
+}
+
+fn check_folder(site: &CommandFolder, puts_back: bool) {
     let clock = clock_of_samples(&site.path(""));
     let run = |arguments: &str| {
         let mut command = site.command(&format!("quartermaster {arguments}"));
@@ -46,7 +50,8 @@ fn folder_keeps_phase_keys_edits_and_operators() {
 
     assert!(contents() == before);
     let configuration = site.read("rotation/provisioner/provisioner.yaml");
-    assert!(configuration.contains("validity: 8y") && !configuration.contains("put_back"), "{configuration}");
+    assert!(configuration.contains("validity: 8y"), "{configuration}");
+    assert_eq!(configuration.contains("put_back"), puts_back, "{configuration}");
     run("check").ended(0);
     run("site show").says(&["phase `reissue`", "admins: [admin, oncall]", "readers: [monitoring]"]);
     run("site add admin left --dry-run").says(&["was removed"]);
@@ -54,13 +59,18 @@ fn folder_keeps_phase_keys_edits_and_operators() {
 
 #[test]
 fn journal_keeps_removals_dates_and_facts() {
-    let site = sample();
+    for (release, killed_at) in RELEASES {
+        check_journal(&sample(release), killed_at);
+    }
+}
+
+fn check_journal(site: &CommandFolder, killed_at: i64) {
     let state = site.path("rotation/provisioner/state");
-    let (journal, _) = JournalHandle::open(&state, HistoryLimits::STANDARD, KILLED_AT * 1000).unwrap();
+    let (journal, _) = JournalHandle::open(&state, HistoryLimits::STANDARD, killed_at * 1000).unwrap();
 
     for name in ["web1", "web2"] {
         let (_, record) = journal.values::<Value>(&format!("credential.{name}")).remove(0);
-        assert_eq!(record["expires"], seen(&site, &format!("host-{name}"))["now"]["credential"]["expires"]);
+        assert_eq!(record["expires"], seen(site, &format!("host-{name}"))["now"]["credential"]["expires"]);
 
         let host = Identity::parse(&format!("{name}.example.net")).unwrap();
         let (_, sealed) = journal.values(&format!("snapshot.{name}")).remove(0);
@@ -69,8 +79,8 @@ fn journal_keeps_removals_dates_and_facts() {
         assert_eq!(inventory["facts"]["role"], "web");
     }
 
-    let clock = Arc::new(|| WallClock::from_seconds(KILLED_AT));
+    let clock = Arc::new(move || WallClock::from_seconds(killed_at));
     let recorder = Recorder::new("test").unwrap();
     let admissions = Admissions::new(AdmissionSettings::default(), None, journal, recorder, clock);
-    assert_eq!(differences("", &seen(&site, "removed")["machines"], &json!(admissions.removed())), [""; 0]);
+    assert_eq!(differences("", &seen(site, "removed")["machines"], &json!(admissions.removed())), [""; 0]);
 }

@@ -24,7 +24,8 @@ pub const FIRST: &str = "929d29f";
 pub const SECOND: &str = "313d80b9";
 pub const THIRD: &str = "0152f7e9";
 pub const FOURTH: &str = "4bc09311";
-pub const RELEASES: [&str; 4] = [FIRST, SECOND, THIRD, FOURTH];
+pub const FIFTH: &str = "626db1af";
+pub const RELEASES: [&str; 5] = [FIRST, SECOND, THIRD, FOURTH, FIFTH];
 
 pub const META: TableDefinition<'_, &str, u64> = TableDefinition::new("meta");
 pub const FILES: TableDefinition<'_, &str, &str> = TableDefinition::new("files");

@@ -18,7 +18,7 @@ use rustix::process::geteuid;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::sample::{FOURTH, PROGRAM, THIRD, move_ledger};
+use super::sample::{FIFTH, FOURTH, PROGRAM, THIRD, move_ledger};
 
 const MEMBERS: [&str; 3] = ["web1", "web2", "web3"];
 
@@ -171,7 +171,16 @@ fn mesh_of_0_2_is_kept_and_continues() {
 
 #[test]
 fn mesh_of_0_3_is_kept_and_continues() {
-    let mut team = Team::open(FOURTH, "team");
+    check_mesh(FOURTH);
+}
+
+#[test]
+fn mesh_of_0_4_is_kept_and_continues_slow() {
+    check_mesh(FIFTH);
+}
+
+fn check_mesh(release: &str) {
+    let mut team = Team::open(release, "team");
     check_declaration_members_and_secrets(&mut team);
 
     let shown = team.json("diff site --prune --exit-code");
@@ -182,9 +191,18 @@ fn mesh_of_0_3_is_kept_and_continues() {
 
 #[test]
 fn originals_types_and_emptied_secret_are_kept() {
+    check_originals(FOURTH);
+}
+
+#[test]
+fn originals_of_0_4_are_kept_slow() {
+    check_originals(FIFTH);
+}
+
+fn check_originals(release: &str) {
     // One of the originals belongs to another user.
     require::root();
-    let mut team = Team::open(FOURTH, "originals");
+    let mut team = Team::open(release, "originals");
     let etc = team.root.join("machines/web1/root/etc");
     std::os::unix::fs::chown(etc.join("small.conf"), Some(1), Some(2)).unwrap();
     fs::remove_file(etc.join("typed.conf")).unwrap();
@@ -217,6 +235,28 @@ fn kept_original_and_staged_deletion_continue() {
     assert!(String::from_utf8(team.output("vault list")).unwrap().contains("own/app/key/@prod"));
     team.output("rollout resume app");
     eventually_blocking("the deletion arrives", || team.file("web1", "key") == "test-shared");
+}
+
+#[test]
+fn staged_secrets_of_0_4_continue_slow() {
+    // The original belongs to another user.
+    require::root();
+    let mut team = Team::open(FIFTH, "staged");
+    team.start("serve --site serve --state-dir serve/state");
+    team.start_vault();
+    team.boot("web1");
+    team.boot("web2");
+    let both_have = |name, text| team.file("web1", name) == text && team.file("web2", name) == text;
+
+    team.output("rollout resume deleted");
+    team.output("rollout undo changed");
+    team.output("unassign web1 gone --restore");
+
+    eventually_blocking("the deletion arrives", || both_have("deleted.key", "test-shared"));
+    eventually_blocking("the staged value is taken back", || both_have("changed.key", "test-old"));
+    eventually_blocking("the original returns", || {
+        listing(&team.root.join("machines/web1/root/etc")).contains(&team.read("seen/before.txt"))
+    });
 }
 
 /// Path, mode, owner, group and digest of each file.
