@@ -35,6 +35,7 @@ use super::cluster::{self, ClusterActors};
 use super::network::NetworkAccess;
 use super::providers::ProviderFactory;
 use super::rehearsal::{SiteDecider, rehearser};
+use super::revision::RevisionDigest;
 use super::service::ControlService;
 use super::steps::{needed_for_renewal, site, step_providers};
 use super::{AppError, NetworkTimeouts, RunOptions, rollout, settings};
@@ -157,10 +158,11 @@ pub(super) fn build(
 
     // It watches the PKI of HashiCorp Vault, if that signs the servers' certificates.
     let pki = PkiWatch::default();
+    let digest = Arc::new(RevisionDigest::new(config).with_rules(rules.clone()));
     let instance = rollout::Instance {
         identity: config.identity.clone(),
         vault: vault.clone(),
-        digest: rollout::RevisionDigest::new(config).with_rules(rules.clone()),
+        digest: Arc::clone(&digest),
         logins: rollout::logins(config),
         pki: pki.clone(),
         cluster: cluster.clone(),
@@ -214,7 +216,8 @@ pub(super) fn build(
         recorder: recorder.clone(),
         clock: Arc::new(quartermaster_runtime::clock::now),
     };
-    let rollout = internal::rollout(rollout_settings, config.added(), Arc::new(rehearser));
+    let earlier_digests = Box::new(move || digest.earlier());
+    let rollout = internal::rollout(rollout_settings, config.added(), Arc::new(rehearser), earlier_digests);
 
     let cycles = CycleContext {
         settings: cycle,

@@ -16,6 +16,7 @@ pub(crate) mod operators;
 pub(crate) mod providers;
 pub(crate) mod rehearsal;
 pub(crate) mod responder;
+mod revision;
 mod rollout;
 mod service;
 pub(crate) mod settings;

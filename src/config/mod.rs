@@ -31,6 +31,7 @@ mod steps_tests;
 #[path = "load_tests.rs"]
 mod tests;
 mod unused;
+mod written;
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -48,6 +49,7 @@ pub use self::sections::ListenAddress;
 pub(crate) use self::sections::{
     Brokers, ClaimsConnection, ClusterMode, ControlConfig, HelperCommand, HelperProtocol, ListenTls,
 };
+use self::written::WrittenKeys;
 use crate::account::{how_to_read, user_name};
 use quartermaster_actors::internal::{AddedSettings, AddedStep};
 use quartermaster_runtime::config::yaml::{YamlNode, YamlValue};
@@ -229,6 +231,11 @@ impl Config {
         has_once("before", &added.before) || has_once("after", &added.after)
     }
 
+    /// The part of [`Self::redacted`] that the YAML file sets.
+    pub(crate) fn written(&self) -> serde_json::Value {
+        self.cluster.written.select(self.redacted())
+    }
+
     /// The configuration in force, without secrets: the keys of the YAML file, `choria_config` with those of
     /// choria.cfg, the identity and the paths of both files.
     pub fn redacted(&self) -> serde_json::Value {
@@ -316,7 +323,9 @@ fn read_root(root: YamlNode, faults: &mut Faults) -> Option<Config> {
         _ => false,
     };
 
+    let written = WrittenKeys::of(&root);
     let (mut config, added) = read_both::<Config, AddedSettings>(root, faults)?;
     config.cluster.added = added;
+    config.cluster.written = written;
     Some(config)
 }

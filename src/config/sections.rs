@@ -17,6 +17,8 @@ use quartermaster_runtime::{choices, section, shell};
 use secrecy::SecretString;
 use serde_json::Value as Json;
 
+use super::written::WrittenKeys;
+
 section! {
     /// How several instances cooperate.
     #[derive(Debug)]
@@ -40,6 +42,8 @@ section! {
         /// The added keys of all sections; use `Config::added`. They travel here because callers can build a
         /// `Config`, so it can't get a field, while they can't name this type.
         added: AddedSettings = AddedSettings::default();
+        /// For `Config::written`.
+        written: WrittenKeys = WrittenKeys::Whole;
     }
 }
 

@@ -24,7 +24,7 @@ pub use crate::link::seams::*;
 use crate::model::RehearsalReason;
 pub use crate::rehearsal::programs::SitePrograms;
 use crate::rehearsal::{RehearsalSite, Rehearser};
-use crate::rollout::{RehearsalPort, Rollout, RolloutSettings, UnixMillis};
+use crate::rollout::{EarlierDigests, RehearsalPort, Rollout, RolloutSettings, UnixMillis};
 pub use crate::rules::table::fuzz_inventory;
 use crate::rules::{Rules, RulesSite};
 use crate::vault::KnownNetwork;
@@ -67,8 +67,9 @@ pub fn rollout(
     settings: RolloutSettings,
     added: &AddedSettings,
     rehearser: Arc<dyn RehearsalPort>,
+    earlier_digests: EarlierDigests,
 ) -> Arc<Rollout> {
-    Rollout::build(settings, added.renewal.clone(), Some(rehearser))
+    Rollout::build(settings, added.renewal.clone(), Some(rehearser), earlier_digests)
 }
 
 /// Like [`ReplyCheck::new`], for a site that may have renewal on.

@@ -90,6 +90,9 @@ pub trait InstancePort: Send + Sync {
     fn can_provision(&self) -> bool;
 }
 
+/// Returns what earlier releases would return for [`InstancePort::digest`], the latest release first.
+pub(crate) type EarlierDigests = Box<dyn Fn() -> Vec<String> + Send + Sync>;
+
 /// The configuration of the rollout, and its handles to the rest of the instance.
 pub struct RolloutSettings {
     /// The name of this instance.
@@ -134,21 +137,22 @@ pub struct Rollout {
 impl Rollout {
     /// Continues with the records in the journal. The owner has to supervise [`Self::child`].
     pub fn new(settings: RolloutSettings) -> Arc<Self> {
-        Self::build(settings, AddedRenewal::default(), None)
+        Self::build(settings, AddedRenewal::default(), None, Box::new(Vec::new))
     }
 
     /// Like [`Self::new`], but every call is rehearsed first.
     pub fn rehearsed(settings: RolloutSettings, rehearser: Arc<dyn RehearsalPort>) -> Arc<Self> {
-        Self::build(settings, AddedRenewal::default(), Some(rehearser))
+        Self::build(settings, AddedRenewal::default(), Some(rehearser), Box::new(Vec::new))
     }
 
     pub(crate) fn build(
         settings: RolloutSettings,
         added: AddedRenewal,
         rehearser: Option<Arc<dyn RehearsalPort>>,
+        earlier_digests: EarlierDigests,
     ) -> Arc<Self> {
         let settings = Arc::new(settings);
-        let records = Arc::new(Records::open(Arc::clone(&settings), added));
+        let records = Arc::new(Records::open(Arc::clone(&settings), added, earlier_digests));
         let staging = Arc::new(Staging { settings: Arc::clone(&settings), records: Arc::clone(&records) });
         let census = Arc::new(CensusTaker { settings: Arc::clone(&settings), records: Arc::clone(&records) });
         let outlook = Arc::new(Outlook::new(Arc::clone(&settings), Arc::clone(&records), rehearser));

@@ -21,7 +21,6 @@ use quartermaster_proto::choria::Identity;
 use self::guard::SharedState;
 use self::turns::WriteTurns;
 use crate::discovery::SeenHost;
-use crate::rollout::RolloutSettings;
 use crate::rollout::settings::AddedRenewal;
 use crate::rollout::state::RolloutState;
 use crate::rollout::state::brake::Brakes;
@@ -30,6 +29,7 @@ use crate::rollout::state::record::{RecordEvent, RecordPhase, ServerRecord};
 use crate::rollout::state::schedule::RenewalSchedule;
 use crate::rollout::state::table::RecordTable;
 use crate::rollout::time::{UnixMillis, UnixSeconds};
+use crate::rollout::{EarlierDigests, RolloutSettings};
 
 /// The time between two censuses, which count the running servers, is this multiple of the time that a server
 /// has to come up, up to a maximum.
@@ -40,17 +40,22 @@ pub struct Records {
     settings: Arc<RolloutSettings>,
     shared: SharedState,
     write_turns: WriteTurns,
+    earlier_digests: EarlierDigests,
 }
 
 impl Records {
     /// Continues with the records in the journal.
-    pub fn open(settings: Arc<RolloutSettings>, added: AddedRenewal) -> Self {
+    pub fn open(
+        settings: Arc<RolloutSettings>,
+        added: AddedRenewal,
+        earlier_digests: EarlierDigests,
+    ) -> Self {
         let RolloutSettings { staging, renewal, token_validity, .. } = *settings;
         let schedule = RenewalSchedule::new(renewal, added, token_validity, staging.confirm_within);
         let table = RecordTable::new(Brakes::new(staging), schedule, settings.servers.is_none());
 
         let shared = SharedState::new(RolloutState::new(table, staging));
-        let records = Self { settings, shared, write_turns: WriteTurns::default() };
+        let records = Self { settings, shared, write_turns: WriteTurns::default(), earlier_digests };
         records.read_journal();
         records
     }
@@ -75,9 +80,12 @@ impl Records {
         UnixMillis((self.settings.clock)().nanos() / 1_000_000)
     }
 
-    /// The current digest of helper and configuration.
+    /// The current digest of helper and configuration. A revision that an earlier release has begun with the same
+    /// files keeps its name, and so its brakes. The caller must not hold the state.
     pub fn digest(&self) -> String {
-        self.settings.instance.digest()
+        let mut earlier = (self.earlier_digests)().into_iter();
+        let continued = earlier.find(|digest| self.read().records.brakes().has_digest(digest));
+        continued.unwrap_or_else(|| self.settings.instance.digest())
     }
 
     /// Changes a server's record, and stores it.

@@ -256,6 +256,10 @@ impl Brakes {
         self.all.iter().rfind(|brake| brake.revision == revision)
     }
 
+    pub fn has_digest(&self, digest: &str) -> bool {
+        self.all.iter().any(|brake| brake.revision.starts_with(digest))
+    }
+
     pub fn is_any_proven(&self) -> bool {
         self.all.iter().any(|brake| brake.is_proven)
     }
