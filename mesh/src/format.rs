@@ -25,8 +25,11 @@ pub(crate) const STATE: u64 = 3;
 
 /// The version of the declaration, the operators' signed description of the mesh, on the broker and in its
 /// copies. Since 4, each machine has manifests that list its modules' inputs, which an earlier release would
-/// leave out of date. Its new members have defaults, so 3 needs no conversion.
-pub(crate) const DECLARATION: u64 = 4;
+/// leave out of date. Its new members have defaults, so 3 needs no conversion. Since 5, the files of secrets
+/// can have `validate`.
+pub(crate) const DECLARATION: u64 = 5;
+/// The version of a declaration that has nothing of a later one, so that earlier releases can still use it.
+pub(crate) const PLAIN_DECLARATION: u64 = 4;
 
 /// The version of a rollout's progress. Since 4, it has layers, unconfirmed machines, and the time at which
 /// it last moved. A record of format 3 is read as one without these. Copies have the version of their folder.
@@ -124,8 +127,13 @@ pub(crate) fn check_file_up_to(known: u64, file: &Path, member: &str) -> Result<
 
 /// The version that this program writes into an entry.
 pub(crate) fn of_key(bucket: &str, name: &str) -> u64 {
-    // Only the progress has changed its format in this bucket. The other keys keep the earlier version.
-    if bucket == key::ROLLOUTS && !name.starts_with(PROGRESS_KEYS) { STATE } else { of_bucket(bucket) }
+    match bucket {
+        // Only the progress has changed its format in this bucket. The other keys keep the earlier version.
+        key::ROLLOUTS if !name.starts_with(PROGRESS_KEYS) => STATE,
+        // The head states the version of the whole declaration.
+        key::DECLARED => PLAIN_DECLARATION,
+        _ => of_bucket(bucket),
+    }
 }
 
 /// The highest version that this program reads in a bucket.

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use crate::bus::request::{refused, repeat_if_lost, stream};
 use crate::bus::{BrokerError, Bus, ConsumerError, StreamEntry, StreamFilter, read_current};
 use crate::error::MeshError;
-use crate::format;
+use crate::format::{self, NewerFormat};
 use crate::signer::SigningNkey;
 use crate::wire::accounts::{WRITTEN_BY_CLIENTS, kv_stream};
 use crate::wire::key;
@@ -50,6 +50,7 @@ pub struct BucketEntry {
     pub(crate) signature: Option<String>,
     /// See [`EntryWrite::mark`].
     pub(crate) mark: Option<u64>,
+    pub(crate) format: Option<u64>,
 }
 
 impl BucketEntry {
@@ -58,9 +59,14 @@ impl BucketEntry {
         let header = |name| entry.headers.get(name).map(|value| value.as_str().to_owned());
         let signature = header(HEADER);
         let mark = header(MARK).and_then(|mark| mark.parse().ok());
+        let format = format::of_entry(&entry.headers);
 
         let StreamEntry { revision, body: value, subject, time, .. } = entry;
-        Some(Self { key, revision, value, time, subject, signature, mark })
+        Some(Self { key, revision, value, time, subject, signature, mark, format })
+    }
+
+    fn check_format(&self, bucket: &str) -> Result<(), NewerFormat> {
+        format::check_up_to(format::of_bucket(bucket), self.subject.escape_debug(), self.format)
     }
 
     /// Verifies that an operator has signed the entry with this key. Returns the signature's serial number,
@@ -79,10 +85,10 @@ pub async fn read_entries(bus: &Bus, bucket: &str, keys: &str) -> Result<Vec<Buc
     Ok(read_matching(bus, bucket, keys).await?)
 }
 
-async fn read_matching(bus: &Bus, bucket: &str, keys: &str) -> Result<Vec<BucketEntry>, BrokerError> {
+async fn read_in_any_format(bus: &Bus, bucket: &str, keys: &str) -> Result<Vec<BucketEntry>, BrokerError> {
     let target = StreamFilter::bucket(bucket, keys);
     let found = read_current(bus, &target, MAX_READ).await;
-    let mut found = found.map_err(|error| match error {
+    let found = found.map_err(|error| match error {
         ConsumerError::NoStream => BrokerError::NoStream(format!("bucket {bucket}")),
         ConsumerError::Unreadable => BrokerError::NoAnswer(format!("reading {bucket}")),
         error @ (ConsumerError::Taken | ConsumerError::Refused { .. }) => {
@@ -90,23 +96,25 @@ async fn read_matching(bus: &Bus, bucket: &str, keys: &str) -> Result<Vec<Bucket
         }
     })?;
 
-    let check = |entry: &StreamEntry| {
-        let found = format::of_entry(&entry.headers);
-        format::check_up_to(format::of_bucket(bucket), entry.subject.escape_debug(), found)
-    };
+    Ok(found.into_iter().filter_map(|entry| BucketEntry::read(bucket, entry)).collect())
+}
+
+async fn read_matching(bus: &Bus, bucket: &str, keys: &str) -> Result<Vec<BucketEntry>, BrokerError> {
+    let mut found = read_in_any_format(bus, bucket, keys).await?;
+
     if WRITTEN_BY_CLIENTS.contains(&bucket) {
         found.retain(|entry| {
-            let Err(error) = check(entry) else { return true };
+            let Err(error) = entry.check_format(bucket) else { return true };
             tracing::warn!(component = "mesh", %error, "skipping an entry");
             false
         });
     } else {
         for entry in &found {
-            check(entry)?;
+            entry.check_format(bucket)?;
         }
     }
 
-    Ok(found.into_iter().filter_map(|entry| BucketEntry::read(bucket, entry)).collect())
+    Ok(found)
 }
 
 /// The signer and the serial number for a signature.
@@ -131,6 +139,18 @@ pub(crate) async fn get_entry(
     bucket: &str,
     key: &str,
 ) -> Result<Option<BucketEntry>, BrokerError> {
+    let entry = get_in_any_format(bus, bucket, key).await?;
+    if let Some(entry) = &entry {
+        entry.check_format(bucket)?;
+    }
+    Ok(entry)
+}
+
+pub(crate) async fn get_in_any_format(
+    bus: &Bus,
+    bucket: &str,
+    key: &str,
+) -> Result<Option<BucketEntry>, BrokerError> {
     repeat_if_lost(bus, || get_entry_once(bus, bucket, key)).await
 }
 
@@ -138,7 +158,6 @@ async fn get_entry_once(bus: &Bus, bucket: &str, key: &str) -> Result<Option<Buc
     let subject = key::kv_subject(bucket, key);
     match stream(bus, &kv_stream(bucket)).await?.get_last_raw_message_by_subject(&subject).await {
         Ok(entry) => {
-            format::check_up_to(format::of_bucket(bucket), &subject, format::of_entry(&entry.headers))?;
             let time = u64::try_from(entry.time.unix_timestamp_nanos()).unwrap_or_default();
             let body = Some(entry.payload).filter(|body| !body.is_empty());
             let entry = StreamEntry { subject, revision: entry.sequence, time, headers: entry.headers, body };
@@ -175,6 +194,28 @@ pub(crate) async fn load_all<T: DeserializeOwned>(
 ) -> Result<Vec<T>, BrokerError> {
     let rows = read_matching(bus, bucket, keys).await?.into_iter().filter_map(|row| row.value);
     Ok(rows.map(|value| decode(&value)).collect::<Result<_, _>>()?)
+}
+
+/// Like [`load_all`], but only warns of the records that it can't read. For revocations, which must not wait.
+pub(crate) async fn load_readable<T: DeserializeOwned>(
+    bus: &Bus,
+    bucket: &str,
+    keys: &str,
+) -> Result<Vec<T>, BrokerError> {
+    let mut records = Vec::new();
+    for entry in read_in_any_format(bus, bucket, keys).await? {
+        let Some(value) = &entry.value else { continue };
+        let read = || -> Result<T, BrokerError> {
+            entry.check_format(bucket)?;
+            Ok(decode(value)?)
+        };
+
+        match read() {
+            Ok(record) => records.push(record),
+            Err(error) => tracing::warn!(component = "mesh", key = entry.key, %error, "skipping an entry"),
+        }
+    }
+    Ok(records)
 }
 
 /// Writes a record in JSON; see [`put`].
@@ -253,6 +294,7 @@ impl EntryWrite {
             signature: self.signature.clone(),
             mark: self.mark,
             transition: self.transition.as_deref(),
+            format: None,
         };
         write(bus, &self.bucket, &self.key, value, headers, last).await
     }
@@ -272,14 +314,30 @@ pub(crate) async fn put(
 ) -> Result<u64, BrokerError> {
     let signature =
         signing.map(|(signer, serial)| signer.sign(serial, &key::kv_subject(bucket, key), &value));
-    write(bus, bucket, key, Some(value), EntryHeaders { signature, mark: None, transition: None }, last).await
+    write(bus, bucket, key, Some(value), EntryHeaders { signature, ..EntryHeaders::default() }, last).await
+}
+
+/// Like [`put`], for an entry whose format depends on its content.
+pub(crate) async fn put_in_format(
+    bus: &Bus,
+    bucket: &str,
+    key: &str,
+    value: Vec<u8>,
+    format: u64,
+    last: u64,
+) -> Result<u64, BrokerError> {
+    let headers = EntryHeaders { format: Some(format), ..EntryHeaders::default() };
+    write(bus, bucket, key, Some(value), headers, Some(last)).await
 }
 
 /// The optional headers of an entry; see [`EntryWrite`].
+#[derive(Default)]
 struct EntryHeaders<'a> {
     signature: Option<String>,
     mark: Option<u64>,
     transition: Option<&'a str>,
+    /// In place of the usual format of its key.
+    format: Option<u64>,
 }
 
 async fn write(
@@ -287,11 +345,11 @@ async fn write(
     bucket: &str,
     key: &str,
     value: Option<Vec<u8>>,
-    EntryHeaders { signature, mark, transition }: EntryHeaders<'_>,
+    EntryHeaders { signature, mark, transition, format }: EntryHeaders<'_>,
     last: Option<u64>,
 ) -> Result<u64, BrokerError> {
     let mut headers = HeaderMap::new();
-    headers.insert(format::HEADER, format::of_key(bucket, key).to_string());
+    headers.insert(format::HEADER, format.unwrap_or_else(|| format::of_key(bucket, key)).to_string());
     if let Some(mark) = mark {
         headers.insert(MARK, mark.to_string());
     }

@@ -226,6 +226,7 @@ impl FolderArgs {
         let mut change = self.change(&desired, snapshot.declared());
         let planned =
             change.plan_with_items(&snapshot, desired.archives(Some(&operator.connections.mesh))).await;
+        change.check_readable(&snapshot, &planned)?;
         Ok(Proposal { operator, site, desired, members, snapshot, after: change.after, planned })
     }
 
@@ -551,6 +552,8 @@ fn has_files(dir: &Path) -> bool {
 /// Returns the files of an export by their paths, except for that of the members.
 async fn declaration_files(operator: &Operator) -> Result<BTreeMap<PathBuf, Vec<u8>>, MeshError> {
     let snapshot = operator.store.load().await?;
+    snapshot.check_all_readable()?;
+
     let secrets = secret_names(operator).await;
     if secrets.is_none() && snapshot.needs_vault() {
         warn(["the vault does not respond, so the names of the secrets are missing"]);

@@ -108,7 +108,9 @@ impl Mesh for OwnBrokerMesh<'_> {
 
     /// Removes these machines, so that the broker refuses their keys. Returns those that had joined.
     fn revoke<'a>(&'a self, members: &'a [String]) -> MeshFuture<'a, Vec<String>> {
-        Box::pin(async move { self.connect(Intent::Change).await?.remove(members).await })
+        Box::pin(async move {
+            Box::pin(Operator::connect_to_revoke(self.broker.clone())).await?.remove(members).await
+        })
     }
 
     /// Completes the sentence about a machine that `remove` doesn't know.

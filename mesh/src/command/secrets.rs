@@ -179,6 +179,12 @@ async fn start_rollout(
         if rollout.is_some() || !is_staged || !store.latest().modules.contains_key(module) {
             return Ok(rollout);
         }
+        store.latest().check_readable(module).inspect_err(|_| {
+            tracing::warn!(
+                component = "mesh",
+                "the secret is staged, and waits for a `serve` that can read its module"
+            );
+        })?;
     }
 }
 

@@ -57,7 +57,9 @@ pub(crate) async fn keep_archives(mesh: &Bus, store: &StateStore) {
         // The file is only written if the closure agrees. `sweep` deletes archives that no plan uses any
         // more.
         store.copy.write(&file, &bytes, || Digest::of(&bytes).hex() == *sha256);
-        store.copy.sweep(ARCHIVES, |kept| archives.iter().any(|archive| archive.sha256 == kept));
+        if store.latest().check_all_readable().is_ok() {
+            store.copy.sweep(ARCHIVES, |kept| archives.iter().any(|archive| archive.sha256 == kept));
+        }
     }
 }
 

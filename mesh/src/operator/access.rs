@@ -16,7 +16,7 @@ use serde_json::Value;
 use super::broker::ACCOUNTS;
 use super::succession::NEXT;
 use super::{Intent, MAX_LOGIN_SECONDS, OwnBroker, prepare_service};
-use crate::bus::entries::{load, load_all, save};
+use crate::bus::entries::{load, load_readable, save};
 use crate::bus::login::{Connections, connect, unverified_claims};
 use crate::bus::request::stream_config;
 use crate::bus::{BrokerError, Bus, Credentials};
@@ -168,15 +168,22 @@ impl OwnBroker {
 
         // These machines got logins for a name while the broker had lost its real owner. Their keys are
         // revoked for as long as a login can last.
-        let displaced: Vec<JoinRequest> = load_all(state, MEMBERS, &format!("{DISPLACED}.*")).await?;
+        let displaced: Vec<JoinRequest> = load_readable(state, MEMBERS, &format!("{DISPLACED}.*")).await?;
         let until = now().seconds() + MAX_LOGIN_SECONDS;
         let has_next_key = self.site.dir.join(NEXT).exists();
 
         // A failure to store the list is only returned after the brokers have received the accounts.
         let saved = loop {
-            let (signed, revision) = load::<SignedText>(state, MEMBERS, ACCESS).await?;
+            // An unreadable list is not replaced. The brokers' JWT has its revocations too.
+            let (signed, revision) = match load::<SignedText>(state, MEMBERS, ACCESS).await {
+                Ok((signed, revision)) => (signed, Ok(revision)),
+                Err(unreadable @ (BrokerError::Newer(_) | BrokerError::Invalid(_))) => {
+                    (None, Err(unreadable))
+                }
+                Err(error) => return Err(error.into()),
+            };
             // These are older lists with revocations that the current one lacks.
-            let unmerged: Vec<SignedText> = load_all(state, MEMBERS, &format!("{UNMERGED}.*")).await?;
+            let unmerged: Vec<SignedText> = load_readable(state, MEMBERS, &format!("{UNMERGED}.*")).await?;
             let stored = signed.as_ref().and_then(|signed| Access::open(signed, &pins));
             let unmerged: Vec<_> = unmerged.iter().filter_map(|signed| Access::open(signed, &pins)).collect();
 
@@ -216,7 +223,8 @@ impl OwnBroker {
             if stored != Some(self.access()) {
                 self.settings.access.updated = now().seconds().max(self.settings.access.updated + 1);
                 let signed = self.signed_access();
-                match save(state, MEMBERS, ACCESS, &signed, Some(revision)).await {
+                let written = async { save(state, MEMBERS, ACCESS, &signed, Some(revision?)).await };
+                match written.await {
                     Err(BrokerError::Changed(_)) => continue,
                     Err(error) => break Err(MeshError::from(error)),
                     Ok(_) => {}

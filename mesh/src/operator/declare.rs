@@ -80,6 +80,7 @@ impl Operator {
             let archives = Archives { bus: Some(&self.connections.mesh), known: &BTreeMap::new() };
             let mut modules = change.plan_with_items(&before, archives).await;
 
+            change.check_readable(&before, &modules)?;
             check_limits(&change, &modules)?;
             check(&modules)?;
             // This fills the machines' files in memory, and refuses what is certain to fail.

@@ -13,7 +13,8 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use quartermaster_runtime::clock::now;
 
 use super::{MAX_LOGIN_SECONDS, Operator};
-use crate::bus::entries::{load, load_all, serial_after};
+use crate::bus::Bus;
+use crate::bus::entries::{get_in_any_format, load, load_all, serial_after};
 use crate::control::members::{
     ACCESS, Access, AccessList, MemberRoll, UNMERGED, dated_members, delete_records, erase, member_key,
     members, pending_key, restore_member, save_member,
@@ -22,7 +23,7 @@ use crate::control::state::{Scope, deliver};
 use crate::error::MeshError;
 use crate::wire::join::{JoinRequest, MeshMember, purpose};
 use crate::wire::key::MEMBERS;
-use crate::wire::message::encode;
+use crate::wire::message::{decode, encode};
 use crate::wire::nkey::PublicNkey;
 use crate::wire::rollout::{ServiceRequest, SignedText};
 use crate::wire::signature::verify;
@@ -108,14 +109,14 @@ impl Operator {
     /// Disconnects machines, deletes their records and removes their keys from the vault. Returns those that
     /// had joined.
     pub async fn remove(&mut self, nodes: &[String]) -> Result<Vec<String>, MeshError> {
-        self.catch_up().await?;
+        // The revocation below does the rest of `catch_up`.
+        self.wait_for_serve().await?;
         let connections = self.connections.clone();
         let state = &connections.state;
 
         // Marks a member as removed, and returns its record together with the result of saving it.
         let mark = async |node: &String| loop {
-            let (Some(mut member), revision) = load::<MeshMember>(state, MEMBERS, &member_key(node)).await?
-            else {
+            let Some((mut member, revision)) = member_to_remove(state, node).await? else {
                 return Ok::<_, MeshError>(None);
             };
 
@@ -244,6 +245,13 @@ impl Operator {
         };
         self.broker.update(&self.connections.state, revoke).await
     }
+}
+
+/// A machine's record and its revision. Its keys are all that a removal needs, so any format will do.
+async fn member_to_remove(state: &Bus, node: &str) -> Result<Option<(MeshMember, u64)>, MeshError> {
+    let Some(entry) = get_in_any_format(state, MEMBERS, &member_key(node)).await? else { return Ok(None) };
+    let Some(value) = entry.value else { return Ok(None) };
+    Ok(Some((decode(&value)?, entry.revision)))
 }
 
 /// Fails unless the record and its keys belong to this machine. Otherwise, removing a machine could revoke

@@ -25,6 +25,7 @@ mod session;
 mod site;
 mod state;
 mod succession;
+mod unreadable;
 mod unused;
 mod values;
 

@@ -8,6 +8,8 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use quartermaster_runtime::text::causes;
+
 use super::{OwnBroker, prepare_service, publish_archive, register};
 use crate::bus::entries::{get, read_entries, serial_after};
 use crate::bus::login::Connections;
@@ -47,39 +49,62 @@ pub(crate) struct Operator {
 
 impl Operator {
     /// Connects. The state of an earlier release or key is converted for a change, and refused for reading.
-    pub async fn connect(mut broker: OwnBroker, intent: Intent) -> Result<Self, MeshError> {
+    pub async fn connect(broker: OwnBroker, intent: Intent) -> Result<Self, MeshError> {
+        broker.copy().check()?;
+
+        let mut operator = Self::log_in(broker, intent).await?;
+        operator.open_state(intent).await?;
+        Ok(operator)
+    }
+
+    /// Connects even if the declaration or its copy can't be read, because a revocation needs neither.
+    pub async fn connect_to_revoke(broker: OwnBroker) -> Result<Self, MeshError> {
+        let mut operator = Self::log_in(broker, Intent::Change).await?;
+
+        let opened = match operator.store.copy.check() {
+            Ok(()) => operator.open_state(Intent::Change).await,
+            unreadable => unreadable,
+        };
+        if let Err(error) = opened {
+            tracing::warn!(component = "mesh", error = causes(&error), "continuing without the declaration");
+        }
+        Ok(operator)
+    }
+
+    async fn log_in(mut broker: OwnBroker, intent: Intent) -> Result<Self, MeshError> {
         let copy = match intent {
             Intent::Read => broker.copy().read_only(),
             Intent::Change => broker.copy(),
         };
-        copy.check()?;
 
         let connections = broker.connect(intent).await?;
         let store = StateStore::new(connections.state.clone(), broker.controller.public(), copy);
-        let mut operator = Self {
+        Ok(Self {
             broker,
             connections,
             store,
             has_met_serve: Cell::new(false),
             has_missed_serve: Cell::new(false),
-        };
+        })
+    }
 
+    async fn open_state(&mut self, intent: Intent) -> Result<(), MeshError> {
         match intent {
-            Intent::Read => operator.check_signing_key().await?,
-            Intent::Change => operator.sign_with_new_key().await?,
+            Intent::Read => self.check_signing_key().await?,
+            Intent::Change => self.sign_with_new_key().await?,
         }
-        if operator.store.load().await?.exists() {
-            return Ok(operator);
+        if self.store.load().await?.exists() {
+            return Ok(());
         }
 
         // Before `serve` answers, it writes back what the broker has lost.
-        operator.connections.has_service().await;
+        self.connections.has_service().await;
         if intent == Intent::Change {
-            operator.convert().await?;
-        } else if operator.has_old_declaration().await? && !operator.store.load().await?.exists() {
+            self.convert().await?;
+        } else if self.has_old_declaration().await? && !self.store.load().await?.exists() {
             return Err(MeshError::NotConverted);
         }
-        Ok(operator)
+        Ok(())
     }
 
     /// Fails if the declaration is still signed with the controller's former key.

@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::wire::accounts::Account;
-use crate::wire::plan::{Assignment, Credential, Plan, ProvisionPlan};
+use crate::wire::plan::{Assignment, Credential, Plan, Planned, ProvisionPlan};
 use crate::wire::revision::secret_names;
 use crate::wire::vault::{Binding, SecretName};
 
@@ -65,6 +65,11 @@ impl AssignmentIndex {
 
     pub(super) fn plan(&self, node: &str, module: &str) -> Option<&Plan> {
         self.assignments.get(node)?.get(module)?.plan()
+    }
+
+    pub(super) fn has_unreadable_plan(&self, node: &str, module: &str) -> bool {
+        let assignment = self.assignments.get(node).and_then(|modules| modules.get(module));
+        assignment.is_some_and(|assignment| matches!(assignment.planned, Planned::Unreadable(_)))
     }
 
     /// The machines that have modules.

@@ -169,7 +169,10 @@ impl Vault {
         let module = module_of(name);
 
         self.assignments.nodes_of(module).filter(move |node| {
-            let Some(plan) = self.assignments.plan(node, module) else { return false };
+            let Some(plan) = self.assignments.plan(node, module) else {
+                // One that can't be read may have both.
+                return !is_for_one_machine && self.assignments.has_unreadable_plan(node, module);
+            };
             let uses_secret = plan.contents.secrets.iter().any(|entry| entry.name == secret);
             !is_for_one_machine && plan.contents.rollout.is_some() && uses_secret
         })

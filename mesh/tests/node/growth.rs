@@ -14,12 +14,12 @@ use crate::support::{Fleet, Ready, Team};
 const ROLLOUTS: &str = "mesh-service_rollouts";
 
 /// JetStream with the logins of `serve`: for the machines' account, and for the state's.
-async fn accounts(team: &Team) -> [Context; 2] {
+pub async fn accounts(team: &Team) -> [Context; 2] {
     let connections = team.broker().service().connect(false).await.unwrap();
     [connections.mesh, connections.state].map(|bus| jetstream::new(bus.client().clone()))
 }
 
-async fn bucket(account: &Context, name: &str) -> stream::Stream {
+pub async fn bucket(account: &Context, name: &str) -> stream::Stream {
     account.get_stream(format!("KV_{name}")).await.unwrap()
 }
 

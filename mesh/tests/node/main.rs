@@ -58,6 +58,7 @@ mod slow {
     pub mod released;
     pub mod revisions;
     pub mod rollouts;
+    pub mod unreadable;
     pub mod vaults;
 }
 

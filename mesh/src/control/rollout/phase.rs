@@ -120,7 +120,12 @@ impl RolloutPhase {
     /// Reads the state. Returns `None` if this phase is over.
     pub(super) async fn current(&self) -> Result<Option<Arc<Snapshot>>, MeshError> {
         let snapshot = self.store.load().await?;
-        Ok(self.is_current(&snapshot.rollouts(&self.module)).then_some(snapshot))
+        if !self.is_current(&snapshot.rollouts(&self.module)) {
+            return Ok(None);
+        }
+
+        snapshot.check_readable(&self.module)?;
+        Ok(Some(snapshot))
     }
 
     /// Makes the result hold for all machines, including those that had no turn.

@@ -50,7 +50,8 @@ pub(crate) async fn start_staged_secrets(
             .active()
             .is_some_and(|active| active.state.phase() == Running && !active.secrets.iter().all(is_staged));
 
-        if !new.is_empty() || has_lost_secret {
+        // A plan that can't be read may have a policy, so its secrets stay staged.
+        if (!new.is_empty() || has_lost_secret) && module.unreadable_plans().is_empty() {
             if let Some(after) = with_secrets(&before, module, &new, is_staged) {
                 replace_if_unchanged(store, &snapshot, name, &after).await?;
             } else if store.load().await?.version_of(name) == snapshot.version_of(name) {

@@ -11,6 +11,7 @@ mod compared;
 mod copy;
 mod declared;
 mod deliver;
+mod part;
 mod progress;
 mod revision;
 mod rollouts;
@@ -31,7 +32,9 @@ pub(crate) use deliver::{
 pub(crate) use progress::{
     Carried, MachineProgress, MachineState, Movement, Progress, ProgressUpdate, StoredProgress,
 };
-pub(crate) use revision::{ANY_NODE, Inputs, ModuleRevisions, PLAN, Revision, Values, read_plan, with_node};
+pub(crate) use revision::{
+    ANY_NODE, Inputs, ModuleRevisions, PLAN, Revision, Values, has_no_plan, read_plan, with_node,
+};
 pub(crate) use rollouts::{ModuleRollout, ModuleRolloutState, ModuleRollouts};
 pub(crate) use store::{ModuleVersion, Snapshot, StateStore};
 pub(crate) use transitions::sign_transitions;

@@ -17,11 +17,13 @@ use serde::{Deserialize, Serialize};
 
 use super::transitions::SignedTransitions;
 use super::{Groups, Side};
+use crate::format;
 use crate::signer::SigningNkey;
-use crate::wire::key;
-use crate::wire::plan::{Plan, read_assignment};
+use crate::wire::message::decode;
+use crate::wire::plan::{Plan, Planned, read_assignment, validates_secrets};
 use crate::wire::revision::{AssignmentScope, BatchId, MAX_BATCHES, split_target};
 use crate::wire::rollout::{RolloutPolicy, StagedSecret, TextId};
+use crate::wire::{FieldError, key};
 
 /// The name of the assignment among the settings of a module. The others are config values.
 pub(crate) const PLAN: &str = "";
@@ -176,14 +178,31 @@ impl ModuleRevisions {
         })
     }
 
-    /// The plans of both revisions. An assignment without a plan is left out.
-    pub fn plans(&self) -> BTreeMap<TextId, Plan> {
+    /// The assignments of both revisions.
+    fn assignments(&self) -> BTreeSet<TextId> {
         let used = self.revisions().flat_map(|revision| {
             let declared = revision.values.get(PLAN).into_iter().flat_map(BTreeMap::values);
             declared.chain(revision.assigned_plans())
         });
-        let used: BTreeSet<TextId> = used.copied().collect();
-        used.into_iter().filter_map(|id| Some((id, read_plan(self.text(id))?))).collect()
+        used.copied().collect()
+    }
+
+    /// The plans of both revisions. An assignment without a readable plan is left out.
+    pub fn plans(&self) -> BTreeMap<TextId, Plan> {
+        self.assignments().into_iter().filter_map(|id| Some((id, read_plan(self.text(id))?))).collect()
+    }
+
+    pub(super) fn find_unreadable_plans(&self) -> BTreeMap<TextId, FieldError> {
+        self.assignments()
+            .into_iter()
+            .filter_map(|id| Some((id, try_read_plan(self.text(id)).err()?)))
+            .collect()
+    }
+
+    /// The lowest format of the declaration that can have this module.
+    pub(super) fn lowest_format(&self) -> u64 {
+        let is_plain = !self.assignments().into_iter().any(|id| validates_secrets(self.text(id)));
+        if is_plain { format::PLAIN_DECLARATION } else { format::DECLARATION }
     }
 
     /// The machines that have the module in both revisions and a policy in one, with that of the newer plan.
@@ -318,18 +337,34 @@ pub(crate) fn with_node(assignment: &str, node: &str) -> String {
     format!(r#"{{"node":{},"module":"{rest}"#, serde_json::Value::from(node))
 }
 
-/// The plan in the text of an assignment.
+/// The plan in the text of an assignment, if it can be read. Nothing may act on `None` without asking the module
+/// for its `unreadable_plans`.
 pub(crate) fn read_plan(text: &str) -> Option<Plan> {
+    try_read_plan(text).ok().flatten()
+}
+
+/// Whether there is no assignment, or one that is known to have no plan.
+pub(crate) fn has_no_plan(text: &str) -> bool {
+    text.is_empty() || matches!(try_read_plan(text), Ok(None))
+}
+
+/// `None` for an assignment that has no plan.
+fn try_read_plan(text: &str) -> Result<Option<Plan>, FieldError> {
     #[derive(Deserialize)]
     struct Names {
         node: String,
         module: String,
     }
 
-    let Names { node, module } = serde_json::from_str(text).ok()?;
-    let key = key::module_key(&node, &module).ok()?;
-    let (assignment, _) = read_assignment(&key, text.as_bytes()).ok()?;
-    assignment.plan().cloned()
+    let Names { node, module } = decode(text.as_bytes())?;
+    let key = key::module_key(&node, &module)?;
+    let (assignment, _) = read_assignment(&key, text.as_bytes())?;
+
+    match assignment.planned {
+        Planned::Nothing => Ok(None),
+        Planned::Plan(plan) => Ok(Some(*plan)),
+        Planned::Unreadable(fault) => Err(fault),
+    }
 }
 
 impl StagedSecret {

@@ -10,23 +10,21 @@
 //! names them.
 
 use std::collections::BTreeMap;
-use std::ops::Deref;
 use std::sync::{Arc, Mutex};
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::copy::HEAD_FILE;
+use super::part::Part;
 use super::{
     Declaration, DeclaredState, Groups, Head, ModuleRevisions, ModuleRolloutState, ModuleRollouts,
     ModuleSetting, PartName, StateCopy,
 };
-use crate::bus::entries::{get, pack, put, serial_after, unpack};
+use crate::bus::entries::{get, get_entry, put, put_in_format, serial_after, unpack};
 use crate::bus::request::purge;
 use crate::bus::{BrokerError, Bus};
 use crate::error::MeshError;
-use crate::lock;
 use crate::logged::OrLog as _;
 use crate::signer::SigningNkey;
 use crate::wire::accounts::kv_stream;
@@ -36,6 +34,7 @@ use crate::wire::message::{decode, encode};
 use crate::wire::nkey::PublicNkey;
 use crate::wire::plan::{Digest, Plan};
 use crate::wire::rollout::SignedText;
+use crate::{format, lock};
 
 /// The key of the head. Those of format 2 have at most three tokens.
 const HEAD: &str = "state.of.the.mesh";
@@ -50,35 +49,6 @@ const PARTS_AT_ONCE: usize = 4;
 
 /// The digest of a module's part, its last rollout, and [`Head::restored`].
 pub(crate) type ModuleVersion = (Option<String>, Option<(String, ModuleRolloutState)>, u64);
-
-/// A part of the declaration.
-#[derive(Debug, Default)]
-pub(crate) struct Part<T> {
-    name: Option<PartName>,
-    bytes: Vec<u8>,
-    /// Set if the value keeps only one of a module's two revisions, because their rollout is over: true for
-    /// the old one, false for the new one.
-    settled: Option<bool>,
-    value: T,
-}
-
-impl<T> Deref for Part<T> {
-    type Target = T;
-
-    fn deref(&self) -> &T {
-        &self.value
-    }
-}
-
-impl<T: Serialize> Part<T> {
-    fn new(value: T) -> Self {
-        // The random number makes each digest unique, so a replaced part can be deleted even if the same
-        // content is declared again.
-        let bytes = pack(&(rand::random::<u64>(), &value));
-        let name = PartName { sha256: Digest::of(&bytes).hex(), chunks: bytes.len().div_ceil(CHUNK) };
-        Self { name: Some(name), bytes, settled: None, value }
-    }
-}
 
 /// The state at one moment. It is empty if nothing was declared yet.
 #[derive(Debug, Clone, Default)]
@@ -151,6 +121,21 @@ impl Snapshot {
 
     pub fn needs_vault(&self) -> bool {
         self.modules.values().any(|module| module.plans().values().any(Plan::needs_vault))
+    }
+
+    /// Fails if the module has a plan that this version can't read.
+    pub fn check_readable(&self, module: &str) -> Result<(), MeshError> {
+        self.modules.get(module).map_or(Ok(()), |part| part.check_readable(module))
+    }
+
+    /// The same for all modules.
+    pub fn check_all_readable(&self) -> Result<(), MeshError> {
+        self.modules.keys().try_for_each(|module| self.check_readable(module))
+    }
+
+    /// The lowest format that can have this state.
+    fn format(&self) -> u64 {
+        self.modules.values().map(|part| part.format()).max().unwrap_or(format::PLAIN_DECLARATION)
     }
 
     fn recency(&self) -> StateRecency {
@@ -242,7 +227,10 @@ impl StateStore {
         let latest = self.latest();
         let known = self.known_head(&latest);
 
-        let (value, revision) = get(&self.bus, DECLARED, HEAD).await?;
+        let (value, revision, stated_format) = match get_entry(&self.bus, DECLARED, HEAD).await? {
+            Some(entry) => (entry.value.map(Vec::from), entry.revision, entry.format.unwrap_or_default()),
+            None => (None, 0, 0),
+        };
         let is_unchanged = latest.revision == revision
             && latest.head.as_ref().map(encode) == value
             && known.is_some() == value.is_some();
@@ -271,6 +259,12 @@ impl StateStore {
             return Ok(Arc::new(Snapshot { revision, ..Snapshot::default() }));
         };
         let snapshot = self.complete(head, declaration, revision, &latest).await?;
+
+        // Version 0.4.0 has stored plans of format 5 under the number 4, which releases before it accept.
+        let is_understated = snapshot.format() > stated_format.max(format::PLAIN_DECLARATION);
+        if is_understated && !self.copy.is_read_only() {
+            return self.write(&snapshot, snapshot.clone(), |_| {}).await;
+        }
         Ok(self.remember(snapshot))
     }
 
@@ -375,7 +369,7 @@ impl StateStore {
         if let Some(is_rolled_back) = settled {
             settle(&mut value, is_rolled_back);
         }
-        Ok(Arc::new(Part { name: Some(name.clone()), bytes, settled, value }))
+        Ok(Arc::new(Part::stored(name.clone(), bytes, settled, value)))
     }
 
     /// Keeps a state in memory and in the copy, unless they have a newer one.
@@ -401,7 +395,7 @@ impl StateStore {
         }
 
         // The closure runs while the folder is locked, so no other program can store a newer head meanwhile.
-        self.copy.write(HEAD_FILE, &encode(&snapshot.head), || {
+        self.copy.write_in_format(HEAD_FILE, &encode(&snapshot.head), snapshot.format(), || {
             let copied = self.copy.read(HEAD_FILE).and_then(|bytes| self.verified(&bytes).ok());
             let is_newer = snapshot.recency() > copied.map_or(StateRecency::Missing, |head| head.recency());
             if is_newer {
@@ -431,7 +425,8 @@ impl StateStore {
         }
 
         after.revision =
-            put(&self.bus, DECLARED, HEAD, encode(&after.head), None, Some(before.revision)).await?;
+            put_in_format(&self.bus, DECLARED, HEAD, encode(&after.head), after.format(), before.revision)
+                .await?;
 
         let after = self.remember(after);
         self.delete_parts(before, &after).await;

@@ -11,7 +11,7 @@ use quartermaster_runtime::clock::rfc3339;
 
 use super::Condition::{Applied, Behind, Failed, Offline, Unknown, Waiting};
 use super::{Condition, Finding, MachineView, Repair};
-use crate::control::state::{ModuleRevisions, PLAN, Side, read_plan};
+use crate::control::state::{ModuleRevisions, PLAN, Side, has_no_plan};
 use crate::wire::key::config_key;
 use crate::wire::report::MAX_REASON;
 use crate::wire::revision::MANIFEST;
@@ -142,7 +142,7 @@ impl Expected<'_> {
             (_, Some(Cause::Removing)) => leftover(answer, cause),
             (ModuleHealth::Applied(_), _) => secrets,
             // Without a plan, there is nothing to report.
-            (ModuleHealth::Pending(_), _) if read_plan(&module.assignment(node)).is_none() => secrets,
+            (ModuleHealth::Pending(_), _) if has_no_plan(&module.assignment(node)) => secrets,
             // `Incomplete` lacks a value that nobody has set, and `Missing` one that may still come.
             (ModuleHealth::Incomplete(reason), _) => settled(Waiting, reason),
             (ModuleHealth::Pending(reason), Some(Cause::Missing)) => passing(Waiting, reason),

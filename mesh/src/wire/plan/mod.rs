@@ -18,7 +18,7 @@ pub use shape::{
     OnChange, Placement, Plan, Planned, ProvisionPlan, SecretPlan, TemplateEngine, Templates, WriteMode,
 };
 pub(crate) use shape::{CollectionPlan, JinjaRules, MarkerPlace};
-pub(crate) use validators::{CANDIDATE, Validators, read_validators};
+pub(crate) use validators::{CANDIDATE, Validators, read_validators, validates_secrets};
 
 #[cfg(test)]
 mod tests;
