@@ -3,6 +3,8 @@
 //!
 //! Each is a JSON object with the member `format`. Instances that don't know this member ignore it and leave
 //! it out, so a value without it has today's format.
+//!
+//! The number stays, so that instances can be upgraded one by one. Values therefore only gain optional members.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -43,6 +45,14 @@ pub fn encode_as(value: &impl Serialize, format: u64) -> Result<Vec<u8>, serde_j
 /// Checks the format of a value and decodes it.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, StoredError> {
     decode_up_to(bytes, FORMAT)
+}
+
+/// Why a value that another version may have written can't be read. What doesn't even state a format is mere
+/// damage, and may be replaced.
+pub fn why_unreadable<T: DeserializeOwned>(bytes: &[u8]) -> Option<StoredError> {
+    let error = decode::<T>(bytes).err()?;
+    let version: Version = serde_json::from_slice(bytes).ok()?;
+    version.format.map(|_| error)
 }
 
 /// Like [`decode`], for a kind of value whose latest known format is `newest`.

@@ -211,7 +211,10 @@ impl Admissions {
 
     /// Removes a machine, even if its name is not bound. Returns false if that was done before.
     pub async fn remove_machine(&self, name: &Identity, order: RemovalOrder) -> Result<bool, OrderError> {
-        self.refresh(name).await?;
+        // An unreadable entry may bind the name, so its stand-in doesn't free it.
+        let mut bound = self.entry(name);
+        bound.binding.key = Some(self.last_key(name).unwrap_or_else(MachineKey::unknown));
+        self.store.refresh_or_replace(&name_key(name), AdmissionValue::Name(bound)).await?;
 
         let RemovalOrder { by, why, revokes, key, expires } = order;
         let key = key.or_else(|| self.last_key(name));
@@ -240,6 +243,10 @@ impl Admissions {
     /// Stores the removal under the machine's host key, if that is known. Returns whether the entry has changed.
     async fn bar_key(&self, removal: &Removal) -> Result<bool, BucketError> {
         let Some(key) = &removal.key else { return Ok(false) };
+
+        // An unreadable entry may revoke the key, and no removal ends a revocation.
+        let revoked = AdmissionValue::Key { removal: Some(Removal { is_revoked: true, ..removal.clone() }) };
+        let has_replaced = self.store.refresh_or_replace(&host_key(key), revoked).await?;
         let is_owner = self.binding(&removal.name).key == removal.key;
 
         let bar = |value: Option<&AdmissionValue>| {
@@ -252,10 +259,13 @@ impl Admissions {
             // the new removal replaces the earlier one, so that these don't admit it.
             let earlier =
                 earlier.filter(|earlier| earlier.is_revoked || earlier.name == removal.name || !is_owner);
-            Ok(Some(AdmissionValue::Key { removal: Some(removal.after(earlier)) }))
+            let mut removal = removal.after(earlier);
+            removal.is_revoked |= value == Some(&AdmissionValue::UnreadableKey);
+            Ok(Some(AdmissionValue::Key { removal: Some(removal) }))
         };
 
-        self.store.change(&host_key(key), bar).await
+        let has_changed = self.store.change::<BucketError>(&host_key(key), bar).await?;
+        Ok(has_changed || has_replaced)
     }
 
     /// Ends the removal of a host key, if `may_end` agrees. Returns whether the entry has changed.

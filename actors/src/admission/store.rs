@@ -113,6 +113,11 @@ fn as_json(entry: &AdmissionEntry) -> Result<Box<RawValue>, serde_json::Error> {
     serde_json::from_slice(&encode_as(entry, entry.value.format())?)
 }
 
+/// The version in a value of the bucket, whatever its format.
+fn version_of(signed: &[u8]) -> Option<i64> {
+    serde_json::from_slice::<serde_json::Value>(signed).ok()?.pointer("/entry/version")?.as_i64()
+}
+
 /// The value that stands in for an unreadable entry. The name may have been bound or the host key revoked, so
 /// neither may become free.
 fn in_place_of_unreadable(key: &str) -> Option<AdmissionValue> {
@@ -258,6 +263,30 @@ impl AdmissionStore {
         let (_, value) = bucket.mirrored().read(key).await?;
         self.merge(bucket, key, &value)?;
         Ok(())
+    }
+
+    /// Like [`Self::refresh`], but replaces an entry that can't be read, because a removal must not wait for an
+    /// upgrade. Returns whether it has done so.
+    pub async fn refresh_or_replace(&self, key: &str, stand_in: AdmissionValue) -> Result<bool, BucketError> {
+        let Some(bucket) = &self.bucket else { return Ok(false) };
+
+        let mut is_unreadable = false;
+        let replace = |stored: &[u8]| {
+            is_unreadable = self.merge(bucket, key, stored).is_err();
+            if !is_unreadable {
+                return Ok(None);
+            }
+
+            let version = self.now_ms().max(version_of(stored).unwrap_or(NO_VERSION).saturating_add(1));
+            let signed = bucket.sign(key, &AdmissionEntry { version, value: stand_in.clone() });
+            signed.map(Some).map_err(|error| bucket.mirrored().failed(&error))
+        };
+        bucket.mirrored().update(key, None, replace).await?;
+
+        if is_unreadable {
+            self.refresh(key).await?;
+        }
+        Ok(is_unreadable)
     }
 
     /// Changes the latest value of a key in one step, unless `edit` returns `None`. Returns whether it has

@@ -1,5 +1,5 @@
-//! Converts the journal from the formats of earlier releases. It converts a copy and then renames that, so a
-//! crash leaves either the old journal or the complete new one.
+//! Converts the journal from the formats of earlier releases. A crash leaves either
+//! the old journal or the complete new one.
 //!
 //! `ROSTER` has each server's state, `CYCLES` the running cycles, `ATTEMPTS` the finished ones, and `STEPS`
 //! their provider steps. `VALUES` has each server's record: its credentials, and whether it is confirmed.
@@ -15,7 +15,7 @@ use redb::{ReadableTable as _, WriteTransaction};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::folder::StateFolder;
+use super::folder::{FILE, StateFolder};
 use super::store::{
     ATTEMPTS, CYCLES, FORMAT, META, ROSTER, STEPS, StoreError, UNREADABLE, VALUES, open_database,
 };
@@ -23,7 +23,13 @@ use crate::model::FailureReason;
 
 /// Replaces the folder's journal by one of today's format. After an error, the old one is unchanged.
 pub(super) fn convert(folder: &StateFolder, old: u64) -> Result<(), StoreError> {
-    folder.replace_by_copy(|path| convert_file(path, old))?;
+    if old < 5 {
+        folder.replace_by_copy(|path| convert_file(path, old))?;
+    } else {
+        // Only the number changes. After a crash, a copy of a journal that knows its file would count as restored.
+        convert_file(&folder.path.join(FILE), old)?;
+    }
+
     tracing::info!(path = %folder.path.display(), "converted the journal to format {FORMAT}");
     Ok(())
 }
@@ -50,6 +56,7 @@ pub(super) fn convert_file(path: &Path, old: u64) -> Result<(), StoreError> {
         if old < 5 {
             add_reasons(&transaction)?;
         }
+        // Format 6 has the rows that 0.4.0 wrote under the number 5. Version 0.3.0 would drop their owed steps.
 
         transaction.open_table(META)?.insert("format", FORMAT)?;
         Ok(transaction.commit()?)

@@ -135,9 +135,14 @@ impl JournalHandle {
         now_ms: i64,
     ) -> Result<(Self, RestoredState), StateDirError> {
         let folder = StateFolder::take(path)?;
-        let found = origin::stamp(&path.join(FILE));
+        let old_format = journal_format(path)?.filter(|format| *format < FORMAT);
+        let found = origin::FoundFile {
+            stamp: origin::stamp(&path.join(FILE)),
+            has_outlived_marker: old_format.is_some() && origin::has_run_since_restore(path),
+        };
+
         let not_converted = |source| StateDirError::Conversion { path: path.join(FILE), source };
-        if let Some(old) = journal_format(path)?.filter(|format| *format < FORMAT) {
+        if let Some(old) = old_format {
             migrate::convert(&folder, old).map_err(not_converted)?;
         }
         if folder.seal.is_none() {
@@ -160,7 +165,7 @@ impl JournalHandle {
 
         // A host is in doubt if a row that can't be read may say that it uses the results of its provider
         // steps. It is not continued, but marked as failed until an operator decides.
-        origin::examine(&mut journal, path, found.as_deref(), file.as_ref(), now_ms);
+        origin::examine(&mut journal, path, &found, file.as_ref(), now_ms);
 
         let in_doubt = journal.hosts_in_doubt();
         let mut interrupted = journal.interrupt_cycles(now_ms);

@@ -39,19 +39,43 @@ pub(super) fn stamping(path: &Path) -> RowChange {
     RowChange::Value { key: STAMP.to_owned(), text: stamp(path).map(Into::into) }
 }
 
-/// Pauses a journal that was restored, and notes when. `found` is the stamp of its file before it was opened.
+/// Whether an instance has used the journal although the file `restored` was there already. Releases before
+/// 0.4.0 neither read nor remove that file.
+pub(super) fn has_run_since_restore(folder: &Path) -> bool {
+    let compare = || -> std::io::Result<bool> {
+        let marked = folder.join(RESTORED_FILE).metadata()?.modified()?;
+        let journal = folder.join(FILE).metadata()?;
+        let written = journal.modified()?;
+
+        let was_copied_later = journal.created().is_ok_and(|born| marked <= born && born <= written);
+        Ok(marked < written && !was_copied_later)
+    };
+    compare().unwrap_or(false)
+}
+
+/// What was true of the journal's file before it was opened.
+pub(super) struct FoundFile {
+    pub stamp: Option<String>,
+    /// It has an earlier format, and [`has_run_since_restore`].
+    pub has_outlived_marker: bool,
+}
+
+/// Pauses a journal that was restored, and notes when.
 pub(super) fn examine(
     journal: &mut Journal,
     folder: &Path,
-    found: Option<&str>,
+    found: &FoundFile,
     file: Option<&JournalFile>,
     now_ms: i64,
 ) {
     let markers = [RESTORED_FILE, MOVED_FILE].map(|name| folder.join(name));
     let [is_marked_restored, is_moved] = markers.each_ref().map(|marker| marker.exists());
-    let is_copy = journal.values.get(STAMP).zip(found).is_some_and(|(stored, found)| &**stored != found);
+    let stored = journal.values.get(STAMP);
+    let is_copy = stored.zip(found.stamp.as_deref()).is_some_and(|(stored, found)| &**stored != found);
+    // Each release that writes a stamp also removes the marker.
+    let is_leftover = stored.is_none() && found.has_outlived_marker;
 
-    if is_marked_restored || (is_copy && !is_moved) {
+    if (is_marked_restored && !is_leftover) || (is_copy && !is_moved) {
         tracing::warn!(
             "the state in {} was restored or copied, so this instance starts paused",
             folder.display()

@@ -15,7 +15,7 @@ use super::journal::{Journal, RowChange};
 use super::secrets::public_part;
 
 /// Version of the file format, stored in the table `meta`. It also identifies the file as a journal.
-pub(super) const FORMAT: u64 = 5;
+pub(super) const FORMAT: u64 = 6;
 /// Size of the database's page cache, in bytes. A small one is enough, because everything is read only once.
 const CACHE_BYTES: usize = 1 << 20;
 /// Minimum file size for compacting the file when it is opened, in bytes.

@@ -269,6 +269,13 @@ impl Rollout {
                 "several running machines answer to one name, such as {name} ({names} in all): switch the clones off"
             ));
         }
+        if let Some(name) = state.bucket.unreadable.first() {
+            let records = counted(state.bucket.unreadable.len(), "record", "records");
+            warnings.push(format!(
+                "the shared record of {name} cannot be read ({records} in all): upgrade this instance, \
+                 or run `quartermaster forget {name} --why unreadable`"
+            ));
+        }
 
         warnings.extend(self.credential_warnings(&state, &view.credentials));
         warnings

@@ -46,7 +46,37 @@ fn two_instances_renew_all_servers() {
 
 #[test]
 fn orders_of_newer_format_are_left_alone() {
-    simulate(async {
+    orders_are_left_alone("format", json!(3), "it has format 3");
+}
+
+#[test]
+fn unreadable_orders_are_left_alone() {
+    orders_are_left_alone("pause", json!(["a later form"]), "key orders: it is invalid");
+}
+
+#[test]
+fn unreadable_record_stays_until_it_is_forgotten() {
+    for record in [json!({"format": 2, "version": 1, "phase": "a later one"}), json!({"format": 3})] {
+        simulate(async move {
+            let mut site = Site::shared(json!({}));
+            site.share(1).await;
+            let subject = format!("$KV.QUARTERMASTER_FLEET.credential.{WEB1}");
+            site.client().request(&subject, record).await;
+            site.warns(SOON, 0, "the shared record of web1.example.net cannot be read").await;
+
+            let fleet = site.servers("web", 1).await;
+            sleep(Duration::from_mins(2)).await;
+            assert_eq!(fleet.configures(), 0);
+
+            site.order(&format!("forget {WEB1}")).await;
+            fleet.serves(LATER).await;
+            assert!(!site.status(0).await.to_string().contains("cannot be read"));
+        });
+    }
+}
+
+fn orders_are_left_alone(member: &'static str, value: Value, error: &'static str) {
+    simulate(async move {
         let mut site = Site::new(json!({"staging": {"shared": true}}));
         let client = site.client();
         let mut writes = client.tap(ORDERS);
@@ -55,9 +85,9 @@ fn orders_of_newer_format_are_left_alone() {
         let mut orders: Value = serde_json::from_slice(&writes.receive().await.payload).unwrap();
         assert_eq!(orders["format"], 2);
 
-        orders["format"] = json!(3);
+        orders[member] = value;
         let stored = client.request(ORDERS, orders).await;
-        until(SOON, "the log says why servers wait", async || log(0).contains("it has format 3")).await;
+        until(SOON, "the log says why servers wait", async || log(0).contains(error)).await;
         let fleet = site.servers("web", 1).await;
         until(SOON, "the server waits", async || site.host(0, WEB1).await.to_string().contains("staging"))
             .await;

@@ -1,6 +1,8 @@
 //! Tests admission on several instances, whose bucket running servers can write to.
 
 use async_nats::jetstream::kv::Store;
+use aws_lc_rs::{hmac, pbkdf2};
+use futures::TryStreamExt as _;
 use serde_json::{Value, json};
 
 use super::single::{is_pending, secret_of, showing};
@@ -93,4 +95,49 @@ async fn what_servers_do_to_the_bucket_is_undone() {
     is_pending(process, "web1", "another host key").await;
     is_pending(process, "web2", "used up").await;
     assert_eq!(impostors.stats().configures, 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn machine_is_revoked_despite_newer_entries_slow() {
+    let (site, _dir, mut members) = cluster().await;
+    let invited =
+        members[0].command(&["invite", "web*", "--json"]).await.json()["answers"][0]["invited"].take();
+    let secret = secret_of(invited["file"].as_str().unwrap());
+    let own = site.servers("web", 1, showing(1, Some(&secret))).await;
+    own.wait_until_all_provisioned(FLEET_PATIENCE).await.unwrap();
+    for member in &mut members {
+        eventually("it serves", || super::single::host(member.process(), "web1")["state"] == "serving").await;
+    }
+
+    let mut key = [0; 32];
+    let rounds = 100_000.try_into().unwrap();
+    pbkdf2::derive(
+        pbkdf2::PBKDF2_HMAC_SHA256,
+        rounds,
+        b"quartermaster admission",
+        b"only the instances know this",
+        &mut key,
+    );
+    let store = bucket(&site).await.unwrap();
+    let version = i64::MAX / 2;
+
+    // In the second round, the host key has an entry too.
+    for options in [&[][..], &["--revoke"]] {
+        let mut names: Vec<String> = store.keys().await.unwrap().try_collect().await.unwrap();
+        names.retain(|name| {
+            name.starts_with(if options.is_empty() { "admission.name." } else { "admission.key." })
+        });
+        let [name] = names.try_into().unwrap();
+        let entry = json!({"version": version, "format": 99});
+        let mac = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), format!("{name}\n{entry}").as_bytes());
+        store.put(&name, json!({"entry": entry, "mac": hex::encode(mac)}).to_string().into()).await.unwrap();
+
+        let ran =
+            members[0].command(&[&["remove", "web1.example.net", "--why", "stolen"], options].concat()).await;
+
+        assert_eq!(ran.code, Some(0), "{ran:?}");
+        let stored: Value = serde_json::from_slice(&store.get(&name).await.unwrap().unwrap()).unwrap();
+        assert!(stored["entry"]["version"].as_i64().unwrap() > version, "{stored}");
+        assert!(stored.to_string().contains("stolen"), "{stored}");
+    }
 }

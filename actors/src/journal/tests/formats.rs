@@ -59,7 +59,7 @@ fn attempt(cycle: u64, ending: &str) -> Value {
 fn new_journal_has_format_5() {
     let home = tempfile::tempdir().unwrap();
     drop(open(home.path()));
-    assert_eq!(stored_format(home.path()), 5);
+    assert_eq!(stored_format(home.path()), 6);
 }
 
 #[test]
@@ -143,7 +143,7 @@ fn every_old_ending_is_converted() {
             .iter()
             .all(|attempt| attempt.cause.as_deref() == Some("undo") && attempt.steps[0].step == "undo")
     );
-    assert_eq!(stored_format(home.path()), 5);
+    assert_eq!(stored_format(home.path()), 6);
 }
 
 /// The reasons that are restored for a failure: from a server's own row, and from the start of its cycle.
@@ -240,12 +240,12 @@ fn check_refused(folder: &Path, words: &str) {
 
 #[test]
 fn newer_journal_is_refused_and_untouched() {
-    check_refused(folder(6, |_| {}).path(), "it has format 6, and this version writes format 5");
+    check_refused(folder(7, |_| {}).path(), "it has format 7, and this version writes format 6");
 }
 
 #[test]
 fn newer_journal_is_untouched_after_a_crash() {
-    let (home, crashed) = (folder(6, |_| {}), folder(5, |_| {}));
+    let (home, crashed) = (folder(7, |_| {}), folder(5, |_| {}));
     let database = Database::open(home.path().join(FILE)).unwrap();
     let transaction = database.begin_write().unwrap();
     transaction.open_table(STEPS).unwrap().insert(("web1", 0), "{}").unwrap();
@@ -253,7 +253,7 @@ fn newer_journal_is_untouched_after_a_crash() {
     // A copy of an open database needs a repair.
     std::fs::copy(home.path().join(FILE), crashed.path().join(FILE)).unwrap();
     assert!(redb::ReadOnlyDatabase::open(crashed.path().join(FILE)).is_err());
-    check_refused(crashed.path(), "format 6");
+    check_refused(crashed.path(), "format 7");
 }
 
 #[test]
@@ -266,4 +266,14 @@ fn newer_database_is_refused_and_untouched() {
     }
     std::fs::write(home.path().join(FILE), bytes).unwrap();
     check_refused(home.path(), "newer file format");
+}
+
+#[test]
+fn journal_of_0_4_gets_a_number_that_0_3_refuses() {
+    let home = folder(5, |_| {});
+
+    let (journal, found) = open(home.path());
+    drop(journal);
+
+    assert_eq!((stored_format(home.path()), found.paused), (6, None));
 }

@@ -52,3 +52,21 @@ fn marker_says_what_the_file_cannot() {
         assert_eq!(starts_paused(folder.path()), is_paused);
     }
 }
+
+#[test]
+fn marker_that_an_earlier_release_has_left_causes_no_pause() {
+    for has_run_since in [false, true] {
+        let folder = super::formats::folder(5, |_| {});
+        let hours_later = |name: &str, hours: u64| {
+            let file = fs::File::options().create(true).append(true).open(folder.path().join(name)).unwrap();
+            file.set_modified(std::time::SystemTime::now() + Duration::from_hours(hours)).unwrap();
+        };
+        hours_later("restored", 1);
+        if has_run_since {
+            hours_later("journal.redb", 2);
+        }
+
+        assert_eq!(starts_paused(folder.path()), !has_run_since);
+        assert!(!folder.path().join("restored").exists());
+    }
+}

@@ -55,7 +55,7 @@ impl CensusTaker {
 
         // The report only makes sense with the records that this census has changed.
         self.records.write_records().await?;
-        shared.update(CENSUS, None, |_| Some(report.clone())).await?;
+        shared.update::<serde::de::IgnoredAny>(CENSUS, None, |_| Some(report.clone())).await?;
         Ok(())
     }
 

@@ -21,6 +21,7 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use quartermaster_proto::choria::Identity;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -32,7 +33,7 @@ use crate::rollout::state::RolloutState;
 use crate::rollout::state::bucket::{RECORD, RecordStamp, SharedPart};
 use crate::rollout::state::orders::OperatorOrders;
 use crate::rollout::state::record::{RecordPhase, ServerRecord};
-use crate::stored::{StoredError, decode, encode};
+use crate::stored::{decode, encode, why_unreadable};
 
 /// Timeout of one request to the broker.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -56,7 +57,7 @@ impl SharedStore {
     /// Creates what is missing. The error names the command for an administrator.
     pub async fn check(&self) -> Result<(), String> {
         self.usage().await?;
-        self.update(ORDERS, None, |_| None).await?;
+        self.update::<OperatorOrders>(ORDERS, None, |_| None).await?;
         Ok(())
     }
 
@@ -77,17 +78,17 @@ impl SharedStore {
         in_batches(slots, |slot| self.link.governor_leave(&self.governor, *slot, TIMEOUT)).await
     }
 
-    /// Like [`MirroredBucket::update`]. A value of a newer format is an error.
-    pub(in crate::rollout) async fn update(
+    /// Like [`MirroredBucket::update`]. Another version's value that isn't a `T` is an error.
+    pub(in crate::rollout) async fn update<T: DeserializeOwned>(
         &self,
         key: &str,
         expected: Option<u64>,
         mut change: impl FnMut(&[u8]) -> Option<Vec<u8>>,
     ) -> Result<u64, String> {
         let bucket = self.mirrored();
-        let checked = |stored: &[u8]| match decode::<serde::de::IgnoredAny>(stored) {
-            Err(error @ StoredError::Newer(_)) => Err(bucket.failed(&format_args!("key {key}: {error}"))),
-            _ => Ok(change(stored)),
+        let checked = |stored: &[u8]| match why_unreadable::<T>(stored) {
+            Some(error) => Err(bucket.failed(&format_args!("key {key}: {error}"))),
+            None => Ok(change(stored)),
         };
         bucket.update(key, expected, checked).await.map_err(|BucketError(error)| error)
     }
@@ -162,7 +163,7 @@ impl Records {
 
         let follow = async {
             // The watch needs the bucket.
-            while shared.update(ORDERS, None, |_| None).await.is_err() {
+            while shared.update::<OperatorOrders>(ORDERS, None, |_| None).await.is_err() {
                 sleep(CHECK_EVERY).await;
             }
 
@@ -281,6 +282,7 @@ impl Records {
 
         let own;
         let known;
+        let is_discarded;
         {
             let state = self.read();
             if !state.records.unwritten().contains(host) {
@@ -288,11 +290,12 @@ impl Records {
             }
             own = state.records.get(host).cloned();
             known = state.bucket.stored.get(host).copied().unwrap_or_default();
+            is_discarded = state.bucket.discarded.contains(host);
         }
 
         // After a conflict, this runs again with the value that the bucket has then.
         let mut newer = None;
-        let change = |stored: &[u8]| {
+        let mut change = |stored: &[u8]| {
             newer = None;
             if let Ok(found) = decode::<ServerRecord>(stored) {
                 let state = &mut *self.change();
@@ -316,9 +319,15 @@ impl Records {
         let version = own.as_ref().map_or(0, |own| own.version);
         // If ours is newer than the last known value, the write is tried without reading first.
         let expected_sequence = (known.version < version).then_some(known.sequence);
-        let sequence = shared.update(&key, expected_sequence, change).await?;
+        let sequence = if is_discarded {
+            let written = shared.mirrored().update(&key, None, |stored| Ok(change(stored))).await;
+            written.map_err(|BucketError(error)| error)?
+        } else {
+            shared.update::<ServerRecord>(&key, expected_sequence, change).await?
+        };
 
         let state = &mut *self.change();
+        state.bucket.note_readable(host);
         state.bucket.stored.insert(host.clone(), RecordStamp { sequence, version });
         let is_still_current = state.records.get(host).map_or(0, |record| record.version) == version;
         if is_still_current {
@@ -345,10 +354,10 @@ impl Records {
             state.change_orders(|orders| orders.merge(stored.clone()));
             if *state.orders() == stored { None } else { encode(state.orders()).ok() }
         };
-        shared.update(ORDERS, None, merge).await?;
+        shared.update::<OperatorOrders>(ORDERS, None, merge).await?;
 
         if has_resumed {
-            shared.update(OLD_STAGES, None, resumed_old_stages).await?;
+            shared.update::<IgnoredAny>(OLD_STAGES, None, resumed_old_stages).await?;
         }
         Ok(())
     }
@@ -384,9 +393,13 @@ impl Records {
             _ => {
                 let Some(Ok(host)) = key.strip_prefix(RECORD).map(Identity::parse) else { return };
                 if value.is_empty() {
+                    state.bucket.note_readable(&host);
                     self.record_removed_elsewhere(state, &host, sequence);
                 } else if let Ok(record) = decode::<ServerRecord>(value) {
+                    state.bucket.note_readable(&host);
                     self.record_written_elsewhere(state, &host, sequence, record);
+                } else if why_unreadable::<ServerRecord>(value).is_some() {
+                    state.bucket.note_unreadable(host);
                 }
             }
         }

@@ -187,7 +187,13 @@ impl Records {
         state.records.rehearsals.recent.remove(host);
         let is_known = state.records.get(host).is_some();
         self.replace(state, host, None);
-        is_known
+
+        let is_unreadable = state.bucket.unreadable.contains(host);
+        if is_unreadable {
+            state.bucket.discarded.insert(host.clone());
+            state.mark_unwritten(host);
+        }
+        is_known || is_unreadable
     }
 
     /// Whether this is the one instance that calls servers back into provisioning mode.

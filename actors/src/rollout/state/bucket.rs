@@ -1,6 +1,6 @@
 //! What this instance knows about the bucket in which a cluster shares its records.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 use quartermaster_proto::choria::Identity;
 
@@ -10,6 +10,8 @@ use crate::rollout::time::UnixMillis;
 
 /// The key of a record in the journal and in the bucket. A server's name follows.
 pub const RECORD: &str = "credential.";
+/// How many unreadable records are remembered. Servers may be able to write any number of them.
+const MAX_UNREADABLE: usize = 100_000;
 
 /// What the bucket has for one server.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -26,6 +28,10 @@ pub struct BucketState {
     /// For each removal that is not written yet: the versions that it may delete, which are ours and the one
     /// that the bucket had then. Any other is a new record of another instance.
     pub removed: HashMap<Identity, [i64; 2]>,
+    /// The servers whose value is of another version, and can't be read. It is not overwritten.
+    pub unreadable: BTreeSet<Identity>,
+    /// Those of them that an operator has forgotten, so that their value is overwritten after all.
+    pub discarded: HashSet<Identity>,
     /// The highest sequence number that this instance has seen.
     pub highest_seen: u64,
     /// Servers about which a watch may be behind, with the sequence number that it has delivered, or 0.
@@ -50,6 +56,17 @@ impl BucketState {
     pub fn empty_values(&self) -> Vec<(Identity, RecordStamp)> {
         let empty = self.stored.iter().filter(|(_, stamp)| stamp.version == 0);
         empty.map(|(host, stamp)| (host.clone(), *stamp)).collect()
+    }
+
+    pub fn note_unreadable(&mut self, host: Identity) {
+        if self.unreadable.len() < MAX_UNREADABLE {
+            self.unreadable.insert(host);
+        }
+    }
+
+    pub fn note_readable(&mut self, host: &Identity) {
+        self.unreadable.remove(host);
+        self.discarded.remove(host);
     }
 
     /// Notes that this version of a record was removed here.
