@@ -34,7 +34,7 @@ use tokio::sync::watch;
 use super::cluster::{self, ClusterActors};
 use super::network::NetworkAccess;
 use super::providers::ProviderFactory;
-use super::rehearsal::{SiteDecider, rehearser};
+use super::rehearsal::{BrokerAccess, SiteDecider, rehearser};
 use super::revision::RevisionDigest;
 use super::service::ControlService;
 use super::steps::{needed_for_renewal, site, step_providers};
@@ -182,7 +182,7 @@ pub(super) fn build(
     // It predicts from stored facts what a running server would get if it were provisioned again.
     let rehearser = rehearser(
         config,
-        network,
+        BrokerAccess { network, link: Some(link.clone()) },
         Arc::clone(&cycle),
         SiteDecider { rules: rules.clone(), programs },
         bindings,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use quartermaster_actors::host::{CycleSettings, SiteSteps};
 use quartermaster_actors::internal::{self, SitePrograms};
-use quartermaster_actors::link::Servers;
+use quartermaster_actors::link::{LinkHandle, Servers};
 use quartermaster_actors::rehearsal::{BindingLookup, RehearsalSite, Rehearser};
 use quartermaster_actors::rules::Rules;
 use quartermaster_actors::snapshot::SnapshotKeys;
@@ -27,11 +27,18 @@ pub struct SiteDecider {
     pub programs: SitePrograms,
 }
 
+/// How a rehearsal sees where a server's brokers lead.
+pub(super) struct BrokerAccess<'a> {
+    pub network: &'a NetworkAccess,
+    /// The link to servers in provisioning mode.
+    pub link: Option<LinkHandle>,
+}
+
 /// `cycle` has the settings of a real provisioning attempt. `bindings` looks up which machine owns a name, on
 /// sites that check this (`admission`).
 pub(super) fn rehearser(
     config: &Config,
-    network: &NetworkAccess,
+    BrokerAccess { network, link }: BrokerAccess<'_>,
     cycle: Arc<CycleSettings>,
     SiteDecider { rules, programs }: SiteDecider,
     bindings: Option<BindingLookup>,
@@ -48,7 +55,7 @@ pub(super) fn rehearser(
         // Only the login `fleet` can send a running server back to provisioning mode.
         calls_back: config.fleet.is_some(),
     };
-    internal::rehearser(site, programs, config.broker.servers.clone(), Arc::clone(&network.resolver))
+    internal::rehearser(site, programs, config.broker.servers.clone(), Arc::clone(&network.resolver), link)
 }
 
 /// The rehearser of a command, for rules or a helper that need not be in use yet. Requires a running actix system.
@@ -69,5 +76,6 @@ pub fn candidate_rehearser(
 
     let cycle = Arc::new(settings::cycle(config, SiteSteps::default(), reserved_names));
     let vault = VaultKeeper::start_alone(settings::vault(config), VaultEnvironment::system());
-    rehearser(config, &NetworkAccess::real(), cycle, decider, Some(bindings), vault, state_dir)
+    let brokers = BrokerAccess { network: &NetworkAccess::real(), link: None };
+    rehearser(config, brokers, cycle, decider, Some(bindings), vault, state_dir)
 }

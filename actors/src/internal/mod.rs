@@ -19,8 +19,8 @@ pub use crate::host::provider_steps::step_of_server;
 pub use crate::host::reply_check::key_problem;
 use crate::host::{ReplyCheck, SiteSteps};
 pub use crate::journal::origin::MOVED_FILE;
-use crate::link::Servers;
 pub use crate::link::seams::*;
+use crate::link::{LinkHandle, Servers};
 use crate::model::RehearsalReason;
 pub use crate::rehearsal::programs::SitePrograms;
 use crate::rehearsal::{RehearsalSite, Rehearser};
@@ -29,14 +29,15 @@ pub use crate::rules::table::fuzz_inventory;
 use crate::rules::{Rules, RulesSite};
 use crate::vault::KnownNetwork;
 
-/// Like [`Rehearser::new`], with any resolver, and with the site's programs.
+/// Like [`Rehearser::new`], with any resolver, the site's programs, and our link to these brokers.
 pub fn rehearser(
     site: RehearsalSite,
     programs: SitePrograms,
     brokers: Servers,
     resolver: Arc<dyn SrvResolver>,
+    link: Option<LinkHandle>,
 ) -> Rehearser {
-    Rehearser::with_resolver(site, programs, brokers, resolver)
+    Rehearser::with_resolver(site, programs, brokers, resolver, link)
 }
 
 /// Like [`Rules::open_with_table`], for a site with these steps, which may read `row` too.

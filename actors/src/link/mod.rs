@@ -60,7 +60,7 @@ pub use settings::{
 pub(crate) use subscriptions::{ClientWatch, ReceivedMessage, watch_with_starts};
 pub use subscriptions::{KvSeen, listen, watch_rebuilding};
 pub(crate) use values::watch_values;
-pub(crate) use whereto::{Destination, destination};
+pub(crate) use whereto::{Destination, OwnConnection, destination};
 
 pub use crate::vault::Login;
 

@@ -4,6 +4,8 @@
 //! addresses, or the ID of one of ours in the greeting that it sends to whoever connects. This logs in nowhere,
 //! and sends nothing to a broker.
 //!
+//! A broker logs each such visit as a failed handshake. So an address at which we have a connection is not visited.
+//!
 //! The list is where a server will connect if we send it back to be provisioned again. If that is not one of
 //! our brokers, the server never arrives.
 
@@ -16,10 +18,11 @@ use futures::stream::FuturesUnordered;
 use serde::Deserialize;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::net::TcpStream;
+use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
 use super::servers::candidates_with;
-use super::{ServerAddress, Servers, SrvResolver};
+use super::{LinkHandle, LinkState, ServerAddress, Servers, SrvResolver};
 
 /// Timeout of each look-up and connection.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -50,13 +53,50 @@ struct Greeting {
     cluster: Option<String>,
 }
 
-/// Where `servers` leads, compared with the brokers in `ours`.
-pub async fn destination(servers: &Servers, ours: &Servers, resolver: &dyn SrvResolver) -> Destination {
+/// The connection on which we listen for servers.
+pub struct OwnConnection {
+    link: LinkHandle,
+    /// The number of a connection, and the first addresses that were found for its broker. The name may get
+    /// others while the connection stays open.
+    resolved: Mutex<(u64, Vec<SocketAddr>)>,
+}
+
+impl OwnConnection {
+    pub fn new(link: LinkHandle) -> Self {
+        Self { link, resolved: Mutex::default() }
+    }
+
+    /// It goes to one of these addresses. Empty while it is closed.
+    pub async fn addresses(&self, resolver: &dyn SrvResolver) -> Vec<SocketAddr> {
+        let (number, known) = &mut *self.resolved.lock().await;
+        let link = self.link.snapshot();
+        let LinkState::Connected { server, .. } = &link.state else { return Vec::new() };
+        let Ok(broker) = ServerAddress::parse(server) else { return Vec::new() };
+
+        if *number != link.counters.connects || known.is_empty() {
+            *known = addresses(&[(broker.host().to_owned(), broker.port())], resolver).await;
+            *number = link.counters.connects;
+        }
+        known.clone()
+    }
+}
+
+/// Where `servers` leads, compared with the brokers in `ours`. We have a connection to one of the addresses in
+/// `connected`.
+pub async fn destination(
+    servers: &Servers,
+    ours: &Servers,
+    connected: &[SocketAddr],
+    resolver: &dyn SrvResolver,
+) -> Destination {
     let (their_names, our_names) = tokio::join!(names(servers, resolver), names(ours, resolver));
 
     let began = Instant::now();
     let (their_addresses, our_addresses) =
         tokio::join!(addresses(&their_names, resolver), addresses(&our_names, resolver));
+    if !connected.is_empty() && connected.iter().all(|address| their_addresses.contains(address)) {
+        return Destination::Ours;
+    }
     if our_addresses.is_empty() {
         return Destination::Unclear;
     }

@@ -21,7 +21,7 @@ use self::programs::SitePrograms;
 use self::route::Routes;
 use crate::admission::{AdmissionSettings, NameBinding};
 use crate::host::CycleSettings;
-use crate::link::{Servers, SrvResolver, SystemResolver};
+use crate::link::{LinkHandle, Servers, SrvResolver, SystemResolver};
 use crate::model::{InstanceKeys, KeySet, Rehearsal, RehearsalReason};
 use crate::rollout::{Decider, RehearsalCase, RehearsalPort};
 use crate::rules::Rules;
@@ -63,7 +63,7 @@ pub struct Rehearser {
 impl Rehearser {
     /// `brokers` are those where the site listens for servers in provisioning mode.
     pub fn new(site: RehearsalSite, brokers: Servers, resolver: SystemResolver) -> Self {
-        Self::with_resolver(site, SitePrograms::default(), brokers, Arc::new(resolver))
+        Self::with_resolver(site, SitePrograms::default(), brokers, Arc::new(resolver), None)
     }
 
     pub(crate) fn with_resolver(
@@ -71,8 +71,9 @@ impl Rehearser {
         programs: SitePrograms,
         brokers: Servers,
         resolver: Arc<dyn SrvResolver>,
+        link: Option<LinkHandle>,
     ) -> Self {
-        Self { site, programs, routes: Routes::new(brokers, resolver) }
+        Self { site, programs, routes: Routes::new(brokers, resolver, link) }
     }
 
     async fn rehearse_batch(&self, cases: &[RehearsalCase], is_before_call: bool) -> Vec<Rehearsal> {

@@ -15,7 +15,7 @@ use quartermaster_runtime::internal::spawn;
 use tokio::time::Instant;
 
 use super::{AT_ONCE, Finding};
-use crate::link::{Destination, ServerAddress, Servers, SrvResolver, destination};
+use crate::link::{Destination, LinkHandle, OwnConnection, ServerAddress, Servers, SrvResolver, destination};
 use crate::model::RehearsalReason;
 use crate::snapshot::{RouteNote, short_digest};
 
@@ -39,6 +39,8 @@ pub(super) struct Routes {
     /// The digest of `own_brokers`, which shows whether they have changed since a server arrived.
     digest: u64,
     resolver: Arc<dyn SrvResolver>,
+    /// A command has none.
+    connection: Option<Arc<OwnConnection>>,
     probes: Mutex<HashMap<String, RouteProbe>>,
     /// The brokers that rehearsals have asked about, and where they led then.
     watched: Mutex<HashMap<String, (Servers, Destination)>>,
@@ -47,12 +49,13 @@ pub(super) struct Routes {
 }
 
 impl Routes {
-    pub fn new(own_brokers: Servers, resolver: Arc<dyn SrvResolver>) -> Self {
+    pub fn new(own_brokers: Servers, resolver: Arc<dyn SrvResolver>, link: Option<LinkHandle>) -> Self {
         let digest = short_digest(describe(&own_brokers).as_bytes());
         Self {
             own_brokers,
             digest,
             resolver,
+            connection: link.map(OwnConnection::new).map(Arc::new),
             probes: Mutex::default(),
             watched: Mutex::default(),
             observed: Mutex::default(),
@@ -164,8 +167,13 @@ impl Routes {
     fn start_probe(&self, brokers: Servers) -> RouteProbe {
         let own_brokers = self.own_brokers.clone();
         let resolver = Arc::clone(&self.resolver);
+        let connection = self.connection.clone();
         let probe = async move {
-            let found = destination(&brokers, &own_brokers, resolver.as_ref()).await;
+            let connected = match connection {
+                Some(connection) => connection.addresses(resolver.as_ref()).await,
+                None => Vec::new(),
+            };
+            let found = destination(&brokers, &own_brokers, &connected, resolver.as_ref()).await;
             (found, Instant::now())
         };
 
@@ -246,7 +254,7 @@ mod tests {
             services: vec![SERVICE.to_owned()],
             fallback: Vec::new(),
         };
-        let routes = Routes::new(at(ours.port()), Arc::new(OneRecord(ours.port())));
+        let routes = Routes::new(at(ours.port()), Arc::new(OneRecord(ours.port())), None);
         let histories = [(true, 0), (true, routes.digest), (false, 0), (false, routes.digest)];
 
         for (theirs, expected) in [
@@ -270,6 +278,22 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn connection_only_vouches_for_its_own_address() {
+        let closed = TcpSocket::new_v4().unwrap();
+        closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let same = closed.local_addr().unwrap();
+        let other = ([127, 0, 0, 2], same.port()).into();
+        let brokers = Servers::List(vec![ServerAddress::new("127.0.0.1", same.port())]);
+
+        for (connected, is_ours) in
+            [(&[same][..], true), (&[], false), (&[other], false), (&[same, other], false)]
+        {
+            let found = destination(&brokers, &brokers, connected, &OneRecord(0)).await;
+            assert_eq!(found == Destination::Ours, is_ours, "{connected:?}");
+        }
+    }
+
+    #[tokio::test]
     async fn equal_name_proves_nothing() {
         let running = BrokerOptions::new().start();
         let closed = TcpSocket::new_v4().unwrap();
@@ -277,7 +301,7 @@ mod tests {
         let [up, down] = [running.port(), closed.local_addr().unwrap().port()]
             .map(|port| ServerAddress::new("127.0.0.1", port));
 
-        let routes = Routes::new(Servers::List(vec![down.clone(), up.clone()]), Arc::new(OneRecord(0)));
+        let routes = Routes::new(Servers::List(vec![down.clone(), up.clone()]), Arc::new(OneRecord(0)), None);
         let note = RouteNote { brokers: routes.digest, was_visible: true };
 
         let found = routes.check(Servers::List(vec![down.clone()]), note).await;
