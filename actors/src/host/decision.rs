@@ -65,7 +65,9 @@ pub fn update_request<'a>(
     Some(match repository {
         None => Err("upgrades_repository is not configured"),
         Some(_) if !is_known => Err("its inventory has no version"),
-        Some(_) if !server.is_upgradable => Err("it does not support upgrades"),
+        Some(_) if !server.is_upgradable => {
+            Err("its provisioning.jwt does not allow upgrades; see docs/helpers.md#upgrade-choria")
+        }
         Some(repository) => {
             Ok(UpdateInput { token: token.into(), repository: repository.into(), version: wanted.into() })
         }

@@ -71,8 +71,9 @@ named_enum! {
         /// Quartermaster could not issue the server's token or certificate, or could not encrypt its key.
         /// `quartermaster check` tests the signing keys and their dates.
         Signing = "signing",
-        /// The server could not update itself to the version that the helper asked for. Check that the server
-        /// reaches `upgrades_repository`, and that this version is there.
+        /// The server could not update itself to the version that the helper asked for. Check that its
+        /// provisioning.jwt [allows upgrades](helpers.md#upgrade-choria), that it reaches `upgrades_repository`, and
+        /// that this version is there.
         Update = "update",
         /// A provider step failed. The earlier steps were undone, unless the server
         /// [may rely on them](providers/steps.md#failures). `quartermaster host NAME` shows the provider's error.
@@ -203,7 +204,7 @@ impl FailureReason {
             Self::Connection => "quartermaster check --connect",
             Self::Csr => "rename the server, or change `cert_deny_list` or `allow_reserved_names`",
             Self::Signing => "quartermaster check",
-            Self::Update => "check that `upgrades_repository` has this version",
+            Self::Update => "check that provisioning.jwt allows it, and `upgrades_repository` has it",
             Self::Step | Self::Undo | Self::Pending => "quartermaster host {host}",
             Self::StepUnknown | Self::Journal => {
                 "check its steps, then: quartermaster retry {host} --why checked"

@@ -337,7 +337,11 @@ fn input(
     }
 
     let identity = Identity::parse(args.identity.as_deref().unwrap_or_default())?;
-    let sample = || sample::input(&identity, *config.cycle.features, config.cycle.token.expose_secret(), now);
+    let sample = || {
+        let claims = sample::claims_of_site(&config.yaml_file)?;
+        let token = config.cycle.token.expose_secret();
+        sample::input(&identity, *config.cycle.features, token, claims.as_ref(), now)
+    };
     let has_login = config.choria_file != Path::new(NO_FILE) || config.control.has_login();
     let (mut input, origin) = if args.sample {
         (sample()?, InputOrigin::AsAsked)

@@ -2,18 +2,25 @@
 //!
 //! It stands for what the daemon fetches from a server. Features add parts to it: `pki` a certificate
 //! request, `ed25519` a public key, `jwt` the claims of the server's first login, and `admission` its SSH
-//! host key.
+//! host key. On a site of `init`, the claims are those of its own provisioning.jwt.
 
 use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
 
 use quartermaster_actors::host::Features;
 use quartermaster_kit::json;
 use quartermaster_proto::choria::evidence::MachineKey;
 use quartermaster_proto::choria::identity::Identity;
+use quartermaster_proto::choria::token::{ProvisioningClaims, parse_provisioning};
 use quartermaster_proto::helper::{HelperInput, VerifiedMachine};
 use quartermaster_proto::internal::{ThrowawayError, ThrowawayKey, throwaway_ed25519};
+use quartermaster_runtime::file::{SMALL_FILE, decode, read_bytes};
 use serde_json::json;
 use serde_json::value::{RawValue, to_raw_value};
+
+use crate::commands::site::IMAGE_TOKEN;
+use crate::config::INITIALISED_FILE;
 
 /// The folder for the sample server's TLS files.
 const SSLDIR: &str = "/etc/choria/ssl";
@@ -31,6 +38,26 @@ pub enum SampleError {
     Json(#[from] serde_json::Error),
     #[error("failed to sort the sample server's inventory")]
     Inventory(#[from] json::JsonError),
+    #[error("cannot read the sample server's claims from {}", .file.display())]
+    Image { file: PathBuf, source: io::Error },
+}
+
+/// The claims of the site's provisioning.jwt, if this configuration is in a folder of `init` that has one.
+pub fn claims_of_site(yaml: &Path) -> Result<Option<ProvisioningClaims>, SampleError> {
+    let Some(site) = yaml.ancestors().nth(2).filter(|_| yaml.ends_with(INITIALISED_FILE)) else {
+        return Ok(None);
+    };
+    let file = site.join(IMAGE_TOKEN);
+
+    let claims = read_bytes(&file, SMALL_FILE).and_then(|bytes| {
+        let text = decode(&bytes).map_err(io::Error::other)?;
+        parse_provisioning(text.trim()).map_err(io::Error::other)
+    });
+    match claims {
+        Ok(claims) => Ok(Some(claims)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(source) => Err(SampleError::Image { file, source }),
+    }
 }
 
 /// Creates the helper's input for a server with this name, with the parts that the enabled features add.
@@ -39,6 +66,7 @@ pub fn input(
     identity: &Identity,
     features: Features,
     token: &str,
+    own_claims: Option<&ProvisioningClaims>,
     now: i64,
 ) -> Result<HelperInput, SampleError> {
     let mut input = HelperInput::example(features);
@@ -47,14 +75,18 @@ pub fn input(
         input.csr = Some(ThrowawayKey::generate()?.request(&[identity.to_string()], SSLDIR)?);
     }
     input.ed25519_pubkey = features.ed25519.then(|| throwaway_ed25519(DIRECTORY)).transpose()?;
-    input.inventory = inventory(features)?;
-    input.jwt = features.jwt.then(|| claims(features, token, now)).transpose()?;
+    input.inventory = inventory(own_claims.map_or(features.upgrades, |claims| claims.update))?;
+    input.jwt = match own_claims {
+        _ if !features.jwt => None,
+        Some(claims) => Some(to_raw_value(claims)?),
+        None => Some(claims(features, token, now)?),
+    };
     input.machine =
         features.admission.then(|| VerifiedMachine::new(MachineKey::parse(HOST_KEY), BTreeMap::new()));
     Ok(input)
 }
 
-fn inventory(features: Features) -> Result<String, SampleError> {
+fn inventory(is_upgradable: bool) -> Result<String, SampleError> {
     let inventory = json!({
         "agents": ["choria_provision", "choria_util", "discovery", "rpcutil"],
         "classes": [],
@@ -72,7 +104,7 @@ fn inventory(features: Features) -> Result<String, SampleError> {
         },
         "machines": [],
         "main_collective": "provisioning",
-        "upgradable": features.upgrades,
+        "upgradable": is_upgradable,
         "version": "0.29.4",
     });
     Ok(json::sorted(&inventory.to_string())?)

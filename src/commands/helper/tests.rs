@@ -30,7 +30,7 @@ fn decide_at(
     upgrades_optional: bool,
 ) -> HelperOutcome {
     let identity = Identity::parse(NAME).unwrap();
-    let input = sample::input(&identity, features, "t0ken", NOW).unwrap();
+    let input = sample::input(&identity, features, "t0ken", None, NOW).unwrap();
     let server: ServerInput = serde_json::from_slice(&input.to_json()).unwrap();
     let reply = decode_reply(reply.to_string().as_bytes()).unwrap();
     let site = ReplyContext {
@@ -321,7 +321,7 @@ fn secrets_may_resemble_paths_and_placeholders() {
 #[test]
 fn the_sample_has_exactly_what_the_features_bring() {
     let identity = Identity::parse(NAME).unwrap();
-    let make = |features| sample::input(&identity, features, "t0ken", NOW).unwrap();
+    let make = |features| sample::input(&identity, features, "t0ken", None, NOW).unwrap();
     let plain = make(PLAIN);
     assert!(plain.csr.is_none() && plain.ed25519_pubkey.is_none() && plain.jwt.is_none());
     let x509 = make(Features { pki: true, jwt: true, ..PLAIN });

@@ -46,6 +46,8 @@ pub(crate) struct Description {
     pub names: Vec<String>,
     /// Each name is bound to one machine, and new machines need an invitation.
     pub admission: bool,
+    /// provisioning.jwt lets the provisioner replace Choria's program on a server.
+    pub upgrades: bool,
     /// How long the logins of provisioner, brokers and operators are valid.
     pub validity: Duration,
     pub brokers: Vec<ServerAddress>,
@@ -88,6 +90,7 @@ impl Default for Description {
             vault: None,
             names: Vec::new(),
             admission: false,
+            upgrades: false,
             validity: Duration::from_secs(2 * 365 * DAY),
             brokers: Vec::new(),
             former_brokers: BTreeMap::new(),
@@ -112,7 +115,7 @@ impl Description {
     }
 
     /// The comment, key and value of each line. Only the first key of a group has a comment.
-    fn entries(&self) -> [(&'static str, &'static str, Value); 19] {
+    fn entries(&self) -> [(&'static str, &'static str, Value); 20] {
         let brokers: Vec<_> = self.brokers.iter().map(written).collect();
         let former: BTreeMap<_, _> =
             self.former_brokers.iter().map(|(old, new)| (written(old), written(new))).collect();
@@ -127,6 +130,7 @@ impl Description {
             ("", "vault", json!(self.vault)),
             ("Servers.", "names", json!(self.names)),
             ("", "admission", json!(self.admission)),
+            ("", "upgrades", json!(self.upgrades)),
             ("", "srv_domain", json!(self.srv_domain)),
             ("Brokers.", "brokers", json!(brokers)),
             ("", "former_brokers", json!(former)),
@@ -146,7 +150,8 @@ impl Description {
 
     /// The text of site.yaml.
     pub(super) fn text(&self) -> String {
-        self.text_with(&[])
+        // Releases before 0.5.0 refuse this key, so only a site that uses it has it.
+        self.text_with(&[]).replace("\nupgrades: false\n", "\n")
     }
 
     /// The same with the values that are in effect, each with a comment that says where it is set.
@@ -220,6 +225,7 @@ impl Description {
             "vault" => self.vault = optional(value, vault)?,
             "names" => self.names = list(value, pattern)?,
             "admission" => self.admission = boolean(value)?,
+            "upgrades" => self.upgrades = boolean(value)?,
             "srv_domain" => self.srv_domain = optional(value.trim_end_matches('.'), host)?,
             // A password may contain the separators, so the error for one item could quote a part of it.
             "brokers" | "former_brokers" if value.contains('@') => return Err(ADDRESS_HELP.to_owned()),
@@ -258,6 +264,9 @@ impl Description {
         let mut found = Vec::new();
         if before.admission && !self.admission {
             found.push("admission ends, so any machine with provisioning.jwt can take any name".to_owned());
+        }
+        if self.upgrades && !before.upgrades {
+            found.push("whoever may provision a server can replace its program `choria`".to_owned());
         }
 
         let was_allowed = |pattern: &&String| NameCoverage::of(pattern, &before.names) == NameCoverage::All;

@@ -27,7 +27,7 @@ use super::keys::{self, ROOT_VALIDITY, SIGNER_NAME, certificate_terms, token_ter
 use super::{Description, Site, SiteError, offline};
 use crate::app::operators::{OperatorRole, REPLIES, REQUESTS};
 
-pub(super) const IMAGE_TOKEN: &str = "image/provisioning.jwt";
+pub(crate) const IMAGE_TOKEN: &str = "image/provisioning.jwt";
 const SIGNER_CALLER: &str = "provisioner_signer";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -305,6 +305,10 @@ impl Site {
             || (has_other_brokers && self.description.srv_domain.is_none())
     }
 
+    const fn switches_upgrades(&self) -> bool {
+        self.applied.upgrades != self.description.upgrades
+    }
+
     /// Signs provisioning.jwt again if the change affects it. Its claim `cht` is the provisioning token. That
     /// is the secret which the provisioner must present to servers.
     fn update_image_token(&mut self) -> Result<(), SiteError> {
@@ -327,8 +331,9 @@ impl Site {
             self.notes.push(note.to_owned());
         }
 
+        let has_other_claims = self.has_other_targets() || self.switches_upgrades();
         let needs_token = is_token_replaced && !has_token;
-        if needs_token || self.has_other_targets() || self.lacks("image/provisioning", ["jwt"]) {
+        if needs_token || has_other_claims || self.lacks("image/provisioning", ["jwt"]) {
             self.make_image_token()?;
         }
         Ok(())
@@ -342,7 +347,7 @@ impl Site {
             token: &self.shared.token,
             urls: &urls,
             is_protocol_2: self.description.uses_tokens(),
-            is_upgradable: false,
+            is_upgradable: self.description.upgrades,
             extensions: None,
             facts: FACTS_FILES,
         };
@@ -361,6 +366,9 @@ impl Site {
             if self.has_other_targets() {
                 kept.chu = new.chu;
                 kept.chsrv = new.chsrv;
+            }
+            if self.switches_upgrades() {
+                kept.update = new.update;
             }
             kept.cht = new.cht;
             kept.standard = new.standard;

@@ -47,7 +47,7 @@ pub use self::command::{SiteArgs, run};
 pub(crate) use self::description::{DESCRIPTION, Description, DescriptionError};
 pub(crate) use self::files::Files;
 use self::files::unusable;
-pub(crate) use self::logins::LoginKind;
+pub(crate) use self::logins::{IMAGE_TOKEN, LoginKind};
 use self::merge::ConflictArgs;
 pub(crate) use self::report::Report;
 pub(crate) use self::state::Shared;

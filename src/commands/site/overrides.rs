@@ -1,9 +1,11 @@
 //! Finds the keys of site.yaml that an edit of a generated file has overruled, so that no command shows a value
 //! that is not in effect.
 
+use quartermaster_proto::choria::token::parse_provisioning;
 use quartermaster_runtime::internal::without_login;
 use serde_json::Value;
 
+use super::logins::IMAGE_TOKEN;
 use super::merge::{settings, yaml};
 use super::{Site, SiteError};
 use crate::config::INITIALISED_FILE;
@@ -68,6 +70,13 @@ impl Site {
                 value: addresses.map(str::trim).collect(),
                 file: CHORIA_FILE,
             });
+        }
+
+        if let Some(token) = self.files.get(IMAGE_TOKEN)?
+            && let Ok(claims) = parse_provisioning(token.trim())
+            && claims.update != self.description.upgrades
+        {
+            found.push(Override { key: "upgrades", value: claims.update.into(), file: IMAGE_TOKEN });
         }
         Ok(found)
     }

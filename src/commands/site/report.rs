@@ -367,6 +367,16 @@ impl Steps<'_> {
                 "The scripts and units in image/ are optional; see docs/admission.md and docs/renewal.md#rescue-locked-out-servers.",
             );
         }
+        if after.upgrades != before.upgrades {
+            self.add(format!(
+                "Copy {IMAGE_TOKEN} to the running servers too, because each follows its own file."
+            ));
+        }
+        if after.upgrades && !before.upgrades {
+            self.add(
+                "Set `features.upgrades` and `upgrades_repository`; see docs/helpers.md#upgrade-choria.",
+            );
+        }
         if after.admission && !before.admission {
             self.add(
                 "New servers need an invitation and the script for evidence now; see docs/admission.md.",

@@ -68,6 +68,11 @@ impl Site {
         if self.shared.has_foreign_image && after.srv_domain.is_some() {
             return Err("`srv_domain` has no effect on a provisioning.jwt that you make yourself");
         }
+        if self.shared.has_foreign_image && after.upgrades {
+            return Err(
+                "`upgrades` has no effect on a provisioning.jwt that you make yourself; use `choria jwt prov --upgrade`",
+            );
+        }
 
         if self.is_forced {
             return Ok(());

@@ -76,7 +76,10 @@ pub async fn update(scene: &mut Scene) {
         .await;
 
     // An emulated server downloads nothing: its fault stands for the missing release.
-    scene.reports("update").await.says("check that `upgrades_repository` has this version");
+    scene
+        .reports("update")
+        .await
+        .says("check that provisioning.jwt allows it, and `upgrades_repository` has it");
     machine.repair();
     scene.retry("update").await;
     scene.recovers(&machine, 1).await;

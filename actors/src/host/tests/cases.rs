@@ -427,7 +427,10 @@ fn impossible_and_failed_updates_end_the_cycle_or_are_passed_over_when_optional(
     let cases: [UpdateCase; 4] = [
         ("upgrades_repository is not configured", Box::new(|| World { repository: None, ..upgrade("9") })),
         ("has no version", Box::new(move || upgrade("9").on(Step::Inventory, [no_version()]))),
-        ("does not support upgrades", Box::new(move || upgrade("9").on(Step::Inventory, [not_upgradable()]))),
+        (
+            "provisioning.jwt does not allow upgrades",
+            Box::new(move || upgrade("9").on(Step::Inventory, [not_upgradable()])),
+        ),
         ("no reply within", Box::new(|| upgrade("9").on(Step::Update, vec![Says::Nothing; 9]))),
     ];
     for (reason, make) in cases {
