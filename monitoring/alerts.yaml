@@ -286,7 +286,8 @@ groups:
       #
       # 1. `quartermaster status` names the revision and some of the servers;
       #    `quartermaster hosts --state unconfirmed` lists them.
-      # 2. Read the Choria log on one of them, and compare with `quartermaster helper test --identity NAME`. If the
+      # 2. Read [Choria's log](#where-is-chorias-log) on one of them, and compare with
+      #    `quartermaster helper test --identity NAME`. If the
       #    servers do run, check that they are in one of `fleet.collectives` and that their clocks are right.
       # 3. Correct the helper or the configuration, then run `quartermaster resume --why TEXT`.
       # 4. Affected servers with the [rescue script](renewal.md#rescue-locked-out-servers) return by themselves. Quartermaster can't reach the
@@ -341,8 +342,8 @@ groups:
       #
       # 1. Renew those that are still connected: `quartermaster reprovision --expires-within 0 --why TEXT`.
       # 2. Those with the [rescue script](renewal.md#rescue-locked-out-servers) return by themselves.
-      #    Quartermaster can't reach the others. Give them a valid provisioning.jwt and restart Choria; x509
-      #    servers also need `plugin.choria.server.provision = true`.
+      #    Quartermaster can't reach the others. Give them a valid provisioning.jwt, set
+      #    `plugin.choria.server.provision = true` in their configuration, and restart Choria.
       # 3. Remove retired servers: `quartermaster forget NAME --why TEXT`.
       #
       # Other servers are stranded because they [did not return from a restart](reasons.md#unconfirmed), or

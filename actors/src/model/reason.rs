@@ -39,7 +39,8 @@ named_enum! {
         /// Choria can't write its files. A refused `restart` means that Choria can't read its new
         /// configuration: compare it with the output of `quartermaster helper test --identity NAME`.
         Refused = "refused",
-        /// The server's reply has the wrong form. Check which version of Choria it runs, and read its log.
+        /// The server's reply has the wrong form. Check which version of Choria it runs, and read
+        /// [Choria's log](troubleshooting.md#where-is-chorias-log).
         InvalidReply = "invalid_reply",
         /// The server's provisioning.jwt has expired. Put a new one into the image and onto the waiting
         /// servers, and restart Choria on them.
@@ -98,8 +99,8 @@ named_enum! {
         /// mode with `quartermaster reject NAME --why duplicate`.
         Duplicate = "duplicate",
         /// The server was configured and restarted, and is in provisioning mode again. Either its new
-        /// configuration doesn't end provisioning mode, or Choria can't write it. Read Choria's log on the
-        /// server.
+        /// configuration doesn't end provisioning mode, or Choria can't write it. Read
+        /// [Choria's log](troubleshooting.md#where-is-chorias-log) on the server.
         CameBack = "came_back",
         /// Another provisioner holds the server's lock. Quartermaster tries again when the lock has expired.
         /// If this lasts, stop the other provisioner.
@@ -116,7 +117,8 @@ named_enum! {
         /// machine that may have been removed.
         Pending = "pending",
         /// The server was told to restart, and has not been seen since. Check that Choria runs on it, that it
-        /// reaches the broker in its new configuration, and that its credentials are valid. If its
+        /// reaches the broker in its new configuration, and that its credentials are valid;
+        /// [Choria's log](troubleshooting.md#where-is-chorias-log) shows that. If its
         /// configuration is wrong, correct the rules or the helper: with the [rescue script](renewal.md#rescue-locked-out-servers), it
         /// returns after about ten minutes. A server that comes up later becomes `serving` by itself. If it
         /// is gone for good, run `quartermaster forget NAME --why gone`.
@@ -196,7 +198,7 @@ impl FailureReason {
             Self::NoReply => "check that they are on, or: quartermaster forget --cause no_reply --why gone",
             Self::WrongToken => "set `token` back if it changed, or replace their provisioning.jwt",
             Self::Refused | Self::InvalidReply | Self::KeyProof | Self::CameBack => {
-                "read Choria's log on the server, and: quartermaster host {host}"
+                "see `journalctl -u choria-server` there, and: quartermaster host {host}"
             }
             Self::ExpiredJwt => "replace provisioning.jwt in the image and on them; restart Choria",
             Self::InvalidJwt => "sign their provisioning.jwt with the key of `jwt_verify_cert`",
@@ -214,7 +216,7 @@ impl FailureReason {
             Self::Busy => "wait, or stop the other provisioner",
             Self::Internal => "report a bug with the log, unless a leader or claim was just lost",
             Self::Unconfirmed => {
-                "read Choria's log, or await a rescue: quartermaster hosts --state unconfirmed"
+                "see `journalctl -u choria-server` on: quartermaster hosts --state unconfirmed"
             }
         };
         text.replace("{host}", host)
