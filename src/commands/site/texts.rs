@@ -268,9 +268,31 @@ fn client_script(site: &Site, operator: &SiteOperator) -> String {
         r#"#!/bin/sh
 # Runs `choria` in this folder, with its login. Don't put the folder into the PATH.
 set -e
+export MCOLLECTIVE_CERTNAME={}
+
+# Commands such as `jwt view` need no login, and refuse --config.
+choria --help "$@" 2>&1 </dev/null | grep -q -e '--config=' || exec choria "$@"
+
 folder=$(dirname "$0")
 cd "$folder"
-MCOLLECTIVE_CERTNAME={} exec choria "$@" --config client.conf
+
+collective='' previous=''
+for word in "$@"; do
+  case $previous in -T | --target) collective=$word ;; esac
+  case $word in -T?*) collective=${{word#-T}} ;; --target=*) collective=${{word#*=}} ;; esac
+  previous=$word
+done
+if [ -z "$collective" ] || grep -q '^ *collectives *=' client.conf; then
+  exec choria "$@" --config client.conf
+fi
+
+# Choria only addresses the collectives in its configuration, while the rules can create any.
+config=$(mktemp -d)
+trap 'rm -r "$config"' EXIT
+trap 'exit 1' HUP INT TERM
+ln -s "$PWD/plugin.d" "$config"
+printf '\ncollectives = %s\n' "$collective" | cat client.conf - >"$config/client.conf"
+choria "$@" --config "$config/client.conf"
 "#,
         site.description.caller(&operator.name)
     )
