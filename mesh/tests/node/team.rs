@@ -114,7 +114,7 @@ fn replicas_can_be_raised_later() {
 /// The oldest broker in the manual runs a mesh, although those before 2.15 put consumers on one that has
 /// crashed.
 #[tokio::test]
-async fn commands_work_at_the_first_try_after_a_failover() {
+async fn commands_work_at_the_first_try_after_a_failover_slow() {
     let mut team = Team::init(3, "").await;
     team.nats = require::old_nats_server("2.11");
     team.start_brokers();
@@ -156,7 +156,7 @@ async fn commands_work_at_the_first_try_after_a_failover() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_fixed_list_of_users_works_with_2_10_and_names_the_version_of_2_9() {
+async fn a_fixed_list_of_users_works_with_2_10_and_names_the_version_of_2_9_slow() {
     let mut site = Site::start(Options { nats: Some("2.10"), ..Options::default() }).await;
     site.start_machines().await;
     site.assign(&site.web1().module("forge").file("a", "text")).await;

@@ -4,6 +4,10 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::process::{Command, Output};
 
+use quartermaster_testkit::files::write_script;
+use quartermaster_testkit::process::Ran;
+use quartermaster_testkit::repository;
+
 use crate::support::{Authority, BrokerOptions};
 
 #[test]
@@ -71,4 +75,51 @@ fn a_wheel_without_the_pinned_hash_is_refused() {
     let fetched = fetch(String::from_utf8_lossy(&made.stdout).trim());
     let program = String::from_utf8_lossy(&fetched.stdout).trim().to_owned();
     assert_eq!(Command::new(&program).output().unwrap().stdout, b"made up\n", "{fetched:?}");
+}
+
+/// A script of `tools`, which finds the programs in this folder first.
+fn tool(name: &str, folder: &Path) -> Command {
+    let mut command = Command::new(repository().join("tools").join(name));
+    command.env("PATH", format!("{}:{}", folder.display(), std::env::var("PATH").unwrap()));
+    command.env("QM_CACHE_DIR", folder.join("cache"));
+    command
+}
+
+#[test]
+fn wheel_is_the_last_resort_and_says_so() {
+    let python = std::env::var("QM_PYTHON_WITH_PIP").unwrap_or_else(|_| "python3".to_owned());
+    quartermaster_testkit::require::success("pip", Command::new(python).args(["-c", "import pip"]));
+    let conda = r#"echo 'echo conda' | install -D /dev/stdin "$5/bin/made-up""#;
+    let go = r#"echo 'echo go' | install /dev/stdin "$GOBIN/made-up""#;
+
+    for (conda, go, expected) in [(conda, go, "conda"), ("false", go, "go"), ("false", "false", "made up")] {
+        let dir = tempfile::tempdir().unwrap();
+        write_script(dir.path().join("micromamba"), conda);
+        write_script(dir.path().join("go"), go);
+        let hash = Ran::of(Command::new("python3").args(["-c", WHEEL]).current_dir(dir.path())).out;
+
+        let mut fetch = tool("get-tool", dir.path());
+        fetch.args(["made-up", "made-up=1.0", "example.net/made-up@v1.0", "made-up==1.0", hash.trim()]);
+        let fetched = Ran::of(fetch.env("PIP_NO_INDEX", "1").env("PIP_FIND_LINKS", dir.path()));
+
+        assert_eq!(Ran::of(Command::new("sh").arg(fetched.out.trim())).out.trim(), expected, "{fetched:?}");
+        assert_eq!(fetched.err.contains("a third party's wheel"), expected == "made up", "{fetched:?}");
+    }
+}
+
+#[test]
+fn packaging_names_an_unfit_c_library() {
+    for (minor, is_old) in [(33, true), (34, false)] {
+        let dir = tempfile::tempdir().unwrap();
+        let features =
+            format!("#include_next <features.h>\n#undef __GLIBC_MINOR__\n#define __GLIBC_MINOR__ {minor}\n");
+        std::fs::write(dir.path().join("features.h"), features).unwrap();
+        std::fs::write(dir.path().join("libc.a"), "!<arch>\n").unwrap();
+        write_script(dir.path().join("cc"), r#"PATH=${PATH#*:}; exec cc -I "${0%/*}" -L "${0%/*}" "$@""#);
+
+        let ran = Ran::of(tool("prepare", dir.path()).arg("package"));
+
+        assert!(ran.code == Some(1) && ran.err.contains("the static C library"), "{ran:?}");
+        assert_eq!(ran.err.contains("glibc 2.34"), is_old, "{ran:?}");
+    }
 }
