@@ -89,7 +89,7 @@ impl AdmissionNetwork {
             Shows::EvidenceFor(other) => self.folder.start(&watch(other)),
             Shows::CopyOf(other) => drop(self.folder.run(&format!("cp {other}/evidence.json {dir}"))),
         }
-        self.folder.start(&format!("\"$LAB\" server \"$HOME/{dir}\""));
+        self.folder.start(&format!("boot {dir}"));
         Machine { dir, _processes: self.folder.processes.split_off(first) }
     }
 
@@ -107,7 +107,7 @@ impl AdmissionNetwork {
     }
 
     pub fn is_configured(&self, machine: &Machine) -> bool {
-        let config = std::fs::read_to_string(self.folder.file(&format!("{}/server.cfg", machine.dir)));
+        let config = std::fs::read_to_string(self.folder.file(&format!("{}/server.conf", machine.dir)));
         config.is_ok_and(|config| config.contains("plugin.site.role"))
     }
 
@@ -158,7 +158,7 @@ impl AdmissionNetwork {
     pub fn reset(&self, machine: Machine) {
         let dir = machine.dir.clone();
         drop(machine);
-        self.folder.run(&format!("rm {dir}/server.cfg"));
+        self.folder.run(&format!("rm {dir}/server.conf"));
     }
 }
 
@@ -169,7 +169,7 @@ fn new_names(option: &str) {
     site.order("quartermaster invite 'web*.example.net' --valid-for 1s > expired.json");
     let web1 = site.boot("true", "web1", Shows::Evidence, Some("once.json"));
     assert_eq!(site.serves(&web1), site.key_of(&web1));
-    assert!(site.folder.text(&format!("{}/server.cfg", web1.dir)).contains("plugin.site.role=web\n"));
+    assert!(site.folder.text(&format!("{}/server.conf", web1.dir)).contains("plugin.site.role=web\n"));
 
     let impostors = [
         ("web2", Shows::Nothing, None, "no evidence"),
@@ -243,7 +243,7 @@ fn bound_names(option: &str) {
         [&other_key, &web2, &web3].map(|machine| site.key_of(machine))
     );
     assert!(site.key_of(&web2) == keys[1] && site.key_of(&web3) != keys[2]);
-    assert!(site.folder.text(&format!("{}/server.cfg", other_key.dir)).contains("plugin.site.role=web\n"));
+    assert!(site.folder.text(&format!("{}/server.conf", other_key.dir)).contains("plugin.site.role=web\n"));
 }
 
 fn known_names(option: &str) {

@@ -22,7 +22,8 @@ fn a_stranger_with_a_lock_and_a_server_that_never_returns_delay_nobody_else() {
         site.answer(name, &json!({"configuration": settings(&network, name)}));
         network.start_server(name);
     }
-    let answer = network.lab("stranger", locked);
+    let answer = network.client("provisioning", &format!("req choria_provision jwt token=guess -I {locked}"));
+    let answer = String::from_utf8(answer.stdout).unwrap();
     assert!(
         answer.contains("Incorrect provision token supplied"),
         "the stranger needs no token for the lock: {answer}"

@@ -37,7 +37,7 @@ fn a_deferred_server_stays_in_provisioning_and_is_asked_about_again() {
 
     provisioner.says(&[name, "the rack is not cabled"]);
     assert!(network.tap().requests(name, "configure").is_empty(), "a deferred server was configured");
-    assert!(!network.server(name).has("server.cfg"), "a deferred server has a configuration");
+    assert!(!network.server(name).has("server.conf"), "a deferred server has a configuration");
 
     // The server is retried after an interval, which takes most of this test's time.
     site.answer(name, &json!({"configuration": settings(&network, name)}));
@@ -60,7 +60,7 @@ fn a_server_the_helper_wants_shut_down_ends_with_success_and_is_not_configured()
     let status = network.process(name).wait("the server to shut itself down", PATIENCE);
     assert!(status.success(), "the server ended with {status}");
     assert!(network.tap().requests(name, "configure").is_empty(), "it was configured before");
-    assert!(!network.server(name).has("server.cfg"));
+    assert!(!network.server(name).has("server.conf"));
     // In about one of ten runs the server ends before it replies. Then this appears after the last attempt.
     provisioner.shows(r#"choria_provisioner_helper_shutdown_requests{site="lab"}"#, 1.0);
     provisioner.says(&[name, "not one of ours"]);

@@ -6,7 +6,7 @@ use quartermaster_testkit::require;
 use serde_json::Value;
 
 use super::support::folder::{Folder, blocks};
-use super::support::{PATIENCE, eventually_blocking_within};
+use super::support::{PATIENCE, choria, eventually_blocking_within};
 
 const CONFIG: &str = "provisioner/provisioner.yaml";
 const SERVER: &str = "servers/web1.example.net";
@@ -33,11 +33,24 @@ fn serve_and_renew(folder: &mut Folder, credential: &str) {
     });
     let logs = folder.run("cat *.log");
     assert!(logs.contains("Login `fleet`: connected") && !logs.contains("Permissions Violation"), "{logs}");
+    assert!(!logs.contains("TLS handshake error"), "{logs}");
 
     let check = folder.run("quartermaster check --connect");
     assert!(check.contains("No problems found"), "{check}");
     let status = folder.answer("status", |_| true);
     assert!(status["warnings"].as_array().is_none_or(Vec::is_empty), "{status}");
+}
+
+/// Switches web2 on, and waits until it has been renewed, and both servers obey the admin.
+fn add_old_server(folder: &mut Folder) {
+    folder.install("web2", choria::OLD);
+    folder.follow(&five_commands()[3].replace("web1", "web2"));
+    folder.logs(&format!("Choria Server version {}", choria::OLD));
+    folder.logs("Renewed web2.example.net");
+
+    for server in ["web1", "web2"] {
+        folder.obey(&format!("client/choria req rpcutil inventory -I {server}.example.net"), &[server]);
+    }
 }
 
 /// Asks OpenSSL about the server's certificate, which the record must have.
@@ -76,13 +89,21 @@ fn readme_with_tokens() {
 }
 
 #[test]
+fn readme_with_both_versions_slow() {
+    let mut folder = Folder::new();
+    folder.follow(&five_commands()[0]);
+    serve_and_renew(&mut folder, "server.jwt");
+    add_old_server(&mut folder);
+}
+
+#[test]
 fn readme_with_the_local_ca_slow() {
     let mut folder = Folder::new();
     folder.follow(&format!("{} --certificates", five_commands()[0]));
     folder.run("rm offline/ca.key");
     serve_and_renew(&mut folder, "ssl/certificate.pem");
     check_certificate(&folder);
-    folder.client_is_allowed("mcollective");
+    add_old_server(&mut folder);
 }
 
 #[test]
@@ -103,7 +124,7 @@ fn readme_with_vault_slow() {
     folder.run(&format!("{role} server_flag=true"));
     folder.follow(&five_commands()[3].replace("web1", "web2"));
     folder.logs("the server could pose as a broker");
-    assert!(!folder.file("servers/web2.example.net/server.cfg").exists());
+    assert!(!folder.file("servers/web2.example.net/server.conf").exists());
     folder.change(CONFIG, "sign/server", "sign/other");
     let check = String::from_utf8(folder.attempt("quartermaster check --connect").stdout).unwrap();
     assert!(
@@ -131,8 +152,12 @@ fn tutorial_slow() {
         folder.attempt(&blocks[4]).status.success().then_some(())
     });
     folder.logs("Renewed web1.example.net");
-    assert!(folder.text(&format!("{SERVER}/server.cfg")).contains("collectives=choria,mcollective,london\n"));
-    folder.client_is_allowed("choria");
+    assert!(
+        folder.text(&format!("{SERVER}/server.conf")).contains("collectives=choria,mcollective,london\n")
+    );
+    folder.install("web2", choria::OLD);
+    folder.follow(&five_commands()[3].replace("web1", "web2"));
+    folder.obey(&blocks[5].replace("london", "paris"), &["web2"]);
 
     folder.run("echo web1.example.net,rome >> provisioner/hosts.csv");
     folder.answer("status", |status| {
@@ -140,6 +165,7 @@ fn tutorial_slow() {
     });
     folder.follow(&five_commands()[3].replace("web1", "web3"));
     folder.logs("not in the inventory");
+    folder.obey(&blocks[5], &["web1"]);
 }
 
 #[test]

@@ -1,8 +1,8 @@
 //! Tests `quartermaster run` as a replacement of the Choria Provisioner: with its configuration files, it provisions real Choria
 //! servers over a real broker in the three kinds of networks, and handles failures.
 //!
-//! Broker, servers and certificates come from `lab/`, a small Go program that uses Choria's module. Everything runs on free
-//! loopback ports, with one directory per test. The tests need Go and OpenSSL.
+//! Brokers, servers and clients are Choria's own command line, which `tools/get-choria` builds. Everything runs on free
+//! loopback ports, with one directory per test. The tests need Go, OpenSSL, and root or user namespaces.
 #![expect(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -19,6 +19,7 @@ mod slow {
     pub mod admission;
     pub mod backup;
     pub mod busy;
+    pub mod client;
     pub mod control;
     pub mod decade;
     pub mod dropin;

@@ -49,7 +49,7 @@ async fn joins(is_x509: bool) {
     } else {
         site.answer(NAME, &reply);
     }
-    let config = server.folder().join("server.cfg");
+    let config = server.folder().join("server.conf");
     network.start_server(NAME);
     let _provisioner = Provisioner::start(&network);
     network.tap().startup(NAME, "server", 1);

@@ -5,6 +5,7 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
+use super::support::choria;
 use super::support::json::{Json, differences};
 use super::support::lab::lab;
 use super::support::network::{Kind, Network};
@@ -35,8 +36,8 @@ const CONFIGURE: [&str; 10] = [
 /// `state` is the provisioner's expected state of these servers: on a broker with accounts it can't see them any more. Stops the
 /// provisioner at the end.
 fn provision(network: &mut Network, site: &Site, state: &str) {
-    for server in SERVERS {
-        network.start_server(server);
+    for (server, version) in SERVERS.into_iter().zip([choria::OLD, choria::NEW]) {
+        network.start_version(server, version);
     }
     let mut provisioner = Provisioner::start(network);
     for server in SERVERS {
@@ -79,7 +80,9 @@ fn assert_keeps_secrets(network: &Network, log: &str) {
 fn assert_helper_input(site: &Site, recording: &str, varying: &[&str]) {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("proto/tests/vectors").join(recording);
     let recorded: Json = serde_json::from_slice(&std::fs::read(file).expect("the recording")).expect("JSON");
-    let made: Json = serde_json::from_str(&site.received(SERVERS[0])[0]).expect("JSON for the helper");
+    // The recorded server had the path of its facts from its build.
+    let received = site.received(SERVERS[0])[0].replace(r#""chf":"/etc/choria/facts.json","#, "");
+    let made: Json = serde_json::from_str(&received).expect("JSON for the helper");
     let found = differences(&recorded, &made, varying);
     assert!(found.is_empty(), "the helper's input differs from {recording}:\n{}", found.join("\n"));
 }
@@ -92,7 +95,7 @@ fn assert_configuration(server: &Server, caller: &str, settings: &Value) {
     let wanted: BTreeMap<String, String> =
         serde_json::from_value(settings.clone()).expect("settings are strings");
     assert_eq!(found, wanted, "settings of {}", server.name);
-    server.assert_mode("server.cfg", 0o600);
+    server.assert_mode("server.conf", 0o600);
 }
 
 fn plain_settings(network: &Network, server: &str) -> Value {

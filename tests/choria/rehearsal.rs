@@ -117,7 +117,7 @@ fn diff_predicts_what_servers_get() {
     let untouched = site.file("web2", "server.jwt");
     let command = block("diff", "reprovision --outdated");
     assert!(site.exits(0, command.trim().strip_prefix("quartermaster ").unwrap()).contains("1 of 1 server"));
-    assert!(site.file("web1", "server.cfg").contains("collectives=choria,mcollective,rome\n"));
+    assert!(site.file("web1", "server.conf").contains("collectives=choria,mcollective,rome\n"));
     assert_eq!(site.file("web2", "server.jwt"), untouched);
     site.exits(0, "diff --exit-code");
 }
@@ -126,7 +126,7 @@ fn diff_predicts_what_servers_get() {
 fn missing_row_keeps_server_in_service() {
     let mut site = TutorialNetwork::start("", "");
     let _machines = site.serve(&["web1", "web2"]);
-    let before = site.file("web1", "server.cfg");
+    let before = site.file("web1", "server.conf");
 
     site.folder.change(TABLE, "web1.example.net,london\n", "");
     let said = site.exits(1, "reprovision --all --wait --why test");
@@ -134,10 +134,10 @@ fn missing_row_keeps_server_in_service() {
         said.contains("would be deferred: not in the inventory") && said.contains("1 of 2 servers"),
         "{said}"
     );
-    assert_eq!(site.file("web1", "server.cfg"), before);
+    assert_eq!(site.file("web1", "server.conf"), before);
 
     site.folder.run("echo web1.example.net,rome >> provisioner/hosts.csv");
-    site.receives("web1", "server.cfg", "rome");
+    site.receives("web1", "server.conf", "rome");
 
     // The prediction was right.
     site.folder.change(TABLE, "web2.example.net,paris\n", "");

@@ -204,7 +204,7 @@ fn refuses(callers: &str, token: &str, reason: &str) {
     for kind in [Kind::Issuer, Kind::X509] {
         let mut network = network(kind, "10m", callers);
         provision(&mut network, "").stop();
-        let configuration = network.server(WEB).text("server.cfg");
+        let configuration = network.server(WEB).text("server.conf");
         let mut provisioner = start(&network, |yaml| {
             yaml.replace("s3cret", token) + login(&network, "fleet.jwt").as_str() + EARLY
         });
@@ -217,7 +217,7 @@ fn refuses(callers: &str, token: &str, reason: &str) {
         provisioner.shows(&renewals("refused"), 1.0);
         let reply = network.tap().answer(WEB, "reprovision", 1);
         assert!(reply.payload.contains(reason), "{}", reply.payload);
-        assert_eq!(network.server(WEB).text("server.cfg"), configuration);
+        assert_eq!(network.server(WEB).text("server.conf"), configuration);
         wait_until_slots_are_free(&network);
     }
 }
@@ -263,7 +263,9 @@ fn is_called_back_by_somebody_else(has_login: bool) {
     network.tap().startup(WEB, "server", 1);
     // An earlier return could be the result of a bad configuration.
     sleep(Duration::from_secs(20));
-    network.lab("reprovision", WEB);
+    let called =
+        network.client("choria", "req choria_provision reprovision token=s3cret --discovery-timeout=10");
+    assert!(called.status.success(), "{called:?}");
     network.tap().startup(WEB, "server", 2);
     provisioner.shows(r#"quartermaster_unexpected_returns_total{site="lab"}"#, 1.0);
     assert_never_failed(&network);

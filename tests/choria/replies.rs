@@ -168,23 +168,18 @@ fn compare(kind: Kind, rows: &[Row], collective: &str) {
         verdicts.iter().filter(|(_, errors)| errors.is_empty()).map(|(name, _)| (*name).to_owned()).collect();
     assert_eq!(judged, expected, "{verdicts:#?}");
 
-    let client = std::fs::read_to_string(network.file("choria.cfg"))
-        .unwrap()
-        .replace("signer.jwt", "operator.jwt")
-        .replace("signer.seed", "fleet.seed");
-    std::fs::write(network.file("client.cfg"), client).unwrap();
-    let answering = |wait| {
-        let lines = lab().run(network.path(), &["ping", "client.cfg", collective, wait]);
-        lines.lines().map(|line| line.split(' ').next().unwrap().to_owned()).collect::<BTreeSet<_>>()
+    let answering = || {
+        let names = network.client(collective, "ping --names --timeout=3").stdout;
+        String::from_utf8(names).unwrap().lines().map(str::to_owned).collect::<BTreeSet<_>>()
     };
     let mut seen = BTreeSet::new();
     eventually_blocking_within(PATIENCE, "the good servers", || {
-        seen.extend(answering("3s"));
+        seen.extend(answering());
         seen.is_superset(&expected).then_some(())
     });
     // Servers restart two seconds after their call, so by now the others have had their chance too.
     std::thread::sleep(std::time::Duration::from_secs(4));
-    seen.extend(answering("3s"));
+    seen.extend(answering());
     assert_eq!(seen, expected);
     let warnings = answered(&network, &["status"])["warnings"].to_string();
     let uncertain = usize::from(names.contains(&UNCERTAIN));
@@ -214,7 +209,7 @@ fn strict_keeps_the_server_in_provisioning_mode() {
     provisioner.says(&[names[1], "would not come into service with this reply", "must be `choria`"]);
     assert!(
         network.tap().requests(names[1], "configure").is_empty()
-            && !network.server(names[1]).has("server.cfg")
+            && !network.server(names[1]).has("server.conf")
     );
 }
 

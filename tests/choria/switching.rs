@@ -3,12 +3,12 @@
 use quartermaster_testkit::require;
 use serde_json::{Value, json};
 
-use super::support::PATIENCE;
 use super::support::folder::{Folder, code, unchained};
 use super::support::lab::lab;
 use super::support::network::{Kind, Network};
 use super::support::provisioner::Provisioner;
 use super::support::site::Site;
+use super::support::{PATIENCE, choria, eventually_blocking_within};
 
 const WEB: &str = "web1.example.net";
 const LATE: &str = "late.example.net";
@@ -52,7 +52,7 @@ impl Machine {
         machine
     }
 
-    /// A sample helper, whose policies are replaced by those in `more`.
+    /// A sample helper, whose policies are replaced by one for the admin and those in `more`.
     fn write_helper(&self, kind: Kind, more: &Value) {
         let examples = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/helpers");
         let files = self.network.path().display();
@@ -63,8 +63,10 @@ impl Machine {
         };
 
         let port = self.network.port();
+        let policy = "policy default deny\nallow\tchoria=operator choria=tap.mcollective\t*\t*\t*\n";
+        let own = json!({"action_policies": {"rpcutil.policy": policy}});
         let script = format!(
-            "{program} --brokers nats://localhost:{port} < \"$1\" | jq 'del(.action_policies) + {more}'"
+            "{program} --brokers nats://localhost:{port} < \"$1\" | jq 'del(.action_policies) + {own} * {more}'"
         );
         for name in [WEB, LATE] {
             self.helper.answer_by_script(name, &script);
@@ -114,7 +116,7 @@ impl Machine {
 
 fn ends_with_a_renewed_server(kind: Kind, language: &str, caller: &str, credential: &str) {
     let mut machine = Machine::with_old_program(kind, caller);
-    machine.network.start_server(WEB);
+    machine.network.start_version(WEB, choria::OLD);
     machine.network.tap().startup(WEB, "server", 1);
     let first = machine.network.server(WEB).text(credential);
 
@@ -156,6 +158,12 @@ fn ends_with_a_renewed_server(kind: Kind, language: &str, caller: &str, credenti
     machine.follow(back);
     machine.network.start_server(LATE);
     machine.network.tap().startup(LATE, "server", 1);
+
+    let collective = if kind == Kind::Issuer { "choria" } else { "mcollective" };
+    eventually_blocking_within(PATIENCE, "both servers to obey the admin", || {
+        let obeyed = machine.network.client(collective, "req rpcutil inventory --senders --sort").stdout;
+        String::from_utf8(obeyed).unwrap().lines().eq([LATE, WEB]).then_some(())
+    });
 }
 
 #[test]

@@ -29,7 +29,7 @@ fn the_python_sample_decides() {
     assert_eq!(report["stderr"], json!(["[helper] web1.example.net becomes web"]));
     let warnings = report["warnings"].as_array().unwrap();
     assert!(
-        warnings.len() == 1 && warnings[0].to_string().contains("unless it runs with --disable-tls"),
+        warnings.len() == 1 && warnings[0].to_string().contains("unless Choria was built without TLS"),
         "{report:#}"
     );
     assert_eq!(

@@ -266,7 +266,7 @@ impl Description {
             found.push("admission ends, so any machine with provisioning.jwt can take any name".to_owned());
         }
         if self.upgrades && !before.upgrades {
-            found.push("whoever may provision a server can replace its program `choria`".to_owned());
+            found.push("the provisioner can replace the program `choria` on servers".to_owned());
         }
 
         let was_allowed = |pattern: &&String| NameCoverage::of(pattern, &before.names) == NameCoverage::All;

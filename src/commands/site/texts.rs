@@ -270,8 +270,14 @@ fn client_script(site: &Site, operator: &SiteOperator) -> String {
 set -e
 export MCOLLECTIVE_CERTNAME={}
 
-# Commands such as `jwt view` need no login, and refuse --config.
-choria --help "$@" 2>&1 </dev/null | grep -q -e '--config=' || exec choria "$@"
+if choria --help "$@" 2>&1 </dev/null | grep -q -e '--config='; then
+  option=--config
+elif [ "$1" = broker ]; then
+  option=--choria-config
+else
+  # Commands such as `jwt view` need no login, and refuse one.
+  exec choria "$@"
+fi
 
 folder=$(dirname "$0")
 cd "$folder"
@@ -283,7 +289,7 @@ for word in "$@"; do
   previous=$word
 done
 if [ -z "$collective" ] || grep -q '^ *collectives *=' client.conf; then
-  exec choria "$@" --config client.conf
+  exec choria "$@" "$option" client.conf
 fi
 
 # Choria only addresses the collectives in its configuration, while the rules can create any.
@@ -292,7 +298,7 @@ trap 'rm -r "$config"' EXIT
 trap 'exit 1' HUP INT TERM
 ln -s "$PWD/plugin.d" "$config"
 printf '\ncollectives = %s\n' "$collective" | cat client.conf - >"$config/client.conf"
-choria "$@" --config "$config/client.conf"
+choria "$@" "$option" "$config/client.conf"
 "#,
         site.description.caller(&operator.name)
     )

@@ -2,7 +2,7 @@
 # Machines in namespaces, on a bridge without a route out. Each has its own /etc, /var/lib, /var/log and /run.
 # All share /srv, which has the programs, the logs and the site's folder.
 
-# prepare_world REPOSITORY QUARTERMASTER CHORIA-LAB LOGS
+# prepare_world REPOSITORY QUARTERMASTER CHORIA LOGS
 prepare_world() {
   # The arguments may be below /srv, so it is covered last.
   local root=$4/root
@@ -11,7 +11,7 @@ prepare_world() {
   mkdir "$root"/{machines,logs,site}
   cp -r "$1/docs" "$1/tests/choria/decade/bin" "$root"
   cp "$2" "$root/bin/quartermaster"
-  cp "$3" "$root/bin/lab"
+  cp "$3" "$root/bin/choria"
   mount --bind "$4" "$root/logs"
   mount --rbind "$root" /srv
 

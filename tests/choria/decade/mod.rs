@@ -1,12 +1,12 @@
 //! Takes the tutorial's network through the changes of many years, with the commands of the manual.
 //!
-//! `story.sh` has the sequence, `machines.sh` the machines, and `bin/` stands for their ssh, systemd and `choria`.
+//! `story.sh` has the sequence, `machines.sh` the machines, and `bin/` stands for their ssh and systemd.
 
 use std::process::{Command, Stdio};
 
 use quartermaster_testkit::require;
 
-use crate::support::lab::lab;
+use crate::support::choria;
 
 fn live(network: &str) {
     require::root();
@@ -15,7 +15,7 @@ fn live(network: &str) {
 
     let status = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/choria/decade/story.sh"))
         .args([network, env!("CARGO_BIN_EXE_quartermaster")])
-        .args([lab().program(), logs.path()])
+        .args([&choria::program(choria::NEW), logs.path()])
         .stdin(Stdio::null())
         .status()
         .unwrap();

@@ -53,7 +53,7 @@ instances_work() {
 
 # Asks with Choria's own client. Exactly the servers in the further arguments must obey it.
 obey() {
-  diff <(printf '%s.example.net 0\n' "${@:2}") <(operate "$1/choria ping" | grep ' 0$' | sort)
+  diff <(printf '%s.example.net\n' "${@:2}") <(operate "timeout 60 $1/choria req rpcutil ping --senders" | grep '^[a-z0-9]*\.example\.net$' | sort)
 }
 
 # The servers serve, and Quartermaster says so.

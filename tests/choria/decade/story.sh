@@ -1,5 +1,5 @@
 #!/bin/bash
-# story.sh tokens|certificates QUARTERMASTER CHORIA-LAB LOGS
+# story.sh tokens|certificates QUARTERMASTER CHORIA LOGS
 # shellcheck source-path=SCRIPTDIR
 set -euo pipefail
 if (($$ != 1)); then

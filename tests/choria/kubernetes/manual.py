@@ -1,6 +1,6 @@
 """Follows docs/kubernetes.md inside tools/kubernetes/node, with a Choria broker and Choria servers.
 
-    manual.py tokens|certificates QUARTERMASTER LAB
+    manual.py tokens|certificates QUARTERMASTER CHORIA
 
 It works in the current folder. The processes that it starts end with the node.
 """
@@ -14,9 +14,10 @@ import sys
 import time
 from pathlib import Path
 
-NETWORK, PROGRAM, LAB = sys.argv[1:]
+NETWORK, PROGRAM, CHORIA = sys.argv[1:]
 USES_TOKENS = NETWORK == "tokens"
 REPOSITORY = Path(__file__).resolve().parents[3]
+ON_MACHINE = REPOSITORY / "tests/choria/support/on-machine"
 CHART = REPOSITORY / "packaging/helm/quartermaster"
 VERSION = re.search(r"appVersion: (.*)", (CHART / "Chart.yaml").read_text())[1]
 IMAGE = "registry.example.net/quartermaster"
@@ -88,7 +89,7 @@ class Server:
         self.folder = Path("servers", self.name).absolute()
         self.folder.mkdir(parents=True)
         shutil.copy("image/provisioning.jwt", self.folder)
-        self.process = start(self.folder / "log", LAB, "server", self.folder)
+        self.process = start(self.folder / "log", ON_MACHINE, self.folder, CHORIA, "server", "--config=/etc/choria/server.conf")
 
     def credential(self):
         return (self.folder / ("server.jwt" if USES_TOKENS else "ssl/certificate.pem")).read_text()
@@ -115,9 +116,8 @@ def wait_until_all_serve():
         )
 
     def all_answer():
-        collective = "choria" if USES_TOKENS else "mcollective"
-        replies = run(f'cd client && MCOLLECTIVE_CERTNAME=admin.mcollective "$LAB" ping client.conf {collective} 3s')
-        return sorted(replies.splitlines()) == sorted(f"{server.name} 0" for server in servers)
+        replies = run("client/choria req rpcutil ping --senders || true")
+        return sorted(replies.splitlines()) == sorted(server.name for server in servers)
 
     run("kubectl rollout status statefulset quartermaster")
     wait_for("a good verdict about all servers", is_settled)
@@ -127,7 +127,7 @@ def wait_until_all_serve():
 
 
 def prepare():
-    os.environ.update(LAB=LAB, USER="ann", PATH=f"{Path(PROGRAM).parent}:{os.environ['PATH']}")
+    os.environ.update(USER="ann", PATH=f"{Path(PROGRAM).parent}:{Path(CHORIA).parent}:{os.environ['PATH']}")
     run(f"ctr images tag localhost/quartermaster:{VERSION} {IMAGE}:{VERSION} {IMAGE}:next")
     subprocess.run(["helm", "package", CHART], check=True)
     os.rename(f"quartermaster-{VERSION}.tgz", f"quartermaster-chart-{VERSION}.tgz")
@@ -136,7 +136,7 @@ def prepare():
 def install():
     run(manual("quartermaster init").strip() + ("" if USES_TOKENS else " --certificates"))
     shutil.copytree("broker", "/etc/choria/broker", dirs_exist_ok=True)
-    start("broker.log", LAB, "choria-broker", "/etc/choria/broker/broker.conf")
+    start("broker.log", CHORIA, "broker", "run", "--config", "/etc/choria/broker/broker.conf")
 
     Path("values.yaml").write_text(manual("replicas: 3"))
     run(manual("helm install"))
@@ -187,7 +187,7 @@ def change_files():
     quartermaster("reprovision --outdated --wait --why test")
     wait_until_all_serve()
     for server in servers:
-        assert "ttl=77\n" in (server.folder / "server.cfg").read_text(), server.name
+        assert "ttl=77\n" in (server.folder / "server.conf").read_text(), server.name
 
 
 def upgrade_during_batch():

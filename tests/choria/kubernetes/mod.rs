@@ -3,7 +3,7 @@ use std::process::{Command, Stdio};
 
 use quartermaster_testkit::{repository, require};
 
-use super::support::lab::lab;
+use super::support::choria;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_quartermaster");
 
@@ -15,7 +15,7 @@ fn follow_manual(network: &str) {
         Command::new("unshare").args(["--net", "--mount", "--pid", "--fork", "true"]),
     );
     require::fetched("kubernetes");
-    let lab = lab().program();
+    let choria = choria::program(choria::NEW);
 
     // It is kept after a failure.
     let folder = tempfile::Builder::new().prefix("kubernetes-").tempdir().unwrap().keep();
@@ -27,7 +27,7 @@ fn follow_manual(network: &str) {
 
     run(tool("build-images").arg(PROGRAM).arg(&folder));
     let script = repository().join("tests/choria/kubernetes/manual.py");
-    run(tool("node").arg(&folder).arg(require::python()).arg(script).args([network, PROGRAM]).arg(lab));
+    run(tool("node").arg(&folder).arg(require::python()).arg(script).args([network, PROGRAM]).arg(choria));
     std::fs::remove_dir_all(folder).unwrap();
 }
 

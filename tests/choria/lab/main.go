@@ -1,6 +1,5 @@
-// Command lab runs real Choria components for the tests in this directory: the Choria Network Broker, a plain nats-server and
-// Choria Servers in provisioning mode, on free loopback ports with one directory per network. It also creates the network's
-// tokens, keys, certificates and configuration files, and records messages.
+// Command lab lets the tests in this directory ask Choria's libraries what its command line doesn't show: how they read
+// settings and verify credentials, and what passes a broker. It also writes the files of a site of the Choria Provisioner.
 //
 // Every long-running command ends when its stdin is closed, so that it doesn't outlive the test.
 package main
@@ -15,17 +14,8 @@ import (
 )
 
 const usage = `lab network plain|x509|issuer DIR PORT MONITOR-PORT NAME…   prepare a network in DIR with a server folder for every NAME
-lab broker DIR                            run the network's broker
-lab choria-broker FILE                    run a Choria broker with this configuration, for measurements
-lab server [--disable-tls] DIR/servers/NAME   run a server: provisioning mode until server.cfg says otherwise
-lab choria-server FILE                    the same with this configuration file and the machine's own name
-lab jwt keys|client ...                   stand in for these commands of choria
 lab tap DIR                               print what passes, a JSON object a line, the first being {"ready":true}
-lab stranger DIR NAME                     take NAME's provisioning lock as somebody else (plain networks)
 lab candidate DIR NAME                    take part in the provisioners' election as NAME, print won and lost
-lab reprovision DIR NAME                  call NAME back to provisioning mode as choria=operator (issuer networks)
-lab ping FILE COLLECTIVE TIME [FACT=X...] ping all servers with the client configuration FILE, print names and status codes
-lab call FILE COLLECTIVE TIME ACTION DATA the same with another action of rpcutil
 lab connect FILE [--disable-tls] TRIES    connect with the client configuration FILE, print the broker's name or the error
 lab read yaml|regexp                      say how the Choria Provisioner reads each input of the JSON list on stdin
 lab read inserted                         the same for settings, subjects and policies, as servers and brokers read them
@@ -52,34 +42,10 @@ func run(args []string) error {
 	switch {
 	case command == "network" && len(args) >= 5:
 		return prepareNetwork(args[0], args[1], args[2], args[3], args[4:])
-	case command == "broker":
-		return runBroker(untilOrphaned(), args[0])
-	case command == "choria-broker":
-		ctx, _ := signal.NotifyContext(context.Background(), syscall.SIGINT, syscall.SIGTERM)
-		return runChoria(ctx, args[0])
-	case command == "server" && args[0] == "--disable-tls" && len(args) == 2:
-		return runServer(untilOrphaned(), args[1], true)
-	case command == "server":
-		return runServer(untilOrphaned(), args[0], false)
-	case command == "choria-server":
-		ctx, _ := signal.NotifyContext(context.Background(), syscall.SIGINT, syscall.SIGTERM)
-		return runServerAs(ctx, args[0], "", false)
-	case command == "jwt" && args[0] == "keys" && len(args) == 3:
-		return jwtKeys(args[1], args[2])
-	case command == "jwt" && args[0] == "client" && len(args) >= 4:
-		return jwtClient(args[1], args[2], args[3], args[4:])
 	case command == "tap":
 		return tap(untilOrphaned(), args[0])
-	case command == "stranger" && len(args) == 2:
-		return takeLock(args[0], args[1])
 	case command == "candidate" && len(args) == 2:
 		return runCandidate(untilOrphaned(), args[0], args[1])
-	case command == "reprovision" && len(args) == 2:
-		return reprovision(folder{args[0]}, args[1])
-	case command == "ping" && len(args) >= 3:
-		return call(args[0], args[1], args[2], "ping", "{}", args[3:]...)
-	case command == "call" && len(args) == 5:
-		return call(args[0], args[1], args[2], args[3], args[4])
 	case command == "connect" && len(args) >= 2:
 		return connectOnce(args[0], args[1] == "--disable-tls", args[len(args)-1])
 	case command == "read" && args[0] == "inserted":
@@ -103,7 +69,7 @@ func run(args []string) error {
 }
 
 // untilOrphaned returns a context that is cancelled on SIGINT and SIGTERM. When stdin is closed, the process exits immediately,
-// because the test has ended and a graceful shutdown would only keep the broker's port busy.
+// because the test has ended.
 func untilOrphaned() context.Context {
 	ctx, _ := signal.NotifyContext(context.Background(), syscall.SIGINT, syscall.SIGTERM)
 	go func() {

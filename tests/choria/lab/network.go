@@ -68,6 +68,12 @@ func preparePlain(f folder, d description) (string, error) {
 	}
 	url := fmt.Sprintf("nats://127.0.0.1:%d", d.Port)
 	err = firstError(
+		// Servers in provisioning mode always use TLS, and a provisioner with choria_insecure doesn't.
+		f.write("broker.conf", lines(
+			fmt.Sprintf("listen: 127.0.0.1:%d", d.Port),
+			fmt.Sprintf("tls {cert_file: %q, key_file: %q, timeout: 10}", f.in("cert.pem"), f.in("key.pem")),
+			"allow_non_tls: true",
+		), 0o644),
 		f.write("choria.cfg", lines(
 			"identity = provisioner.example.net",
 			"plugin.choria.middleware_hosts = "+url,
@@ -264,7 +270,7 @@ func (f folder) provisionerConfig(d description, kind ...string) error {
 }
 
 func provisioningClaims(url string) (*tokens.ProvisioningClaims, error) {
-	return tokens.NewProvisioningClaims(false, true, nodeToken, "", "", []string{url}, "", "", "", "choria", issuerText, day)
+	return tokens.NewProvisioningClaims(false, true, nodeToken, "", "", []string{url}, "", "", "/etc/choria/facts.json", "choria", issuerText, day)
 }
 
 func brokerToken(f folder, issuer ed25519.PrivateKey) error {

@@ -1,7 +1,6 @@
 package main
 
 import (
-	"context"
 	"crypto/rand"
 	"crypto/tls"
 	"crypto/x509"
@@ -11,10 +10,6 @@ import (
 	"os"
 	"time"
 
-	"github.com/choria-io/go-choria/choria"
-	"github.com/choria-io/go-choria/config"
-	"github.com/choria-io/go-choria/inter"
-	"github.com/choria-io/go-choria/protocol"
 	"github.com/choria-io/tokens"
 	"github.com/golang-jwt/jwt/v5"
 )
@@ -89,36 +84,4 @@ func certify(f folder, inputFile, life string) error {
 	}
 	reply["certificate"], reply["ca"] = block("CERTIFICATE", der), block("CERTIFICATE", ca.Leaf.Raw)
 	return json.NewEncoder(os.Stdout).Encode(reply)
-}
-
-// reprovision calls a running server back with Choria's own client library. The tap shows the reply.
-func reprovision(f folder, server string) error {
-	cfg, err := config.NewConfig(f.in("choria.cfg"))
-	if err != nil {
-		return err
-	}
-	cfg.Choria.ChoriaSecurityTokenFile, cfg.Choria.ChoriaSecuritySeedFile = f.in("operator.jwt"), f.in("fleet.seed")
-	fw, err := choria.NewWithConfig(cfg)
-	if err != nil {
-		return err
-	}
-	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
-	defer cancel()
-	connection, err := fw.NewConnector(ctx, fw.MiddlewareServers, "operator", fw.Logger("operator"))
-	if err != nil {
-		return err
-	}
-	call := fmt.Appendf(nil, `{"agent":"choria_provision","action":"reprovision","data":{"token":%q}}`, nodeToken)
-	message, err := fw.NewMessage(call, "choria_provision", "choria", inter.RequestMessageType, nil)
-	if err != nil {
-		return err
-	}
-	message.SetProtocolVersion(protocol.RequestV2)
-	message.SetDiscoveredHosts([]string{server})
-	return firstError(
-		message.SetType(inter.DirectRequestMessageType),
-		message.SetReplyTo(message.ReplyTarget()),
-		connection.Publish(message),
-		connection.Nats().Flush(),
-	)
 }

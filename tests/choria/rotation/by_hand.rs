@@ -112,10 +112,8 @@ fn issuer() {
     assert!(!network.rotate("status --dir ../new").contains("token   other"));
 
     // A machine that is only pointed at the new broker.
-    network
-        .folder
-        .run("sed -i 's|choria.example.net|choria2.example.net|; s|/servers/|/left/|' left/*/server.cfg");
-    network.restart("left", "\"$LAB\" server left/web2.example.net");
+    network.folder.run("sed -i 's|choria.example.net|choria2.example.net|' left/*/server.conf");
+    network.restart("left", "boot left/web2.example.net");
     network.logs("left", "Authorization Violation");
 }
 

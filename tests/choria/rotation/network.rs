@@ -134,15 +134,7 @@ impl Network {
 
     /// Waits until exactly these servers answer Choria's own client.
     pub fn answers(&self, client: &str, servers: &[&str]) {
-        let collective = if self.uses_tokens() { "choria" } else { "mcollective" };
-        let expected: Vec<_> = servers.iter().map(|name| format!("{name}.example.net 0")).collect();
-
-        eventually_blocking_within(PATIENCE, &format!("answers of {servers:?}"), || {
-            let output = self
-                .folder
-                .attempt(&format!("cd {client}; \"$LAB\" ping client.conf {collective} 2s | sort"));
-            String::from_utf8(output.stdout).unwrap().lines().eq(&expected).then_some(())
-        });
+        self.folder.obey(&format!("{client}/choria req rpcutil ping"), servers);
     }
 
     fn uses_tokens(&self) -> bool {

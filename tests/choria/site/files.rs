@@ -232,8 +232,9 @@ fn handed_over_logins_stay_valid() {
     has(&folder.run("quartermaster site apply"), "All files match");
     has(&folder.run("quartermaster init --renew"), "Not renewed:\n  clients/x/admin.jwt");
 
-    fs::write(folder.file("bin/choria"), "#!/bin/sh\necho ${PWD##*/} $MCOLLECTIVE_CERTNAME $*").unwrap();
-    assert_eq!(folder.run("laptop/choria ping"), "laptop x ping --config client.conf\n");
+    let settings = folder.run("laptop/choria tool config");
+    has(&settings, "laptop/client.conf");
+    has(&settings, "laptop/choria.conf");
 
     folder.run(
         "rm provisioner/signer.seed; quartermaster site apply --missing clients/x --missing provisioner",

@@ -7,7 +7,7 @@ use crate::support::folder::{block, blocks};
 use crate::support::process::Process;
 use crate::support::{PATIENCE, eventually_blocking_within};
 
-const SERVER_CONFIG: &str = "servers/web1.example.net/server.cfg";
+const SERVER_CONFIG: &str = "servers/web1.example.net/server.conf";
 
 /// Repeats a script until it succeeds with these words.
 fn until(folder: &Folder, script: &str, words: &str) {
@@ -80,9 +80,9 @@ fn operators(option: &str, collective: &str) {
 
     // Choria's status 0 is success, and 1 a refusal.
     let answers = |who: &str, action: &str, status: u8| {
-        let call = format!(
-            r#"cd laptops/{who}; "$LAB" call client.conf {collective} 1s {action} '{{"item":"identity"}}'"#
-        );
+        let input = if action == "get_config_item" { "item=identity" } else { "" };
+        let summary = r#"jq -r '.replies[] | "\(.sender) \(.statuscode)"'"#;
+        let call = format!("laptops/{who}/choria req rpcutil {action} {input} --json | {summary}");
         until(&folder, &call, &format!("web1.example.net {status}\n"));
     };
     answers("oncall", "get_config_item", 0);

@@ -1,5 +1,6 @@
-//! A folder in which commands of the documentation run, with the lab in place of `choria`, `scp` and `ssh`.
+//! A folder in which commands of the documentation run, with Choria's own program, and stand-ins for `scp` and `ssh`.
 use std::fs;
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
@@ -8,10 +9,11 @@ use quartermaster_testkit::files::write_script;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use super::lab::lab;
+use super::choria;
 use super::process::Process;
 use super::{PATIENCE, eventually_blocking_within};
 
+const PROGRAM: &str = env!("CARGO_BIN_EXE_quartermaster");
 const PROGRAMS: [(&str, &str); 4] = [
     // Tests run side by side, so each needs a port of its own.
     (
@@ -19,8 +21,9 @@ const PROGRAMS: [(&str, &str); 4] = [
         r#"case "$*" in init*--names*) set -- "$@" --listen "$LISTEN" ;; esac; exec "$QUARTERMASTER" "$@""#,
     ),
     (
-        "choria",
-        r#"case "$*" in "broker run --config "*) exec "$LAB" choria-broker "$4" ;; "jwt "*) exec "$LAB" "$@" ;; *) exit 1 ;; esac"#,
+        "boot",
+        r#"choria="$HOME/bin/choria-${1##*/}"; [ -e "$choria" ] || choria="$HOME/bin/choria"
+           exec on-machine "$1" "$choria" server --config=/etc/choria/server.conf"#,
     ),
     (
         "scp",
@@ -28,7 +31,7 @@ const PROGRAMS: [(&str, &str); 4] = [
     ),
     (
         "ssh",
-        r#"case "$*" in *" systemctl restart choria-server") ;; *) exit 1 ;; esac; exec "$LAB" server "$HOME/servers/$1.example.net""#,
+        r#"case "$*" in *" systemctl restart choria-server") ;; *) exit 1 ;; esac; exec boot "$HOME/servers/$1.example.net""#,
     ),
 ];
 
@@ -73,9 +76,17 @@ impl Folder {
             write_script(&file, script);
         }
         let mesh = quartermaster_lab::program("quartermaster-mesh").unwrap();
-        std::os::unix::fs::symlink(mesh, dir.path().join("bin/quartermaster-mesh")).unwrap();
+        for program in [mesh, choria::on_machine(), choria::program(choria::NEW)] {
+            symlink(&program, dir.path().join("bin").join(program.file_name().unwrap())).unwrap();
+        }
         let replacements = vec![("choria.example.net", format!("localhost:{}", free_port()))];
         Self { processes: Vec::new(), replacements, listen: format!("127.0.0.1:{}", free_port()), dir }
+    }
+
+    /// Gives a server its own copy of this version of Choria.
+    pub fn install(&self, server: &str, version: &str) {
+        let copy = format!("bin/choria-{server}.example.net");
+        self.run(&format!("cp '{}' {copy}", choria::program(version).display()));
     }
 
     pub fn file(&self, name: &str) -> PathBuf {
@@ -108,8 +119,7 @@ impl Folder {
         shell
             .env("HOME", self.dir.path())
             .env("QM_MESH_SITE", self.file("keys"))
-            .env("LAB", lab().program())
-            .env("QUARTERMASTER", env!("CARGO_BIN_EXE_quartermaster"));
+            .env("QUARTERMASTER", std::env::var("QM_TESTED_PROGRAM").as_deref().unwrap_or(PROGRAM));
         shell
     }
 
@@ -170,11 +180,18 @@ impl Folder {
         });
     }
 
-    /// Waits until web1 lets the client of `init` ping it.
+    /// Waits until web1 obeys the admin of `init`.
     pub fn client_is_allowed(&self, collective: &str) {
-        eventually_blocking_within(PATIENCE, "an answer for the client", || {
-            let output = self.attempt(&format!("\"$LAB\" ping client/client.conf {collective} 2s")).stdout;
-            (output == b"web1.example.net 0\n").then_some(())
+        self.obey(&format!("client/choria req rpcutil ping --target {collective}"), &["web1"]);
+    }
+
+    /// Waits until a `choria req` succeeds on exactly these servers.
+    pub fn obey(&self, request: &str, servers: &[&str]) {
+        let expected: Vec<_> = servers.iter().map(|name| format!("{name}.example.net")).collect();
+
+        eventually_blocking_within(PATIENCE, &format!("{servers:?} to obey `{request}`"), || {
+            let output = self.attempt(&format!("timeout 30 {} --senders | sort", request.trim_end())).stdout;
+            String::from_utf8(output).unwrap().lines().eq(&expected).then_some(())
         });
     }
 }

@@ -73,15 +73,8 @@ impl Lab {
         Self::run_in(home, &self.program)
     }
 
-    /// Like [`Self::command`], from a copy of the program at `file`.
-    pub fn copy(&self, file: &Path, home: &Path) -> Command {
-        std::fs::hard_link(&self.program, file).expect("a copy of the lab");
-        let mut command = Self::run_in(home, file);
-        command.env("LAB_PROGRAM", &self.program);
-        command
-    }
-
-    fn run_in(home: &Path, program: &Path) -> Command {
+    /// The same for any program.
+    pub fn run_in(home: &Path, program: &Path) -> Command {
         let mut command = Command::new(program);
         command
             .env_clear()

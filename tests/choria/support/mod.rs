@@ -1,5 +1,6 @@
-//! Test support: the [`lab`] program, one of its [`network`]s with a [`tap`] that records messages, the helper of a [`site`] and
+//! Test support: [`choria`], the [`lab`] program, one of its [`network`]s with a [`tap`] that records messages, the helper of a [`site`] and
 //! its [`repository`] of releases, the [`provisioner`] to test, the files of a [`server`], and a [`folder`] for `init`.
+pub mod choria;
 pub mod folder;
 pub mod json;
 pub mod lab;

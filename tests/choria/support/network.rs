@@ -2,11 +2,13 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Output, Stdio};
 
+use quartermaster_testkit::require;
 use serde_json::Value;
 use tempfile::TempDir;
 
+use super::choria;
 use super::lab::Lab;
 use super::process::Process;
 use super::server::Server;
@@ -51,7 +53,12 @@ impl Network {
         let facts: Value =
             serde_json::from_slice(&fs::read(path.join("network.json")).expect("network.json"))
                 .expect("JSON");
-        let broker = Process::start(lab.command(path).args(["broker", dir]), &path.join("broker.log"));
+        let (program, words) = match kind {
+            Kind::Plain => (require::nats_server().to_owned(), &[][..]),
+            Kind::X509 | Kind::Issuer => (choria::program(choria::NEW), &["broker", "run"][..]),
+        };
+        let mut broker = Lab::run_in(path, &program);
+        let broker = Process::start(broker.args(words).arg("--config=broker.conf"), &path.join("broker.log"));
         let tap = Tap::start(lab.command(path).args(["tap", dir]), &path.join("tap.log"));
         Self {
             lab,
@@ -67,25 +74,26 @@ impl Network {
 
     /// Starts a server and waits until it has announced itself in provisioning mode.
     pub fn start_server(&mut self, name: &'static str) {
-        let command = self.lab.command(self.path());
-        self.start(name, command);
+        self.start_version(name, choria::NEW);
     }
 
-    /// Starts a server from its own copy of the program, which an upgrade can replace.
-    pub fn start_upgradable_server(&mut self, name: &'static str) {
-        let program = self.server(name).folder().join("choria");
-        let command = self.lab.copy(&program, self.path());
-        self.start(name, command);
+    pub fn start_version(&mut self, name: &'static str, version: &str) {
+        let build = if self.kind == Kind::Plain { choria::without_tls } else { choria::program };
+        self.start_server_from(name, &build(version));
     }
 
-    fn start(&mut self, name: &'static str, mut command: Command) {
-        command.arg("server");
-        if self.kind == Kind::Plain {
-            // Only affects normal mode. In provisioning mode a server always uses TLS.
-            command.arg("--disable-tls");
-        }
+    /// The same with this `choria`.
+    pub fn start_server_from(&mut self, name: &'static str, program: &Path) {
         let server = self.server(name);
-        let process = Process::start(command.arg(server.folder()), &self.path().join(format!("{name}.log")));
+        let mut command = Lab::run_in(self.path(), &choria::on_machine());
+        command.args([server.folder(), program]).args([
+            "server",
+            "run",
+            "--config",
+            &server.path("server.conf"),
+        ]);
+
+        let process = Process::start(&mut command, &self.path().join(format!("{name}.log")));
         self.servers.insert(name, process);
         self.tap.startup(name, "provision_mode_server", 1);
     }
@@ -113,6 +121,25 @@ impl Network {
         let mut command = self.lab.command(self.path());
         let log = self.path().join(format!("candidate-{name}.log"));
         Process::start(command.arg("candidate").arg(self.path()).arg(name), &log)
+    }
+
+    /// Runs `choria` as an operator: `choria=operator` with an issuer, and otherwise `choria=tap.mcollective`.
+    pub fn client(&self, collective: &str, words: &str) -> Output {
+        let login = fs::read_to_string(self.file("choria.cfg")).unwrap();
+        let login = login.replace("signer.jwt", "operator.jwt").replace("signer.seed", "fleet.seed");
+        let login = login.replace("provisioner.", "tap.");
+        fs::write(self.file("client.cfg"), format!("{login}collectives = {collective}\nloglevel = error\n"))
+            .unwrap();
+
+        let mut command = Lab::run_in(self.path(), &choria::program(choria::NEW));
+        command
+            .args(words.split(' '))
+            .arg("--config=client.cfg")
+            .env("MCOLLECTIVE_CERTNAME", "tap.mcollective");
+        if self.kind == Kind::Plain {
+            command.env("INSECURE_YES_REALLY", "true");
+        }
+        command.stdin(Stdio::null()).output().unwrap()
     }
 
     /// Runs a command of the lab for this network.

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 
 /// The version of the release.
-pub const VERSION: &str = "0.99.0";
+pub const VERSION: &str = super::choria::NEW;
 
 /// A running repository. It stops on drop.
 pub struct Repository {

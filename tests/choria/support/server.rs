@@ -38,7 +38,7 @@ impl Server {
 
     /// Its configuration file: the comment that says who wrote it, and the settings.
     pub fn configuration(&self) -> (String, BTreeMap<String, String>) {
-        let text = self.text("server.cfg");
+        let text = self.text("server.conf");
         let mut lines = text.lines();
         let comment = lines.next().unwrap_or_default().to_owned();
         let settings = lines

@@ -88,7 +88,7 @@ fn constrained_signer_locks_nobody_out() {
     network.deliver("web3.lab");
     network.boot("web3.lab");
     network.logs("instance", "name constraints that do not allow web3.lab.example.net");
-    assert!(!network.folder.file("servers/web3.lab.example.net/server.cfg").exists());
+    assert!(!network.folder.file("servers/web3.lab.example.net/server.conf").exists());
     assert!(!network.folder.text("provisioner/state/issued-certificates.jsonl").contains("web3"));
 
     replace_signer(&network.folder, ONLY_BROKERS);

@@ -6,6 +6,7 @@ pub mod vault;
 use serde_json::Value;
 
 use crate::support::folder::Folder;
+use crate::support::lab::lab;
 
 const CONFIG: &str = "provisioner/provisioner.yaml";
 const INIT: &str = "quartermaster init --broker choria.example.net --names '*.example.net'";
@@ -15,7 +16,8 @@ const BELOW_ROOT: &str = "-subj /CN=issuing -CA offline/ca.pem -CAkey offline/ca
 /// The answers of `lab read`.
 fn ask_go(folder: &Folder, question: &str, inputs: &Value) -> Vec<Value> {
     std::fs::write(folder.file("inputs.json"), inputs.to_string()).unwrap();
-    serde_json::from_str(&folder.run(&format!("\"$LAB\" read {question} < inputs.json"))).unwrap()
+    let lab = lab().program().display();
+    serde_json::from_str(&folder.run(&format!("'{lab}' read {question} < inputs.json"))).unwrap()
 }
 
 /// Whether it succeeds, and its output with single spaces.

@@ -257,5 +257,5 @@ fn unusable_ca_or_role_is_rehearsed() {
     network.deliver("web2");
     network.boot("web2");
     network.logs("instance", "the broker would refuse it");
-    assert!(!network.folder.file("servers/web2.example.net/server.cfg").exists());
+    assert!(!network.folder.file("servers/web2.example.net/server.conf").exists());
 }

@@ -8,10 +8,6 @@ use serde_json::Value;
 use crate::packaging::machine::Machine;
 use crate::support::free_port;
 
-#[expect(dead_code, reason = "the tests of tests/choria use the rest")]
-#[path = "../../choria/support/lab.rs"]
-pub mod lab;
-
 fn blocks(language: &str) -> Vec<String> {
     let page =
         concat!(include_str!("../../../docs/admission.md"), include_str!("../../../docs/mesh/setup.md"));
@@ -38,14 +34,15 @@ fn from_power_on_to_files(option: &str) {
     require::programs(&["ssh-keygen", "openssl"]);
     let blocks = blocks("sh");
     let machine = Machine::boot();
-    let lab = machine.bring(lab::lab().program());
+    let program = machine.bring(require::fetched("choria"));
     let nats = machine.bring(require::nats_server());
     machine.install();
 
     let [choria, mesh, page] = [(); 3].map(|()| free_port());
     machine.must("mkdir -p /srv/site /etc/choria /etc/ssh");
-    machine.put("/usr/local/bin/choria", &format!("#!/bin/sh\nexec '{lab}' choria-broker \"$4\"\n"));
-    machine.must(&format!("chmod +x /usr/local/bin/choria && ln -s '{nats}' /usr/local/bin/nats-server"));
+    machine.must(&format!(
+        "ln -s '{program}' /usr/local/bin/choria && ln -s '{nats}' /usr/local/bin/nats-server"
+    ));
     // The operator's programs run on the same machine. A command is repeated until the one before it has started.
     let operator = |line: &str| {
         // Equal ports stay equal.
@@ -87,7 +84,7 @@ fn from_power_on_to_files(option: &str) {
         "cloud-init",
         "[Service]\nType=oneshot\nRemainAfterExit=yes\nExecStart=/bin/sh -ec 'sleep 1; . /usr/local/bin/cloud-init'",
     );
-    unit("choria-server", &format!("[Service]\nExecStart={lab} choria-server /etc/choria/server.conf"));
+    unit("choria-server", &format!("[Service]\nExecStart={program} server --config=/etc/choria/server.conf"));
 
     // The boot. From here on, the test only looks.
     machine.must("systemctl start --no-block multi-user.target");

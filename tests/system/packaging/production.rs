@@ -8,7 +8,6 @@ use regex::Regex;
 
 use super::machine::Machine;
 use super::shipped::{BINARY, package, run, text_of};
-use crate::admission::boot::lab::lab;
 use crate::support::free_port;
 
 const GUIDE: &str = include_str!("../../../docs/production.md");
@@ -22,7 +21,7 @@ const STEPS: [&str; 7] =
 fn guide_works_as_printed_slow() {
     require::programs(&["/usr/bin/ssh-keygen", "/usr/bin/openssl", "/usr/bin/curl"]);
     let machine = Machine::boot();
-    let choria = machine.bring(lab().program());
+    let choria = machine.bring(require::fetched("choria"));
     let script = machine.bring(repository().join("tests/system/packaging/production.sh"));
     machine.must(&format!("mkdir -p /srv && ln -s {} /srv/docs", machine.bring(repository().join("docs"))));
 
@@ -32,7 +31,7 @@ fn guide_works_as_printed_slow() {
         "{welcome}"
     );
 
-    let settings = format!("LAB={choria} BROKER={} WEB={}", free_port(), free_port());
+    let settings = format!("CHORIA={choria} BROKER={} WEB={}", free_port(), free_port());
     for step in STEPS {
         machine.must(&format!("{settings} bash {script} {step}"));
     }

@@ -1,6 +1,6 @@
 # shellcheck shell=bash
 # Follows docs/production.md on one machine, which is also the server web1. Each function is a step.
-# The caller sets LAB to the program that stands for Choria, and BROKER and WEB to free ports.
+# The caller sets CHORIA to Choria's program, and BROKER and WEB to free ports.
 set -eux
 
 eventually() {
@@ -32,7 +32,7 @@ scp() { cp "${@/web1:/}"; }
 ssh() { sh -ec "$2"; }
 
 add_unit() {
-  printf '[Service]\nUser=root\nExecStart=%s\n[Install]\nWantedBy=multi-user.target\n' "$LAB $1 $2" \
+  printf '[Service]\nUser=root\nExecStart=%s\n[Install]\nWantedBy=multi-user.target\n' "$CHORIA ${1#choria-} run --config=$2" \
     >"/etc/systemd/system/$1.service"
 }
 

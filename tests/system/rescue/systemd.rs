@@ -1,6 +1,7 @@
 //! Follows docs/renewal.md#rescue-locked-out-servers under systemd, with a real Choria broker and server and the files of `init`.
 
-use crate::admission::boot::lab::lab;
+use quartermaster_testkit::require;
+
 use crate::packaging::machine::Machine;
 use crate::support::free_port;
 
@@ -21,10 +22,10 @@ struct RescueMachine {
 impl RescueMachine {
     fn new(init: &str, unit: &str) -> Self {
         let machine = Machine::boot();
-        let lab = machine.bring(lab().program());
+        let choria = machine.bring(require::fetched("choria"));
         let program = machine.bring(env!("CARGO_BIN_EXE_quartermaster"));
         machine.must(&format!(
-            "mkdir -p /srv/site /etc/choria; ln -sf {lab} {program} /usr/bin/
+            "mkdir -p /srv/site /etc/choria; ln -sf {choria} {program} /usr/bin/
              hostname web1.example.net; echo '127.0.0.1 localhost web1.example.net' > /etc/hosts"
         ));
 
@@ -40,9 +41,9 @@ impl RescueMachine {
         ));
         site.rules = site.must("cat provisioner/rules.yaml");
 
-        site.add_unit("broker", "lab choria-broker /srv/site/broker/broker.conf");
+        site.add_unit("broker", "choria broker run --config=/srv/site/broker/broker.conf");
         site.add_unit("quartermaster", "quartermaster run\nWorkingDirectory=/srv/site");
-        site.add_unit("choria-server", &format!("lab choria-server {CONFIG}\nKillMode=process\n{unit}"));
+        site.add_unit("choria-server", &format!("choria server --config={CONFIG}\nKillMode=process\n{unit}"));
 
         site.must(
             PAGE.split("```sh\n")
@@ -166,9 +167,9 @@ fn wrong_port(init: &str, collective: &str) {
     assert_eq!(site.said("Rescuing this server, because its configuration has never connected"), 3);
     site.must("test ! -e /var/lib/quartermaster-rescue/saved");
 
-    let ping = format!("cd client; HOME=/root lab ping client.conf {collective} 2s");
-    site.until(&format!("{ping} role=web | grep -x 'web1.example.net 0'"));
-    assert_eq!(site.must(&format!("{ping} role=db")), "");
+    let ping = format!("HOME=/root USER=root client/choria ping --names --target {collective} -F");
+    site.until(&format!("{ping} role=web | grep -x web1.example.net"));
+    assert!(!site.must(&format!("{ping} role=db || true")).contains("web1"));
 }
 
 #[test]

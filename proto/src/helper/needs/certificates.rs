@@ -35,7 +35,7 @@ impl Judge<'_> {
             files.iter().map(|(name, ..)| key(name)).filter(|key| self.setting(key).is_none()).collect();
         if !unset.is_empty() {
             let problem = format!(
-                "without `{}`, the server exits unless it runs with --disable-tls",
+                "without `{}`, the server exits unless Choria was built without TLS",
                 unset.join("`, `")
             );
             return if is_certified { self.unfit(problem) } else { self.unfit_here(problem) };
