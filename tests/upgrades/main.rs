@@ -2,6 +2,7 @@
 #![cfg(test)]
 
 mod corpus;
+mod formats;
 mod interface;
 mod journal;
 mod network;
@@ -13,6 +14,7 @@ mod steps_folder;
 
 #[path = "."]
 mod slow {
+    pub mod instances;
     pub mod providers;
     pub mod runs;
     pub mod scenarios;
