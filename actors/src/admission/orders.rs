@@ -180,6 +180,11 @@ impl Admissions {
             invitation.terms.is_cancelled = true;
             Ok(Some(AdmissionValue::Invitation(invitation)))
         };
+        if let Ok(Some(cancelled)) = cancel(self.store.get(&key).as_ref())
+            && self.store.refresh_or_replace(&key, cancelled).await?
+        {
+            return Ok(Some(true));
+        }
         self.store.change(&key, cancel).await.map(Some)
     }
 

@@ -213,7 +213,8 @@ impl Admissions {
     pub async fn remove_machine(&self, name: &Identity, order: RemovalOrder) -> Result<bool, OrderError> {
         // An unreadable entry may bind the name, so its stand-in doesn't free it.
         let mut bound = self.entry(name);
-        bound.binding.key = Some(self.last_key(name).unwrap_or_else(MachineKey::unknown));
+        let owner = order.key.clone().or_else(|| self.last_key(name));
+        bound.binding.key = Some(owner.unwrap_or_else(MachineKey::unknown));
         self.store.refresh_or_replace(&name_key(name), AdmissionValue::Name(bound)).await?;
 
         let RemovalOrder { by, why, revokes, key, expires } = order;

@@ -284,6 +284,10 @@ impl AdmissionStore {
         bucket.mirrored().update(key, None, replace).await?;
 
         if is_unreadable {
+            tracing::warn!(
+                key,
+                "replaced an entry that could not be read, by what this instance knew before"
+            );
             self.refresh(key).await?;
         }
         Ok(is_unreadable)

@@ -73,9 +73,9 @@ impl OwnConnection {
         let LinkState::Connected { server, .. } = &link.state else { return Vec::new() };
         let Ok(broker) = ServerAddress::parse(server) else { return Vec::new() };
 
-        if *number != link.counters.connects || known.is_empty() {
+        if *number != link.connects || known.is_empty() {
             *known = addresses(&[(broker.host().to_owned(), broker.port())], resolver).await;
-            *number = link.counters.connects;
+            *number = link.connects;
         }
         known.clone()
     }

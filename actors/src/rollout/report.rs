@@ -215,6 +215,14 @@ impl Rollout {
                 obstacles.push(format!("no server is configured until JetStream can be used: {error}"));
             }
         }
+        // It may be that of a server whose loss has paused provisioning.
+        if let Some(name) = state.bucket.unreadable.first() {
+            let records = counted(state.bucket.unreadable.len(), "record", "records");
+            obstacles.push(format!(
+                "the shared record of {name} cannot be read ({records} in all): upgrade this instance, \
+                 or run `quartermaster forget {name} --why unreadable`"
+            ));
+        }
 
         let issues_tokens = self.settings.token_validity.is_some();
         if issues_tokens && let Some(error) = state.signer_error() {
@@ -267,13 +275,6 @@ impl Rollout {
             let names = counted(state.census.cloned.len(), "name", "names");
             warnings.push(format!(
                 "several running machines answer to one name, such as {name} ({names} in all): switch the clones off"
-            ));
-        }
-        if let Some(name) = state.bucket.unreadable.first() {
-            let records = counted(state.bucket.unreadable.len(), "record", "records");
-            warnings.push(format!(
-                "the shared record of {name} cannot be read ({records} in all): upgrade this instance, \
-                 or run `quartermaster forget {name} --why unreadable`"
             ));
         }
 

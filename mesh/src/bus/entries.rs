@@ -65,7 +65,7 @@ impl BucketEntry {
         Some(Self { key, revision, value, time, subject, signature, mark, format })
     }
 
-    fn check_format(&self, bucket: &str) -> Result<(), NewerFormat> {
+    pub(crate) fn check_format(&self, bucket: &str) -> Result<(), NewerFormat> {
         format::check_up_to(format::of_bucket(bucket), self.subject.escape_debug(), self.format)
     }
 

@@ -16,7 +16,7 @@ use serde_json::Value;
 use super::broker::ACCOUNTS;
 use super::succession::NEXT;
 use super::{Intent, MAX_LOGIN_SECONDS, OwnBroker, prepare_service};
-use crate::bus::entries::{load, load_readable, save};
+use crate::bus::entries::{get_in_any_format, load, load_readable, save};
 use crate::bus::login::{Connections, connect, unverified_claims};
 use crate::bus::request::stream_config;
 use crate::bus::{BrokerError, Bus, Credentials};
@@ -29,6 +29,7 @@ use crate::wire::accounts::Account;
 use crate::wire::join::JoinRequest;
 use crate::wire::join::purpose;
 use crate::wire::key::{MACHINES, MEMBERS};
+use crate::wire::message::decode;
 use crate::wire::nkey::PublicNkey;
 use crate::wire::rollout::SignedText;
 
@@ -174,14 +175,7 @@ impl OwnBroker {
 
         // A failure to store the list is only returned after the brokers have received the accounts.
         let saved = loop {
-            // An unreadable list is not replaced. The brokers' JWT has its revocations too.
-            let (signed, revision) = match load::<SignedText>(state, MEMBERS, ACCESS).await {
-                Ok((signed, revision)) => (signed, Ok(revision)),
-                Err(unreadable @ (BrokerError::Newer(_) | BrokerError::Invalid(_))) => {
-                    (None, Err(unreadable))
-                }
-                Err(error) => return Err(error.into()),
-            };
+            let (signed, revision) = stored_list(state).await?;
             // These are older lists with revocations that the current one lacks.
             let unmerged: Vec<SignedText> = load_readable(state, MEMBERS, &format!("{UNMERGED}.*")).await?;
             let stored = signed.as_ref().and_then(|signed| Access::open(signed, &pins));
@@ -252,6 +246,18 @@ impl OwnBroker {
         send_newer_lists(&system, state, &pins, access.list.updated).await?;
         saved
     }
+}
+
+/// The list on the broker as far as it can be read, and its revision, or why it must not be replaced.
+async fn stored_list(state: &Bus) -> Result<(Option<SignedText>, Result<u64, BrokerError>), BrokerError> {
+    let Some(entry) = get_in_any_format(state, MEMBERS, ACCESS).await? else { return Ok((None, Ok(0))) };
+
+    let signed = entry.value.as_deref().map(decode).transpose();
+    Ok(match (signed, entry.check_format(MEMBERS)) {
+        (signed, Err(newer)) => (signed.unwrap_or_default(), Err(newer.into())),
+        (Err(damage), Ok(())) => (None, Err(damage.into())),
+        (Ok(signed), Ok(())) => (signed, Ok(entry.revision)),
+    })
 }
 
 /// Another operator may have sent a newer list just before ours, which was updated at `sent`. This sends the

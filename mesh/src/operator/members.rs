@@ -133,7 +133,11 @@ impl Operator {
 
         // Revoke the keys before any error is returned. Otherwise a machine could prevent its removal by
         // filling the broker's store, so that its record can't be saved.
-        self.revoke(&members).await?;
+        let unreadable_list = match self.revoke(&members).await {
+            Ok(()) => None,
+            Err(error @ (MeshError::Newer(_) | MeshError::Fault(_))) => Some(error),
+            Err(error) => return Err(error),
+        };
         stream::iter(&members)
             .map(|member| delete_records(&connections, member.node()))
             .buffered(AT_ONCE)
@@ -153,6 +157,12 @@ impl Operator {
                 );
                 break;
             }
+        }
+
+        if let Some(error) = unreadable_list {
+            return Err(MeshError::refused(format!(
+                "the brokers refuse the keys now, but that could not be stored, so repeat this command later: {error}"
+            )));
         }
         Ok(members.into_iter().map(|member| member.request.keys.node).collect())
     }

@@ -128,6 +128,8 @@ async fn rollout_of_unreadable_plan_waits() {
     team.kill("serve");
     team.run("config set @web app title bad").await;
     make_plans_unreadable(&team).await;
+    team.ok("group remove web web1 --now").await;
+    assert_eq!(team.json("rollout status app").await["state"], "running");
 
     team.start("serve2", "serve --state-dir serve");
 

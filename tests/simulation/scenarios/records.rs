@@ -64,7 +64,7 @@ fn unreadable_record_stays_until_it_is_forgotten() {
             site.client().request(&subject, record).await;
             site.warns(SOON, 0, "the shared record of web1.example.net cannot be read").await;
 
-            let fleet = site.servers("web", 1).await;
+            let fleet = site.servers("web", 2).await;
             sleep(Duration::from_mins(2)).await;
             assert_eq!(fleet.configures(), 0);
 

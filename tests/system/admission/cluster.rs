@@ -101,7 +101,8 @@ async fn what_servers_do_to_the_bucket_is_undone() {
 async fn machine_is_revoked_despite_newer_entries_slow() {
     let (site, _dir, mut members) = cluster().await;
     let invited =
-        members[0].command(&["invite", "web*", "--json"]).await.json()["answers"][0]["invited"].take();
+        members[0].command(&["invite", "web*", "--uses=2", "--json"]).await.json()["answers"][0]["invited"]
+            .take();
     let secret = secret_of(invited["file"].as_str().unwrap());
     let own = site.servers("web", 1, showing(1, Some(&secret))).await;
     own.wait_until_all_provisioned(FLEET_PATIENCE).await.unwrap();
@@ -121,23 +122,23 @@ async fn machine_is_revoked_despite_newer_entries_slow() {
     let store = bucket(&site).await.unwrap();
     let version = i64::MAX / 2;
 
-    // In the second round, the host key has an entry too.
-    for options in [&[][..], &["--revoke"]] {
+    for (kind, command, result) in [
+        ("admission.name.", &["remove", "web1.example.net"][..], "stolen"),
+        ("admission.key.", &["remove", "web1.example.net", "--revoke"], r#""is_revoked":true"#),
+        ("admission.invitation.", &["uninvite", "--all"], r#""is_cancelled":true"#),
+    ] {
         let mut names: Vec<String> = store.keys().await.unwrap().try_collect().await.unwrap();
-        names.retain(|name| {
-            name.starts_with(if options.is_empty() { "admission.name." } else { "admission.key." })
-        });
+        names.retain(|name| name.starts_with(kind));
         let [name] = names.try_into().unwrap();
         let entry = json!({"version": version, "format": 99});
         let mac = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), format!("{name}\n{entry}").as_bytes());
         store.put(&name, json!({"entry": entry, "mac": hex::encode(mac)}).to_string().into()).await.unwrap();
 
-        let ran =
-            members[0].command(&[&["remove", "web1.example.net", "--why", "stolen"], options].concat()).await;
+        let ran = members[0].command(&[command, &["--why", "stolen"]].concat()).await;
 
         assert_eq!(ran.code, Some(0), "{ran:?}");
         let stored: Value = serde_json::from_slice(&store.get(&name).await.unwrap().unwrap()).unwrap();
         assert!(stored["entry"]["version"].as_i64().unwrap() > version, "{stored}");
-        assert!(stored.to_string().contains("stolen"), "{stored}");
+        assert!(stored.to_string().contains(result), "{stored}");
     }
 }

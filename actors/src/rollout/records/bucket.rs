@@ -154,8 +154,9 @@ impl Records {
             if written.is_ok() {
                 written = self.read_doubted(shared).await;
             }
-            if written.is_ok() {
-                written = self.write_records().await;
+            // `forget` must not wait for orders that can't be read.
+            if written.is_ok() || self.read().bucket.has_removals() {
+                written = written.and(self.write_records().await);
             }
             self.note_error(SharedPart::Bucket, written.clone().err());
             written
@@ -163,7 +164,7 @@ impl Records {
 
         let follow = async {
             // The watch needs the bucket.
-            while shared.update::<OperatorOrders>(ORDERS, None, |_| None).await.is_err() {
+            while shared.mirrored().read(ORDERS).await.is_err() {
                 sleep(CHECK_EVERY).await;
             }
 

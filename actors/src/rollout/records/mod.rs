@@ -6,6 +6,7 @@
 mod admission;
 pub(super) mod bucket;
 mod calls;
+mod digest;
 mod guard;
 mod lookup;
 pub(super) mod put_back;
@@ -18,6 +19,7 @@ use std::time::Duration;
 use futures::future::OptionFuture;
 use quartermaster_proto::choria::Identity;
 
+use self::digest::EarlierRevisions;
 use self::guard::SharedState;
 use self::turns::WriteTurns;
 use crate::discovery::SeenHost;
@@ -40,7 +42,7 @@ pub struct Records {
     settings: Arc<RolloutSettings>,
     shared: SharedState,
     write_turns: WriteTurns,
-    earlier_digests: EarlierDigests,
+    earlier: EarlierRevisions,
 }
 
 impl Records {
@@ -55,7 +57,8 @@ impl Records {
         let table = RecordTable::new(Brakes::new(staging), schedule, settings.servers.is_none());
 
         let shared = SharedState::new(RolloutState::new(table, staging));
-        let records = Self { settings, shared, write_turns: WriteTurns::default(), earlier_digests };
+        let earlier = EarlierRevisions::new(earlier_digests, &settings.journal);
+        let records = Self { settings, shared, write_turns: WriteTurns::default(), earlier };
         records.read_journal();
         records
     }
@@ -78,14 +81,6 @@ impl Records {
 
     pub fn now_ms(&self) -> UnixMillis {
         UnixMillis((self.settings.clock)().nanos() / 1_000_000)
-    }
-
-    /// The current digest of helper and configuration. A revision that an earlier release has begun with the same
-    /// files keeps its name, and so its brakes. The caller must not hold the state.
-    pub fn digest(&self) -> String {
-        let mut earlier = (self.earlier_digests)().into_iter();
-        let continued = earlier.find(|digest| self.read().records.brakes().has_digest(digest));
-        continued.unwrap_or_else(|| self.settings.instance.digest())
     }
 
     /// Changes a server's record, and stores it.

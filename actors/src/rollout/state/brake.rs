@@ -256,8 +256,8 @@ impl Brakes {
         self.all.iter().rfind(|brake| brake.revision == revision)
     }
 
-    pub fn has_digest(&self, digest: &str) -> bool {
-        self.all.iter().any(|brake| brake.revision.starts_with(digest))
+    pub fn of_digest(&self, digest: &str) -> impl Iterator<Item = &Brake> {
+        self.all.iter().filter(move |brake| brake.revision.starts_with(digest))
     }
 
     pub fn is_any_proven(&self) -> bool {

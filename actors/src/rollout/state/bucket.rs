@@ -58,6 +58,10 @@ impl BucketState {
         empty.map(|(host, stamp)| (host.clone(), *stamp)).collect()
     }
 
+    pub fn has_removals(&self) -> bool {
+        !self.removed.is_empty() || !self.discarded.is_empty()
+    }
+
     pub fn note_unreadable(&mut self, host: Identity) {
         if self.unreadable.len() < MAX_UNREADABLE {
             self.unreadable.insert(host);
@@ -201,6 +205,7 @@ impl RolloutState {
     /// Whether this instance has the shared records, and follows the latest order to pause.
     pub fn is_current(&self) -> bool {
         self.bucket.is_read
+            && self.bucket.unreadable.is_empty()
             && self.bucket.bucket_error.is_none()
             && self.bucket.followed_pause >= self.orders.pause_changed
     }

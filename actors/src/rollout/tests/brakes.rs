@@ -1,6 +1,8 @@
 //! How much harm a bad revision can do, and when servers are renewed.
 
 use super::*;
+use crate::journal::HistoryLimits;
+use crate::rollout::AddedRenewal;
 
 #[test]
 fn a_bad_revision_reaches_only_the_canaries_and_resume_starts_over() {
@@ -265,4 +267,36 @@ fn a_failed_restart_only_counts_if_the_server_refused_it() {
             assert_eq!(site.is_paused(), is_paused);
         });
     }
+}
+
+#[test]
+fn earlier_revision_continues_unless_ours_has_losses() {
+    simulate(async {
+        let site = SimulatedRollout::start(|_| ());
+        site.world().bad = (0..2).collect();
+        site.provision(0..2, 5 * MINUTE).await;
+        let lost = site.rollout().records.read().records.get(&host(0)).unwrap().clone();
+        let mut older = lost.clone();
+        older.change.as_mut().unwrap().revision = "01d0".to_owned();
+
+        let folder = tempfile::tempdir().unwrap();
+        let (journal, _) = JournalHandle::open(folder.path(), HistoryLimits::STANDARD, 0).unwrap();
+        let start = |earlier: &'static str| {
+            let RolloutSettings { control, recorder, .. } = &*site.rollout().settings;
+            let settings = RolloutSettings::for_tests(control.clone(), journal.clone(), recorder.clone());
+            let earlier = Box::new(move || vec![earlier.to_owned()]);
+            Arc::clone(&Rollout::build(settings, AddedRenewal::default(), None, earlier).records)
+        };
+
+        let upgraded = start("01d0");
+        assert_eq!(upgraded.digest(), "4f2a");
+        upgraded.adopt(&mut upgraded.change(), &host(1), Some(older));
+        assert_eq!(upgraded.digest(), "01d0");
+
+        let with_other_log_level = start("01d1");
+        assert_eq!(with_other_log_level.digest(), "01d0");
+
+        upgraded.adopt(&mut upgraded.change(), &host(0), Some(lost));
+        assert_eq!(upgraded.digest(), "4f2a");
+    });
 }

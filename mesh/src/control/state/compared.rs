@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::store::Part;
+use super::part::Part;
 use super::{ModuleRevisions, ModuleVersion, Side, Snapshot};
 
 /// A version of a module with which the entries of all machines have agreed.

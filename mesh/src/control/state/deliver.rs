@@ -160,15 +160,11 @@ pub(crate) async fn deliver(
             progress.follow(active, revisions);
         }
 
-        // Only the plans say who has to wait for a turn.
-        let are_turns_unknown = rollouts.active().is_some() && !revisions.unreadable_plans().is_empty();
-
         let state = rollouts.last.map_or(ModuleRolloutState::Done, |last| last.state);
         let delivery = |node: &str| {
             // A machine whose turn is under way is left to the rollout's worker, because only that also
             // switches its secrets.
-            let may_need_turn = are_turns_unknown && revisions.target.plan_of(node).is_some();
-            let is_left_to_worker = (progress.has_turn(state, node) || may_need_turn) && !scope.is_forced;
+            let is_left_to_worker = progress.has_turn(state, node) && !scope.is_forced;
             if removed.contains(node) || is_left_to_worker {
                 return MachineDelivery::Skip;
             }

@@ -238,7 +238,19 @@ impl ModuleRevisions {
             let Some((old, new)) = base.plan_of(node).zip(inputs.get(PLAN)) else { return false };
             (has_items(&old) || has_items(new)) && base.machines.get(*node) != Some(*inputs)
         });
-        with_policy.chain(contributors.map(|(node, _)| node)).cloned().collect()
+
+        // A plan that can't be read may have a policy, and any of the secrets.
+        let unreadable: BTreeSet<_> = self
+            .assignments()
+            .into_iter()
+            .filter(|id| !plans.contains_key(id) && !has_no_plan(self.text(*id)))
+            .collect();
+        let unknown = self.target.machines.iter().filter(|(node, inputs)| {
+            let Some((old, new)) = base.plan_of(node).zip(inputs.get(PLAN)) else { return false };
+            let is_unreadable = unreadable.contains(&old) || unreadable.contains(new);
+            is_unreadable && (!secrets.is_empty() || base.machines.get(*node) != Some(*inputs))
+        });
+        with_policy.chain(contributors.chain(unknown).map(|(node, _)| node)).cloned().collect()
     }
 
     /// Keeps only the revision that machines have ended up with.
