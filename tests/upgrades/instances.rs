@@ -45,7 +45,7 @@ fn answer(release: &str, name: &str, route: &str, words: &str) -> Value {
 
 #[test]
 fn automatic_pause_is_kept() {
-    for release in ["4bc09311", "626db1af"] {
+    for release in ["4bc09311", "626db1af", "next"] {
         let status = answer(release, "braked", "status", "2 of the last 2 servers");
         let pause = &status["run_state"]["paused"];
 

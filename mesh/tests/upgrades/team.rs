@@ -259,6 +259,15 @@ fn staged_secrets_of_0_4_continue_slow() {
     });
 }
 
+#[test]
+fn declaration_of_format_5_is_kept_slow() {
+    let team = Team::open("next", "validated");
+
+    team.output("export exported");
+
+    assert!(team.read("exported/modules/checked/module.json").contains("check-key"));
+}
+
 /// Path, mode, owner, group and digest of each file.
 fn listing(etc: &Path) -> String {
     let script =
