@@ -8,10 +8,11 @@
 //! continues. It then sends nothing more, not even the restart of a server that it has just configured; the
 //! next leader finds that server again.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
@@ -205,7 +206,7 @@ impl ControlHandle {
     /// Notes when `who` has sent a command to pause or resume. Returns false if a later one of theirs has
     /// arrived before it, so that it must not be followed.
     pub fn accept_send_time(&self, who: &str, sent_ms: u64) -> bool {
-        let mut send_times = self.send_times.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut send_times = self.send_times.lock();
         send_times.accept(who, sent_ms, Instant::now())
     }
 

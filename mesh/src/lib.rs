@@ -20,8 +20,6 @@ pub mod signer;
 pub mod vault;
 pub mod wire;
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 /// What our packages share only with each other. Any release may change or remove it.
 #[doc(hidden)]
 pub mod internal {
@@ -32,8 +30,3 @@ pub mod internal {
 mod old_paths;
 #[doc(hidden)]
 pub use old_paths::*;
-
-/// Locks a mutex even after a panic: shared state outlives the tasks that use it.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}

@@ -12,8 +12,9 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use quartermaster_actors::journal::Seal;
 use quartermaster_actors::service::{EndpointKind, EndpointReply, EndpointRequest, RequestHandler};
 use quartermaster_runtime::clock;
@@ -166,7 +167,7 @@ impl OperatorGate {
         let operators = spawn_blocking(move || read_operators(&file)).await.ok()?;
 
         // Any client can send requests, so an error is only logged when it is new.
-        let mut logged = self.file_error.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut logged = self.file_error.lock();
         if let Err(error) = &operators
             && logged.as_ref() != Some(error)
         {
@@ -231,7 +232,7 @@ impl OperatorGate {
     /// replay.
     fn remember_request(&self, id: &str, time: i64) -> bool {
         let now = now_ms();
-        let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut seen = self.seen.lock();
         // An older request is refused for its time, so its ID is no longer needed.
         seen.retain(|_, time| now.abs_diff(*time) <= 2 * MAX_AGE);
         seen.insert(id.to_owned(), time).is_none()

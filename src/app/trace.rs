@@ -8,8 +8,9 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use quartermaster_providers::provider::{TraceLine, TraceSink};
 use serde::{Deserialize, Serialize};
 
@@ -88,7 +89,7 @@ impl TraceFile {
         line.push('\n');
 
         // A panic of another writer doesn't invalidate the file.
-        let mut file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut file = self.file.lock();
         let Some(open) = file.as_mut() else { return };
         if let Err(error) = open.write_all(line.as_bytes()) {
             tracing::warn!(component = "provider", "stopped writing the trace of providers: {error}");

@@ -8,10 +8,11 @@ use std::fmt;
 use std::io::Read as _;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use actix_rt::Arbiter;
+use parking_lot::Mutex;
 use quartermaster_actors::metrics::MetricsHandle;
 use quartermaster_proto::choria::certificate::certificates;
 use quartermaster_proto::choria::pem::{PemError, private_key};
@@ -168,7 +169,7 @@ impl ReloadingCertificate {
 
     /// The certificate to present at this time.
     fn key_at(&self, now: Instant) -> Arc<CertifiedKey> {
-        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.current.lock();
         if now.saturating_duration_since(current.checked) >= CHECK_EVERY {
             current.checked = now;
             self.reload_if_changed(&mut current);
@@ -282,7 +283,7 @@ mod tests {
         let second = certificate.key_at(born + CHECK_EVERY);
         assert_ne!(second.cert, key.cert);
         std::fs::write(&files.key, "nothing").unwrap();
-        certificate.current.lock().unwrap().stamp = [None, None];
+        certificate.current.lock().stamp = [None, None];
         assert_eq!(certificate.key_at(born + CHECK_EVERY * 2).cert, second.cert);
     }
 

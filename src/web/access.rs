@@ -5,17 +5,17 @@
 //! forms carry the session's CSRF token.
 
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use actix_web::HttpRequest;
 use actix_web::http::StatusCode;
 use actix_web::http::header::{AUTHORIZATION, AsHeaderName, COOKIE, HOST, ORIGIN};
+use parking_lot::Mutex;
 use secrecy::{ExposeSecret as _, SecretString};
 use subtle::ConstantTimeEq as _;
 
 use super::sessions::{LoginSession, Right, SecretDigest, Sessions};
-use crate::web::lock;
 
 /// Random bytes in a session ID and in a CSRF token.
 const RANDOM_BYTES: usize = 32;
@@ -170,7 +170,7 @@ impl AccessControl {
         self.check_host(request)?;
 
         let session = self.cookie_of(request).and_then(|id| {
-            lock(&self.sessions).find(id, Instant::now(), extends_session, |right| self.token_digest(right))
+            self.sessions.lock().find(id, Instant::now(), extends_session, |right| self.token_digest(right))
         });
         Ok(Visitor { session })
     }
@@ -239,14 +239,14 @@ impl AccessControl {
         let right = self.check_token(request, token).await?;
 
         if let Some(previous_id) = self.cookie_of(request) {
-            lock(&self.sessions).close(previous_id);
+            self.sessions.lock().close(previous_id);
         }
 
         let id = random_hex().ok_or(Denied::Unusable)?;
         let csrf = random_hex().ok_or(Denied::Unusable)?;
         let cookie = self.set_cookie(&id, "");
         let presented = SecretDigest::of(token.trim().as_bytes());
-        lock(&self.sessions).open(&id, csrf, who, right, presented, Instant::now());
+        self.sessions.lock().open(&id, csrf, who, right, presented, Instant::now());
 
         tracing::info!(component = "web", address = %address(request), who, ?right, "Logged in");
         Ok(cookie)
@@ -256,7 +256,7 @@ impl AccessControl {
     pub fn logout(&self, request: &HttpRequest, csrf: &str) -> Result<String, Denied> {
         let session = self.sender(request, csrf)?;
         if let Some(id) = self.cookie_of(request) {
-            lock(&self.sessions).close(id);
+            self.sessions.lock().close(id);
         }
 
         tracing::info!(component = "web", address = %address(request), who = session.who, "Logged out");

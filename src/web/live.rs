@@ -11,7 +11,7 @@
 //! Ordinary page loads (`browse.rs`) use the page data and the query parameters defined here, too.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use actix_web::http::StatusCode;
@@ -20,6 +20,7 @@ use actix_web::{HttpRequest, HttpResponse, web};
 use bytes::Bytes;
 use futures::Stream;
 use maud::html;
+use parking_lot::Mutex;
 use quartermaster_actors::control::RunStateReceiver;
 use quartermaster_actors::fleet::{FleetOverview, HostQuery, RetriedHosts};
 use quartermaster_actors::model::HostState;
@@ -31,7 +32,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use super::pages::{PageData, Part, parts, title};
 use super::rate::{Range, Rates, SAMPLE_EVERY};
 use super::routes::{plain, uncached};
-use super::{WebSite, lock, pages};
+use super::{WebSite, pages};
 use crate::operate::{OperateError, StatusReply, StatusReport, compat};
 
 /// Timeout for the fleet's overview. After it, the last one is shown.
@@ -95,7 +96,7 @@ impl WebSite {
         let is_fresh = self.refresh_overview().await;
         let mut status = self.state.operator.status();
         let LastOverview { view: overview, others, deferral, asked_all, .. } =
-            lock(&self.live.overview).clone();
+            self.live.overview.lock().clone();
 
         status.deferral = deferral;
         // In a cluster, only the overview counts the servers of all instances.
@@ -107,7 +108,7 @@ impl WebSite {
             status,
             others,
             asked_all,
-            rate: lock(&self.live.rates).now(),
+            rate: self.live.rates.lock().now(),
             overview,
             overview_is_fresh: is_fresh,
             now: quartermaster_runtime::clock::now(),
@@ -116,14 +117,14 @@ impl WebSite {
 
     /// Updates the overview. Returns false if the old one has to be used.
     async fn refresh_overview(&self) -> bool {
-        let updated = lock(&self.live.overview).updated;
+        let updated = self.live.overview.lock().updated;
         if updated.is_some_and(|updated| updated.elapsed() < OVERVIEW_MAX_AGE) {
             return true;
         }
 
         match tokio::time::timeout(OVERVIEW_LIMIT, self.ask_overview()).await {
             Ok(Ok(overview)) => {
-                *lock(&self.live.overview) = overview;
+                *self.live.overview.lock() = overview;
                 true
             }
             Ok(Err(error)) => {
@@ -156,7 +157,7 @@ impl WebSite {
         let fleet = self.state.operator.status().fleet;
         let now = Instant::now();
         let wall = quartermaster_runtime::clock::now();
-        lock(&self.live.rates).sample(fleet.provisioned_total, fleet.failed_total, now, wall);
+        self.live.rates.lock().sample(fleet.provisioned_total, fleet.failed_total, now, wall);
     }
 
     /// Renders and publishes a frame: after a sample, after a change of the run state, or for a new viewer.
@@ -280,7 +281,7 @@ impl LiveView {
     pub async fn parts(&self, site: &WebSite) -> Vec<Part> {
         let found = match self {
             Self::Fleet(range) => {
-                Ok(vec![("chart", pages::chart(*range, &lock(&site.live.rates).of(*range)))])
+                Ok(vec![("chart", pages::chart(*range, &site.live.rates.lock().of(*range)))])
             }
             Self::Summary => Ok(vec![super::compat::numbers(&site.page_data().await)]),
             Self::Hosts(query) => {

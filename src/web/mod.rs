@@ -18,7 +18,7 @@ mod tests;
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use actix_rt::Arbiter;
 use actix_web::web;
@@ -81,12 +81,6 @@ impl WebSite {
     async fn note_refusal(&self, verb: &'static Verb, fields: &RequestFields) {
         self.state.operator.note_refusal(verb.name, fields, "the read token", Via::Web).await;
     }
-}
-
-/// Locks a mutex even if it is poisoned. The data in this module is consistent after every statement, so a
-/// panic can't corrupt it.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Why the web listener could not be started.

@@ -1,8 +1,8 @@
 //! Honours status 429 and `Retry-After` (RFC 9110, section 10.2.3).
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, UNIX_EPOCH};
 
+use parking_lot::{Mutex, MutexGuard};
 use quartermaster_runtime::clock;
 use reqwest::StatusCode;
 use reqwest::header::{DATE, HeaderMap, RETRY_AFTER};
@@ -21,7 +21,7 @@ pub(crate) struct RateLimit(Mutex<Option<Instant>>);
 
 impl RateLimit {
     fn lock(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// `None` if a request may be sent now.

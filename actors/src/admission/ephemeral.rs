@@ -6,8 +6,8 @@
 //! the store.
 
 use std::collections::HashMap;
-use std::sync::{MutexGuard, PoisonError};
 
+use parking_lot::MutexGuard;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::evidence::MachineKey;
 
@@ -17,7 +17,7 @@ use super::{Admissions, Applicant, BucketError, name_key};
 impl Admissions {
     fn away(&self) -> MutexGuard<'_, HashMap<String, MachineKey>> {
         // Every change is a single call, so a panic can't leave the map half changed.
-        self.away.lock().unwrap_or_else(PoisonError::into_inner)
+        self.away.lock()
     }
 
     pub fn is_ephemeral(&self, name: &Identity) -> bool {

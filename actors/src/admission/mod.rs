@@ -30,8 +30,8 @@ pub use verdict::{Applicant, Labels, NameBinding, NameInvitation, PendingReason}
 pub use crate::mirror::BucketError;
 
 use std::collections::HashMap;
-use std::sync::Mutex;
 
+use parking_lot::Mutex;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::evidence::{InvitationDigest, MachineKey, MachineMark};
 use quartermaster_runtime::clock::Clock;

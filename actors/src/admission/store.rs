@@ -10,10 +10,10 @@
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::num::NonZeroU32;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use aws_lc_rs::{hmac, pbkdf2};
+use parking_lot::{Mutex, MutexGuard};
 use quartermaster_runtime::clock::Clock;
 use secrecy::{ExposeSecret as _, SecretString};
 use serde::{Deserialize, Serialize};
@@ -188,7 +188,7 @@ impl AdmissionStore {
 
     fn lock(&self) -> MutexGuard<'_, StoreState> {
         // No change leaves the state half done.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Unix seconds.

@@ -8,7 +8,6 @@
 //! ends here before it expires in the bucket. A renewal only replaces a value of this process. So deleting a
 //! key frees its host: the cycle renews its claim before it sends `configure`, and notices the loss then.
 
-use std::sync::PoisonError;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -130,7 +129,7 @@ pub(super) struct Lease {
     /// False while a loss of the claim would still have to be reported.
     is_loss_noted: AtomicBool,
     /// Says whether the latest cycle may have configured the host.
-    commitment: std::sync::Mutex<Commitment>,
+    commitment: parking_lot::Mutex<Commitment>,
 }
 
 impl Lease {
@@ -142,7 +141,7 @@ impl Lease {
             until: LeadingUntil::new(),
             lost: AtomicBool::new(false),
             is_loss_noted: AtomicBool::new(true),
-            commitment: std::sync::Mutex::default(),
+            commitment: parking_lot::Mutex::default(),
         }
     }
 
@@ -160,7 +159,7 @@ impl Lease {
         // The revision of our own last write may be newer than what the watch has delivered.
         *seq = after.max(*seq);
         self.lost.store(false, Ordering::SeqCst);
-        *self.commitment.lock().unwrap_or_else(PoisonError::into_inner) = commitment;
+        *self.commitment.lock() = commitment;
 
         let sent = Instant::now();
         let written = shared.write(host_key(&self.host), RecordState::Working, overwrite, &mut seq).await;
@@ -245,7 +244,7 @@ impl Lease {
     }
 
     pub(super) fn is_committed(&self) -> bool {
-        self.commitment.lock().unwrap_or_else(PoisonError::into_inner).is_made()
+        self.commitment.lock().is_made()
     }
 }
 

@@ -17,10 +17,11 @@ mod tests;
 pub use keeper::ClaimKeeper;
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_providers::steps::Boxed;
 use quartermaster_runtime::supervise::{ChildSpec, RestartPolicy, SendRefused, Slot};
@@ -332,11 +333,11 @@ impl ClaimShared {
     fn assignments(&self) -> MutexGuard<'_, Assignments> {
         // A panic can't leave the assignments in a harmful state: in the worst case, another instance takes a
         // host.
-        self.assignments.lock().unwrap_or_else(PoisonError::into_inner)
+        self.assignments.lock()
     }
 
     fn leases(&self) -> MutexGuard<'_, HashMap<Identity, HeldLease>> {
-        self.leases.lock().unwrap_or_else(PoisonError::into_inner)
+        self.leases.lock()
     }
 
     /// Returns the claim for a new cycle of the host.

@@ -31,10 +31,11 @@ pub use view::{
 };
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use actix::{Actor, ActorFutureExt, Addr, AsyncContext, Context, SpawnHandle, WrapFuture};
+use parking_lot::{Mutex, MutexGuard};
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_runtime::supervise::ExitNotice;
 use tokio::sync::{Notify, watch};
@@ -131,7 +132,7 @@ impl SharedRoster {
     fn lock(&self) -> MutexGuard<'_, Roster> {
         // After a panic, the roster is still usable. At worst, a server is in a state that ends with a
         // timeout.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -9,8 +9,9 @@
 //! call fails after its retries, and the server is not changed.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use zeroize::Zeroizing;
 
 /// The input of `configure` as JSON, without the site's token. If the reply is lost, the next cycle sends the
@@ -87,7 +88,7 @@ impl Commitment {
 
     fn lock(&self) -> MutexGuard<'_, Shared> {
         // Every change is one assignment, so a panic can't leave the state half changed.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Where the next cycle continues. `None`: it starts with the first step.

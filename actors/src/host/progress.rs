@@ -4,9 +4,10 @@
 //! never held for longer than it takes to copy the data.
 
 use std::borrow::Cow;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use quartermaster_kit::time::whole_ms;
 use quartermaster_providers::steps::LedgerRecord;
 
@@ -72,7 +73,7 @@ pub struct CycleProgress(Arc<Mutex<ProgressData>>);
 
 impl CycleProgress {
     fn lock(&self) -> MutexGuard<'_, ProgressData> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Records that the cycle is in attempt `tries` of this step; `error` is the error of the previous

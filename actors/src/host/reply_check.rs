@@ -7,8 +7,9 @@
 //! leave us a way to call the server again.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::agents::{CsrReply, Gen25519Reply};
 use quartermaster_proto::choria::pem::encrypt_private_key;
@@ -52,7 +53,7 @@ impl ReplyCheck {
 
     /// The warning about the latest unfit reply, for `status`. `now` is in Unix seconds.
     pub fn warning(&self, now: i64) -> Option<String> {
-        let mut unfit = self.unfit.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut unfit = self.unfit.lock();
         unfit.retain(|_, reply| now.saturating_sub(reply.at) < REMEMBERED);
 
         let (name, SentUnfitReply { problem, .. }) = unfit.iter().max_by_key(|(_, reply)| reply.at)?;
@@ -134,7 +135,7 @@ impl CycleSettings {
             tracing::warn!(host = %server.identity, "{problem}");
         }
 
-        let mut unfit = self.replies.unfit.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut unfit = self.replies.unfit.lock();
         match fitness {
             Fitness::Fit | Fitness::Doubtful(_) => {
                 unfit.remove(server.identity);

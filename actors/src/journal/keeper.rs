@@ -5,7 +5,7 @@
 //! supervisor replaces an actor that blocks, so each instance has a *generation*, and only the latest writes.
 //! A replacement also writes a new file, because a batch may have been lost with its predecessor.
 
-use std::sync::MutexGuard;
+use parking_lot::MutexGuard;
 use std::time::Duration;
 
 use actix::{Actor, AsyncContext as _, Context, Handler};

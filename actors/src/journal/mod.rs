@@ -42,8 +42,9 @@ pub(crate) use unreadable::UNREADABLE_CAUSE;
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_providers::steps::{Ledger, LedgerRecord};
 use quartermaster_runtime::supervise::Slot;
@@ -194,7 +195,7 @@ impl JournalHandle {
 
     fn lock(&self) -> MutexGuard<'_, JournalState> {
         // After a panic, the data is still usable. At worst, one entry is missing.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Publishes whether there is room in the queue.

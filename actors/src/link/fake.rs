@@ -5,12 +5,13 @@
 //! to the test's [`Responder`], which plays the servers.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
+use parking_lot::{Mutex, MutexGuard};
 use quartermaster_proto::choria::envelope::{self, Proof, Reply};
 use tokio::sync::mpsc;
 use zeroize::Zeroizing;
@@ -66,7 +67,7 @@ impl FakeBroker {
     }
 
     fn state(&self) -> MutexGuard<'_, FakeState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Makes the next connection attempts fail with these errors, in order.
@@ -294,13 +295,13 @@ pub struct FakeResolver(Arc<Mutex<Option<Vec<SrvTarget>>>>);
 impl FakeResolver {
     /// Sets the answer to all queries; `None` makes them fail.
     pub fn set(&self, targets: Option<Vec<SrvTarget>>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = targets;
+        *self.0.lock() = targets;
     }
 }
 
 impl SrvResolver for FakeResolver {
     fn srv(&self, name: String) -> BoxFuture<'static, Result<Vec<SrvTarget>, SrvError>> {
-        let answer = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let answer = self.0.lock().clone();
         async move { answer.ok_or(SrvError { name, reason: "no name server responds".to_owned() }) }.boxed()
     }
 }

@@ -4,10 +4,11 @@
 //! service on a server, and an action is one of its remote procedures.
 
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quartermaster_kit::time::rounded;
 use quartermaster_proto::choria::Identity;
 use tracing::Span;
@@ -71,13 +72,13 @@ impl ConflictFlag {
     /// Keeps a reply that differs from the accepted one. Returns false if the flag doesn't collect replies.
     pub(super) fn collect(&self, payload: Vec<u8>) -> bool {
         let Some(others) = &self.0.others else { return false };
-        others.lock().unwrap_or_else(PoisonError::into_inner).push(payload);
+        others.lock().push(payload);
         true
     }
 
     pub(crate) fn take_collected(&self) -> Vec<Vec<u8>> {
         let Some(others) = &self.0.others else { return Vec::new() };
-        std::mem::take(&mut others.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut others.lock())
     }
 
     pub(super) fn span(&self) -> Option<Span> {
@@ -96,7 +97,7 @@ impl ConflictFlag {
     /// Records a reply to `action` that arrived after the request timed out. The host has executed the action
     /// after all, and may thereby have replaced a key that the cycle got from a retry.
     pub fn note_late(&self, action: &'static str) {
-        let mut late = self.0.late.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut late = self.0.late.lock();
         if late.len() < MAX_LATE {
             late.push(action);
         }
@@ -104,7 +105,7 @@ impl ConflictFlag {
 
     /// Number of late replies to `action` so far.
     pub fn late(&self, action: &str) -> usize {
-        let late = self.0.late.lock().unwrap_or_else(PoisonError::into_inner);
+        let late = self.0.late.lock();
         late.iter().filter(|known| **known == action).count()
     }
 

@@ -8,8 +8,8 @@
 
 use std::error::Error;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use async_nats::{
@@ -20,6 +20,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt, TryFutureExt};
+use parking_lot::Mutex;
 use quartermaster_runtime::text::chain;
 use rustls::{CertificateError, OtherError};
 use secrecy::ExposeSecret;
@@ -275,7 +276,7 @@ fn broker_error_names_tls(text: &str) -> bool {
 
 /// The items of a channel for the first caller, and an empty stream for later ones.
 fn take_stream<T: Send + 'static>(receiver: &Mutex<Option<mpsc::Receiver<T>>>) -> BoxStream<'static, T> {
-    match receiver.lock().unwrap_or_else(PoisonError::into_inner).take() {
+    match receiver.lock().take() {
         Some(mut receiver) => futures::stream::poll_fn(move |cx| receiver.poll_recv(cx)).boxed(),
         None => futures::stream::empty().boxed(),
     }

@@ -6,9 +6,10 @@
 use std::collections::BTreeSet;
 use std::fmt;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 
 const DEFAULT_PORT: u16 = 4222;
 /// How many characters of an invalid address its error shows.
@@ -147,7 +148,7 @@ impl ReservedNames {
 
     /// Adds a host name or IP address.
     pub fn add(&self, name: &str) {
-        self.reserved.lock().unwrap_or_else(PoisonError::into_inner).insert(normalize(name));
+        self.reserved.lock().insert(normalize(name));
     }
 
     /// Checks whether `name` is reserved, ignoring case. A name without a domain matches its host in every
@@ -158,7 +159,7 @@ impl ReservedNames {
             return false;
         }
 
-        let reserved = self.reserved.lock().unwrap_or_else(PoisonError::into_inner);
+        let reserved = self.reserved.lock();
         reserved.iter().any(|reserved| is_same_host(reserved, &name))
     }
 }

@@ -1,8 +1,8 @@
 //! Metrics and log lines of a cluster, whose instances either elect a leader or share the work by claims.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use prometheus::{Gauge, GaugeVec, IntCounter, IntCounterVec, IntGauge, Opts};
 use quartermaster_kit::text::escape_bounded;
 use tokio::time::Instant;
@@ -74,7 +74,7 @@ impl ElectionMetrics {
 
     /// Updates the gauge with the current leader. Called before the metrics are rendered.
     pub(super) fn update_leader_age(&self) {
-        let leader = self.last_leader.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let leader = self.last_leader.lock().clone();
         let (name, age) = match leader {
             Some(leader) if Instant::now() < leader.until => {
                 (leader.name, leader.since.elapsed().as_secs_f64())
@@ -159,7 +159,7 @@ impl Recorder {
     pub(crate) fn leader_heard(&self, leader: &str, is_new: bool, since: Instant, until: Instant) {
         if let Some(election) = &self.metrics.election {
             let leader = Leader { name: escape_bounded(leader, MAX_NAME), since, until };
-            *election.last_leader.lock().unwrap_or_else(PoisonError::into_inner) = Some(leader);
+            *election.last_leader.lock() = Some(leader);
         }
 
         if is_new {

@@ -18,7 +18,7 @@ mod servers;
 
 pub use keeper::{MetricsHandle, MetricsKeeper};
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use prometheus::core::Collector;
 use prometheus::{
@@ -144,8 +144,8 @@ impl Recorder {
 
     /// Adds a message to the [`EventLog`], if there is one.
     fn keep(&self, message: impl FnOnce() -> String) {
-        if let Some(log) = &self.log {
-            log.lock().unwrap_or_else(PoisonError::into_inner).push(message());
+        if let Some(Ok(mut log)) = self.log.as_deref().map(Mutex::lock) {
+            log.push(message());
         }
     }
 

@@ -4,9 +4,9 @@
 //! until it is heard again or a day has passed.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// No configuration lists the instances, so one that stays away for this long counts as retired.
@@ -20,7 +20,7 @@ pub(crate) struct Attendance(Mutex<BTreeMap<String, Instant>>);
 
 impl Attendance {
     pub fn expect_by(&self, name: &str, deadline: Instant) {
-        let mut deadlines = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut deadlines = self.0.lock();
         deadlines.insert(name.to_owned(), deadline);
 
         if deadlines.len() > MAX_INSTANCES
@@ -31,7 +31,7 @@ impl Attendance {
     }
 
     pub fn missing(&self, now: Instant) -> Vec<String> {
-        let deadlines = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let deadlines = self.0.lock();
         let is_missed = |deadline: Instant| (deadline..deadline + MISSED_FOR).contains(&now);
         deadlines.iter().filter(|(_, deadline)| is_missed(**deadline)).map(|(name, _)| name.clone()).collect()
     }

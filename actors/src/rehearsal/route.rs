@@ -5,11 +5,12 @@
 //! proves nothing by itself. But a route that we could once observe has to be observed again before a call.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared, join_all};
+use parking_lot::{Mutex, MutexGuard};
 use quartermaster_proto::choria::token::ProvisioningClaims;
 use quartermaster_runtime::internal::spawn;
 use tokio::time::Instant;
@@ -104,7 +105,7 @@ impl Routes {
     }
 
     fn watch(&self, names: &str, brokers: Servers, destination: Destination) {
-        let mut watched = self.watched.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut watched = self.watched.lock();
         if watched.len() < MAX_PROBES && !watched.contains_key(names) {
             watched.insert(names.to_owned(), (brokers, destination));
         }
@@ -112,7 +113,7 @@ impl Routes {
 
     /// Whether any brokers lead elsewhere than when they were checked. The next checks then begin a new list.
     pub async fn have_changed(&self) -> bool {
-        let watched = || self.watched.lock().unwrap_or_else(PoisonError::into_inner);
+        let watched = || self.watched.lock();
         let known: Vec<_> = watched().values().cloned().collect();
 
         for chunk in known.chunks(AT_ONCE) {
@@ -140,13 +141,13 @@ impl Routes {
     }
 
     fn observed(&self) -> MutexGuard<'_, HashSet<String>> {
-        self.observed.lock().unwrap_or_else(PoisonError::into_inner)
+        self.observed.lock()
     }
 
     /// Returns the running or recent probe of these brokers, or starts one.
     fn shared_probe(&self, brokers: Servers, kept_for: Duration) -> RouteProbe {
         let name = describe(&brokers);
-        let mut probes = self.probes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut probes = self.probes.lock();
         if probes.len() >= MAX_PROBES {
             probes.clear();
         }

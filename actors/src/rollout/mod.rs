@@ -47,12 +47,13 @@ pub(crate) use state::record::PlannedChange;
 pub(crate) use time::{UnixMillis, UnixSeconds};
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
+use parking_lot::Mutex;
 use quartermaster_proto::choria::Identity;
 use quartermaster_runtime::clock::Clock;
 use quartermaster_runtime::supervise::{ChildSpec, RestartPolicy, Task, task};

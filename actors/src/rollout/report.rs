@@ -5,7 +5,6 @@
 //! since we changed it, or if its credentials have expired and it was not absent.
 
 use std::collections::BTreeSet;
-use std::sync::PoisonError;
 use std::time::Duration;
 
 use quartermaster_kit::time::rounded;
@@ -100,7 +99,7 @@ impl Rollout {
 
     /// A summary visits every record, so it is reused until a record changes or [`Self::report`] discards it.
     fn cached_summary(&self, state: &RolloutState) -> CredentialsView {
-        let mut last = self.credentials.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.credentials.lock();
         if let Some((generation, summary)) = &*last
             && *generation == state.records.generation()
         {
@@ -400,7 +399,7 @@ impl Rollout {
             // An error is kept in the state, where `obstacles` finds it.
             drop(self.renewal.read_signer().await);
             self.renewal.read_logins();
-            *self.credentials.lock().unwrap_or_else(PoisonError::into_inner) = None;
+            *self.credentials.lock() = None;
             {
                 // The lock keeps a call from being recorded between these two.
                 let state = self.records.read();

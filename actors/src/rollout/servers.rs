@@ -5,11 +5,12 @@
 //! the broker.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
+use parking_lot::Mutex;
 use quartermaster_kit::text::escape_bounded;
 use quartermaster_proto::choria::agents::{MessageReply, ShutdownInput, decode_output};
 use quartermaster_proto::choria::rpc::{self, RpcError};
@@ -199,14 +200,10 @@ impl FleetLogin {
     async fn count_collective(&self, link: &LinkHandle, found: &mut Census) -> Result<(), LinkError> {
         let replies = Arc::new(Mutex::new(CensusReplies::default()));
         let sink = Arc::clone(&replies);
-        let discovered = link
-            .discover_tokens(move |host, token| {
-                sink.lock().unwrap_or_else(PoisonError::into_inner).add(host, token)
-            })
-            .await?;
+        let discovered = link.discover_tokens(move |host, token| sink.lock().add(host, token)).await?;
         found.twice.extend(discovered.twice);
 
-        let replies = std::mem::take(&mut *replies.lock().unwrap_or_else(PoisonError::into_inner));
+        let replies = std::mem::take(&mut *replies.lock());
         for (host, token) in replies.tokens {
             let credential = self.credential(&host, token).await;
             found.running.push((host, credential));

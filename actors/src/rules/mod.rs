@@ -20,10 +20,11 @@ mod tests;
 mod text;
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
+use parking_lot::RwLock;
 use quartermaster_kit::provider::Members;
 use quartermaster_proto::helper::{HelperInput, HelperReplyError};
 use quartermaster_providers::steps::StepTemplate;
@@ -180,7 +181,7 @@ impl Rules {
 
     /// What `quartermaster status` should say about the rules or their table.
     pub fn warning(&self) -> Option<String> {
-        let current = self.current.read().unwrap_or_else(PoisonError::into_inner);
+        let current = self.current.read();
         current.reload_error.clone().or_else(|| current.set.lookup.as_ref()?.warning())
     }
 
@@ -196,7 +197,7 @@ impl Rules {
         if seen.now() != *seen {
             return Some(format!("{} or its table is still being written", self.path.display()));
         }
-        self.current.read().unwrap_or_else(PoisonError::into_inner).reload_error.clone()
+        self.current.read().reload_error.clone()
     }
 
     /// Notices changes while no server asks, such as corrected rules during a pause. Never ends.
@@ -208,7 +209,7 @@ impl Rules {
     }
 
     fn in_use(&self) -> Arc<RuleSet> {
-        Arc::clone(&self.current.read().unwrap_or_else(PoisonError::into_inner).set)
+        Arc::clone(&self.current.read().set)
     }
 
     /// Reads the files again if they have changed. While they are still being written, a later call does
@@ -240,7 +241,7 @@ impl Rules {
 
     /// Puts newly read rules into use. `set` is `None` if they have errors.
     fn activate(&self, set: Option<RuleSet>, faults: &Faults) {
-        let mut current = self.current.write().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.current.write();
         if let Some(set) = set {
             tracing::info!("read the changed rules {}", self.path.display());
             for fault in faults.warnings() {

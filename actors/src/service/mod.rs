@@ -10,11 +10,12 @@ mod serve;
 mod tests;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use quartermaster_runtime::supervise::{ChildSpec, RestartPolicy, Task, task};
 use tokio::sync::watch;
 

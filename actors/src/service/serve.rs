@@ -5,7 +5,7 @@
 //! relies on the broker's permissions. In an unlisted one, the handler checks each caller.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -337,7 +337,7 @@ pub(super) struct EndpointStats {
 impl ServiceShared {
     /// Records that a request to the endpoint with this index was answered.
     fn count_request(&self, endpoint: usize, took: Duration, error: Option<String>) {
-        let mut stats = self.stats.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut stats = self.stats.lock();
         let Some(stats) = stats.get_mut(endpoint) else { return };
 
         let took = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
@@ -353,7 +353,7 @@ impl ServiceShared {
 
     fn report(&self, verb: ServiceVerb) -> Bytes {
         let settings = &self.settings;
-        let stats = self.stats.lock().unwrap_or_else(PoisonError::into_inner);
+        let stats = self.stats.lock();
         let endpoints = settings.endpoints.iter().zip(&*stats).map(|(endpoint, stats)| EndpointReport {
             name: endpoint.name,
             subject: format!("{}.{}", settings.prefix, endpoint.name),

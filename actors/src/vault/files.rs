@@ -6,10 +6,11 @@
 use std::fs::{File, Metadata};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use aws_lc_rs::digest::{Digest, SHA256, digest};
 use nkeys::KeyPair;
+use parking_lot::Mutex;
 use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::sign::SigningKey;
 use quartermaster_proto::choria::token::{ClientClaims, VerifyKey, parse_client};
@@ -97,7 +98,7 @@ impl<T> WatchedFile<T> {
             std::fs::metadata(&self.path).map_err(|source| unreadable(self.what, &self.path, source))?;
         let stamp = Stamp::of(&meta);
 
-        let last = || self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let last = || self.last.lock();
         if let Some(known) = last().as_ref()
             && known.stamp == Some(stamp)
             && stamp.settled(now)
@@ -122,7 +123,7 @@ impl<T> WatchedFile<T> {
     }
 
     fn value_with_digest(&self, digest: &Digest) -> Option<Arc<T>> {
-        let last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let last = self.last.lock();
         let known = last.as_ref()?;
         (known.digest.as_ref() == digest.as_ref()).then(|| Arc::clone(&known.value))
     }
@@ -262,7 +263,7 @@ mod tests {
         let changed = std::fs::metadata(file.path()).unwrap().ctime();
         let get = |now| watched.get(now, |text, _| Ok(text.to_owned())).unwrap();
         let at = |seconds| WallClock::from_seconds(changed + seconds);
-        let trusts_stamp = || watched.last.lock().unwrap().as_ref().unwrap().stamp.is_some();
+        let trusts_stamp = || watched.last.lock().as_ref().unwrap().stamp.is_some();
         let first = get(at(1));
         // The clock may also be put back.
         for (seconds, is_trusted) in [(1, false), (-5, false), (4, true)] {

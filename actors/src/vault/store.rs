@@ -6,9 +6,10 @@
 
 use std::collections::VecDeque;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use aws_lc_rs::digest::{Digest, SHA256, digest};
+use parking_lot::Mutex;
 use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::certificate::armour;
 use quartermaster_proto::choria::chain::{ServerTokenOrder, TokenIssuer, issue_server_token};
@@ -289,7 +290,7 @@ impl TokenCache {
         let token = Arc::new(SignedProvisioning::verify(jwt, key)?);
         let claims = token.at(now)?;
 
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.0.lock();
         // Forget tokens that were verified with a key that has been replaced.
         known.retain(|known| Arc::ptr_eq(&known.key, key) && known.digest.as_ref() != digest.as_ref());
         known.truncate(CACHED_TOKENS - 1);
@@ -298,7 +299,7 @@ impl TokenCache {
     }
 
     fn known(&self, digest: &Digest, key: &Arc<VerifyKey>) -> Option<Arc<SignedProvisioning>> {
-        let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = self.0.lock();
         known
             .iter()
             .find(|known| known.digest.as_ref() == digest.as_ref() && Arc::ptr_eq(&known.key, key))
@@ -363,7 +364,7 @@ mod tests {
             signed.verify(&token(&signing, name), &key, at(10)).unwrap();
             assert!(signed.verify(&token(&signing, 1_000 + name), &key, at(9)).is_err());
         }
-        let known = signed.0.lock().unwrap();
+        let known = signed.0.lock();
         assert_eq!(known.len(), CACHED_TOKENS);
         assert_eq!(
             known.front().unwrap().token.at(at(10)).unwrap().ou,

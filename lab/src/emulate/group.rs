@@ -9,13 +9,14 @@
 //! Broadcasts have a subject for each agent.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_nats::connection::State;
 use async_nats::{Client, Message, Subscriber};
 use futures::StreamExt as _;
 use futures::stream::SelectAll;
+use parking_lot::Mutex;
 use quartermaster_proto::choria::envelope::{OpenRequest, open_request};
 use quartermaster_proto::choria::subject;
 use quartermaster_runtime::clock;
@@ -60,17 +61,17 @@ impl Group {
     }
 
     pub(super) fn each(&self, visit: impl FnMut(&EmulatedServer)) {
-        self.servers.lock().unwrap_or_else(PoisonError::into_inner).iter().for_each(visit);
+        self.servers.lock().iter().for_each(visit);
     }
 
     pub(super) fn each_mut(&self, visit: impl FnMut(&mut EmulatedServer)) {
-        self.servers.lock().unwrap_or_else(PoisonError::into_inner).iter_mut().for_each(visit);
+        self.servers.lock().iter_mut().for_each(visit);
     }
 
     /// Calls `visit` with the named server, if it is in this group.
     pub(super) fn one<T>(&self, identity: &str, visit: impl FnOnce(&EmulatedServer) -> T) -> Option<T> {
         let position = *self.index.get(identity)?;
-        self.servers.lock().unwrap_or_else(PoisonError::into_inner).get(position).map(visit)
+        self.servers.lock().get(position).map(visit)
     }
 }
 
@@ -281,7 +282,7 @@ impl GroupTask {
         run: impl FnOnce(&mut EmulatedServer) -> Vec<ServerAction>,
     ) -> Result<(), FleetConnectError> {
         let actions = {
-            let mut servers = self.group.servers.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut servers = self.group.servers.lock();
             servers.get_mut(position).map(run).unwrap_or_default()
         };
         for action in actions {

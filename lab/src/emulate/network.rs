@@ -5,11 +5,12 @@
 //! brokers. Afterwards each has a certificate from the CA, or a server token that goes back to the issuer.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ed25519_dalek::{Signer as _, SigningKey};
+use parking_lot::Mutex;
 use quartermaster_proto::choria::authority::{Authority, AuthorityError, CertificateTerms, CertificateUse};
 use quartermaster_proto::choria::chain::IssueError;
 use quartermaster_proto::choria::network::{ImageToken, TokenTerms};
@@ -367,7 +368,7 @@ impl KeyPool {
     }
 
     fn key(&self) -> Result<Arc<KeyPair>, CertificateError> {
-        let mut pool = self.keys.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pool = self.keys.lock();
         let (keys, next) = &mut *pool;
         if keys.len() == self.size {
             *next = (*next + 1) % self.size;

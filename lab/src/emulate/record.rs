@@ -6,9 +6,9 @@
 //! The counters change under one lock, and a change of phase moves a server from one counter to another. So
 //! the counters of the phases always add up to `servers`.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use quartermaster_kit::time::{WallClock, whole_ms};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
@@ -306,7 +306,7 @@ impl Totals {
     }
 
     pub(super) fn figures(&self) -> MutexGuard<'_, FleetFigures> {
-        self.figures.lock().unwrap_or_else(PoisonError::into_inner)
+        self.figures.lock()
     }
 
     pub(super) fn add(&self, note: FleetEvent) {

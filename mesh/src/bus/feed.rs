@@ -7,13 +7,12 @@
 //! the two neither overlap nor leave a gap.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 
+use parking_lot::Mutex;
 use tokio::sync::{broadcast, mpsc};
 
 use super::consumer::{SendResult, watch_stream};
 use super::{Bus, StreamEntry, StreamEvent, StreamFilter};
-use crate::lock;
 use crate::wire::accounts::matches;
 use crate::wire::{esc, key};
 
@@ -103,7 +102,7 @@ impl MachineFeed {
             }
 
             if let Some(complete) = snapshot.take_if(|snapshot| snapshot.left == 0) {
-                let mut entries = lock(&self.entries);
+                let mut entries = self.entries.lock();
                 *entries = Some(complete.received);
                 let _ = self.changes.send(FeedUpdate::Reloaded);
             }
@@ -111,7 +110,7 @@ impl MachineFeed {
     }
 
     fn publish_change(&self, subject: String, event: StreamEvent) {
-        if let Some(entries) = &mut *lock(&self.entries) {
+        if let Some(entries) = &mut *self.entries.lock() {
             entries.insert(subject.clone(), event.clone());
             // This only fails if nobody watches.
             let _ = self.changes.send(FeedUpdate::Change { subject, event });
@@ -122,7 +121,7 @@ impl MachineFeed {
     pub(super) async fn forward(&self, target: &StreamFilter, out: &mpsc::Sender<StreamEvent>) -> SendResult {
         loop {
             let (snapshot, mut changes) = {
-                let entries = lock(&self.entries);
+                let entries = self.entries.lock();
                 let selected = entries.as_ref().map(|entries| {
                     let selected = entries.iter().filter(|(subject, _)| matches(&target.filter, subject));
                     selected.map(|(_, event)| event.clone()).collect::<Vec<_>>()
@@ -197,7 +196,7 @@ mod tests {
 
         let feed = MachineFeed::new("web1");
         feed.receive(events).await;
-        let entries = lock(&feed.entries).take().unwrap();
+        let entries = feed.entries.lock().take().unwrap();
         assert!(matches!(entries["$KV.b.web1.title"], StreamEvent::Entry(StreamEntry { body: None, .. })));
     }
 }

@@ -23,7 +23,6 @@ use crate::bus::request::request;
 use crate::bus::{BrokerError, Bus, BusError, BusSettings, Credentials, MachineFeed};
 use crate::format;
 use crate::local::tasks::Tasks;
-use crate::lock;
 use crate::logged::OrLog as _;
 use crate::wire::accounts::Account;
 use crate::wire::join::{JoinReply, KeySuccession, RenewRequest};
@@ -137,7 +136,7 @@ impl Membership {
 
         let mut bus = Bus::start(settings, Some(login.subscribe()), true).await.map_err(BusError::Connect)?;
         bus.feed = Some(Arc::clone(&feed));
-        *lock(&bus.pins) = learned.map(|learned| learned.pins);
+        *bus.pins.lock() = learned.map(|learned| learned.pins);
 
         let membership = Arc::new(Self {
             node,
@@ -225,7 +224,7 @@ impl Membership {
         durable::replace(&file, &text).map_err(|source| RenewError::Write { file, source })?;
 
         tracing::info!(component = "join", pin = %succession.pin, "the controller has a new key");
-        *lock(&bus.pins) = Some(learned.pins);
+        *bus.pins.lock() = Some(learned.pins);
         login.join_login = Some(learned.login);
         Ok(())
     }

@@ -36,18 +36,18 @@ pub(crate) use feed::MachineFeed;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_nats::connection::State;
 use async_nats::jetstream::context::{Context, ContextBuilder};
 use async_nats::{AuthError, Client, ConnectError, ConnectOptions, Event};
+use parking_lot::Mutex;
 use quartermaster_kit::text::escape_bounded;
 use tokio::sync::watch;
 
 use self::refusal::{Refusal, RefusalKind};
-use crate::lock;
 use crate::wire::accounts::Account;
 use crate::wire::key;
 use crate::wire::nkey::PublicNkey;
@@ -125,7 +125,7 @@ struct ConnectionState {
 
 impl ConnectionState {
     fn update(&self, account: &str, event: &Event) {
-        let mut logged = lock(&self.logged);
+        let mut logged = self.logged.lock();
         if matches!(event, Event::Connected) {
             self.relay.is_refused.send_replace(false);
             self.connects.send_modify(|count| *count += 1);
@@ -257,7 +257,7 @@ impl Bus {
 
     /// The keys whose signatures count: those in the settings, unless the controller's key was replaced.
     pub(crate) fn trusted(&self, configured: &[PublicNkey]) -> Vec<PublicNkey> {
-        lock(&self.pins).clone().unwrap_or_else(|| configured.to_vec())
+        self.pins.lock().clone().unwrap_or_else(|| configured.to_vec())
     }
 
     /// Says why the connected broker is too old. Below 2.11, it can't put a name inside of a subject token,
@@ -277,7 +277,7 @@ impl Bus {
     fn report_old_broker(&self) {
         let Some(error) = self.too_old() else { return };
 
-        let last_logged = std::mem::replace(&mut *lock(&self.old_broker), error.clone());
+        let last_logged = std::mem::replace(&mut *self.old_broker.lock(), error.clone());
         if last_logged != error {
             tracing::error!(component = "client", error, "upgrade the broker");
         }
@@ -435,7 +435,7 @@ fn options(
         .subscription_capacity(MAX_WAITING)
         .connection_timeout(if has_single_broker { SINGLE_CONNECT_LIMIT } else { CONNECT_LIMIT })
         .ping_interval(if has_single_broker { SINGLE_PING_EVERY } else { PING_EVERY })
-        .reconnect_delay_callback(move |tries| lock(&reconnects).delay(tries, std::time::Instant::now()))
+        .reconnect_delay_callback(move |tries| reconnects.lock().delay(tries, std::time::Instant::now()))
         .event_callback(move |event| {
             state.update(&name, &event);
             std::future::ready(())

@@ -3,12 +3,10 @@
 //! A cluster creates consumers one after the other. When thousands of machines start, fixed timeouts would
 //! make all of them give up, delete their consumers and ask again, so that none ever gets one.
 
-use std::sync::Mutex;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
-
-use crate::lock;
 
 /// A request that takes longer shows that the brokers are busy.
 const SLOW: Duration = Duration::from_secs(2);
@@ -22,7 +20,7 @@ pub(super) struct Patience(Mutex<Option<(Duration, Instant)>>);
 
 impl Patience {
     pub fn extra(&self) -> Duration {
-        match *lock(&self.0) {
+        match *self.0.lock() {
             Some((extra, since)) if since.elapsed() < MEMORY => extra,
             _ => Duration::ZERO,
         }
@@ -32,7 +30,7 @@ impl Patience {
     pub fn note(&self, took: Duration) {
         if took > SLOW {
             let extra = (2 * took).min(MAX_EXTRA).max(self.extra());
-            *lock(&self.0) = Some((extra, Instant::now()));
+            *self.0.lock() = Some((extra, Instant::now()));
         }
     }
 }

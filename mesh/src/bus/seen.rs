@@ -9,9 +9,10 @@ mod migrate;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::{fs, io};
 
+use parking_lot::Mutex;
 use quartermaster_runtime::durable;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -19,7 +20,6 @@ use tokio::sync::Notify;
 
 use crate::bus::StreamEntry;
 use crate::format::{self, NewerFormat};
-use crate::lock;
 use crate::wire::nkey::PublicNkey;
 use crate::wire::signature::{HEADER, SignatureError, verify};
 
@@ -187,7 +187,7 @@ impl Seen {
 
         // The file of an earlier release is only removed once its content is saved in the new one.
         seen.save();
-        let is_saved = !lock(&seen.state).is_changed;
+        let is_saved = !seen.state.lock().is_changed;
         if is_saved && let Some(old) = predecessor {
             old.remove();
         }
@@ -197,7 +197,7 @@ impl Seen {
     /// Saves the state if it has changed.
     pub fn save(&self) {
         let text = {
-            let mut state = lock(&self.state);
+            let mut state = self.state.lock();
             if !state.is_changed {
                 return;
             }
@@ -206,14 +206,14 @@ impl Seen {
         };
 
         if let Err(error) = durable::replace(&self.file, &text) {
-            lock(&self.state).note_change(true);
+            self.state.lock().note_change(true);
             tracing::warn!(component = "client", file = %self.file.display(), %error, "failed to save the last seen versions");
         }
     }
 
     /// Saves each change within the `delay`, together with those that follow it. Never ends.
     pub(crate) async fn keep_saved(&self, delay: std::time::Duration) {
-        let changes = Arc::clone(&lock(&self.state).changes);
+        let changes = Arc::clone(&self.state.lock().changes);
         loop {
             self.save();
             changes.notified().await;
@@ -223,12 +223,12 @@ impl Seen {
 
     /// Returns the highest revision seen in a bucket, or 0.
     pub fn highest(&self, bucket: &str) -> u64 {
-        lock(&self.state).buckets.get(bucket).map_or(0, |bucket| bucket.highest)
+        self.state.lock().buckets.get(bucket).map_or(0, |bucket| bucket.highest)
     }
 
     /// Records the highest revision of a bucket.
     pub(crate) fn note_highest(&self, bucket: &str, highest: u64) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.buckets.entry(bucket.to_owned()).or_default().highest = highest;
         state.note_change(true);
     }
@@ -239,7 +239,7 @@ impl Seen {
     ///
     /// The time alone won't do either, because the broker's clock may step back. So both must be lower.
     pub fn is_outdated(&self, bucket: &str, key: &str, revision: u64, time: u64) -> bool {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let entries = &mut state.buckets.entry(bucket.to_owned()).or_default().entries;
         match entries.get(key) {
             Some((last, last_time)) if revision < *last && time < *last_time => return true,
@@ -254,7 +254,7 @@ impl Seen {
 
     /// When the broker stored the last entry that was seen of a key.
     pub(super) fn last_time(&self, bucket: &str, key: &str) -> Option<u64> {
-        lock(&self.state).buckets.get(bucket)?.entries.get(key).map(|(_, time)| *time)
+        self.state.lock().buckets.get(bucket)?.entries.get(key).map(|(_, time)| *time)
     }
 
     /// Verifies a signed entry, including deletions: it must be signed with one of the trusted keys in
@@ -269,7 +269,7 @@ impl Seen {
         let body = entry.body.as_deref().unwrap_or_default();
         let serial = verify(header.as_deref(), pins, &entry.subject, body)?;
 
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let last = state.serials.get(key).copied().unwrap_or_default();
 
         // The same number is accepted, because entries are read again after each start and reconnect.
@@ -288,29 +288,29 @@ impl Seen {
 
     /// The number of keys with a serial number.
     pub(crate) fn serials(&self) -> usize {
-        lock(&self.state).serials.len()
+        self.state.lock().serials.len()
     }
 
     /// True if a signed entry of this key was accepted.
     pub(crate) fn has_serial(&self, key: &str) -> bool {
-        lock(&self.state).serials.contains_key(key)
+        self.state.lock().serials.contains_key(key)
     }
 
     /// True if the last signed entry of this key was a deletion.
     pub(crate) fn is_removed(&self, key: &str) -> bool {
-        lock(&self.state).removed.contains(key)
+        self.state.lock().removed.contains(key)
     }
 
     /// Records the serial number of an entry that was verified elsewhere.
     pub(crate) fn note_serial(&self, key: &str, serial: u64) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let is_new = state.serials.insert(key.to_owned(), serial) != Some(serial);
         state.note_change(is_new);
     }
 
     /// Returns the keys with this prefix whose last signed entry was not a deletion.
     pub(crate) fn signed_keys(&self, prefix: &str) -> Vec<String> {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         let keys = state.serials.range(prefix.to_owned()..).map(|(key, _)| key);
         let keys = keys.take_while(|key| key.starts_with(prefix));
         keys.filter(|key| !state.removed.contains(*key)).cloned().collect()
@@ -318,12 +318,12 @@ impl Seen {
 
     /// Returns the last version of a secret that was in use.
     pub fn secret(&self, name: &str) -> Option<u64> {
-        lock(&self.state).secrets.get(name).copied()
+        self.state.lock().secrets.get(name).copied()
     }
 
     /// Records that this version of a secret is in use.
     pub(crate) fn note_secret(&self, name: &str, version: u64) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let is_new = state.secrets.insert(name.to_owned(), version) != Some(version);
         state.note_change(is_new);
     }

@@ -5,9 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quartermaster_runtime::cli::out::Out;
 use quartermaster_runtime::duration::parse_cfg_duration;
 use quartermaster_runtime::exit::Exit;
@@ -25,7 +26,6 @@ use super::site::{CommandResult, SiteArgs, counted, escaped, print, warn};
 use crate::control::members::{MemberRoll, members};
 use crate::control::state::{ALL, DeclaredState, Snapshot};
 use crate::error::MeshError;
-use crate::lock;
 use crate::logged::OrLog as _;
 use crate::operator::folder::{Desired, Difference, MeshFacts, SiteFolder, VaultNames, differences};
 use crate::operator::preview::{Preview, PreviewFindings, SecretPreview, SecretReaders};
@@ -415,12 +415,12 @@ pub(super) async fn apply(site_args: &SiteArgs, args: &ApplyArgs, out: &mut Out)
             group_secrets: group_secrets.clone(),
             ..folder.change(&desired, current.clone())
         };
-        *lock(&last_attempt) =
+        *last_attempt.lock() =
             ApplyAttempt { before: current, after: change.after.clone(), differences: Vec::new() };
         Ok(change)
     };
     let check = |modules: &BTreeMap<String, ModuleChange>| {
-        let mut attempt = lock(&last_attempt);
+        let mut attempt = last_attempt.lock();
         attempt.differences = differences(&attempt.before, &attempt.after, modules);
         // The check is repeated for the latest declaration. A module with new secrets was judged by its
         // fingerprint above.
@@ -431,7 +431,7 @@ pub(super) async fn apply(site_args: &SiteArgs, args: &ApplyArgs, out: &mut Out)
     let mut done = operator.declare(edit, check).await?;
     roll_out_secrets(&operator, &secrets, fingerprints, &mut done).await?;
 
-    let found = std::mem::take(&mut lock(&last_attempt).differences);
+    let found = std::mem::take(&mut last_attempt.lock().differences);
     print_applied(&done, &found, &new_secrets, folder.json, out);
 
     if !args.wait {

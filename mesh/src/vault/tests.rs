@@ -1,7 +1,8 @@
-use std::sync::{Arc, MutexGuard};
+use std::sync::Arc;
 
 mod revisions;
 
+use parking_lot::MutexGuard;
 use quartermaster_kit::time::WallClock;
 
 use super::audit::{AuditLog, AuditOutcome, Operation};

@@ -9,8 +9,9 @@ use std::fs::File;
 use std::io::{self, Read as _, Write as _};
 use std::os::fd::OwnedFd;
 use std::path::{Component, Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use quartermaster_kit::provider::{
     ErrorCode, Execute, Executed, Invocation, Members, Number, ProviderError, Value,
 };
@@ -56,13 +57,13 @@ impl AsyncProvider for Files {
             return Err(ProviderError::new(ErrorCode::ConfigureFailed, message));
         }
 
-        *self.root.lock().unwrap_or_else(PoisonError::into_inner) = root;
+        *self.root.lock() = root;
         Ok(())
     }
 
     async fn execute(&self, call: Execute, _: CancellationToken) -> Result<Executed, ProviderError> {
         let root = Arc::clone(&self.root);
-        let act = move || act(&root.lock().unwrap_or_else(PoisonError::into_inner), &call);
+        let act = move || act(&root.lock(), &call);
         let done = spawn_blocking(act).await;
         done.unwrap_or_else(|error| Err(ProviderError::new(ErrorCode::InternalError, error.to_string())))
     }

@@ -42,13 +42,14 @@ pub use timeouts::Timeouts;
 use std::fmt;
 use std::path::Path;
 use std::rc::Rc;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use actix::fut::wrap_future;
 use actix::{Actor, AsyncContext as _, Context, Handler, Message};
 use futures::future::LocalBoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt as _};
+use parking_lot::{Mutex, MutexGuard};
 use quartermaster_kit::provider::{Executed, HostCode, Members, Schema};
 use quartermaster_runtime::child::Orphans;
 use quartermaster_runtime::supervise::{ChildSpec, ExitNotice, RestartPolicy, Slot};
@@ -252,8 +253,7 @@ impl ProviderParts {
     }
 
     fn snapshot(&self) -> MutexGuard<'_, ProviderSnapshot> {
-        // The state is valid after each change, so a poisoned lock can be used.
-        self.snapshot.lock().unwrap_or_else(PoisonError::into_inner)
+        self.snapshot.lock()
     }
 
     fn report(&self, event: ProviderEvent) {

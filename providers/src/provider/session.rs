@@ -8,9 +8,10 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use quartermaster_kit::provider::{
     ActionSchema, AnyEncoding, AttrSchema, Attrs, Call, CallContext, CallId, Configure, Declared as _,
     EncodeError, EncodedFrame, ErrorCode, Execute, Executed, Extension, HostCode, HostHello, HostOffer,
@@ -342,7 +343,6 @@ impl Masks {
     }
 
     fn lock(&self) -> MutexGuard<'_, MaskState> {
-        // The state is valid after each change, so a poisoned lock can be used.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }

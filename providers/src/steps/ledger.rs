@@ -10,8 +10,9 @@
 //! operator's decision is the one exception.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use quartermaster_kit::provider::{Invocation, Members, Value};
 
 use super::record::LedgerRecord;
@@ -377,7 +378,7 @@ impl StepLog {
     }
 
     fn lock(&self) -> MutexGuard<'_, OwnedLedger> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Changes the owner. Only the owner may write, so a cycle that was replaced but is still running can't.

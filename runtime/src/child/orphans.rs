@@ -9,10 +9,11 @@
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::process::Child;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use rustix::process::{
     Pid, Signal, WaitId, WaitIdOptions, getpid, kill_process, kill_process_group, set_child_subreaper, waitid,
 };
@@ -197,8 +198,7 @@ impl Drop for ThreadGuard {
 
 impl OrphanRegistry {
     fn lock(&self) -> MutexGuard<'_, OrphanState> {
-        // The state is valid after each statement, so a poisoned lock can be used.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn start(self: &Arc<Self>, start: impl FnOnce() -> io::Result<Child>) -> io::Result<(Child, OwnChild)> {
@@ -215,17 +215,13 @@ impl OrphanRegistry {
         loop {
             let again = self.scan();
 
-            let state = self.lock();
+            let mut state = self.lock();
             if state.closed {
                 return;
             }
 
-            let (mut state, _) = self
-                .wake
-                .wait_timeout_while(state, if again { PAUSE } else { PERIOD }, |state| {
-                    !state.run_ended && !state.closed
-                })
-                .unwrap_or_else(PoisonError::into_inner);
+            let longest = if again { PAUSE } else { PERIOD };
+            self.wake.wait_while_for(&mut state, |state| !state.run_ended && !state.closed, longest);
             state.run_ended = false;
             drop(state);
 

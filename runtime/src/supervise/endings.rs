@@ -1,9 +1,9 @@
 //! Fail points for tests: make any supervised actor end in a given way. Only with the feature `testing`.
 
 use std::collections::BTreeMap;
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 
 use actix::{Actor, ActorContext, AsyncContext, Context, Message, System, WrapFuture};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ending {
@@ -32,7 +32,7 @@ static RELEASES: Mutex<BTreeMap<usize, u64>> = Mutex::new(BTreeMap::new());
 static RELEASED: Condvar = Condvar::new();
 
 fn releases() -> MutexGuard<'static, BTreeMap<usize, u64>> {
-    RELEASES.lock().unwrap_or_else(PoisonError::into_inner)
+    RELEASES.lock()
 }
 
 /// Ends the actor in the given way. Called by the handler that [`crate::supervised!`] generates.
@@ -48,9 +48,9 @@ pub fn force<A: Actor<Context = Context<A>>>(me: &A, ending: Ending, ctx: &mut C
         }
         Ending::BlockThread => {
             let system = System::current().id();
-            let guard = releases();
+            let mut guard = releases();
             let seen = guard.get(&system).copied();
-            drop(RELEASED.wait_while(guard, |now| now.get(&system).copied() == seen));
+            RELEASED.wait_while(&mut guard, |now| now.get(&system).copied() == seen);
         }
     }
 }

@@ -4,9 +4,9 @@
 use std::collections::HashMap;
 use std::fmt;
 use std::fmt::Write as _;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use time::OffsetDateTime;
 use time::format_description::BorrowedFormatItem;
 use time::macros::format_description;
@@ -316,7 +316,7 @@ impl LineLimit {
     /// Returns `None` if the line must be left out; otherwise the number of lines left out since the last
     /// one.
     fn admit(&self, kind: Identifier, now: Instant) -> Option<u64> {
-        let mut kinds = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kinds = self.0.lock();
         let kind = kinds.entry(kind).or_insert(LineKind { full: now, left_out: 0 });
 
         // A token bucket in one timestamp: each line postpones the time at which it is full again.

@@ -7,9 +7,10 @@ use std::io::Write as _;
 use std::os::fd::AsFd;
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::fstat;
 use tracing::Level;
 
@@ -114,7 +115,7 @@ impl LogFile {
     }
 
     fn lock(&self) -> MutexGuard<'_, OpenLogFile> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+        self.open.lock()
     }
 }
 

@@ -8,9 +8,10 @@ mod earlier;
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use aws_lc_rs::digest::{Context, SHA256};
+use parking_lot::Mutex;
 use quartermaster_actors::rules::Rules;
 use serde_json::Value;
 
@@ -136,7 +137,7 @@ impl RevisionDigest {
             rules_digest: self.rules.as_ref().map(|rules| rules.digest()).unwrap_or_default(),
         };
 
-        let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = self.cached.lock();
         if let Some((cached_stamp, digests)) = cached.as_ref()
             && *cached_stamp == stamp
         {

@@ -13,9 +13,10 @@ mod tests;
 
 use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use quartermaster_actors::helper::{HelperSettings, execute};
 use quartermaster_actors::rules::{Rules, RulesDecision};
 use quartermaster_actors::vault::{Security, examine_name};
@@ -397,7 +398,7 @@ fn call_provider(
                 ProviderEvent::Warning(_, what) => format!("(provider: {what})"),
                 _ => return,
             };
-            lines.lock().unwrap_or_else(PoisonError::into_inner).push(line);
+            lines.lock().push(line);
         });
 
         let mut settings = settings::helper_provider(config);
@@ -409,7 +410,7 @@ fn call_provider(
 
         let reply = provision(&provider, config, timeout, input, report).await;
         provider.close(Duration::ZERO).await;
-        report.stderr = std::mem::take(&mut *stderr.lock().unwrap_or_else(PoisonError::into_inner));
+        report.stderr = std::mem::take(&mut *stderr.lock());
         reply
     })
 }

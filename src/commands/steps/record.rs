@@ -15,10 +15,11 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use parking_lot::Mutex;
 use quartermaster_actors::journal::Seal;
 use quartermaster_kit::provider::{Limits, Mask, Members, Value};
 use quartermaster_providers::provider::schema_digest;
@@ -98,16 +99,15 @@ pub struct RunSecrets(Arc<Mutex<Mask>>);
 impl RunSecrets {
     /// Masks these values from now on.
     pub fn add<'v>(&self, values: impl IntoIterator<Item = &'v Value>) {
-        // Every change leaves the mask consistent, so a poisoned lock can be used.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).cover(values);
+        self.0.lock().cover(values);
     }
 
     pub fn mask(&self, text: &str) -> String {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).text(text)
+        self.0.lock().text(text)
     }
 
     pub(crate) fn mask_value(&self, value: &Value) -> Value {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).value(value)
+        self.0.lock().value(value)
     }
 }
 

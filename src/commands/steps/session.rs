@@ -8,11 +8,12 @@
 //! The secrets in an entry are learned before it is written. A call's *key* identifies it across attempts.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use actix_rt::Arbiter;
 use futures::future::join_all;
+use parking_lot::Mutex;
 use quartermaster_kit::provider::{
     Declared as _, ErrorCode, Executed, Invocation, Level, LookupResult, Members, Schema,
 };
@@ -195,7 +196,7 @@ impl StepsSession {
     fn write(&self, record: &LedgerRecord) {
         self.log.look(|ledger| self.find_secrets(record, ledger));
         if let Err(error) = self.record.write(record) {
-            *self.broken.lock().unwrap_or_else(PoisonError::into_inner) = Some(error);
+            *self.broken.lock() = Some(error);
             self.log.give_to(NO_OWNER);
         }
     }
@@ -203,7 +204,7 @@ impl StepsSession {
     /// Returns the result of the steps. They have none if they lost their log; then returns why the record
     /// could not be written.
     pub(crate) fn unless_broken<T>(&self, result: Option<T>) -> Result<T, RecordError> {
-        let broken = self.broken.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let broken = self.broken.lock().take();
         let lost = || RecordError::Busy(self.record.path.clone());
         result.ok_or_else(|| broken.unwrap_or_else(lost))
     }

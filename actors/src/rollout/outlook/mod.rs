@@ -8,11 +8,12 @@ pub(super) mod port;
 mod summary;
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, RemoteHandle, join_all};
+use parking_lot::Mutex;
 use quartermaster_proto::choria::Identity;
 use quartermaster_runtime::internal::{cores, spawn, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout_at};

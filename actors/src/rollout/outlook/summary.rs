@@ -2,7 +2,6 @@
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::PoisonError;
 use std::time::Duration;
 
 use quartermaster_proto::choria::Identity;
@@ -87,7 +86,7 @@ impl Outlook {
     pub fn summary(&self) -> FleetOutlook {
         let state = self.records.read();
         let generation = [state.records.generation(), state.records.rehearsals.generation()];
-        let mut last = self.summary.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.summary.lock();
         if let Some(cached) = &*last
             && cached.generation == generation
             && cached.made_at.elapsed() < SUMMARY_KEPT

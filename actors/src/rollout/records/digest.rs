@@ -4,7 +4,8 @@
 //! continues, and a later change of such a key ends no pause.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 use super::Records;
 use crate::journal::JournalHandle;
@@ -37,7 +38,7 @@ impl Records {
     }
 
     fn continued_digest(&self, own: &str) -> Option<String> {
-        let continued = || self.earlier.continued.lock().unwrap_or_else(PoisonError::into_inner);
+        let continued = || self.earlier.continued.lock();
         if let Some(known) = continued().get(own) {
             return Some(known.clone());
         }

@@ -1,8 +1,8 @@
 //! The only two ways to the state: one to read it, and one to change it, which wakes whom the change concerns.
 
 use std::ops::{Deref, DerefMut};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 
 use super::Records;
@@ -31,7 +31,7 @@ impl SharedState {
 
     fn lock(&self) -> MutexGuard<'_, RolloutState> {
         // After a panic, the state is still usable. At worst, a slot is held until its timeout.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// For the loop that writes to the bucket.

@@ -5,8 +5,8 @@
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use quartermaster_proto::choria::Identity;
 use tokio::sync::watch;
 
@@ -38,7 +38,7 @@ impl WriteTurns {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<Identity, watch::Sender<()>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -16,10 +16,11 @@ mod choice;
 pub(super) mod requests;
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use parking_lot::Mutex;
 use quartermaster_proto::choria::Identity;
 use quartermaster_runtime::internal::spawn;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -187,7 +188,7 @@ impl Renewal {
         let silent_before = count_silent();
         let checks = join_all(hosts.into_iter().map(|host| self.check_candidate(servers, host))).await;
 
-        let counted_at = || self.counted_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let counted_at = || self.counted_at.lock();
         let may_count = counted_at().is_none_or(|at| at.elapsed() >= CENSUS_EVERY);
         if may_count && count_silent() >= silent_before + MANY_SILENT {
             let counted = self.census.count_running(servers.as_ref()).await;

@@ -13,9 +13,10 @@ mod watch;
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::authority::{Authority, CertificateTerms, CertificateUse};
 use quartermaster_proto::choria::certificate::{CERTIFICATE, CertificateFacts, blocks};
@@ -239,7 +240,7 @@ impl Certifier {
     pub(super) fn remote(&self) -> Result<Option<Arc<RemoteCa>>, VaultError> {
         let Some(vault) = &self.settings.vault else { return Ok(None) };
 
-        let mut remote = self.remote.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut remote = self.remote.lock();
         if remote.is_none() {
             *remote = Some(Arc::new(RemoteCa::new(vault, self)?));
         }
@@ -256,7 +257,7 @@ impl Certifier {
         let chain = files.chain.get(now, secret_text)?;
         let key = files.key.get(now, secret_text)?;
 
-        let mut cached = self.local.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = self.local.lock();
         if let Some(parsed) = cached.as_ref()
             && parsed.chain == chain
             && parsed.key == key

@@ -4,9 +4,10 @@
 //! client from [`VaultHandle`], which is not HashiCorp Vault but the part of this process that keeps the
 //! keys.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use quartermaster_runtime::clock;
 use quartermaster_runtime::supervise::{ChildSpec, RestartPolicy, Task, task};
 use quartermaster_runtime::text::chain;
@@ -61,7 +62,7 @@ impl PkiWatch {
     }
 
     fn condition(&self) -> MutexGuard<'_, PkiCondition> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     async fn run(self, vault: VaultHandle) -> Result<(), String> {

@@ -19,19 +19,18 @@ pub(super) use follow::follow;
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
-use std::sync::Mutex;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use self::answer::{AnswerPart, PartialAnswer, RelayedAnswer};
 use super::backoff::RetryDelays;
 use super::{Bus, StreamFilter};
-use crate::lock;
 use crate::logged::OrLog as _;
 use crate::wire::message::encode;
 use crate::wire::relay::{PROBE, ReadRequest, read_subject};
@@ -142,7 +141,7 @@ fn next_part(
 
 /// Repeats a request until an answer is complete, or `serve` counts as absent.
 async fn ask(bus: &Bus, request: &ReadRequest) -> Result<RelayedAnswer, RelayError> {
-    let presence = *lock(&bus.relay.service);
+    let presence = *bus.relay.service.lock();
     if matches!(presence, ServicePresence::Silent(since) if since.elapsed() < SILENCE_MEMORY) {
         return Err(RelayError::NoService);
     }
@@ -164,7 +163,7 @@ async fn ask(bus: &Bus, request: &ReadRequest) -> Result<RelayedAnswer, RelayErr
         while let Ok(part) = timeout(limit, poll_fn(|context| next_part(&mut inboxes, context))).await {
             match part.ok_or(RelayError::Interrupted)? {
                 AnswerPart::Complete(answer) => {
-                    *lock(&bus.relay.service) = ServicePresence::Answering;
+                    *bus.relay.service.lock() = ServicePresence::Answering;
                     return Ok(answer);
                 }
                 AnswerPart::TooLarge => return Err(RelayError::TooLarge),
@@ -196,6 +195,6 @@ async fn ask(bus: &Bus, request: &ReadRequest) -> Result<RelayedAnswer, RelayErr
         }
     }
 
-    *lock(&bus.relay.service) = ServicePresence::Silent(Instant::now());
+    *bus.relay.service.lock() = ServicePresence::Silent(Instant::now());
     Err(RelayError::NoService)
 }

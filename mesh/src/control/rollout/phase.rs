@@ -5,10 +5,11 @@
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
+use parking_lot::Mutex;
 use quartermaster_runtime::clock::now;
 use quartermaster_runtime::text::causes;
 use tokio::time::sleep;
@@ -27,7 +28,6 @@ use crate::control::state::{
 };
 use crate::control::survey::online;
 use crate::error::MeshError;
-use crate::lock;
 use crate::wire::esc;
 use crate::wire::key::{self, APPLIED};
 use crate::wire::rollout::{ExpectedInput, ModuleHealth, ServiceRequest, StagedSecret, StagingAction};
@@ -226,7 +226,7 @@ impl PhasePort for RolloutPhase {
         known.extend(online.iter().cloned());
 
         let mut ephemeral = BTreeSet::new();
-        let roll = lock(&self.roll);
+        let roll = self.roll.lock();
         for member in asked.iter().filter_map(|node| roll.members.get(node)) {
             known.insert(member.node().to_owned());
             if member.is_ephemeral() {

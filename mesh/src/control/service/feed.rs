@@ -16,7 +16,6 @@ use crate::bus::request::stream;
 use crate::bus::{BrokerError, Bus};
 use crate::control::setup::prepare_service;
 use crate::error::MeshError;
-use crate::lock;
 use crate::logged::OrLog as _;
 use crate::wire::accounts::{Account, kv_stream};
 use crate::wire::key::{ASSIGNMENTS, CONFIG, MACHINES, REGISTRY, kv_subject};
@@ -61,7 +60,7 @@ impl Service {
     }
 
     async fn send_stream_ends(&self) -> Result<(), BrokerError> {
-        let Ok(status) = lock(&self.status).clone() else { return Ok(()) };
+        let Ok(status) = self.status.lock().clone() else { return Ok(()) };
         let mesh = &self.connections.mesh;
         let body = Bytes::from(encode(&StreamEnds {
             machines: stream_info(mesh, MACHINES).await?.state.last_sequence,

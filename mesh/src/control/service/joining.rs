@@ -21,7 +21,6 @@ use crate::bus::entries::{get, load, save};
 use crate::bus::login::MachineRole;
 use crate::control::members::{member_key, pending_key, save_member};
 use crate::error::MeshError;
-use crate::lock;
 use crate::logged::OrLog as _;
 use crate::wire::join::{JoinReply, JoinRequest, MeshMember, RenewRequest, is_host_name};
 use crate::wire::key::{self, MEMBERS};
@@ -217,7 +216,7 @@ impl Service {
             // revocation.
             seconds = seconds.min(self.options.reuse_after.as_secs().try_into().unwrap_or(seconds));
             // For the same reason, its time offline counts anew from this login.
-            lock(&self.away).remove(&keys.node);
+            self.away.lock().remove(&keys.node);
         }
 
         let access = roll.newest_access().map(|access| &access.list);

@@ -7,7 +7,6 @@ use prometheus::{IntGauge, IntGaugeVec, Opts, Registry};
 use super::RunningService;
 use crate::control::state::{MachineState, ModuleRolloutState, RolloutView};
 use crate::control::survey::{Condition, MeshStatus};
-use crate::lock;
 
 /// The label of `quartermaster_mesh_problem` for a rollout that has stalled.
 const ROLLOUTS: &str = "rollouts";
@@ -92,7 +91,7 @@ impl ServeMetrics {
     pub(crate) fn refresh(&self, running: &RunningService) {
         let is_connected = running.bus.is_connected();
         let is_leader = is_connected && *running.is_leader.borrow();
-        let status = if is_connected { lock(&running.status).clone().ok() } else { None };
+        let status = if is_connected { running.status.lock().clone().ok() } else { None };
 
         self.connected.set(is_connected.into());
         self.leader.set(is_leader.into());

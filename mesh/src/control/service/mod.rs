@@ -25,10 +25,11 @@ pub(crate) use page::page_routes;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_nats::jetstream::stream::Info;
+use parking_lot::Mutex;
 use quartermaster_runtime::supervise::Heartbeat;
 use quartermaster_runtime::text::causes;
 use tokio::sync::watch;
@@ -42,7 +43,6 @@ use crate::control::state::{StateCopy, StateStore};
 use crate::control::survey::MeshStatus;
 use crate::error::MeshError;
 use crate::local::tasks::Tasks;
-use crate::lock;
 
 const STOP_LIMIT: Duration = Duration::from_secs(5);
 /// How often the tasks look for work.
@@ -177,8 +177,8 @@ impl Service {
         self.connections.mesh.connection_number() + self.connections.state.connection_number()
     }
 
-    fn roll(&self) -> std::sync::MutexGuard<'_, MemberRoll> {
-        lock(&self.roll)
+    fn roll(&self) -> parking_lot::MutexGuard<'_, MemberRoll> {
+        self.roll.lock()
     }
 }
 

@@ -17,7 +17,6 @@ use zeroize::Zeroizing;
 use super::RunningService;
 use crate::control::state::RolloutView;
 use crate::control::survey::{Condition, MeshStatus};
-use crate::lock;
 use crate::wire::plan::Digest;
 
 /// Number of findings, and of machines in each, that are shown.
@@ -54,7 +53,7 @@ fn ask_for_password() -> HttpResponse {
 
 fn status_page(running: &RunningService) -> HttpResponse {
     let status = if running.bus.is_connected() {
-        lock(&running.status).clone()
+        running.status.lock().clone()
     } else {
         Err("`serve` is not connected to a broker".to_owned())
     };

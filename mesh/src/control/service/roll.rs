@@ -27,7 +27,6 @@ use crate::control::members::{
 };
 use crate::control::state::removed_machines;
 use crate::error::MeshError;
-use crate::lock;
 use crate::logged::OrLog as _;
 use crate::wire::accounts::BROKER_IDS;
 use crate::wire::join::{MachineKeys, MeshMember};
@@ -145,7 +144,7 @@ impl Service {
             return Ok(None);
         };
         let newer = self.offer_to_roll(&node, &entry);
-        lock(&self.unsent).insert(node.clone());
+        self.unsent.lock().insert(node.clone());
 
         // After a snapshot, `write_back` restores all members at once.
         let Some(newer) = newer else { return Ok(Some(node)) };
@@ -238,7 +237,7 @@ impl Service {
         }
 
         let revoked = self.roll().newest_access().map(|access| access.list.updated);
-        let lacks_nothing = sync.access == revoked && lock(&self.unsent).is_empty();
+        let lacks_nothing = sync.access == revoked && self.unsent.lock().is_empty();
         if lacks_nothing && sync.answered.is_some_and(|at| at.elapsed() < ASK_EVERY) {
             return Ok(());
         }
@@ -256,7 +255,7 @@ impl Service {
             self.take_from_vault().await?;
             *sync = VaultSync { key: status.key.text, ..VaultSync::default() };
             let all: Vec<_> = self.roll().members.keys().cloned().collect();
-            lock(&self.unsent).extend(all);
+            self.unsent.lock().extend(all);
         }
         self.has_asked_vault.send_replace(true);
         sync.answered = Some(Instant::now());
@@ -279,7 +278,7 @@ impl Service {
 
     /// After a failure, only those that the vault hasn't answered are sent again.
     async fn send_members(&self, sync: &mut VaultSync) -> Result<(), MeshError> {
-        let mut left = std::mem::take(&mut *lock(&self.unsent));
+        let mut left = std::mem::take(&mut *self.unsent.lock());
         let mut answers = stream::iter(left.clone())
             .map(async |node| self.send_member(&node).await.map(|is_accepted| (node, is_accepted)))
             .buffer_unordered(AT_ONCE / 4);
@@ -291,7 +290,7 @@ impl Service {
                     sync.has_accepted |= is_accepted;
                 }
                 Err(error) => {
-                    lock(&self.unsent).append(&mut left);
+                    self.unsent.lock().append(&mut left);
                     return Err(error);
                 }
             }

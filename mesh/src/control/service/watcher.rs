@@ -22,7 +22,6 @@ use crate::control::survey::{
     MachineReplies, MeshStatus, Repair, Standing, last_seen, online, save_last_seen,
 };
 use crate::error::MeshError;
-use crate::lock;
 use crate::logged::OrLog as _;
 use crate::wire::join::MeshMember;
 use crate::wire::key::MEMBERS;
@@ -59,10 +58,10 @@ impl Service {
             let survey = MeshStatus::gather(&self.connections, &self.store, &members, replicas, &mut replies)
                 .await
                 .map(Arc::new);
-            *lock(&self.status) = survey.as_ref().map(Arc::clone).map_err(|error| causes(error));
+            *self.status.lock() = survey.as_ref().map(Arc::clone).map_err(|error| causes(error));
 
             let away = survey.iter().flat_map(|status| status.away.keys());
-            lock(&self.away).update(self.connection_number(), away, Instant::now());
+            self.away.lock().update(self.connection_number(), away, Instant::now());
 
             // Declared names are asked too, even if no machine has joined with them.
             let asked = survey.as_ref().map_or(members.len(), |status| status.machines.values().sum());
@@ -199,7 +198,7 @@ impl Service {
     /// Looks at the plans of all machines only once for each state.
     fn needs_vault(&self) -> bool {
         let snapshot = self.store.latest();
-        let mut need = lock(&self.vault_need);
+        let mut need = self.vault_need.lock();
         if need.changed != snapshot.changed() {
             need.is_needed = snapshot.needs_vault();
             need.changed = snapshot.changed();
@@ -217,7 +216,7 @@ impl Service {
         let node = &member.request.keys.node;
         let state = &self.connections.state;
 
-        let is_away = lock(&self.away).has_lasted(node, limit, Instant::now());
+        let is_away = self.away.lock().has_lasted(node, limit, Instant::now());
         if !member.is_ephemeral() || !is_away {
             return Ok(false);
         }
@@ -243,7 +242,7 @@ impl Service {
         delete_records(&self.connections, node).await?;
         EntryWrite::new(MEMBERS, &member_key(node), None, None).write(state, Some(revision)).await?;
         self.roll().forget(node);
-        lock(&self.away).remove(node);
+        self.away.lock().remove(node);
 
         tracing::info!(machine = node, "an ephemeral machine has stayed away, and is forgotten");
         Ok(true)

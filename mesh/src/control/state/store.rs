@@ -10,9 +10,10 @@
 //! names them.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 
 use super::copy::HEAD_FILE;
@@ -25,6 +26,7 @@ use crate::bus::entries::{get, get_entry, put, put_in_format, serial_after, unpa
 use crate::bus::request::purge;
 use crate::bus::{BrokerError, Bus};
 use crate::error::MeshError;
+use crate::format;
 use crate::logged::OrLog as _;
 use crate::signer::SigningNkey;
 use crate::wire::accounts::kv_stream;
@@ -34,7 +36,6 @@ use crate::wire::message::{decode, encode};
 use crate::wire::nkey::PublicNkey;
 use crate::wire::plan::{Digest, Plan};
 use crate::wire::rollout::SignedText;
-use crate::{format, lock};
 
 /// The key of the head. Those of format 2 have at most three tokens.
 const HEAD: &str = "state.of.the.mesh";
@@ -196,7 +197,7 @@ impl StateStore {
 
     /// The newest state that was read or written.
     pub fn latest(&self) -> Arc<Snapshot> {
-        Arc::clone(&lock(&self.latest))
+        Arc::clone(&self.latest.lock())
     }
 
     fn verified(&self, bytes: &[u8]) -> Result<VerifiedHead, MeshError> {
@@ -376,7 +377,7 @@ impl StateStore {
     fn remember(&self, snapshot: Snapshot) -> Arc<Snapshot> {
         let snapshot = Arc::new(snapshot);
 
-        let mut latest = lock(&self.latest);
+        let mut latest = self.latest.lock();
         if snapshot.recency() >= latest.recency() {
             *latest = Arc::clone(&snapshot);
         }

@@ -6,9 +6,10 @@
 use std::collections::VecDeque;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, OnceLock};
+use std::sync::OnceLock;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
@@ -16,7 +17,6 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::local::lines::{LineError, LineReader};
-use crate::lock;
 use crate::logged::OrLog as _;
 use crate::wire::fill::{
     Body, Failure, Greeting, NoticeRequest, Op, PROTOCOL, RemainingModules, RemainingReply, RemainingRequest,
@@ -75,14 +75,14 @@ impl EngineClient {
     /// Creates a new queue and drops the previous one.
     pub(super) fn open(&self) -> mpsc::Receiver<EngineRequest> {
         let (sender, queue) = mpsc::channel(QUEUE);
-        *lock(&self.queue) = Some(sender);
+        *self.queue.lock() = Some(sender);
         queue
     }
 
     /// Sends a write request. A lost connection is only reopened for the next request, so the caller controls
     /// the delay between attempts.
     pub(super) async fn write(&self, write: Write) -> EngineReply {
-        let sender = lock(&self.queue).clone();
+        let sender = self.queue.lock().clone();
         let (reply, receiver) = oneshot::channel();
 
         let written = async {

@@ -26,10 +26,11 @@ pub mod vault;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use quartermaster_kit::time::WallClock;
 use quartermaster_runtime::clock::Clock;
 use svix_ksuid::{Ksuid, KsuidLike as _};
@@ -46,7 +47,6 @@ use self::service::{DigestKey, NodeMetrics, Statuses};
 use crate::bus::fetch::TemplateStore;
 use crate::bus::seen::Seen;
 use crate::files::check::Want;
-use crate::lock;
 use crate::wire::Kind;
 use crate::wire::plan::{Digest, Plan, Planned};
 use crate::wire::registry::RegistryEntry;
@@ -330,12 +330,12 @@ impl Node {
     }
 
     fn state(&self) -> MutexGuard<'_, NodeState> {
-        lock(&self.state)
+        self.state.lock()
     }
 
     /// What the modules publish in buckets, such as their reports. Lock `state` first if both are needed.
     fn records(&self) -> MutexGuard<'_, Records> {
-        lock(&self.records)
+        self.records.lock()
     }
 
     /// Changes the records of the modules and has them written.

@@ -8,9 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::AsyncReadExt as _;
 use tokio::process::{Child, ChildStderr, Command};
@@ -18,7 +19,6 @@ use tokio::time::timeout;
 use zeroize::Zeroizing;
 
 use super::units::UnitManager;
-use crate::lock;
 use crate::wire::plan::OnChange;
 use crate::wire::rollout::ProgramHealth;
 
@@ -279,7 +279,7 @@ async fn run(mut command: Command, input: Stdio, limit: Duration) -> Result<(), 
     drop(group);
     // A daemon that the command has started may keep the pipe open.
     let _ = timeout(OUTPUT_WAIT, reader).await;
-    let stderr = std::mem::take(&mut *lock(&output));
+    let stderr = std::mem::take(&mut *output.lock());
     Err(CommandFailure { reason, stderr })
 }
 
@@ -290,7 +290,7 @@ async fn keep_end(pipe: Option<ChildStderr>, output: Weak<Mutex<Zeroizing<Vec<u8
     let mut buffer = Zeroizing::new(vec![0; MAX_OUTPUT]);
     while let Ok(length @ 1..) = pipe.read(&mut buffer).await {
         let Some(output) = output.upgrade() else { continue };
-        let mut output = lock(&output);
+        let mut output = output.lock();
         output.extend(buffer.iter().take(length));
 
         // Secrets in this text are masked before it is shown. Cut between words, because the rest of a secret

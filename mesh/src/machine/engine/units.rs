@@ -7,14 +7,13 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
 use std::process::Stdio;
-use std::sync::Mutex;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quartermaster_kit::text::escape_bounded;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::program::ActionError;
-use crate::lock;
 use crate::logged::OrLog as _;
 
 /// Timeout for a unit to restart or reload.
@@ -129,7 +128,7 @@ impl UnitManager {
     }
 
     fn with_history<T>(&self, unit: &str, act: impl FnOnce(&mut UnitHistory) -> T) -> T {
-        act(lock(&self.history).entry(unit.to_owned()).or_default())
+        act(self.history.lock().entry(unit.to_owned()).or_default())
     }
 
     /// Marks a unit whose action an earlier run of the engine didn't complete. If the unit has failed, that
@@ -199,7 +198,7 @@ impl UnitManager {
 
     pub async fn stop(&self, unit: &str) -> Result<(), ActionError> {
         self.require_systemd()?;
-        lock(&self.history).remove(unit);
+        self.history.lock().remove(unit);
         if self.is_stopped(unit).await {
             return Ok(());
         }

@@ -5,14 +5,14 @@
 //! each other.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quartermaster_runtime::text::causes;
 use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock};
 
 use super::operations::VaultService;
-use crate::lock;
 use crate::logged::OrLog as _;
 use crate::vault::record::{ChangeEvent, ModuleChanges, NewValue, WriteIntent};
 use crate::vault::staging::StagedValues;
@@ -31,7 +31,7 @@ pub(super) struct ModuleLocks(Mutex<BTreeMap<String, Weak<RwLock<()>>>>);
 
 impl ModuleLocks {
     fn of(&self, module: &str) -> Arc<RwLock<()>> {
-        let mut locks = lock(&self.0);
+        let mut locks = self.0.lock();
         if let Some(known) = locks.get(module).and_then(Weak::upgrade) {
             return known;
         }

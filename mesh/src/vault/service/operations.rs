@@ -5,9 +5,10 @@
 //! (`administrate`). A refusal is sent to the account with its reason; after any other error it gets no reply
 //! and retries.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use quartermaster_kit::time::WallClock;
 use quartermaster_runtime::clock::Clock;
 use quartermaster_runtime::text::causes;
@@ -123,7 +124,7 @@ impl VaultService {
 
     /// For operations that don't access the disk. Others use [`VaultService::on_vault`].
     pub fn vault(&self) -> MutexGuard<'_, Vault> {
-        self.vault.lock().unwrap_or_else(PoisonError::into_inner)
+        self.vault.lock()
     }
 
     /// Runs a blocking operation on the vault in a separate thread.

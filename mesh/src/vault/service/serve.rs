@@ -7,12 +7,13 @@
 use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use async_nats::Message;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures::StreamExt as _;
+use parking_lot::Mutex;
 use quartermaster_kit::time::WallClock;
 use quartermaster_runtime::text::causes;
 
@@ -23,7 +24,6 @@ use crate::bus::login::Connections;
 use crate::control::members::MemberRoll;
 use crate::error::MeshError;
 use crate::join::JoinTrust;
-use crate::lock;
 use crate::logged::OrLog as _;
 use crate::sealed::{BoxKey, seal};
 use crate::signer::SigningNkey;
@@ -143,7 +143,7 @@ impl Responder<'_> {
             }
             // `access` is the signed list of revoked keys, which is kept in case the broker loses it.
             ServiceRequest::Keep(access) => {
-                lock(&self.roll).offer_access(&access);
+                self.roll.lock().offer_access(&access);
                 ServiceReply::Done
             }
             ServiceRequest::ListKept(after) => self.list_kept(&after),
@@ -202,7 +202,7 @@ impl Responder<'_> {
     /// account whose key must be removed: an operator has removed its name, and it has joined again with
     /// other keys while that was not known.
     fn add_to_roll(&self, member: &MeshMember) -> Option<String> {
-        let mut roll = lock(&self.roll);
+        let mut roll = self.roll.lock();
 
         let mut displaced = None;
         if let Some(known) = roll.members.get(member.node()) {
@@ -219,7 +219,7 @@ impl Responder<'_> {
     /// One page of the roll: the members after this name. The first page also has the newest list of
     /// revoked keys.
     fn list_kept(&self, after: &str) -> ServiceReply {
-        let roll = lock(&self.roll);
+        let roll = self.roll.lock();
         let following = roll.members.range::<str, _>((Bound::Excluded(after), Bound::Unbounded));
         let members = following.take(PAGE).map(|(_, member)| member.clone()).collect();
 
@@ -250,7 +250,7 @@ impl Responder<'_> {
             ));
         }
 
-        let mut recent = lock(&self.recent);
+        let mut recent = self.recent.lock();
         recent.retain(|(at, _)| at.abs_diff(now) <= MAX_SKEW);
         let is_new = recent.insert((at, TextId::of(&sealed)));
         if !is_new {

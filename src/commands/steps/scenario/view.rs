@@ -4,9 +4,9 @@
 //! wording and JSON members, on which scripts rely.
 
 use std::fmt::Write as _;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
+use parking_lot::{Mutex, MutexGuard};
 use quartermaster_kit::provider::{Progress, Value};
 use quartermaster_kit::time::whole_ms;
 use quartermaster_providers::provider::CallError;
@@ -55,8 +55,7 @@ pub(crate) fn emit_step(output: &RunOutput, event: &str, step: &str, members: &[
 
 impl ScenarioView {
     fn call(&self) -> MutexGuard<'_, CurrentCall> {
-        // Every change leaves the state consistent, so a poisoned lock can be used.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Shows that an action starts.

@@ -17,15 +17,15 @@ mod limit_tests;
 mod stack;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use minijinja::value::ValueKind;
 use minijinja::{Error, ErrorKind, Value as JinjaValue};
+use parking_lot::Mutex;
 use zeroize::Zeroizing;
 
 use self::budget::Budget;
 use super::{Inserted, Placeholder, Template, TemplatePart, Value, ValueFilter, json_string};
-use crate::lock;
 use crate::wire::Kind;
 
 // limit: a Jinja template: {bytes} of output
@@ -237,7 +237,7 @@ impl JinjaTemplate {
             return Err(JinjaError::new(1, format!("the output is larger than {} MiB", MAX_OUTPUT >> 20)));
         }
 
-        let run = std::mem::take(&mut *lock(&run));
+        let run = std::mem::take(&mut *run.lock());
         Ok((text, run))
     }
 }

@@ -31,7 +31,6 @@ use crate::bus::fetch::Unavailable;
 use crate::files::archive::{FetchError, Templates};
 use crate::files::check::{self, CheckError, Prepared};
 use crate::files::fill::{Incomplete, MissingKey, Skipped, Values};
-use crate::lock;
 use crate::machine::client::records::RecordFault;
 use crate::machine::client::service::ModuleState;
 use crate::machine::client::{ModuleSignals, Node, OwnAssignment};
@@ -372,7 +371,7 @@ impl Module {
         // An item that can't be filled at the moment keeps its published text.
         let keep = prepared.items.iter().map(|item| item.collection.clone()).collect();
 
-        lock(&self.signals.changed_items).extend(self.items.update(&keep, &filled));
+        self.signals.changed_items.lock().extend(self.items.update(&keep, &filled));
         self.node.record(|records| records.set_items(&self.name, keep, filled));
     }
 

@@ -16,7 +16,6 @@ use super::requests::answer_all;
 use super::{Settings, survey};
 use crate::bus::Bus;
 use crate::files::check::Want;
-use crate::lock;
 use crate::logged::OrLog as _;
 use crate::machine::client::engine::check_programs;
 use crate::machine::client::lookup::{StoredValue, ValueState};
@@ -70,7 +69,7 @@ async fn health_with_programs(node: &Node, settings: &Settings, request: HealthR
         && !request.hold
         && let Some(reader) = node.state().readers.get(&request.module)
     {
-        lock(&reader.signals.changed_items).clear();
+        reader.signals.changed_items.lock().clear();
     }
 
     let health = health(node, &request);
@@ -117,7 +116,7 @@ fn collectors(
     let state = node.state();
     let Some(reader) = state.readers.get(module) else { return Vec::new() };
 
-    let mut collections = lock(&reader.signals.changed_items).clone();
+    let mut collections = reader.signals.changed_items.lock().clone();
     if with_unchanged && let Some(plan) = state.assigned.get(module).and_then(|assigned| assigned.plan()) {
         collections.extend(plan.contents.items.iter().map(|item| item.collection.clone()));
     }

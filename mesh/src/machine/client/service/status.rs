@@ -5,14 +5,14 @@
 //! with its report, so that a status never contradicts itself.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 
+use parking_lot::Mutex;
 use quartermaster_kit::named_enum;
 use quartermaster_kit::time::WallClock;
 use serde::{Deserialize, Serialize};
 
-use crate::lock;
 use crate::machine::client::engine::EngineReply;
 use crate::wire::report::{Action, MissingValue, Outcome, Report};
 use crate::wire::stamp;
@@ -144,7 +144,7 @@ type Leftovers = BTreeMap<String, Option<Arc<Report>>>;
 
 impl Statuses {
     fn change(&self, module: &str, change: impl FnOnce(&mut ModuleProgress)) {
-        change(lock(&self.modules).entry(module.to_owned()).or_default());
+        change(self.modules.lock().entry(module.to_owned()).or_default());
     }
 
     pub fn set_state(&self, module: &str, state: ModuleState) {
@@ -176,15 +176,15 @@ impl Statuses {
     }
 
     pub(super) fn report(&self, module: &str) -> Option<Arc<Report>> {
-        lock(&self.modules).get(module)?.report.clone()
+        self.modules.lock().get(module)?.report.clone()
     }
 
     pub fn remove(&self, module: &str) {
-        lock(&self.modules).remove(module);
+        self.modules.lock().remove(module);
     }
 
     pub fn leftovers(&self) -> Leftovers {
-        lock(&self.leftovers).clone()
+        self.leftovers.lock().clone()
     }
 
     pub fn knows_leftovers(&self) -> bool {
@@ -196,16 +196,16 @@ impl Statuses {
     }
 
     pub fn set_leftover(&self, module: &str, report: Option<Arc<Report>>) {
-        lock(&self.leftovers).insert(module.to_owned(), report);
+        self.leftovers.lock().insert(module.to_owned(), report);
     }
 
     pub fn remove_leftover(&self, module: &str) {
-        lock(&self.leftovers).remove(module);
+        self.leftovers.lock().remove(module);
     }
 
     /// All modules, including those whose removal is unfinished.
     fn all(&self) -> BTreeMap<String, ModuleProgress> {
-        let mut all = lock(&self.modules).clone();
+        let mut all = self.modules.lock().clone();
         for (module, report) in self.leftovers() {
             let has_failed =
                 report.as_ref().is_some_and(|report| matches!(report.outcome, Outcome::Failed { .. }));

@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Engine;
-use crate::lock;
 use crate::machine::engine::disk::{ExistingFile, FilePath, OpenFolder};
 use crate::machine::engine::ledger::EngineLedger;
 use crate::machine::engine::masking::{PrivateText, masked};
@@ -103,7 +102,7 @@ impl Engine {
     ) -> T {
         let before = own_private_texts(writer.ledger(), module);
         let result = change(writer);
-        lock(&self.replaced).keep(writer.ledger(), module, before);
+        self.replaced.lock().keep(writer.ledger(), module, before);
         result
     }
 
@@ -141,7 +140,7 @@ impl Engine {
         let files = declaration.iter().flat_map(|declaration| declaration.files.iter().flatten());
         let paths: Vec<String> = files.map(|file| file.path.to_string()).collect();
 
-        private.extend(lock(&self.replaced).of(module));
+        private.extend(self.replaced.lock().of(module));
         let module = module.to_owned();
         let shown = self.on_disk(move |_, writer| {
             let added = add_private_texts(writer.ledger(), &module, &mut private);

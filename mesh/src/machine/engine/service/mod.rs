@@ -27,16 +27,16 @@ pub use status::{EngineMetrics, EngineStatus};
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quartermaster_runtime::text::causes;
 use tokio::sync::{Notify, Semaphore, oneshot, watch};
 use tokio::time::Instant;
 
 use self::notify::{FailedAction, report};
 use self::replaced::ReplacedTexts;
-use crate::lock;
 use crate::machine::engine::declaration::{Declaration, Declarations};
 use crate::machine::engine::ledger::LedgerError;
 use crate::machine::engine::program::{CHECK_TIMEOUT, SystemRunner, in_order};
@@ -98,7 +98,7 @@ impl Engine {
     ) -> Result<T, String> {
         let engine = Arc::clone(self);
         let act = move || {
-            let result = act(&engine, &mut lock(&engine.writer));
+            let result = act(&engine, &mut engine.writer.lock());
             // Hashing a file leaves its last bytes on the stack.
             zeroize::zeroize_stack::<WIPED_STACK_BYTES>();
             result
@@ -173,7 +173,7 @@ impl Engine {
         mut request: ModuleRequest,
     ) -> Result<Option<(Vec<FileReply>, bool)>, String> {
         let module = request.declaration.module.clone();
-        let write_lock = Arc::clone(lock(&self.write_locks).entry(module.clone()).or_default());
+        let write_lock = Arc::clone(self.write_locks.lock().entry(module.clone()).or_default());
         let _guard = write_lock.lock().await;
 
         if request.declaration.files.iter().flatten().any(|file| !file.validate.is_empty()) {
@@ -287,7 +287,7 @@ impl Engine {
             self.status_changed.notified().await;
 
             let status = self.on_disk(|engine, writer| {
-                let mut status = lock(&engine.status).clone();
+                let mut status = engine.status.lock().clone();
                 status.refresh(writer.ledger(), engine.declarations.borrow().as_deref());
                 Ok(Some(status))
             });

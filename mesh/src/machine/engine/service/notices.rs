@@ -7,7 +7,6 @@
 use std::sync::Arc;
 
 use super::{Engine, log};
-use crate::lock;
 use crate::machine::engine::writer::{FileWriter, ModuleRequest};
 use crate::wire::fill::{Body, Failure, RequestCode, RevisionId, RevisionNotice, Write, Written};
 use crate::wire::rollout::TextId;
@@ -39,7 +38,7 @@ impl Engine {
         let revision = RevisionId { plan: TextId::from(&lookup.plan), values };
         let mut request = ModuleRequest::new(declarations, declaration, Vec::new());
 
-        let write_lock = Arc::clone(lock(&self.write_locks).entry(module.clone()).or_default());
+        let write_lock = Arc::clone(self.write_locks.lock().entry(module.clone()).or_default());
         let guard = write_lock.lock().await;
         let changed = self.on_disk(move |engine, writer| {
             // The plan may have changed while this waited for the lock, and its files may be gone already.

@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::{Engine, RETRY_INTERVAL, modules_with_pending, or_logged};
-use crate::lock;
 use crate::machine::engine::declaration::{Declaration, DeclaredFile};
 use crate::machine::engine::ledger::PendingAction;
 use crate::machine::engine::program::{ActionError, COMMAND_TIMEOUT, completes, in_order, planned_command};
@@ -63,7 +62,7 @@ impl Engine {
 
         let recorded = self.on_disk(move |engine, writer| {
             writer.complete(completed)?;
-            lock(&engine.replaced).forget_notified(writer.ledger());
+            engine.replaced.lock().forget_notified(writer.ledger());
             Ok(())
         });
         if let Err(error) = recorded.await {
@@ -79,7 +78,9 @@ impl Engine {
             drop(self.module_lock(module).lock().await);
 
             let plan = self.declaration(module).map(|declaration| declaration.plan);
-            let is_outdated = lock(&self.failed_actions)
+            let is_outdated = self
+                .failed_actions
+                .lock()
                 .iter()
                 .any(|((owner, _), failure)| owner == module && failure.plan != plan);
             let failures = self.failed_programs(module).await;
@@ -100,7 +101,7 @@ impl Engine {
     }
 
     fn module_lock(&self, module: &str) -> Arc<tokio::sync::Mutex<()>> {
-        Arc::clone(lock(&self.module_locks).entry(module.to_owned()).or_default())
+        Arc::clone(self.module_locks.lock().entry(module.to_owned()).or_default())
     }
 
     fn is_notifying(&self, module: &str) -> bool {
@@ -159,7 +160,7 @@ impl Engine {
         };
 
         let key = (module.to_owned(), action.clone());
-        let mut failures = lock(&self.failed_actions);
+        let mut failures = self.failed_actions.lock();
         let last = failures.remove(&key);
         let Err(ActionError::Failed(reason)) = result else { return result };
 
@@ -188,7 +189,7 @@ impl Engine {
         let pending = self.pending_of(module).await;
 
         let mut reports = Vec::new();
-        for ((owner, action), failure) in &*lock(&self.failed_actions) {
+        for ((owner, action), failure) in &*self.failed_actions.lock() {
             if owner == module && pending.iter().any(|one| completes(action, &one.action)) {
                 reports.push(report(action.clone(), Err(ActionError::Failed(failure.reason.clone()))));
             }
@@ -198,7 +199,7 @@ impl Engine {
 
     /// Why one of these actions of a removed module has failed.
     pub(super) fn notification_failure(&self, pending: &[PendingAction]) -> Option<String> {
-        let failures = lock(&self.failed_actions);
+        let failures = self.failed_actions.lock();
         for ((module, action), failure) in &*failures {
             let is_pending =
                 pending.iter().any(|one| one.module == *module && completes(action, &one.action));

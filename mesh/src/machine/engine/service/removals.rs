@@ -7,7 +7,6 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::{Engine, RETRY_INTERVAL, or_logged};
-use crate::lock;
 use crate::machine::engine::declaration::Declarations;
 use crate::machine::engine::ledger::LedgerError;
 use crate::machine::engine::removal::{RemovalOutcome, UNKNOWN_ORIGINAL};
@@ -45,7 +44,7 @@ impl Engine {
     /// Removes files and notifies their programs. Returns false if files are left to remove.
     async fn remove_undeclared(self: &Arc<Self>) -> bool {
         let removed = self.on_disk(Self::remove_files).await;
-        *lock(&self.removal_error) = removed.as_ref().err().cloned();
+        *self.removal_error.lock() = removed.as_ref().err().cloned();
         let pass = match removed {
             Ok(pass) => pass,
             Err(error) => {
@@ -68,7 +67,7 @@ impl Engine {
         // restored, their pending actions.
         writer.drop_checkpoints(&declarations)?;
         writer.drop_notifications(&declarations)?;
-        lock(&self.replaced).forget_notified(writer.ledger());
+        self.replaced.lock().forget_notified(writer.ledger());
 
         // Abandoned files are no longer declared, and no write request is expected that would remove them.
         for (module, paths) in writer.abandoned(&declarations) {
@@ -103,7 +102,7 @@ impl Engine {
                 }
             }
 
-            lock(&self.status).add_removed(&file);
+            self.status.lock().add_removed(&file);
             self.status_changed.notify_one();
         }
     }
@@ -132,7 +131,7 @@ impl Engine {
         for (module, paths) in writer.abandoned(declarations) {
             for path in paths {
                 let failure = writer.failed_removals.get(&path).map(|failure| failure.reason.clone());
-                let failure = failure.or_else(|| lock(&self.removal_error).clone());
+                let failure = failure.or_else(|| self.removal_error.lock().clone());
                 add(&module, failure.map(|why| not_removed(path.as_str(), &why)));
             }
         }

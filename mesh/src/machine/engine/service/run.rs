@@ -6,9 +6,10 @@
 
 use std::fs;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quartermaster_runtime::durable;
 use quartermaster_runtime::supervise::{Heartbeat, OverseerHandle};
 use rustix::fs::{Access, access};

@@ -4,9 +4,8 @@
 //! passes the result to its function as a [`Call`]. Each call also uses up *fuel*, MiniJinja's budget of
 //! steps, in proportion to the size of its result. That limits the time and memory of a template.
 
-use std::sync::Mutex;
-
 use minijinja::{Error, State, Value};
+use parking_lot::Mutex;
 
 use super::costs;
 use super::python::{
@@ -15,7 +14,6 @@ use super::python::{
 };
 use crate::files::template::jinja::JinjaRun;
 use crate::files::template::jinja::budget::check_size;
-use crate::lock;
 
 /// Ansible's templates are translated into MiniJinja's, with a filter call for each operation. That takes
 /// about four steps for one of the original, so users are told of a limit of 1,000,000.
@@ -125,7 +123,7 @@ impl Builtin {
             return Ok(missing.clone());
         }
 
-        costs::before_call(&mut lock(context.run).budget, name, input, &args)?;
+        costs::before_call(&mut context.run.lock().budget, name, input, &args)?;
 
         let parameters = || signature.split_whitespace();
         let mut positional = args.positional.into_iter();
@@ -152,7 +150,7 @@ impl Builtin {
         // These builtins only return a boolean or a value that exists already, so its size isn't charged
         // again.
         (context.spend)(if takes_missing { 0 } else { own_size(&result) })?;
-        costs::after_call(&mut lock(context.run).budget, name, input, &result)?;
+        costs::after_call(&mut context.run.lock().budget, name, input, &result)?;
         Ok(result)
     }
 }

@@ -5,14 +5,14 @@
 
 use std::collections::BTreeMap;
 use std::mem::take;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use minijinja::value::{DynObject, Enumerator, Object, ValueOrKwargs};
 use minijinja::{ErrorKind, Value};
+use parking_lot::Mutex;
 
 use super::python::{Dict, List, Outcome};
 use crate::files::template::jinja::JinjaRun;
-use crate::lock;
 
 /// The result of `namespace()`. Unlike MiniJinja's own, it can be emptied.
 #[derive(Debug)]
@@ -20,11 +20,11 @@ struct Namespace(Mutex<BTreeMap<String, Value>>);
 
 impl Object for Namespace {
     fn get_value(self: &Arc<Self>, key: &Value) -> Option<Value> {
-        lock(&self.0).get(key.as_str()?).cloned()
+        self.0.lock().get(key.as_str()?).cloned()
     }
 
     fn enumerate(self: &Arc<Self>) -> Enumerator {
-        Enumerator::Values(lock(&self.0).keys().map(Value::from).collect())
+        Enumerator::Values(self.0.lock().keys().map(Value::from).collect())
     }
 }
 
@@ -36,11 +36,11 @@ impl Drop for ChangedValues {
     fn drop(&mut self) {
         for value in self.0.values() {
             if let Some(list) = value.downcast_object_ref::<List>() {
-                take(&mut *lock(&list.0));
+                take(&mut *list.0.lock());
             } else if let Some(map) = value.downcast_object_ref::<Dict>() {
-                take(&mut *lock(&map.0));
+                take(&mut *map.0.lock());
             } else if let Some(namespace) = value.downcast_object_ref::<Namespace>() {
-                take(&mut *lock(&namespace.0));
+                take(&mut *namespace.0.lock());
             }
         }
     }
@@ -52,7 +52,7 @@ fn address<T: 'static>(value: &Value) -> Option<usize> {
 
 /// Must be called before `added` is put into `receiver`.
 pub(super) fn prepare_change(run: &Mutex<JinjaRun>, receiver: &Value, added: &Value) -> Outcome<()> {
-    let mut run = lock(run);
+    let mut run = run.lock();
     run.budget.measure_stored(added)?;
 
     let addresses = [address::<List>(receiver), address::<Dict>(receiver), address::<Namespace>(receiver)];
@@ -64,7 +64,7 @@ pub(super) fn prepare_change(run: &Mutex<JinjaRun>, receiver: &Value, added: &Va
 
 pub(super) fn namespace(run: &Mutex<JinjaRun>, members: Option<ValueOrKwargs>) -> Outcome {
     let given = minijinja::functions::namespace(members)?;
-    lock(run).budget.measure([&given])?;
+    run.lock().budget.measure([&given])?;
 
     let pairs = given.as_object().and_then(DynObject::try_iter_pairs).into_iter().flatten();
     let members = pairs.map(|(name, value)| (name.to_string(), value)).collect();
@@ -75,6 +75,6 @@ pub(super) fn namespace(run: &Mutex<JinjaRun>, members: Option<ValueOrKwargs>) -
 pub(super) fn assign(run: &Mutex<JinjaRun>, receiver: &Value, name: &str, value: &Value) -> Outcome<()> {
     let namespace = receiver.downcast_object_ref::<Namespace>().ok_or(ErrorKind::InvalidOperation)?;
     prepare_change(run, receiver, value)?;
-    lock(&namespace.0).insert(name.to_owned(), value.clone());
+    namespace.0.lock().insert(name.to_owned(), value.clone());
     Ok(())
 }

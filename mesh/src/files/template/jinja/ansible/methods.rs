@@ -4,12 +4,11 @@
 //! method's names, its parameters and its function, for which `call.input` is the receiver. Lists and maps
 //! are shared and change in place, as in Python.
 
-use std::sync::Mutex;
-
 use minijinja::formatting::FormatStyle;
 use minijinja::value::Kwargs;
 use minijinja::{State, Value};
 use minijinja_contrib::pycompat::unknown_method_callback;
+use parking_lot::Mutex;
 
 use super::call::{Arguments, Builtin, Call, Context, spend};
 use super::changes::prepare_change;
@@ -21,7 +20,6 @@ use super::python::{
 };
 use crate::files::template::jinja::JinjaRun;
 use crate::files::template::jinja::fields::check_fields;
-use crate::lock;
 
 /// The methods of texts that `minijinja-contrib` has as Python does.
 const CONTRIB: &str = "capitalize count endswith find format isalnum isalpha isascii isdigit islower isnumeric isspace isupper lower \
@@ -164,7 +162,7 @@ pub(super) fn call(
     if type_name(receiver) == "object" {
         // A loop keeps the arguments of `changed`, and compares them with the next ones.
         if name == "changed" {
-            lock(run).budget.measure_stored(&list(args.values()))?;
+            run.lock().budget.measure_stored(&list(args.values()))?;
         }
         return receiver.call_method(state, name, &for_library(args));
     }
@@ -174,7 +172,7 @@ pub(super) fn call(
 
     if name == "format" {
         let values: Vec<Value> = args.values().cloned().collect();
-        check_fields(&mut lock(run).budget, FormatStyle::StrFormat, string(receiver)?, &values)?;
+        check_fields(&mut run.lock().budget, FormatStyle::StrFormat, string(receiver)?, &values)?;
     }
     for value in args.values_mut() {
         *value = super::python::defined(value)?;
@@ -225,12 +223,12 @@ fn index(call: &Call<'_>) -> Outcome<usize> {
 
 fn change_list<T: Into<Value>>(call: &Call<'_>, change: impl FnOnce(&mut Vec<Value>) -> T) -> Outcome {
     let list = call.input.downcast_object_ref::<List>().ok_or_else(|| expected("a list", call.input))?;
-    Ok(change(&mut lock(&list.0)).into())
+    Ok(change(&mut list.0.lock()).into())
 }
 
 fn change_map<T>(call: &Call<'_>, change: impl FnOnce(&mut Members) -> T) -> Outcome<T> {
     let map = call.input.downcast_object_ref::<Dict>().ok_or_else(|| expected("a map", call.input))?;
-    Ok(change(&mut lock(&map.0)))
+    Ok(change(&mut map.0.lock()))
 }
 
 fn insert(call: &Call<'_>, index: i128, new: &[Value]) -> Outcome {

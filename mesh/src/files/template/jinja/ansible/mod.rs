@@ -19,9 +19,10 @@ mod stored;
 mod translate;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use minijinja::{Error, ErrorKind, Value as JinjaValue};
+use parking_lot::Mutex;
 
 pub(super) use self::changes::ChangedValues;
 use self::python::Missing;
@@ -29,7 +30,6 @@ use self::runtime::Printer;
 use super::budget::reason;
 use super::{JinjaError, JinjaRun, UndefinedVariable};
 use crate::files::template::{Placeholder, Value};
-use crate::lock;
 use crate::wire::Kind;
 use crate::wire::plan::ANSIBLE_NAMES;
 
@@ -74,11 +74,11 @@ impl Program {
 
         // Ansible restores the final line breaks, unless the result is nothing, or one value that is not
         // text.
-        if lock(&printer).only_value(&text).is_none_or(|value| value.as_str().is_some()) {
+        if printer.lock().only_value(&text).is_none_or(|value| value.as_str().is_some()) {
             // To find out where each `{{ … }}` lands, the parent module runs a template again with numbered
             // marks in place of the values. A value may end with line breaks, so the values are put back
             // first.
-            let present = source::final_newlines(&lock(run).unmarked(&text));
+            let present = source::final_newlines(&run.lock().unmarked(&text));
             text.push_str(&"\n".repeat(self.final_newlines.saturating_sub(present)));
         }
         Ok(text)

@@ -4,11 +4,11 @@
 //! Python names; `Markup` is text that is already escaped for HTML. An undefined value is a [`Missing`].
 
 use std::cmp::Ordering;
-use std::sync::Mutex;
 
 use minijinja::Value;
 use minijinja::formatting::{FormatStyle, format};
 use minijinja::value::ValueKind;
+use parking_lot::Mutex;
 
 use super::python::{
     Date, Dict, ITEM_SIZE, Missing, Outcome, bounded, deep_size, defined, dict, escaped, expected, float,
@@ -18,7 +18,6 @@ use super::python::{
 use crate::files::template::jinja::JinjaRun;
 use crate::files::template::jinja::budget::Budget;
 use crate::files::template::jinja::fields::check_fields;
-use crate::lock;
 
 pub(super) const OUT_OF_RANGE: &str = "a number is out of range, or divided by zero";
 
@@ -27,7 +26,7 @@ pub(super) fn measured_binary(run: &Mutex<JinjaRun>, left: &Value, operator: &st
     // A comparison goes no further into its right side than into its left one.
     let is_comparison = matches!(operator, "==" | "!=" | "<" | "<=" | ">" | ">=" | "in" | "not in");
     if is_comparison && right.as_object().is_some() {
-        lock(run).budget.measure([left])?;
+        run.lock().budget.measure([left])?;
     }
     binary(left, operator, right)
 }

@@ -4,18 +4,18 @@
 //! functions here create such values, check their types and sizes, and print them like `str` and `repr`.
 
 use std::fmt::{self, Write as _};
-use std::sync::{Arc, LazyLock, Mutex};
+use std::sync::{Arc, LazyLock};
 
 use fancy_regex::Regex;
 use indexmap::IndexMap;
 use minijinja::value::{Enumerator, Object, ObjectRepr, Tuple, ValueKind};
 use minijinja::{Error, Value};
+use parking_lot::Mutex;
 use quartermaster_kit::text::escape_bounded;
 
 pub(super) use crate::files::template::jinja::budget::ITEM_SIZE;
 pub(super) use crate::files::template::jinja::refuse;
 use crate::files::template::jinja::{MAX_OUTPUT, MAX_RECURSION, NOT_TEXT};
-use crate::lock;
 
 pub(super) type Outcome<T = Value> = Result<T, Error>;
 pub(super) type Members = IndexMap<Value, Value>;
@@ -55,26 +55,26 @@ impl Object for List {
     }
 
     fn get_value(self: &Arc<Self>, key: &Value) -> Option<Value> {
-        lock(&self.0).get(key.as_usize()?).cloned()
+        self.0.lock().get(key.as_usize()?).cloned()
     }
 
     fn enumerate(self: &Arc<Self>) -> Enumerator {
-        Enumerator::Seq(lock(&self.0).len())
+        Enumerator::Seq(self.0.lock().len())
     }
 }
 
 impl Object for Dict {
     fn get_value(self: &Arc<Self>, key: &Value) -> Option<Value> {
         let key = hashable(key).ok()?;
-        lock(&self.0).get(&key).cloned()
+        self.0.lock().get(&key).cloned()
     }
 
     fn enumerate(self: &Arc<Self>) -> Enumerator {
-        Enumerator::Values(lock(&self.0).keys().cloned().collect())
+        Enumerator::Values(self.0.lock().keys().cloned().collect())
     }
 
     fn enumerator_len(self: &Arc<Self>) -> Option<usize> {
-        Some(lock(&self.0).len())
+        Some(self.0.lock().len())
     }
 }
 
@@ -209,7 +209,7 @@ pub(super) fn items(value: &Value) -> Outcome<Vec<Value>> {
 
 pub(super) fn members(value: &Value) -> Outcome<Members> {
     let found = value.downcast_object_ref::<Dict>().ok_or_else(|| expected("a map", value))?;
-    Ok(lock(&found.0).clone())
+    Ok(found.0.lock().clone())
 }
 
 /// Refuses a size before it is allocated.

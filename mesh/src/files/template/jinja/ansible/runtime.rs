@@ -4,10 +4,11 @@
 //! becomes roughly `{{ a|operator("+", b)|print }}`. This file builds the MiniJinja environment that has
 //! them.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use minijinja::value::{Rest, ValueKind, ValueOrKwargs};
 use minijinja::{AutoEscape, Environment, State, UndefinedBehavior, Value};
+use parking_lot::Mutex;
 
 use super::call::{Arguments, Context, FUEL, own_size, spend};
 use super::filters::Family;
@@ -17,7 +18,6 @@ use super::python::{
 };
 use super::{changes, methods, operators, stored};
 use crate::files::template::jinja::{JinjaRun, text_value};
-use crate::lock;
 
 /// An include counts as 10, and a call of a macro as about 6.
 // limit: a Jinja template with Ansible's rules: {} levels of recursion, where an include counts as 10 and a macro call as about 6
@@ -108,7 +108,7 @@ fn add_namespaces(environment: &mut Environment<'_>, run: &Arc<Mutex<JinjaRun>>)
     // An imported template is a map of its variables, which may have the result of an earlier import.
     let shared = Arc::clone(run);
     environment
-        .add_filter("imported", move |module: &Value| lock(&shared).budget.measure([module]).map(drop));
+        .add_filter("imported", move |module: &Value| shared.lock().budget.measure([module]).map(drop));
 }
 
 fn add_operators(environment: &mut Environment<'_>, run: &Arc<Mutex<JinjaRun>>) {
@@ -176,7 +176,7 @@ fn add_calls(environment: &mut Environment<'_>, run: &Arc<Mutex<JinjaRun>>, prin
 
             // The methods of an imported template are macros. A loop's `cycle` only looks like one.
             let is_macro = input.kind() == ValueKind::Map && type_name(input) == "object" && name != "cycle";
-            Ok(if is_macro { lock(&printer).captured(result) } else { result })
+            Ok(if is_macro { printer.lock().captured(result) } else { result })
         },
     );
 }
@@ -186,19 +186,19 @@ fn add_calls(environment: &mut Environment<'_>, run: &Arc<Mutex<JinjaRun>>, prin
 fn add_output(environment: &mut Environment<'_>, run: Arc<Mutex<JinjaRun>>, printer: &Arc<Mutex<Printer>>) {
     let shared = Arc::clone(printer);
     environment.add_filter("begin", move |_: &Value| {
-        *lock(&shared) = Printer::default();
+        *shared.lock() = Printer::default();
         String::new()
     });
 
     let shared = Arc::clone(printer);
     environment.add_filter("captured", move |output: &Value| -> Outcome {
         bounded(output.as_bytes().map_or(0, <[u8]>::len))?;
-        Ok(lock(&shared).captured(output.clone()))
+        Ok(shared.lock().captured(output.clone()))
     });
 
     let shared = Arc::clone(&run);
     environment.set_formatter(move |out, state, value| {
-        lock(&shared).budget.count_created(own_size(value))?;
+        shared.lock().budget.count_created(own_size(value))?;
         minijinja::escape_formatter(out, state, value)
     });
 
@@ -209,12 +209,12 @@ fn add_output(environment: &mut Environment<'_>, run: Arc<Mutex<JinjaRun>>, prin
         // A template runs twice. The first run gives the file, and `output` returns the text as it is. In the
         // second, it saves the text and returns a numbered mark instead. The marks show where values are in
         // the file, for the check that none of them changes another setting, as a line break could.
-        let text = lock(&run).output(&python_text)?;
+        let text = run.lock().output(&python_text)?;
         spend(state, text.len())?;
 
         // If this is all that a macro or block prints, its result is `value` with its type. The value none
         // doesn't count as output.
-        let mut printer = lock(&shared);
+        let mut printer = shared.lock();
         if !value.is_none() {
             printer.has_empty_text |= text.is_empty();
             printer.last = Some((text.clone(), value.clone()));

@@ -7,19 +7,19 @@
 //!   measured again after each assignment.
 //! - A *lazy* sequence, such as `a + b`, hides the chain of values that it is computed from. It is copied.
 
+use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
-use std::sync::{Arc, Mutex};
 
 use minijinja::formatting::FormatStyle;
 use minijinja::tests::is_sameas;
 use minijinja::value::{DynObject, ObjectRepr, Rest, ValueKind, ValueOrKwargs};
 use minijinja::{Environment, Error, ErrorKind, State, Value, filters};
+use parking_lot::Mutex;
 
 use super::copied::CopiedSequence;
 use crate::files::template::jinja::budget::{Budget, check_map_arguments, is_library_type};
 use crate::files::template::jinja::check_text;
 use crate::files::template::jinja::fields::check_fields;
-use crate::lock;
 
 /// One for each step, and for each 64 bytes that a template creates.
 // limit: a Jinja template with the rules of 0.2.0: {} steps
@@ -163,12 +163,12 @@ pub(super) fn add_guards(environment: &mut Environment<'_>) {
     for guard in Guard::ALL {
         let guards = Arc::clone(&guards);
         environment.add_test(guard.name(), move |state: &State<'_, '_>, value: &Value| {
-            lock(&guards).run(guard, state, value)
+            guards.lock().run(guard, state, value)
         });
     }
 
     let shared = Arc::clone(&guards);
-    environment.add_filter(COPY, move |lazy: &Value| lock(&shared).copy(lazy));
+    environment.add_filter(COPY, move |lazy: &Value| shared.lock().copy(lazy));
     replace_filters(environment, &guards);
 }
 
@@ -190,7 +190,7 @@ fn replace_filters(environment: &mut Environment<'_>, guards: &Arc<Mutex<Guards>
         let args = args.into_values();
         if let Some((pattern, values)) = args.split_first() {
             let pattern = pattern.as_str().unwrap_or_default();
-            check_fields(&mut lock(&shared).budget, FormatStyle::Printf, pattern, values)?;
+            check_fields(&mut shared.lock().budget, FormatStyle::Printf, pattern, values)?;
         }
         format.call(state, &args)
     });
@@ -202,7 +202,7 @@ fn replace_filters(environment: &mut Environment<'_>, guards: &Arc<Mutex<Guards>
         check_map_arguments(args.len())?;
         let results = map.call(state, &args)?;
 
-        let mut guards = lock(&shared);
+        let mut guards = shared.lock();
         let copied =
             results.try_iter()?.map(|item| if is_lazy(&item) { guards.copy(&item) } else { Ok(item) });
         copied.collect::<Result<Vec<_>, Error>>()

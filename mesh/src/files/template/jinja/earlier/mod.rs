@@ -10,12 +10,13 @@ mod guards;
 mod instrument;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use minijinja::machinery::{Token, eval, get_compiled_template, make_string_output, tokenize};
 use minijinja::syntax::SyntaxConfig;
 use minijinja::value::{Kwargs, ValueKind};
 use minijinja::{AutoEscape, Environment, Error, ErrorKind, State, UndefinedBehavior, Value as JinjaValue};
+use parking_lot::Mutex;
 use quartermaster_kit::text::escape_bounded;
 
 use super::budget::reason;
@@ -25,7 +26,6 @@ use super::{
     to_stored, utf8,
 };
 use crate::files::template::{Inserted, Placeholder, Value, ValueFilter};
-use crate::lock;
 use crate::wire::Kind;
 use crate::wire::plan::Format;
 
@@ -309,7 +309,7 @@ fn indent(
 
     let written = text_value(&out);
     let inserted = Inserted { meant: meant.clone(), written, filter: None, around: [first, String::new()] };
-    lock(run).note_filter(text.as_bytes(), inserted)
+    run.lock().note_filter(text.as_bytes(), inserted)
 }
 
 /// It has no loader, and no function that reads a file or the environment.
@@ -326,7 +326,7 @@ fn environment<'s>(run: &Arc<Mutex<JinjaRun>>) -> Environment<'s> {
     let others = others.map(|(name, format)| (name, ValueFilter::Quote(format)));
     for (name, filter) in ValueFilter::all().chain(others).chain([("b64encode", ValueFilter::Base64)]) {
         let run = Arc::clone(run);
-        environment.add_filter(name, move |value: &JinjaValue| lock(&run).apply(filter, value));
+        environment.add_filter(name, move |value: &JinjaValue| run.lock().apply(filter, value));
     }
     environment.add_filter("b64decode", |text: &str| {
         let bytes = base64::Engine::decode(&base64::engine::general_purpose::STANDARD, text.trim())
@@ -355,7 +355,7 @@ fn environment<'s>(run: &Arc<Mutex<JinjaRun>>) -> Environment<'s> {
         if value.is_undefined() {
             return Ok(());
         }
-        let text = lock(&shared).output(&to_stored(value)?)?;
+        let text = shared.lock().output(&to_stored(value)?)?;
         Ok(out.write_str(&text)?)
     });
     environment

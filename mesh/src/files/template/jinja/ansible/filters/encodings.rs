@@ -16,7 +16,6 @@ use super::python::{Dict, Outcome, is, refuse, text};
 use super::{Builtin, Call, json, maps};
 use crate::files::template::jinja::{text_value, to_stored};
 use crate::files::template::{Inserted, ValueFilter};
-use crate::lock;
 use crate::wire::plan::Format;
 
 pub(super) const FILTERS: &[Builtin] = &[
@@ -40,13 +39,13 @@ pub(super) fn of_placeholders(call: &Call<'_>) -> Outcome {
     if call.input.as_bytes().is_none() {
         json::check(call.input)?;
     }
-    Ok(lock(call.context.run).apply(filter, call.input)?.into())
+    Ok(call.context.run.lock().apply(filter, call.input)?.into())
 }
 
 /// The input with its marks replaced by what they stand for. The output of a macro can have marks, and
 /// quoting or hashing those would give another result than for the real text.
 pub(super) fn unmarked(call: &Call<'_>) -> Value {
-    let run = lock(call.context.run);
+    let run = call.context.run.lock();
     match call.input.as_str() {
         Some(text) if run.has_marks => run.unmarked(text).into(),
         _ => call.input.clone(),
@@ -69,12 +68,12 @@ pub(super) fn noted(
         filter: format.map(ValueFilter::Quote),
         around: around.map(str::to_owned),
     };
-    Ok(lock(call.context.run).note_filter(meant.as_bytes(), inserted)?.into())
+    Ok(call.context.run.lock().note_filter(meant.as_bytes(), inserted)?.into())
 }
 
 fn encoded(call: &Call<'_>, filter: ValueFilter, value: &Value) -> Outcome<String> {
     let value = if value.kind() == ValueKind::Bytes { value.clone() } else { text(value)?.into() };
-    lock(call.context.run).apply(filter, &value)
+    call.context.run.lock().apply(filter, &value)
 }
 
 /// Quotes for a shell, like Python's `shlex.quote`.

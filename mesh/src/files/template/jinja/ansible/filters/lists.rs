@@ -20,7 +20,6 @@ use super::python::{
 };
 use super::{Builtin, Call, Family, own_size, texts};
 use crate::files::template::jinja::budget::{check_map_arguments, check_size};
-use crate::lock;
 
 pub(super) const FILTERS: &[Builtin] = &[
     Builtin("list", "", |call| Ok(list(call.items()?))),
@@ -91,7 +90,7 @@ pub(super) fn follow(call: &Call<'_>, value: &Value, path: Option<&Value>) -> Ou
     let Some(path) = path.as_str() else { return item(value, path, "attribute") };
 
     // Errors only quote the template, never a value.
-    let shown = if lock(call.context.run).literals.contains(path) { path } else { "attribute" };
+    let shown = if call.context.run.lock().literals.contains(path) { path } else { "attribute" };
 
     let mut current = value.clone();
     for part in path.split('.') {

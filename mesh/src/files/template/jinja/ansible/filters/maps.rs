@@ -13,7 +13,6 @@ use super::python::{
 };
 use super::{Builtin, Call, own_size};
 use crate::files::template::jinja::budget::check_size;
-use crate::lock;
 
 pub(super) const FILTERS: &[Builtin] = &[
     Builtin("items", "", pairs),
@@ -140,7 +139,7 @@ fn merge(call: &Call<'_>, older: &Value, newer: &Value) -> Outcome {
 
 /// Counts a new inner list or map against the budget of the run.
 fn counted(call: &Call<'_>, inner: Value) -> Outcome {
-    lock(call.context.run).budget.count_created(own_size(&inner))?;
+    call.context.run.lock().budget.count_created(own_size(&inner))?;
     Ok(inner)
 }
 
