@@ -5,6 +5,7 @@ pub use crate::cli::columns::{fitted, wrap};
 pub use crate::config::added::{keys_of_both, read_both, show_both};
 use crate::config::yaml::{self, YamlDocument, YamlError};
 pub use crate::login::without_login;
+pub use crate::quote::{command_line, quoted};
 pub use crate::simulator::{Simulator, is_simulated, replace_simulator};
 pub use crate::threads::{ActorThread, cores, spawn, spawn_blocking};
 

@@ -18,6 +18,7 @@ mod login;
 pub mod notify;
 pub mod page;
 pub mod port;
+mod quote;
 pub mod shell;
 pub mod signals;
 mod simulator;

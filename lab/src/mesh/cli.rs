@@ -6,6 +6,7 @@ use std::process::{Output, Stdio};
 use std::time::Instant;
 
 use quartermaster_mesh::wire::join::NamePattern;
+use quartermaster_runtime::internal::command_line;
 use quartermaster_runtime::telemetry::plain_text;
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
@@ -96,8 +97,7 @@ impl MeshCli {
 
     pub(super) async fn run(&self, arguments: &[&str], value: Option<&str>) -> Result<String, StageError> {
         let mut command = self.command(arguments);
-        let quoted: Vec<String> = arguments.iter().map(|word| quoted(word)).collect();
-        let shown = format!("quartermaster-mesh {}", quoted.join(" "));
+        let shown = format!("quartermaster-mesh {}", command_line(arguments));
         self.say(&format!("$ {shown}{}", if value.is_some() { " < (a secret)" } else { "" }));
         let Some(value) = value else { return output_of(&shown, command.output().await) };
         command.stdin(Stdio::piped());
@@ -110,12 +110,6 @@ impl MeshCli {
         };
         output_of(&shown, output.await)
     }
-}
-
-/// Quotes a word for a shell, if necessary.
-fn quoted(word: &str) -> String {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./=:,+@".contains(&byte);
-    if word.bytes().all(is_plain) { word.to_owned() } else { format!("'{word}'") }
 }
 
 fn output_of(shown: &str, output: std::io::Result<Output>) -> Result<String, StageError> {
@@ -147,16 +141,5 @@ impl ProgressLog {
             self.0.elapsed().as_secs_f64(),
             plain_text(text, false)
         );
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn words_are_quoted_where_a_shell_wants_it() {
-        assert_eq!(quoted("port.http=8080"), "port.http=8080");
-        assert_eq!(quoted(r#"{"a":1}"#), r#"'{"a":1}'"#);
     }
 }

@@ -9,6 +9,7 @@ use std::path::Path;
 
 use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::exit::Exit;
+use quartermaster_runtime::internal::quoted;
 use serde_json::{Value, json};
 
 use super::site::{CommandResult, SiteArgs, counted, escaped, print, warn};
@@ -266,8 +267,10 @@ impl InitOutput<'_> {
 
         let files = own.map(OwnBroker::configurations).unwrap_or_default();
         let next = if has_moved {
-            let commands: Vec<_> =
-                files.iter().map(|file| format!("`nats-server -c {}`", file.display())).collect();
+            let commands: Vec<_> = files
+                .iter()
+                .map(|file| format!("`nats-server -c {}`", quoted(&file.to_string_lossy())))
+                .collect();
             format!("next: start {} and `quartermaster-mesh serve`\n", commands.join(", "))
         } else {
             format!(

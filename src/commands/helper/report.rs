@@ -12,6 +12,7 @@ use quartermaster_kit::time::whole_ms;
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_runtime::cli::screen::Terminal;
 use quartermaster_runtime::exit::Exit;
+use quartermaster_runtime::internal::quoted;
 use serde::{Serialize, Serializer};
 use serde_json::Value;
 
@@ -194,7 +195,7 @@ impl HelperReport {
     }
 
     fn heading(&self) -> Vec<String> {
-        let command: Vec<String> = self.command.iter().map(|word| quoted(word)).collect();
+        let command: Vec<String> = self.command.iter().map(|word| quoted(&printable(word))).collect();
         let ms = self.took.as_millis();
         vec![
             format!("{}    {}", if self.rules.is_some() { "rules " } else { "helper" }, command.join(" ")),
@@ -265,15 +266,6 @@ impl HelperReport {
             HelperDecision::Fail => "not good: the server would not come into service",
         }
     }
-}
-
-/// Quotes a word for the `helper` key if necessary.
-fn quoted(word: &str) -> String {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=,@%+".contains(c);
-    if !word.is_empty() && word.chars().all(plain) {
-        return word.to_owned();
-    }
-    format!("'{}'", printable(word).replace('\'', "'\\''"))
 }
 
 /// The JSON in `bytes`, or else their text as a string.

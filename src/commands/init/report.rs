@@ -3,11 +3,11 @@
 //! If the site has joined an existing network, its brokers only need additional settings. New servers need
 //! provisioning.jwt, and with `--admission` also an invitation.
 
+use quartermaster_runtime::internal::quoted;
+
 use super::InitArgs;
 use crate::commands::site::Site;
-use crate::commands::site::report::{
-    CREATE_SECRET, broker_commands, chained, peer_warning, quoted, srv_records,
-};
+use crate::commands::site::report::{CREATE_SECRET, broker_commands, chained, peer_warning, srv_records};
 
 const PUPPET_WARNING: &str = "\
 Warning: provisioning.jwt captures every running server whose configuration lacks

@@ -15,6 +15,7 @@ use std::path::Path;
 
 use quartermaster_actors::link::ServerAddress;
 use quartermaster_proto::choria::network::PEER_PORT_OFFSET;
+use quartermaster_runtime::internal::quoted;
 
 use super::description::{this_machine, written};
 use super::logins::IMAGE_TOKEN;
@@ -478,10 +479,4 @@ fn remote(host: &str, path: &str) -> String {
     let is_ipv6 = host.contains(':');
     let target = if is_ipv6 { format!("[{host}]:{path}") } else { format!("{host}:{path}") };
     quoted(&target)
-}
-
-/// Quotes a word for a shell, if it needs that.
-pub(crate) fn quoted(word: &str) -> String {
-    let is_plain = word.chars().all(|c| c.is_ascii_alphanumeric() || "/._-:,".contains(c));
-    if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', "'\\''")) }
 }

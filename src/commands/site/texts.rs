@@ -7,13 +7,13 @@
 
 use quartermaster_actors::link::ServerAddress;
 use quartermaster_proto::choria::network::BrokerFile;
+use quartermaster_runtime::internal::quoted;
 use serde_json::{Map, Value, json};
 use zeroize::Zeroizing;
 
 use super::layout::{SERVICE_STATE, SiteOperator};
 use super::merge::join;
 use super::merge::yaml::{self, flow};
-use super::report::quoted;
 use super::{Site, SiteError, callers, rotation};
 use crate::config::INITIALISED_FILE;
 

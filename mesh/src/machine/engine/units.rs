@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quartermaster_kit::text::escape_bounded;
+use quartermaster_runtime::internal::quoted;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::program::ActionError;
@@ -94,7 +95,8 @@ impl UnitState {
     fn failure(&self, unit: &str) -> ActionError {
         let result = escape_bounded(self.get("Result"), MAX_ERROR);
         ActionError::Failed(format!(
-            "the unit failed after the change ({result}): see `systemctl status {unit}`"
+            "the unit failed after the change ({result}): see `systemctl status {}`",
+            quoted(unit)
         ))
     }
 }
@@ -264,7 +266,8 @@ impl UnitManager {
             && later.get("InvocationID") != started.get("InvocationID");
         if has_crashed {
             return Err(ActionError::Failed(format!(
-                "the unit ended and was started again after the change: see `systemctl status {unit}`"
+                "the unit ended and was started again after the change: see `systemctl status {}`",
+                quoted(unit)
             )));
         }
         Ok(())

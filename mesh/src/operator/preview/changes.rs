@@ -7,6 +7,7 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
+use quartermaster_runtime::internal::command_line;
 use serde::Serialize;
 
 use super::machine::{MachinePreview, PreviewFile};
@@ -300,6 +301,6 @@ fn notification(on_change: &OnChange) -> String {
     match on_change {
         OnChange::Restart { unit, .. } => format!("restart {unit}"),
         OnChange::Reload { unit, .. } => format!("reload {unit}"),
-        OnChange::Command(words) => format!("run {}", words.join(" ")),
+        OnChange::Command(words) => format!("run {}", command_line(words)),
     }
 }

@@ -6,6 +6,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use quartermaster_runtime::internal::command_line;
+
 use super::{Engine, RETRY_INTERVAL, modules_with_pending, or_logged};
 use crate::machine::engine::declaration::{Declaration, DeclaredFile};
 use crate::machine::engine::ledger::PendingAction;
@@ -206,7 +208,7 @@ impl Engine {
             if is_pending && !failure.was_planned {
                 let program = match action {
                     OnChange::Restart { unit, .. } | OnChange::Reload { unit, .. } => unit.clone(),
-                    OnChange::Command(words) => words.join(" "),
+                    OnChange::Command(words) => command_line(words),
                 };
                 return Some(format!("{program} failed after the removal: {}", failure.reason));
             }
