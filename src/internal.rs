@@ -12,6 +12,8 @@ pub use crate::app::network::NetworkAccess;
 pub use crate::app::shutdown::SignalSource;
 use crate::commands::control::{VerbCommand, run_over};
 pub use crate::commands::site::fuzzing::fuzz_site;
+pub use crate::config::loading::{Loaded, load};
+pub use crate::config::settings::Config;
 use crate::machine::SystemContext;
 use crate::operate::{OperateError, Operator, RequestFields, Verb, run_for_cluster};
 

@@ -10,6 +10,7 @@ pub mod internal;
 pub mod machine;
 pub mod operate;
 mod redact;
+mod released;
 mod web;
 
 // Paths of earlier releases.

@@ -52,5 +52,6 @@ pub mod testing;
 
 // Paths of earlier releases.
 mod old_paths;
+mod released;
 #[doc(hidden)]
 pub use old_paths::*;

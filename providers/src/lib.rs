@@ -3,10 +3,15 @@
 
 pub mod builtin;
 pub mod provider;
+mod released;
 pub mod steps;
 
 /// What our packages share only with each other. Any release may change or remove it.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::provider::probe::{probe, probe_by_describe};
+    pub use crate::provider::program::command;
+    pub use crate::provider::settings::ProviderSettings;
+    pub use crate::steps::config::{StepConfig, StepsConfig};
     pub use crate::steps::reopen::reopen_failed_step;
 }

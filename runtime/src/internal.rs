@@ -1,8 +1,8 @@
 //! What our packages share only with each other. Any release may change or remove it.
 
+pub use crate::adapter::ReleasedForm;
 pub use crate::child::directory::{AccountDirectory, GroupEntry, LookupError, UserEntry};
 pub use crate::cli::columns::{fitted, wrap};
-pub use crate::config::added::{keys_of_both, read_both, show_both};
 use crate::config::yaml::{self, YamlDocument, YamlError};
 pub use crate::login::without_login;
 pub use crate::quote::{command_line, quoted};

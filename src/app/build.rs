@@ -14,13 +14,13 @@ use quartermaster_actors::discovery::{Discoverer, DiscoverySettings, EventArrive
 use quartermaster_actors::fleet::{FleetHandle, FleetKeeper, FleetSettings, FleetSnapshot, SharedRoster};
 use quartermaster_actors::helper::{HelperHandle, HelperParts, HelperRunner};
 use quartermaster_actors::host::{CycleContext, ReplyCheck};
-use quartermaster_actors::internal::{self, SitePrograms};
+use quartermaster_actors::internal::{RolloutSettings, SitePrograms};
 use quartermaster_actors::journal::{HistoryLimits, JournalHandle, RestoredState, StateDirError};
 use quartermaster_actors::link::{BrokerLink, EventSubscription, LinkHandle, SinkFull};
 use quartermaster_actors::metrics::{MetricsError, MetricsHandle, MetricsKeeper, Recorder};
 use quartermaster_actors::model::{LinkEvent, PausedBy};
 use quartermaster_actors::rehearsal::BindingLookup;
-use quartermaster_actors::rollout::{FleetLogin, Rollout, RolloutSettings};
+use quartermaster_actors::rollout::{FleetLogin, Rollout};
 use quartermaster_actors::rules::Rules;
 use quartermaster_actors::vault::{PkiWatch, VaultEnvironment, VaultHandle, VaultKeeper};
 use quartermaster_proto::choria::event::EventKind;
@@ -31,7 +31,7 @@ use quartermaster_runtime::clock::unix_ms;
 use quartermaster_runtime::supervise::{ChildSpec, RestartPolicy, Slot, SupervisedChild};
 use tokio::sync::watch;
 
-use super::cluster::{self, ClusterActors};
+use super::cluster::ClusterActors;
 use super::network::NetworkAccess;
 use super::providers::ProviderFactory;
 use super::rehearsal::{BrokerAccess, SiteDecider, rehearser};
@@ -39,7 +39,8 @@ use super::revision::RevisionDigest;
 use super::service::ControlService;
 use super::steps::{needed_for_renewal, site, step_providers};
 use super::{AppError, NetworkTimeouts, RunOptions, rollout, settings};
-use crate::config::{ClaimsConnection, ClusterMode, Config, HelperProtocol};
+use crate::config::settings::Config;
+use crate::config::{ClaimsConnection, ClusterMode, HelperProtocol};
 use crate::redact::redact;
 
 /// The component of ordinary Choria servers in lifecycle events.
@@ -177,7 +178,7 @@ pub(super) fn build(
 
     let cycle = Arc::new(settings::cycle(config, site(config)?, link.reserved_names()));
     let bindings = admissions.clone().map(|all| -> BindingLookup { Box::new(move |name| all.binding(name)) });
-    let dry_runs = config.added().helper_dry_run.then(|| helper.clone());
+    let dry_runs = config.helper_dry_run.then(|| helper.clone());
     let programs = SitePrograms::new(dry_runs, needed_for_renewal(config, &providers));
     // It predicts from stored facts what a running server would get if it were provisioned again.
     let rehearser = rehearser(
@@ -192,7 +193,7 @@ pub(super) fn build(
 
     let rollout_settings = RolloutSettings {
         staging: config.staging,
-        renewal: config.renewal,
+        renewal: config.renewal.clone(),
         identity: config.identity.clone(),
         duplicates: config.duplicates,
         issues_credentials: config.cycle.features.ed25519 || config.cycle.features.pki,
@@ -215,9 +216,10 @@ pub(super) fn build(
         journal: journal.clone(),
         recorder: recorder.clone(),
         clock: Arc::new(quartermaster_runtime::clock::now),
+        rehearser: Some(Arc::new(rehearser)),
+        earlier_digests: Box::new(move || digest.earlier()),
     };
-    let earlier_digests = Box::new(move || digest.earlier());
-    let rollout = internal::rollout(rollout_settings, config.added(), Arc::new(rehearser), earlier_digests);
+    let rollout = rollout_settings.open();
 
     let cycles = CycleContext {
         settings: cycle,

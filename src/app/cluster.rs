@@ -16,7 +16,8 @@ use quartermaster_actors::link::{BucketSpec, LinkHandle};
 use quartermaster_actors::metrics::Recorder;
 use quartermaster_runtime::supervise::{RestartPolicy, SupervisedChild};
 
-use crate::config::{ClusterMode, Config};
+use crate::config::ClusterMode;
+use crate::config::settings::Config;
 use crate::operate::{ClusterView, claims_view, election_view};
 
 /// Each second, an instance may take over up to 1/`TAKEOVER_DIVISOR` of `in_flight` hosts that another

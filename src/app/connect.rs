@@ -19,7 +19,8 @@ use quartermaster_runtime::supervise::{
 use super::build::build_link;
 use super::network::NetworkAccess;
 use super::{NetworkTimeouts, STOP_AT_ONCE_WITHIN, STOP_WITHIN, rollout, service, settings};
-use crate::config::{ClaimsConnection, Config, ControlConfig};
+use crate::config::settings::Config;
+use crate::config::{ClaimsConnection, ControlConfig};
 use crate::operate::Finding;
 
 /// How long to wait for a broker that can't be reached.

@@ -16,7 +16,7 @@ use super::build::{AppParts, build};
 use super::network::NetworkAccess;
 use super::shutdown::{Shutdown, ShutdownMode, SignalSource};
 use super::{AppError, RunOptions, STOP_AT_ONCE_WITHIN, STOP_WITHIN, service};
-use crate::config::Config;
+use crate::config::settings::Config;
 use crate::operate::Operator;
 
 pub struct Daemon {

@@ -47,12 +47,13 @@ pub(crate) use self::connect::{ConnectReport, ControlClient, Route, connect_chec
 use self::daemon::Daemon;
 use self::network::NetworkAccess;
 use self::shutdown::fatal;
-use crate::config::Config;
+use crate::config::settings::Config;
 use crate::web::{BoundWeb, WebError};
 
 // Paths of earlier releases.
 #[doc(hidden)]
 pub use crate::app::{HeartbeatSettings as Watching, NetworkTimeouts as Pace};
+pub use crate::released::config::run;
 #[doc(hidden)]
 pub use quartermaster_runtime::signals::Signals;
 
@@ -94,11 +95,8 @@ pub enum AppError {
 }
 
 /// Runs the provisioner until a signal, a drain or a fatal error ends it. Logging must be set up already.
-pub fn run(config: &Config, options: &RunOptions) -> Exit {
-    run_with_rules(config, options, None)
-}
-
-/// Like [`run`]. If the caller has already read the rules that decide what servers get, their inventory of
+///
+/// If the caller has already read the rules that decide what servers get, their inventory of
 /// servers is not read a second time.
 pub(crate) fn run_with_rules(config: &Config, options: &RunOptions, rules: Option<Rules>) -> Exit {
     actix_rt::System::new().block_on(async {
@@ -129,11 +127,7 @@ pub struct App {
 
 impl App {
     /// Binds the web listener, then starts all actors under their supervisor.
-    pub fn start(config: &Config, options: &RunOptions) -> Result<Self, AppError> {
-        Self::start_with_rules(config, options, None)
-    }
-
-    fn start_with_rules(
+    pub(crate) fn start_with_rules(
         config: &Config,
         options: &RunOptions,
         rules: Option<Rules>,

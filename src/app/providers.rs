@@ -5,7 +5,8 @@ use std::path::Path;
 use actix::Actor as _;
 use actix_rt::Arbiter;
 use quartermaster_actors::metrics::{MetricsError, Recorder};
-use quartermaster_providers::provider::{ProviderHandle, ProviderParts, ProviderRunner, ProviderSettings};
+use quartermaster_providers::internal::ProviderSettings;
+use quartermaster_providers::provider::{ProviderHandle, ProviderParts, ProviderRunner};
 use quartermaster_runtime::child::Orphans;
 use quartermaster_runtime::supervise::{RestartPolicy, SupervisedChild};
 use serde_json::Value;
@@ -46,7 +47,7 @@ impl ProviderFactory {
 
         let trace = self.trace.as_ref();
         let trace = trace.map(|trace| trace.sink(&settings.name, move |frame| masked(frame, mask)));
-        let mut parts = ProviderParts::new(settings, sink, self.orphans.clone());
+        let mut parts = settings.into_parts(sink, self.orphans.clone());
         if let Some(trace) = trace {
             parts = parts.traced(trace);
         }

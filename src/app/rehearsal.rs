@@ -13,7 +13,7 @@ use quartermaster_actors::vault::{VaultEnvironment, VaultHandle, VaultKeeper};
 
 use super::network::NetworkAccess;
 use super::settings;
-use crate::config::Config;
+use crate::config::settings::Config;
 
 /// The keys that encrypt snapshots. `state_dir` is that of the instance; it is passed separately because a
 /// command doesn't find it in the configuration if systemd provides it.

@@ -20,7 +20,7 @@ use super::cluster::ClusterActors;
 use super::network::NetworkAccess;
 use super::revision::RevisionDigest;
 use super::{service, settings};
-use crate::config::Config;
+use crate::config::settings::Config;
 
 /// The connections to running servers, one for each collective (a Choria group of servers with subjects of
 /// its own). Their actors are added to `children`, for the supervisor.

@@ -23,7 +23,8 @@ use super::network::NetworkAccess;
 use super::operators::{OperatorGate, REQUESTS};
 use super::settings;
 use crate::app::responder::{self, ControlResponder};
-use crate::config::{ClusterMode, Config};
+use crate::config::ClusterMode;
+use crate::config::settings::Config;
 use crate::operate::{Audit, AuditPublisher, BrokerLogins, ClusterView, FilesInUse, Operator, Peers};
 
 const JOURNAL_NOT_DURABLE: &str =
@@ -158,7 +159,7 @@ pub(super) fn operator(config: &Config, parts: &AppParts, overseer: &OverseerHan
         instance: config.identity.clone(),
         site: config.site.clone(),
         cluster_mode: config.cluster.mode.word(),
-        config: crate::config::compat::redacted(config),
+        config: crate::config::compat::with_old_members(config),
         control: parts.control.clone(),
         fleet: parts.fleet.clone(),
         journal: parts.journal.clone(),

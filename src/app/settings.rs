@@ -26,10 +26,12 @@ use quartermaster_actors::vault::{
 use quartermaster_proto::choria::Generation;
 use quartermaster_proto::choria::csr::CsrPolicy;
 use quartermaster_proto::helper::OwnBrokers;
-use quartermaster_providers::provider::{HELPER_PROVIDER, HELPER_WINDOW, ProviderSettings, StartMode};
+use quartermaster_providers::internal::ProviderSettings;
+use quartermaster_providers::provider::{HELPER_PROVIDER, HELPER_WINDOW, StartMode};
 use quartermaster_runtime::config::Faults;
 
-use crate::config::{Brokers, ClusterMode, Config, ControlConfig, FleetConfig};
+use crate::config::settings::Config;
+use crate::config::{Brokers, ClusterMode, ControlConfig, FleetConfig};
 
 /// A helper's provider process exits after being idle for this long.
 const IDLE_STOP: Duration = Duration::from_mins(5);

@@ -12,8 +12,8 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use quartermaster_actors::fleet::{FleetSnapshot, HostQuery, HostView};
-use quartermaster_actors::internal::has_successor;
+use quartermaster_actors::fleet::FleetSnapshot;
+use quartermaster_actors::internal::{FleetQueries, HostQuery, HostView, has_successor};
 use quartermaster_actors::model::{HostState, Step};
 use quartermaster_runtime::cli::out::{same_file, say};
 use quartermaster_runtime::exit::Exit;
@@ -132,7 +132,7 @@ impl Shutdown<'_> {
 
         let query =
             HostQuery { state: Some(HostState::Provisioning), most: usize::MAX, ..HostQuery::default() };
-        let Ok(page) = self.parts.fleet.hosts(query).await else { return true };
+        let Ok(page) = FleetQueries(&self.parts.fleet).hosts(query).await else { return true };
         page.next.is_some() || page.hosts.iter().any(needs_this_instance)
     }
 

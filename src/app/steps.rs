@@ -7,15 +7,14 @@ use quartermaster_actors::host::SiteSteps;
 use quartermaster_actors::internal::step_of_server;
 use quartermaster_actors::journal::RestoredState;
 use quartermaster_actors::metrics::MetricsError;
+use quartermaster_providers::internal::StepConfig;
 use quartermaster_providers::provider::ProviderHandle;
-use quartermaster_providers::steps::{
-    Ledger, OnFailure, Providers, StepConfig, StepEntry, StepError, StepSpec,
-};
+use quartermaster_providers::steps::{Ledger, OnFailure, Providers, StepEntry, StepError, StepSpec};
 use serde_json::Value;
 
 use super::providers::ProviderFactory;
 use super::settings::max_cycles;
-use crate::config::Config;
+use crate::config::settings::Config;
 
 /// Frame fields that contain values, or messages from a provider that may repeat values.
 const VALUE_FIELDS: [&str; 5] = ["attrs", "outputs", "config", "message", "detail"];
@@ -70,7 +69,7 @@ fn mask_values(part: &mut Value, is_value: bool) {
 /// # Errors
 /// A template or condition is invalid; `check` reports the same.
 pub fn site(config: &Config) -> Result<SiteSteps, StepError> {
-    read_steps(config, |step| config.runs_once(step))
+    read_steps(config, |step| step.once)
 }
 
 /// The same without a fleet, where every server is new.
@@ -88,7 +87,7 @@ fn read_steps(config: &Config, runs_once: impl Fn(&StepConfig) -> bool) -> Resul
 
 /// Those of `providers` without which no renewal succeeds.
 pub(super) fn needed_for_renewal(config: &Config, providers: &[ProviderHandle]) -> Vec<ProviderHandle> {
-    let always_runs = |step: &&StepConfig| step.when.is_none() && !config.runs_once(step);
+    let always_runs = |step: &&StepConfig| step.when.is_none() && !step.once;
     let steps = || config.steps.all().filter(always_runs).filter(|step| step.on_failure == OnFailure::Fail);
     providers
         .iter()

@@ -25,7 +25,8 @@ use rustls::sign::CertifiedKey;
 use secrecy::SecretString;
 use zeroize::Zeroizing;
 
-use crate::config::{Config, ListenTls};
+use crate::config::ListenTls;
+use crate::config::settings::Config;
 use crate::operate::{Operator, run_for_cluster};
 use crate::web::{
     AccessSettings, BoundWeb, MAX_TOKEN, MIN_TOKEN, RunVerb, TokenFileError, TokenSource, WebError, WebState,

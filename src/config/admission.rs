@@ -6,8 +6,8 @@ use quartermaster_runtime::config::{FaultKind, Faults};
 use quartermaster_runtime::file::{SMALL_FILE, read_text};
 use secrecy::ExposeSecret as _;
 
-use super::keys::Config;
 use super::sections::ClusterMode;
+use crate::config::settings::Config;
 
 /// Minimum length of the secret, in characters. Servers can read what it has authenticated, and try to guess
 /// it.

@@ -12,10 +12,12 @@ use quartermaster_runtime::duration::show_duration;
 use secrecy::{ExposeSecret as _, SecretString};
 use serde_json::{Value, json};
 
-use crate::config::{BrokerConfig, Config, ControlConfig};
+use crate::config::settings::Config;
+use crate::config::{BrokerConfig, ControlConfig};
+pub use crate::released::config::redacted;
 
 /// The configuration without secrets, with the old members beside today's.
-pub fn redacted(config: &Config) -> Value {
+pub(crate) fn with_old_members(config: &Config) -> Value {
     let mut view = config.redacted();
     add(Some(&mut view), "broker", broker(&config.broker));
     add(Some(&mut view), "security", security(config));

@@ -9,7 +9,7 @@ use quartermaster_actors::vault::{LocalCa, VaultPki};
 use quartermaster_proto::choria::Identity;
 use quartermaster_runtime::config::Faults;
 
-use super::keys::Config;
+use crate::config::settings::Config;
 
 /// The file in the state folder that lists the issued certificates.
 const RECORD: &str = "issued-certificates.jsonl";

@@ -8,7 +8,7 @@ use quartermaster_runtime::file::{SMALL_FILE, read_text};
 use secrecy::{ExposeSecret as _, SecretString};
 
 use super::admission::MIN_SECRET;
-use super::keys::Config;
+use crate::config::settings::Config;
 
 fn is_long_enough(secret: &SecretString) -> bool {
     secret.expose_secret().chars().count() >= MIN_SECRET

@@ -20,7 +20,7 @@ use secrecy::{ExposeSecret as _, SecretString};
 
 use super::callers::certified_name;
 use super::choria_cfg::{ChoriaCfg, may_be_password, without_login};
-use super::keys::Config;
+use crate::config::settings::Config;
 use crate::machine::SystemContext;
 
 /// How to connect to the broker for provisioning.

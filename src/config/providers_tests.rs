@@ -11,7 +11,7 @@ use quartermaster_runtime::config::fault::Severity;
 use quartermaster_runtime::config::{Faults, SettingType as _, yaml};
 use secrecy::ExposeSecret as _;
 
-use crate::config::keys::Config;
+use crate::config::settings::Config;
 
 const BASE: &str = "providers:\n  dns:\n    source: exec:./bin/dns\n";
 

@@ -9,8 +9,8 @@ use quartermaster_runtime::config::fault::Faults;
 use quartermaster_runtime::section;
 
 use super::callers::check_callers;
-use super::keys::Config;
 use super::sections::{Brokers, ClaimsConnection, ClusterMode};
+use crate::config::settings::Config;
 
 /// Each collective needs a connection.
 const MAX_COLLECTIVES: usize = 16;

@@ -16,11 +16,11 @@ use quartermaster_runtime::config::FaultKind;
 use quartermaster_runtime::config::fault::Faults;
 use quartermaster_runtime::config::setting::Choice as _;
 
-use super::keys::Config;
 use super::pattern::default_deny_list;
 use super::sections::{
     ClaimsConnection, ClusterMode, ControlConfig, HelperCommand, HelperProtocol, ListenAddress,
 };
+use crate::config::settings::Config;
 use crate::machine::SystemContext;
 
 /// By default, this many servers are provisioned at once for each helper that may run.

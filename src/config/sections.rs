@@ -7,7 +7,6 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use quartermaster_actors::internal::AddedSettings;
 use quartermaster_actors::link::{ServerAddress, ServerAddressError};
 use quartermaster_actors::vault::ClientTls;
 use quartermaster_runtime::config::fault::Faults;
@@ -16,8 +15,6 @@ use quartermaster_runtime::config::yaml::{YamlNode, YamlValue};
 use quartermaster_runtime::{choices, section, shell};
 use secrecy::SecretString;
 use serde_json::Value as Json;
-
-use super::written::WrittenKeys;
 
 section! {
     /// How several instances cooperate.
@@ -37,13 +34,6 @@ section! {
         /// Also for `election`: reply subjects have one more token, so that instances with one login don't get each other's
         /// replies. Switch it off if your brokers let servers publish only on `COLLECTIVE.reply.*.*`.
         own_replies: bool = true;
-    }
-    and {
-        /// The added keys of all sections; use `Config::added`. They travel here because callers can build a
-        /// `Config`, so it can't get a field, while they can't name this type.
-        added: AddedSettings = AddedSettings::default();
-        /// For `Config::written`.
-        written: WrittenKeys = WrittenKeys::Whole;
     }
 }
 

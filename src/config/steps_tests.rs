@@ -4,11 +4,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use quartermaster_kit::provider::{UndoRequest, Value};
-use quartermaster_providers::steps::{OnFailure, StepsConfig};
+use quartermaster_providers::internal::StepsConfig;
+use quartermaster_providers::steps::OnFailure;
 use quartermaster_runtime::config::setting::SettingType as _;
 use quartermaster_runtime::config::{Faults, yaml};
 
-use crate::config::keys::Config;
+use crate::config::settings::Config;
 
 const PROVIDERS: &str = "providers: {dns: {source: exec:/bin/dns}, ca: {source: exec:/bin/ca}}\n";
 

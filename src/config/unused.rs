@@ -8,7 +8,8 @@
 use quartermaster_providers::provider::HELPER_PROVIDER;
 use quartermaster_runtime::config::Faults;
 
-use super::{ClusterMode, Config, HelperProtocol};
+use super::{ClusterMode, HelperProtocol};
+use crate::config::settings::Config;
 
 impl Config {
     /// Turns the errors in unused settings into warnings.

@@ -7,7 +7,7 @@ use quartermaster_actors::admission::{
     Acceptance, Admissions, InvitationView, Labels, ListedInvitation, NameInvitation, OrderError,
     new_invitation,
 };
-use quartermaster_actors::model::FailureReason;
+use quartermaster_actors::internal::FailureReason;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::evidence::{INVITATION_FACT, InvitationDigest, MachineKey};
 use quartermaster_runtime::duration::parse_duration;
@@ -367,7 +367,7 @@ async fn retry_accepted(
     name: Identity,
     accepted_key: Option<&str>,
 ) -> Result<Option<String>, OperateError> {
-    let failure = operator.fleet.host(name.clone()).await?.and_then(|host| host.failure);
+    let failure = operator.servers().host(name.clone()).await?.and_then(|host| host.failure);
     // With these causes, two machines answer under the name. That is a failure, which `retry_pending` leaves
     // alone, and the operator has just decided between them.
     let contests = [FailureReason::Conflict.name(), FailureReason::Duplicate.name()];

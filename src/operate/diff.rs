@@ -16,12 +16,10 @@ use quartermaster_actors::snapshot::SealedSnapshot;
 use quartermaster_proto::choria::Identity;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use utoipa::openapi::{ObjectBuilder, RefOr, Schema, Type};
-use utoipa::{PartialSchema, ToSchema};
+use utoipa::ToSchema;
 
-use super::compat::states::HostsRequest;
 use super::verb::{Verb, bad};
-use super::{OperateError, Operator, RequestFields};
+use super::{OperateError, Operator};
 
 /// The time that one request spends on rehearsals.
 pub(super) const REHEARSE_FOR: Duration = Duration::from_millis(1200);
@@ -312,40 +310,4 @@ pub(super) fn still_rehearsing(left: usize) -> OperateError {
     OperateError::not_now(format!(
         "still rehearsing {servers} after a change: run `quartermaster diff` first"
     ))
-}
-
-/// A request for hosts, with the filter `outdated`.
-#[derive(Debug, Deserialize)]
-#[serde(try_from = "RequestFields")]
-pub(super) struct FilteredHosts {
-    pub request: HostsRequest,
-    pub outdated: bool,
-}
-
-impl TryFrom<RequestFields> for FilteredHosts {
-    type Error = serde_json::Error;
-
-    fn try_from(mut fields: RequestFields) -> Result<Self, Self::Error> {
-        let outdated = fields.remove("outdated") == Some(Value::Bool(true));
-        Ok(Self { request: fields.try_into()?, outdated })
-    }
-}
-
-impl PartialSchema for FilteredHosts {
-    fn schema() -> RefOr<Schema> {
-        let about = "Only servers that would get something else if they were provisioned now.";
-        let flag = ObjectBuilder::new().schema_type(Type::Boolean).description(Some(about));
-
-        let mut schema = HostsRequest::schema();
-        if let RefOr::T(Schema::Object(object)) = &mut schema {
-            object.properties.insert("outdated".to_owned(), flag.into());
-        }
-        schema
-    }
-}
-
-impl ToSchema for FilteredHosts {
-    fn schemas(schemas: &mut Vec<(String, RefOr<Schema>)>) {
-        HostsRequest::schemas(schemas);
-    }
 }

@@ -6,8 +6,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use quartermaster_actors::fleet::{ForgetOutcome, HostPage, HostQuery};
-use quartermaster_actors::internal::forget_matching;
+use quartermaster_actors::fleet::ForgetOutcome;
+use quartermaster_actors::internal::{HostPage, HostQuery};
 use quartermaster_actors::model::HostState;
 use quartermaster_proto::choria::Identity;
 use serde::{Deserialize, Serialize};
@@ -92,7 +92,7 @@ pub(super) async fn forget(
     }
 
     let named = HostQuery { pattern: name.clone(), ..HostQuery::default() };
-    let is_unknown = exact_name.is_some() && operator.fleet.hosts(named.clone()).await?.total == 0;
+    let is_unknown = exact_name.is_some() && operator.servers().hosts(named.clone()).await?.total == 0;
 
     // This is also done for an unknown name. In a cluster, an instance remembers servers that it leaves to
     // another one, without listing them, and would otherwise take them over later.
@@ -122,14 +122,14 @@ async fn preview_one(operator: &Operator, host: Identity) -> Result<ChangeEffect
     }
 
     let has_history = !operator.journal.history(&host).is_empty();
-    if !has_history && operator.fleet.host(host).await?.is_none() {
+    if !has_history && operator.servers().host(host).await?.is_none() {
         return Err(OperateError::UnknownHost { name });
     }
     Ok(ForgetPreview { hosts: 1, names: [name].into() }.into())
 }
 
 async fn forget_all(operator: &Operator, query: HostQuery) -> Result<ChangeEffect, OperateError> {
-    let (forgotten, committed) = forget_matching(&operator.fleet, query).await?;
+    let (forgotten, committed) = operator.servers().forget_all(query).await?;
 
     let mut effect = ChangeEffect { forgotten: Some(forgotten), ..(forgotten > 0).into() };
     for host in &committed {
@@ -144,7 +144,7 @@ async fn preview_all(operator: &Operator, mut query: HostQuery) -> Result<Change
 
     query.most = FLEET_PAGE;
     loop {
-        let HostPage { hosts, next, .. } = operator.fleet.hosts(query.clone()).await?;
+        let HostPage { hosts, next, .. } = operator.servers().hosts(query.clone()).await?;
         for host in hosts {
             let is_committed = committed.contains(&host.identity);
             let list = if is_committed { &mut effect.left_out } else { &mut effect.would_forget };

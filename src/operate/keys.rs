@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quartermaster_actors::fleet::HostQuery;
+use quartermaster_actors::internal::HostQuery;
 use quartermaster_actors::model::{HostKeys, HostState, InstanceKeys};
 use quartermaster_proto::choria::Identity;
 use serde::{Deserialize, Serialize};
@@ -108,7 +108,7 @@ async fn waiting_without_new_token(
     let mut after = None;
     loop {
         let query = HostQuery { any_of: Some(IN_PROVISIONING_MODE), after, ..HostQuery::default() };
-        let page = operator.fleet.hosts(query).await?;
+        let page = operator.servers().hosts(query).await?;
         for host in page.hosts {
             if operator.rollout.latest_token(&host.identity) != own.keys.token {
                 names.push(host.identity.to_string());

@@ -28,7 +28,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quartermaster_actors::control::ControlHandle;
-use quartermaster_actors::fleet::{FleetHandle, HostQuery};
+use quartermaster_actors::fleet::FleetHandle;
+use quartermaster_actors::internal::{FleetQueries, HostQuery};
 use quartermaster_actors::journal::JournalHandle;
 use quartermaster_actors::link::LinkSnapshot;
 use quartermaster_actors::model::HostState;
@@ -65,7 +66,7 @@ pub(crate) use self::whole::{HOSTS_PER_MESSAGE, counts_of, joined_overview, run_
 
 // Paths of earlier releases.
 #[doc(hidden)]
-pub use crate::config::compat::redacted;
+pub use crate::released::config::redacted;
 
 /// If the supervisor's last heartbeat is older than this, the instance isn't live. It beats every few
 /// seconds; the watchdog waits longer before it ends the process.
@@ -110,6 +111,10 @@ pub struct Operator {
 }
 
 impl Operator {
+    const fn servers(&self) -> FleetQueries<'_> {
+        FleetQueries(&self.fleet)
+    }
+
     /// Live means that the supervisor makes progress.
     pub fn health(&self) -> HealthView {
         let silent = self.overseer.heartbeat().silent_for();
@@ -138,7 +143,7 @@ impl Operator {
         }
 
         let query = HostQuery { state: Some(HostState::Deferred), most: 1, ..HostQuery::default() };
-        let host = self.fleet.hosts(query).await.ok()?.hosts.pop()?;
+        let host = self.servers().hosts(query).await.ok()?.hosts.pop()?;
         Some(format!("{} was {}", host.identity, host.note?))
     }
 

@@ -12,7 +12,8 @@ use std::sync::Arc;
 
 use futures::future::join_all;
 use quartermaster_actors::admission::{Admissions, RemovalOrder, RemovedMachine};
-use quartermaster_actors::fleet::{ForgetOutcome, HostPage, HostQuery, HostView};
+use quartermaster_actors::fleet::ForgetOutcome;
+use quartermaster_actors::internal::{HostPage, HostQuery, HostView};
 use quartermaster_actors::model::HostState;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::evidence::MachineKey;
@@ -274,7 +275,7 @@ async fn listed(operator: &Operator, pattern: &str) -> Result<Vec<Identity>, Ope
     let mut query = HostQuery { pattern: Some(pattern.to_owned()), most: FLEET_PAGE, ..HostQuery::default() };
     let mut names = Vec::new();
     loop {
-        let HostPage { hosts, next, .. } = operator.fleet.hosts(query.clone()).await?;
+        let HostPage { hosts, next, .. } = operator.servers().hosts(query.clone()).await?;
         names.extend(hosts.into_iter().map(|host| host.identity));
 
         let Some(next) = next else { break };
@@ -300,7 +301,7 @@ async fn add_target(
     name: Identity,
     mut key: Option<MachineKey>,
 ) -> Result<(), OperateError> {
-    let host = operator.fleet.host(name.clone()).await?;
+    let host = operator.servers().host(name.clone()).await?;
 
     // If no other machine has had the name, the pending one is meant.
     if let Some(host) = &host

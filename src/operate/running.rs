@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quartermaster_actors::internal;
-use quartermaster_actors::model::FailureReason;
+use quartermaster_actors::internal::FailureReason;
 use quartermaster_actors::rollout::{CallOptions, CallPlan, CallProgress, LeftOut};
 use quartermaster_proto::choria::Identity;
 use quartermaster_runtime::internal::spawn;
@@ -266,7 +266,7 @@ pub(super) async fn reject(
     let rejected = rejected.map_err(|error| OperateError::not_now(error.to_string()))?;
     // `rollout.reject` has found no duplicate. That is only an error if the queue of waiting servers
     // (`operator.fleet`) doesn't know the name either.
-    if !rejected && operator.fleet.host(host.clone()).await?.is_none() {
+    if !rejected && operator.servers().host(host.clone()).await?.is_none() {
         return Err(OperateError::UnknownHost { name });
     }
 
@@ -277,7 +277,7 @@ pub(super) async fn reject(
 /// Retries a server as soon as its duplicate is gone. Only an attempt ends the failure, and the scheduled one may be
 /// many minutes away.
 async fn clear_duplicate(operator: Arc<Operator>, host: Identity) {
-    let Ok(Some(view)) = operator.fleet.host(host.clone()).await else { return };
+    let Ok(Some(view)) = operator.servers().host(host.clone()).await else { return };
     let is_duplicate = view.failure.is_some_and(|failure| failure.cause == FailureReason::Duplicate.name());
 
     if is_duplicate && operator.rollout.wait_until_duplicate_is_gone(&host).await {

@@ -5,10 +5,11 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use quartermaster_actors::control::{ControlHandle, RunState};
 use quartermaster_actors::fleet::{FleetHandle, FleetSnapshot, RetriedHosts};
+use quartermaster_actors::internal::RolloutSettings;
 use quartermaster_actors::journal::JournalHandle;
 use quartermaster_actors::link::{LinkSnapshot, LinkState};
 use quartermaster_actors::metrics::Recorder;
-use quartermaster_actors::rollout::{Rollout, RolloutSettings};
+use quartermaster_actors::rollout::Rollout;
 use quartermaster_runtime::supervise::{Overseer, OverseerHandle, OverseerSettings, SendRefused, Slot};
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -23,7 +24,7 @@ pub fn parts(overseer: OverseerHandle) -> Operator {
     let state = Arc::new(watch::Sender::new(RunState::working()));
     let control = ControlHandle::new(state, recorder.clone(), journal.clone());
     Operator {
-        rollout: Rollout::new(RolloutSettings::for_tests(control.clone(), journal.clone(), recorder)),
+        rollout: RolloutSettings::for_tests(control.clone(), journal.clone(), recorder).open(),
         instance: "prov1.example.net".to_owned(),
         site: "lab".to_owned(),
         cluster_mode: "off",

@@ -10,9 +10,9 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use quartermaster_actors::fleet::{FleetOverview, HostPage, HostView};
+use quartermaster_actors::internal::{FailureReason, FleetOverview, HostPage, HostQuery, HostView};
 use quartermaster_actors::journal::{AttemptRecord, ServerDetails};
-use quartermaster_actors::model::{AttemptResult, FailureReason, HostState, Rehearsal};
+use quartermaster_actors::model::{AttemptResult, HostState, Rehearsal};
 use quartermaster_proto::choria::Identity;
 use quartermaster_runtime::suggest::near;
 use serde::{Deserialize, Serialize};
@@ -20,14 +20,13 @@ use serde_json::Value;
 use utoipa::ToSchema;
 
 use super::change::{ChangeEffect, Reason};
-use super::diff::{FilteredHosts, REHEARSE_FOR};
+use super::diff::REHEARSE_FOR;
 use super::forget::forget;
 use super::pause::{flip, pause, resume};
 use super::report::run_state_view;
 use super::running::{progress, reject, reprovision};
 use super::verb::{Button, ButtonPlace, Verb, bad};
 use super::{FleetVerdict, OperateError, Operator, StatusReport};
-use crate::operate::compat::states::HostsRequest;
 
 /// Timeout for the fleet's part of a status; its actor may be busy.
 const OVERVIEW_LIMIT: Duration = Duration::from_millis(500);
@@ -304,7 +303,7 @@ async fn status(operator: Arc<Operator>, _: NoFields) -> Result<StatusReply, Ope
     // Without servers, this only marks the results as stale that a changed file has outdated.
     let none = std::collections::BTreeSet::new();
     let (overview, deferral, _) = tokio::join!(
-        tokio::time::timeout(OVERVIEW_LIMIT, operator.fleet.overview()),
+        tokio::time::timeout(OVERVIEW_LIMIT, operator.servers().overview()),
         tokio::time::timeout(OVERVIEW_LIMIT, operator.deferral()),
         operator.rollout.outlook.catch_up(&none, OVERVIEW_LIMIT),
     );
@@ -322,22 +321,18 @@ async fn status(operator: Arc<Operator>, _: NoFields) -> Result<StatusReply, Ope
 }
 
 async fn overview(operator: Arc<Operator>, _: NoFields) -> Result<FleetOverview, OperateError> {
-    Ok(operator.fleet.overview().await?)
+    Ok(operator.servers().overview().await?)
 }
 
 async fn config(operator: Arc<Operator>, _: NoFields) -> Result<ConfigReply, OperateError> {
     Ok(ConfigReply { instance: operator.instance.clone(), config: operator.config.clone() })
 }
 
-async fn hosts(
-    operator: Arc<Operator>,
-    FilteredHosts { request: HostsRequest(query), outdated }: FilteredHosts,
-) -> Result<HostsReport, OperateError> {
+async fn hosts(operator: Arc<Operator>, query: HostQuery) -> Result<HostsReport, OperateError> {
     check_cause(query.cause.as_deref())?;
-    let fleet = &operator.fleet;
 
     let mut among = query.expires_within.as_ref().map(|time| expiring(&operator, time)).transpose()?;
-    if outdated {
+    if query.outdated {
         // A server is outdated if its rehearsal differs from what it has. Rehearsing gets half of the usual
         // time, because another instance may be asking, and that only waits for one second.
         let mut hosts = super::diff::outdated(&operator, REHEARSE_FOR / 2).await?;
@@ -348,8 +343,8 @@ async fn hosts(
     }
 
     let mut page = match among {
-        Some(among) => fleet.hosts_among(among, query).await?,
-        None => fleet.hosts(query).await?,
+        Some(among) => operator.servers().hosts_among(among, query).await?,
+        None => operator.servers().hosts(query).await?,
     };
     for host in &mut page.hosts {
         drop_helper_output(host);
@@ -377,7 +372,7 @@ fn drop_helper_output(host: &mut HostView) {
 async fn host(operator: Arc<Operator>, HostName { name }: HostName) -> Result<HostReport, OperateError> {
     let identity = identity(&name)?;
     let fleet = &operator.fleet;
-    let now = fleet.host(identity.clone()).await?;
+    let now = operator.servers().host(identity.clone()).await?;
     let running = if now.is_some() { fleet.running(identity.clone()).await? } else { None };
     let history = operator.journal.history(&identity);
     if now.is_none() && history.is_empty() {
@@ -445,7 +440,8 @@ async fn retry(
 async fn retry_host(operator: &Operator, name: String) -> Result<ChangeEffect, OperateError> {
     let fleet = &operator.fleet;
     let host = identity(&name)?;
-    let serves = fleet.host(host.clone()).await?.is_some_and(|view| view.state == HostState::Serving);
+    let serves =
+        operator.servers().host(host.clone()).await?.is_some_and(|view| view.state == HostState::Serving);
 
     // A serving server that the fleet still tracks is tried all the same, because it may have returned to
     // provisioning mode unnoticed.

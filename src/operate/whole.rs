@@ -13,14 +13,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::future::join_all;
-use quartermaster_actors::fleet::{FleetOverview, HostPage, HostQuery, HostView};
+use quartermaster_actors::internal::{FleetOverview, HostPage, HostQuery, HostView};
 use quartermaster_actors::model::Counts;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::compat::states::HostsRequest;
-use super::diff::FilteredHosts;
 use super::verb::{bad, query_response, typed};
 use super::{
     ChangeReport, FleetVerdict, HostReport, HostsReport, OperateError, Operator, Peers, RequestFields,
@@ -129,7 +127,7 @@ impl ClusterRequest {
 
     async fn hosts(&self) -> Result<HostsReport, OperateError> {
         let mut own: HostsReport = self.own().await?;
-        let FilteredHosts { request: HostsRequest(query), .. } = typed(self.fields.clone())?;
+        let query: HostQuery = typed(self.fields.clone())?;
 
         let names = self.peers.names().await;
         let pages = join_all(names.into_iter().map(|name| self.page_of(name, &query))).await;

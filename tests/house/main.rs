@@ -8,6 +8,7 @@ mod layout;
 mod made_up;
 mod messages;
 mod packages;
+mod released;
 mod tree;
 
 use tree::{Offence, Tree};
@@ -57,6 +58,11 @@ fn the_configuration_starts_nothing() {
 #[test]
 fn the_web_pages_only_read() {
     check(dependencies::web_only_reads);
+}
+
+#[test]
+fn living_code_uses_nothing_released() {
+    check(released::living_code_uses_nothing_released);
 }
 
 #[test]

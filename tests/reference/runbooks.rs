@@ -3,7 +3,8 @@
 use std::fmt::Write as _;
 use std::fs;
 
-use quartermaster_actors::model::{FailureReason, RehearsalReason};
+use quartermaster_actors::internal::FailureReason;
+use quartermaster_actors::model::RehearsalReason;
 use quartermaster_testkit::repository;
 
 use super::check_file;
@@ -50,8 +51,7 @@ fn comment_above(source: &str, ending: &str, marker: &str) -> String {
 fn reasons() {
     let failures = read("actors/src/model/reason.rs");
     let rehearsals = read("actors/src/model/rehearsal.rs");
-    let added = RehearsalReason::EVERY.iter().filter(|reason| !RehearsalReason::ALL.contains(reason));
-    let mut rehearsed: Vec<_> = RehearsalReason::ALL.iter().chain(added).collect();
+    let mut rehearsed = RehearsalReason::EVERY.to_vec();
     rehearsed.sort_by_key(|reason| !reason.is_failure());
 
     let mut page = REASONS.to_owned();

@@ -12,11 +12,9 @@ use quartermaster_proto::choria::identity::Identity;
 use quartermaster_runtime::supervise::{AskError, SendRefused, Slot};
 use tokio::sync::watch;
 
-use super::{
-    BindingView, FleetKeeper, FleetOverview, FleetSnapshot, ForgetOutcome, HostPage, HostQuery, HostView,
-    RetriedHosts, RosterEntry, now,
-};
+use super::{BindingView, FleetKeeper, FleetSnapshot, ForgetOutcome, RetriedHosts, RosterEntry, now};
 use crate::discovery::{SeenHost, SeenPort};
+use crate::fleet::view::{FleetOverview, HostPage, HostQuery, HostView};
 use crate::journal::AttemptRecord;
 use crate::model::HostState;
 
@@ -64,31 +62,6 @@ impl FleetHandle {
         call: impl FnOnce(&mut FleetKeeper, &mut Context<FleetKeeper>) -> R + Send + 'static,
     ) -> Result<R, AskError> {
         self.slot.ask(CallKeeper(Box::new(call)), ASK_DEADLINE).await
-    }
-
-    /// Returns one page of servers, ordered by name.
-    pub async fn hosts(&self, query: HostQuery) -> Result<HostPage, AskError> {
-        self.call(move |keeper, _| keeper.hosts(&query)).await
-    }
-
-    /// Like [`Self::hosts`], but for these servers, which may have left the roster long ago.
-    pub async fn hosts_among(
-        &self,
-        names: BTreeSet<Identity>,
-        query: HostQuery,
-    ) -> Result<HostPage, AskError> {
-        self.call(move |keeper, _| keeper.hosts_among(&names, &query)).await
-    }
-
-    /// Returns one server, or `None` if it is unknown.
-    pub async fn host(&self, identity: Identity) -> Result<Option<HostView>, AskError> {
-        self.call(move |keeper, _| keeper.host(&identity)).await
-    }
-
-    /// Returns what may need attention: the server that has waited longest, the slowest step, and the
-    /// failures by cause.
-    pub async fn overview(&self) -> Result<FleetOverview, AskError> {
-        self.call(|keeper, _| keeper.overview()).await
     }
 
     /// Returns the running attempt of a server. Finished attempts are in the journal.
@@ -140,26 +113,48 @@ impl FleetHandle {
         })
         .await
     }
+}
 
-    /// Forgets the servers that match, except those between `configure` and the restart. Returns their
-    /// number.
-    pub async fn forget_all(&self, query: HostQuery) -> Result<usize, AskError> {
-        let (forgotten, _) = self.forget_matching(query).await?;
-        Ok(forgotten)
+/// The requests that select or describe servers.
+#[derive(Debug, Clone, Copy)]
+pub struct FleetQueries<'a>(pub &'a FleetHandle);
+
+impl FleetQueries<'_> {
+    /// Returns one page of servers, ordered by name.
+    pub async fn hosts(self, query: HostQuery) -> Result<HostPage, AskError> {
+        self.0.call(move |keeper, _| keeper.hosts(&query)).await
     }
 
-    /// Like [`Self::forget_all`]. Also returns the servers that it has left out.
-    pub(crate) async fn forget_matching(
-        &self,
-        mut query: HostQuery,
-    ) -> Result<(usize, Vec<Identity>), AskError> {
+    /// Like [`Self::hosts`], but for these servers, which may have left the roster long ago.
+    pub async fn hosts_among(
+        self,
+        names: BTreeSet<Identity>,
+        query: HostQuery,
+    ) -> Result<HostPage, AskError> {
+        self.0.call(move |keeper, _| keeper.hosts_among(&names, &query)).await
+    }
+
+    /// Returns one server, or `None` if it is unknown.
+    pub async fn host(self, identity: Identity) -> Result<Option<HostView>, AskError> {
+        self.0.call(move |keeper, _| keeper.host(&identity)).await
+    }
+
+    /// Returns what may need attention: the server that has waited longest, the slowest step, and the
+    /// failures by cause.
+    pub async fn overview(self) -> Result<FleetOverview, AskError> {
+        self.0.call(|keeper, _| keeper.overview()).await
+    }
+
+    /// Forgets the servers that match, except those between `configure` and the restart. Returns their number, and
+    /// the servers that it has left out.
+    pub async fn forget_all(self, mut query: HostQuery) -> Result<(usize, Vec<Identity>), AskError> {
         // In a cluster, we also remember waiting servers that another instance lists, and would take them
         // over once that has forgotten them. Only it knows their state and cause, so the name decides here.
         // Serving and absent servers don't wait, so a query for them selects none of these.
         if !matches!(query.state, Some(HostState::Serving | HostState::Absent)) {
             let pattern = query.pattern.clone();
             let select = move |host: &Identity| pattern.as_ref().is_none_or(|pattern| host.matches(pattern));
-            self.call(move |keeper, ctx| keeper.forget_unlisted(&select, ctx)).await?;
+            self.0.call(move |keeper, ctx| keeper.forget_unlisted(&select, ctx)).await?;
         }
 
         let mut forgotten = 0;
@@ -174,7 +169,7 @@ impl FleetHandle {
                 (outcomes.collect::<Vec<_>>(), next)
             };
 
-            let (outcomes, next) = self.call(forget).await?;
+            let (outcomes, next) = self.0.call(forget).await?;
             for (outcome, host) in outcomes {
                 match outcome {
                     ForgetOutcome::Forgotten => forgotten += 1,

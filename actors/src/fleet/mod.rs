@@ -11,7 +11,7 @@
 //! roster and records for operators.
 
 mod cycles;
-mod handle;
+pub(crate) mod handle;
 mod problems;
 mod queries;
 mod reconcile;
@@ -20,14 +20,14 @@ mod roster;
 mod sightings;
 #[cfg(test)]
 mod tests;
-mod view;
+pub(crate) mod view;
 
 pub use handle::FleetHandle;
 pub(crate) use roster::{Admission, AfterCycle, RosterEntry, RosterEvent, SightingOutcome};
 pub use roster::{Departure, RetryPolicy, Roster, RosterSettings, ServerState, Sighting, Standing};
 pub use view::{
-    Advice, BindingView, CANNOT_CONFIRM, FailureGroup, FailureView, FleetOverview, ForgetOutcome, HostPage,
-    HostQuery, HostView, OldestWaiting, Problem, RetriedHosts, SlowestStep,
+    Advice, BindingView, CANNOT_CONFIRM, FailureView, ForgetOutcome, OldestWaiting, Problem, RetriedHosts,
+    SlowestStep,
 };
 
 use std::collections::HashMap;
@@ -54,6 +54,7 @@ pub use crate::fleet::{ForgetOutcome as Forgot, SharedRoster as Shelf};
 pub use crate::journal::Clocks;
 #[doc(hidden)]
 pub use crate::model::{Counts, HostState};
+pub use crate::released::fleet::{FailureGroup, FleetOverview, HostPage, HostQuery, HostView};
 
 /// Mailbox capacity. Senders count the sightings that don't fit; the next discovery finds those servers
 /// again.

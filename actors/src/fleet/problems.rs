@@ -9,7 +9,8 @@ use std::time::Instant;
 use quartermaster_kit::time::whole_ms;
 
 use super::{Advice, FleetKeeper, Problem};
-use crate::model::{FailureReason, HostState};
+use crate::model::HostState;
+use crate::model::reason::FailureReason;
 
 impl FleetKeeper {
     pub(super) fn problems(&self, now: Instant) -> Vec<Problem> {
@@ -36,7 +37,7 @@ impl FleetKeeper {
                 hosts: hosts.len(),
                 since_ms: whole_ms(now.saturating_duration_since(failure.since)),
                 example: host.clone(),
-                advice: Advice::new(reason, &failure.error, host),
+                advice: Advice::about(reason, reason.detail(&failure.error), host),
             })
         });
         problems.collect()
@@ -58,7 +59,7 @@ impl FleetKeeper {
 
         let example = self.host(hosts.iter().min()?)?;
         let advice =
-            Advice::new(FailureReason::Unconfirmed, &example.note.unwrap_or_default(), &example.identity);
+            Advice::about(FailureReason::Unconfirmed, example.note.unwrap_or_default(), &example.identity);
         Some(Problem { hosts: hosts.len(), since_ms: example.in_state_ms, example: example.identity, advice })
     }
 }

@@ -14,11 +14,11 @@ use quartermaster_providers::steps::{Ledger, LedgerRecord};
 
 use super::recorded::shown_state;
 use super::{
-    Advice, BindingView, CANNOT_CONFIRM, Departure, FailureGroup, FailureView, FleetKeeper, FleetOverview,
-    ForgetOutcome, HostPage, HostQuery, HostView, OldestWaiting, RetriedHosts, Roster, RosterEntry,
-    ServerState, SlowestStep, now,
+    Advice, BindingView, CANNOT_CONFIRM, Departure, FailureView, FleetKeeper, ForgetOutcome, OldestWaiting,
+    RetriedHosts, Roster, RosterEntry, ServerState, SlowestStep, now,
 };
 use crate::admission::NameBinding;
+use crate::fleet::view::{FailureGroup, FleetOverview, HostPage, HostQuery, HostView};
 use crate::host::StopCycle;
 use crate::journal::{AttemptRecord, Clocks, LastCommand};
 use crate::model::HostState;
@@ -77,7 +77,7 @@ impl FleetKeeper {
             failure: entry.last_failure().map(|failure| FailureView {
                 cause: failure.cause.to_string(),
                 error: failure.error.clone(),
-                advice: Advice::new(failure.reason(), &failure.error, identity),
+                advice: Advice::about(failure.reason(), failure.reason().detail(&failure.error), identity),
                 ago_ms: since(failure.at),
                 helper: failure.helper.clone(),
             }),

@@ -7,11 +7,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quartermaster_proto::choria::identity::Identity;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde_json::{Map, Value};
 use utoipa::ToSchema;
 
 use crate::journal::HelperRecord;
-use crate::model::{AttemptResult, Counts, CredentialView, FailureReason, HostState};
+use crate::model::reason::FailureReason;
+use crate::model::states::state_group;
+use crate::model::{AttemptResult, Counts, CredentialView, HostState};
 
 /// Maximum number of servers per page.
 pub(crate) const MAX_PAGE: usize = 1000;
@@ -23,7 +26,7 @@ pub const CANNOT_CONFIRM: &str = "its restart cannot be confirmed, because no se
 
 /// Selects one page of hosts, ordered by name. All filters have to match.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(default, deny_unknown_fields)]
+#[serde(remote = "Self", default, deny_unknown_fields)]
 pub struct HostQuery {
     /// Only servers in this state.
     pub state: Option<HostState>,
@@ -48,6 +51,31 @@ pub struct HostQuery {
     /// Maximum number of servers. Default: 100.
     #[schema(minimum = 1, maximum = 1000)]
     pub most: usize,
+    /// Only servers that would get something else if they were provisioned now.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub outdated: bool,
+}
+
+impl Serialize for HostQuery {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        Self::serialize(self, serializer)
+    }
+}
+
+/// `state` may also be empty, or the name of a group of states.
+impl<'de> Deserialize<'de> for HostQuery {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let mut fields = Map::deserialize(deserializer)?;
+        let state = fields.get("state").and_then(Value::as_str);
+        let any_of = state.and_then(state_group);
+        if any_of.is_some() || state == Some("") {
+            fields.remove("state");
+        }
+        fields.retain(|_, value| !value.is_null());
+
+        let query = Self::deserialize(Value::Object(fields)).map_err(serde::de::Error::custom)?;
+        Ok(Self { any_of, ..query })
+    }
 }
 
 impl Default for HostQuery {
@@ -61,6 +89,7 @@ impl Default for HostQuery {
             expires_within: None,
             after: None,
             most: 100,
+            outdated: false,
         }
     }
 }
@@ -221,6 +250,29 @@ pub struct BindingView {
 }
 
 impl HostView {
+    /// A server of which only the state is known.
+    pub const fn new(identity: Identity, state: HostState) -> Self {
+        Self {
+            identity,
+            state,
+            result: None,
+            note: None,
+            in_state_ms: 0,
+            attempt: 0,
+            failures: 0,
+            step: None,
+            step_tries: None,
+            in_step_ms: None,
+            waited_ms: 0,
+            retry_in_ms: None,
+            first_seen_ms: 0,
+            last_seen_ms: 0,
+            failure: None,
+            credential: None,
+            machine: None,
+        }
+    }
+
     /// The command that admits a pending host. There is none if it claims a bound name without evidence, as an impostor would.
     pub fn accept_command(&self) -> Option<String> {
         if self.state != HostState::Pending {
@@ -283,10 +335,10 @@ pub struct Advice {
 }
 
 impl Advice {
-    pub fn new(reason: FailureReason, error: &str, host: &Identity) -> Self {
+    pub(crate) fn about(reason: FailureReason, detail: String, host: &Identity) -> Self {
         Self {
             reason: reason.name().to_owned(),
-            detail: reason.detail(error),
+            detail,
             remedy: reason.remedy(host.as_str()),
             runbook: reason.runbook(),
         }
@@ -396,7 +448,8 @@ impl FailureGroup {
     fn problem(&self) -> Problem {
         let HostView { identity, failure, .. } = &self.example;
         let error = failure.as_ref().map_or("", |failure| &failure.error);
-        let advice = Advice::new(FailureReason::of(&self.cause, error), error, identity);
+        let reason = FailureReason::of(&self.cause, error);
+        let advice = Advice::about(reason, reason.detail(error), identity);
         Problem { hosts: self.hosts, since_ms: self.since_ms, example: identity.clone(), advice }
     }
 }

@@ -507,7 +507,7 @@ impl Cycle {
 
     /// The error for a provisioning token that was refused.
     pub(super) fn token_refused(&self, refusal: TokenRefusal) -> CycleError {
-        self.progress.note_token_refusal(refusal.reason);
+        self.progress.note_token_refusal(refusal.reason.into());
         CycleError::Token(refusal.message)
     }
 

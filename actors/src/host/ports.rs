@@ -18,7 +18,8 @@ use super::Commitment;
 use crate::helper::{FailedRun, HelperError, HelperHandle, HelperRun, RunHelper};
 use crate::journal::HelperRecord;
 use crate::link::{AgentCall, LinkError, LinkHandle};
-use crate::model::{FailureReason, RetryRule};
+use crate::model::RetryRule;
+use crate::model::reason::FailureReason;
 use crate::rules::Rules;
 use crate::vault::{IssuedCertificate, SealedKey, VaultError, VaultHandle};
 
@@ -162,7 +163,7 @@ fn failed_run(error: &HelperError, took: Duration) -> Option<HelperRecord> {
 /// Why a provisioning token was refused.
 #[derive(Debug)]
 pub struct TokenRefusal {
-    pub reason: FailureReason,
+    pub reason: crate::model::FailureReason,
     pub message: String,
 }
 
@@ -172,7 +173,7 @@ impl From<VaultError> for TokenRefusal {
             VaultError::Verify(TokenError::Expired { .. }) => FailureReason::ExpiredJwt,
             _ => FailureReason::InvalidJwt,
         };
-        Self { reason, message: chain(&error) }
+        Self { reason: reason.into(), message: chain(&error) }
     }
 }
 
@@ -184,7 +185,7 @@ pub trait VaultPort: Send + Sync {
     /// Like [`Self::verify`]. By default, every refused token counts as invalid.
     fn verify_with_reason(&self, jwt: String) -> Boxed<Result<Box<ProvisioningClaims>, TokenRefusal>> {
         let verified = self.verify(jwt);
-        let invalid = |message| TokenRefusal { reason: FailureReason::InvalidJwt, message };
+        let invalid = |message| TokenRefusal { reason: FailureReason::InvalidJwt.into(), message };
         Box::pin(async move { verified.await.map_err(invalid) })
     }
 

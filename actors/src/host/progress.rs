@@ -12,7 +12,8 @@ use quartermaster_kit::time::whole_ms;
 use quartermaster_providers::steps::LedgerRecord;
 
 use crate::journal::{AttemptRecord, Clocks, HelperRecord, ServerDetails, StepRecord};
-use crate::model::{AttemptResult, CycleOutcome, FailureReason, Step};
+use crate::model::reason::FailureReason;
+use crate::model::{AttemptResult, CycleOutcome, Step};
 
 /// Maximum number of recorded steps. Each step is recorded once, and there are fewer than that.
 const MAX_STEPS: usize = 32;

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use super::attempts::{HelperRecord, StepRecord};
-use crate::model::FailureReason;
+use crate::model::reason::FailureReason;
 
 /// The start of a cycle.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -70,7 +70,7 @@ pub struct AttemptFailure<T> {
     /// One of a fixed set of causes, also used as a metric label.
     pub cause: Cow<'static, str>,
     /// What has happened. `None` if the helper has deferred the server.
-    pub reason: Option<FailureReason>,
+    pub reason: Option<crate::model::FailureReason>,
     /// The full error message, limited in length and without control characters.
     pub error: String,
     #[serde(rename = "at_ms")]
@@ -83,8 +83,15 @@ pub struct AttemptFailure<T> {
 }
 
 impl<T: Copy> AttemptFailure<T> {
-    pub const fn new(cause: &'static str, reason: Option<FailureReason>, error: String, at: T) -> Self {
-        Self { cause: Cow::Borrowed(cause), reason, error, at, since: at, helper: None }
+    pub fn new(cause: &'static str, reason: Option<FailureReason>, error: String, at: T) -> Self {
+        Self {
+            cause: Cow::Borrowed(cause),
+            reason: reason.map(Into::into),
+            error,
+            at,
+            since: at,
+            helper: None,
+        }
     }
 }
 

@@ -19,7 +19,7 @@ use super::folder::{FILE, StateFolder};
 use super::store::{
     ATTEMPTS, CYCLES, FORMAT, META, ROSTER, STEPS, StoreError, UNREADABLE, VALUES, open_database,
 };
-use crate::model::FailureReason;
+use crate::model::reason::FailureReason;
 
 /// Replaces the folder's journal by one of today's format. After an error, the old one is unchanged.
 pub(super) fn convert(folder: &StateFolder, old: u64) -> Result<(), StoreError> {

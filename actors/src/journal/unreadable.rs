@@ -12,7 +12,7 @@ use quartermaster_providers::steps::LedgerRecord;
 use super::entry::{AttemptFailure, SavedServer, SavedState, ServerHistory};
 use super::journal::{Journal, RowChange};
 use super::secrets::public_part;
-use crate::model::FailureReason;
+use crate::model::reason::FailureReason;
 
 /// The cause of failure of a server whose provider steps wait for an operator because of such a row.
 pub(crate) const UNREADABLE_CAUSE: &str = "journal";

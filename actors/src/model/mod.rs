@@ -6,11 +6,11 @@ mod keys;
 mod link;
 mod outcome;
 mod pause;
-mod reason;
+pub(crate) mod reason;
 mod rehearsal;
 mod result;
 mod rollout;
-mod states;
+pub(crate) mod states;
 mod steps;
 
 pub(crate) use attendance::Attendance;
@@ -19,7 +19,6 @@ pub use link::LinkEvent;
 pub(crate) use outcome::CallFailure;
 pub use outcome::{CycleError, CycleOutcome, PendingMachine, RetryRule};
 pub use pause::PausedBy;
-pub use reason::FailureReason;
 pub(crate) use reason::WRONG_TOKEN;
 pub use rehearsal::{FleetOutlook, PartChange, Rehearsal, RehearsalGroup, RehearsalReason, RehearsalResult};
 pub use result::AttemptResult;
@@ -31,3 +30,5 @@ pub use states::{Counts, HostState};
 pub(crate) use steps::RemoteAction;
 pub use steps::{CALLS, Step};
 pub(crate) use steps::{CONFIGURE, GEN25519, GENCSR, INVENTORY, JWT, RESTART, SHUTDOWN, UPDATE};
+
+pub use crate::released::reasons::FailureReason;

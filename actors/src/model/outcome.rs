@@ -7,7 +7,8 @@ use quartermaster_kit::text::escape_bounded;
 use quartermaster_proto::choria::evidence::MachineKey;
 use quartermaster_runtime::supervise::ExitCause;
 
-use crate::model::{AttemptResult, FailureReason, Step};
+use crate::model::reason::FailureReason;
+use crate::model::{AttemptResult, Step};
 
 /// Maximum length of an error message, in characters.
 const MAX_ERROR: usize = 500;

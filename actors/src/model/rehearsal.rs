@@ -26,31 +26,24 @@ named_enum! {
     }
 }
 
-/// Like `named_enum!`, but the length of `ALL` is a part of its released type, so later values are not in it.
+/// Like `named_enum!`, with `EVERY` in place of `ALL`, whose length is released.
 macro_rules! rehearsal_reasons {
-    (
-        added { $( $(#[$added_attribute:meta])* $added:ident = $added_text:expr, )+ }
-        released { $( $(#[$attribute:meta])* $variant:ident = $text:expr, )+ }
-    ) => {
+    ( $( $(#[$attribute:meta])* $variant:ident = $text:expr, )+ ) => {
         /// Why a call would fail, or why its result is unknown.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
         #[serde(rename_all = "snake_case")]
         #[non_exhaustive]
         pub enum RehearsalReason {
-            $( $(#[$added_attribute])* $added, )+
             $( $(#[$attribute])* $variant, )+
         }
 
         impl RehearsalReason {
-            /// The values of version 0.3.0. [`Self::EVERY`] has all.
-            pub const ALL: [Self; [$($text),+].len()] = [$(Self::$variant),+];
             /// All values, in the order of their declaration.
-            pub const EVERY: &[Self] = &[$(Self::$added,)+ $(Self::$variant),+];
+            pub const EVERY: &[Self] = &[$(Self::$variant),+];
 
             /// The text that stands for this value.
             pub const fn name(self) -> &'static str {
                 match self {
-                    $( Self::$added => $added_text, )+
                     $( Self::$variant => $text, )+
                 }
             }
@@ -64,115 +57,111 @@ macro_rules! rehearsal_reasons {
 }
 
 rehearsal_reasons! {
-    added {
-        /// A server that is called back dials the brokers in its provisioning.jwt. Quartermaster has reached
-        /// one of them before, and none of them answers now, so the server might not return. Start that
-        /// broker, or let the instance reach it. Calls then continue by themselves.
-        BrokerSilent = "broker_silent",
-        /// The helper fails in a [dry run](helpers.md#dry-runs), and the message has its error.
-        /// `quartermaster helper test --identity NAME` runs it as for a real server. If that works, correct
-        /// how the helper treats `dry_run`.
-        HelperFails = "helper_fails",
-        /// The rules read the labels of the server's machine, and Quartermaster has lost them, for example
-        /// with its disk. Give them back with
-        /// `quartermaster accept NAME --key KEY --label NAME=VALUE --why restored`. To call the server
-        /// without labels, run `quartermaster reprovision NAME --force --why unlabelled`.
-        LabelsUnknown = "labels_unknown",
-        /// The inventory can't be reached, limits requests, or gives an answer that can't be used. So nothing
-        /// is known about what the server would get. `quartermaster helper test --identity NAME` shows the
-        /// error. The inventory is asked again by itself, and at once by `quartermaster diff NAME`.
-        LookupFailed = "lookup_failed",
-        /// A step that each renewal runs needs a provider that can't be started. `quartermaster check` tests
-        /// it. Repair the provider, or put its earlier version back. It is started again within ten minutes,
-        /// or when you restart Quartermaster. A schema that was meant to change needs that restart.
-        ProviderDown = "provider_down",
-        /// The server's last renewal had no usable reply, so it was [put back](renewal.md#put-a-server-back).
-        /// It serves, but its credentials end when they did before. The message has the cause. Correct it,
-        /// and run `quartermaster reprovision NAME --why corrected` unless you want to wait for the next
-        /// attempt.
-        PutBack = "put_back",
-    }
-    released {
-        /// The provisioning.jwt that the server last showed expires before its renewal, or `jwt_verify_cert`
-        /// no longer verifies it. If the server were called back then, it would not be provisioned again.
-        ///
-        /// If you have changed `jwt_verify_cert` by mistake, set it back. Otherwise, replace the file on the
-        /// server, and run `quartermaster reprovision NAME --force --why replaced`.
-        ProvisioningJwt = "provisioning_jwt",
-        /// A server that is called back dials the brokers in its provisioning.jwt, not those in its
-        /// configuration. None of them leads to a broker where Quartermaster listens.
-        ///
-        /// Let the old address lead to the broker again, for example with an alias in DNS. Or replace the
-        /// file on the server, and run `quartermaster reprovision NAME --force --why replaced`.
-        BrokerGone = "broker_gone",
-        /// The setting `token` differs from the token in the server's provisioning.jwt, so the server would
-        /// refuse its call. Set `token` back, or add the old one as `previous_token` and restart
-        /// Quartermaster. [`rotate token`](rotation.md#the-provisioning-token) replaces the token without
-        /// this gap.
-        ///
-        /// To keep the new token, replace the provisioning.jwt of each server and restart Choria there. Then
-        /// run `quartermaster reprovision NAME --force --why replaced`.
-        OtherToken = "other_token",
-        /// The policy that the server was sent does not allow the login `fleet` to call `reprovision`. If
-        /// that login has changed, give Quartermaster one with the earlier name. If another instance still
-        /// has that name, it can [introduce the new one](../actors/src/claim/README.md#logins-with-different-names).
-        ///
-        /// Otherwise, correct `choria_provision.policy` in the rules or the helper, and on the server. Then
-        /// run `quartermaster reprovision NAME --force --why corrected`.
-        CallerDenied = "caller_denied",
-        /// The server has refused its last call, and the message has its answer. Most often its
-        /// provisioning.jwt or its policy was changed on the machine. Correct that file and restart Choria
-        /// there. Then run `quartermaster reprovision NAME --why corrected`.
-        CallRefused = "call_refused",
-        /// The running machine would be pending after its call, for example because its name was given to
-        /// another host key. `quartermaster host NAME` shows the key to which the name belongs.
-        ///
-        /// If the running machine is the right one, read its key with
-        /// `ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub`, and run
-        /// `quartermaster accept NAME --key KEY --why checked`.
-        NotAdmitted = "not_admitted",
-        /// The server's name may no longer get a certificate. Change the setting that the message names:
-        /// `certificates.names`, `cert_deny_list` or `allow_reserved_names`. If it names the constraints of
-        /// the CA, or Vault has refused a trial certificate, [let these allow the name](certificates.md).
-        NameRefused = "name_refused",
-        /// A rule fails for this server, for example because a column or a fact is missing.
-        /// `quartermaster helper test --identity NAME` shows the error. Correct the rules or their table.
-        RulesFail = "rules_fail",
-        /// The rules or the helper would defer the server, so it would wait in provisioning mode. Most often
-        /// its row is missing from the table. `quartermaster helper test --identity NAME` shows which rule
-        /// matches. Correct the rules or their table.
-        WouldDefer = "would_defer",
-        /// The server would not come into service with what it would get now, or Quartermaster could not
-        /// reach or call it afterwards. `quartermaster helper test --identity NAME` says what is wrong.
-        /// Correct the rules, their table or the helper. To hand the server over all the same, run
-        /// `quartermaster reprovision NAME --force --why moved`.
-        ReplyUnfit = "reply_unfit",
-        /// Quartermaster can't issue a token or certificate now. Its signing token or CA has expired, a key
-        /// can't be read, Vault refuses, or the broker would refuse what the CA signs.
-        /// `quartermaster check --connect` names the cause. Replace the file that it names, or repair the
-        /// access to Vault.
-        CannotSign = "cannot_sign",
-        /// Quartermaster has no facts of this server that it can read, so it can't rehearse the call. That is
-        /// normal if an earlier release or another provisioner configured the server. Such servers are
-        /// renewed one at a time, and are known afterwards. To do that now, run
-        /// `quartermaster reprovision NAME --why check`.
-        ///
-        /// If only some instances of a cluster report this, give all of them the same `facts_key_file`.
-        FactsUnknown = "facts_unknown",
-        /// Quartermaster can't tell where the addresses in the server's provisioning.jwt lead. The server may
-        /// see other names or networks, so this is no failure, and such servers are renewed one at a time.
-        /// Check on the server that it reaches one of these addresses. To try it, run
-        /// `quartermaster reprovision NAME --why check`.
-        RouteUnknown = "route_unknown",
-        /// The other checks have passed, and the rest depends on the helper. A helper may have side effects,
-        /// so rehearsals only run it if you [allow dry runs](helpers.md#dry-runs).
-        /// `quartermaster helper test --identity NAME` runs it with this server's input.
-        HelperDecides = "helper_decides",
-        /// The server has not been rehearsed yet, or a later version has found a reason that this one doesn't
-        /// know. `quartermaster diff NAME` rehearses it now.
-        #[serde(other)]
-        NotRehearsed = "not_rehearsed",
-    }
+    /// A server that is called back dials the brokers in its provisioning.jwt. Quartermaster has reached
+    /// one of them before, and none of them answers now, so the server might not return. Start that
+    /// broker, or let the instance reach it. Calls then continue by themselves.
+    BrokerSilent = "broker_silent",
+    /// The helper fails in a [dry run](helpers.md#dry-runs), and the message has its error.
+    /// `quartermaster helper test --identity NAME` runs it as for a real server. If that works, correct
+    /// how the helper treats `dry_run`.
+    HelperFails = "helper_fails",
+    /// The rules read the labels of the server's machine, and Quartermaster has lost them, for example
+    /// with its disk. Give them back with
+    /// `quartermaster accept NAME --key KEY --label NAME=VALUE --why restored`. To call the server
+    /// without labels, run `quartermaster reprovision NAME --force --why unlabelled`.
+    LabelsUnknown = "labels_unknown",
+    /// The inventory can't be reached, limits requests, or gives an answer that can't be used. So nothing
+    /// is known about what the server would get. `quartermaster helper test --identity NAME` shows the
+    /// error. The inventory is asked again by itself, and at once by `quartermaster diff NAME`.
+    LookupFailed = "lookup_failed",
+    /// A step that each renewal runs needs a provider that can't be started. `quartermaster check` tests
+    /// it. Repair the provider, or put its earlier version back. It is started again within ten minutes,
+    /// or when you restart Quartermaster. A schema that was meant to change needs that restart.
+    ProviderDown = "provider_down",
+    /// The server's last renewal had no usable reply, so it was [put back](renewal.md#put-a-server-back).
+    /// It serves, but its credentials end when they did before. The message has the cause. Correct it,
+    /// and run `quartermaster reprovision NAME --why corrected` unless you want to wait for the next
+    /// attempt.
+    PutBack = "put_back",
+    /// The provisioning.jwt that the server last showed expires before its renewal, or `jwt_verify_cert`
+    /// no longer verifies it. If the server were called back then, it would not be provisioned again.
+    ///
+    /// If you have changed `jwt_verify_cert` by mistake, set it back. Otherwise, replace the file on the
+    /// server, and run `quartermaster reprovision NAME --force --why replaced`.
+    ProvisioningJwt = "provisioning_jwt",
+    /// A server that is called back dials the brokers in its provisioning.jwt, not those in its
+    /// configuration. None of them leads to a broker where Quartermaster listens.
+    ///
+    /// Let the old address lead to the broker again, for example with an alias in DNS. Or replace the
+    /// file on the server, and run `quartermaster reprovision NAME --force --why replaced`.
+    BrokerGone = "broker_gone",
+    /// The setting `token` differs from the token in the server's provisioning.jwt, so the server would
+    /// refuse its call. Set `token` back, or add the old one as `previous_token` and restart
+    /// Quartermaster. [`rotate token`](rotation.md#the-provisioning-token) replaces the token without
+    /// this gap.
+    ///
+    /// To keep the new token, replace the provisioning.jwt of each server and restart Choria there. Then
+    /// run `quartermaster reprovision NAME --force --why replaced`.
+    OtherToken = "other_token",
+    /// The policy that the server was sent does not allow the login `fleet` to call `reprovision`. If
+    /// that login has changed, give Quartermaster one with the earlier name. If another instance still
+    /// has that name, it can [introduce the new one](../actors/src/claim/README.md#logins-with-different-names).
+    ///
+    /// Otherwise, correct `choria_provision.policy` in the rules or the helper, and on the server. Then
+    /// run `quartermaster reprovision NAME --force --why corrected`.
+    CallerDenied = "caller_denied",
+    /// The server has refused its last call, and the message has its answer. Most often its
+    /// provisioning.jwt or its policy was changed on the machine. Correct that file and restart Choria
+    /// there. Then run `quartermaster reprovision NAME --why corrected`.
+    CallRefused = "call_refused",
+    /// The running machine would be pending after its call, for example because its name was given to
+    /// another host key. `quartermaster host NAME` shows the key to which the name belongs.
+    ///
+    /// If the running machine is the right one, read its key with
+    /// `ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub`, and run
+    /// `quartermaster accept NAME --key KEY --why checked`.
+    NotAdmitted = "not_admitted",
+    /// The server's name may no longer get a certificate. Change the setting that the message names:
+    /// `certificates.names`, `cert_deny_list` or `allow_reserved_names`. If it names the constraints of
+    /// the CA, or Vault has refused a trial certificate, [let these allow the name](certificates.md).
+    NameRefused = "name_refused",
+    /// A rule fails for this server, for example because a column or a fact is missing.
+    /// `quartermaster helper test --identity NAME` shows the error. Correct the rules or their table.
+    RulesFail = "rules_fail",
+    /// The rules or the helper would defer the server, so it would wait in provisioning mode. Most often
+    /// its row is missing from the table. `quartermaster helper test --identity NAME` shows which rule
+    /// matches. Correct the rules or their table.
+    WouldDefer = "would_defer",
+    /// The server would not come into service with what it would get now, or Quartermaster could not
+    /// reach or call it afterwards. `quartermaster helper test --identity NAME` says what is wrong.
+    /// Correct the rules, their table or the helper. To hand the server over all the same, run
+    /// `quartermaster reprovision NAME --force --why moved`.
+    ReplyUnfit = "reply_unfit",
+    /// Quartermaster can't issue a token or certificate now. Its signing token or CA has expired, a key
+    /// can't be read, Vault refuses, or the broker would refuse what the CA signs.
+    /// `quartermaster check --connect` names the cause. Replace the file that it names, or repair the
+    /// access to Vault.
+    CannotSign = "cannot_sign",
+    /// Quartermaster has no facts of this server that it can read, so it can't rehearse the call. That is
+    /// normal if an earlier release or another provisioner configured the server. Such servers are
+    /// renewed one at a time, and are known afterwards. To do that now, run
+    /// `quartermaster reprovision NAME --why check`.
+    ///
+    /// If only some instances of a cluster report this, give all of them the same `facts_key_file`.
+    FactsUnknown = "facts_unknown",
+    /// Quartermaster can't tell where the addresses in the server's provisioning.jwt lead. The server may
+    /// see other names or networks, so this is no failure, and such servers are renewed one at a time.
+    /// Check on the server that it reaches one of these addresses. To try it, run
+    /// `quartermaster reprovision NAME --why check`.
+    RouteUnknown = "route_unknown",
+    /// The other checks have passed, and the rest depends on the helper. A helper may have side effects,
+    /// so rehearsals only run it if you [allow dry runs](helpers.md#dry-runs).
+    /// `quartermaster helper test --identity NAME` runs it with this server's input.
+    HelperDecides = "helper_decides",
+    /// The server has not been rehearsed yet, or a later version has found a reason that this one doesn't
+    /// know. `quartermaster diff NAME` rehearses it now.
+    #[serde(other)]
+    NotRehearsed = "not_rehearsed",
 }
 
 impl RehearsalReason {

@@ -32,6 +32,22 @@ named_enum! {
     }
 }
 
+/// The names that filters accept for several states at once. No server is `known`, because one that doesn't fit into the queue
+/// is not remembered.
+pub const STATE_GROUPS: [(&str, &[HostState]); 6] = [
+    ("known", &[]),
+    ("in_flight", &[HostState::Provisioning]),
+    ("held", &[HostState::Serving, HostState::Restarting]),
+    ("cooling", &[HostState::Retrying, HostState::Deferred]),
+    ("gave_up", &[HostState::Failed]),
+    ("done", &[HostState::Unconfirmed]),
+];
+
+/// The states of the group with this name, the most common first.
+pub fn state_group(name: &str) -> Option<&'static [HostState]> {
+    STATE_GROUPS.iter().find(|(group, _)| *group == name).map(|(_, states)| *states)
+}
+
 /// Number of hosts by state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Counts {

@@ -21,7 +21,7 @@ use self::programs::SitePrograms;
 use self::route::Routes;
 use crate::admission::{AdmissionSettings, NameBinding};
 use crate::host::CycleSettings;
-use crate::link::{LinkHandle, Servers, SrvResolver, SystemResolver};
+use crate::link::{LinkHandle, Servers, SrvResolver};
 use crate::model::{InstanceKeys, KeySet, Rehearsal, RehearsalReason};
 use crate::rollout::{Decider, RehearsalCase, RehearsalPort};
 use crate::rules::Rules;
@@ -61,11 +61,6 @@ pub struct Rehearser {
 }
 
 impl Rehearser {
-    /// `brokers` are those where the site listens for servers in provisioning mode.
-    pub fn new(site: RehearsalSite, brokers: Servers, resolver: SystemResolver) -> Self {
-        Self::with_resolver(site, SitePrograms::default(), brokers, Arc::new(resolver), None)
-    }
-
     pub(crate) fn with_resolver(
         site: RehearsalSite,
         programs: SitePrograms,

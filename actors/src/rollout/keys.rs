@@ -13,7 +13,7 @@ use crate::model::{HostKeys, InstanceKeys, KeySet};
 impl Rollout {
     /// The signer, the roots and the provisioning tokens that a cycle would use now.
     pub async fn own_keys(&self) -> InstanceKeys {
-        match &self.outlook.rehearser {
+        match &self.settings.rehearser {
             Some(rehearser) => rehearser.own_keys().await,
             None => InstanceKeys::default(),
         }
@@ -39,7 +39,7 @@ impl Rollout {
         // The snapshot is decrypted without the lock.
         let mut keys = KeySet::default();
         let mut provisioned = None;
-        if let Some(rehearser) = &self.outlook.rehearser
+        if let Some(rehearser) = &self.settings.rehearser
             && has_known_keys
             && let Some(sealed) = &record.snapshot
             && let Some(snapshot) = rehearser.keys().open(&host, sealed)
@@ -65,7 +65,7 @@ impl Rollout {
     /// The fingerprint of the provisioning token that a server showed in its latest cycle, even if that has
     /// failed.
     pub fn latest_token(&self, host: &Identity) -> Option<String> {
-        let rehearser = self.outlook.rehearser.as_ref()?;
+        let rehearser = self.settings.rehearser.as_ref()?;
         let snapshot = rehearser.keys().open(host, &self.outlook.latest_snapshot(host)?)?;
         rehearser.keys_in(&snapshot).token
     }

@@ -24,13 +24,14 @@ mod report;
 mod servers;
 pub(crate) mod settings;
 #[cfg(any(test, feature = "testing"))]
-mod single;
+pub(crate) mod single;
 mod staging;
 mod state;
 #[cfg(test)]
 mod tests;
 mod time;
 mod window;
+pub(crate) mod wiring;
 
 pub use census::duplicates::RejectError;
 pub(crate) use census::duplicates::{DuplicateAction, DuplicateCheck};
@@ -39,8 +40,7 @@ pub use outlook::port::{Decider, RehearsalCase, RehearsalPort};
 pub use records::bucket::SharedStore;
 pub use renewal::requests::{CallOptions, CallPlan, CallProgress, LeftOut, ReprovisionPlan};
 pub use servers::{FleetLogin, RunningServers};
-pub(crate) use settings::AddedRenewal;
-pub use settings::{DuplicatePolicy, Percent, RenewalSettings, StagingSettings};
+pub use settings::{DuplicatePolicy, Percent};
 pub(crate) use state::credential::ServerCredential;
 pub(crate) use state::failure::NOT_SEEN;
 pub(crate) use state::record::PlannedChange;
@@ -55,7 +55,6 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use parking_lot::Mutex;
 use quartermaster_proto::choria::Identity;
-use quartermaster_runtime::clock::Clock;
 use quartermaster_runtime::supervise::{ChildSpec, RestartPolicy, Task, task};
 
 use self::census::CensusTaker;
@@ -63,15 +62,13 @@ use self::records::Records;
 use self::renewal::Renewal;
 use self::staging::Staging;
 use crate::admission::Admissions;
-use crate::control::ControlHandle;
-use crate::discovery::SeenPort;
-use crate::journal::{JournalHandle, SavedState};
-use crate::metrics::Recorder;
+use crate::journal::SavedState;
 use crate::model::{CredentialsView, HostState, OwnCredential, PausedBy};
 
 // Paths of earlier releases.
 #[doc(hidden)]
 pub use crate::model::{CredentialView, RolloutView};
+pub use crate::released::rollout::{RenewalSettings, RolloutSettings, StagingSettings};
 
 /// What the rollout needs to know about this instance.
 pub trait InstancePort: Send + Sync {
@@ -91,41 +88,9 @@ pub trait InstancePort: Send + Sync {
     fn can_provision(&self) -> bool;
 }
 
-/// Returns what earlier releases would return for [`InstancePort::digest`], the latest release first.
-pub(crate) type EarlierDigests = Box<dyn Fn() -> Vec<String> + Send + Sync>;
-
-/// The configuration of the rollout, and its handles to the rest of the instance.
-pub struct RolloutSettings {
-    /// The name of this instance.
-    pub identity: String,
-    pub staging: StagingSettings,
-    pub renewal: RenewalSettings,
-    pub duplicates: DuplicatePolicy,
-    /// `server_jwt_validity`; `None` if no tokens are issued.
-    pub token_validity: Option<Duration>,
-    /// Whether servers get a token or a certificate.
-    pub issues_credentials: bool,
-    /// Other instances provision servers too, and the records are not shared with them.
-    pub is_partial: bool,
-    pub instance: Arc<dyn InstancePort>,
-    /// `None` without the login `fleet`.
-    pub servers: Option<Arc<dyn RunningServers>>,
-    /// `None` if the records are in the journal.
-    pub shared: Option<SharedStore>,
-    /// Which machine may have which name. `None` without a section `admission`.
-    pub admissions: Option<Arc<Admissions>>,
-    /// Tells the actor that schedules cycles about confirmed servers and those that were called back. It has
-    /// nothing to do with the login `fleet`.
-    pub fleet: Arc<dyn SeenPort>,
-    pub control: ControlHandle,
-    pub journal: JournalHandle,
-    pub recorder: Recorder,
-    pub clock: Clock,
-}
-
 /// Staged provisioning and renewal for one instance.
 pub struct Rollout {
-    settings: Arc<RolloutSettings>,
+    settings: Arc<wiring::RolloutSettings>,
     pub(crate) records: Arc<Records>,
     pub(crate) staging: Arc<Staging>,
     pub(crate) census: Arc<CensusTaker>,
@@ -135,28 +100,14 @@ pub struct Rollout {
     credentials: Mutex<Option<(u64, CredentialsView)>>,
 }
 
-impl Rollout {
-    /// Continues with the records in the journal. The owner has to supervise [`Self::child`].
-    pub fn new(settings: RolloutSettings) -> Arc<Self> {
-        Self::build(settings, AddedRenewal::default(), None, Box::new(Vec::new))
-    }
-
-    /// Like [`Self::new`], but every call is rehearsed first.
-    pub fn rehearsed(settings: RolloutSettings, rehearser: Arc<dyn RehearsalPort>) -> Arc<Self> {
-        Self::build(settings, AddedRenewal::default(), Some(rehearser), Box::new(Vec::new))
-    }
-
-    pub(crate) fn build(
-        settings: RolloutSettings,
-        added: AddedRenewal,
-        rehearser: Option<Arc<dyn RehearsalPort>>,
-        earlier_digests: EarlierDigests,
-    ) -> Arc<Self> {
-        let settings = Arc::new(settings);
-        let records = Arc::new(Records::open(Arc::clone(&settings), added, earlier_digests));
+impl wiring::RolloutSettings {
+    /// Continues with the records in the journal. The owner has to supervise [`Rollout::child`].
+    pub fn open(self) -> Arc<Rollout> {
+        let settings = Arc::new(self);
+        let records = Arc::new(Records::open(Arc::clone(&settings)));
         let staging = Arc::new(Staging { settings: Arc::clone(&settings), records: Arc::clone(&records) });
         let census = Arc::new(CensusTaker { settings: Arc::clone(&settings), records: Arc::clone(&records) });
-        let outlook = Arc::new(Outlook::new(Arc::clone(&settings), Arc::clone(&records), rehearser));
+        let outlook = Arc::new(Outlook::new(Arc::clone(&settings), Arc::clone(&records)));
         let renewal = Arc::new(Renewal {
             settings: Arc::clone(&settings),
             records: Arc::clone(&records),
@@ -165,9 +116,19 @@ impl Rollout {
             counted_at: Mutex::default(),
         });
 
-        Arc::new(Self { settings, records, staging, census, outlook, renewal, credentials: Mutex::default() })
+        Arc::new(Rollout {
+            settings,
+            records,
+            staging,
+            census,
+            outlook,
+            renewal,
+            credentials: Mutex::default(),
+        })
     }
+}
 
+impl Rollout {
     /// The task that runs all parts. Their state survives its restarts.
     pub fn child(self: &Arc<Self>) -> ChildSpec<Task> {
         let rollout = Arc::clone(self);

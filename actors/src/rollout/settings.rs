@@ -60,7 +60,7 @@ choices! {
 }
 
 section! {
-    #[derive(Debug, Copy)]
+    #[derive(Debug)]
     pub struct RenewalSettings {
         /// Call servers back into provisioning mode before their credentials expire. Needs `fleet` and `features.jwt`.
         enabled: bool = false;
@@ -68,13 +68,6 @@ section! {
         between: PercentRange = PercentRange([Percent(50), Percent(80)]);
         /// Servers that are called back in a minute, including those of `quartermaster reprovision`.
         rate: u32 = 60, in 1..=6000;
-    }
-}
-
-section! {
-    /// The keys of `renewal` for which the released struct has no fields.
-    #[derive(Debug)]
-    pub struct AddedRenewal {
         /// If a server that was called back gets no new configuration, give it its last one again, with credentials that end when
         /// the old ones did. Read SECURITY.md first if the site has neither rules nor `admission`.
         put_back: bool = false;

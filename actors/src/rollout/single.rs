@@ -8,15 +8,17 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use quartermaster_runtime::supervise::SendRefused;
 
-use super::{DuplicatePolicy, InstancePort, RenewalSettings, Rollout, RolloutSettings, StagingSettings};
+use super::{DuplicatePolicy, InstancePort, Rollout};
 use crate::control::{ControlHandle, RunState};
 use crate::discovery::{SeenHost, SeenPort};
 use crate::journal::JournalHandle;
 use crate::metrics::Recorder;
 use crate::model::OwnCredential;
+use crate::rollout::settings::{RenewalSettings, StagingSettings};
+use crate::rollout::wiring::RolloutSettings;
 
 /// An instance that is always able to provision. It holds the digest of its helper and configuration.
-struct SingleInstance(String);
+pub(crate) struct SingleInstance(pub String);
 
 impl InstancePort for SingleInstance {
     fn signer_expires(&self) -> BoxFuture<'_, Result<Option<i64>, String>> {
@@ -66,12 +68,9 @@ impl RolloutSettings {
             journal,
             recorder,
             clock: Arc::new(|| quartermaster_kit::time::WallClock::from_seconds(0)),
+            rehearser: None,
+            earlier_digests: Box::new(Vec::new),
         }
-    }
-
-    #[must_use]
-    pub fn with_digest(self, digest: &str) -> Self {
-        Self { instance: Arc::new(SingleInstance(digest.to_owned())), ..self }
     }
 }
 
@@ -89,11 +88,12 @@ impl Rollout {
             )
         };
 
-        Self::new(RolloutSettings {
+        let settings = RolloutSettings {
             staging: StagingSettings { only_warns: true, ..StagingSettings::default() },
             clock: Arc::new(now),
             ..RolloutSettings::for_tests(control, journal.clone(), recorder.clone())
-        })
+        };
+        settings.open()
     }
 
     /// Waits for the servers after their restart, for ever.

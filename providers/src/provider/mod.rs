@@ -12,12 +12,12 @@ mod connection;
 mod environment;
 mod events;
 mod pool;
-mod probe;
+pub(crate) mod probe;
 mod process;
-mod program;
+pub(crate) mod program;
 mod restart;
 mod session;
-mod settings;
+pub(crate) mod settings;
 mod timeouts;
 
 #[cfg(test)]
@@ -29,15 +29,17 @@ pub use confine::{MemorySize, ProviderConfine};
 pub use environment::{Inherit, ProviderEnv, check_variables};
 pub use events::{CallEnded, Load, LogLine, ProviderEvent, ProviderSink, TraceLine, TraceSink};
 pub use events::{ProcessId, ProviderSnapshot};
-pub use probe::{Probed, probe, probe_by_describe};
-pub use program::{ProgramDigest, Trust, TrustError, command, digest, has_schema_digest, schema_digest};
+pub use probe::Probed;
+pub use program::{ProgramDigest, Trust, TrustError, digest, has_schema_digest, schema_digest};
 pub use restart::Restart;
 pub use session::{absolute_path, absolute_paths};
 pub use settings::{
     AllowedPrograms, DEFAULT_MAX_FRAME, HELPER_PROVIDER, HELPER_WINDOW, PinMode, PingMode, ProviderCompat,
-    ProviderSettings, ProviderSource, SchemaProbe, StartMode, StrayStdout,
+    ProviderSource, SchemaProbe, StartMode, StrayStdout,
 };
 pub use timeouts::Timeouts;
+
+pub use crate::released::provider::{ProviderSettings, command, probe, probe_by_describe};
 
 use std::fmt;
 use std::path::Path;
@@ -215,7 +217,7 @@ impl ProviderHandle {
 
 /// What survives a restart of the runner.
 pub struct ProviderParts {
-    settings: Arc<ProviderSettings>,
+    settings: Arc<settings::ProviderSettings>,
     /// Cleans up the processes that the provider leaves behind.
     orphans: Orphans,
     /// The secrets to hide in logs, errors and traces.
@@ -232,10 +234,10 @@ impl fmt::Debug for ProviderParts {
     }
 }
 
-impl ProviderParts {
-    pub fn new(settings: ProviderSettings, record: ProviderSink, orphans: Orphans) -> Self {
-        Self {
-            settings: Arc::new(settings),
+impl settings::ProviderSettings {
+    pub fn into_parts(self, record: ProviderSink, orphans: Orphans) -> ProviderParts {
+        ProviderParts {
+            settings: Arc::new(self),
             orphans,
             masks: Masks::default(),
             record,
@@ -244,7 +246,9 @@ impl ProviderParts {
             snapshot: Mutex::default(),
         }
     }
+}
 
+impl ProviderParts {
     /// Adds a sink that receives every frame, that is, each line to or from a process.
     #[must_use]
     pub fn traced(mut self, trace: TraceSink) -> Self {

@@ -218,12 +218,14 @@ impl fmt::Debug for ProviderSettings {
 impl ProviderSettings {
     /// What to do if the program doesn't exist.
     pub fn missing_hint(&self) -> Option<&str> {
-        // A space in the file's name suggests that somebody has written a command line as `source`.
+        self.install_hint.as_deref().or_else(|| self.arguments_hint())
+    }
+
+    /// A space in the file's name suggests that somebody has written a command line as `source`.
+    pub(crate) fn arguments_hint(&self) -> Option<&'static str> {
         let has_arguments =
             self.program().to_string_lossy().rsplit('/').next().is_some_and(|name| name.contains(' '));
-        self.install_hint
-            .as_deref()
-            .or(has_arguments.then_some("a provider takes no arguments, so pass them in `config`"))
+        has_arguments.then_some("a provider takes no arguments, so pass them in `config`")
     }
 
     /// Settings with default limits, no configuration and an empty environment.

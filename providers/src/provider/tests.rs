@@ -14,7 +14,8 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::program::Process;
-use super::{ProviderCall, ProviderHandle, ProviderParts, ProviderSettings};
+use super::{ProviderCall, ProviderHandle, ProviderParts};
+use crate::provider::settings::ProviderSettings;
 use crate::provider::{PingMode, StartMode};
 
 /// The buffer of each stream, in bytes. Larger frames block until they are read.
@@ -135,7 +136,7 @@ impl RunnerWithFakes {
         let record =
             Arc::new(move |event: super::ProviderEvent| log.lock().unwrap().push(format!("{event:?}")));
 
-        let parts = ProviderParts::new(settings, record, Orphans::unadopted());
+        let parts = settings.into_parts(record, Orphans::unadopted());
         Self { handle: ProviderHandle::start_alone(parts), processes, notes, start: Instant::now() }
     }
 

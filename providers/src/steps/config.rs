@@ -7,7 +7,7 @@ use quartermaster_kit::provider::{Members, UndoRequest, ValidationError, Value, 
 use quartermaster_runtime::config::fault::Faults;
 use quartermaster_runtime::{choices, section};
 
-use crate::provider::ProviderSettings;
+use crate::provider::settings::ProviderSettings;
 use crate::steps::{StepRetry, StepSpec, StepTemplate};
 
 /// Maximum number of steps in total.
@@ -47,6 +47,8 @@ section! {
         tries: u32 = 1, in 1..=100;
         /// `fail`: the attempt fails, see docs/providers/steps.md#failures. `ignore`: log the failure and continue.
         on_failure: OnFailure = OnFailure::Fail;
+        /// `true`: skip the step for a server that has been in service, as at a renewal. `false`: run it each time.
+        once: bool = false;
     }
     and {
         /// The path of its key in the file, for messages.

@@ -9,7 +9,7 @@
 //! `quartermaster steps` runs them from a file.
 
 mod call;
-mod config;
+pub(crate) mod config;
 mod expression;
 mod inserted;
 mod ledger;
@@ -20,8 +20,9 @@ mod scope;
 #[cfg(test)]
 mod tests;
 
+pub use crate::released::steps::{StepConfig, StepsConfig};
 pub use call::{Boxed, Providers, StepCall, StepPort};
-pub use config::{OnFailure, StepConfig, StepError, StepsConfig};
+pub use config::{OnFailure, StepError};
 pub use expression::{BinaryOperator, PartialValue, Scope, StepFunction, StepReference, StepTemplate};
 pub use inserted::{Insertion, InsertionError, InsertionProblem, InsertionResult, TracedText, TracedValue};
 pub use ledger::{

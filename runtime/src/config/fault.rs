@@ -201,22 +201,6 @@ impl Faults {
         self.texts.extend(other.texts);
     }
 
-    /// Runs `read` on sections that were read before. Their names don't count as used twice, and their
-    /// problems are not repeated.
-    pub(super) fn read_again<T>(&mut self, read: impl FnOnce(&mut Self) -> T) -> T {
-        let known_places = std::mem::take(&mut self.places);
-        let known_faults = std::mem::take(&mut self.list);
-        let result = read(self);
-
-        self.places.extend(known_places);
-        for fault in std::mem::replace(&mut self.list, known_faults) {
-            if !self.list.contains(&fault) {
-                self.push(fault);
-            }
-        }
-        result
-    }
-
     /// Adds a problem, up to a limit for each severity.
     pub fn push(&mut self, fault: Fault) {
         match self.list.iter().filter(|known| known.severity == fault.severity).count().cmp(&MAX_FAULTS) {

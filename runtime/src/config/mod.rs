@@ -1,7 +1,6 @@
 //! Reads YAML configuration. Every package defines its own keys with [`section!`](crate::section);
 //! [`setting`] explains how.
 
-pub(crate) mod added;
 pub mod fault;
 pub mod setting;
 mod values;

@@ -5,7 +5,7 @@
 
 use serde_json::Value;
 
-use crate::config::Config;
+use crate::config::settings::Config;
 
 const KEYS: &str = include_str!("earlier.txt");
 const NEW_IN_0_4: [&str; 5] =

@@ -15,7 +15,8 @@ use parking_lot::Mutex;
 use quartermaster_actors::rules::Rules;
 use serde_json::Value;
 
-use crate::config::{Config, HelperCommand};
+use crate::config::HelperCommand;
+use crate::config::settings::Config;
 
 /// If the helper is one of these programs, its script is among the arguments.
 const INTERPRETERS: [&str; 12] = [

@@ -5,10 +5,11 @@ use quartermaster_actors::internal::call_back_obstacles;
 use quartermaster_actors::rules::Rules;
 use quartermaster_actors::vault::Security;
 use quartermaster_kit::provider::Segment;
-use quartermaster_providers::steps::{StepConfig, StepTemplate};
+use quartermaster_providers::internal::StepConfig;
+use quartermaster_providers::steps::StepTemplate;
 use quartermaster_runtime::config::Faults;
 
-use crate::config::Config;
+use crate::config::settings::Config;
 
 /// Warns of settings that don't protect servers as the site may expect.
 pub(super) fn warn(config: &Config, rules: Option<&Rules>, faults: &mut Faults) {
@@ -76,7 +77,7 @@ fn way_back(config: &Config, rules: Option<&Rules>, faults: &mut Faults) {
         );
     }
 
-    let renewal = &config.added().renewal;
+    let renewal = &config.renewal;
     let signs = config.cycle.features.ed25519 || config.vault.certificates.is_some();
     let can_put_back = config.fleet.is_some() && signs;
     // A helper without admission may be the only check of who gets credentials, so that site has to decide.
@@ -106,8 +107,8 @@ fn steps_at_renewal(config: &Config, faults: &mut Faults) {
             faults.warning(&step.path, what, "add `once: true`, or `once: false` if it can be repeated");
         }
 
-        let mut earlier = config.steps.all().filter(|other| config.runs_once(other));
-        if !config.runs_once(step)
+        let mut earlier = config.steps.all().filter(|other| other.once);
+        if !step.once
             && let Some(skipped) = earlier.find(|other| needs_outputs(step, &other.name))
         {
             let what = format!(

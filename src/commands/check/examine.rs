@@ -15,7 +15,8 @@ use quartermaster_actors::journal::StateDirError;
 use quartermaster_actors::vault::Security;
 use quartermaster_actors::{journal, vault};
 use quartermaster_kit::provider::Schema;
-use quartermaster_providers::provider::{ProviderSettings, ProviderSource};
+use quartermaster_providers::internal::ProviderSettings;
+use quartermaster_providers::provider::ProviderSource;
 use quartermaster_runtime::child::{SETPRIV, find_program, lacks_interpreter_line, missing_interpreter};
 use quartermaster_runtime::config::{FaultKind, Faults, Severity};
 use quartermaster_runtime::telemetry::LogTarget;
@@ -31,7 +32,8 @@ use super::steps;
 use crate::account::{UnixAccount, how_to_read, user_name};
 use crate::app::settings;
 use crate::app::web::{read_certificate, read_token};
-use crate::config::{Config, FleetConfig, ListenAddress, SECRET_KEYS, SystemContext};
+use crate::config::settings::Config;
+use crate::config::{FleetConfig, ListenAddress, SECRET_KEYS, SystemContext};
 
 /// The permission bit that lets everybody write.
 const WORLD_WRITABLE: u32 = 0o002;

@@ -33,9 +33,11 @@ use quartermaster_runtime::text::chain;
 use self::service::InstalledService;
 use crate::account::user_name;
 use crate::app::{ConnectError, ConnectReport, connect_check, pki_check};
+use crate::config::loading::{Loaded, load};
+use crate::config::settings::Config;
 use crate::config::{
-    Config, ListenAddress, Loaded, PACKAGED_CHORIA_FILE, PACKAGED_FILE, SystemContext, closed_default,
-    default_file, initialised_file, load,
+    ListenAddress, PACKAGED_CHORIA_FILE, PACKAGED_FILE, SystemContext, closed_default, default_file,
+    initialised_file,
 };
 use crate::machine;
 use crate::operate::{FindingKind, FindingLevel};

@@ -14,7 +14,7 @@ use quartermaster_runtime::telemetry::LogTarget;
 use rustix::thread::CapabilitySet;
 
 use crate::account::{AccountError, UnixAccount};
-use crate::config::Config;
+use crate::config::settings::Config;
 use crate::machine::Environment;
 
 const UNIT: &str = "quartermaster.service";

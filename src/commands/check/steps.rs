@@ -12,13 +12,15 @@ use quartermaster_kit::provider::{
     Value, validate,
 };
 use quartermaster_proto::helper::{HelperInput, schema_problems};
-use quartermaster_providers::provider::{CallError, HELPER_PROVIDER, ProviderSettings};
-use quartermaster_providers::steps::{PartialValue, Scope, StepConfig, StepTemplate};
+use quartermaster_providers::internal::{ProviderSettings, StepConfig};
+use quartermaster_providers::provider::{CallError, HELPER_PROVIDER};
+use quartermaster_providers::steps::{PartialValue, Scope, StepTemplate};
 use quartermaster_runtime::config::{FaultKind, Faults};
 
 use crate::app::settings;
 use crate::commands::provider::{SchemaWithWarnings, cached_schema};
-use crate::config::{Config, HelperProtocol};
+use crate::config::HelperProtocol;
+use crate::config::settings::Config;
 
 /// Help for errors in the values of a step.
 const VALUES: &str = "see docs/providers/steps.md#references for the possible values";

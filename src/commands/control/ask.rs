@@ -24,7 +24,7 @@ use crate::app::network::NetworkAccess;
 use crate::app::operators::{OperatorKey, REPLIES};
 use crate::app::responder::{ErrorBody, ErrorReply};
 use crate::app::{ControlClient, Route};
-use crate::config::Config;
+use crate::config::settings::Config;
 use crate::operate::{HOSTS_PER_MESSAGE, RequestFields};
 
 /// Without a new reply for this long, and with a reply from every known instance, the request is complete. A

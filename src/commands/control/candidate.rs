@@ -9,7 +9,7 @@ use quartermaster_actors::helper::{HelperHandle, HelperParts};
 use quartermaster_actors::internal::SitePrograms;
 use quartermaster_actors::metrics::Recorder;
 use quartermaster_actors::rules::Rules;
-use quartermaster_providers::provider::{ProviderHandle, ProviderParts, ProviderSource};
+use quartermaster_providers::provider::{ProviderHandle, ProviderSource};
 use quartermaster_runtime::child::Orphans;
 use quartermaster_runtime::cli::out::say;
 use quartermaster_runtime::shell;
@@ -19,7 +19,9 @@ use tokio::sync::watch;
 use crate::app::rehearsal::SiteDecider;
 use crate::app::settings;
 use crate::commands::check::{Style, render};
-use crate::config::{Config, HelperProtocol, SystemContext, load};
+use crate::config::loading::load;
+use crate::config::settings::Config;
+use crate::config::{HelperProtocol, SystemContext};
 
 pub(super) struct Candidate {
     pub config: Arc<Config>,
@@ -59,7 +61,7 @@ impl Candidate {
         system: &SystemContext<'_>,
     ) -> Result<Self, String> {
         let config = valid(config, "another helper needs", system)?;
-        if !config.added().helper_dry_run {
+        if !config.helper_dry_run {
             return Err("--helper runs it for each server, so the configuration must allow that with \
                         `helper_dry_run: true`; see docs/helpers.md#dry-runs"
                 .to_owned());
@@ -106,7 +108,7 @@ fn start_provider(config: &Config, program: &str, arguments: &[String]) -> Provi
     settings.sha256 = None;
     "diff".clone_into(&mut settings.run);
 
-    ProviderHandle::start_alone(ProviderParts::new(settings, Arc::new(drop), Orphans::unadopted()))
+    ProviderHandle::start_alone(settings.into_parts(Arc::new(drop), Orphans::unadopted()))
 }
 
 /// Connecting has only checked the part of the configuration that the login needs. `needs` begins the error.

@@ -5,7 +5,7 @@
 use std::fmt::Write as _;
 
 use comfy_table::{Cell, Color, ColumnConstraint};
-use quartermaster_actors::fleet::HostView;
+use quartermaster_actors::internal::HostView;
 use quartermaster_actors::journal::AttemptRecord;
 use quartermaster_actors::model::{CredentialView, HostState, Step};
 use quartermaster_runtime::cli::screen::Terminal;

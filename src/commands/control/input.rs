@@ -15,7 +15,7 @@ use super::ask::Instances;
 use super::show::readable;
 use crate::app::Route;
 use crate::app::rehearsal::snapshot_keys;
-use crate::config::Config;
+use crate::config::settings::Config;
 use crate::operate::{RequestFields, SnapshotsPage};
 
 /// Authors of helpers often have no broker at hand, and should not wait long for one.

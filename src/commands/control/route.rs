@@ -19,8 +19,9 @@ use crate::app::Route;
 use crate::app::operators::REQUESTS;
 use crate::commands::check::{Style, render};
 use crate::commands::site::install::control_file;
+use crate::config::settings::Config;
 use crate::config::{
-    Brokers, Config, ControlConfig, PACKAGED_CHORIA_FILE, PACKAGED_FILE, SystemContext, closed_default,
+    Brokers, ControlConfig, PACKAGED_CHORIA_FILE, PACKAGED_FILE, SystemContext, closed_default,
     initialised_file, load_login,
 };
 

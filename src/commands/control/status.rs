@@ -4,7 +4,8 @@
 //! programs get all lines of every instance, followed by the findings and the verdict. This file only renders
 //! verdicts; `operate::verdict` draws them.
 
-use quartermaster_actors::fleet::{CANNOT_CONFIRM, FleetOverview, Problem};
+use quartermaster_actors::fleet::{CANNOT_CONFIRM, Problem};
+use quartermaster_actors::internal::FleetOverview;
 use quartermaster_actors::model::{HostState, RolloutView};
 use quartermaster_runtime::cli::screen::{ProblemRow, Screen, Terminal};
 use quartermaster_runtime::clock::{now, rfc3339};

@@ -25,8 +25,7 @@ use quartermaster_kit::time::rounded;
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::helper::{HelperReply, NetworkTrust, PROVISION, reply_of_outputs, schema_problems};
 use quartermaster_providers::provider::{
-    CallOutcome, JsonAction, ProviderCall, ProviderEvent, ProviderHandle, ProviderParts, ProviderReply,
-    ProviderRequest,
+    CallOutcome, JsonAction, ProviderCall, ProviderEvent, ProviderHandle, ProviderReply, ProviderRequest,
 };
 use quartermaster_runtime::child::Orphans;
 use quartermaster_runtime::cli::out::{Out, say};
@@ -43,9 +42,9 @@ use self::report::{HelperReport, InputOrigin};
 use crate::app::settings;
 use crate::commands::check::{Style, render};
 use crate::commands::control::real_input;
-use crate::config::{
-    Config, HelperProtocol, Loaded, PACKAGED_CHORIA_FILE, PACKAGED_FILE, initialised_file, load,
-};
+use crate::config::loading::{Loaded, load};
+use crate::config::settings::Config;
+use crate::config::{HelperProtocol, PACKAGED_CHORIA_FILE, PACKAGED_FILE, initialised_file};
 use crate::machine::SystemContext;
 
 /// Stands in for choria.cfg if there is none.
@@ -405,8 +404,7 @@ fn call_provider(
         "test".clone_into(&mut settings.run);
         // Don't restart it after a failure.
         settings.restart.limit = 1;
-        let provider =
-            ProviderHandle::start_alone(ProviderParts::new(settings, record, Orphans::unadopted()));
+        let provider = ProviderHandle::start_alone(settings.into_parts(record, Orphans::unadopted()));
 
         let reply = provision(&provider, config, timeout, input, report).await;
         provider.close(Duration::ZERO).await;

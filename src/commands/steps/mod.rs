@@ -46,7 +46,8 @@ use crate::app::trace::{TraceError, TraceFile};
 use crate::commands::check::steps::{PlannedStep, PlannedSteps, complain, plan};
 use crate::commands::check::{Style, render};
 use crate::commands::provider::{explained, json_object};
-use crate::config::{Config, load_steps};
+use crate::config::loading::load_steps;
+use crate::config::settings::Config;
 use crate::machine::system_context;
 
 #[derive(Debug, Subcommand)]

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use quartermaster_kit::provider::{
     Declared as _, ErrorCode, Executed, Invocation, Level, LookupResult, Members, Schema,
 };
-use quartermaster_providers::provider::{CallError, LogLine, ProviderEvent, ProviderHandle, ProviderParts};
+use quartermaster_providers::provider::{CallError, LogLine, ProviderEvent, ProviderHandle};
 use quartermaster_providers::steps::{
     Boxed, Ledger, LedgerRecord, Providers, StepCall, StepContext, StepLog, StepPort, UndoResult,
 };
@@ -31,7 +31,7 @@ use super::record::{RecordError, RunRecord, RunSecrets};
 use crate::app::providers;
 use crate::app::trace::TraceFile;
 use crate::commands::provider::explained;
-use crate::config::Config;
+use crate::config::settings::Config;
 
 /// Maximum number of attempts to undo a step.
 const UNDO_TRIES: u32 = 3;
@@ -77,7 +77,7 @@ impl RunProviders {
             let name = provider.name.clone();
             let log_secrets = secrets.clone();
             let log = Arc::new(move |event: ProviderEvent| log_event(event, &name, &log_secrets));
-            let mut parts = ProviderParts::new(settings, log, Orphans::unadopted());
+            let mut parts = settings.into_parts(log, Orphans::unadopted());
             if let Some(trace) = trace {
                 let secrets = secrets.clone();
                 parts = parts.traced(trace.sink(&provider.name, move |frame| secrets.mask(frame)));

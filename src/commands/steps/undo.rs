@@ -21,7 +21,7 @@ use super::session::{RunProviders, Schemas, StepsSession};
 use super::{Interrupts, StepsError, UndoArgs, key, load, print};
 use crate::app::trace::TraceFile;
 use crate::commands::steps::scenario::{self, VariableArgs};
-use crate::config::Config;
+use crate::config::settings::Config;
 
 /// The status of an undo that had nothing to do.
 pub(crate) const NOTHING_TO_UNDO: &str = "nothing to undo";

@@ -1,6 +1,7 @@
 //! What each reason means, in an operator's words. A headline has these instead of the message of one server.
 
-use quartermaster_actors::model::{FailureReason, RehearsalReason};
+use quartermaster_actors::internal::FailureReason;
+use quartermaster_actors::model::RehearsalReason;
 
 use super::{by_number, servers};
 

@@ -5,9 +5,8 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use quartermaster_actors::model::{
-    Counts, FailureReason, FleetOutlook, HostState, RehearsalGroup, RehearsalReason,
-};
+use quartermaster_actors::internal::FailureReason;
+use quartermaster_actors::model::{Counts, FleetOutlook, HostState, RehearsalGroup, RehearsalReason};
 
 use super::{Finding, FindingKind, FindingLevel, SiteReports, StatusReport, by_number, sentences, servers};
 

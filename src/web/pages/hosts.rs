@@ -9,7 +9,8 @@ use std::collections::BTreeMap;
 
 use maud::Markup;
 use maud::html;
-use quartermaster_actors::fleet::{FailureView, HostQuery, HostView, Problem};
+use quartermaster_actors::fleet::{FailureView, Problem};
+use quartermaster_actors::internal::{HostQuery, HostView};
 use quartermaster_actors::journal::{AttemptRecord, HelperRecord, ServerDetails};
 use quartermaster_actors::model::HostState;
 use quartermaster_runtime::page::{Text, clock, count, in_url, remedy, short_span, span, with_code};

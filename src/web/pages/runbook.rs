@@ -4,7 +4,8 @@
 //! Only the Markdown that this page uses is understood: paragraphs, code and links.
 
 use maud::{Markup, html};
-use quartermaster_actors::model::{FailureReason, RehearsalReason};
+use quartermaster_actors::internal::FailureReason;
+use quartermaster_actors::model::RehearsalReason;
 use quartermaster_runtime::page::{Text, with_code};
 
 const MANUAL: &str = include_str!("../../../docs/reasons.md");

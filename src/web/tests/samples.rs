@@ -1,10 +1,9 @@
 //! Sample hosts, some with hostile text.
 
-use quartermaster_actors::fleet::{
-    Advice, FailureGroup, FailureView, FleetOverview, HostView, OldestWaiting, Problem, SlowestStep,
-};
+use quartermaster_actors::fleet::{Advice, FailureView, OldestWaiting, Problem, SlowestStep};
+use quartermaster_actors::internal::{FailureGroup, FailureReason, FleetOverview, HostView};
 use quartermaster_actors::journal::{AttemptRecord, HelperRecord, StepRecord};
-use quartermaster_actors::model::{AttemptResult, Counts, FailureReason, HostState};
+use quartermaster_actors::model::{AttemptResult, Counts, HostState};
 use quartermaster_proto::choria::Identity;
 
 pub(crate) const FIRST_NAME: &str = "a_host-1.example.net";

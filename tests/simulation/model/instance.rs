@@ -9,8 +9,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use quartermaster::app::RunOptions;
-use quartermaster::config::load;
-use quartermaster::internal::{Daemon, SignalSource, ask_api, run_command};
+use quartermaster::internal::{Daemon, SignalSource, ask_api, load, run_command};
 use quartermaster::machine::{HostNames, SystemContext};
 use quartermaster::operate::{Operator, VERBS};
 use quartermaster_actors::metrics::MetricsHandle;

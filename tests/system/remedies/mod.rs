@@ -19,7 +19,8 @@ mod steps;
 
 use std::collections::BTreeSet;
 
-use quartermaster_actors::model::{FailureReason, RehearsalReason};
+use quartermaster_actors::internal::FailureReason;
+use quartermaster_actors::model::RehearsalReason;
 
 use self::scene::Scene;
 

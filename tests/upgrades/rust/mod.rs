@@ -1,5 +1,7 @@
 //! Holds the public interface of the libraries. Each list here is that of a release; `public.py` explains them.
 
+mod caller;
+
 use std::fs;
 use std::path::PathBuf;
 use std::process::Command;

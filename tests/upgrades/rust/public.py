@@ -6,7 +6,7 @@ In a fact, `@` is the item's own name, `.name` is a member or a trait of another
 without a public path. `= PATH` says that the item is the same as that one. `only` lists all fields or variants of
 a type that callers can build or match completely, and `requires` what they must write to implement a trait.
 
-The module `internal` of a library promises nothing, and is not listed.
+The module `internal` of a library promises nothing, and is not listed. Nor are macros named `internal_…`.
 """
 
 import argparse
@@ -40,7 +40,7 @@ class Interface:
         while modules:
             prefix, parents = modules.popleft()
             for name, namespace, item in self.workspace.exports(parents[-1]):
-                if name == "internal" and prefix in self.workspace.libraries:
+                if name.split("_")[0] == "internal" and prefix in self.workspace.libraries:
                     continue
 
                 self.items[f"{prefix}::{name}", namespace] = item

@@ -15,7 +15,8 @@ use super::Sighting;
 use super::queue::QueuePosition;
 use crate::host::Commitment;
 use crate::journal::{AttemptFailure, LastCommand, ServerHistory};
-use crate::model::{AttemptResult, CycleError, CycleOutcome, FailureReason, HostState};
+use crate::model::reason::FailureReason;
+use crate::model::{AttemptResult, CycleError, CycleOutcome, HostState};
 
 /// Whether the server in a cycle has answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -111,7 +112,7 @@ impl AttemptFailure<Instant> {
     pub(super) const DEFERRED: &str = "deferred";
 
     pub(crate) fn reason(&self) -> FailureReason {
-        self.reason.unwrap_or(FailureReason::Internal)
+        self.reason.map_or(FailureReason::Internal, Into::into)
     }
 
     pub(super) fn of(error: &CycleError, at: Instant) -> Self {

@@ -16,7 +16,8 @@ use super::timeouts::{CALLED_CAP, spread};
 use super::{ContactPhase, Departure, RESTART_GRACE, Roster, ServerState};
 use crate::host::{CycleProgress, Resume};
 use crate::journal::{AttemptFailure, LastCommand};
-use crate::model::{CycleError, CycleOutcome, FailureReason, RetryRule};
+use crate::model::reason::FailureReason;
+use crate::model::{CycleError, CycleOutcome, RetryRule};
 
 /// What the end of a cycle means for its server.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -284,8 +285,8 @@ impl Roster {
 
         failure.helper = progress.helper();
         // The error doesn't say whether the token was invalid or had only expired.
-        if failure.reason == Some(FailureReason::InvalidJwt) {
-            failure.reason = progress.token_refusal().or(failure.reason);
+        if failure.reason() == FailureReason::InvalidJwt {
+            failure.reason = progress.token_refusal().map(Into::into).or(failure.reason);
         }
     }
 }

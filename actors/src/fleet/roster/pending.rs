@@ -15,7 +15,8 @@ use super::queue::Priority;
 use super::timeouts::spread;
 use super::{AfterCycle, Roster, ServerState};
 use crate::journal::AttemptFailure;
-use crate::model::{CycleOutcome, FailureReason, PendingMachine};
+use crate::model::reason::FailureReason;
+use crate::model::{CycleOutcome, PendingMachine};
 
 impl Roster {
     /// Schedules the next attempt of a machine that was not admitted, or drops it if too many are pending.

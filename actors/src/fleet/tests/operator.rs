@@ -5,9 +5,8 @@ use std::time::{Duration, Instant};
 use quartermaster_proto::choria::identity::Identity;
 
 use super::{MINUTE, configure, failed, id, settings};
-use crate::fleet::{
-    AfterCycle, ForgetOutcome, HostQuery, RetryPolicy, Roster, RosterSettings, Sighting, Standing,
-};
+use crate::fleet::view::HostQuery;
+use crate::fleet::{AfterCycle, ForgetOutcome, RetryPolicy, Roster, RosterSettings, Sighting, Standing};
 use crate::model::{CallFailure, CycleError, CycleOutcome, HostState, Step};
 
 /// A roster in which these servers wait, and its start time.

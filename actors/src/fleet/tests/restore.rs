@@ -13,7 +13,8 @@ use crate::journal::{
     AttemptFailure, Clocks, InterruptedCycle, LastCommand, RestoredServer, SavedServer, SavedState,
     ServerHistory, Unfinished,
 };
-use crate::model::{CallFailure, CycleError, CycleOutcome, FailureReason, Step};
+use crate::model::reason::FailureReason;
+use crate::model::{CallFailure, CycleError, CycleOutcome, Step};
 
 const NAME: &str = "web1";
 const RESTART: i64 = 1000;

@@ -12,7 +12,8 @@ use crate::journal::store::{ATTEMPTS, CYCLES, META, ROSTER, STEPS, UNREADABLE};
 use crate::journal::{
     HistoryLimits, JournalHandle, LastCommand, RestoredState, SavedState, StateDirError, Unfinished, examine,
 };
-use crate::model::{AttemptResult, FailureReason};
+use crate::model::AttemptResult;
+use crate::model::reason::FailureReason;
 
 const NOW: i64 = 1000;
 

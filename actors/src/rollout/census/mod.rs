@@ -28,13 +28,13 @@ use quartermaster_runtime::text::chain;
 use tokio::time::{sleep, timeout};
 
 use crate::discovery::SeenHost;
-use crate::rollout::RolloutSettings;
 use crate::rollout::records::Records;
 use crate::rollout::servers::{PingResult, RunningServers};
 use crate::rollout::state::RolloutState;
 use crate::rollout::state::credential::ServerCredential;
 use crate::rollout::state::record::{RecordEvent, RecordPhase, ServerRecord};
 use crate::rollout::time::{UnixMillis, UnixSeconds};
+use crate::rollout::wiring::RolloutSettings;
 
 const RETRY_EVERY: Duration = Duration::from_secs(10);
 /// After a broker was away, servers need this long to connect again. A second census follows then.

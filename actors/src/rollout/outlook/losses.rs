@@ -53,7 +53,8 @@ impl Outlook {
 
     /// Notes which lost servers got a reply with which another one serves.
     pub(super) fn explain_blameless(&self) {
-        let Some(rehearser) = self.rehearser.as_ref().filter(|_| self.records.is_responsible()) else {
+        let Some(rehearser) = self.settings.rehearser.as_ref().filter(|_| self.records.is_responsible())
+        else {
             return;
         };
         let (lost, serving) = snapshots_to_compare(&self.records.read());

@@ -20,12 +20,12 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use self::port::{Decider, RehearsalCase, RehearsalPort};
 use self::summary::CachedOutlook;
-use super::RolloutSettings;
 use super::records::Records;
 use crate::model::{Rehearsal, RehearsalReason};
 use crate::rollout::state::RolloutState;
 use crate::rollout::state::record::RecordEvent;
 use crate::rollout::time::UnixMillis;
+use crate::rollout::wiring::RolloutSettings;
 
 use crate::snapshot::{SealedSnapshot, ServerSnapshot};
 
@@ -57,22 +57,17 @@ type Rehearse =
 pub struct Outlook {
     pub(super) settings: Arc<RolloutSettings>,
     pub(super) records: Arc<Records>,
-    pub(super) rehearser: Option<Arc<dyn RehearsalPort>>,
     summary: Mutex<Option<CachedOutlook>>,
 }
 
 impl Outlook {
-    pub(super) const fn new(
-        settings: Arc<RolloutSettings>,
-        records: Arc<Records>,
-        rehearser: Option<Arc<dyn RehearsalPort>>,
-    ) -> Self {
-        Self { settings, records, rehearser, summary: Mutex::new(None) }
+    pub(super) const fn new(settings: Arc<RolloutSettings>, records: Arc<Records>) -> Self {
+        Self { settings, records, summary: Mutex::new(None) }
     }
 
     /// Rehearses in the background: after a change, daily, and in between the failing servers and one other.
     pub(super) async fn run(&self) {
-        let Some(rehearser) = &self.rehearser else { return };
+        let Some(rehearser) = &self.settings.rehearser else { return };
         let sample_every = SAMPLE_EVERY.min(self.settings.staging.confirm_within / 4);
         let mut sampled_at = Instant::now();
         let mut doubted_at = Instant::now();
@@ -134,7 +129,7 @@ impl Outlook {
     }
 
     fn decider(&self) -> Option<Decider> {
-        self.rehearser.as_ref().map(|rehearser| rehearser.decider())
+        self.settings.rehearser.as_ref().map(|rehearser| rehearser.decider())
     }
 
     /// Whether each rehearsal asks an HTTP service or runs the helper. Their answers can change at any time.
@@ -153,7 +148,7 @@ impl Outlook {
 
     /// Marks all results as stale if the rules, their table, our keys or our role have changed.
     async fn follow_edition(&self) {
-        let Some(rehearser) = &self.rehearser else { return };
+        let Some(rehearser) = &self.settings.rehearser else { return };
         let files = rehearser.edition().await + self.records.digest().as_str();
         let is_responsible = self.records.is_responsible();
 
@@ -201,7 +196,7 @@ impl Outlook {
     }
 
     async fn rehearse_with(&self, hosts: &[Identity], rehearse: Rehearse) {
-        let Some(rehearser) = &self.rehearser else { return };
+        let Some(rehearser) = &self.settings.rehearser else { return };
         if hosts.is_empty() {
             return;
         }
@@ -266,7 +261,7 @@ impl Outlook {
     /// Encrypts snapshots again that have an earlier key, such as that of an instance before it joined a
     /// cluster.
     fn rekey(&self, hosts: &[Identity]) {
-        let Some(rehearser) = &self.rehearser else { return };
+        let Some(rehearser) = &self.settings.rehearser else { return };
         let is_responsible = self.records.is_responsible();
 
         for host in hosts {
@@ -382,7 +377,7 @@ impl Outlook {
     /// `None` if no rehearsal could make use of a snapshot: we can't call servers back, and the site has a
     /// helper without dry runs.
     pub(crate) fn rehearser_for_records(&self) -> Option<&dyn RehearsalPort> {
-        let rehearser = self.rehearser.as_deref()?;
+        let rehearser = self.settings.rehearser.as_deref()?;
         (self.records.sees_servers() || rehearser.decider() != Decider::Helper).then_some(rehearser)
     }
 
@@ -392,7 +387,7 @@ impl Outlook {
 
     /// Keeps the snapshot of a server's latest cycle in memory, for [`Self::latest_snapshot`].
     pub(crate) fn keep_recent(&self, host: &Identity, mut snapshot: ServerSnapshot) {
-        let Some(rehearser) = &self.rehearser else { return };
+        let Some(rehearser) = &self.settings.rehearser else { return };
         if let Some(sealed) = rehearser.keys().seal(host, &mut snapshot) {
             self.records.change().records.rehearsals.recent.insert(host, sealed);
         }
@@ -401,14 +396,14 @@ impl Outlook {
     /// The policy for calls that a server was last sent.
     pub(crate) fn last_policy(&self, host: &Identity) -> Option<String> {
         let sealed = self.records.read().records.get(host)?.before_cycle().snapshot.clone()?;
-        self.rehearser.as_ref()?.keys().open(host, &sealed)?.policy.clone()
+        self.settings.rehearser.as_ref()?.keys().open(host, &sealed)?.policy.clone()
     }
 
     /// Takes the reply out of a server's snapshot, so that it can't be put back with it.
     pub(crate) fn discard_reply(&self, name: &Identity) {
         self.records.close_way_back(name);
 
-        let Some(rehearser) = &self.rehearser else { return };
+        let Some(rehearser) = &self.settings.rehearser else { return };
         let state = &mut *self.records.change();
         let host = state.records.recorded_name(name).clone();
 
@@ -421,7 +416,7 @@ impl Outlook {
     /// The snapshot in a server's record, encrypted again for a command, which has the site's configuration
     /// but not this instance's own key.
     pub fn snapshot(&self, host: &Identity) -> Option<SealedSnapshot> {
-        let rehearser = self.rehearser.as_ref()?;
+        let rehearser = self.settings.rehearser.as_ref()?;
         let sealed = self.case(host)?.snapshot?;
         rehearser.keys().for_command(host, &sealed)
     }
@@ -430,7 +425,7 @@ impl Outlook {
     pub fn latest_snapshot(&self, host: &Identity) -> Option<SealedSnapshot> {
         let recent = self.records.read().records.rehearsals.recent.get(host).cloned();
         match recent {
-            Some(recent) => self.rehearser.as_ref()?.keys().for_command(host, &recent),
+            Some(recent) => self.settings.rehearser.as_ref()?.keys().for_command(host, &recent),
             None => self.snapshot(host),
         }
     }

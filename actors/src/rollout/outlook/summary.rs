@@ -105,7 +105,7 @@ impl Outlook {
         let now = self.records.now_ms();
         let fleet = state.calm_conditions("");
         let mut reasons = BTreeMap::new();
-        let decider = self.rehearser.as_ref().map(|rehearser| rehearser.decider());
+        let decider = self.settings.rehearser.as_ref().map(|rehearser| rehearser.decider());
         let mut summary = FleetOutlook {
             sees_servers: self.records.sees_servers(),
             has_census: state.census.was_taken(),

@@ -9,19 +9,17 @@ use parking_lot::Mutex;
 
 use super::Records;
 use crate::journal::JournalHandle;
-use crate::rollout::EarlierDigests;
 
 /// The key of an earlier digest in the journal. Today's digest of the same files follows.
 const CONTINUED: &str = "continued.";
 
 pub(super) struct EarlierRevisions {
-    digests: EarlierDigests,
     continued: Mutex<HashMap<String, String>>,
 }
 
 impl EarlierRevisions {
-    pub fn new(digests: EarlierDigests, journal: &JournalHandle) -> Self {
-        Self { digests, continued: Mutex::new(journal.values(CONTINUED).into_iter().collect()) }
+    pub fn new(journal: &JournalHandle) -> Self {
+        Self { continued: Mutex::new(journal.values(CONTINUED).into_iter().collect()) }
     }
 }
 
@@ -44,7 +42,7 @@ impl Records {
         }
 
         let is_in_use = |digest: &String| self.read().records.brakes().of_digest(digest).next().is_some();
-        let earlier = (self.earlier.digests)().into_iter().find(is_in_use)?;
+        let earlier = (self.settings.earlier_digests)().into_iter().find(is_in_use)?;
 
         self.settings.journal.put(format!("{CONTINUED}{own}"), &earlier);
         continued().insert(own.to_owned(), earlier.clone());

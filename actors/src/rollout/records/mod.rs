@@ -23,7 +23,6 @@ use self::digest::EarlierRevisions;
 use self::guard::SharedState;
 use self::turns::WriteTurns;
 use crate::discovery::SeenHost;
-use crate::rollout::settings::AddedRenewal;
 use crate::rollout::state::RolloutState;
 use crate::rollout::state::brake::Brakes;
 use crate::rollout::state::bucket::RECORD;
@@ -31,7 +30,7 @@ use crate::rollout::state::record::{RecordEvent, RecordPhase, ServerRecord};
 use crate::rollout::state::schedule::RenewalSchedule;
 use crate::rollout::state::table::RecordTable;
 use crate::rollout::time::{UnixMillis, UnixSeconds};
-use crate::rollout::{EarlierDigests, RolloutSettings};
+use crate::rollout::wiring::RolloutSettings;
 
 /// The time between two censuses, which count the running servers, is this multiple of the time that a server
 /// has to come up, up to a maximum.
@@ -47,17 +46,13 @@ pub struct Records {
 
 impl Records {
     /// Continues with the records in the journal.
-    pub fn open(
-        settings: Arc<RolloutSettings>,
-        added: AddedRenewal,
-        earlier_digests: EarlierDigests,
-    ) -> Self {
-        let RolloutSettings { staging, renewal, token_validity, .. } = *settings;
-        let schedule = RenewalSchedule::new(renewal, added, token_validity, staging.confirm_within);
+    pub fn open(settings: Arc<RolloutSettings>) -> Self {
+        let RolloutSettings { staging, token_validity, .. } = *settings;
+        let schedule = RenewalSchedule::new(settings.renewal.clone(), token_validity, staging.confirm_within);
         let table = RecordTable::new(Brakes::new(staging), schedule, settings.servers.is_none());
 
         let shared = SharedState::new(RolloutState::new(table, staging));
-        let earlier = EarlierRevisions::new(earlier_digests, &settings.journal);
+        let earlier = EarlierRevisions::new(&settings.journal);
         let records = Self { settings, shared, write_turns: WriteTurns::default(), earlier };
         records.read_journal();
         records

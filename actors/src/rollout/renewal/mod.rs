@@ -25,7 +25,6 @@ use quartermaster_proto::choria::Identity;
 use quartermaster_runtime::internal::spawn;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::RolloutSettings;
 use super::census::CensusTaker;
 use super::outlook::Outlook;
 use super::records::Records;
@@ -36,6 +35,7 @@ use super::time::UnixSeconds;
 use crate::discovery::SeenHost;
 use crate::model::RenewalResult;
 use crate::rollout::state::record::{RecordEvent, ServerChange};
+use crate::rollout::wiring::RolloutSettings;
 use crate::vault::signing_ends;
 
 /// Candidates that have waited this long are chosen and checked again.
@@ -90,7 +90,7 @@ impl Renewal {
             // Rehearsals notice a broken signer too, and still let a *last call* through: a server that is
             // about to expire is better off waiting in provisioning mode.
             let signer = self.read_signer().await;
-            let lacks_signer = signer.is_err() && self.outlook.rehearser.is_none();
+            let lacks_signer = signer.is_err() && self.settings.rehearser.is_none();
             if !self.may_call() || servers.problem().is_some() || lacks_signer {
                 // After the interruption, begin with a single server again.
                 self.records.change().be_careful(self.records.now_ms());

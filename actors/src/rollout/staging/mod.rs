@@ -22,7 +22,6 @@ use quartermaster_proto::choria::Identity;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::rollout::RolloutSettings;
 use crate::rollout::records::Records;
 use crate::rollout::records::store::OLD_STAGES;
 use crate::rollout::servers::PingResult;
@@ -34,6 +33,7 @@ use crate::rollout::state::record::{
     LossInsight, PlannedChange, RecordEvent, RecordPhase, ServerChange, ServerRecord, StagingSlot,
 };
 use crate::rollout::state::rescue::RescueCause;
+use crate::rollout::wiring::RolloutSettings;
 
 /// How often to look for changes by other instances while servers wait for a slot, and otherwise.
 const POLL_BUSY: Duration = Duration::from_millis(200);

@@ -13,7 +13,7 @@ use quartermaster_proto::choria::Identity;
 use super::credential::ServerCredential;
 use super::pace::Urgency;
 use super::record::{RecordPhase, ServerRecord};
-use crate::rollout::settings::{AddedRenewal, Percent, RenewalSettings};
+use crate::rollout::settings::{Percent, RenewalSettings};
 use crate::rollout::time::{DAY, UnixSeconds};
 
 /// The shortest time between two attempts to renew a server.
@@ -40,7 +40,6 @@ struct OwnCa {
 #[derive(Debug, Default)]
 pub struct RenewalSchedule {
     settings: RenewalSettings,
-    added: AddedRenewal,
     /// When to consider each server. May contain outdated entries.
     planned: BTreeSet<(UnixSeconds, Identity)>,
     /// Servers whose time has come, by expiry.
@@ -65,15 +64,14 @@ pub struct RenewalSchedule {
 impl RenewalSchedule {
     pub fn new(
         settings: RenewalSettings,
-        added: AddedRenewal,
         token_validity: Option<Duration>,
         confirm_within: Duration,
     ) -> Self {
-        Self { settings, added, token_validity, confirm_within, ..Self::default() }
+        Self { settings, token_validity, confirm_within, ..Self::default() }
     }
 
     pub const fn puts_back(&self) -> bool {
-        self.added.put_back
+        self.settings.put_back
     }
 
     /// Plans the renewal of a server whose record has changed.
@@ -129,7 +127,7 @@ impl RenewalSchedule {
     /// The window that is open at this time or opens next. `None` without one, and if it opens too late for
     /// this credential or its provisioning.jwt.
     fn window_for(&self, credential: &ServerCredential, time: UnixSeconds) -> Option<Range<UnixSeconds>> {
-        let open = self.added.window.as_ref()?.next(time)?;
+        let open = self.settings.window.as_ref()?.next(time)?;
         let could_return =
             credential.provisioning_expires.is_none_or(|expires| open.start + self.confirm_within < expires);
 

@@ -2,7 +2,6 @@
 
 use super::*;
 use crate::journal::HistoryLimits;
-use crate::rollout::AddedRenewal;
 
 #[test]
 fn a_bad_revision_reaches_only_the_canaries_and_resume_starts_over() {
@@ -285,7 +284,7 @@ fn earlier_revision_continues_unless_ours_has_losses() {
             let RolloutSettings { control, recorder, .. } = &*site.rollout().settings;
             let settings = RolloutSettings::for_tests(control.clone(), journal.clone(), recorder.clone());
             let earlier = Box::new(move || vec![earlier.to_owned()]);
-            Arc::clone(&Rollout::build(settings, AddedRenewal::default(), None, earlier).records)
+            Arc::clone(&RolloutSettings { earlier_digests: earlier, ..settings }.open().records)
         };
 
         let upgraded = start("01d0");

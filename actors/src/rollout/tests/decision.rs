@@ -34,11 +34,11 @@ struct Case {
 }
 
 impl Case {
-    fn new(added: AddedRenewal) -> Self {
-        let settings = RenewalSettings { enabled: true, ..RenewalSettings::default() };
+    fn new(settings: RenewalSettings) -> Self {
+        let settings = RenewalSettings { enabled: true, ..settings };
         Self {
             record: record(ServerCredential { returns_by_itself: Some(true), ..credential(START) }),
-            schedule: RenewalSchedule::new(settings, added, Some(Duration::from_hours(365 * 24)), 2 * MINUTE),
+            schedule: RenewalSchedule::new(settings, Some(Duration::from_hours(365 * 24)), 2 * MINUTE),
             rehearsal: None,
             request: None,
             may_be_outdated: false,
@@ -49,7 +49,7 @@ impl Case {
     }
 
     fn plain() -> Self {
-        Self::new(AddedRenewal::default())
+        Self::new(RenewalSettings::default())
     }
 
     fn finding(reason: RehearsalReason) -> Self {
@@ -58,7 +58,8 @@ impl Case {
     }
 
     fn put_back(times: usize) -> Self {
-        let mut case = Self::new(AddedRenewal { put_back: true, window: None });
+        let mut case =
+            Self::new(RenewalSettings { put_back: true, window: None, ..RenewalSettings::default() });
         case.record.put_back =
             Some(PutBack { cause: String::new(), at: at(DUE).millis(), revision: "4f2a".to_owned(), times });
         case
@@ -66,7 +67,7 @@ impl Case {
 
     fn with_window(days: &[&str]) -> Self {
         let window = Some(RenewalWindow::of(days, "02:00-04:00", "UTC"));
-        Self::new(AddedRenewal { put_back: false, window })
+        Self::new(RenewalSettings { put_back: false, window, ..RenewalSettings::default() })
     }
 
     fn requested(self, is_forced: bool) -> Self {
@@ -216,7 +217,7 @@ fn token_gets_a_last_call_unless_its_server_returns_by_itself() {
 fn shutdown_waits_for_a_request_with_put_back() {
     let case = |put_back| Case {
         rehearsal: Some(Rehearsal::new(None, vec![PartChange::shutdown()])),
-        ..Case::new(AddedRenewal { put_back, window: None })
+        ..Case::new(RenewalSettings { put_back, window: None, ..RenewalSettings::default() })
     };
     let informed = Some(CallRequest { at: at(DUE).millis(), is_forced: false, expects_shutdown: true });
 

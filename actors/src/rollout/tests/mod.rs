@@ -26,7 +26,9 @@ use crate::journal::{HistoryLimits, JournalHandle};
 use crate::link::LinkError;
 use crate::metrics::Recorder;
 use crate::model::{CallFailure, CycleError, CycleOutcome, RehearsalReason, Step};
+use crate::rollout::settings::{RenewalSettings, StagingSettings};
 use crate::rollout::state::record::{RecordEvent, RecordPhase, ServerRecord};
+use crate::rollout::wiring::RolloutSettings;
 use crate::snapshot::SnapshotKeys;
 
 const DAY: i64 = 86_400;
@@ -115,7 +117,8 @@ impl SimulatedRollout {
         change(&mut settings);
         let rehearser =
             Arc::new(rehearsed::Predictions(site.clone(), SnapshotKeys::new(Vec::new(), None, false)));
-        let rollout = Arc::clone(site.rollout.get_or_init(|| Rollout::rehearsed(settings, rehearser)));
+        settings.rehearser = Some(rehearser);
+        let rollout = Arc::clone(site.rollout.get_or_init(|| settings.open()));
         tokio::task::spawn_local(async move {
             tokio::join!(
                 rollout.staging.manage_slots(),

@@ -14,7 +14,7 @@ use std::time::Duration;
 use quartermaster_kit::provider::{
     Call, Configure, Declared as _, HostHello, HostOffer, Members, Schema, ValidationError,
 };
-use quartermaster_providers::provider::{ProviderSettings, command, probe};
+use quartermaster_providers::internal::{ProviderSettings, command, probe};
 use quartermaster_runtime::child::{Launch, Orphans};
 use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::cli::table;

@@ -20,7 +20,8 @@ use crate::commands::provider::{cached_schema, explained};
 use crate::commands::steps::StepsError;
 use crate::commands::steps::record::RunSecrets;
 use crate::commands::steps::session::Schemas;
-use crate::config::{Config, load_providers};
+use crate::config::loading::load_providers;
+use crate::config::settings::Config;
 
 /// Maximum size of a scenario or a file of variables.
 // limit: an HCL scenario: {bytes}

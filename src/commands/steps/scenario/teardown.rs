@@ -22,7 +22,7 @@ use crate::commands::steps::StepsError;
 use crate::commands::steps::output::{RunEvent, RunOutput};
 use crate::commands::steps::record::RunHeader;
 use crate::commands::steps::session::{INCOMPLETE, Schemas, UndoOverride};
-use crate::config::Config;
+use crate::config::settings::Config;
 
 /// The teardowns of a scenario, and what they need.
 #[derive(Debug)]

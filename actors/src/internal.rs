@@ -1,7 +1,5 @@
 //! What our packages share only with each other. Any release may change or remove it.
 
-mod settings;
-
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
@@ -10,11 +8,10 @@ use std::time::Duration;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::helper::HelperReply;
 use quartermaster_runtime::config::Faults;
-use quartermaster_runtime::supervise::AskError;
 
-pub use self::settings::*;
 use crate::election::ElectionHandle;
-use crate::fleet::{FleetHandle, HostQuery};
+pub use crate::fleet::handle::FleetQueries;
+pub use crate::fleet::view::{FailureGroup, FleetOverview, HostPage, HostQuery, HostView};
 pub use crate::host::provider_steps::step_of_server;
 pub use crate::host::reply_check::key_problem;
 use crate::host::{ReplyCheck, SiteSteps};
@@ -22,14 +19,18 @@ pub use crate::journal::origin::MOVED_FILE;
 pub use crate::link::seams::*;
 use crate::link::{LinkHandle, Servers};
 use crate::model::RehearsalReason;
+pub use crate::model::reason::FailureReason;
+pub use crate::model::states::{STATE_GROUPS, state_group};
 pub use crate::rehearsal::programs::SitePrograms;
 use crate::rehearsal::{RehearsalSite, Rehearser};
-use crate::rollout::{EarlierDigests, RehearsalPort, Rollout, RolloutSettings, UnixMillis};
+pub use crate::rollout::settings::{RenewalSettings, StagingSettings};
+pub use crate::rollout::wiring::RolloutSettings;
+use crate::rollout::{Rollout, UnixMillis};
 pub use crate::rules::table::fuzz_inventory;
 use crate::rules::{Rules, RulesSite};
 use crate::vault::KnownNetwork;
 
-/// Like [`Rehearser::new`], with any resolver, the site's programs, and our link to these brokers.
+/// `brokers` are those where the site listens for servers in provisioning mode, and `link` is connected to them.
 pub fn rehearser(
     site: RehearsalSite,
     programs: SitePrograms,
@@ -50,27 +51,9 @@ pub fn open_rules(
     Rules::read(path, table, site, steps.templates().cloned().collect())
 }
 
-/// Like [`FleetHandle::forget_all`]. Also returns the servers that it has left out.
-pub async fn forget_matching(
-    fleet: &FleetHandle,
-    query: HostQuery,
-) -> Result<(usize, Vec<Identity>), AskError> {
-    fleet.forget_matching(query).await
-}
-
 /// Whether another instance has just tried to become the leader, or is it.
 pub fn has_successor(election: &ElectionHandle) -> bool {
     election.has_successor()
-}
-
-/// Like [`Rollout::rehearsed`], with the keys that [`RolloutSettings`] has no fields for.
-pub fn rollout(
-    settings: RolloutSettings,
-    added: &AddedSettings,
-    rehearser: Arc<dyn RehearsalPort>,
-    earlier_digests: EarlierDigests,
-) -> Arc<Rollout> {
-    Rollout::build(settings, added.renewal.clone(), Some(rehearser), earlier_digests)
 }
 
 /// Like [`ReplyCheck::new`], for a site that may have renewal on.

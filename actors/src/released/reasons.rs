@@ -1,0 +1,134 @@
+//! The reasons for which a server needs attention, or would fail after a call.
+
+use quartermaster_kit::named_enum;
+use quartermaster_proto::choria::Identity;
+use serde::{Deserialize, Serialize};
+
+use crate::fleet::Advice;
+use crate::internal as living;
+use crate::model::{HostState, RehearsalReason};
+
+named_enum! {
+    /// docs/reasons.md explains each.
+    #[derive(PartialOrd, Ord, Serialize, Deserialize)]
+    #[serde(rename_all = "snake_case")]
+    pub enum FailureReason {
+        NoReply = "no_reply",
+        WrongToken = "wrong_token",
+        Refused = "refused",
+        InvalidReply = "invalid_reply",
+        ExpiredJwt = "expired_jwt",
+        InvalidJwt = "invalid_jwt",
+        Helper = "helper",
+        UnfitReply = "unfit_reply",
+        Connection = "connection",
+        Csr = "csr",
+        KeyProof = "key_proof",
+        Signing = "signing",
+        Update = "update",
+        Step = "step",
+        StepUnknown = "step_unknown",
+        Undo = "undo",
+        Conflict = "conflict",
+        Duplicate = "duplicate",
+        CameBack = "came_back",
+        Busy = "busy",
+        Journal = "journal",
+        Internal = "internal",
+        Pending = "pending",
+        Unconfirmed = "unconfirmed",
+    }
+}
+
+impl From<living::FailureReason> for FailureReason {
+    /// A later reason counts as `Internal`.
+    fn from(reason: living::FailureReason) -> Self {
+        Self::from_name(reason.name()).unwrap_or(Self::Internal)
+    }
+}
+
+impl From<FailureReason> for living::FailureReason {
+    fn from(reason: FailureReason) -> Self {
+        Self::from_name(reason.name()).unwrap_or(Self::Internal)
+    }
+}
+
+impl FailureReason {
+    /// Reads the reason from a cause and its message, as releases up to 0.2.0 worded it.
+    pub fn of(cause: &str, error: &str) -> Self {
+        living::FailureReason::of(cause, error).into()
+    }
+
+    /// The reason of servers that need attention although no attempt has failed. A pending one was refused
+    /// its name, and an unconfirmed one was not seen after its restart.
+    pub const fn of_state(state: HostState) -> Option<Self> {
+        match state {
+            HostState::Pending => Some(Self::Pending),
+            HostState::Unconfirmed => Some(Self::Unconfirmed),
+            _ => None,
+        }
+    }
+
+    /// All names by which failures can be selected: reasons and causes.
+    pub fn selectors() -> impl Iterator<Item = &'static str> {
+        living::FailureReason::selectors()
+    }
+
+    pub fn detail(self, error: &str) -> String {
+        living::FailureReason::from(self).detail(error)
+    }
+
+    /// What to do about this server and others with the same reason.
+    pub fn remedy(self, host: &str) -> String {
+        living::FailureReason::from(self).remedy(host)
+    }
+
+    pub fn runbook(self) -> String {
+        living::FailureReason::from(self).runbook()
+    }
+}
+
+impl Advice {
+    pub fn new(reason: FailureReason, error: &str, host: &Identity) -> Self {
+        Self::about(reason.into(), reason.detail(error), host)
+    }
+}
+
+impl RehearsalReason {
+    /// The values of version 0.3.0, whose number is a part of this type. [`Self::EVERY`] has all.
+    pub const ALL: [Self;
+        [
+            "provisioning_jwt",
+            "broker_gone",
+            "other_token",
+            "caller_denied",
+            "call_refused",
+            "not_admitted",
+            "name_refused",
+            "rules_fail",
+            "would_defer",
+            "reply_unfit",
+            "cannot_sign",
+            "facts_unknown",
+            "route_unknown",
+            "helper_decides",
+            "not_rehearsed",
+        ]
+        .len()] = [
+        Self::ProvisioningJwt,
+        Self::BrokerGone,
+        Self::OtherToken,
+        Self::CallerDenied,
+        Self::CallRefused,
+        Self::NotAdmitted,
+        Self::NameRefused,
+        Self::RulesFail,
+        Self::WouldDefer,
+        Self::ReplyUnfit,
+        Self::CannotSign,
+        Self::FactsUnknown,
+        Self::RouteUnknown,
+        Self::HelperDecides,
+        Self::NotRehearsed,
+    ];
+}
