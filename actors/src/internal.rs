@@ -19,13 +19,15 @@ pub use crate::journal::origin::MOVED_FILE;
 pub use crate::link::seams::*;
 use crate::link::{LinkHandle, Servers};
 use crate::model::RehearsalReason;
+pub use crate::model::failure::{decider, shown_cause};
 pub use crate::model::reason::FailureReason;
+pub use crate::model::rehearsal::detail_for;
 pub use crate::model::states::{STATE_GROUPS, state_group};
 pub use crate::rehearsal::programs::SitePrograms;
 use crate::rehearsal::{RehearsalSite, Rehearser};
 pub use crate::rollout::settings::{RenewalSettings, StagingSettings};
 pub use crate::rollout::wiring::RolloutSettings;
-use crate::rollout::{Rollout, UnixMillis};
+use crate::rollout::{Decider, RehearsalPort, Rollout, UnixMillis};
 pub use crate::rules::table::fuzz_inventory;
 use crate::rules::{Rules, RulesSite};
 use crate::vault::KnownNetwork;
@@ -115,4 +117,10 @@ pub fn call_back_obstacle(network: &KnownNetwork, reply: &HelperReply) -> Option
 /// The same for each rule that gives such a reply to all of its servers.
 pub fn call_back_obstacles(rules: &Rules) -> Vec<String> {
     rules.call_back_obstacles()
+}
+
+/// Whether rules decide what servers get, and not a helper.
+pub fn has_rules(rollout: &Rollout) -> bool {
+    let decider = rollout.outlook.rehearser_for_records().map(RehearsalPort::decider);
+    matches!(decider, Some(Decider::Rules | Decider::RulesOverHttp))
 }

@@ -13,6 +13,7 @@ mod keys;
 mod pause;
 mod peers;
 mod removal;
+pub(crate) mod repeats;
 mod report;
 mod running;
 mod schema;

@@ -10,7 +10,9 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use quartermaster_actors::internal::{FailureReason, FleetOverview, HostPage, HostQuery, HostView};
+use quartermaster_actors::internal::{
+    FailureReason, FleetOverview, HostPage, HostQuery, HostView, has_rules,
+};
 use quartermaster_actors::journal::{AttemptRecord, ServerDetails};
 use quartermaster_actors::model::{AttemptResult, HostState, Rehearsal};
 use quartermaster_proto::choria::Identity;
@@ -241,6 +243,9 @@ pub struct HostsReport {
     /// Names of the pending hosts whose machine was removed, or may have been. Missing if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub removed: Vec<String>,
+    /// Whether rules decide what servers get. The cause and the step `helper` then stand for them.
+    #[serde(default)]
+    pub has_rules: bool,
 }
 
 /// State and history of a host.
@@ -265,6 +270,9 @@ pub struct HostReport {
     /// True if the machine that is pending under this name was removed, or may have been.
     #[serde(default)]
     pub removed: bool,
+    /// Whether rules decide what servers get. The cause and the step `helper` then stand for them.
+    #[serde(default)]
+    pub has_rules: bool,
 }
 
 impl HostReport {
@@ -351,7 +359,12 @@ async fn hosts(operator: Arc<Operator>, query: HostQuery) -> Result<HostsReport,
     }
 
     let removed = operator.removed_among(&page.hosts);
-    Ok(HostsReport { instance: operator.instance.clone(), page, removed })
+    Ok(HostsReport {
+        instance: operator.instance.clone(),
+        page,
+        removed,
+        has_rules: has_rules(&operator.rollout),
+    })
 }
 
 /// The servers whose credentials expire within `time`, such as `7d`.
@@ -390,6 +403,7 @@ async fn host(operator: Arc<Operator>, HostName { name }: HostName) -> Result<Ho
         history,
         details,
         rehearsal,
+        has_rules: has_rules(&operator.rollout),
     })
 }
 

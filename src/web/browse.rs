@@ -84,8 +84,8 @@ pub(super) async fn hosts(
 
     match site.state.ask("hosts", &query).await {
         Ok(found) => {
-            let failures = site.page_data().await.overview.problems;
-            let content = pages::hosts(&query, &failures, &pages::list(&query, &found), &visit.visitor);
+            let overview = site.page_data().await.overview;
+            let content = pages::hosts(&query, &overview, &pages::list(&query, &found), &visit.visitor);
             visit.page(StatusCode::OK, PageKind::Hosts, "Servers", &content).await
         }
         Err(error) => visit.error(&error).await,

@@ -29,7 +29,7 @@ impl FleetKeeper {
             }
         }
 
-        let problems = groups.into_iter().filter_map(|(reason, hosts)| {
+        let problems = groups.into_values().filter_map(|hosts| {
             // The example is the server that has had the problem longest, so that it doesn't change with each
             // attempt.
             let (host, failure) = *hosts.iter().min_by_key(|(host, failure)| (failure.since, *host))?;
@@ -37,7 +37,7 @@ impl FleetKeeper {
                 hosts: hosts.len(),
                 since_ms: whole_ms(now.saturating_duration_since(failure.since)),
                 example: host.clone(),
-                advice: Advice::about(reason, reason.detail(&failure.error), host),
+                advice: failure.advice(host),
             })
         });
         problems.collect()

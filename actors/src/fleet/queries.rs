@@ -22,6 +22,7 @@ use crate::fleet::view::{FailureGroup, FleetOverview, HostPage, HostQuery, HostV
 use crate::host::StopCycle;
 use crate::journal::{AttemptRecord, Clocks, LastCommand};
 use crate::model::HostState;
+use crate::model::failure::{decider, selected_cause};
 
 impl FleetKeeper {
     fn view(&self, identity: &Identity, entry: &RosterEntry, now: Instant) -> HostView {
@@ -77,7 +78,7 @@ impl FleetKeeper {
             failure: entry.last_failure().map(|failure| FailureView {
                 cause: failure.cause.to_string(),
                 error: failure.error.clone(),
-                advice: Advice::about(failure.reason(), failure.reason().detail(&failure.error), identity),
+                advice: failure.advice(identity),
                 ago_ms: since(failure.at),
                 helper: failure.helper.clone(),
             }),
@@ -99,9 +100,10 @@ impl FleetKeeper {
 
     /// A short explanation of the server's state, if its record has none.
     fn note(&self, entry: &RosterEntry, state: HostState) -> Option<String> {
+        let decider = decider(self.settings.cycles.helper.is_rules());
         let note = match entry.state {
             ServerState::Left { how: Departure::Told(LastCommand::ShutDown), .. } => {
-                "shut down at the helper's request"
+                return Some(format!("shut down by {decider}"));
             }
             ServerState::Left { how: Departure::Reported, .. } => {
                 "it reported that it is no longer in provisioning mode"
@@ -116,9 +118,9 @@ impl FleetKeeper {
             _ if state == HostState::Pending => return entry.refusal().map(|refusal| refusal.error.clone()),
             ServerState::Retrying { deferred: true, .. } => match entry.history.failure.as_deref() {
                 Some(failure) if !failure.error.is_empty() => {
-                    return Some(format!("deferred by the helper: {}", failure.error));
+                    return Some(format!("deferred by {decider}: {}", failure.error));
                 }
-                _ => "deferred by the helper",
+                _ => return Some(format!("deferred by {decider}")),
             },
             _ => return None,
         };
@@ -233,6 +235,7 @@ impl FleetKeeper {
 
         FleetOverview {
             problems,
+            has_rules: self.settings.cycles.helper.is_rules(),
             counts: self.recount.with(roster.counts()),
             oldest_waiting: roster.oldest_waiting().map(|(identity, since)| OldestWaiting {
                 identity: identity.clone(),
@@ -273,7 +276,7 @@ impl FleetKeeper {
     ) -> RetriedHosts {
         // The `undecided` ones are only counted. They have left changes on other systems that were not
         // undone, so an operator has to retry them one by one.
-        let (hosts, undecided) = self.roster().failing_for(cause, before, limit);
+        let (hosts, undecided) = self.roster().failing_for(selected_cause(cause), before, limit);
         for identity in &hosts {
             self.requeue(identity);
         }

@@ -12,6 +12,7 @@ use serde_json::{Map, Value};
 use utoipa::ToSchema;
 
 use crate::journal::HelperRecord;
+use crate::model::failure::selected_cause;
 use crate::model::reason::FailureReason;
 use crate::model::states::state_group;
 use crate::model::{AttemptResult, Counts, CredentialView, HostState};
@@ -149,7 +150,11 @@ impl HostQuery {
 
         self.state.is_none_or(|wanted| wanted == state)
             && self.any_of.is_none_or(|wanted| wanted.contains(&state))
-            && self.cause.as_deref().is_none_or(|wanted| causes.contains(&wanted) || Some(wanted) == of_state)
+            && self
+                .cause
+                .as_deref()
+                .map(selected_cause)
+                .is_none_or(|wanted| causes.contains(&wanted) || Some(wanted) == of_state)
             && self.text.as_ref().is_none_or(|text| identity.as_str().contains(text.as_str()))
             && self.pattern.as_ref().is_none_or(|pattern| identity.matches(pattern))
     }
@@ -374,6 +379,9 @@ pub struct FleetOverview {
     /// Hosts that fail, are pending or were not seen after their restart, grouped by reason. The most frequent comes first.
     #[serde(default)]
     pub problems: Vec<Problem>,
+    /// Whether rules decide what servers get. The cause `helper` then stands for them.
+    #[serde(default)]
+    pub has_rules: bool,
 }
 
 impl FleetOverview {
@@ -390,6 +398,7 @@ impl FleetOverview {
         let slowest = self.slowest_step.take().into_iter().chain(other.slowest_step);
         self.slowest_step = slowest.max_by_key(|slowest| slowest.took_ms);
 
+        self.has_rules |= other.has_rules;
         self.join_failures(other.failures);
         self.join_problems(other.problems);
     }
@@ -448,8 +457,8 @@ impl FailureGroup {
     fn problem(&self) -> Problem {
         let HostView { identity, failure, .. } = &self.example;
         let error = failure.as_ref().map_or("", |failure| &failure.error);
-        let reason = FailureReason::of(&self.cause, error);
-        let advice = Advice::about(reason, reason.detail(error), identity);
+        let reason = FailureReason::of_old_message(&self.cause, error);
+        let advice = Advice::about(reason, error.to_owned(), identity);
         Problem { hosts: self.hosts, since_ms: self.since_ms, example: identity.clone(), advice }
     }
 }

@@ -33,6 +33,7 @@ use super::provision::ServerData;
 use super::{Commitment, CycleContext, CycleEnd, CycleEvent, CycleReport, CycleStart, Features, Resume};
 use crate::journal::Intent;
 use crate::link::{AgentCall, ConflictFlag, LinkError};
+use crate::model::failure::Failure;
 use crate::model::{CallFailure, CycleError, CycleOutcome, RemoteAction, Step, WRONG_TOKEN};
 
 /// How long to wait for the first answer before the roster lets another cycle start in this one's place.
@@ -83,6 +84,8 @@ pub(super) struct Cycle {
 /// A failed attempt of a call.
 struct FailedAttempt {
     reason: String,
+    /// The message with which the server has refused.
+    refusal: Option<String>,
     can_retry: bool,
     kind: CallFailure,
     /// The request may have reached the server.
@@ -99,7 +102,7 @@ impl From<LinkError> for FailedAttempt {
             LinkError::TooLarge { .. } => (CallFailure::TooLarge, false),
             LinkError::Sign { .. } | LinkError::QueueFull => (CallFailure::Other, false),
         };
-        Self { reason: chain(&error), can_retry: error.can_retry(), kind, may_have_arrived }
+        Self { reason: chain(&error), refusal: None, can_retry: error.can_retry(), kind, may_have_arrived }
     }
 }
 
@@ -388,7 +391,7 @@ impl Cycle {
                 }
             }
 
-            let FailedAttempt { reason, can_retry, kind, may_have_arrived } =
+            let FailedAttempt { reason, refusal, can_retry, kind, may_have_arrived } =
                 match self.request(action, input).await? {
                     Ok(output) => return Ok(output),
                     Err(failed) => failed,
@@ -411,7 +414,10 @@ impl Cycle {
                 return Err(CycleError::Connection { step, reason, may_have_arrived: was_sent }.into());
             }
             if is_last || !can_retry {
-                return Err(CycleError::Call { step, tries: number, reason, kind }.into());
+                let error = CycleError::Call { step, tries: number, reason, kind };
+                let Some(refusal) = refusal else { return Err(error.into()) };
+                let failure = Failure::new(error.reason(), "the server refused").in_call(step, number);
+                return Err(self.failed(error, failure.quoting(Some(&refusal))));
             }
 
             let reason = escape_bounded(&reason, MAX_REASON);
@@ -505,10 +511,15 @@ impl Cycle {
         }
     }
 
-    /// The error for a provisioning token that was refused.
-    pub(super) fn token_refused(&self, refusal: TokenRefusal) -> CycleError {
-        self.progress.note_token_refusal(refusal.reason.into());
-        CycleError::Token(refusal.message)
+    /// Notes the parts of a failure that its released type has no fields for.
+    pub(super) fn failed(&self, error: CycleError, failure: Failure) -> CycleStop {
+        self.progress.note_failure(&error, failure);
+        error.into()
+    }
+
+    pub(super) fn token_refused(&self, refusal: TokenRefusal) -> CycleStop {
+        let failure = Failure::new(refusal.reason.into(), &refusal.message);
+        self.failed(CycleError::Token(refusal.message), failure)
     }
 
     /// Handles an error reply or an invalid reply.
@@ -532,7 +543,9 @@ impl Cycle {
             }
             error => (CallFailure::InvalidReply, format!("invalid reply: {}", chain(error)), true),
         };
-        Ok(FailedAttempt { reason, can_retry, kind, may_have_arrived: false })
+        let refusal =
+            if let RpcError::Refused { message, .. } = error { Some(message.clone()) } else { None };
+        Ok(FailedAttempt { reason, refusal, can_retry, kind, may_have_arrived: false })
     }
 }
 

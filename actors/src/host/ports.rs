@@ -19,6 +19,7 @@ use crate::helper::{FailedRun, HelperError, HelperHandle, HelperRun, RunHelper};
 use crate::journal::HelperRecord;
 use crate::link::{AgentCall, LinkError, LinkHandle};
 use crate::model::RetryRule;
+use crate::model::failure::Failure;
 use crate::model::reason::FailureReason;
 use crate::rules::Rules;
 use crate::vault::{IssuedCertificate, SealedKey, VaultError, VaultHandle};
@@ -69,6 +70,8 @@ pub struct HelperAnswer {
     pub decision: Result<Box<HelperReply>, HelperFailure>,
     /// Details of the helper process; `None` if none was started.
     pub run: Option<HelperRecord>,
+    /// The parts of the message in `decision`, if the helper has run and failed.
+    pub(crate) failure: Option<Failure>,
 }
 
 /// Why the helper returned no decision.
@@ -128,12 +131,31 @@ fn answer_of(result: Result<HelperRun, FailedRun>) -> HelperAnswer {
                 took_ms: whole_ms(run.took),
                 stderr: run.stderr_tail,
             };
-            HelperAnswer { decision: Ok(Box::new(run.reply)), run: Some(record) }
+            HelperAnswer { decision: Ok(Box::new(run.reply)), run: Some(record), failure: None }
         }
-        Err(FailedRun { error, took }) => {
-            HelperAnswer { run: failed_run(&error, took), decision: Err(HelperFailure::from(&error)) }
-        }
+        Err(FailedRun { error, took }) => HelperAnswer {
+            run: failed_run(&error, took),
+            decision: Err(HelperFailure::from(&error)),
+            failure: failure_of(&error),
+        },
     }
+}
+
+/// Leaves out the helper's command, and keeps its last words apart. `None` if our own message says most.
+fn failure_of(error: &HelperError) -> Option<Failure> {
+    let last_line = error.stderr().last().cloned();
+    let (what, foreign) = match error {
+        HelperError::Exited { code, .. } => (format!("exited with status {code}"), last_line),
+        HelperError::Killed { signal, .. } => (format!("was killed by signal {signal}"), last_line),
+        HelperError::Silent { .. } => ("wrote no reply".to_owned(), last_line),
+        HelperError::Provider { source, .. } => ("returned no decision".to_owned(), Some(chain(source))),
+        // Its last line is from before the trouble, and the attempt shows it.
+        HelperError::TimedOut { after, .. } => {
+            (format!("was stopped: it did not finish within {}", rounded(*after)), None)
+        }
+        _ => return None,
+    };
+    Some(Failure::new(FailureReason::Helper, &format!("the helper {what}")).quoting(foreign.as_deref()))
 }
 
 /// Describes a failed helper run; `None` if no process was started.
@@ -169,11 +191,12 @@ pub struct TokenRefusal {
 
 impl From<VaultError> for TokenRefusal {
     fn from(error: VaultError) -> Self {
-        let reason = match error {
-            VaultError::Verify(TokenError::Expired { .. }) => FailureReason::ExpiredJwt,
-            _ => FailureReason::InvalidJwt,
+        let (reason, message) = match error {
+            VaultError::Verify(why @ TokenError::Expired { .. }) => (FailureReason::ExpiredJwt, chain(&why)),
+            VaultError::Verify(why) => (FailureReason::InvalidJwt, chain(&why)),
+            other => (FailureReason::InvalidJwt, chain(&other)),
         };
-        Self { reason: reason.into(), message: chain(&error) }
+        Self { reason: reason.into(), message }
     }
 }
 

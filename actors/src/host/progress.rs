@@ -12,8 +12,8 @@ use quartermaster_kit::time::whole_ms;
 use quartermaster_providers::steps::LedgerRecord;
 
 use crate::journal::{AttemptRecord, Clocks, HelperRecord, ServerDetails, StepRecord};
-use crate::model::reason::FailureReason;
-use crate::model::{AttemptResult, CycleOutcome, Step};
+use crate::model::failure::Failure;
+use crate::model::{AttemptResult, CycleError, CycleOutcome, Step};
 
 /// Maximum number of recorded steps. Each step is recorded once, and there are fewer than that.
 const MAX_STEPS: usize = 32;
@@ -62,8 +62,8 @@ struct ProgressData {
     provider_steps: Vec<StepProgress>,
     helper: Option<HelperRecord>,
     details: Option<ServerDetails>,
-    /// Why the server's provisioning token was refused. The cycle's error only has the message.
-    token_refusal: Option<FailureReason>,
+    /// The latest failure about which the cycle knows more than its error can hold: as the error has it, and in full.
+    failure: Option<(Failure, Failure)>,
     /// How the cycle would have ended if it had not put its server back.
     put_back: Option<CycleOutcome>,
 }
@@ -154,12 +154,14 @@ impl CycleProgress {
         self.lock().helper = helper;
     }
 
-    pub(super) fn note_token_refusal(&self, reason: FailureReason) {
-        self.lock().token_refusal = Some(reason);
+    pub(super) fn note_failure(&self, error: &CycleError, failure: Failure) {
+        self.lock().failure = Some((Failure::of(error), failure));
     }
 
-    pub(crate) fn token_refusal(&self) -> Option<FailureReason> {
-        self.lock().token_refusal
+    /// All that is known about this failure. `None` if the cycle has noted another one, and has got past that.
+    pub(crate) fn failure(&self, of_error: Option<&Failure>) -> Option<Failure> {
+        let (known_as, failure) = self.lock().failure.clone()?;
+        (Some(&known_as) == of_error).then_some(failure)
     }
 
     pub(super) fn note_put_back(&self, instead_of: CycleOutcome) {

@@ -74,10 +74,7 @@ impl Cycle {
         let inventory = self.server.inventory.as_ref().map(|inventory| inventory.raw.get().to_owned());
         let lookup = self.context.helper.look_up(self.server_input(inventory.unwrap_or_default())?);
         let found = self.unless_stopped(lookup).await?;
-        self.server.row = found.map_err(|reason| CycleError::Helper {
-            reason: format!("the rules failed: {reason}"),
-            retry: RetryRule::Backoff,
-        })?;
+        self.server.row = found.map_err(|reason| self.undecided(&reason, RetryRule::Backoff, None))?;
         Ok(())
     }
 

@@ -35,6 +35,7 @@ use super::ports::{HelperAnswer, HelperFailure};
 use super::{Material, ReplyRecipient, Resume};
 use crate::admission::Applicant;
 use crate::journal::ServerDetails;
+use crate::model::failure::{Failure, decider};
 use crate::model::{
     CONFIGURE, CallFailure, CycleError, CycleOutcome, GEN25519, GENCSR, INVENTORY, JWT, RESTART,
     RemoteAction, RetryRule, SHUTDOWN, Step, UPDATE,
@@ -308,7 +309,7 @@ impl Cycle {
         self.enter(Step::Helper)?;
         let input = self.helper_input()?;
         let run = self.context.helper.run_on(self.identity.clone(), input);
-        let HelperAnswer { decision, run } =
+        let HelperAnswer { decision, run, failure } =
             self.unless_stopped(run.instrument(info_span!("step", step = "helper"))).await?;
         self.progress.note_helper(run);
 
@@ -316,8 +317,7 @@ impl Cycle {
             Ok(decision) => Arc::<HelperReply>::from(decision),
             Err(HelperFailure::Paused) => return Err(CycleOutcome::Interrupted.into()),
             Err(HelperFailure::Failed { reason, retry }) => {
-                let who = if self.context.helper.is_rules() { "the rules" } else { "the helper" };
-                return Err(CycleError::Helper { reason: format!("{who} failed: {reason}"), retry }.into());
+                return Err(self.undecided(&reason, retry, failure));
             }
         };
 
@@ -326,6 +326,14 @@ impl Cycle {
         }
         self.decision = Some(Arc::clone(&decision));
         Ok(decision)
+    }
+
+    /// Ends the cycle because the rules or the helper have failed.
+    pub(super) fn undecided(&self, why: &str, retry: RetryRule, failure: Option<Failure>) -> CycleStop {
+        let reason = format!("{} failed: {why}", decider(self.context.helper.is_rules()));
+        let error = CycleError::Helper { reason, retry };
+        let failure = failure.unwrap_or_else(|| Failure::new(error.reason(), why));
+        self.failed(error, failure)
     }
 
     fn helper_input(&self) -> Result<HelperInput, CycleStop> {

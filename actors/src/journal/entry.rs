@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use super::attempts::{HelperRecord, StepRecord};
+use crate::model::failure::Failure;
 use crate::model::reason::FailureReason;
 
 /// The start of a cycle.
@@ -73,6 +74,9 @@ pub struct AttemptFailure<T> {
     pub reason: Option<crate::model::FailureReason>,
     /// The full error message, limited in length and without control characters.
     pub error: String,
+    /// The parts of the message. Missing if it has none, or is from an earlier release.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) parts: Option<Failure>,
     #[serde(rename = "at_ms")]
     pub at: T,
     /// Time of the first of the consecutive failures with this cause.
@@ -88,6 +92,7 @@ impl<T: Copy> AttemptFailure<T> {
             cause: Cow::Borrowed(cause),
             reason: reason.map(Into::into),
             error,
+            parts: None,
             at,
             since: at,
             helper: None,
@@ -116,11 +121,12 @@ impl<T: Copy> ServerHistory<T> {
             lost: self.lost,
             failing_since: self.failing_since.map(&convert),
             failure: self.failure.map(|failure| {
-                let AttemptFailure { cause, reason, error, at, since, helper } = *failure;
+                let AttemptFailure { cause, reason, error, parts, at, since, helper } = *failure;
                 Box::new(AttemptFailure {
                     cause,
                     reason,
                     error,
+                    parts,
                     at: convert(at),
                     since: convert(since),
                     helper,

@@ -152,7 +152,7 @@ fn add_reason(server: &mut Value) -> Option<()> {
         return None;
     }
 
-    let reason = FailureReason::of(cause, failure.get("error")?.as_str()?);
+    let reason = FailureReason::of_old_message(cause, failure.get("error")?.as_str()?);
     failure.insert("reason".to_owned(), reason.name().into());
     Some(())
 }

@@ -2,12 +2,14 @@
 //! either.
 
 mod attendance;
+pub(crate) mod failure;
 mod keys;
 mod link;
+mod old_messages;
 mod outcome;
 mod pause;
 pub(crate) mod reason;
-mod rehearsal;
+pub(crate) mod rehearsal;
 mod result;
 mod rollout;
 pub(crate) mod states;

@@ -11,7 +11,7 @@ use crate::model::reason::FailureReason;
 use crate::model::{AttemptResult, Step};
 
 /// Maximum length of an error message, in characters.
-const MAX_ERROR: usize = 500;
+pub(super) const MAX_ERROR: usize = 500;
 
 /// How a cycle ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -263,7 +263,7 @@ pub enum CycleError {
     RestartLost,
 }
 
-fn attempts(count: u32) -> String {
+pub(super) fn attempts(count: u32) -> String {
     if count == 1 { "1 attempt".to_owned() } else { format!("{count} attempts") }
 }
 

@@ -7,6 +7,7 @@
 use quartermaster_kit::named_enum;
 use serde::{Deserialize, Serialize};
 
+use super::failure::RULES;
 use super::{CycleOutcome, HostState};
 
 /// Where the packages install the page that has a section for each reason.
@@ -52,6 +53,8 @@ named_enum! {
         /// The helper ended with an error, took longer than `helper_timeout`, or wrote an invalid reply, or
         /// the rules failed. `quartermaster helper test --identity NAME` runs it as the service does. If it
         /// works by hand but not as a service, the restrictions of the systemd unit are the likely cause.
+        ///
+        /// On a site with rules, screens call this reason `rules`. `--cause` takes both names.
         Helper = "helper",
         /// The helper returned no configuration, a reply that is too large for the broker, or one with which
         /// the server would not come into service. `quartermaster helper test --identity NAME` says what is
@@ -127,38 +130,6 @@ named_enum! {
 }
 
 impl FailureReason {
-    /// Reads the reason from a cause and its message, as releases up to 0.2.0 worded it. This is only for
-    /// their journals and replies: today's failures are stored with their reason.
-    pub fn of(cause: &str, error: &str) -> Self {
-        match cause {
-            "token" if error.contains("token is expired") => Self::ExpiredJwt,
-            "token" => Self::InvalidJwt,
-            "empty_configuration" => Self::UnfitReply,
-            "server_token" | "certificate" | "seal_key" => Self::Signing,
-            _ => Self::from_name(cause).unwrap_or_else(|| Self::of_call(error)),
-        }
-    }
-
-    fn of_call(error: &str) -> Self {
-        let Some((step, why)) = error.split_once(": ") else { return Self::Internal };
-
-        let is_invalid_reply = why.starts_with("invalid reply")
-            || why.starts_with("the reply is invalid")
-            || step.ends_with("invalid reply");
-
-        if why.starts_with("no reply") {
-            Self::NoReply
-        } else if why.starts_with("the server refused") {
-            if why.contains(WRONG_TOKEN) { Self::WrongToken } else { Self::Refused }
-        } else if is_invalid_reply {
-            Self::InvalidReply
-        } else if why.starts_with("the request has") {
-            Self::UnfitReply
-        } else {
-            Self::Internal
-        }
-    }
-
     /// The reason of servers that need attention although no attempt has failed. A pending one was refused
     /// its name, and an unconfirmed one was not seen after its restart.
     pub const fn of_state(state: HostState) -> Option<Self> {
@@ -171,24 +142,7 @@ impl FailureReason {
 
     /// All names by which failures can be selected: reasons and causes.
     pub fn selectors() -> impl Iterator<Item = &'static str> {
-        Self::ALL.into_iter().map(Self::name).chain(CycleOutcome::labels())
-    }
-
-    /// Shortens the message for display, and puts what has happened first.
-    pub fn detail(self, error: &str) -> String {
-        let Some((step, why)) = error.split_once(": ") else { return error.to_owned() };
-
-        match self {
-            Self::NoReply | Self::WrongToken | Self::Refused | Self::InvalidReply => {
-                format!("{} ({step})", why.trim_start_matches("the server refused: "))
-            }
-            Self::ExpiredJwt | Self::InvalidJwt => why
-                .trim_start_matches("failed to verify the provisioning token: ")
-                .replacen("token is expired: it ended", "expired", 1),
-            Self::Csr | Self::UnfitReply | Self::KeyProof => why.to_owned(),
-            Self::Helper => helper_detail(why),
-            _ => error.to_owned(),
-        }
+        Self::ALL.into_iter().map(Self::name).chain(CycleOutcome::labels()).chain([RULES])
     }
 
     /// What to do about this server and others with the same reason. A command comes last in its text, so
@@ -224,19 +178,6 @@ impl FailureReason {
 
     pub fn runbook(self) -> String {
         format!("{RUNBOOK}#{}", self.name())
-    }
-}
-
-/// Shortens a failure of the helper, the site's program that decides what a server gets. Leaves out its
-/// command. If it has exited with a message, that message comes first.
-fn helper_detail(why: &str) -> String {
-    let Some((_command, ending)) = why.strip_prefix("helper `").and_then(|rest| rest.split_once("` ")) else {
-        return why.to_owned();
-    };
-
-    match ending.split_once("; last line on standard error: ") {
-        Some((exit, line)) if exit.starts_with("exited") => format!("{line} (the helper {exit})"),
-        _ => format!("the helper {ending}"),
     }
 }
 

@@ -275,6 +275,9 @@ pub struct Rehearsal {
     pub reason: Option<RehearsalReason>,
     /// The same in words, with `NAME` for the name of the host. Empty without a reason.
     pub detail: String,
+    /// Where `NAME` in `detail` stands for the host, in bytes. Elsewhere it is a part of the message.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    name_at: Vec<usize>,
     /// The known differences. A host that has some is out of date, whatever the result.
     pub changes: Vec<PartChange>,
 }
@@ -289,7 +292,23 @@ impl Rehearsal {
             Some(_) => RehearsalResult::Unknown,
             None => RehearsalResult::Same,
         };
-        Self { result, reason, detail: detail.unwrap_or_default(), changes }
+        Self { result, reason, detail: detail.unwrap_or_default(), name_at: Vec::new(), changes }
+    }
+
+    /// Replaces the server's name, so that servers with the same problem form one group.
+    pub(crate) fn without_name(mut self, name: &str) -> Self {
+        let is_part_of_name = |c: char| c.is_alphanumeric() || matches!(c, '.' | '-' | '_');
+
+        for word in std::mem::take(&mut self.detail).split_inclusive(|c| !is_part_of_name(c)) {
+            match word.strip_prefix(name) {
+                Some(rest) if !rest.starts_with(is_part_of_name) => {
+                    self.name_at.push(self.detail.len());
+                    self.detail.extend([NAME, rest]);
+                }
+                _ => self.detail.push_str(word),
+            }
+        }
+        self
     }
 
     pub(crate) fn not_yet() -> Self {
@@ -322,6 +341,20 @@ impl Rehearsal {
         lines.extend(self.changes.iter().map(PartChange::to_string));
         lines
     }
+}
+
+const NAME: &str = "NAME";
+
+/// The detail of a rehearsal as it was found for this server.
+pub fn detail_for(rehearsal: &Rehearsal, host: &str) -> String {
+    let mut detail = rehearsal.detail.clone();
+    for &start in rehearsal.name_at.iter().rev() {
+        let place = start..start.saturating_add(NAME.len());
+        if detail.get(place.clone()) == Some(NAME) {
+            detail.replace_range(place, host);
+        }
+    }
+    detail
 }
 
 /// Hosts whose rehearsals have found the same.

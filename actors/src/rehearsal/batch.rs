@@ -112,8 +112,11 @@ impl<'a> RehearsalBatch<'a> {
         ];
 
         let finding = gravest(findings.into_iter().flatten());
-        let finding = finding.map(|(reason, detail)| (reason, without_name(&detail, server.name)));
-        Rehearsal::new(finding, server.changes)
+        let finding = finding.map(|(reason, detail)| (reason, escape_bounded(&detail, usize::MAX)));
+        let mut found = Rehearsal::new(finding, server.changes).without_name(server.name.as_str());
+        // Cutting it earlier would let the length of the name decide the group.
+        found.detail = escape_bounded(&found.detail, MAX_DETAIL);
+        found
     }
 
     fn load_server<'c>(&self, case: &'c RehearsalCase) -> RehearsedServer<'c> {
@@ -514,18 +517,6 @@ fn failure(error: &CycleError) -> Finding {
         CycleError::Csr(why) => (Reason::NameRefused, format!("would get no certificate: {why}")),
         other => (Reason::ReplyUnfit, other.to_string()),
     }
-}
-
-/// Replaces the server's name, so that servers with the same problem form one group.
-fn without_name(detail: &str, name: &Identity) -> String {
-    let is_part_of_name = |c: char| c.is_alphanumeric() || matches!(c, '.' | '-' | '_');
-    let replace = |word: &str| match word.strip_prefix(name.as_str()) {
-        Some(rest) if !rest.starts_with(is_part_of_name) => format!("NAME{rest}"),
-        _ => word.to_owned(),
-    };
-    let replaced: String = detail.split_inclusive(|c| !is_part_of_name(c)).map(replace).collect();
-
-    escape_bounded(&replaced, MAX_DETAIL)
 }
 
 /// Failures sort before unknown results. One that forbids even a last call must not be hidden by another.

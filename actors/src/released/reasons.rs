@@ -56,7 +56,7 @@ impl From<FailureReason> for living::FailureReason {
 impl FailureReason {
     /// Reads the reason from a cause and its message, as releases up to 0.2.0 worded it.
     pub fn of(cause: &str, error: &str) -> Self {
-        living::FailureReason::of(cause, error).into()
+        living::FailureReason::of_old_message(cause, error).into()
     }
 
     /// The reason of servers that need attention although no attempt has failed. A pending one was refused
@@ -74,8 +74,21 @@ impl FailureReason {
         living::FailureReason::selectors()
     }
 
+    /// Shortens the message for display, and puts what has happened first.
     pub fn detail(self, error: &str) -> String {
-        living::FailureReason::from(self).detail(error)
+        let Some((step, why)) = error.split_once(": ") else { return error.to_owned() };
+
+        match self {
+            Self::NoReply | Self::WrongToken | Self::Refused | Self::InvalidReply => {
+                format!("{} ({step})", why.trim_start_matches("the server refused: "))
+            }
+            Self::ExpiredJwt | Self::InvalidJwt => why
+                .trim_start_matches("failed to verify the provisioning token: ")
+                .replacen("token is expired: it ended", "expired", 1),
+            Self::Csr | Self::UnfitReply | Self::KeyProof => why.to_owned(),
+            Self::Helper => helper_detail(why),
+            _ => error.to_owned(),
+        }
     }
 
     /// What to do about this server and others with the same reason.
@@ -85,6 +98,19 @@ impl FailureReason {
 
     pub fn runbook(self) -> String {
         living::FailureReason::from(self).runbook()
+    }
+}
+
+/// Shortens a failure of the helper, the site's program that decides what a server gets. Leaves out its
+/// command. If it has exited with a message, that message comes first.
+fn helper_detail(why: &str) -> String {
+    let Some((_command, ending)) = why.strip_prefix("helper `").and_then(|rest| rest.split_once("` ")) else {
+        return why.to_owned();
+    };
+
+    match ending.split_once("; last line on standard error: ") {
+        Some((exit, line)) if exit.starts_with("exited") => format!("{line} (the helper {exit})"),
+        _ => format!("the helper {ending}"),
     }
 }
 

@@ -205,7 +205,7 @@ impl HelperPort for FakeHelper {
                 took_ms: u64::try_from(helper.takes.as_millis()).unwrap_or(u64::MAX),
                 stderr: vec!["a made-up line".to_owned()],
             };
-            HelperAnswer { decision, run: Some(record) }
+            HelperAnswer { decision, run: Some(record), failure: None }
         })
     }
 }

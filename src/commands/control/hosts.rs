@@ -5,7 +5,7 @@
 use std::fmt::Write as _;
 
 use comfy_table::{Cell, Color, ColumnConstraint};
-use quartermaster_actors::internal::HostView;
+use quartermaster_actors::internal::{HostView, shown_cause};
 use quartermaster_actors::journal::AttemptRecord;
 use quartermaster_actors::model::{CredentialView, HostState, Step};
 use quartermaster_runtime::cli::screen::Terminal;
@@ -15,8 +15,8 @@ use quartermaster_runtime::internal::{fitted, wrap};
 
 use super::admission;
 use super::ask::InstanceReplies;
-use super::repeats::ShownTexts;
 use super::show::{readable, span};
+use crate::operate::repeats::ShownTexts;
 use crate::operate::{HostReport, HostsReport};
 
 /// The positions of the columns of `hosts` that are hidden if they would say nothing.
@@ -156,7 +156,7 @@ pub(super) fn host(report: &HostReport) -> String {
         attempts.reverse();
     }
     for record in attempts {
-        attempt(&mut out, record, report.came_back_before(record));
+        attempt(&mut out, record, report);
     }
     out
 }
@@ -216,7 +216,7 @@ fn now_in_fleet(out: &mut String, now: &HostView, is_removed: bool) {
 }
 
 /// Appends a paragraph on one attempt, with its steps and what the helper has printed.
-fn attempt(out: &mut String, attempt: &AttemptRecord, came_back: bool) {
+fn attempt(out: &mut String, attempt: &AttemptRecord, report: &HostReport) {
     let _ = writeln!(
         out,
         "\nattempt {} (cycle {}) of {}: {} after {}",
@@ -227,7 +227,7 @@ fn attempt(out: &mut String, attempt: &AttemptRecord, came_back: bool) {
         span(attempt.took_ms)
     );
 
-    if came_back {
+    if report.came_back_before(attempt) {
         out.push_str("  it came back to provisioning mode after the attempt before\n");
     }
     if let Some(error) = &attempt.error {
@@ -245,13 +245,19 @@ fn attempt(out: &mut String, attempt: &AttemptRecord, came_back: bool) {
             } else {
                 step.error.clone().unwrap_or_default()
             };
-            table.add_row([step.step.clone(), step.tries.to_string(), span(step.took_ms), error]);
+            table.add_row([
+                shown_cause(&step.step, report.has_rules).to_owned(),
+                step.tries.to_string(),
+                span(step.took_ms),
+                error,
+            ]);
         }
         let _ = writeln!(out, "{}", fitted(table, usize::MAX));
     }
 
     if let Some(helper) = &attempt.helper {
-        let _ = writeln!(out, "  helper: {} after {}", helper.ending, span(helper.took_ms));
+        let who = shown_cause(Step::Helper.name(), report.has_rules);
+        let _ = writeln!(out, "  {who}: {} after {}", helper.ending, span(helper.took_ms));
         for line in &helper.stderr {
             let _ = writeln!(out, "  | {line}");
         }

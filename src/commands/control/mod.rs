@@ -11,7 +11,6 @@ mod candidate;
 mod diff;
 mod hosts;
 mod input;
-mod repeats;
 mod reprovision;
 mod route;
 mod show;

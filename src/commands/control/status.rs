@@ -5,16 +5,16 @@
 //! verdicts; `operate::verdict` draws them.
 
 use quartermaster_actors::fleet::{CANNOT_CONFIRM, Problem};
-use quartermaster_actors::internal::FleetOverview;
+use quartermaster_actors::internal::{FleetOverview, shown_cause};
 use quartermaster_actors::model::{HostState, RolloutView};
 use quartermaster_runtime::cli::screen::{ProblemRow, Screen, Terminal};
 use quartermaster_runtime::clock::{now, rfc3339};
 use quartermaster_runtime::page;
 
 use super::ask::InstanceReplies;
-use super::repeats::ShownTexts;
 use super::show::{each, problems, readable, span};
 use super::verdict::{JudgedSite, sites};
+use crate::operate::repeats::ShownTexts;
 use crate::operate::{Finding, FindingKind, FindingLevel, StatusReply, StatusReport, counts_of, servers};
 
 /// The rows below the screen, for the prompt or the footer of `watch`.
@@ -85,7 +85,8 @@ fn screen(JudgedSite { replies, overview, verdict, .. }: &JudgedSite) -> Screen 
         (shown.add(&text), finding.remedy.clone())
     };
     let troubles = troubles.into_iter().map(trouble).collect();
-    let problems = overview.problems.iter().map(|problem| row(problem.clone(), &shown)).collect();
+    let problems =
+        overview.problems.iter().map(|problem| row(problem.clone(), &shown, overview.has_rules)).collect();
 
     let remark = |finding: &Finding| ("note", format!("{} → {}", shown.add(&finding.text), finding.remedy));
     let mut lines: Vec<_> = remarks.into_iter().map(remark).collect();
@@ -126,11 +127,15 @@ fn counts_line(overview: &FleetOverview) -> String {
     counts.join("   ")
 }
 
-fn row(Problem { hosts, since_ms, example, advice }: Problem, shown: &ShownTexts) -> ProblemRow {
+fn row(
+    Problem { hosts, since_ms, example, advice }: Problem,
+    shown: &ShownTexts,
+    has_rules: bool,
+) -> ProblemRow {
     let name = example.as_str().split('.').next().unwrap_or_default();
     ProblemRow {
         count: hosts,
-        labels: [advice.reason, page::span(since_ms / 1000)],
+        labels: [shown_cause(&advice.reason, has_rules).to_owned(), page::span(since_ms / 1000)],
         example: shown.shortened(&format!("{name}: {}", advice.detail)),
         remedy: advice.remedy,
     }

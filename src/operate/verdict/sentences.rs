@@ -1,6 +1,6 @@
 //! What each reason means, in an operator's words. A headline has these instead of the message of one server.
 
-use quartermaster_actors::internal::FailureReason;
+use quartermaster_actors::internal::{FailureReason, decider};
 use quartermaster_actors::model::RehearsalReason;
 
 use super::{by_number, servers};
@@ -14,7 +14,7 @@ pub(super) fn failing(reason: FailureReason, count: usize, has_rules: bool) -> S
     let were = by_number(count, "was", "were");
     let have = by_number(count, "has", "have");
     let their = by_number(count, "its", "their");
-    let decider = if has_rules { "the rules" } else { "the helper" };
+    let decider = decider(has_rules);
 
     match reason {
         Reason::NoReply => format!("{who} stopped answering"),

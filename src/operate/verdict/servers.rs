@@ -5,7 +5,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use quartermaster_actors::internal::FailureReason;
+use quartermaster_actors::internal::{FailureReason, detail_for};
 use quartermaster_actors::model::{Counts, FleetOutlook, HostState, RehearsalGroup, RehearsalReason};
 
 use super::{Finding, FindingKind, FindingLevel, SiteReports, StatusReport, by_number, sentences, servers};
@@ -149,7 +149,7 @@ impl<'a> ServerFigures<'a> {
 
     fn would_fail(&self, group: &RehearsalGroup) -> Finding {
         let example = group.names.first().map_or("NAME", String::as_str);
-        let cause = group.rehearsal.detail.replace("NAME", example);
+        let cause = detail_for(&group.rehearsal, example);
         let summary = format!("{} cannot be renewed", servers(group.hosts));
         let text = format!("{summary}, such as {example}: {cause}");
 

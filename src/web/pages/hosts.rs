@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 
 use maud::Markup;
 use maud::html;
-use quartermaster_actors::fleet::{FailureView, Problem};
-use quartermaster_actors::internal::{HostQuery, HostView};
+use quartermaster_actors::fleet::FailureView;
+use quartermaster_actors::internal::{FleetOverview, HostQuery, HostView, shown_cause};
 use quartermaster_actors::journal::{AttemptRecord, HelperRecord, ServerDetails};
 use quartermaster_actors::model::HostState;
 use quartermaster_runtime::page::{Text, clock, count, in_url, remedy, short_span, span, with_code};
@@ -23,10 +23,10 @@ use crate::operate::{ButtonPlace, HostReport, HostsReport};
 use crate::web::access::Visitor;
 use crate::web::sessions::LoginSession;
 
-/// The page with its filters. `failures` contains the causes to choose from.
+/// The page with its filters. `overview` contains the causes to choose from.
 pub(in crate::web) fn hosts(
     search: &HostQuery,
-    failures: &[Problem],
+    overview: &FleetOverview,
     parts: &[Part],
     visitor: &Visitor,
 ) -> Markup {
@@ -36,8 +36,9 @@ pub(in crate::web) fn hosts(
     let text = search.text.as_deref().unwrap_or_default();
 
     // The chosen cause stays in the list, even if no server has it any more.
+    let reasons = overview.problems.iter().map(|problem| &*problem.advice.reason);
     let mut causes: Vec<_> =
-        failures.iter().map(|group| (&*group.advice.reason, &*group.advice.reason)).collect();
+        reasons.map(|reason| (reason, shown_cause(reason, overview.has_rules))).collect();
     if !cause.is_empty() && !causes.iter().any(|(known, _)| *known == cause) {
         causes.push((cause, cause));
     }
@@ -81,6 +82,7 @@ fn choice(name: &str, label: &str, values: &[(&str, &str)], chosen: &str) -> Mar
 
 /// The live part of the page: the list of hosts.
 pub(in crate::web) fn list(search: &HostQuery, found: &HostsReport) -> Vec<Part> {
+    let has_rules = found.has_rules;
     let found = &found.page;
     if found.hosts.is_empty() {
         return vec![("list", html! { p.calm { "No server fits. " a href="/hosts" { "Show all" } } })];
@@ -97,7 +99,7 @@ pub(in crate::web) fn list(search: &HostQuery, found: &HostsReport) -> Vec<Part>
                         th scope="row" { (host_link(host.identity.as_str())) }
                         td.state { span.dot.(host.state.name()) {} (state_label(host.state)) }
                         td.time { (span(host.in_state_ms / 1000)) }
-                        td.why { (activity(host)) }
+                        td.why { (activity(host, has_rules)) }
                         td.time { (span(host.last_seen_ms / 1000)) " ago" }
                     }
                 }
@@ -127,17 +129,17 @@ fn first_page_url(search: &HostQuery) -> String {
 
 /// Describes in one line what a host is doing. It is *stranded* if its credentials have expired, or if it has
 /// not come back into service after a change.
-pub(super) fn activity(host: &HostView) -> Markup {
+pub(super) fn activity(host: &HostView, has_rules: bool) -> Markup {
     let has_text = host.step.is_some() || host.failure.is_some() || host.note.is_some();
     html! {
         @if let Some(step) = &host.step {
-            code { (Text(step)) } " for " (span(host.in_step_ms.unwrap_or_default() / 1000))
+            code { (Text(shown_cause(step, has_rules))) } " for " (span(host.in_step_ms.unwrap_or_default() / 1000))
             @if let Some(tries) = host.step_tries.filter(|tries| *tries > 1) { ", try " (tries) }
             @if host.attempt > 1 { ", attempt " (host.attempt) }
         }
         @if let Some(failure) = &host.failure {
             @if host.step.is_some() { " · before: " }
-            span.cause { (Text(&failure.advice.reason)) } " " (with_code(&failure.advice.detail))
+            span.cause { (Text(shown_cause(&failure.advice.reason, has_rules))) } " " (with_code(&failure.advice.detail))
             " · " span.whole { "next try: " (next_try(host)) }
         }
         @if let Some(note) = &host.note { (Text(note)) }
@@ -216,9 +218,14 @@ fn accept_inputs(host: &HostView, may_be_removed: bool) -> Markup {
 
 /// The live parts of the page: the current state and the history.
 pub(in crate::web) fn host_parts(report: &HostReport) -> Vec<Part> {
+    // Usually the newest attempt already shows the error.
+    let error = report.now.as_ref().and_then(|host| host.failure.as_ref()).map(|failure| &failure.error);
+    let is_in_history = error == report.history.last().and_then(|newest| newest.error.as_ref());
+
+    let report = &report.clone().without_repeats();
     let newest = report.history.last();
     let now = html! {
-        @if let Some(host) = &report.now { (current_state(host, newest, report.details.as_ref())) }
+        @if let Some(host) = &report.now { (current_state(host, report, is_in_history)) }
         @else { p.calm { "This server is not in the fleet now; this is its history." } }
         @if let Some(rehearsal) = &report.rehearsal { (super::outdated::of_host(rehearsal, &report.host)) }
         @if let Some(known) = &report.details { (details(known)) }
@@ -228,7 +235,7 @@ pub(in crate::web) fn host_parts(report: &HostReport) -> Vec<Part> {
     let is_open = |attempt: &AttemptRecord| newest.is_none_or(|newest| attempt.cycle >= newest.cycle);
     let history = html! {
         @for attempt in report.running.iter().chain(report.history.iter().rev()) {
-            (one_attempt(attempt, is_open(attempt), report.came_back_before(attempt)))
+            (one_attempt(attempt, is_open(attempt), report))
         }
         @if report.running.is_none() && newest.is_none() { p.calm { "No attempt yet." } }
     };
@@ -236,7 +243,9 @@ pub(in crate::web) fn host_parts(report: &HostReport) -> Vec<Part> {
     vec![("now", now), ("history", history)]
 }
 
-fn current_state(host: &HostView, newest: Option<&AttemptRecord>, details: Option<&ServerDetails>) -> Markup {
+fn current_state(host: &HostView, report: &HostReport, is_in_history: bool) -> Markup {
+    let details = report.details.as_ref();
+    let has_rules = report.has_rules;
     let is_planned = host.retry_in_ms.is_some() || host.failure.is_some();
     let facts = facts(&[
         ("Choria", details.map_or_else(|| "not known".to_owned(), |details| details.version.clone())),
@@ -251,30 +260,30 @@ fn current_state(host: &HostView, newest: Option<&AttemptRecord>, details: Optio
         ("last seen", format!("{} ago", span(host.last_seen_ms / 1000))),
     ]);
 
-    // Usually the newest attempt already shows the error.
-    let is_shown = |error: &String| newest.is_some_and(|newest| newest.error.as_ref() == Some(error));
     html! {
         p.now {
             span.dot.(host.state.name()) {} b { (state_label(host.state)) }
             " for " (span(host.in_state_ms / 1000)) " "
-            span.doing { (activity(&HostView { failure: None, ..host.clone() })) }
+            span.doing { (activity(&HostView { failure: None, ..host.clone() }, has_rules)) }
         }
         @if let Some(FailureView { advice, .. }) = &host.failure {
-            p.why { span.cause { (Text(&advice.reason)) } " " (with_code(&advice.detail)) }
+            p.why { span.cause { (Text(shown_cause(&advice.reason, has_rules))) } " " (with_code(&advice.detail)) }
             p.why { "What to do: " (remedy(&advice.remedy)) " · " (runbook(&advice.reason)) }
         }
         (facts)
         @if let Some(machine) = &host.machine { (super::admission::machine(machine)) }
-        @if let Some(failure) = host.failure.as_ref().filter(|failure| !is_shown(&failure.error)) {
+        @if let Some(failure) = host.failure.as_ref().filter(|_| !is_in_history) {
             section.last-failure aria-label="Last failure" {
                 p.when { "Failed " (span(failure.ago_ms / 1000)) " ago" }
-                div.why { span.cause { (Text(&failure.cause)) } " " (reason(failure, "now")) }
+                div.why { span.cause { (Text(shown_cause(&failure.cause, has_rules))) } " " (reason(failure, "now", has_rules)) }
             }
         }
     }
 }
 
-fn one_attempt(attempt: &AttemptRecord, open: bool, came_back: bool) -> Markup {
+fn one_attempt(attempt: &AttemptRecord, open: bool, report: &HostReport) -> Markup {
+    let came_back = report.came_back_before(attempt);
+    let has_rules = report.has_rules;
     let AttemptRecord { cycle, ending, .. } = attempt;
     let cause = attempt.cause.as_deref().unwrap_or_default();
     let error = attempt.error.as_deref().unwrap_or_default();
@@ -291,17 +300,17 @@ fn one_attempt(attempt: &AttemptRecord, open: bool, came_back: bool) -> Markup {
                 }
             }
             @if !cause.is_empty() || !error.is_empty() {
-                p.why { span.cause { (Text(cause)) } " " (Text(error)) }
+                p.why { span.cause { (Text(shown_cause(cause, has_rules))) } " " (Text(error)) }
             }
-            @if !attempt.steps.is_empty() { (steps(attempt)) }
+            @if !attempt.steps.is_empty() { (steps(attempt, has_rules)) }
             @if let Some(helper) = &attempt.helper {
-                (helper_output(helper, &cycle.to_string(), error, open))
+                (helper_output(helper, &cycle.to_string(), error, open, has_rules))
             }
         }
     }
 }
 
-fn steps(attempt: &AttemptRecord) -> Markup {
+fn steps(attempt: &AttemptRecord, has_rules: bool) -> Markup {
     html! {
         table.steps {
             thead { tr {
@@ -311,7 +320,7 @@ fn steps(attempt: &AttemptRecord) -> Markup {
             tbody {
                 @for step in &attempt.steps {
                     tr {
-                        th scope="row" { code { (Text(&step.step)) } }
+                        th scope="row" { code { (Text(shown_cause(&step.step, has_rules))) } }
                         td.time { (short_span(step.took_ms)) }
                         td.share { (share_of_bar(step.took_ms, attempt.took_ms)) }
                         td.tries { (step.tries) }
@@ -369,19 +378,26 @@ pub(super) fn next_try(host: &HostView) -> String {
 }
 
 /// The error and the helper's output, of which only the last line is shown until it is expanded.
-pub(super) fn reason(failure: &FailureView, key: &str) -> Markup {
+pub(super) fn reason(failure: &FailureView, key: &str, has_rules: bool) -> Markup {
     html! {
         (Text(&failure.error))
-        @if let Some(helper) = &failure.helper { (helper_output(helper, key, &failure.error, false)) }
+        @if let Some(helper) = &failure.helper { (helper_output(helper, key, &failure.error, false, has_rules)) }
     }
 }
 
 /// How a helper run ended, with its output. The summary shows the last line unless `error` contains it.
-pub(super) fn helper_output(helper: &HelperRecord, key: &str, error: &str, open: bool) -> Markup {
+pub(super) fn helper_output(
+    helper: &HelperRecord,
+    key: &str,
+    error: &str,
+    open: bool,
+    has_rules: bool,
+) -> Markup {
     let HelperRecord { ending, took_ms, stderr, .. } = helper;
-    let ending = html! { "helper " (Text(ending)) " after " (short_span(*took_ms)) };
+    let ending =
+        html! { (shown_cause("helper", has_rules)) " " (Text(ending)) " after " (short_span(*took_ms)) };
     let Some(last) = stderr.last() else {
-        return html! { p.said { (ending) ", silent on stderr" } };
+        return html! { p.said { (ending) @if !has_rules { ", silent on stderr" } } };
     };
 
     html! {

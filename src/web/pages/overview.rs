@@ -91,7 +91,7 @@ pub(in crate::web) fn parts(data: &PageData, admin: bool) -> Vec<Part> {
         ("state", state(data)),
         ("notices", banner(data, admin)),
         ("states", states(data)),
-        ("failures", problems(&data.overview.problems, admin)),
+        ("failures", problems(&data.overview, admin)),
         ("rate", rate(data.rate)),
         ("rollout", rollout(&data.status.rollout)),
         ("controls", controls(&data.status, admin)),

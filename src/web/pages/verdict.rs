@@ -4,8 +4,7 @@
 //! `Unproven` or `Good`, in ascending order. A finding that is only a note is never a root cause.
 
 use maud::{Markup, html};
-use quartermaster_actors::fleet::Problem;
-use quartermaster_actors::internal::FailureReason;
+use quartermaster_actors::internal::{FailureReason, FleetOverview, shown_cause};
 use quartermaster_runtime::cli::screen::Mark;
 use quartermaster_runtime::page::{Text, count, in_url, remedy, span, with_code};
 
@@ -114,7 +113,8 @@ fn retry_button(problem: &Problem, admin: bool) -> Markup {
 }
 
 /// Users who can make changes get buttons; the page adds the form around them.
-pub(super) fn problems(problems: &[Problem], admin: bool) -> Markup {
+pub(super) fn problems(overview: &FleetOverview, admin: bool) -> Markup {
+    let problems = &overview.problems;
     if problems.is_empty() {
         return html! { p.calm { "No server is failing." } };
     }
@@ -125,7 +125,7 @@ pub(super) fn problems(problems: &[Problem], admin: bool) -> Markup {
             tbody { @for problem in problems {
                 @let advice = &problem.advice;
                 tr {
-                    th scope="row" { span.cause { (Text(&advice.reason)) } }
+                    th scope="row" { span.cause { (Text(shown_cause(&advice.reason, overview.has_rules))) } }
                     td.many { (count(problem.hosts)) }
                     td.time { (span(problem.since_ms / 1000)) " ago" }
                     td.why { (host_link(problem.example.as_str())) div { (with_code(&advice.detail)) } }

@@ -87,6 +87,7 @@ pub fn overview() -> FleetOverview {
     let example = Identity::parse("web-3.example.net").unwrap();
     let advice = Advice::new(FailureReason::Helper, HOSTILE_TEXT, &example);
     FleetOverview {
+        has_rules: false,
         problems: vec![Problem { hosts: 2, since_ms: 2_520_000, example, advice }],
         counts: Counts::default(),
         oldest_waiting: Some(OldestWaiting {

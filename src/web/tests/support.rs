@@ -158,6 +158,7 @@ fn found(query: &HostQuery) -> HostsReport {
     let next = (hosts.len() > query.most).then(|| hosts[query.most - 1].identity.clone());
     hosts.truncate(query.most);
     HostsReport {
+        has_rules: false,
         instance: "prov1.example.net".to_owned(),
         page: HostPage { hosts, next, total, shared: 0 },
         removed: Vec::new(),
@@ -168,6 +169,7 @@ fn host(name: &str) -> Result<Value, OperateError> {
     let host = samples::hosts().into_iter().find(|host| host.identity.as_str() == name);
     let now = host.ok_or_else(|| OperateError::UnknownHost { name: name.to_owned() })?;
     let report = HostReport {
+        has_rules: false,
         rehearsal: None,
         removed: false,
         instance: "prov1.example.net".to_owned(),

@@ -7,14 +7,17 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::evidence::MachineKey;
 use quartermaster_proto::helper::HelperReply;
 use quartermaster_providers::steps::StepLog;
 
 use super::Sighting;
 use super::queue::QueuePosition;
+use crate::fleet::Advice;
 use crate::host::Commitment;
 use crate::journal::{AttemptFailure, LastCommand, ServerHistory};
+use crate::model::failure::Failure;
 use crate::model::reason::FailureReason;
 use crate::model::{AttemptResult, CycleError, CycleOutcome, HostState};
 
@@ -112,11 +115,20 @@ impl AttemptFailure<Instant> {
     pub(super) const DEFERRED: &str = "deferred";
 
     pub(crate) fn reason(&self) -> FailureReason {
-        self.reason.map_or(FailureReason::Internal, Into::into)
+        match &self.parts {
+            Some(parts) => parts.reason,
+            None => self.reason.map_or(FailureReason::Internal, Into::into),
+        }
+    }
+
+    pub(crate) fn advice(&self, host: &Identity) -> Advice {
+        let detail = self.parts.as_ref().map_or_else(|| self.error.clone(), Failure::detail);
+        Advice::about(self.reason(), detail, host)
     }
 
     pub(super) fn of(error: &CycleError, at: Instant) -> Self {
-        Self::new(error.cause(), Some(error.reason()), error.message(), at)
+        let parts = Some(Failure::of(error));
+        Self { parts, ..Self::new(error.cause(), Some(error.reason()), error.message(), at) }
     }
 }
 

@@ -284,9 +284,9 @@ impl Roster {
         }
 
         failure.helper = progress.helper();
-        // The error doesn't say whether the token was invalid or had only expired.
-        if failure.reason() == FailureReason::InvalidJwt {
-            failure.reason = progress.token_refusal().map(Into::into).or(failure.reason);
+        if let Some(parts) = progress.failure(failure.parts.as_ref()) {
+            failure.reason = Some(parts.reason.into());
+            failure.parts = Some(parts);
         }
     }
 }

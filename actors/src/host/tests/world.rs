@@ -376,7 +376,7 @@ impl HelperPort for Stage {
         self.turn(Step::Helper, false);
         let decision = self.world().helper.clone();
         let decision = decision.map(|text| Box::new(decode_reply(text.as_bytes()).unwrap()));
-        Box::pin(async move { HelperAnswer { decision, run: None } })
+        Box::pin(async move { HelperAnswer { decision, run: None, failure: None } })
     }
 }
 

@@ -199,7 +199,7 @@ impl CensusTaker {
             }
             // `Returned` is the phase of a server that has arrived in provisioning mode, and stays there.
             RecordPhase::Called | RecordPhase::Lost if is_deferred || is_refused => {
-                let why = outcome.message().unwrap_or_else(|| "the helper defers it".to_owned());
+                let why = outcome.message().unwrap_or_else(|| "it is deferred".to_owned());
                 self.records.apply(state, host, RecordEvent::Returned(RecordFailure::other(why)));
             }
             _ => {}

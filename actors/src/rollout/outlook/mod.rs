@@ -432,13 +432,12 @@ impl Outlook {
 }
 
 /// The result for a server that may have something else than its snapshot says. Only a failure still holds.
-fn without_comparison(found: Rehearsal) -> Rehearsal {
-    let finding = match found.reason {
-        Some(reason) if reason.is_failure() => (reason, found.detail),
-        _ => (
-            RehearsalReason::FactsUnknown,
-            "facts unknown: its record may be older than the server".to_owned(),
-        ),
-    };
-    Rehearsal::new(Some(finding), Vec::new())
+fn without_comparison(mut found: Rehearsal) -> Rehearsal {
+    if found.would_fail() {
+        found.changes.clear();
+        return found;
+    }
+
+    let detail = "facts unknown: its record may be older than the server".to_owned();
+    Rehearsal::new(Some((RehearsalReason::FactsUnknown, detail)), Vec::new())
 }

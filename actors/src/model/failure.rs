@@ -1,0 +1,99 @@
+//! A failed attempt as a value, and the one place that words it for a screen.
+//!
+//! [`CycleError`] has the complete message, for the log and for programs. Nothing is read back from that.
+
+use quartermaster_kit::text::escape_bounded;
+use serde::{Deserialize, Serialize};
+
+use super::outcome::{MAX_ERROR, attempts};
+use super::reason::FailureReason;
+use super::{CycleError, Step};
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Failure {
+    pub reason: FailureReason,
+    step: Option<FailedStep>,
+    /// What has happened, in our words.
+    what: String,
+    /// What a server, a helper or a provider has said. It is shown as it is.
+    foreign: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum FailedStep {
+    /// A call of the server.
+    Call { name: String, tries: u32 },
+    /// One of the site's steps.
+    Provider { name: String },
+}
+
+impl Failure {
+    pub fn new(reason: FailureReason, what: &str) -> Self {
+        Self { reason, step: None, what: escape_bounded(what, MAX_ERROR), foreign: None }
+    }
+
+    pub fn quoting(self, foreign: Option<&str>) -> Self {
+        Self { foreign: foreign.map(|text| escape_bounded(text, MAX_ERROR)), ..self }
+    }
+
+    pub fn in_call(self, step: Step, tries: u32) -> Self {
+        Self { step: Some(FailedStep::Call { name: step.name().to_owned(), tries }), ..self }
+    }
+
+    /// As far as the error has the parts. The cycle may know more; see `Cycle::failed`.
+    pub fn of(error: &CycleError) -> Self {
+        let new = |what: &str| Self::new(error.reason(), what);
+        let of_provider = |name: &str, what: &str, said: &str| Self {
+            step: Some(FailedStep::Provider { name: name.to_owned() }),
+            ..new(what).quoting(Some(said))
+        };
+
+        match error {
+            CycleError::Call { step, tries, reason, .. } => new(reason).in_call(*step, *tries),
+            CycleError::InvalidReply { step, reason } => {
+                new(&format!("{} returned an invalid reply", step.name())).quoting(Some(reason))
+            }
+            CycleError::ProviderStep { step, error } => of_provider(step, "failed", error),
+            CycleError::ProviderStepUnknown { step, error } => {
+                of_provider(step, "has an unknown outcome", error)
+            }
+            CycleError::Token(what)
+            | CycleError::KeyProof(what)
+            | CycleError::Csr(what)
+            | CycleError::UnfitReply(what) => new(what),
+            other => new(&other.to_string()),
+        }
+    }
+
+    /// One line, which begins with what says most.
+    pub fn detail(&self) -> String {
+        let what = &self.what;
+        match (&self.step, &self.foreign) {
+            (Some(FailedStep::Call { name, tries }), foreign) => {
+                format!("{} ({name} failed after {})", foreign.as_ref().unwrap_or(what), attempts(*tries))
+            }
+            (Some(FailedStep::Provider { name }), Some(foreign)) => format!("step {name} {what}: {foreign}"),
+            (None, Some(foreign)) => format!("{foreign} ({what})"),
+            (_, None) => what.clone(),
+        }
+    }
+}
+
+/// What people may read and write in place of the cause, reason or step `helper`.
+pub(super) const RULES: &str = "rules";
+
+/// Who decides what servers get.
+pub const fn decider(has_rules: bool) -> &'static str {
+    if has_rules { "the rules" } else { "the helper" }
+}
+
+/// The name of a cause, reason or step for people. Programs know rules as `helper`.
+pub fn shown_cause(name: &str, has_rules: bool) -> &str {
+    if has_rules && name == Step::Helper.name() { RULES } else { name }
+}
+
+/// The opposite of [`shown_cause`].
+pub fn selected_cause(name: &str) -> &str {
+    if name == RULES { Step::Helper.name() } else { name }
+}

@@ -1,0 +1,35 @@
+//! Journals and instances up to version 0.2.0 have only a cause and a message, in words that no longer change.
+
+use super::reason::{FailureReason, WRONG_TOKEN};
+
+impl FailureReason {
+    pub(crate) fn of_old_message(cause: &str, error: &str) -> Self {
+        match cause {
+            "token" if error.contains("token is expired") => Self::ExpiredJwt,
+            "token" => Self::InvalidJwt,
+            "empty_configuration" => Self::UnfitReply,
+            "server_token" | "certificate" | "seal_key" => Self::Signing,
+            _ => Self::from_name(cause).unwrap_or_else(|| Self::of_call(error)),
+        }
+    }
+
+    fn of_call(error: &str) -> Self {
+        let Some((step, why)) = error.split_once(": ") else { return Self::Internal };
+
+        let is_invalid_reply = why.starts_with("invalid reply")
+            || why.starts_with("the reply is invalid")
+            || step.ends_with("invalid reply");
+
+        if why.starts_with("no reply") {
+            Self::NoReply
+        } else if why.starts_with("the server refused") {
+            if why.contains(WRONG_TOKEN) { Self::WrongToken } else { Self::Refused }
+        } else if is_invalid_reply {
+            Self::InvalidReply
+        } else if why.starts_with("the request has") {
+            Self::UnfitReply
+        } else {
+            Self::Internal
+        }
+    }
+}

@@ -1,0 +1,60 @@
+//! Keeps a screen from printing one long message several times.
+//!
+//! One fault often has several consequences, whose texts all end with its message.
+
+use super::HostReport;
+
+/// A shorter message is repeated, because `as above` would save nothing.
+const MIN_LENGTH: usize = 30;
+
+/// The texts that a screen has so far.
+#[derive(Default)]
+pub(crate) struct ShownTexts(Vec<String>);
+
+impl ShownTexts {
+    /// Replaces the end of `text`, from a colon on, if an earlier text has said the same.
+    pub(crate) fn shortened(&self, text: &str) -> String {
+        let starts = text.match_indices(": ").map(|(at, colon)| at + colon.len());
+        let mut parts = std::iter::once(0).chain(starts).map(|at| text.split_at(at));
+        let is_shown = |end: &str| end.len() >= MIN_LENGTH && self.0.iter().any(|shown| shown.contains(end));
+
+        parts
+            .find(|(_, end)| is_shown(end))
+            .map_or_else(|| text.to_owned(), |(start, _)| format!("{start}as above"))
+    }
+
+    /// Like [`Self::shortened`], for a text that is shown whole, so that later ones can refer to it.
+    pub(crate) fn add(&mut self, text: &str) -> String {
+        let shown = self.shortened(text);
+        self.0.push(text.to_owned());
+        shown
+    }
+}
+
+impl HostReport {
+    /// With each message only in the first of its places on the server's page.
+    pub(crate) fn without_repeats(mut self) -> Self {
+        let mut shown = ShownTexts::default();
+        let mut shorten = |text: Option<&mut String>| {
+            if let Some(text) = text {
+                *text = shown.add(text);
+            }
+        };
+
+        if let Some(host) = &mut self.now {
+            shorten(host.note.as_mut());
+            shorten(host.credential.as_mut().and_then(|credential| credential.problem.as_mut()));
+            shorten(host.failure.as_mut().map(|failure| &mut failure.advice.detail));
+        }
+        shorten(self.rehearsal.as_mut().map(|rehearsal| &mut rehearsal.detail));
+
+        for attempt in self.running.iter_mut().chain(self.history.iter_mut().rev()) {
+            shorten(attempt.error.as_mut());
+            for step in &mut attempt.steps {
+                shorten(step.error.as_mut());
+            }
+            shorten(attempt.helper.as_mut().and_then(|helper| helper.stderr.last_mut()));
+        }
+        self
+    }
+}
