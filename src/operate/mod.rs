@@ -63,7 +63,7 @@ pub(crate) use self::verbs::{ConfigReply, HostReport, HostsReport, StatusReply, 
 pub(crate) use self::verdict::{
     BrokerLogins, Finding, FindingKind, FindingLevel, FleetVerdict, SiteReports, servers,
 };
-pub(crate) use self::whole::{HOSTS_PER_MESSAGE, counts_of, joined_overview, run_for_cluster};
+pub(crate) use self::whole::{HOSTS_PER_MESSAGE, joined_overview, run_for_cluster};
 
 // Paths of earlier releases.
 #[doc(hidden)]

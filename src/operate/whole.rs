@@ -106,7 +106,7 @@ impl ClusterRequest {
         let mut reply: StatusReply = self.own().await?;
         let overview = joined_overview(&reply, &others);
         reply.status.fleet.own = Some(reply.status.fleet.counts);
-        reply.status.fleet.counts.join(&counts_of(&others));
+        reply.status.fleet.counts = overview.counts;
         if reply.overview.is_some() {
             reply.overview = Some(overview);
         }
@@ -116,13 +116,9 @@ impl ClusterRequest {
 
     async fn overview(&self) -> Result<FleetOverview, OperateError> {
         let others: Vec<StatusReply> = self.others("status").await;
-        let mut overview: FleetOverview = self.own().await?;
-
-        overview.counts.join(&counts_of(&others));
-        for other in others.into_iter().filter_map(|other| other.overview) {
-            overview.join(other);
-        }
-        Ok(overview)
+        let overview = Some(self.own().await?);
+        let own = StatusReply { status: self.operator.status(), overview, others: Vec::new(), verdict: None };
+        Ok(joined_overview(&own, &others))
     }
 
     async fn hosts(&self) -> Result<HostsReport, OperateError> {
@@ -247,26 +243,33 @@ fn error_code(reply: &Value) -> Option<&str> {
     reply.pointer("/error/code")?.as_str()
 }
 
-/// For `Counts::join`: the counts of each instance, and the part of them that comes from shared records.
-pub fn counts_of(others: &[StatusReply]) -> Vec<(Counts, Counts)> {
-    others.iter().map(|other| (other.status.fleet.counts, other.status.fleet.shared)).collect()
-}
-
-/// The servers of all these instances, with the same examples whichever of them is `first`.
+/// The servers of all these instances, each once. Shared records count as `first` has them, while the examples are
+/// the same whichever that is.
 pub fn joined_overview(first: &StatusReply, others: &[StatusReply]) -> FleetOverview {
-    let counts = first.overview.as_ref().map_or(first.status.fleet.counts, |overview| overview.counts);
-    let mut overview = FleetOverview { counts, ..FleetOverview::default() };
-    overview.counts.join(&counts_of(others));
-
     let mut all: Vec<_> = others.iter().chain([first]).collect();
     all.sort_by_key(|reply| &reply.status.instance);
-    for part in all.into_iter().filter_map(|reply| reply.overview.clone()) {
+    let mut parts: Vec<_> = all.iter().map(|reply| reply.overview_or_counts()).collect();
+    FleetOverview::settle_duplicates(&mut parts);
+
+    let repeated = |reply: &StatusReply| {
+        if std::ptr::eq(reply, first) { Counts::default() } else { reply.status.fleet.shared }
+    };
+    let counts: Vec<_> = parts.iter().zip(all).map(|(part, reply)| (part.counts, repeated(reply))).collect();
+
+    let mut overview = FleetOverview::default();
+    overview.counts.join(&counts);
+    for part in parts {
         overview.join(part);
     }
     overview
 }
 
 impl StatusReply {
+    fn overview_or_counts(&self) -> FleetOverview {
+        let counts = self.status.fleet.counts;
+        self.overview.clone().unwrap_or_else(|| FleetOverview { counts, ..FleetOverview::default() })
+    }
+
     /// Adds the verdict, which says whether all is well with this instance and `others`. A missing answer is
     /// only a fault if all instances were asked.
     pub(super) fn with_verdict(self, asked_all: bool) -> Self {

@@ -12,6 +12,7 @@
 
 mod cycles;
 pub(crate) mod handle;
+mod listing;
 mod problems;
 mod queries;
 mod reconcile;

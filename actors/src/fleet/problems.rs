@@ -8,7 +8,9 @@ use std::time::Instant;
 
 use quartermaster_kit::time::whole_ms;
 
-use super::{Advice, FleetKeeper, Problem};
+use super::listing::{HostListing, ListedHost, MAX_LISTED};
+use super::view::rank;
+use super::{Advice, FleetKeeper, Problem, Roster, RosterEntry};
 use crate::model::HostState;
 use crate::model::reason::FailureReason;
 
@@ -18,6 +20,38 @@ impl FleetKeeper {
         problems.extend(self.unconfirmed());
         problems.sort_by_key(|problem| std::cmp::Reverse(problem.hosts));
         problems
+    }
+
+    /// The servers that need attention, and all others of which the shared records say something else.
+    pub(super) fn listing(&self, roster: &Roster) -> HostListing {
+        let is_shared = self.rollout().records.is_shared();
+        let mut in_need = Vec::new();
+        let mut others = Vec::new();
+
+        self.for_each_counted(roster, |host| {
+            let recorded = host.recorded.filter(|_| is_shared);
+            let reason =
+                host.problem.map(|(_, reason)| reason).or_else(|| FailureReason::of_state(host.state));
+            let is_news = reason.is_some() || recorded != Some(host.state);
+            let list = if reason.is_some() { &mut in_need } else { &mut others };
+            if !is_news || list.len() > MAX_LISTED {
+                return;
+            }
+
+            let has_failure = host.entry.and_then(RosterEntry::last_failure).is_some();
+            let has_result = host.entry.and_then(|entry| entry.state.result()).is_some();
+            list.push(ListedHost {
+                name: host.name.clone(),
+                state: host.state,
+                recorded,
+                reason: reason.map(|reason| reason.name().to_owned()),
+                cause: host.entry.and_then(RosterEntry::failing).map(|failure| failure.cause.to_string()),
+                rank: rank(host.state, has_failure, has_result),
+            });
+        });
+
+        let is_cut = in_need.len() + others.len() > MAX_LISTED;
+        HostListing { hosts: in_need.into_iter().chain(others).take(MAX_LISTED).collect(), is_cut }
     }
 
     fn failing_or_pending(&self, now: Instant) -> Vec<Problem> {

@@ -36,7 +36,7 @@ impl FleetKeeper {
 
         let record = self.rollout().records.record(identity);
         let wall_ms = (self.settings.cycles.wall_ms)();
-        let state = shown_state(entry, || record.as_ref().map(|record| record.state));
+        let state = shown_state(entry, record.as_ref().map(|record| record.state));
 
         let mut note = None;
         let mut in_state_ms = since(entry.state.since());
@@ -205,7 +205,7 @@ impl FleetKeeper {
             }
         });
 
-        HostPage { next: query.next(&hosts), hosts, total, shared }
+        HostPage { next: query.next(&hosts), hosts, total, shared, is_approximate: false }
     }
 
     pub(super) fn host(&self, identity: &Identity) -> Option<HostView> {
@@ -235,6 +235,8 @@ impl FleetKeeper {
 
         FleetOverview {
             problems,
+            is_approximate: false,
+            listing: self.rollout().records.has_peers().then(|| self.listing(&roster)),
             has_rules: self.settings.cycles.helper.is_rules(),
             counts: self.recount.with(roster.counts()),
             oldest_waiting: roster.oldest_waiting().map(|(identity, since)| OldestWaiting {

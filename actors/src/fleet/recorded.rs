@@ -12,6 +12,7 @@ use quartermaster_proto::choria::Identity;
 
 use super::{Departure, FleetKeeper, Roster, RosterEntry, ServerState};
 use crate::journal::LastCommand;
+use crate::model::reason::FailureReason;
 use crate::model::{Counts, HostState};
 
 /// The shortest pause between two counts.
@@ -55,7 +56,7 @@ impl Recount {
 
 /// The state that operators see. A server that has left provisioning mode is unconfirmed, unless its record
 /// knows better.
-pub(super) fn shown_state(entry: &RosterEntry, record: impl FnOnce() -> Option<HostState>) -> HostState {
+pub(super) fn shown_state(entry: &RosterEntry, record: Option<HostState>) -> HostState {
     // A machine that was refused its name stays pending while it is asked again.
     if entry.is_asked_again {
         return HostState::Pending;
@@ -63,38 +64,60 @@ pub(super) fn shown_state(entry: &RosterEntry, record: impl FnOnce() -> Option<H
 
     match entry.state {
         // The server is running already, and the attempt to provision it only waits for a lost reply.
-        ServerState::Provisioning { serves: true, .. } => match record() {
+        ServerState::Provisioning { serves: true, .. } => match record {
             Some(HostState::Serving) => HostState::Serving,
             _ => HostState::Provisioning,
         },
         // A server that we took out of service and then shut down is retired, and waits for nothing.
-        ServerState::Left { how: Departure::Told(LastCommand::ShutDown), .. } => match record() {
+        ServerState::Left { how: Departure::Told(LastCommand::ShutDown), .. } => match record {
             Some(HostState::Absent) => HostState::Absent,
             _ => HostState::Deferred,
         },
-        state => state.name().or_else(record).unwrap_or(HostState::Unconfirmed),
+        state => state.name().or(record).unwrap_or(HostState::Unconfirmed),
     }
+}
+
+/// A server as this instance counts it.
+pub(super) struct CountedHost<'a> {
+    pub name: &'a Identity,
+    pub state: HostState,
+    /// Its state by its record alone.
+    pub recorded: Option<HostState>,
+    pub entry: Option<&'a RosterEntry>,
+    /// The cause and the reason of its failure.
+    pub problem: Option<(&'a str, FailureReason)>,
 }
 
 impl FleetKeeper {
     /// Calls `each` once for every server, with its state and the cause and reason of its failure.
     pub(super) fn for_each_host(&self, roster: &Roster, mut each: impl FnMut(&Identity, HostState, &[&str])) {
+        self.for_each_counted(roster, |host| match host.problem {
+            Some((cause, reason)) => each(host.name, host.state, &[cause, reason.name()]),
+            None => each(host.name, host.state, &[]),
+        });
+    }
+
+    pub(super) fn for_each_counted(&self, roster: &Roster, mut each: impl FnMut(CountedHost<'_>)) {
         // An entry is hidden if another instance has tried the server since, and lists it.
         let is_listed = |host: &Identity| roster.get(host).is_some_and(|entry| !entry.is_hidden);
 
         self.rollout().records.read_states(|records| {
-            for (host, entry) in roster.entries().filter(|(_, entry)| !entry.is_hidden) {
-                let state = shown_state(entry, || records.get(host));
-                match entry.problem() {
-                    Some(failure) => each(host, state, &[&*failure.cause, failure.reason().name()]),
-                    None => each(host, state, &[]),
-                }
+            for (name, entry) in roster.entries().filter(|(_, entry)| !entry.is_hidden) {
+                let recorded = records.get(name);
+                let problem = entry.problem().map(|failure| (&*failure.cause, failure.reason()));
+                each(CountedHost {
+                    name,
+                    state: shown_state(entry, recorded),
+                    recorded,
+                    entry: Some(entry),
+                    problem,
+                });
             }
 
             // Records only stay up to date if we can ping running servers, or share them with others.
             if self.rollout().records.knows_fleet() {
-                for (host, state) in records.iter().filter(|(host, _)| !is_listed(host)) {
-                    each(host, state, &[]);
+                for (name, state) in records.iter().filter(|(name, _)| !is_listed(name)) {
+                    each(CountedHost { name, state, recorded: Some(state), entry: None, problem: None });
                 }
             }
         });

@@ -11,6 +11,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Map, Value};
 use utoipa::ToSchema;
 
+use super::listing::HostListing;
 use crate::journal::HelperRecord;
 use crate::model::failure::selected_cause;
 use crate::model::reason::FailureReason;
@@ -174,11 +175,15 @@ pub struct HostPage {
     /// Number of matches among the records that the instances of a cluster share, which each of them counts.
     #[serde(default)]
     pub shared: usize,
+    /// True if `total` may be wrong, because several instances have hosts of their own on other pages.
+    #[serde(default)]
+    pub is_approximate: bool,
 }
 
 impl HostPage {
     /// Adds the pages of other instances for the same query.
     pub fn join(&mut self, others: Vec<Self>, query: &HostQuery) {
+        let with_own_hosts = others.iter().chain([&*self]).filter(|page| page.total != page.shared).count();
         let mut total = self.total;
         let mut shared = 0_usize;
         let mut is_whole = query.after.is_none() && self.next.is_none();
@@ -196,6 +201,7 @@ impl HostPage {
         // instance has counted.
         self.total = if is_whole { self.hosts.len() } else { total.saturating_sub(shared) };
 
+        self.is_approximate = !is_whole && with_own_hosts > 1;
         self.hosts.truncate(query.page_size());
         self.next = query.next(&self.hosts);
     }
@@ -294,16 +300,25 @@ impl HostView {
     }
 
     /// Of several instances that list a server, the one with the lowest rank knows most: it works on it, or has done so.
-    pub fn rank(&self) -> impl Ord + use<> {
-        // Every instance knows these states from the shared records.
-        let is_recorded = matches!(
-            self.state,
-            HostState::Restarting | HostState::Serving | HostState::Unconfirmed | HostState::Absent
-        );
-
-        // The most important criterion comes first, and `false` sorts before `true`.
-        (is_recorded, self.state != HostState::Provisioning, self.failure.is_none(), self.result.is_none())
+    pub fn rank(&self) -> u8 {
+        rank(self.state, self.failure.is_some(), self.result.is_some())
     }
+}
+
+/// See [`HostView::rank`]. Instances compare these numbers, so they keep their meaning.
+pub(super) fn rank(state: HostState, has_failure: bool, has_result: bool) -> u8 {
+    // The most important criterion comes first. The last ones let all instances settle a tie alike.
+    let knows_less = [
+        state.is_recorded(),
+        state != HostState::Provisioning,
+        !has_failure,
+        !has_result,
+        state != HostState::Failed,
+        state != HostState::Pending,
+        state == HostState::Waiting,
+        state == HostState::Deferred,
+    ];
+    knows_less.into_iter().fold(0, |rank, is_less| (rank << 1) | u8::from(is_less))
 }
 
 /// Why an attempt failed.
@@ -382,6 +397,12 @@ pub struct FleetOverview {
     /// Whether rules decide what servers get. The cause `helper` then stands for them.
     #[serde(default)]
     pub has_rules: bool,
+    /// True if hosts may be counted twice or not at all, because an instance of a cluster could not name all of its own.
+    #[serde(default)]
+    pub is_approximate: bool,
+    /// For merging the overviews of a cluster. Missing in a merged one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub listing: Option<HostListing>,
 }
 
 impl FleetOverview {
@@ -398,6 +419,7 @@ impl FleetOverview {
         let slowest = self.slowest_step.take().into_iter().chain(other.slowest_step);
         self.slowest_step = slowest.max_by_key(|slowest| slowest.took_ms);
 
+        self.is_approximate |= other.is_approximate;
         self.has_rules |= other.has_rules;
         self.join_failures(other.failures);
         self.join_problems(other.problems);
@@ -428,7 +450,7 @@ impl FleetOverview {
             }
         }
 
-        // Instances that share their records report the same hosts.
+        // Instances that share their records report the same hosts, and may not have named them all.
         for problem in &mut self.problems {
             if problem.advice.reason == FailureReason::Unconfirmed.name() {
                 problem.hosts = problem.hosts.min(self.counts.unconfirmed);

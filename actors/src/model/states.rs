@@ -32,6 +32,13 @@ named_enum! {
     }
 }
 
+impl HostState {
+    /// Whether it comes from a server's record, and not from the roster of one instance.
+    pub(crate) const fn is_recorded(self) -> bool {
+        matches!(self, Self::Restarting | Self::Serving | Self::Unconfirmed | Self::Absent)
+    }
+}
+
 /// The names that filters accept for several states at once. No server is `known`, because one that doesn't fit into the queue
 /// is not remembered.
 pub const STATE_GROUPS: [(&str, &[HostState]); 6] = [
@@ -88,7 +95,7 @@ impl Counts {
 
     /// Adds the servers of other instances of a cluster. Each pair has the counts of an instance, and the
     /// part of them that comes from the records that all instances share. That part is in our own counts
-    /// already.
+    /// already. No server may be in the rosters of two of them.
     pub fn join(&mut self, others: &[(Self, Self)]) {
         for (counts, _) in others {
             for state in HostState::ALL {

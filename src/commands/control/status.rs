@@ -15,7 +15,9 @@ use super::ask::InstanceReplies;
 use super::show::{each, problems, readable, span};
 use super::verdict::{JudgedSite, sites};
 use crate::operate::repeats::ShownTexts;
-use crate::operate::{Finding, FindingKind, FindingLevel, StatusReply, StatusReport, counts_of, servers};
+use crate::operate::{
+    Finding, FindingKind, FindingLevel, StatusReply, StatusReport, joined_overview, servers,
+};
 
 /// The rows below the screen, for the prompt or the footer of `watch`.
 const RESERVED_ROWS: usize = 3;
@@ -188,8 +190,7 @@ fn total(replies: &InstanceReplies) -> Option<String> {
         return None;
     }
 
-    let mut counts = first.status.fleet.counts;
-    counts.join(&counts_of(others));
+    let counts = joined_overview(first, others).counts;
     Some(format!("all {} instances: {}\n", all.len(), by_state(|state| counts.of(state))))
 }
 

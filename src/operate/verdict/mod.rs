@@ -77,11 +77,12 @@ impl FleetVerdict {
         let advice = site.instances.iter().flat_map(|status| &status.advice);
         let advice = advice.filter(|advice| findings.iter().all(|finding| finding.text != **advice));
 
+        let doubt = if site.overview.is_approximate { " (counts are approximate)" } else { "" };
         let level = findings.first().map_or(FindingLevel::Note, |first| first.level);
         Self {
             is_good: level == FindingLevel::Note,
             is_bad: level == FindingLevel::Bad,
-            headline: headline(&findings, &figures),
+            headline: headline(&findings, &figures) + doubt,
             advice: distinct(advice.cloned()),
             findings,
         }

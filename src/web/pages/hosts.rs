@@ -90,7 +90,10 @@ pub(in crate::web) fn list(search: &HostQuery, found: &HostsReport) -> Vec<Part>
 
     let first_page = first_page_url(search);
     let html = html! {
-        p.found { b { (count(found.total)) } @if found.total == 1 { " server" } @else { " servers" } }
+        p.found {
+            @if found.is_approximate { "about " }
+            b { (count(found.total)) } @if found.total == 1 { " server" } @else { " servers" }
+        }
         table.hosts {
             (table_head(&["Server", "State", "For", "What", "Seen"]))
             tbody {

@@ -88,6 +88,8 @@ pub fn overview() -> FleetOverview {
     let advice = Advice::new(FailureReason::Helper, HOSTILE_TEXT, &example);
     FleetOverview {
         has_rules: false,
+        is_approximate: false,
+        listing: None,
         problems: vec![Problem { hosts: 2, since_ms: 2_520_000, example, advice }],
         counts: Counts::default(),
         oldest_waiting: Some(OldestWaiting {

@@ -160,7 +160,7 @@ fn found(query: &HostQuery) -> HostsReport {
     HostsReport {
         has_rules: false,
         instance: "prov1.example.net".to_owned(),
-        page: HostPage { hosts, next, total, shared: 0 },
+        page: HostPage { hosts, next, total, shared: 0, is_approximate: false },
         removed: Vec::new(),
     }
 }

@@ -59,6 +59,11 @@ impl Records {
         self.settings.shared.is_some()
     }
 
+    /// Whether other instances provision the same fleet.
+    pub fn has_peers(&self) -> bool {
+        self.is_shared() || self.settings.is_partial
+    }
+
     /// If another instance has configured the server: when it was last seen, in Unix milliseconds. The caller
     /// compares that with its own last sighting, to tell whether the server still waits to be provisioned.
     pub fn configured_elsewhere(&self, host: &Identity) -> Option<i64> {

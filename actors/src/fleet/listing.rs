@@ -1,0 +1,114 @@
+//! Lets the overviews of several instances be merged by the names of their servers.
+//!
+//! An instance counts each server once: by its roster, or else by the records. Where it says more than records
+//! that all share, it lists the server. Of several rows for one name only the best counts, as in `hosts`.
+
+use std::collections::HashMap;
+
+use quartermaster_proto::choria::Identity;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::view::{Advice, FleetOverview};
+use crate::model::HostState;
+use crate::model::reason::FailureReason;
+
+/// With the longest names, so many rows take less than half of a broker's usual maximum payload.
+pub(super) const MAX_LISTED: usize = 1000;
+
+/// The hosts that another instance may count too.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct HostListing {
+    /// At most 1,000 hosts, those that need attention first.
+    pub hosts: Vec<ListedHost>,
+    /// True if there are more.
+    pub is_cut: bool,
+}
+
+/// How one instance has counted a host.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ListedHost {
+    /// Name of the host.
+    #[schema(value_type = String)]
+    pub name: Identity,
+    /// Its state on this instance.
+    pub state: HostState,
+    /// Its state by the shared records. Null if they don't have it.
+    pub recorded: Option<HostState>,
+    /// Its group among `problems`. Null if it has none.
+    pub reason: Option<String>,
+    /// Its group among `failures`. Null if it has none.
+    pub cause: Option<String>,
+    /// The instance with the lowest rank knows most.
+    pub rank: u8,
+}
+
+impl FleetOverview {
+    /// Takes each server out of all overviews but the one that knows most, so that their sums count it once.
+    pub fn settle_duplicates(parts: &mut [Self]) {
+        let listings: Vec<_> = parts.iter_mut().map(|part| part.listing.take()).collect();
+        let mut best = HashMap::<_, &ListedHost>::new();
+        for host in listings.iter().flatten().flat_map(|listing| &listing.hosts) {
+            let known = best.entry(&host.name).or_insert(host);
+            if host.rank < known.rank {
+                *known = host;
+            }
+        }
+
+        let has_peers = parts.len() > 1;
+        for (part, listing) in parts.iter_mut().zip(&listings) {
+            let has_unnamed =
+                listing.as_ref().map_or_else(|| part.has_own_servers(), |listing| listing.is_cut);
+            part.is_approximate |= has_peers && has_unnamed;
+
+            let is_best =
+                |host: &&ListedHost| best.get(&host.name).is_some_and(|best| std::ptr::eq(*best, *host));
+            let (kept, duplicates): (Vec<_>, Vec<_>) =
+                listing.iter().flat_map(|listing| &listing.hosts).partition(is_best);
+            for host in duplicates {
+                let has_other_reason = best.get(&host.name).is_some_and(|best| best.reason != host.reason);
+                if has_other_reason {
+                    part.replace_example(host, &kept);
+                }
+                part.uncount(host);
+            }
+            part.failures.retain(|group| group.hosts > 0);
+            part.problems.retain(|problem| problem.hosts > 0);
+        }
+    }
+
+    fn has_own_servers(&self) -> bool {
+        HostState::ALL.into_iter().any(|state| !state.is_recorded() && self.counts.of(state) > 0)
+    }
+
+    /// Counts a server as if this instance only had its record.
+    fn uncount(&mut self, host: &ListedHost) {
+        if let Some(recorded) = host.recorded {
+            *self.counts.of_mut(recorded) = self.counts.of(recorded).saturating_add(1);
+        }
+        *self.counts.of_mut(host.state) = self.counts.of(host.state).saturating_sub(1);
+
+        if let Some(group) = self.failures.iter_mut().find(|group| Some(&group.cause) == host.cause.as_ref())
+        {
+            group.hosts = group.hosts.saturating_sub(1);
+        }
+
+        if let Some(problem) =
+            self.problems.iter_mut().find(|problem| Some(&problem.advice.reason) == host.reason.as_ref())
+        {
+            problem.hosts = problem.hosts.saturating_sub(1);
+        }
+    }
+
+    /// Lets one of the `kept` servers stand for a problem that `host` doesn't have after all.
+    fn replace_example(&mut self, host: &ListedHost, kept: &[&ListedHost]) {
+        if let Some(problem) = self.problems.iter_mut().find(|problem| problem.example == host.name)
+            && let Some(other) = kept.iter().find(|other| other.reason == host.reason)
+            && let Some(reason) = FailureReason::from_name(&problem.advice.reason)
+        {
+            let detail = format!("see `quartermaster host {}`", other.name);
+            problem.advice = Advice::about(reason, detail, &other.name);
+            problem.example = other.name.clone();
+        }
+    }
+}
