@@ -38,7 +38,7 @@ use crate::model::{CallFailure, CycleError, CycleOutcome, RemoteAction, Step, WR
 
 /// How long to wait for the first answer before the roster lets another cycle start in this one's place.
 const CONTACT_PATIENCE: Duration = Duration::from_secs(2);
-/// How often a cycle that waits for staging checks that it still has its claim.
+/// How often a cycle that waits checks that it still has its claim.
 const CHECK_CLAIM_EVERY: Duration = Duration::from_secs(1);
 /// Maximum length of the recorded reason of a failed attempt, in characters.
 const MAX_REASON: usize = 300;
@@ -302,7 +302,7 @@ impl Cycle {
     }
 
     /// Completes soon after the claim has expired, and never if the cycle needs none.
-    pub(super) async fn claim_expired(&self) {
+    async fn claim_expired(&self) {
         let Some(claim) = &self.claim else { return std::future::pending().await };
         while !claim.has_expired() {
             sleep(CHECK_CLAIM_EVERY).await;
@@ -352,7 +352,7 @@ impl Cycle {
         Ok(())
     }
 
-    /// Waits for work that does not change the server, or until the cycle is stopped.
+    /// Waits for work that does not change the server, or until the cycle is stopped or has lost its claim.
     pub(super) async fn unless_stopped<T>(&self, work: impl Future<Output = T>) -> Result<T, CycleStop> {
         if self.is_committed() {
             return Ok(work.await);
@@ -361,6 +361,8 @@ impl Cycle {
         tokio::select! {
             biased;
             () = self.stop.cancelled() => Err(CycleOutcome::Interrupted.into()),
+            // Another instance may have the server by now.
+            () = self.claim_expired() => Err(CycleOutcome::Interrupted.into()),
             result = work => Ok(result),
         }
     }

@@ -571,13 +571,9 @@ impl Cycle {
             granted
         } else {
             self.enter(Step::Staging)?;
-            // Without its claim, the cycle must get no slot: another instance may have the server by now.
-            tokio::select! {
-                biased;
-                () = self.claim_expired() => false,
-                is_granted = self.unless_stopped(slot) => is_granted?,
-            }
+            self.unless_stopped(slot).await?
         };
+
         if is_granted { Ok(()) } else { Err(CycleOutcome::Interrupted.into()) }
     }
 
