@@ -191,7 +191,7 @@ impl Rollout {
     pub fn called(&self) -> usize {
         let state = self.records.read();
         let is_called = |record: &ServerRecord| {
-            record.phase() == RecordPhase::Called && record.called_back && self.records.is_own(record)
+            record.phase() == RecordPhase::Expected && record.is_called() && self.records.is_own(record)
         };
         state.records.awaited_records().filter(|(_, record)| is_called(record)).count()
     }
@@ -404,7 +404,7 @@ impl Rollout {
                 // The lock keeps a call from being recorded between these two.
                 let state = self.records.read();
                 let mut awaited = state.records.awaited_records();
-                control.finish_called(awaited.any(|(_, record)| record.before_cycle().called_back));
+                control.finish_called(awaited.any(|(_, record)| record.before_cycle().is_called()));
             }
 
             let is_blocked = !self.obstacles().is_empty()

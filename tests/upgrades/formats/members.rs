@@ -66,7 +66,14 @@ impl StoredTypes {
             };
 
             let end = format!("{}}}", " ".repeat(line.len() - line.trim_start().len()));
-            let body = if line.ends_with('{') {
+            let stored_as = attributes
+                .split("into = \"")
+                .nth(1)
+                .and_then(|rest| WORD.find(rest))
+                .filter(|name| name.as_str().starts_with("Stored"));
+            let body = if let Some(other) = stored_as {
+                format!("#[serde(flatten)] inner: {}", other.as_str())
+            } else if line.ends_with('{') {
                 lines.by_ref().take_while(|line| *line != end).collect()
             } else {
                 format!("#[serde(flatten)] inner: {}", &line[start[0].len()..])
@@ -74,7 +81,7 @@ impl StoredTypes {
             self.0.push(Definition {
                 file: file.to_owned(),
                 name: start[2].to_owned(),
-                is_enum: &start[1] == "enum",
+                is_enum: &start[1] == "enum" && stored_as.is_none(),
                 has_defaults: attributes.contains("default"),
                 body,
             });

@@ -10,7 +10,7 @@
 //! for 5 to 15 s. Otherwise all would confirm it and write its record. If that instance is gone, any other
 //! confirms the server.
 //!
-//! A change goes from `Called` (only after a call or an update) through `Configuring` and `Restarting` to
+//! A change goes from `Expected` (only after a call or an update) through `Configuring` and `Restarting` to
 //! `Serving`; the first three are pending. Pings need the optional login `fleet` (`sees_servers`). Without
 //! it, a startup event stands for the answer, and a server that isn't seen in time becomes `Unverified` (by
 //! the event `Unseen`) instead of `Lost`.
@@ -148,7 +148,7 @@ impl CensusTaker {
             RecordPhase::Configuring => record.is_in_cycle() || is_configured,
             RecordPhase::Restarting => is_refused_restart,
             RecordPhase::Lost | RecordPhase::Unverified => {
-                *outcome == CycleOutcome::Provisioned && !record.called_back
+                *outcome == CycleOutcome::Provisioned && !record.is_called()
             }
             _ => false,
         };
@@ -172,7 +172,7 @@ impl CensusTaker {
     /// Tells renewal of a failed cycle if the next server that it calls back may fail in the same way. A
     /// *foreseen* failure says nothing about others: it was already expected when this server was called.
     fn slow_down_renewal(&self, state: &mut RolloutState, host: &Identity, error: &CycleError) {
-        let called = state.records.get(host).filter(|record| record.called_back);
+        let called = state.records.get(host).filter(|record| record.is_called());
         let is_foreseen = called.is_some_and(ServerRecord::is_foreseen);
         let has_returned_with_bad_token = called.is_some() && matches!(error, CycleError::Token(_));
 
@@ -184,21 +184,21 @@ impl CensusTaker {
 
     /// Records that a server that was called back has been shut down, or is stuck in provisioning mode.
     fn end_call(&self, state: &mut RolloutState, host: &Identity, outcome: &CycleOutcome) {
-        let Some(record) = state.records.get(host).filter(|record| record.called_back) else { return };
+        let Some(record) = state.records.get(host).filter(|record| record.is_called()) else { return };
         let is_deferred = matches!(outcome, CycleOutcome::Deferred { .. });
         let is_refused = outcome.error().is_some_and(|error| {
             error.is_ours() || matches!(error, CycleError::Token(_) | CycleError::Csr(_))
         });
 
         match record.phase() {
-            RecordPhase::Called | RecordPhase::Returned
+            RecordPhase::Expected | RecordPhase::Returned
                 if matches!(outcome, CycleOutcome::ShutDown { .. }) =>
             {
                 self.settings.recorder.host_retired(host.as_str());
                 self.records.apply(state, host, RecordEvent::Retired);
             }
             // `Returned` is the phase of a server that has arrived in provisioning mode, and stays there.
-            RecordPhase::Called | RecordPhase::Lost if is_deferred || is_refused => {
+            RecordPhase::Expected | RecordPhase::Lost if is_deferred || is_refused => {
                 let why = outcome.message().unwrap_or_else(|| "it is deferred".to_owned());
                 self.records.apply(state, host, RecordEvent::Returned(RecordFailure::other(why)));
             }
@@ -238,7 +238,7 @@ impl CensusTaker {
     pub fn queued(&self, host: &Identity) {
         let state = &mut *self.records.change();
         // Without pings, this is the only sign that it is back from its update.
-        if !self.records.sees_servers() && state.records.phase(host) == Some(RecordPhase::Called) {
+        if !self.records.sees_servers() && state.records.phase(host) == Some(RecordPhase::Expected) {
             self.records.apply(state, host, RecordEvent::Unseen);
         }
     }
@@ -418,7 +418,7 @@ impl CensusTaker {
     fn next_check(&self, record: &ServerRecord, since: Instant) -> Instant {
         let every = match record.phase() {
             _ if !self.records.sees_servers() => MAX_CYCLE,
-            RecordPhase::Called if self.records.is_own(record) => LOOK_EVERY,
+            RecordPhase::Expected if self.records.is_own(record) => LOOK_EVERY,
             RecordPhase::Returned => (since.elapsed() / 8).clamp(LOOK_EVERY, MAX_RETURNED_INTERVAL),
             RecordPhase::Lost => (since.elapsed() / 4).clamp(PING_EVERY, MAX_LOST_INTERVAL),
             RecordPhase::Configuring | RecordPhase::Restarting if !self.records.is_own(record) => {
@@ -476,7 +476,7 @@ impl CensusTaker {
 
         match (found, phase) {
             (Whereabouts::Waiting(name), _) => {
-                if is_late && phase == RecordPhase::Called && record.called_back {
+                if is_late && phase == RecordPhase::Expected && record.is_called() {
                     let failure = RecordFailure::other("it waits in provisioning mode");
                     self.records.apply(state, host, RecordEvent::Returned(failure));
                 }
@@ -488,9 +488,9 @@ impl CensusTaker {
             }
             (Whereabouts::Running(PingResult::Unknown), _) => {}
             // It keeps running for some seconds after a call, and a cycle may still be configuring it.
-            (_, RecordPhase::Called) if !is_late => {}
+            (_, RecordPhase::Expected) if !is_late => {}
             (_, RecordPhase::Configuring) if !is_late && record.is_in_cycle() => {}
-            (_, RecordPhase::Called) if is_serving && record.called_back => {
+            (_, RecordPhase::Expected) if is_serving && record.is_called() => {
                 self.records.call_refused(state, host, RenewalResult::Unreachable, "the call had no effect");
             }
             _ if is_serving => self.confirm(state, host),
@@ -500,7 +500,7 @@ impl CensusTaker {
             (_, RecordPhase::Configuring | RecordPhase::Restarting) => {
                 self.time_out(state, host, RecordFailure::no_answer());
             }
-            (_, RecordPhase::Called | RecordPhase::Returned) => {
+            (_, RecordPhase::Expected | RecordPhase::Returned) => {
                 self.time_out(state, host, RecordFailure::no_return());
             }
             (_, RecordPhase::Lost | RecordPhase::Serving | RecordPhase::Unverified) => {}
@@ -522,9 +522,8 @@ impl CensusTaker {
 
     /// Handles a server that has answered.
     pub fn confirm(&self, state: &mut RolloutState, host: &Identity) {
-        // While `called_back` is set, it has not been configured since its call, and so was not renewed.
         let is_renewed =
-            |record: &ServerRecord| record.is_in_renewal() && !record.called_back && !record.is_put_back();
+            |record: &ServerRecord| record.is_in_renewal() && !record.is_called() && !record.is_put_back();
         if state.records.get(host).is_some_and(is_renewed) {
             self.settings.recorder.renewal_ended(host.as_str(), RenewalResult::Renewed, "");
         }
@@ -541,7 +540,7 @@ async fn locate(
     running: &Identity,
     phase: RecordPhase,
 ) -> Whereabouts {
-    if matches!(phase, RecordPhase::Called | RecordPhase::Returned) {
+    if matches!(phase, RecordPhase::Expected | RecordPhase::Returned) {
         let former_name = (host != running).then_some(host);
         for name in std::iter::once(running).chain(former_name) {
             match servers.ping_waiting(name).await {

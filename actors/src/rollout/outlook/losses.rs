@@ -16,7 +16,7 @@ const MAX_OPENED: usize = 256;
 fn is_lost_with_reply(record: &ServerRecord) -> bool {
     record.phase() == RecordPhase::Lost
         && record.change.is_some()
-        && !record.called_back
+        && !record.is_called()
         && record.corrected_at().is_none()
 }
 

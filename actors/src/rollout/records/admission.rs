@@ -77,7 +77,7 @@ impl Records {
             return;
         }
 
-        if state.records.get(host).is_some_and(|record| record.called_back && !record.is_refused_its_name()) {
+        if state.records.get(host).is_some_and(|record| record.is_called() && !record.is_refused_its_name()) {
             self.apply(state, host, RecordEvent::Returned(RecordFailure::pending(&machine.reason)));
         }
     }

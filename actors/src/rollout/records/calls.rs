@@ -23,7 +23,7 @@ impl Records {
         let is_expected = |record: &ServerRecord| {
             // A cycle of another process may have ended before it has configured anything.
             let record = if record.is_in_cycle() { record } else { record.before_cycle() };
-            record.called_back && record.phase() != RecordPhase::Serving
+            record.is_called() && record.phase() != RecordPhase::Serving
         };
         [records.recorded_name(host), host].into_iter().filter_map(|name| records.get(name)).any(is_expected)
     }
@@ -43,7 +43,7 @@ impl Records {
     /// has returned.
     pub fn move_record(&self, state: &mut RolloutState, from: &Identity, to: &Identity) {
         let Some(record) = state.records.get(from) else { return };
-        if !record.called_back || from == to {
+        if !record.is_called() || from == to {
             return;
         }
 
@@ -81,7 +81,7 @@ impl Records {
         result: RenewalResult,
         reason: &str,
     ) {
-        if state.records.phase(host) != Some(RecordPhase::Called) {
+        if state.records.phase(host) != Some(RecordPhase::Expected) {
             return;
         }
 
@@ -103,7 +103,7 @@ impl Records {
         self.read()
             .records
             .get(host)
-            .is_some_and(|record| record.called_back && record.is_foreseen() && !is_forced(record))
+            .is_some_and(|record| record.is_called() && record.is_foreseen() && !is_forced(record))
     }
 
     /// Stores a request in a server's record, which is created if necessary.
@@ -144,7 +144,7 @@ impl Records {
             let called: Vec<_> = state
                 .records
                 .awaited_records()
-                .filter(|(_, record)| record.called_back && record.request.is_some())
+                .filter(|(_, record)| record.is_called() && record.request.is_some())
                 .map(|(host, _)| host.clone())
                 .collect();
             for host in &called {
@@ -159,7 +159,7 @@ impl Records {
     /// Drops the requests for all servers with an unknown provisioning.jwt if one of them was lost after its
     /// call. It may have had no valid one, and then the others probably have none either.
     pub fn cancel_if_unknown(&self, state: &mut RolloutState, lost: &Identity) {
-        if state.has_unknown_token(lost) && state.records.get(lost).is_some_and(|record| record.called_back) {
+        if state.has_unknown_token(lost) && state.records.get(lost).is_some_and(ServerRecord::is_called) {
             let others = self.drop_requests(state, RolloutState::has_unknown_token);
             self.settings.recorder.probe_lost(lost.as_str(), others);
         }

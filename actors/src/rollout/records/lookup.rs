@@ -4,8 +4,7 @@
 //! server's state, a note that explains it, and the dates of its credentials.
 //!
 //! A server is `Lost` if it wasn't seen in time after a change, and `Returned` if it has followed a call but
-//! its provisioning fails or is deferred. `Called` without `called_back` means that it was told to update
-//! itself.
+//! its provisioning fails or is deferred.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,6 +14,7 @@ use quartermaster_proto::choria::Identity;
 use super::Records;
 use crate::model::{CredentialView, HostState};
 use crate::rollout::state::RolloutState;
+use crate::rollout::state::away::Away;
 use crate::rollout::state::decision::CallObstacle;
 use crate::rollout::state::failure::{NOT_SEEN, RecordFailureKind};
 use crate::rollout::state::record::{RecordPhase, ServerRecord};
@@ -68,7 +68,7 @@ impl Records {
     /// compares that with its own last sighting, to tell whether the server still waits to be provisioned.
     pub fn configured_elsewhere(&self, host: &Identity) -> Option<i64> {
         let state = self.read();
-        let record = state.records.get(host).filter(|record| !self.is_own(record) && !record.called_back)?;
+        let record = state.records.get(host).filter(|record| !self.is_own(record) && !record.is_called())?;
         // Until it restarts, it still answers in provisioning mode, so it doesn't count as gone yet.
         (record.phase() != RecordPhase::Configuring).then_some(record.seen.0)
     }
@@ -220,11 +220,11 @@ impl Records {
         let note = match (record.phase(), record.failure_kind) {
             (_, Some(RecordFailureKind::Retired)) => record.failure.as_deref(),
             (RecordPhase::Absent, _) => Some("it has not answered for long"),
-            (RecordPhase::Called, _) if record.called_back => Some("called back into provisioning mode"),
-            (RecordPhase::Called, _) => Some("updating itself; it will return with the new version"),
+            (RecordPhase::Expected, _) if record.is_called() => Some("called back into provisioning mode"),
+            (RecordPhase::Expected, _) => Some("updating itself; it will return with the new version"),
             (RecordPhase::Restarting, _) => Some("configured and restarting"),
             (RecordPhase::Lost, Some(RecordFailureKind::NoAnswer)) => Some(NOT_SEEN),
-            (RecordPhase::Lost, Some(RecordFailureKind::NoReturn)) if record.called_back => {
+            (RecordPhase::Lost, Some(RecordFailureKind::NoReturn)) if record.away != Away::Updating => {
                 Some("not seen since it was called back: check its provisioning.jwt")
             }
             (RecordPhase::Lost, Some(RecordFailureKind::NoReturn)) => {

@@ -104,7 +104,7 @@ impl Records {
         // While a server is expected, a machine may get its name without proving a host key. That exception
         // ends when the server serves or is forgotten.
         let was_expected =
-            old.as_ref().is_some_and(|old| old.called_back || old.phase() == RecordPhase::Restarting);
+            old.as_ref().is_some_and(|old| old.is_called() || old.phase() == RecordPhase::Restarting);
         if is_over
             && was_expected
             && let Some(admissions) = self.admissions()

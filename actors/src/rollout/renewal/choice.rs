@@ -58,7 +58,7 @@ impl Renewal {
         let Some(record) = records.get(host) else { return false };
 
         let schedule = records.schedule();
-        let had_last_call = record.called_back && schedule.is_about_to_expire(&record.credential, now);
+        let had_last_call = record.is_called() && schedule.is_about_to_expire(&record.credential, now);
         let is_forced = record.request.is_some_and(|request| request.forces(now));
         let ends_no_later = new.expires.zip(record.credential.expires).is_some_and(|(new, old)| new <= old);
 

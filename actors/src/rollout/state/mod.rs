@@ -6,6 +6,7 @@
 //! A field that some task waits on is private. The methods that change it note whom that concerns, and
 //! `Records::change` wakes those tasks when its guard is dropped. So no caller can forget a waiter.
 
+pub(super) mod away;
 pub(super) mod brake;
 pub(super) mod bucket;
 pub(super) mod census;
@@ -107,7 +108,7 @@ impl RolloutState {
         self.census.doubted.remove(host);
         // A second machine with its name is only tolerated while the server is on its way back to
         // provisioning mode.
-        if self.records.phase(host) != Some(RecordPhase::Called) {
+        if self.records.phase(host) != Some(RecordPhase::Expected) {
             self.census.contested.remove(host);
         }
 

@@ -13,6 +13,7 @@ use std::time::Duration;
 use quartermaster_proto::choria::Identity;
 use serde::{Deserialize, Serialize};
 
+use super::away::Away;
 use super::credential::{ServerCredential, token_digest, token_id};
 use super::failure::{RecordFailure, RecordFailureKind};
 use super::put_back::PutBack;
@@ -27,8 +28,9 @@ const FORCED_FOR: Duration = DAY;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RecordPhase {
-    /// Called back or updating itself, so it is expected in provisioning mode.
-    Called,
+    /// Expected in provisioning mode. [`Away`] says why.
+    #[serde(rename = "called")]
+    Expected,
     /// Back in provisioning mode after a call, but its cycles fail or the helper defers it.
     Returned,
     /// `configure` may be sent at any moment.
@@ -50,7 +52,7 @@ pub enum RecordPhase {
 impl RecordPhase {
     /// Whether a change has begun and its result is open.
     pub const fn is_pending(self) -> bool {
-        matches!(self, Self::Called | Self::Configuring | Self::Restarting)
+        matches!(self, Self::Expected | Self::Configuring | Self::Restarting)
     }
 
     /// Whether the server is out of service since we changed it.
@@ -62,7 +64,7 @@ impl RecordPhase {
     pub const fn state(self) -> HostState {
         match self {
             // The instance whose cycle is running shows more.
-            Self::Called | Self::Configuring | Self::Restarting => HostState::Restarting,
+            Self::Expected | Self::Configuring | Self::Restarting => HostState::Restarting,
             Self::Serving => HostState::Serving,
             Self::Returned | Self::Unverified | Self::Lost => HostState::Unconfirmed,
             Self::Absent => HostState::Absent,
@@ -88,6 +90,7 @@ pub struct ServerChange {
     pub revision: String,
     /// The instance that made it.
     pub by: String,
+    /// Its result counts for the pace of renewal, and not for the brake of new machines.
     pub is_renewal: bool,
     /// It tests whether a pause may end.
     pub is_probe: bool,
@@ -186,9 +189,8 @@ pub struct ServerRecord {
     pub verified: UnixSeconds,
     #[serde(flatten)]
     pub credential: ServerCredential,
-    /// It was called back and has not been configured since.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub called_back: bool,
+    #[serde(flatten)]
+    pub away: Away,
     /// It was in service before its present phase.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     served_before: bool,
@@ -225,13 +227,6 @@ pub struct ServerRecord {
     /// Set if it was last configured with its previous reply.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub put_back: Option<PutBack>,
-    /// The record of its call, kept until it is known to be configured. Unlike `before`, it is stored, so that
-    /// another process can still put the server back.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    call: Option<Box<Self>>,
-    /// While it is `configuring` or `called`: the record to go back to if nothing is changed.
-    #[serde(skip)]
-    before: Option<Box<Self>>,
 }
 
 /// Something that has happened to a server.
@@ -319,19 +314,26 @@ impl ServerRecord {
 
     /// Whether it was last configured with its previous reply, and has not been called since.
     pub const fn is_put_back(&self) -> bool {
-        self.put_back.is_some() && !self.called_back
+        self.put_back.is_some() && !self.is_called()
     }
 
     /// What operators read about a server that was put back.
     pub fn put_back_failure(&self) -> Option<String> {
-        let put_back = self.put_back.as_ref().filter(|_| !self.called_back)?;
+        let put_back = self.put_back.as_ref().filter(|_| !self.is_called())?;
         Some(format!("it was put back without being renewed: {}", put_back.cause))
     }
 
     /// The record as it was before the cycle that is configuring its server, if there is one.
     pub fn before_cycle(&self) -> &Self {
-        let before = self.before.as_deref().filter(|_| self.phase() == RecordPhase::Configuring);
-        before.or(self.call.as_deref()).unwrap_or(self)
+        match &self.away {
+            Away::InCycle { before, .. } | Away::Reconfigured { call: Some(before) } => before,
+            _ => self,
+        }
+    }
+
+    /// Whether it was called back, and has not been configured since.
+    pub const fn is_called(&self) -> bool {
+        matches!(self.away, Away::Called { .. })
     }
 
     /// See [`ServerChange::way_back`].
@@ -339,22 +341,25 @@ impl ServerRecord {
         self.change.as_ref()?.way_back.as_ref()
     }
 
-    /// This record as the `call` of its successor, which has `snapshot`. `None` without a way back, or if both
-    /// snapshots don't fit into one record.
-    fn as_stored_call(&self, snapshot: Option<&SealedSnapshot>) -> Option<Box<Self>> {
-        let has_way_back = self.called_back && self.way_back().is_some();
+    /// The state of a successor that a cycle gives `snapshot`. It keeps this record if that has a way back, and both
+    /// snapshots fit.
+    fn in_cycle(&self, snapshot: Option<&SealedSnapshot>) -> Away {
+        let has_way_back = self.is_called() && self.way_back().is_some();
         let has_room = self.snapshot.as_ref().zip(snapshot).is_none_or(|(old, new)| old.fits_beside(new));
-
-        (has_way_back && has_room).then(|| Box::new(Self { before: None, ..self.clone() }))
+        Away::InCycle { before: Box::new(self.clone()), keeps_call: has_way_back && has_room }
     }
 
     fn without_way_back(&self) -> Self {
-        Self {
-            change: self.change.clone().map(|change| ServerChange { way_back: None, ..change }),
-            call: None,
-            before: self.before.as_ref().map(|before| Box::new(before.without_way_back())),
-            ..self.clone()
-        }
+        let closed = |before: &Self| Box::new(before.without_way_back());
+        let away = match &self.away {
+            Away::Called { before } => Away::Called { before: before.as_deref().map(closed) },
+            Away::InCycle { before, .. } => Away::InCycle { before: closed(before), keeps_call: false },
+            Away::Reconfigured { .. } => Away::Reconfigured { call: None },
+            other => other.clone(),
+        };
+
+        let change = self.change.clone().map(|change| ServerChange { way_back: None, ..change });
+        Self { away, change, ..self.clone() }
     }
 
     pub fn insight(&self) -> Option<LossInsight> {
@@ -380,14 +385,38 @@ impl ServerRecord {
     }
 
     /// Whether a cycle of this process is configuring it.
-    pub fn is_in_cycle(&self) -> bool {
-        self.phase() == RecordPhase::Configuring && self.before.is_some()
+    pub const fn is_in_cycle(&self) -> bool {
+        matches!(self.away, Away::InCycle { .. })
     }
 
     /// Whether we have taken it out of service, and it has not served since.
     pub fn is_in_renewal(&self) -> bool {
+        match self.away {
+            Away::No | Away::Updating => false,
+            Away::Called { .. } | Away::Reconfigured { .. } => true,
+            Away::InCycle { .. } => self.counts_as_renewal(),
+        }
+    }
+
+    fn counts_as_renewal(&self) -> bool {
+        self.change.as_ref().is_some_and(|change| change.is_renewal)
+    }
+
+    /// Sets the kinds of [`Away`] that have no member of their own.
+    fn settled(mut self) -> Self {
+        if self.away != Away::No {
+            return self;
+        }
+
         let is_open = self.phase().is_pending() || self.phase().is_stranded();
-        self.called_back || (is_open && self.change.as_ref().is_some_and(|change| change.is_renewal))
+        if is_open && self.counts_as_renewal() {
+            self.away = Away::Reconfigured { call: None };
+        } else if self.phase() == RecordPhase::Expected
+            || self.failure_kind == Some(RecordFailureKind::NoReturn)
+        {
+            self.away = Away::Updating;
+        }
+        self
     }
 
     /// Whether a machine has ever been in service under its name.
@@ -417,50 +446,52 @@ impl ServerRecord {
             slot: None,
             failure: None,
             failure_kind: None,
-            call: None,
-            before: None,
+            away: self.away.in_next_phase(),
             ..self.clone()
         };
 
         let (phase, record) = match event {
-            RecordEvent::Calling(change) => (RecordPhase::Called, self.called(change, same, now)),
+            RecordEvent::Calling(change) => (RecordPhase::Expected, self.called(change, same, now)),
             RecordEvent::Configuring(change, planned, slot) if planned.put_back.is_some() => {
                 (RecordPhase::Configuring, self.putting_back(change, *planned, Self { slot, ..same }, now))
             }
             RecordEvent::Configuring(change, planned, slot) => {
                 (RecordPhase::Configuring, self.configuring(change, *planned, Self { slot, ..same }, now))
             }
-            RecordEvent::Unchanged => match self.before.as_deref() {
+            RecordEvent::Unchanged => match self.away.before() {
                 // It had no record before this change.
                 Some(before) if before.phase.is_none() => return None,
                 // The slot of an update ended with this attempt.
                 Some(before) => (before.phase(), Self { version, slot: None, ..before.clone() }),
                 // `before` is not stored, so it is missing if another process made the call. The server still
                 // serves.
-                None => (RecordPhase::Serving, Self { called_back: false, change: None, ..same }),
+                None => (RecordPhase::Serving, Self { away: Away::No, change: None, ..same }),
             },
-            RecordEvent::Updating => (RecordPhase::Called, self.updating(same)),
+            RecordEvent::Updating => (RecordPhase::Expected, self.updating(same)),
             RecordEvent::Configured => {
                 (RecordPhase::Restarting, Self { slot: self.slot, change: self.change_with(None), ..same })
             }
             RecordEvent::ConfigureUnanswered => {
                 let change = self.change_with(Some(LossInsight::NotRestarted));
-                (RecordPhase::Restarting, Self { slot: self.slot, change, call: self.call.clone(), ..same })
+                (
+                    RecordPhase::Restarting,
+                    Self { slot: self.slot, change, away: self.away.as_stored(), ..same },
+                )
             }
             RecordEvent::Unseen => {
-                // In `Called`, it was only told to update itself, which says nothing about the revision.
-                let change = if self.phase() == RecordPhase::Called { None } else { self.change.clone() };
+                // In `Expected`, it was only told to update itself, which says nothing about the revision.
+                let change = if self.phase() == RecordPhase::Expected { None } else { self.change.clone() };
                 (RecordPhase::Unverified, Self { change, ..same })
             }
             RecordEvent::Returned(why) => (RecordPhase::Returned, Self { seen: now, ..same }.failed(why)),
             RecordEvent::Answered => {
-                (RecordPhase::Serving, Self { called_back: false, token: None, seen: now, ..same })
+                (RecordPhase::Serving, Self { away: Away::No, token: None, seen: now, ..same })
             }
             RecordEvent::Discovered(credential) => {
                 (RecordPhase::Serving, self.discovered(credential, version, now))
             }
             RecordEvent::Lost(why) => {
-                (RecordPhase::Lost, Self { call: self.call.clone(), ..same }.failed(why))
+                (RecordPhase::Lost, Self { away: self.away.as_stored(), ..same }.failed(why))
             }
             RecordEvent::Silent => (RecordPhase::Absent, same),
             RecordEvent::Expired => {
@@ -470,14 +501,8 @@ impl ServerRecord {
             }
             RecordEvent::Retired => {
                 let change = self.change.clone().map(|change| self.meeting_request(change));
-                let record = Self {
-                    change,
-                    called_back: false,
-                    snapshot: None,
-                    request: None,
-                    put_back: None,
-                    ..same
-                };
+                let record =
+                    Self { change, away: Away::No, snapshot: None, request: None, put_back: None, ..same };
                 (RecordPhase::Absent, record.failed(RecordFailure::retired()))
             }
             RecordEvent::Requested(request) => {
@@ -486,8 +511,11 @@ impl ServerRecord {
                 (self.phase(), Self { version, request: Some(request), put_back, ..self.clone() })
             }
             RecordEvent::Cancelled => {
-                let before = self.before.clone().map(|before| Box::new(Self { request: None, ..*before }));
-                (self.phase(), Self { version, request: None, before, ..self.clone() })
+                let mut record = Self { version, request: None, ..self.clone() };
+                if let Some(before) = record.away.before_mut() {
+                    before.request = None;
+                }
+                (self.phase(), record)
             }
             RecordEvent::Refused(why) => (self.phase(), Self { version, refusal: Some(why), ..self.clone() }),
             RecordEvent::Resealed(new) => {
@@ -503,16 +531,11 @@ impl ServerRecord {
         };
 
         let served_before = self.has_served() && !matches!(phase, RecordPhase::Serving | RecordPhase::Absent);
-        Some(Self { phase: Some(phase), lost: phase == RecordPhase::Lost, served_before, ..record })
+        Some(Self { phase: Some(phase), lost: phase == RecordPhase::Lost, served_before, ..record }.settled())
     }
 
     fn change_with(&self, insight: Option<LossInsight>) -> Option<ServerChange> {
         self.change.clone().map(|change| ServerChange { insight, ..change })
-    }
-
-    /// The record to go back to if a change that begins now has no effect.
-    fn fallback(&self) -> Box<Self> {
-        Box::new(self.before_cycle().clone())
     }
 
     fn called(&self, change: ServerChange, next: Self, now: UnixMillis) -> Self {
@@ -528,16 +551,15 @@ impl ServerRecord {
             version: next.version.max(now.0),
             change: Some(change),
             admitted,
-            called_back: true,
+            away: Away::Called { before: Some(Box::new(self.before_cycle().clone())) },
             seen: now,
-            before: Some(self.fallback()),
             ..next
         }
     }
 
     fn configuring(&self, change: ServerChange, planned: PlannedChange, next: Self, now: UnixMillis) -> Self {
         let PlannedChange { mut credential, token, serves_as, snapshot, .. } = planned;
-        let before = self.fallback();
+        let before = self.before_cycle();
 
         credential.issued = now.seconds();
 
@@ -545,13 +567,13 @@ impl ServerRecord {
         // earlier one means a shorter validity, and an operator may call a server for other reasons than its
         // expiry.
         let old_expiry = before.credential.expires;
-        let has_same_end = before.called_back && old_expiry.is_some() && credential.expires == old_expiry;
+        let has_same_end = before.is_called() && old_expiry.is_some() && credential.expires == old_expiry;
         let was_to_extend = before.request.is_none() || before.credential.not_extended;
         // A certificate that ends with its CA is no fault of the helper, and a new CA cures it.
         let is_cut_short = credential.ca_expires.is_some_and(|ca| credential.ends_with(ca));
         credential.not_extended = has_same_end && was_to_extend && !is_cut_short;
 
-        let call = before.as_stored_call(snapshot.as_ref());
+        let away = before.in_cycle(snapshot.as_ref());
 
         Self {
             version: next.version.max(now.0),
@@ -560,13 +582,11 @@ impl ServerRecord {
             token,
             serves_as,
             snapshot,
-            called_back: false,
             request: None,
             refusal: None,
             put_back: None,
             seen: now,
-            call,
-            before: Some(before),
+            away,
             ..next
         }
     }
@@ -580,9 +600,9 @@ impl ServerRecord {
         now: UnixMillis,
     ) -> Self {
         let PlannedChange { credential, token, serves_as, snapshot, put_back, .. } = planned;
-        let before = self.fallback();
+        let before = self.before_cycle();
 
-        let call = before.as_stored_call(snapshot.as_ref());
+        let away = before.in_cycle(snapshot.as_ref());
 
         let old = before.credential;
         let credential = ServerCredential {
@@ -601,27 +621,25 @@ impl ServerRecord {
             token,
             serves_as,
             snapshot,
-            called_back: false,
             request: self.request.or(before.request),
             refusal: None,
             put_back,
             seen: now,
-            call,
-            before: Some(before),
+            away,
             ..next
         }
     }
 
     /// A server that updates itself is not configured, so it keeps what it had before this cycle.
     fn updating(&self, next: Self) -> Self {
-        let Self { credential, called_back, snapshot, request, put_back, change: call, .. } =
-            self.before.as_deref().cloned().unwrap_or_default();
+        let Self { credential, away, snapshot, request, put_back, change: call, .. } =
+            self.away.before().cloned().unwrap_or_default();
         let way_back = call.and_then(|call| call.way_back);
         let change = self.change.clone().map(|change| ServerChange { way_back, ..change });
 
         Self {
             credential,
-            called_back,
+            away: away.in_next_phase(),
             snapshot,
             request,
             put_back,
@@ -660,12 +678,19 @@ impl ServerRecord {
     /// Learns of a record that another instance wrote just before this cycle's own. If the cycle changes
     /// nothing, that one counts.
     pub fn follows(&mut self, other: Self) {
-        if let Some(before) = &mut self.before
-            && before.version < other.version
-            && other.version < self.version
-        {
-            **before = other;
+        let is_between = self
+            .away
+            .before()
+            .is_some_and(|before| before.version < other.version && other.version < self.version);
+        if !is_between {
+            return;
         }
+
+        self.away = if self.is_in_cycle() {
+            other.in_cycle(self.snapshot.as_ref())
+        } else {
+            Away::Called { before: Some(Box::new(other)) }
+        };
     }
 
     /// A running server of which nothing else is known. It is not stored.
@@ -682,7 +707,7 @@ impl ServerRecord {
         }
 
         if self.phase.is_some() {
-            return self;
+            return self.settled();
         }
 
         // Such a record has no times, but its version began as one.
@@ -692,8 +717,8 @@ impl ServerRecord {
         let holds_slot = self.slot.is_some() && self.since > recent;
         let phase = if self.lost {
             RecordPhase::Lost
-        } else if self.called_back {
-            RecordPhase::Called
+        } else if self.is_called() {
+            RecordPhase::Expected
         } else if holds_slot && unchanged == RecordPhase::Serving {
             RecordPhase::Restarting
         } else {

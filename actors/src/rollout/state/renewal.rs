@@ -45,7 +45,7 @@ impl RolloutState {
         CallSubject {
             record,
             rehearsal: self.records.rehearsals.get(host),
-            request: record.request.filter(|_| !record.called_back),
+            request: record.request.filter(|_| !record.is_called()),
             renews: self.records.schedule.renews(host, &record.credential),
             may_be_outdated: self.may_be_outdated(record),
             is_silent: self.is_silent(host),
@@ -63,7 +63,7 @@ impl RolloutState {
     ) -> CallConditions<'_> {
         let calm = self.calm_conditions(digest);
         let is_unknown_away = self.records.awaited_records().any(|(host, record)| {
-            record.called_back && record.phase().is_pending() && self.subject(host, record, now).is_unknown()
+            record.is_called() && record.phase().is_pending() && self.subject(host, record, now).is_unknown()
         });
 
         let refused = self.records.awaited_records().filter(|(_, record)| {

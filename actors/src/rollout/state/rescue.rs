@@ -58,7 +58,7 @@ impl ServerRecord {
     /// answer when all running servers were last asked.
     pub fn rescue_cause(&self, is_silent: bool, now: UnixMillis) -> Option<RescueCause> {
         // We have sent it into provisioning mode or shut it down ourselves, so it was not locked out.
-        if self.called_back || self.is_retired() {
+        if self.is_called() || self.is_retired() {
             return None;
         }
 

@@ -54,13 +54,14 @@ impl ChangeResult {
 
         let outcome = match record.phase() {
             _ if record.is_retired() => ChangeOutcome::Retired,
-            RecordPhase::Called | RecordPhase::Configuring | RecordPhase::Restarting => match record.rescue()
-            {
-                // Its previous change locked it out, until a script on it went back to provisioning mode.
-                // That loss counts until it serves, or its mere return would end a pause.
-                Some(rescue) if rescue.is_counted => ChangeOutcome::Lost(rescue.cause.note().to_owned()),
-                _ => ChangeOutcome::Pending,
-            },
+            RecordPhase::Expected | RecordPhase::Configuring | RecordPhase::Restarting => {
+                match record.rescue() {
+                    // Its previous change locked it out, until a script on it went back to provisioning mode.
+                    // That loss counts until it serves, or its mere return would end a pause.
+                    Some(rescue) if rescue.is_counted => ChangeOutcome::Lost(rescue.cause.note().to_owned()),
+                    _ => ChangeOutcome::Pending,
+                }
+            }
             // `Absent` has served, and fell silent later through no change of ours. `Unverified` was not seen
             // by an instance that can't ping servers, which is no sign of a failure.
             RecordPhase::Serving | RecordPhase::Unverified | RecordPhase::Absent => match &record.put_back {

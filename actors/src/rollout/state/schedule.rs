@@ -204,7 +204,7 @@ impl RenewalSchedule {
     /// Plans backwards from the last expiry, so that only servers that expire close together add up.
     fn update_lead_times(&mut self, servers: &BTreeMap<Identity, ServerRecord>, now: UnixSeconds) {
         // Servers that wait after their last call still count, so that they remain about to expire.
-        let counted = servers.values().filter(|record| is_running(record) || record.called_back);
+        let counted = servers.values().filter(|record| is_running(record) || record.is_called());
         let mut counts = BTreeMap::<UnixSeconds, usize>::new();
         for expires in counted.filter_map(|record| record.credential.expires) {
             *counts.entry(expires).or_default() += 1;

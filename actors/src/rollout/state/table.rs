@@ -256,7 +256,7 @@ impl RecordTable {
             }
             // A blind instance makes no calls, so the server is updating itself. That says nothing about its
             // configuration.
-            Some(RecordPhase::Called) if self.is_blind => None,
+            Some(RecordPhase::Expected) if self.is_blind => None,
             _ => result,
         };
 
@@ -301,7 +301,7 @@ impl RecordTable {
             (_, Some(_)) => self.rehearsals.reset(host),
         }
 
-        if new.is_some_and(|new| new.request.is_some() && !new.called_back) {
+        if new.is_some_and(|new| new.request.is_some() && !new.is_called()) {
             self.requested.insert(host.clone());
         } else {
             self.requested.remove(host);
