@@ -43,6 +43,7 @@ use tokio::sync::{Notify, watch};
 
 use self::cycles::HostThread;
 use self::recorded::Recount;
+use self::roster::OpenCalls;
 use crate::host::{CycleContext, CycleProgress, HostProvisioner, StopCycle};
 use crate::journal::RestoredState;
 use crate::model::CycleOutcome;
@@ -355,6 +356,9 @@ impl FleetKeeper {
 
     /// Becomes the roster's keeper, and records the cycles of an earlier keeper as interrupted.
     fn take_over_roster(&mut self) {
+        let records = Arc::clone(&self.rollout().records);
+        self.roster().calls = OpenCalls::new(move |host| records.called_for(host));
+
         let lost = {
             let mut roster = self.settings.roster.lock();
             let lost = roster.recover(now());

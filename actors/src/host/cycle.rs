@@ -69,9 +69,6 @@ pub(super) struct Cycle {
     pub(super) server: ServerData,
     /// What the site's rules or helper program want the server to get.
     pub(super) decision: Option<Arc<HelperReply>>,
-    /// We have taken the server out of service by calling it back into provisioning mode, so a pause doesn't
-    /// stop the cycle.
-    pub(super) is_called: bool,
     /// `configure` has had no reply, or the server is configured and hasn't confirmed its restart. The next
     /// cycle then continues from there; without this flag, it starts over.
     pub(super) is_unfinished: bool,
@@ -138,9 +135,9 @@ impl Cycle {
             start;
         // From now on, an earlier cycle that is still running can't write to the log.
         steps.give_to(number);
+        context.rollout.records.note_arrival(&identity);
 
         Self {
-            is_called: context.rollout.records.note_arrival(&identity),
             steps_open: !steps.look(Ledger::is_empty),
             is_unfinished: false,
             conflict: ConflictFlag::of_cycle(span),
@@ -164,7 +161,7 @@ impl Cycle {
     pub(super) async fn run(mut self) {
         if let Some(claims) = self.context.claims.clone() {
             // In both cases, a claim from before a restart of this instance is taken over at once.
-            let is_resumed = self.commitment.resume().is_some() || self.is_called;
+            let is_resumed = self.commitment.resume().is_some() || self.is_in_renewal();
             let claim = claims.take(self.identity.clone(), is_resumed, self.commitment.clone());
             match self.unless_stopped(claim).await {
                 Ok(Some(claim)) => self.claim = Some(claim),
@@ -283,6 +280,11 @@ impl Cycle {
         self.owner.do_send(CycleReport { cycle: self.number, event });
     }
 
+    /// Whether we have taken the server out of service. A pause then doesn't stop the cycle.
+    pub(super) fn is_in_renewal(&self) -> bool {
+        self.context.rollout.records.is_in_renewal(&self.identity)
+    }
+
     pub(super) fn is_committed(&self) -> bool {
         self.commitment.is_made()
     }
@@ -322,8 +324,9 @@ impl Cycle {
     }
 
     fn is_paused(&self) -> bool {
+        let is_in_renewal = self.is_in_renewal();
         let may_begin = self.claim.as_ref().is_none_or(|claim| claim.holds());
-        self.stop.is_cancelled() || self.context.run_state.borrow().stops_cycle(self.is_called) || !may_begin
+        self.stop.is_cancelled() || self.context.run_state.borrow().stops_cycle(is_in_renewal) || !may_begin
     }
 
     /// Starts a step, if the cycle may continue.

@@ -91,11 +91,9 @@ impl Cycle {
         &mut self,
         resume: Option<Resume>,
     ) -> Result<Option<Resume>, CycleStop> {
-        let is_renewal = self.is_called || self.context.rollout.records.is_in_renewal(&self.identity);
-        if resume.is_none() || !self.owes_steps() || !is_renewal {
+        if resume.is_none() || !self.owes_steps() || !self.is_in_renewal() {
             return Ok(resume);
         }
-        self.is_called = true;
 
         match self.run_steps(Step::After).await {
             Ok(()) => {}
@@ -285,13 +283,12 @@ impl Cycle {
     }
 
     /// Returns a function that tells whether no further step may start. Neither the steps after `configure`
-    /// nor an undo are stopped by a pause. Nor are those of a server that we have called back out of service
-    /// (`is_called`).
+    /// nor an undo are stopped by a pause. Nor are those of a server that we have called back out of service.
     fn stops(&self, direction: StepDirection) -> StopCheck {
         let run_state = self.context.run_state.clone();
         let claim = self.claim.clone();
         let stop = self.stop.clone();
-        let is_called = self.is_called;
+        let is_called = self.is_in_renewal();
 
         let may_pause = direction == StepDirection::Forward && !self.is_committed();
         let may_stop = direction == StepDirection::Undo || may_pause;
@@ -316,7 +313,7 @@ impl Cycle {
     /// The values for a cycle that continues an earlier one. The row may have been corrected since.
     async fn resumed_roots(&mut self) -> Result<Members, CycleStop> {
         let mut roots = self.saved_roots();
-        roots.entry(IS_NEW.to_owned()).or_insert_with(|| (!self.is_called).into());
+        roots.entry(IS_NEW.to_owned()).or_insert_with(|| (!self.is_in_renewal()).into());
 
         let inventory = roots.get("server").and_then(|server| server.get("inventory"));
         if let Some(inventory) = inventory.filter(|_| self.context.settings.steps.read("row")) {

@@ -398,7 +398,7 @@ impl Cycle {
 
         // Even without `strict`, a server gets no bad reply if it has a better way: it can be put back, or it has
         // had its last call, and is safe in provisioning mode.
-        if self.is_called
+        if self.is_in_renewal()
             && let Err(error) = settings.require_fit(decision, self.recipient(), now)
             && (self.is_safe_after_last_call() || self.can_be_put_back())
         {

@@ -58,7 +58,6 @@ impl Roster {
             entry.decision = None;
             entry.announced_return = None;
             entry.is_confirmed = false;
-            entry.is_called = how == Departure::Told(LastCommand::Reprovision);
         }
         self.set_left(identity, how, began, now);
     }
@@ -179,18 +178,17 @@ impl Roster {
     /// skips a wait from before its call. Later ones are short.
     pub(crate) fn returned(&mut self, identity: &Identity, now: Instant) {
         self.called_back(identity, now);
-        let was_called = self.hosts.get(identity).is_some_and(|entry| entry.is_called);
+        let called_for = self.calls.called_for(identity).unwrap_or_default();
         self.change(identity, |entry| {
             entry.history.last_seen = now;
             entry.answered = true;
-            entry.is_called = true;
         });
 
         let Some(entry) = self.hosts.get(identity) else { return };
         match entry.state {
             ServerState::Provisioning { .. } => {}
             ServerState::Waiting { position, .. } if position.priority() <= Priority::Returned => {}
-            ServerState::Retrying { .. } if was_called => {}
+            ServerState::Retrying { since, .. } if now.saturating_duration_since(since) < called_for => {}
             _ if entry.needs_operator() && entry.must_undo() => {}
             // A machine that was just refused its name would otherwise be tried again after each ping.
             ServerState::Pending { .. }

@@ -163,8 +163,6 @@ pub struct RosterEntry {
     pub(super) announced_return: Option<Instant>,
     /// It has been seen serving since it last left. A ping and a startup event may both say so.
     pub(super) is_confirmed: bool,
-    /// We have taken it out of service, and it has not left provisioning mode since.
-    pub(super) is_called: bool,
 }
 
 impl RosterEntry {
@@ -185,7 +183,6 @@ impl RosterEntry {
             answered: false,
             announced_return: None,
             is_confirmed: false,
-            is_called: false,
         }
     }
 

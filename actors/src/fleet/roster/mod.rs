@@ -2,7 +2,7 @@
 //! current time and random numbers are parameters.
 //!
 //! A server is added before its first remote call. It has one entry and one state, so it can't be queued
-//! twice. The entries in `hosts` are the truth. Every change of a state goes through `set`, which keeps the
+//! twice. Every change of a state goes through `set`, which keeps the
 //! counters, the queue and the timeouts in step with them.
 //!
 //! To *admit* a server here means to let its cycle start, which takes one of `in_flight` slots. A cycle whose
@@ -12,6 +12,7 @@
 //! A server stays here until its provider steps are final or undone. `must_undo` says that its next cycle
 //! only undoes them.
 
+mod calls;
 mod departures;
 mod elsewhere;
 mod entry;
@@ -32,6 +33,7 @@ use std::time::{Duration, Instant};
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::helper::HelperReply;
 
+pub(super) use self::calls::OpenCalls;
 pub use self::departures::Standing;
 pub(crate) use self::entry::{ContactPhase, RosterEntry};
 pub use self::entry::{Departure, ServerState};
@@ -88,6 +90,7 @@ pub enum RosterEvent {
 #[derive(Debug)]
 pub struct Roster {
     settings: RosterSettings,
+    pub(super) calls: OpenCalls,
     hosts: HashMap<Identity, RosterEntry>,
     queue: Queue,
     /// The servers' timeouts, earliest first.
@@ -118,6 +121,7 @@ impl Roster {
     pub fn new(settings: RosterSettings) -> Self {
         Self {
             settings,
+            calls: OpenCalls::default(),
             hosts: HashMap::new(),
             queue: Queue::default(),
             due: BTreeSet::new(),

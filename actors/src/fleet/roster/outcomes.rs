@@ -82,7 +82,7 @@ impl Roster {
         self.update_steps(&identity, &outcome, serves);
 
         let Some(entry) = self.hosts.get_mut(&identity) else { return AfterCycle::Unknown };
-        let is_called = entry.is_called;
+        let is_called = self.calls.has(&identity);
         // It has started by itself, and its cycle is not over before its steps after `configure` are done.
         let owes_steps = serves && entry.may_owe_steps();
         let serves = serves && !owes_steps;
@@ -240,7 +240,8 @@ impl Roster {
         entry.fail(failure);
 
         let failing_for = now.duration_since(entry.history.failing_since.unwrap_or(now));
-        let policy = if entry.is_called { self.settings.retry.for_called() } else { self.settings.retry };
+        let policy =
+            if self.calls.has(identity) { self.settings.retry.for_called() } else { self.settings.retry };
         let retry_in = policy.delay(entry.history.failures, failing_for, random);
         if let Some(delay) = retry_in {
             self.set_retrying(identity, began, delay, now);

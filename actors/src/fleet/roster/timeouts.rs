@@ -36,7 +36,7 @@ impl Roster {
         let is_there = now.saturating_duration_since(entry.history.last_seen) < 2 * self.settings.interval;
 
         match entry.state {
-            ServerState::Retrying { .. } if entry.is_called => {
+            ServerState::Retrying { .. } if self.calls.has(identity) => {
                 self.enqueue(identity, now, Priority::Returned);
             }
             ServerState::Retrying { .. } if is_there || entry.has_steps_due() => {

@@ -112,6 +112,14 @@ impl Records {
         self.read().records.get(host).is_some_and(ServerRecord::is_in_renewal)
     }
 
+    /// The time since the call of such a server.
+    pub fn called_for(&self, host: &Identity) -> Option<Duration> {
+        let state = self.read();
+        let record = state.records.get(host).filter(|record| record.is_in_renewal())?;
+        let called_at = record.change.as_ref().map_or(record.since, |change| change.started);
+        Some(self.now_ms().since(called_at))
+    }
+
     /// Whether a machine has ever been in service under this name.
     pub fn has_served(&self, host: &Identity) -> bool {
         let records = &self.read().records;
