@@ -8,8 +8,8 @@ use actix::{Actor, Addr, Context, Handler};
 use ed25519_dalek::{Signer as _, SigningKey};
 use quartermaster_actors::control::RunState;
 use quartermaster_actors::host::{
-    Commitment, CycleContext, CycleEvent, CycleProgress, CycleReport, CycleSettings, CycleStart, Features,
-    HostProvisioner, LinkPort, Resume, StopCycle, VaultPort,
+    ClaimEnd, ClaimPort, ClaimedHost, Commitment, CycleContext, CycleEvent, CycleProgress, CycleReport,
+    CycleSettings, CycleStart, Features, HostProvisioner, LinkPort, Resume, StopCycle, VaultPort,
 };
 use quartermaster_actors::link::{AgentCall, LinkError};
 use quartermaster_actors::metrics::Recorder;
@@ -361,4 +361,44 @@ async fn the_owner_hears_of_an_end_without_a_report() {
     ends(Ending::Stop, ExitCause::Stopped).await;
     ends(Ending::PanicInFuture, ExitCause::Panicked).await;
     ends(Ending::Panic, ExitCause::Panicked).await;
+}
+
+/// A claim that expires at this time.
+#[derive(Clone)]
+struct ShortClaim(tokio::time::Instant);
+
+impl ClaimPort for ShortClaim {
+    fn take(&self, _: Identity, _: bool, _: Commitment) -> Boxed<Option<Arc<dyn ClaimedHost>>> {
+        Box::pin(std::future::ready(Some(Arc::new(self.clone()) as _)))
+    }
+}
+
+impl ClaimedHost for ShortClaim {
+    fn holds(&self) -> bool {
+        !self.has_expired()
+    }
+
+    fn has_expired(&self) -> bool {
+        self.0 <= tokio::time::Instant::now()
+    }
+
+    fn confirm(&self) -> Boxed<bool> {
+        Box::pin(std::future::ready(self.holds()))
+    }
+
+    fn end(&self, _: ClaimEnd) {}
+}
+
+#[actix::test]
+async fn lost_claim_ends_the_wait_for_the_helper() {
+    tokio::time::pause();
+    let claim = ShortClaim(tokio::time::Instant::now() + Duration::from_secs(5));
+    let helper = FakeHelper::new(Duration::from_hours(1), |_| Ok("{}".to_owned()));
+    let cycle = SimulatedCycle::start_with(FakeHost::default(), helper, Features::default(), |context| {
+        CycleContext { claims: Some(Arc::new(claim)), ..context }
+    });
+
+    tokio::time::sleep(Duration::from_secs(10)).await;
+
+    assert!(cycle.told().contains(&Told::Finished("interrupted")), "{:?}", cycle.told());
 }

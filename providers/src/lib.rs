@@ -13,5 +13,5 @@ pub mod internal {
     pub use crate::provider::program::command;
     pub use crate::provider::settings::ProviderSettings;
     pub use crate::steps::config::{StepConfig, StepsConfig};
-    pub use crate::steps::reopen::reopen_failed_step;
+    pub use crate::steps::reopen::continue_run;
 }

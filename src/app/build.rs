@@ -31,7 +31,7 @@ use quartermaster_runtime::clock::unix_ms;
 use quartermaster_runtime::supervise::{ChildSpec, RestartPolicy, Slot, SupervisedChild};
 use tokio::sync::watch;
 
-use super::cluster::ClusterActors;
+use super::cluster::{self, ClusterActors};
 use super::network::NetworkAccess;
 use super::providers::ProviderFactory;
 use super::rehearsal::{BrokerAccess, SiteDecider, rehearser};
@@ -216,6 +216,7 @@ pub(super) fn build(
         journal: journal.clone(),
         recorder: recorder.clone(),
         clock: Arc::new(quartermaster_runtime::clock::now),
+        once_steps: config.steps.all().filter(|step| step.once).map(|step| step.name.clone()).collect(),
         rehearser: Some(Arc::new(rehearser)),
         earlier_digests: Box::new(move || digest.earlier()),
     };

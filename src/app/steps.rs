@@ -69,17 +69,8 @@ fn mask_values(part: &mut Value, is_value: bool) {
 /// # Errors
 /// A template or condition is invalid; `check` reports the same.
 pub fn site(config: &Config) -> Result<SiteSteps, StepError> {
-    read_steps(config, |step| step.once)
-}
-
-/// The same without a fleet, where every server is new.
-pub(crate) fn for_new_server(config: &Config) -> Result<SiteSteps, StepError> {
-    read_steps(config, |_| false)
-}
-
-fn read_steps(config: &Config, runs_once: impl Fn(&StepConfig) -> bool) -> Result<SiteSteps, StepError> {
     let parse = |steps: &[StepConfig]| {
-        let specs = steps.iter().map(|step| Ok(step_of_server(step.spec()?, runs_once(step))));
+        let specs = steps.iter().map(|step| Ok(step_of_server(step.spec()?)));
         specs.collect::<Result<Arc<[StepSpec]>, StepError>>()
     };
     Ok(SiteSteps { before: parse(&config.steps.before)?, after: parse(&config.steps.after)? })

@@ -7,8 +7,10 @@ use quartermaster_runtime::config::{Faults, yaml};
 use regex::Regex;
 
 use super::*;
+use crate::config::default_file;
+use crate::config::loading::read_root;
 use crate::config::pattern::DEFAULT_DENY_LIST;
-use crate::config::{default_file, read_root};
+use crate::config::settings::Config;
 
 fn read(text: &str) -> (Config, Faults) {
     let file = Path::new("p.yaml");

@@ -9,7 +9,6 @@ use quartermaster_actors::internal::RolloutSettings;
 use quartermaster_actors::journal::JournalHandle;
 use quartermaster_actors::link::{LinkSnapshot, LinkState};
 use quartermaster_actors::metrics::Recorder;
-use quartermaster_actors::rollout::Rollout;
 use quartermaster_runtime::supervise::{Overseer, OverseerHandle, OverseerSettings, SendRefused, Slot};
 use serde_json::{Value, json};
 use tokio::sync::watch;

@@ -17,6 +17,7 @@ use crate::model::reason::FailureReason;
 impl FleetKeeper {
     pub(super) fn problems(&self, now: Instant) -> Vec<Problem> {
         let mut problems = self.failing_or_pending(now);
+        self.add_debts(&mut problems);
         problems.extend(self.unconfirmed());
         problems.sort_by_key(|problem| std::cmp::Reverse(problem.hosts));
         problems
@@ -75,6 +76,29 @@ impl FleetKeeper {
             })
         });
         problems.collect()
+    }
+
+    /// Adds the servers in service that owe a step, unless the roster has a failure for them.
+    fn add_debts(&self, problems: &mut Vec<Problem>) {
+        let records = &self.rollout().records;
+        let mut hosts = records.owing();
+        hosts.retain(|host| self.roster().get(host).and_then(RosterEntry::problem).is_none());
+        let Some(example) = hosts.first().and_then(|host| self.host(host)) else { return };
+
+        if let Some(known) =
+            problems.iter_mut().find(|known| known.advice.reason == FailureReason::Step.name())
+        {
+            known.hosts += hosts.len();
+            return;
+        }
+        let note = records.record(&example.identity).and_then(|record| record.note);
+        let advice = Advice::about(FailureReason::Step, note.unwrap_or_default(), &example.identity);
+        problems.push(Problem {
+            hosts: hosts.len(),
+            since_ms: example.in_state_ms,
+            example: example.identity,
+            advice,
+        });
     }
 
     /// An instance that can't see running servers can't tell whether the unconfirmed ones have a problem.

@@ -14,7 +14,7 @@ use quartermaster_providers::steps::{Ledger, LedgerRecord};
 
 use super::recorded::shown_state;
 use super::{
-    Advice, BindingView, CANNOT_CONFIRM, Departure, FailureView, FleetKeeper, ForgetOutcome, OldestWaiting,
+    BindingView, CANNOT_CONFIRM, Departure, FailureView, FleetKeeper, ForgetOutcome, OldestWaiting,
     RetriedHosts, Roster, RosterEntry, ServerState, SlowestStep, now,
 };
 use crate::admission::NameBinding;

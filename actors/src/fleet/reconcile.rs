@@ -8,9 +8,28 @@ use crate::journal::{Clocks, LastCommand};
 
 impl FleetKeeper {
     pub(super) fn reconcile(&mut self) {
+        self.record_debts();
         self.finish_confirmed_restarts();
         self.drop_overtaken();
         self.drop_forgotten();
+    }
+
+    /// Gives the records the steps with `once` that only our journal knows.
+    fn record_debts(&self) {
+        let records = &self.rollout().records;
+        if !records.has_once_steps() {
+            return;
+        }
+
+        let roster = self.roster();
+        for (host, entry) in roster.entries().filter(|(_, entry)| entry.may_owe_steps()) {
+            if let Some(log) = &entry.steps
+                && records.once_steps(host).is_none()
+                && records.is_changed_here(host)
+            {
+                self.settings.cycles.note_ledger(host, &log.ledger());
+            }
+        }
     }
 
     /// Takes servers out of the queue that were seen serving before their cycle was interrupted. Their

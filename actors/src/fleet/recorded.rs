@@ -101,10 +101,16 @@ impl FleetKeeper {
         // An entry is hidden if another instance has tried the server since, and lists it.
         let is_listed = |host: &Identity| roster.get(host).is_some_and(|entry| !entry.is_hidden);
 
+        let owing = self.rollout().records.owing();
+        let debt = |name: &Identity| {
+            owing.binary_search(name).is_ok().then_some((FailureReason::Step.name(), FailureReason::Step))
+        };
+
         self.rollout().records.read_states(|records| {
             for (name, entry) in roster.entries().filter(|(_, entry)| !entry.is_hidden) {
                 let recorded = records.get(name);
-                let problem = entry.problem().map(|failure| (&*failure.cause, failure.reason()));
+                let problem =
+                    entry.problem().map(|failure| (&*failure.cause, failure.reason())).or_else(|| debt(name));
                 each(CountedHost {
                     name,
                     state: shown_state(entry, recorded),
@@ -117,7 +123,13 @@ impl FleetKeeper {
             // Records only stay up to date if we can ping running servers, or share them with others.
             if self.rollout().records.knows_fleet() {
                 for (name, state) in records.iter().filter(|(name, _)| !is_listed(name)) {
-                    each(CountedHost { name, state, recorded: Some(state), entry: None, problem: None });
+                    each(CountedHost {
+                        name,
+                        state,
+                        recorded: Some(state),
+                        entry: None,
+                        problem: debt(name),
+                    });
                 }
             }
         });

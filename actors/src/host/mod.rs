@@ -8,6 +8,7 @@ mod commitment;
 mod contest;
 mod cycle;
 mod decision;
+mod once;
 mod ports;
 mod progress;
 pub(crate) mod provider_steps;

@@ -20,7 +20,7 @@ const MAX_STEPS: usize = 32;
 /// Maximum number of recorded provider steps per cycle.
 const MAX_PROVIDER_STEPS: usize = 160;
 /// Prefixes of the names of provider steps and of their undo.
-const STEP: &str = "steps.";
+pub(super) const STEP: &str = "steps.";
 const UNDO: &str = "undo.";
 
 /// Progress of a step of the cycle, of a provider step, or of its undo.
@@ -146,6 +146,14 @@ impl CycleProgress {
             let mut step = StepProgress::new(Cow::Owned(name), now);
             update(&mut step);
             progress.provider_steps.push(step);
+        }
+    }
+
+    /// Notes the error of a provider step whose failure doesn't end the cycle. Its outcome may be unknown.
+    pub(super) fn note_owed(&self, step: &str, error: &str, now: Instant) {
+        let name = format!("{STEP}{step}");
+        if let Some(known) = self.lock().provider_steps.iter_mut().find(|known| known.name == name) {
+            known.end(Some(error), now);
         }
     }
 

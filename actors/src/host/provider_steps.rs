@@ -14,9 +14,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quartermaster_kit::provider::{Mask, Members, Segment, Value};
+use quartermaster_kit::provider::{Mask, Members, Value};
 use quartermaster_kit::text::escape_bounded;
-use quartermaster_providers::internal::reopen_failed_step;
 use quartermaster_providers::steps::{
     Ledger, LedgerRecord, StepContext, StepReference, StepSpec, StepTemplate, StepsOutcome, StopCheck,
     UndoResult, WriteRecord, mask, pruned,
@@ -33,7 +32,7 @@ use crate::model::{CycleError, CycleOutcome, RetryRule, Step};
 use crate::rules::interpret_step;
 
 /// Number of attempts for each undo call per cycle.
-const UNDO_TRIES: u32 = 3;
+pub(super) const UNDO_TRIES: u32 = 3;
 /// Maximum length of the list of steps that were not undone, in characters.
 const MAX_LEFT: usize = 300;
 /// Up to this many bytes, a cycle keeps all values of its server, so that an error can name those that exist.
@@ -42,7 +41,7 @@ const KEPT_WHOLE: usize = 1 << 20;
 const MAX_SAVED_INVENTORY: usize = 64 << 10;
 
 /// The root that is true unless the server has been in service. Its space keeps a site's steps from naming it.
-const IS_NEW: &str = "new server";
+pub(super) const IS_NEW: &str = "new server";
 
 /// Whether provider steps are being executed or undone.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -51,16 +50,9 @@ enum StepDirection {
     Undo,
 }
 
-/// A step as cycles run it. It reads the cells of `row` as rules do, and with `once` it is only for new servers.
-pub fn step_of_server(mut step: StepSpec, once: bool) -> StepSpec {
+/// A step as cycles run it, which reads the cells of `row` as rules do.
+pub fn step_of_server(mut step: StepSpec) -> StepSpec {
     interpret_step(&mut step);
-
-    if once {
-        let is_new = StepTemplate::Reference(StepReference { path: vec![Segment::Key(IS_NEW.to_owned())] });
-        let own = step.when.take().unwrap_or_else(|| StepTemplate::Literal(true.into()));
-        step.when =
-            Some(StepTemplate::Conditional(Box::new([is_new, own, StepTemplate::Literal(false.into())])));
-    }
     step
 }
 
@@ -86,24 +78,16 @@ impl Cycle {
     }
 
     /// A server that was called back is out of service, so it doesn't wait for the steps that an earlier cycle has
-    /// left. They get one more try, and then it starts over, which may put it back.
+    /// left. It starts over, and its record says which of them it still owes.
     pub(super) async fn without_owed_steps(
         &mut self,
         resume: Option<Resume>,
     ) -> Result<Option<Resume>, CycleStop> {
+        if resume.is_some() {
+            self.context.note_ledger(&self.identity, &self.steps.ledger());
+        }
         if resume.is_none() || !self.owes_steps() || !self.is_in_renewal() {
             return Ok(resume);
-        }
-
-        match self.run_steps(Step::After).await {
-            Ok(()) => {}
-            Err(CycleStop::Failed(
-                error @ (CycleError::ProviderStep { .. } | CycleError::ProviderStepUnknown { .. }),
-            )) => {
-                let message = error.message();
-                tracing::warn!(host = %self.identity, "it starts over, so its remaining steps with `once` are never run: {message}");
-            }
-            Err(stop) => return Err(stop),
         }
 
         if !self.keep_steps().await {
@@ -146,13 +130,11 @@ impl Cycle {
             }
         }
 
-        let run = async {
-            // A step that has failed in an earlier cycle gets another try.
-            match reopen_failed_step(&context, &specs, UNDO_TRIES).await? {
-                StepsOutcome::AllDone => context.run(&specs, known).await,
-                failed => Some(failed),
-            }
-        };
+        if place == Step::Before {
+            self.plan_once_steps(&known);
+        }
+
+        let run = self.run_due_steps(&context, &specs, known);
         match run.instrument(info_span!("step", step = place.name())).await {
             None => Err(CycleStop::Replaced),
             Some(StepsOutcome::AllDone) => Ok(()),
@@ -243,6 +225,7 @@ impl Cycle {
             return Some(result);
         }
 
+        self.note_undone();
         for left in &result.left {
             let asks_operator = left.asks_operator();
             self.context.recorder.step_left(self.identity.as_str(), &left.to_string(), asks_operator);
@@ -254,12 +237,15 @@ impl Cycle {
     fn step_context(&self, direction: StepDirection, mask: Mask) -> Option<StepContext> {
         let port = self.context.steps.clone()?;
 
-        let journal = self.context.journal.clone();
+        let context = Arc::new(self.context.clone());
         let identity = self.identity.clone();
         let write: WriteRecord = Arc::new(move |record| {
-            let journal = journal.clone();
+            let context = Arc::clone(&context);
             let identity = identity.clone();
-            Box::pin(async move { journal.commit_step(&identity, &record).await })
+            Box::pin(async move {
+                context.journal.commit_step(&identity, &record).await;
+                context.share_step(&identity, &record).await;
+            })
         });
 
         let recorder = self.context.recorder.clone();

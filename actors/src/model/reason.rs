@@ -81,6 +81,9 @@ named_enum! {
         Update = "update",
         /// A provider step failed. The earlier steps were undone, unless the server
         /// [may rely on them](providers/steps.md#failures). `quartermaster host NAME` shows the provider's error.
+        ///
+        /// A server in service may still owe a step with `once`. Its next renewal tries that again. To do so now,
+        /// run `quartermaster reprovision NAME --why owed`.
         Step = "step",
         /// Quartermaster doesn't know whether a provider step was done, so the server waits for you, unless
         /// it was called back. Check the system that the step changes, and undo the step there if it was

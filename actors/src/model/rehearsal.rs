@@ -277,7 +277,7 @@ pub struct Rehearsal {
     pub detail: String,
     /// Where `NAME` in `detail` stands for the host, in bytes. Elsewhere it is a part of the message.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    name_at: Vec<usize>,
+    pub(crate) name_at: Vec<usize>,
     /// The known differences. A host that has some is out of date, whatever the result.
     pub changes: Vec<PartChange>,
 }

@@ -1,5 +1,6 @@
 //! The sections `staging` and `renewal`, and the ways to create a rollout and its rehearser.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -107,6 +108,7 @@ impl From<RolloutSettings> for living::RolloutSettings {
             journal: settings.journal,
             recorder: settings.recorder,
             clock: settings.clock,
+            once_steps: BTreeSet::new(),
             rehearser: None,
             earlier_digests: Box::new(Vec::new),
         }

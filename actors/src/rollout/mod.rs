@@ -43,6 +43,7 @@ pub use servers::{FleetLogin, RunningServers};
 pub use settings::{DuplicatePolicy, Percent};
 pub(crate) use state::credential::ServerCredential;
 pub(crate) use state::failure::NOT_SEEN;
+pub(crate) use state::once::OnceSteps;
 pub(crate) use state::record::PlannedChange;
 pub(crate) use time::{UnixMillis, UnixSeconds};
 

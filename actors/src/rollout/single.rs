@@ -3,6 +3,7 @@
 //! A rollout would ping them through `servers`, which needs the login `fleet` of the configuration. The field
 //! `fleet` is something else: it is told of the servers that were seen, and ignores them here.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
@@ -68,6 +69,7 @@ impl RolloutSettings {
             journal,
             recorder,
             clock: Arc::new(|| quartermaster_kit::time::WallClock::from_seconds(0)),
+            once_steps: BTreeSet::new(),
             rehearser: None,
             earlier_digests: Box::new(Vec::new),
         }

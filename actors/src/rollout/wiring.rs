@@ -1,5 +1,6 @@
 //! What a rollout is made from.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -40,6 +41,8 @@ pub struct RolloutSettings {
     pub journal: JournalHandle,
     pub recorder: Recorder,
     pub clock: Clock,
+    /// The names of the steps with `once: true`.
+    pub once_steps: BTreeSet<String>,
     /// Without it, calls are not rehearsed, and records hold nothing that must be sealed.
     pub rehearser: Option<Arc<dyn RehearsalPort>>,
     /// Returns what earlier releases would return for [`InstancePort::digest`], the latest release first.

@@ -20,6 +20,7 @@ use quartermaster_kit::json;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::envelope::wipe;
 use secrecy::{ExposeSecret as _, SecretString};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
@@ -204,14 +205,32 @@ impl SnapshotKeys {
         encrypt(key, host, &self.decrypt(host, sealed)?)
     }
 
-    fn decrypt(&self, host: &Identity, sealed: &SealedSnapshot) -> Option<Zeroizing<Vec<u8>>> {
+    /// Encrypts another part of a record. It only opens with the same `label`.
+    pub(crate) fn seal_part(&self, label: &str, part: &impl Serialize) -> Option<String> {
+        Some(STANDARD_NO_PAD.encode(self.for_records()?.close_bytes(label, &compress(part)?)?))
+    }
+
+    pub(crate) fn open_part<T: DeserializeOwned>(&self, label: &str, sealed: &str) -> Option<T> {
+        if sealed.len() > MAX_SEALED {
+            return None;
+        }
+        let encrypted = STANDARD_NO_PAD.decode(sealed).ok()?;
+        decompress(&self.all().find_map(|key| key.open_bytes(label, &encrypted))?)
+    }
+
+    /// The likeliest key comes first.
+    fn all(&self) -> impl Iterator<Item = &Seal> {
         let others = self.own.iter().chain(self.site.iter().filter_map(SiteKey::seal));
-        self.for_records().into_iter().chain(others).find_map(|key| decrypt(key, host, sealed))
+        self.for_records().into_iter().chain(others)
+    }
+
+    fn decrypt(&self, host: &Identity, sealed: &SealedSnapshot) -> Option<Zeroizing<Vec<u8>>> {
+        self.all().find_map(|key| decrypt(key, host, sealed))
     }
 }
 
-fn compress(snapshot: &ServerSnapshot) -> Option<Zeroizing<Vec<u8>>> {
-    let text = json::to_secret_bytes(snapshot);
+fn compress(value: &impl Serialize) -> Option<Zeroizing<Vec<u8>>> {
+    let text = json::to_secret_bytes(value);
     if text.len() > MAX_OPEN {
         return None;
     }
@@ -222,7 +241,7 @@ fn compress(snapshot: &ServerSnapshot) -> Option<Zeroizing<Vec<u8>>> {
     Some(compressed)
 }
 
-fn decompress(compressed: &[u8]) -> Option<ServerSnapshot> {
+fn decompress<T: DeserializeOwned>(compressed: &[u8]) -> Option<T> {
     let mut text = Zeroizing::new(Vec::with_capacity(4 * compressed.len()));
     DeflateDecoder::new(compressed).take(MAX_OPEN as u64).read_to_end(&mut text).ok()?;
     serde_json::from_slice(&text).ok()

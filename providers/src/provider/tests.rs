@@ -14,7 +14,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::program::Process;
-use super::{ProviderCall, ProviderHandle, ProviderParts};
+use super::{ProviderCall, ProviderHandle};
 use crate::provider::settings::ProviderSettings;
 use crate::provider::{PingMode, StartMode};
 

@@ -150,6 +150,11 @@ impl StepContext {
     /// Runs the steps that the log doesn't show as finished. `roots` are the values that steps can refer to,
     /// besides the outputs of earlier steps. Returns `None` if another cycle owns the log now.
     pub async fn run(&self, specs: &[StepSpec], roots: Members) -> Option<StepsOutcome> {
+        self.run_after(specs, roots, &Members::new()).await
+    }
+
+    /// `earlier` has the outputs of steps that another run has done.
+    async fn run_after(&self, specs: &[StepSpec], roots: Members, earlier: &Members) -> Option<StepsOutcome> {
         let mut scope = Scope::known(roots);
 
         for spec in specs {
@@ -169,7 +174,7 @@ impl StepContext {
                 return Some(StepsOutcome::Stopped);
             }
 
-            let outputs = self.log.look(Ledger::outputs).into_iter();
+            let outputs = self.log.look(Ledger::outputs).into_iter().chain(earlier.clone());
             scope.steps = outputs.map(|(step, outputs)| (step, PartialValue::Known(outputs))).collect();
             let started = match entry {
                 // It was sent before an interruption, so its outcome has to be found out first.

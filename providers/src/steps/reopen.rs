@@ -2,13 +2,30 @@
 
 use std::collections::BTreeSet;
 
+use quartermaster_kit::provider::Members;
+
 use super::call::CallEnd;
 use super::{EntryState, Ledger, LedgerRecord, StepContext, StepSpec, StepsOutcome, undo_call};
+
+/// Like [`StepContext::run`], but a step that has failed gets another try. `earlier` has the outputs of steps that
+/// another run has done.
+pub async fn continue_run(
+    context: &StepContext,
+    specs: &[StepSpec],
+    roots: Members,
+    earlier: &Members,
+    cleanup_tries: u32,
+) -> Option<StepsOutcome> {
+    match reopen_failed_step(context, specs, cleanup_tries).await? {
+        StepsOutcome::AllDone => context.run_after(specs, roots, earlier).await,
+        failed => Some(failed),
+    }
+}
 
 /// Takes the step at which the run has failed out of the ledger, so that [`StepContext::run`] sends it again. If
 /// the provider has returned calls that clean up after the failure, they come first, each up to `tries` times.
 /// The run can go on after `AllDone`. Returns `None` if another cycle owns the log now.
-pub async fn reopen_failed_step(
+pub(super) async fn reopen_failed_step(
     context: &StepContext,
     specs: &[StepSpec],
     tries: u32,

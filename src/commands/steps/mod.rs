@@ -41,7 +41,7 @@ use self::output::{RunOutput, StepsView, to_json, to_text};
 use self::record::{RecordError, RunHeader, RunRecord, RunSecrets};
 use self::session::{RunProviders, Schemas, StepsSession};
 use self::undo::{UndoOptions, undo};
-use crate::app::steps::for_new_server;
+use crate::app::steps::site;
 use crate::app::trace::{TraceError, TraceFile};
 use crate::commands::check::steps::{PlannedStep, PlannedSteps, complain, plan};
 use crate::commands::check::{Style, render};
@@ -199,7 +199,7 @@ async fn apply(args: &ApplyArgs) -> Result<Exit, StepsError> {
     report_faults(&faults)?;
 
     // The daemon configures the server between these two lists. Here there is none, so they run as one.
-    let SiteSteps { before, after } = for_new_server(&config)?;
+    let SiteSteps { before, after } = site(&config)?;
     let specs: Vec<StepSpec> = before.iter().chain(after.iter()).cloned().collect();
     refuse_unknown_values(&specs, &sample)?;
 

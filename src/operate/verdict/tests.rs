@@ -6,7 +6,7 @@ use quartermaster_runtime::supervise::{Overseer, OverseerSettings};
 use serde_json::{Value, json};
 
 use super::*;
-use crate::operate::{Operator, tests};
+use crate::operate::{Operator, StatusReply, joined_overview, tests};
 
 fn merge(value: &mut Value, changes: &Value) {
     match changes.as_object() {
@@ -220,5 +220,51 @@ fn certificate_is_bad_near_its_end() {
         let presented = PresentedCertificate { issued: 0, expires: hours_of_life * 3600, is_verified };
         let finding = logins::certificate("b", presented, (hours_of_life - hours_left) * 3600);
         assert_eq!(finding.map(|finding| finding.level), expected, "{hours_left} of {hours_of_life}");
+    }
+}
+
+/// An instance that is retrying `x`. The shared records have `x` and `y` as unconfirmed.
+fn retrying_x(instance: &str, changes: &Value) -> StatusReply {
+    let fleet = json!({"retrying": 1, "unconfirmed": 1, "shared": {"serving": 9, "unconfirmed": 2}});
+    let status = report(&json!({"instance": instance, "fleet": fleet}));
+    let problem = |name, reason| json!({"hosts": 1, "since_ms": 0, "example": name, "reason": reason});
+    let row = |name, state, reason| json!({"name": name, "state": state, "recorded": "unconfirmed", "reason": reason, "rank": 1});
+
+    let rows = [row("x", "retrying", "helper"), row("y", "unconfirmed", "unconfirmed")];
+    let mut overview = json!({
+        "counts": status.fleet.counts,
+        "failures": [],
+        "problems": [problem("x", "helper"), problem("y", "unconfirmed")],
+        "listing": {"hosts": rows, "is_cut": false},
+    });
+    merge(&mut overview, changes);
+    StatusReply {
+        status,
+        overview: serde_json::from_value(overview).unwrap(),
+        others: Vec::new(),
+        verdict: None,
+    }
+}
+
+#[actix::test]
+async fn server_on_two_instances_hides_no_lost_one() {
+    let overview = joined_overview(&retrying_x("p2", &json!({})), &[retrying_x("p1", &json!({}))]);
+
+    let counts = overview.counts;
+    assert_eq!((counts.retrying, counts.unconfirmed, counts.serving), (1, 1, 9));
+    let problems = overview.problems.iter().map(|problem| (problem.example.as_str(), problem.hosts));
+    assert_eq!(problems.collect::<Vec<_>>(), [("x", 1), ("y", 1)]);
+    assert!(!overview.is_approximate);
+}
+
+#[actix::test]
+async fn counts_are_approximate_without_all_names() {
+    for listing in [json!(null), json!({"is_cut": true})] {
+        let first = retrying_x("p1", &json!({}));
+        let overview = &joined_overview(&first, &[retrying_x("p2", &json!({"listing": listing}))]);
+
+        let site =
+            SiteReports { instances: vec![&first.status], overview, silent: Vec::new(), asked_all: true };
+        assert!(FleetVerdict::new(site).headline.ends_with("(counts are approximate)"));
     }
 }

@@ -417,3 +417,34 @@ pub(super) fn helper_output(
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use quartermaster_proto::choria::Identity;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn error_of_a_put_back_is_shown_once() {
+        let line = "KeyError: the inventory has no such machine";
+        let error = format!("the helper failed: it exited; last line on standard error: {line}");
+        let problem = format!("it was put back without being renewed: {error}");
+
+        let mut now = json!(HostView::new(Identity::parse("web1").unwrap(), HostState::Serving));
+        now["note"] = json!(problem);
+        now["credential"] = json!({"issued": 0, "expires": 1, "stranded": false, "problem": problem});
+        let attempt = json!({
+            "attempt": 1, "cycle": 1, "began_ms": 0, "took_ms": 1, "ending": "failed", "error": error, "steps": [],
+            "helper": {"ending": "exited", "took_ms": 1, "stderr": [line]},
+        });
+        let report = json!({
+            "instance": "p1", "host": "web1", "now": now, "history": [attempt, attempt],
+            "rehearsal": {"result": "would_fail", "reason": "put_back", "detail": problem, "changes": []},
+        });
+
+        let parts = host_parts(&serde_json::from_value(report).unwrap());
+        let page: String = parts.into_iter().map(|(_, part)| part.into_string()).collect();
+        assert_eq!(page.matches(line).count(), 1, "{page}");
+    }
+}

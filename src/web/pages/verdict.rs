@@ -4,6 +4,7 @@
 //! `Unproven` or `Good`, in ascending order. A finding that is only a note is never a root cause.
 
 use maud::{Markup, html};
+use quartermaster_actors::fleet::Problem;
 use quartermaster_actors::internal::{FailureReason, FleetOverview, shown_cause};
 use quartermaster_runtime::cli::screen::Mark;
 use quartermaster_runtime::page::{Text, count, in_url, remedy, span, with_code};

@@ -1,9 +1,9 @@
 //! Sample hosts, some with hostile text.
 
 use quartermaster_actors::fleet::{Advice, FailureView, OldestWaiting, Problem, SlowestStep};
-use quartermaster_actors::internal::{FailureGroup, FailureReason, FleetOverview, HostView};
+use quartermaster_actors::internal::{FailureGroup, FleetOverview, HostView};
 use quartermaster_actors::journal::{AttemptRecord, HelperRecord, StepRecord};
-use quartermaster_actors::model::{AttemptResult, Counts, HostState};
+use quartermaster_actors::model::{AttemptResult, Counts, FailureReason, HostState};
 use quartermaster_proto::choria::Identity;
 
 pub(crate) const FIRST_NAME: &str = "a_host-1.example.net";
@@ -22,25 +22,7 @@ fn helper() -> HelperRecord {
 
 /// A host without any activity.
 fn plain(name: &str, state: HostState) -> HostView {
-    HostView {
-        credential: None,
-        machine: None,
-        identity: Identity::parse(name).unwrap(),
-        state,
-        result: None,
-        note: None,
-        in_state_ms: 0,
-        attempt: 1,
-        failures: 0,
-        step: None,
-        step_tries: None,
-        in_step_ms: None,
-        waited_ms: 0,
-        retry_in_ms: None,
-        first_seen_ms: 0,
-        last_seen_ms: 0,
-        failure: None,
-    }
+    HostView { attempt: 1, ..HostView::new(Identity::parse(name).unwrap(), state) }
 }
 
 fn failed(name: &str, state: HostState) -> HostView {

@@ -13,6 +13,7 @@ mod lies;
 mod machines;
 mod operator;
 pub mod plan;
+mod probes;
 mod put_back;
 mod real;
 mod reasons;
@@ -29,6 +30,7 @@ use std::panic::{AssertUnwindSafe, resume_unwind};
 
 use futures::FutureExt as _;
 use quartermaster_runtime::clock::unix_ms;
+use quartermaster_runtime::internal::is_simulated;
 use tokio::time::{Instant, sleep};
 
 use self::account::{Account, Accounts, BRAKED, HELD, ask_all};
@@ -38,6 +40,7 @@ use self::harm::HarmJudge;
 use self::machines::{BRANCH, Group, Machine};
 use self::operator::Operator;
 use self::plan::{Card, Plan};
+use self::probes::Probes;
 use self::renewals::OwedRenewals;
 use self::tally::{Check, Tally};
 use self::timing::{tell, timing};
@@ -54,6 +57,7 @@ pub async fn live(plan: &Plan, files: Files, stage: Box<dyn Stage>) {
         operator: Operator::default(),
         harm: HarmJudge::default(),
         owed: OwedRenewals::default(),
+        probes: Probes::default(),
         tally: Tally::default(),
         accounts: Accounts::new(),
         visited: Instant::now(),
@@ -75,6 +79,7 @@ struct Month {
     operator: Operator,
     harm: HarmJudge,
     owed: OwedRenewals,
+    probes: Probes,
     tally: Tally,
     accounts: Accounts,
     visited: Instant,
@@ -193,7 +198,12 @@ impl Month {
             self.go_on_until_visit().await;
             let open = open(self);
             let is_over = open.is_none();
-            self.tally.judge(check, what, open);
+            let is_excused = check == Check::Recovery
+                && is_simulated()
+                && self.probes.are_backing_off(&self.world.machines);
+            if is_over || !is_excused {
+                self.tally.judge(check, what, open);
+            }
             if is_over {
                 return;
             }
@@ -214,6 +224,7 @@ impl Month {
     }
 
     fn tick(&mut self) -> futures::future::LocalBoxFuture<'_, ()> {
+        self.probes.note_pause(self.accounts.values().any(|account| account.fires(BRAKED)));
         Box::pin(async {
             sleep(timing().tick).await;
             let has_requests = self.lists_requests() || self.operator.has_requests();

@@ -12,6 +12,8 @@ mod claims;
 mod compared;
 mod dry_runs;
 mod duplicates;
+mod failures;
+mod once;
 mod open_cycle;
 mod put_back;
 mod records;

@@ -146,14 +146,27 @@ fn lost_buckets_are_written_back() {
     simulate(async {
         let mut site = Site::shared(json!({})).with_journals();
         site.share(1).await;
-        site.servers("web", 3).await;
+        let fleet = site.servers("web", 3).await;
         site.counts(0, "serving", 3).await;
+        sleep(SOON).await;
+        let snapshots = async |site: &Site| {
+            let records = site.client().records("credential.>").await;
+            records.into_values().filter_map(|record| record.get("snapshot").cloned()).collect::<Vec<_>>()
+        };
+        let before = snapshots(&site).await;
+        assert_eq!(before.len(), 3);
 
+        // Running servers would show their tokens to a census, which makes new records.
+        for name in &fleet.names {
+            fleet.power_off(name);
+        }
         site.stage.set(Fault::BrokerDown(0), true);
         site.stage.wipe_broker(0);
         site.stage.set(Fault::BrokerDown(0), false);
-        site.servers("db", 2).await.serves(Duration::from_mins(2)).await;
+        sleep(SOON).await;
+        assert_eq!(snapshots(&site).await, before);
 
+        site.servers("db", 2).await.serves(Duration::from_mins(2)).await;
         site.start(1).await;
         site.shows(SOON, 1, "/rollout/credentials/known", 5).await;
     });

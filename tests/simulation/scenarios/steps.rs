@@ -15,9 +15,9 @@ use crate::month::deck::Layout;
 use crate::month::steps::{is_done, set_broken};
 use crate::stage::{Power, Stage as _};
 
-const STEPS: Layout = Layout { has_steps: true, ..PLAIN };
+pub const STEPS: Layout = Layout { has_steps: true, ..PLAIN };
 
-fn done(site: &Site) -> [bool; 2] {
+pub fn done(site: &Site) -> [bool; 2] {
     ["records", "entries"].map(|step| is_done(&site.files, step, WEB1))
 }
 
@@ -27,12 +27,12 @@ fn delete_results(site: &Site) {
     }
 }
 
-async fn renew(site: &Site) {
+pub async fn renew(site: &Site) {
     site.order(&format!("reprovision {WEB1} --wait")).await;
 }
 
 /// A new server that is configured, and whose step after that fails.
-async fn stuck_after_configure(site: &mut Site) -> Fleet {
+pub async fn stuck_after_configure(site: &mut Site) -> Fleet {
     set_broken(&site.files, true);
     site.start(0).await;
     let fleet = site.servers("web", 1).await;
@@ -146,7 +146,17 @@ fn called_server_does_not_wait_for_an_owed_step() {
 
         site.order(&format!("reprovision {WEB1}")).await;
         fleet.serves_after(2 * SOON, 2).await;
-        assert!(super::site::log(0).contains("steps with `once` are never run"));
+        sleep(SOON).await;
+        let status = site.status(0).await;
+        assert_eq!(status["verdict"]["headline"], "a provider step failed for 1 server");
+        assert!(status["overview"]["problems"][0]["detail"].to_string().contains("step entries is not done"));
+
+        site.restart(0).await;
+        set_broken(&site.files, false);
+        sleep(SOON).await;
+        renew(&site).await;
+        assert_eq!(done(&site), [true, true]);
+        site.shows(SOON, 0, "/overview/problems", json!([])).await;
     });
 }
 

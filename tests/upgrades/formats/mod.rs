@@ -33,14 +33,14 @@ const STORES: &[Store] = &[
         folders: PROVISIONER,
         values: "server=SavedServer cycle=CycleEntry attempt=AttemptRecord details=ServerDetails \
                  step=StoredRecord ledger=LedgerRecord record=ServerRecord orders=OperatorOrders \
-                 snapshot=ServerSnapshot",
+                 snapshot=ServerSnapshot record.sealed=PrivatePart",
     },
     Store {
         name: "cluster",
         number: ("actors/src/stored.rs", "FORMAT"),
         folders: PROVISIONER,
         values: "claim=ClaimRecord census=CensusReport \
-                 record=ServerRecord orders=OperatorOrders snapshot=ServerSnapshot",
+                 record=ServerRecord orders=OperatorOrders snapshot=ServerSnapshot record.sealed=PrivatePart",
     },
     Store {
         name: "admission",

@@ -119,7 +119,7 @@ fn sections_are_read_and_completed() {
     assert_eq!(command(&provider, Path::new("/opt/dns"), &["schema"]).arguments, ["schema"]);
 }
 
-#[actix_rt::test]
+#[actix::test]
 async fn provider_is_probed_and_started() {
     let settings = ProviderSettings::builtin("run", Builtin::Exec).with_environment();
     let orphans = Orphans::unadopted();
@@ -139,7 +139,7 @@ fn run_uses_the_changed_configuration() {
     assert_eq!(run(&config, &RunOptions::default()), Exit::Failure);
 }
 
-#[actix_rt::test]
+#[actix::test]
 async fn servers_of_an_app_are_listed_joined_and_forgotten() {
     let (config, _, _broker) = site();
     let app = App::start(&config, &RunOptions::default()).unwrap();
@@ -173,7 +173,7 @@ async fn servers_of_an_app_are_listed_joined_and_forgotten() {
     app.stop().await;
 }
 
-#[actix_rt::test]
+#[actix::test]
 async fn rollout_is_made_with_and_without_a_rehearser() {
     let vault = VaultSettings::new("p1");
     let site = RehearsalSite {

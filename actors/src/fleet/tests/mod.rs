@@ -9,6 +9,7 @@ mod provider_steps;
 mod restore;
 
 use super::*;
+use crate::fleet::view::HostQuery;
 use crate::host::{Material, Resume};
 use crate::model::{CallFailure, CycleError, RetryRule, Step};
 

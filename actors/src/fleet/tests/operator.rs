@@ -36,7 +36,7 @@ impl Roster {
             for (host, entry) in self.entries() {
                 each(
                     host,
-                    crate::fleet::recorded::shown_state(entry, || None),
+                    crate::fleet::recorded::shown_state(entry, None),
                     entry.failing().map(|failure| &*failure.cause).as_slice(),
                 );
             }

@@ -31,7 +31,8 @@ fn saved(state: SavedState, failures: u32, unfinished: Option<Unfinished>) -> Sa
         failure: (failures > 0).then(|| {
             Box::new(AttemptFailure {
                 cause: "helper".into(),
-                reason: Some(FailureReason::Helper),
+                reason: Some(FailureReason::Helper.into()),
+                parts: None,
                 error: "it failed".into(),
                 at: 900_000,
                 since: 900_000,

@@ -1,6 +1,6 @@
 //! What the instances of a cluster share in JetStream.
 //!
-//! A bucket holds the records and the operators' orders to pause or resume, but no secret. A governor has a
+//! A bucket holds the records and the operators' orders to pause or resume, with secrets only under seal. A governor has a
 //! slot for each new server that is unconfirmed, and keeps two instances from taking the last one.
 //!
 //! Every instance has a copy of the bucket, and one watch on it for both records and bindings. After each
@@ -26,13 +26,14 @@ use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Records;
+use super::once::{keep_later_steps, steps_version};
 use super::store::{CENSUS, OLD_STAGES, ORDERS, OldStages};
 use crate::link::{BucketSpec, GovernorSpec, GovernorUsage, LinkHandle};
 use crate::mirror::{BucketCopy, BucketError, MirroredBucket, QUIET, in_batches, write_back};
 use crate::rollout::state::RolloutState;
 use crate::rollout::state::bucket::{RECORD, RecordStamp, SharedPart};
 use crate::rollout::state::orders::OperatorOrders;
-use crate::rollout::state::record::{RecordPhase, ServerRecord};
+use crate::rollout::state::record::{RecordEvent, RecordPhase, ServerRecord};
 use crate::stored::{decode, encode, why_unreadable};
 
 /// Timeout of one request to the broker.
@@ -294,6 +295,8 @@ impl Records {
             is_discarded = state.bucket.discarded.contains(host);
         }
 
+        let own = own.map(|record| self.sealed(host, record));
+
         // After a conflict, this runs again with the value that the bucket has then.
         let mut newer = None;
         let mut change = |stored: &[u8]| {
@@ -304,7 +307,7 @@ impl Records {
                     newer = Some(stored.to_vec());
                 }
                 // If our change comes to nothing, the record falls back to this one.
-                state.records.follows(host, self.upgraded(found));
+                state.records.follows(host, self.upgraded(host, found));
             }
 
             if newer.is_some() {
@@ -436,20 +439,27 @@ impl Records {
         let version = record.version;
         state.bucket.stored.insert(host.clone(), RecordStamp { sequence, version });
 
+        let has_phase = record.phase.is_some();
+        let mut record = self.upgraded(host, record);
         let is_newer = match state.records.get(host) {
             // If two instances have drawn different conclusions from one record, the bucket's counts.
             // Records of earlier releases have no phase to compare.
-            Some(own) if own.version == version => record.phase.is_some() && own.phase != record.phase,
+            Some(own) if own.version == version => {
+                has_phase && (own.phase != record.phase || steps_version(own) < steps_version(&record))
+            }
             Some(own) => own.version < version,
             None => !state.records.is_full() && !state.records.unwritten().contains(host),
         };
 
-        let record = self.upgraded(record);
+        let missed_steps = state.records.get(host).and_then(|own| keep_later_steps(own, &mut record));
         if is_newer {
             self.adopt(state, host, Some(record));
         } else {
             // If our own change comes to nothing, the record falls back to this one.
             state.records.follows(host, record);
+        }
+        if let Some(steps) = missed_steps {
+            self.apply(state, host, RecordEvent::Steps(steps));
         }
     }
 }

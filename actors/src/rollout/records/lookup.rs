@@ -225,7 +225,16 @@ impl Records {
             return Some("it did not answer when it was last asked".to_owned());
         }
 
+        if let Some(step) = self.owed_step(state, host) {
+            return Some(format!(
+                "step {step} is not done; to try it now, run `quartermaster reprovision {host} --why owed`"
+            ));
+        }
+
         let note = match (record.phase(), record.failure_kind) {
+            _ if record.is_only_for_steps() => {
+                Some("its provisioning was interrupted after some of its steps")
+            }
             (_, Some(RecordFailureKind::Retired)) => record.failure.as_deref(),
             (RecordPhase::Absent, _) => Some("it has not answered for long"),
             (RecordPhase::Expected, _) if record.is_called() => Some("called back into provisioning mode"),

@@ -9,7 +9,9 @@ mod calls;
 mod digest;
 mod guard;
 mod lookup;
+mod once;
 pub(super) mod put_back;
+mod seal;
 pub(super) mod store;
 mod turns;
 
@@ -82,6 +84,9 @@ impl Records {
     pub fn apply(&self, state: &mut RolloutState, host: &Identity, event: RecordEvent) {
         let mut record =
             state.records.get(host).unwrap_or(&ServerRecord::default()).after(event, self.now_ms());
+
+        // A single instance has those steps in its journal.
+        record = record.filter(|record| self.is_shared() || !record.is_only_for_steps());
 
         // Without the login `fleet`, which reaches running servers, no server may ever be confirmed. So it
         // only holds its slot while it is being configured.

@@ -69,7 +69,7 @@ impl Records {
                 record.snapshot = Some(snapshot);
             }
             // No change counts as recent here, so no record of an earlier release is taken as restarting.
-            let record = record.upgraded(UnixMillis(i64::MAX), self.settled_phase());
+            let record = self.opened(&host, record).upgraded(UnixMillis(i64::MAX), self.settled_phase());
 
             // A server that serves after a change proves that this instance can see servers come up.
             let was_confirmed = record.phase() == RecordPhase::Serving && record.change.is_some();
@@ -133,10 +133,10 @@ impl Records {
         if self.settings.servers.is_some() { RecordPhase::Serving } else { RecordPhase::Unverified }
     }
 
-    /// Completes a record that an instance of an earlier release may have written just now.
-    pub fn upgraded(&self, record: ServerRecord) -> ServerRecord {
+    /// Opens and completes a record that an instance of an earlier release may have written just now.
+    pub fn upgraded(&self, host: &Identity, record: ServerRecord) -> ServerRecord {
         let recent = self.now_ms() - self.settings.staging.confirm_within;
-        record.upgraded(recent, self.settled_phase())
+        self.opened(host, record).upgraded(recent, self.settled_phase())
     }
 
     /// Stores a server's record or its removal soon. `old` is the one before.
@@ -169,7 +169,7 @@ impl Records {
             Some(snapshot) => journal.put_snapshot(host, &snapshot),
             None => journal.delete_snapshot(host),
         }
-        journal.put(format!("{RECORD}{host}"), &record);
+        journal.put(format!("{RECORD}{host}"), &self.sealed(host, record));
     }
 
     pub(super) fn delete_from_journal(&self, host: &Identity) {

@@ -48,6 +48,8 @@ pub struct RecordTable {
     pub rehearsals: Rehearsals,
     /// Servers that an operator wants called back, and that have not been called yet.
     pub(super) requested: BTreeSet<Identity>,
+    /// Servers in service that owe a step with `once`.
+    owing: BTreeSet<Identity>,
     /// The size of all snapshots.
     pub(super) snapshot_bytes: usize,
     /// Servers whose record has changed here, and is not yet in the NATS bucket that instances share.
@@ -76,6 +78,10 @@ impl RecordTable {
 
     pub const fn requested(&self) -> &BTreeSet<Identity> {
         &self.requested
+    }
+
+    pub const fn owing(&self) -> &BTreeSet<Identity> {
+        &self.owing
     }
 
     pub const fn unwritten(&self) -> &BTreeSet<Identity> {
@@ -283,7 +289,7 @@ impl RecordTable {
         }
     }
 
-    /// Updates requests and rehearsals for a record that is about to be replaced.
+    /// Updates requests, debts and rehearsals for a record that is about to be replaced.
     fn index_calls(&mut self, host: &Identity, new: Option<&ServerRecord>) {
         let old = self.servers.get(host);
         let size = |record: Option<&ServerRecord>| {
@@ -299,6 +305,13 @@ impl RecordTable {
                 }
             }
             (_, Some(_)) => self.rehearsals.reset(host),
+        }
+
+        let in_service = new.filter(|new| new.is_configured() && new.has_served() && !new.is_in_renewal());
+        if in_service.and_then(|new| new.once.as_ref()).is_some_and(|once| !once.owed().is_empty()) {
+            self.owing.insert(host.clone());
+        } else {
+            self.owing.remove(host);
         }
 
         if new.is_some_and(|new| new.request.is_some() && !new.is_called()) {

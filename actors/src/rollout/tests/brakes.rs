@@ -114,7 +114,7 @@ fn simulate_a_year(servers: usize) {
         for day in 1..=366 {
             let before = site.world().calls.len();
             sleep(Duration::from_hours(24)).await;
-            *site.rollout().credentials.lock().unwrap() = None;
+            *site.rollout().credentials.lock() = None;
             let view = site.rollout().view().credentials;
             assert_eq!((view.known, view.stranded), (servers, 0), "day {day}");
             let calls = site.world().calls.len();

@@ -1,4 +1,4 @@
-//! The record of a server, and the state machine that changes it: [`ServerRecord::after`].
+//! The record of a server. `events.rs` has all that changes it.
 //!
 //! A new machine goes from `configuring` through `restarting` to `serving`. A renewal begins with a call, and
 //! then takes the same way. The other phases say how a server has left that way; ARCHITECTURE.md draws them
@@ -8,14 +8,18 @@
 //! time as its version, and each later event adds one, so an instance that was frozen can't overwrite a newer
 //! change.
 
+mod events;
+
 use std::time::Duration;
 
 use quartermaster_proto::choria::Identity;
 use serde::{Deserialize, Serialize};
 
+pub use self::events::RecordEvent;
 use super::away::Away;
 use super::credential::{ServerCredential, token_digest, token_id};
-use super::failure::{RecordFailure, RecordFailureKind};
+use super::failure::RecordFailureKind;
+use super::once::OnceSteps;
 use super::put_back::PutBack;
 use super::rescue::ServerRescue;
 use crate::model::HostState;
@@ -227,54 +231,12 @@ pub struct ServerRecord {
     /// Set if it was last configured with its previous reply.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub put_back: Option<PutBack>,
-}
-
-/// Something that has happened to a server.
-#[derive(Debug, Clone)]
-pub enum RecordEvent {
-    /// `reprovision` is about to be sent.
-    Calling(ServerChange),
-    /// `configure` is about to be sent.
-    Configuring(ServerChange, Box<PlannedChange>, Option<StagingSlot>),
-    /// The call or the cycle has changed nothing.
-    Unchanged,
-    /// It was told to update itself instead of being configured.
-    Updating,
-    /// It was configured, or may have been.
-    Configured,
-    /// The same, but it has not answered `configure`, and so is not told to restart.
-    ConfigureUnanswered,
-    /// Its time is over, and there is no way to ask it.
-    Unseen,
-    /// It waits in provisioning mode after a call, for this reason.
-    Returned(RecordFailure),
-    /// It has answered as a server.
-    Answered,
-    /// It has shown a token that it got elsewhere.
-    Discovered(ServerCredential),
-    /// It is out of service after a change of ours, for this reason.
-    Lost(RecordFailure),
-    /// It has been silent for long.
-    Silent,
-    /// Like `Silent`, but only since its credentials have expired. The broker has most likely refused it, so
-    /// it counts as lost instead of switched off.
-    Expired,
-    /// It was shut down after its call.
-    Retired,
-    /// An operator has asked for a call.
-    Requested(CallRequest),
-    /// The request was dropped. All instances may record this, so it must lose against any change that one of
-    /// them has begun.
-    Cancelled,
-    /// Its call had no effect, for this reason.
-    Refused(String),
-    /// Its snapshot is encrypted with another key, or has lost its reply.
-    Resealed(SealedSnapshot),
-    /// It has shown the token in its record.
-    Verified,
-    /// It must not be put back, for example because it is about to be shut down.
-    WayBackClosed,
-    Explained(LossInsight),
+    /// `None` if it has had no such steps, or nothing is known of them.
+    #[serde(skip)]
+    pub once: Option<Box<OnceSteps>>,
+    /// Its private part, as it is stored. In memory, this only stays if it can't be opened.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sealed: Option<String>,
 }
 
 impl ServerRecord {
@@ -347,19 +309,6 @@ impl ServerRecord {
         let has_way_back = self.is_called() && self.way_back().is_some();
         let has_room = self.snapshot.as_ref().zip(snapshot).is_none_or(|(old, new)| old.fits_beside(new));
         Away::InCycle { before: Box::new(self.clone()), keeps_call: has_way_back && has_room }
-    }
-
-    fn without_way_back(&self) -> Self {
-        let closed = |before: &Self| Box::new(before.without_way_back());
-        let away = match &self.away {
-            Away::Called { before } => Away::Called { before: before.as_deref().map(closed) },
-            Away::InCycle { before, .. } => Away::InCycle { before: closed(before), keeps_call: false },
-            Away::Reconfigured { .. } => Away::Reconfigured { call: None },
-            other => other.clone(),
-        };
-
-        let change = self.change.clone().map(|change| ServerChange { way_back: None, ..change });
-        Self { away, change, ..self.clone() }
     }
 
     pub fn insight(&self) -> Option<LossInsight> {
@@ -436,243 +385,11 @@ impl ServerRecord {
             && (self.change == old.change || self.since > old.since)
     }
 
-    /// The record after an event. `None` if nothing is left to know of the server.
-    pub fn after(&self, event: RecordEvent, now: UnixMillis) -> Option<Self> {
-        let version = self.version.saturating_add(1);
-        // The base for an event that begins a phase: it lacks what belonged to the previous one.
-        let same = Self {
-            version,
-            since: now,
-            slot: None,
-            failure: None,
-            failure_kind: None,
-            away: self.away.in_next_phase(),
-            ..self.clone()
-        };
-
-        let (phase, record) = match event {
-            RecordEvent::Calling(change) => (RecordPhase::Expected, self.called(change, same, now)),
-            RecordEvent::Configuring(change, planned, slot) if planned.put_back.is_some() => {
-                (RecordPhase::Configuring, self.putting_back(change, *planned, Self { slot, ..same }, now))
-            }
-            RecordEvent::Configuring(change, planned, slot) => {
-                (RecordPhase::Configuring, self.configuring(change, *planned, Self { slot, ..same }, now))
-            }
-            RecordEvent::Unchanged => match self.away.before() {
-                // It had no record before this change.
-                Some(before) if before.phase.is_none() => return None,
-                // The slot of an update ended with this attempt.
-                Some(before) => (before.phase(), Self { version, slot: None, ..before.clone() }),
-                // `before` is not stored, so it is missing if another process made the call. The server still
-                // serves.
-                None => (RecordPhase::Serving, Self { away: Away::No, change: None, ..same }),
-            },
-            RecordEvent::Updating => (RecordPhase::Expected, self.updating(same)),
-            RecordEvent::Configured => {
-                (RecordPhase::Restarting, Self { slot: self.slot, change: self.change_with(None), ..same })
-            }
-            RecordEvent::ConfigureUnanswered => {
-                let change = self.change_with(Some(LossInsight::NotRestarted));
-                (
-                    RecordPhase::Restarting,
-                    Self { slot: self.slot, change, away: self.away.as_stored(), ..same },
-                )
-            }
-            RecordEvent::Unseen => {
-                // In `Expected`, it was only told to update itself, which says nothing about the revision.
-                let change = if self.phase() == RecordPhase::Expected { None } else { self.change.clone() };
-                (RecordPhase::Unverified, Self { change, ..same })
-            }
-            RecordEvent::Returned(why) => (RecordPhase::Returned, Self { seen: now, ..same }.failed(why)),
-            RecordEvent::Answered => {
-                (RecordPhase::Serving, Self { away: Away::No, token: None, seen: now, ..same })
-            }
-            RecordEvent::Discovered(credential) => {
-                (RecordPhase::Serving, self.discovered(credential, version, now))
-            }
-            RecordEvent::Lost(why) => {
-                (RecordPhase::Lost, Self { away: self.away.as_stored(), ..same }.failed(why))
-            }
-            RecordEvent::Silent => (RecordPhase::Absent, same),
-            RecordEvent::Expired => {
-                // No change of ours is the cause, so the loss must not count against a revision.
-                let failure = RecordFailure::other("no answer since its credentials expired");
-                (RecordPhase::Lost, Self { change: None, ..same }.failed(failure))
-            }
-            RecordEvent::Retired => {
-                let change = self.change.clone().map(|change| self.meeting_request(change));
-                let record =
-                    Self { change, away: Away::No, snapshot: None, request: None, put_back: None, ..same };
-                (RecordPhase::Absent, record.failed(RecordFailure::retired()))
-            }
-            RecordEvent::Requested(request) => {
-                let put_back = self.put_back.clone().map(|put_back| PutBack { times: 0, ..put_back });
-                let version = version.max(now.0);
-                (self.phase(), Self { version, request: Some(request), put_back, ..self.clone() })
-            }
-            RecordEvent::Cancelled => {
-                let mut record = Self { version, request: None, ..self.clone() };
-                if let Some(before) = record.away.before_mut() {
-                    before.request = None;
-                }
-                (self.phase(), record)
-            }
-            RecordEvent::Refused(why) => (self.phase(), Self { version, refusal: Some(why), ..self.clone() }),
-            RecordEvent::Resealed(new) => {
-                (self.phase(), Self { version, snapshot: Some(new), ..self.clone() })
-            }
-            RecordEvent::Verified => {
-                (self.phase(), Self { version, verified: now.seconds(), ..self.clone() })
-            }
-            RecordEvent::WayBackClosed => (self.phase(), Self { version, ..self.without_way_back() }),
-            RecordEvent::Explained(insight) => {
-                (self.phase(), Self { version, change: self.change_with(Some(insight)), ..self.clone() })
-            }
-        };
-
-        let served_before = self.has_served() && !matches!(phase, RecordPhase::Serving | RecordPhase::Absent);
-        Some(Self { phase: Some(phase), lost: phase == RecordPhase::Lost, served_before, ..record }.settled())
-    }
-
-    fn change_with(&self, insight: Option<LossInsight>) -> Option<ServerChange> {
-        self.change.clone().map(|change| ServerChange { insight, ..change })
-    }
-
-    fn called(&self, change: ServerChange, next: Self, now: UnixMillis) -> Self {
-        // Its result as a new machine is kept, because that still counts for its revision.
-        let admitted = match &self.change {
-            Some(first) if !first.is_renewal && !self.phase().is_stranded() => {
-                Some((first.clone(), self.since))
-            }
-            _ => self.admitted.clone(),
-        };
-
-        Self {
-            version: next.version.max(now.0),
-            change: Some(change),
-            admitted,
-            away: Away::Called { before: Some(Box::new(self.before_cycle().clone())) },
-            seen: now,
-            ..next
-        }
-    }
-
-    fn configuring(&self, change: ServerChange, planned: PlannedChange, next: Self, now: UnixMillis) -> Self {
-        let PlannedChange { mut credential, token, serves_as, snapshot, .. } = planned;
-        let before = self.before_cycle();
-
-        credential.issued = now.seconds();
-
-        // `not_extended` stops automatic renewals that gain no time. Only the same expiry shows that: an
-        // earlier one means a shorter validity, and an operator may call a server for other reasons than its
-        // expiry.
-        let old_expiry = before.credential.expires;
-        let has_same_end = before.is_called() && old_expiry.is_some() && credential.expires == old_expiry;
-        let was_to_extend = before.request.is_none() || before.credential.not_extended;
-        // A certificate that ends with its CA is no fault of the helper, and a new CA cures it.
-        let is_cut_short = credential.ca_expires.is_some_and(|ca| credential.ends_with(ca));
-        credential.not_extended = has_same_end && was_to_extend && !is_cut_short;
-
-        let away = before.in_cycle(snapshot.as_ref());
-
-        Self {
-            version: next.version.max(now.0),
-            change: Some(self.meeting_request(change)),
-            credential,
-            token,
-            serves_as,
-            snapshot,
-            request: None,
-            refusal: None,
-            put_back: None,
-            seen: now,
-            away,
-            ..next
-        }
-    }
-
-    /// Its credentials go on where the old ones were, and a request for it stays open.
-    fn putting_back(
-        &self,
-        change: ServerChange,
-        planned: PlannedChange,
-        next: Self,
-        now: UnixMillis,
-    ) -> Self {
-        let PlannedChange { credential, token, serves_as, snapshot, put_back, .. } = planned;
-        let before = self.before_cycle();
-
-        let away = before.in_cycle(snapshot.as_ref());
-
-        let old = before.credential;
-        let credential = ServerCredential {
-            issued: now.seconds(),
-            first_issued: Some(old.began()),
-            ca_expires: old.ca_expires,
-            not_extended: old.not_extended,
-            returns_by_itself: credential.returns_by_itself.or(old.returns_by_itself),
-            ..credential
-        };
-
-        Self {
-            version: next.version.max(now.0),
-            change: Some(change),
-            credential,
-            token,
-            serves_as,
-            snapshot,
-            request: self.request.or(before.request),
-            refusal: None,
-            put_back,
-            seen: now,
-            away,
-            ..next
-        }
-    }
-
-    /// A server that updates itself is not configured, so it keeps what it had before this cycle.
-    fn updating(&self, next: Self) -> Self {
-        let Self { credential, away, snapshot, request, put_back, change: call, .. } =
-            self.away.before().cloned().unwrap_or_default();
-        let way_back = call.and_then(|call| call.way_back);
-        let change = self.change.clone().map(|change| ServerChange { way_back, ..change });
-
-        Self {
-            credential,
-            away: away.in_next_phase(),
-            snapshot,
-            request,
-            put_back,
-            change,
-            slot: self.slot,
-            token: None,
-            ..next
-        }
-    }
-
-    /// The server was provisioned elsewhere, so its record starts afresh. Only a later request still holds.
-    fn discovered(&self, credential: ServerCredential, version: i64, now: UnixMillis) -> Self {
-        let version = version.max(credential.issued.millis().0);
-        let request = self.request.filter(|request| credential.issued <= request.at.seconds());
-        Self {
-            version,
-            since: now,
-            seen: now,
-            verified: now.seconds(),
-            credential,
-            request,
-            ..Self::default()
-        }
-    }
-
-    /// Notes in `change` which request it meets: the open one, or else the one that the last change has met.
-    fn meeting_request(&self, change: ServerChange) -> ServerChange {
-        let earlier = self.change.as_ref().and_then(|change| change.request);
-        ServerChange { request: self.request.map(|request| request.at).or(earlier), ..change }
-    }
-
-    fn failed(self, failure: RecordFailure) -> Self {
-        Self { failure: Some(failure.text), failure_kind: Some(failure.kind), ..self }
+    /// Whether its only cycle has ended before `configure`, and could not undo its steps with `once`.
+    pub fn is_only_for_steps(&self) -> bool {
+        let was_never_configured =
+            self.seen == UnixMillis::default() && self.credential == ServerCredential::default();
+        self.phase() == RecordPhase::Unverified && self.once.is_some() && was_never_configured
     }
 
     /// Learns of a record that another instance wrote just before this cycle's own. If the cycle changes

@@ -1,0 +1,77 @@
+//! Keeps the steps with `once` in a server's record, so that any instance can skip, finish or report them.
+
+use quartermaster_proto::choria::Identity;
+
+use super::Records;
+use crate::rollout::state::RolloutState;
+use crate::rollout::state::once::OnceSteps;
+use crate::rollout::state::record::{RecordEvent, ServerRecord};
+use crate::rollout::time::UnixMillis;
+
+impl Records {
+    /// Whether the site has such a step with `once: true`.
+    pub fn runs_once(&self, step: &str) -> bool {
+        self.settings.once_steps.contains(step)
+    }
+
+    pub fn has_once_steps(&self) -> bool {
+        !self.settings.once_steps.is_empty()
+    }
+
+    pub fn once_steps(&self, host: &Identity) -> Option<OnceSteps> {
+        self.read().records.get(host)?.once.as_deref().cloned()
+    }
+
+    /// Does nothing for a server without a record.
+    pub fn change_once_steps(&self, host: &Identity, change: impl FnOnce(&mut OnceSteps)) {
+        let state = &mut *self.change();
+        let Some(record) = state.records.get(host) else { return };
+        let old = record.once.clone().unwrap_or_default();
+        let mut new = old.clone();
+        change(&mut new);
+        if new == old {
+            return;
+        }
+
+        new.version = self.now_ms().max(UnixMillis(old.version.0.saturating_add(1)));
+        if !new.owed().is_subset(old.owed()) {
+            new.owed_since = new.version;
+        }
+        self.apply(state, host, RecordEvent::Steps(new));
+    }
+
+    /// The first of today's steps that this server owes although it is in service.
+    pub(super) fn owed_step<'a>(&self, state: &'a RolloutState, host: &Identity) -> Option<&'a String> {
+        let record = state.records.get(state.records.owing().get(host)?)?;
+        record.once.as_ref()?.owed().iter().find(|step| self.runs_once(step))
+    }
+
+    /// The servers that have such a step, in order.
+    pub fn owing(&self) -> Vec<Identity> {
+        let state = self.read();
+        state.records.owing().iter().filter(|host| self.owed_step(&state, host).is_some()).cloned().collect()
+    }
+}
+
+pub(super) fn steps_version(record: &ServerRecord) -> Option<UnixMillis> {
+    record.once.as_ref().map(|once| once.version)
+}
+
+/// Gives our steps to another instance's record if they are newer. That instance has written at the same time as
+/// we, or is of an earlier release, which drops them. Returns them if they should be stored again now.
+pub(super) fn keep_later_steps(own: &ServerRecord, other: &mut ServerRecord) -> Option<Box<OnceSteps>> {
+    // Without any, a new server may have been forgotten in between, and start over.
+    let is_same_server = other.once.is_some() || (own.has_served() && other.has_served());
+    if other.version < own.version || steps_version(other) >= steps_version(own) || !is_same_server {
+        return None;
+    }
+
+    let debts =
+        |record: &ServerRecord| record.once.as_ref().map(|once| once.owed().clone()).unwrap_or_default();
+    let has_wrong_debts = debts(other) != debts(own);
+    other.once.clone_from(&own.once);
+
+    // A write would take the record from a running cycle, or from an instance with another key.
+    let is_at_rest = !other.phase().is_pending() && other.sealed.is_none();
+    own.once.clone().filter(|_| has_wrong_debts && is_at_rest)
+}
