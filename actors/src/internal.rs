@@ -12,6 +12,7 @@ use quartermaster_runtime::config::Faults;
 use crate::election::ElectionHandle;
 pub use crate::fleet::handle::FleetQueries;
 pub use crate::fleet::view::{FailureGroup, FleetOverview, HostPage, HostQuery, HostView};
+pub use crate::host::ports::{ClaimEnd, ClaimedHost};
 pub use crate::host::provider_steps::step_of_server;
 pub use crate::host::reply_check::key_problem;
 use crate::host::{ReplyCheck, SiteSteps};

@@ -8,9 +8,10 @@ use actix::{Actor, Addr, Context, Handler};
 use ed25519_dalek::{Signer as _, SigningKey};
 use quartermaster_actors::control::RunState;
 use quartermaster_actors::host::{
-    ClaimEnd, ClaimPort, ClaimedHost, Commitment, CycleContext, CycleEvent, CycleProgress, CycleReport,
-    CycleSettings, CycleStart, Features, HostProvisioner, LinkPort, Resume, StopCycle, VaultPort,
+    ClaimPort, Commitment, CycleContext, CycleEvent, CycleProgress, CycleReport, CycleSettings, CycleStart,
+    Features, HostProvisioner, LinkPort, Resume, StopCycle, VaultPort,
 };
+use quartermaster_actors::internal::{ClaimEnd, ClaimedHost};
 use quartermaster_actors::link::{AgentCall, LinkError};
 use quartermaster_actors::metrics::Recorder;
 use quartermaster_actors::testing::{FakeFleet, FakeHelper, FakeHost, run_local};

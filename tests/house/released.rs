@@ -1,4 +1,5 @@
 //! Living code doesn't use what is in `released`, neither there nor at the old paths that re-export it.
+#![cfg(test)]
 
 use std::collections::BTreeSet;
 

@@ -21,7 +21,7 @@ use rand::RngExt;
 use tokio::time::{sleep, timeout};
 
 use super::roster::AbandonedSteps;
-use super::{Admission, AfterCycle, FleetKeeper, RosterEntry, RunningCycle, now};
+use super::{AfterCycle, CycleTurn, FleetKeeper, RosterEntry, RunningCycle, now};
 use crate::host::{CycleEvent, CycleProgress, CycleReport, CycleStart, HostProvisioner};
 use crate::journal::{AttemptRecord, Clocks, CycleStarted};
 use crate::model::{CycleError, CycleOutcome};
@@ -30,9 +30,9 @@ use crate::model::{CycleError, CycleOutcome};
 const MISSED_PINGS: u32 = 3;
 
 impl FleetKeeper {
-    /// Starts the cycle that the roster has let in with this `admission`.
-    pub(super) fn start_cycle(&mut self, admission: Admission, ctx: &mut Context<Self>) {
-        let Admission { identity, cycle, attempt, decision, commitment, waited } = admission;
+    /// Starts the cycle that the roster has let in with this `turn`.
+    pub(super) fn start_cycle(&mut self, turn: CycleTurn, ctx: &mut Context<Self>) {
+        let CycleTurn { identity, cycle, attempt, decision, commitment, waited } = turn;
         let context = self.settings.cycles.clone();
         let clocks = self.clocks();
 
@@ -297,7 +297,7 @@ impl Handler<CycleReport> for FleetKeeper {
                 self.roster_changed(ctx);
             }
             CycleEvent::Answered => self.roster().answered(cycle),
-            // The machine may have the name that it claims. This is unrelated to the roster's `Admission`.
+            // The machine may have the name that it claims.
             CycleEvent::Admitted => {
                 self.roster().admitted(cycle);
                 self.roster_changed(ctx);

@@ -24,7 +24,7 @@ mod tests;
 pub(crate) mod view;
 
 pub use handle::FleetHandle;
-pub(crate) use roster::{Admission, AfterCycle, RosterEntry, RosterEvent, SightingOutcome};
+pub(crate) use roster::{AfterCycle, CycleTurn, RosterEntry, RosterEvent, SightingOutcome};
 pub use roster::{Departure, RetryPolicy, Roster, RosterSettings, ServerState, Sighting, Standing};
 pub use view::{
     Advice, BindingView, CANNOT_CONFIRM, FailureView, ForgetOutcome, OldestWaiting, Problem, RetriedHosts,
@@ -199,7 +199,7 @@ impl FleetKeeper {
     }
 
     /// The next server whose cycle may start.
-    fn admit(&self, now: Instant) -> Option<Admission> {
+    fn admit(&self, now: Instant) -> Option<CycleTurn> {
         let state = self.settings.cycles.run_state.borrow();
         let mut roster = self.roster();
 
@@ -215,9 +215,9 @@ impl FleetKeeper {
         // also provisions the servers that it has called back into provisioning mode, since they are out of
         // service.
         if state.finishes()
-            && let Some(admission) = roster.admit_unfinished(now)
+            && let Some(turn) = roster.admit_unfinished(now)
         {
-            return Some(admission);
+            return Some(turn);
         }
         if state.has_called && state.starts_helpers() {
             return roster.admit_returned(now);
@@ -230,8 +230,8 @@ impl FleetKeeper {
     fn roster_changed(&mut self, ctx: &mut Context<Self>) {
         let now = now();
         while *self.room.borrow() {
-            let Some(admission) = self.admit(now) else { break };
-            self.start_cycle(admission, ctx);
+            let Some(turn) = self.admit(now) else { break };
+            self.start_cycle(turn, ctx);
         }
 
         self.record_events();

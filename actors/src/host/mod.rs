@@ -9,7 +9,7 @@ mod contest;
 mod cycle;
 mod decision;
 mod once;
-mod ports;
+pub(crate) mod ports;
 mod progress;
 pub(crate) mod provider_steps;
 mod provision;

@@ -66,8 +66,9 @@ impl Rollout {
 
         // Each unconfirmed new server holds a slot, which in a cluster comes from a shared governor. Renewals
         // take no slots, but their servers are unconfirmed too.
-        let pending = state.records.awaited_records().filter(|(_, record)| record.phase().is_pending());
-        let renewing = pending.filter(|(_, record)| record.slot.is_none() && record.is_in_renewal()).count();
+        let under_way = state.records.awaited_records().filter(|(_, record)| record.phase().is_under_way());
+        let renewing =
+            under_way.filter(|(_, record)| record.slot.is_none() && record.is_in_renewal()).count();
         let has_work =
             (self.settings.renewal.enabled && credentials.known > 0) || !state.records.requested().is_empty();
 

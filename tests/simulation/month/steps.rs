@@ -43,7 +43,7 @@ pub fn is_done(files: &Files, step: &str, name: &str) -> bool {
 /// `is_steady`: brokers and instances work.
 pub fn judge(world: &World, is_steady: bool, tally: &mut Tally) {
     let can_finish = is_steady && !world.history.has(Kind::StepFails);
-    // Only the journal of one instance knows that a server still owes a step.
+    // Only the journal of one instance has what an owed step needs before the next renewal.
     let may_be_forgotten = world.history.has_had(&[Kind::LoseDisk, Kind::PolicyFailover, Kind::Restore]);
 
     for (name, machine) in world.machines.all.iter().filter(|_| world.layout.has_steps) {

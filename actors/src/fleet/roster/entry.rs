@@ -26,7 +26,7 @@ use crate::model::{AttemptResult, CycleError, CycleOutcome, HostState};
 pub enum ContactPhase {
     /// The first call is in progress.
     Contacting,
-    /// The server did not answer soon. The cycle keeps waiting, but no longer takes up one of the slots that
+    /// The server did not answer soon. The cycle keeps waiting, but no longer takes up one of the lanes that
     /// limit how many run at once.
     Silent,
     /// The server has answered.
@@ -186,7 +186,7 @@ impl RosterEntry {
         }
     }
 
-    /// Whether its cycle is still waiting for an answer, and has given up its regular slot.
+    /// Whether its cycle is still waiting for an answer, and has given up its regular lane.
     pub(super) const fn is_silent(&self) -> bool {
         matches!(self.state, ServerState::Provisioning { phase: ContactPhase::Silent, .. })
     }

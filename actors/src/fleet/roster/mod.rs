@@ -5,8 +5,8 @@
 //! twice. Every change of a state goes through `set`, which keeps the
 //! counters, the queue and the timeouts in step with them.
 //!
-//! To *admit* a server here means to let its cycle start, which takes one of `in_flight` slots. A cycle whose
-//! server doesn't answer soon is *silent*: it keeps waiting, but frees its slot. A server whose last cycle
+//! To *admit* a server here means to let its cycle start, which takes one of `in_flight` lanes. A cycle whose
+//! server doesn't answer soon is *silent*: it keeps waiting, but frees its lane. A server whose last cycle
 //! was interrupted, or that we told to update itself or to come back, is *urgent*, and goes first.
 //!
 //! A server stays here until its provider steps are final or undone. `must_undo` says that its next cycle
@@ -62,7 +62,7 @@ const SPARE_CAPACITY: usize = 4096;
 
 /// A server whose cycle may start now.
 #[derive(Debug)]
-pub struct Admission {
+pub struct CycleTurn {
     pub identity: Identity,
     /// Number of the cycle, unique in this roster.
     pub cycle: u64,
@@ -176,43 +176,43 @@ impl Roster {
         std::mem::take(&mut self.removed)
     }
 
-    /// Returns the next server whose cycle may start, if a slot is free.
-    pub fn admit(&mut self, now: Instant) -> Option<Admission> {
-        // Startup events are easy to forge. If many servers are silent, half of the slots are reserved for
+    /// Returns the next server whose cycle may start, if a lane is free.
+    pub fn admit(&mut self, now: Instant) -> Option<CycleTurn> {
+        // Startup events are easy to forge. If many servers are silent, half of the lanes are reserved for
         // servers that have answered.
         let include_announced = self.counts.silent < self.settings.silent.div_ceil(2)
             || self.first_contacts < self.settings.in_flight.div_ceil(2);
 
-        // Cycles of new servers may fill all slots while they wait for earlier servers to come up. An earlier
+        // Cycles of new servers may fill all lanes while they wait for earlier servers to come up. An earlier
         // server may need another cycle for that, after an interruption or an update. So urgent cycles may
-        // exceed the limit, up to twice the slots; otherwise each would wait for the other.
-        let slots = self.settings.in_flight;
-        if let Some(urgent) = self.admit_next(now, 2 * slots, Queue::take_urgent) {
+        // exceed the limit, up to twice the lanes; otherwise each would wait for the other.
+        let lanes = self.settings.in_flight;
+        if let Some(urgent) = self.admit_next(now, 2 * lanes, Queue::take_urgent) {
             return Some(urgent);
         }
 
-        self.admit_next(now, slots, |queue| queue.take(include_announced))
+        self.admit_next(now, lanes, |queue| queue.take(include_announced))
     }
 
     /// Like [`Self::admit`], but only for servers whose cycle was interrupted between `configure` and the
     /// restart. An instance that takes no new servers, as during a pause, may still finish those.
-    pub(crate) fn admit_unfinished(&mut self, now: Instant) -> Option<Admission> {
+    pub(crate) fn admit_unfinished(&mut self, now: Instant) -> Option<CycleTurn> {
         self.admit_next(now, self.settings.in_flight, Queue::take_unfinished)
     }
 
     /// Like [`Self::admit`], but only for servers that were told to return. They are out of service, so they
     /// are provisioned even during a pause.
-    pub(crate) fn admit_returned(&mut self, now: Instant) -> Option<Admission> {
+    pub(crate) fn admit_returned(&mut self, now: Instant) -> Option<CycleTurn> {
         self.admit_next(now, 2 * self.settings.in_flight, Queue::take_returned)
     }
 
     fn admit_next(
         &mut self,
         now: Instant,
-        slots: usize,
+        lanes: usize,
         mut next: impl FnMut(&mut Queue) -> Option<Identity>,
-    ) -> Option<Admission> {
-        while self.counts.provisioning - self.counts.silent < slots {
+    ) -> Option<CycleTurn> {
+        while self.counts.provisioning - self.counts.silent < lanes {
             let identity = next(&mut self.queue)?;
             let Some(entry) = self.hosts.get_mut(&identity) else { continue };
 
@@ -227,7 +227,7 @@ impl Roster {
             let cycle = self.next_cycle;
             self.next_cycle += 1;
             entry.waited = now.saturating_duration_since(entry.state.since());
-            let admission = Admission {
+            let turn = CycleTurn {
                 identity: identity.clone(),
                 cycle,
                 attempt: entry.attempt(),
@@ -244,20 +244,20 @@ impl Roster {
             };
             self.set(&identity, state, None);
             self.cycles.insert(cycle, identity);
-            return Some(admission);
+            return Some(turn);
         }
         None
     }
 
     /// Handles a server that has not answered soon, or has yet to prove its host key: while its cycle keeps
-    /// waiting, another server gets its slot. Vanished servers therefore don't delay the others.
+    /// waiting, another server gets its lane. Vanished servers therefore don't delay the others.
     pub(crate) fn went_silent(&mut self, cycle: u64) {
         let Some(identity) = self.cycles.get(&cycle).cloned() else { return };
         let Some(entry) = self.hosts.get(&identity) else { return };
 
-        // Half of the slots for silent servers are reserved for those that have answered before.
-        let slots = if entry.answered { self.settings.silent } else { self.settings.silent.div_ceil(2) };
-        if self.counts.silent < slots {
+        // Half of the lanes for silent servers are reserved for those that have answered before.
+        let lanes = if entry.answered { self.settings.silent } else { self.settings.silent.div_ceil(2) };
+        if self.counts.silent < lanes {
             self.change(&identity, |entry| {
                 if let ServerState::Provisioning { phase, .. } = &mut entry.state {
                     *phase = ContactPhase::Silent;

@@ -118,7 +118,7 @@ impl Queue {
     }
 
     /// Removes and returns the next server that isn't urgent. Servers known only from a startup event are
-    /// skipped unless `announced` is true. While many servers are silent, the caller uses that to keep slots
+    /// skipped unless `announced` is true. While many servers are silent, the caller uses that to keep lanes
     /// free for those that have answered.
     pub fn take(&mut self, announced: bool) -> Option<Identity> {
         self.turn = (self.turn + 1) % RETRY_EVERY;

@@ -7,7 +7,7 @@ use quartermaster_proto::choria::identity::Identity;
 use zeroize::Zeroizing;
 
 use super::{ClockedRoster, MINUTE, configure, settings};
-use crate::fleet::{Admission, AfterCycle, Roster, RosterEvent, Sighting, SightingOutcome, Standing};
+use crate::fleet::{AfterCycle, CycleTurn, Roster, RosterEvent, Sighting, SightingOutcome, Standing};
 use crate::host::Resume;
 use crate::journal::{
     AttemptFailure, Clocks, InterruptedCycle, LastCommand, RestoredServer, SavedServer, SavedState,
@@ -62,7 +62,7 @@ impl ClockedRoster {
         Self { roster, start, confirmed: HashMap::new() }
     }
 
-    fn admission(&mut self, seconds: u64) -> Option<Admission> {
+    fn admission(&mut self, seconds: u64) -> Option<CycleTurn> {
         self.roster.admit(self.at(seconds))
     }
 

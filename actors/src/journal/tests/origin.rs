@@ -59,7 +59,8 @@ fn marker_that_an_earlier_release_has_left_causes_no_pause() {
         let folder = super::formats::folder(5, |_| {});
         let hours_later = |name: &str, hours: u64| {
             let file = fs::File::options().create(true).append(true).open(folder.path().join(name)).unwrap();
-            file.set_modified(std::time::SystemTime::now() + Duration::from_hours(hours)).unwrap();
+            let written = file.metadata().unwrap().modified().unwrap();
+            file.set_modified(written + Duration::from_hours(hours)).unwrap();
         };
         hours_later("restored", 1);
         if has_run_since {

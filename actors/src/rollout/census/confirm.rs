@@ -11,7 +11,7 @@
 //! confirms the server.
 //!
 //! A change goes from `Expected` (only after a call or an update) through `Configuring` and `Restarting` to
-//! `Serving`; the first three are pending. Pings need the optional login `fleet` (`sees_servers`). Without
+//! `Serving`; the first three are under way. Pings need the optional login `fleet` (`sees_servers`). Without
 //! it, a startup event stands for the answer, and a server that isn't seen in time becomes `Unverified` (by
 //! the event `Unseen`) instead of `Lost`.
 //!
@@ -314,7 +314,7 @@ impl CensusTaker {
         }
 
         // A change that is under way is left to the instance that has made it.
-        if is_own || !phase.is_pending() {
+        if is_own || !phase.is_under_way() {
             state.ping_soon(&host);
         }
         true
@@ -432,7 +432,7 @@ impl CensusTaker {
         // change is checked at once, because its next regular check would be an hour away.
         let now = Instant::now();
         let deadline = self.deadline(record, since);
-        let is_concluded = deadline <= now && (self.records.sees_servers() || !record.phase().is_pending());
+        let is_concluded = deadline <= now && (self.records.sees_servers() || !record.phase().is_under_way());
         if is_concluded { now + every } else { deadline.min(now + every) }
     }
 
@@ -483,7 +483,7 @@ impl CensusTaker {
                 self.records.tell_fleet(SeenHost::Returned(name));
             }
             // We could not have seen it, so its time starts again. After an outage, it has to reconnect too.
-            (Whereabouts::Running(PingResult::Unknown), _) if phase.is_pending() => {
+            (Whereabouts::Running(PingResult::Unknown), _) if phase.is_under_way() => {
                 state.records.await_from(host, Instant::now());
             }
             (Whereabouts::Running(PingResult::Unknown), _) => {}

@@ -141,7 +141,7 @@ impl CensusTaker {
         let state = self.records.read();
         let record = state.records.get(state.records.recorded_name(host));
         let version = record.map(|record| record.version);
-        let is_changing = record.is_some_and(|record| record.phase().is_pending() || record.is_called());
+        let is_changing = record.is_some_and(|record| record.phase().is_under_way() || record.is_called());
         drop(state);
 
         let is_known = version.is_some();

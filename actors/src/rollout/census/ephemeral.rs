@@ -101,7 +101,7 @@ impl CensusTaker {
         let phase = state.records.phase(state.records.recorded_name(name));
         // A server that we are provisioning, or have sent back to provisioning mode, can't answer.
         let is_being_changed =
-            phase.is_some_and(|phase| phase.is_pending() || phase == RecordPhase::Returned);
+            phase.is_some_and(|phase| phase.is_under_way() || phase == RecordPhase::Returned);
         let is_silent = matches!(result, PingResult::Silent) && !is_being_changed;
         if !is_silent {
             self.ephemeral_seen(state, name);

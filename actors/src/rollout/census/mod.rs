@@ -246,7 +246,7 @@ impl CensusTaker {
 
         let known = state.records.get(host);
         // The answer may be from before a change that is under way, or that came after the request.
-        let may_be_outdated = known.is_some_and(|known| known.phase().is_pending() || known.since > asked);
+        let may_be_outdated = known.is_some_and(|known| known.phase().is_under_way() || known.since > asked);
         let lacks_room = known.is_none() && state.records.is_full();
         if may_be_outdated || lacks_room || self.records.is_removed(host) {
             return;

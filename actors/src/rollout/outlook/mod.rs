@@ -270,12 +270,11 @@ impl Outlook {
             let Some(old) = &record.snapshot else { continue };
 
             // The instance that makes the calls may not have a new key yet. So the others only convert
-            // snapshots that nobody else can read anyway. A record is pending while its server is being
-            // changed.
+            // snapshots that nobody else can read anyway.
             let may_rekey = is_responsible || rehearser.keys().is_only_ours(host, old);
             if may_rekey
                 && let Some(rekeyed) = rehearser.keys().rekeyed(host, old)
-                && !record.phase().is_pending()
+                && !record.phase().is_under_way()
             {
                 self.records.apply(state, host, RecordEvent::Resealed(rekeyed));
             }

@@ -124,7 +124,7 @@ impl Records {
         for (host, since) in self.by_host::<UnixSeconds>(REQUESTED) {
             // A request is met if the server has got credentials since, or is being changed right now.
             let is_met =
-                |record: &ServerRecord| record.credential.issued > since || record.phase().is_pending();
+                |record: &ServerRecord| record.credential.issued > since || record.phase().is_under_way();
             if !state.records.get(&host).is_some_and(is_met) {
                 let request = CallRequest { at: since.millis(), ..CallRequest::default() };
                 self.request(state, &host, request);

@@ -72,6 +72,6 @@ pub(super) fn keep_later_steps(own: &ServerRecord, other: &mut ServerRecord) -> 
     other.once.clone_from(&own.once);
 
     // A write would take the record from a running cycle, or from an instance with another key.
-    let is_at_rest = !other.phase().is_pending() && other.sealed.is_none();
+    let is_at_rest = !other.phase().is_under_way() && other.sealed.is_none();
     own.once.clone().filter(|_| has_wrong_debts && is_at_rest)
 }

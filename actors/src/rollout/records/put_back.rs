@@ -50,7 +50,7 @@ impl Records {
         let record = state.records.get(host)?.before_cycle();
 
         // The second holds if an instance has ended while it was putting the server back.
-        let is_away = record.is_called() || (record.is_put_back() && record.phase().is_pending());
+        let is_away = record.is_called() || (record.is_put_back() && record.phase().is_under_way());
         if !schedule.puts_back() || !is_away || schedule.is_about_to_expire(&record.credential, now) {
             return None;
         }

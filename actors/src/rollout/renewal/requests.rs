@@ -299,9 +299,8 @@ impl Renewal {
                 continue;
             }
 
-            // Pending: its change is under way. Stranded: that has left it out of service.
             let failure = record.failure.as_deref().unwrap_or_default();
-            if record.phase().is_pending() {
+            if record.phase().is_under_way() {
                 progress.away += 1;
             } else if record.phase().is_stranded() {
                 stuck.add(host, &format!("it is not serving: {failure}"));

@@ -78,7 +78,7 @@ pub struct AppliedBrake<'a> {
 struct Tally {
     confirmed: usize,
     lost: usize,
-    /// Pending for longer than any confirmed server took.
+    /// Under way for longer than any confirmed server took.
     slow: usize,
 }
 
@@ -87,10 +87,11 @@ impl Brake {
         let confirmed = self.results.values().filter(|result| result.is_confirmed());
         let times = confirmed.clone().map(|result| result.at.since(result.change.started));
         // A server that turned up after it was lost says nothing about the usual time. Until a time is known,
-        // all pending servers count as slow.
+        // all open changes count as slow.
         let slowest = times.filter(|took| *took <= settings.confirm_within).max();
-        let is_slow =
-            |result: &&ChangeResult| result.is_pending() && Some(now.since(result.change.started)) > slowest;
+        let is_slow = |result: &&ChangeResult| {
+            result.is_under_way() && Some(now.since(result.change.started)) > slowest
+        };
 
         Tally {
             confirmed: confirmed.count(),
@@ -167,7 +168,7 @@ impl Brake {
     fn next_probe(&self, settings: &StagingSettings) -> Option<UnixMillis> {
         let probes = self.results.values().rev().take_while(|result| result.change.is_probe);
         match probes.clone().next() {
-            Some(last) if last.is_pending() => return None,
+            Some(last) if last.is_under_way() => return None,
             Some(last) if last.is_confirmed() => return Some(last.at),
             _ => {}
         }
@@ -331,7 +332,7 @@ impl Brakes {
     }
 
     /// Sets the result of a server's latest change as a new machine. Its earlier confirmations still count,
-    /// but a loss or a pending change is withdrawn from every revision. That is how a pause ends when lost
+    /// but a loss or an open change is withdrawn from every revision. That is how a pause ends when lost
     /// servers turn up.
     pub fn set(&mut self, host: &Identity, result: Option<ChangeResult>) {
         for brake in &mut self.all {

@@ -180,7 +180,7 @@ impl CallConditions<'_> {
 
 pub fn decide<'a>(server: &CallSubject<'a>, fleet: &CallConditions<'_>, now: UnixMillis) -> CallDecision<'a> {
     let phase = server.record.phase();
-    if phase.is_pending() || phase == RecordPhase::Returned {
+    if phase.is_under_way() || phase == RecordPhase::Returned {
         return CallDecision::Wait { until: None, because: WaitReason::InProgress, despite: None };
     }
     if server.request.is_none() && !server.is_due(now.seconds()) {

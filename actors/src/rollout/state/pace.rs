@@ -245,7 +245,7 @@ impl RenewalPace {
         self.results.start_over(recovered.max(resumed));
 
         let is_recent =
-            |result: &ChangeResult| result.is_pending() || now.since(result.at) < settings.confirm_within;
+            |result: &ChangeResult| result.is_under_way() || now.since(result.at) < settings.confirm_within;
         if !self.results.values().any(is_recent) {
             self.be_careful(now);
         }
@@ -302,7 +302,7 @@ impl RenewalPace {
             hold: holds.into_iter().next().map(|(hold, _)| hold),
             needs_operator,
             backlog_takes: self.time_for(inputs.backlog, settings),
-            away: self.results.values().filter(|result| result.is_pending()).count(),
+            away: self.results.values().filter(|result| result.is_under_way()).count(),
             usual_limit: self.limit(Urgency::Due, revision, settings),
             hurried_limit: self.limit(Urgency::Hurried, revision, settings),
             // Such a server is expected to fail its cycle, so only many lost servers hold it back.
@@ -380,7 +380,7 @@ impl RenewalPace {
     /// latest servers were all retired: shut down by the helper's decision instead of configured. A later
     /// change of the data may have corrected the mistake.
     fn retiring(&self, inputs: &PaceInputs<'_>, settings: &StagingSettings) -> Option<Hold> {
-        let ended = self.results.iter().rev().filter(|(_, result)| !result.is_pending());
+        let ended = self.results.iter().rev().filter(|(_, result)| !result.is_under_way());
         let mut retired = ended.take_while(|(_, result)| {
             result.outcome == ChangeOutcome::Retired && result.change.revision == inputs.revision
         });

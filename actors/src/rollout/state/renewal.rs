@@ -63,7 +63,9 @@ impl RolloutState {
     ) -> CallConditions<'_> {
         let calm = self.calm_conditions(digest);
         let is_unknown_away = self.records.awaited_records().any(|(host, record)| {
-            record.is_called() && record.phase().is_pending() && self.subject(host, record, now).is_unknown()
+            record.is_called()
+                && record.phase().is_under_way()
+                && self.subject(host, record, now).is_unknown()
         });
 
         let refused = self.records.awaited_records().filter(|(_, record)| {

@@ -17,7 +17,7 @@ pub const WINDOW: usize = 200;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ChangeOutcome {
     /// The change is under way.
-    Pending,
+    UnderWay,
     /// The server has come into service, as far as this instance can tell.
     Confirmed,
     /// The server is not serving, for this reason.
@@ -59,7 +59,7 @@ impl ChangeResult {
                     // Its previous change locked it out, until a script on it went back to provisioning mode.
                     // That loss counts until it serves, or its mere return would end a pause.
                     Some(rescue) if rescue.is_counted => ChangeOutcome::Lost(rescue.cause.note().to_owned()),
-                    _ => ChangeOutcome::Pending,
+                    _ => ChangeOutcome::UnderWay,
                 }
             }
             // `Absent` has served, and fell silent later through no change of ours. `Unverified` was not seen
@@ -101,8 +101,8 @@ impl ChangeResult {
         self.outcome == ChangeOutcome::Confirmed
     }
 
-    pub fn is_pending(&self) -> bool {
-        self.outcome == ChangeOutcome::Pending
+    pub fn is_under_way(&self) -> bool {
+        self.outcome == ChangeOutcome::UnderWay
     }
 }
 
@@ -112,7 +112,7 @@ pub struct ChangeResults {
     ordered: BTreeMap<(UnixMillis, Identity), ChangeResult>,
     /// The start of each server's change, by which its result is found in `ordered`.
     started: HashMap<Identity, UnixMillis>,
-    pending: usize,
+    under_way: usize,
     lost: usize,
     /// Changes that began before this no longer count.
     from: UnixMillis,
@@ -140,8 +140,8 @@ impl ChangeResults {
         let started = self.started.remove(host)?;
         let old = self.ordered.remove(&(started, host.clone()))?;
 
-        if old.is_pending() {
-            self.pending -= 1;
+        if old.is_under_way() {
+            self.under_way -= 1;
         }
         if old.is_lost() {
             self.lost -= 1;
@@ -154,12 +154,12 @@ impl ChangeResults {
         self.remove(host);
 
         // A change that is under way is kept whenever it began, because its server is still unconfirmed.
-        if result.change.started < self.from && !result.is_pending() {
+        if result.change.started < self.from && !result.is_under_way() {
             return false;
         }
 
-        if result.is_pending() {
-            self.pending += 1;
+        if result.is_under_way() {
+            self.under_way += 1;
         }
         if result.is_lost() {
             self.lost += 1;
@@ -167,9 +167,9 @@ impl ChangeResults {
         self.started.insert(host.clone(), result.change.started);
         self.ordered.insert((result.change.started, host.clone()), result);
 
-        let finished = self.ordered.len() - self.pending;
+        let finished = self.ordered.len() - self.under_way;
         if finished > WINDOW {
-            let oldest = self.iter().find(|(_, result)| !result.is_pending()).map(|(host, _)| host.clone());
+            let oldest = self.iter().find(|(_, result)| !result.is_under_way()).map(|(host, _)| host.clone());
             if let Some(oldest) = oldest {
                 self.remove(&oldest);
             }
@@ -184,18 +184,18 @@ impl ChangeResults {
         }
 
         self.from = from;
-        self.ordered.retain(|(started, _), result| *started >= from || result.is_pending());
+        self.ordered.retain(|(started, _), result| *started >= from || result.is_under_way());
         self.lost = self.values().filter(|result| result.is_lost()).count();
         self.started = self.ordered.keys().map(|(started, host)| (host.clone(), *started)).collect();
         true
     }
 
     /// Finds the latest `count` confirmed changes in a row that all satisfy `counts`, and returns the start
-    /// of the first. Pending changes don't interrupt a row. After such a row, callers disregard the earlier
+    /// of the first. Open changes don't interrupt a row. After such a row, callers disregard the earlier
     /// losses, which can end a pause.
     pub fn latest_streak(&self, count: usize, counts: impl Fn(&ChangeResult) -> bool) -> Option<UnixMillis> {
         let mut streak = 0;
-        for result in self.values().rev().filter(|result| !result.is_pending()) {
+        for result in self.values().rev().filter(|result| !result.is_under_way()) {
             streak = if result.is_confirmed() && counts(result) { streak + 1 } else { 0 };
             if streak >= count {
                 return Some(result.change.started);

@@ -34,7 +34,7 @@ pub struct RecordTable {
     servers: BTreeMap<Identity, ServerRecord>,
     /// The names of servers that serve under another, by that name.
     renamed: HashMap<Identity, Identity>,
-    /// Servers with a change under way (pending), or out of service after one (stranded).
+    /// Servers with a change under way, or out of service after one (stranded).
     pub(super) awaited: HashMap<Identity, Awaited>,
     /// The number of the slot that each new server holds until it is seen serving. Slots are limited.
     slots: HashMap<Identity, u64>,
@@ -237,7 +237,7 @@ impl RecordTable {
             self.renamed.insert(name.clone(), host.clone());
         }
 
-        if new.phase().is_pending() || new.phase().is_stranded() {
+        if new.phase().is_under_way() || new.phase().is_stranded() {
             // An update within the same phase must not restart the wait.
             let is_same_phase =
                 old.as_ref().is_some_and(|old| old.phase == new.phase && old.since == new.since);

@@ -55,7 +55,7 @@ pub enum RecordPhase {
 
 impl RecordPhase {
     /// Whether a change has begun and its result is open.
-    pub const fn is_pending(self) -> bool {
+    pub const fn is_under_way(self) -> bool {
         matches!(self, Self::Expected | Self::Configuring | Self::Restarting)
     }
 
@@ -357,7 +357,7 @@ impl ServerRecord {
             return self;
         }
 
-        let is_open = self.phase().is_pending() || self.phase().is_stranded();
+        let is_open = self.phase().is_under_way() || self.phase().is_stranded();
         if is_open && self.counts_as_renewal() {
             self.away = Away::Reconfigured { call: None };
         } else if self.phase() == RecordPhase::Expected
@@ -443,7 +443,7 @@ impl ServerRecord {
         };
 
         self.phase = Some(phase);
-        if !holds_slot || !phase.is_pending() {
+        if !holds_slot || !phase.is_under_way() {
             self.slot = None;
         }
         self
