@@ -1,7 +1,6 @@
 //! What every program needs: supervision, child processes, logging, the command line, exit codes and the HTTP
 //! listener. It knows nothing of servers, providers or the mesh.
 
-mod adapter;
 pub mod backoff;
 pub mod child;
 pub mod cli;

@@ -23,7 +23,7 @@ pub(crate) fn numbers(data: &PageData) -> Part {
     };
     let slowest = html! {
         @if let Some(slowest) = &data.overview.slowest_step {
-            (slowest_step(slowest)) " · " (host_link(slowest.identity.as_str()))
+            (slowest_step(slowest, data.overview.has_rules)) " · " (host_link(slowest.identity.as_str()))
         } @else { "no step under way" }
     };
     let rate = html! { (grouped(data.rate.failed)) " failing a minute" };

@@ -43,6 +43,13 @@ pub struct ListedHost {
     pub rank: u8,
 }
 
+impl ListedHost {
+    /// Instances that don't share their records may disagree about a running server. Bad news then counts.
+    const fn order(&self) -> (bool, u8) {
+        (self.state.is_recorded() && self.reason.is_none(), self.rank)
+    }
+}
+
 impl FleetOverview {
     /// Takes each server out of all overviews but the one that knows most, so that their sums count it once.
     pub fn settle_duplicates(parts: &mut [Self]) {
@@ -50,7 +57,7 @@ impl FleetOverview {
         let mut best = HashMap::<_, &ListedHost>::new();
         for host in listings.iter().flatten().flat_map(|listing| &listing.hosts) {
             let known = best.entry(&host.name).or_insert(host);
-            if host.rank < known.rank {
+            if host.order() < known.order() {
                 *known = host;
             }
         }

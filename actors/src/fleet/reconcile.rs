@@ -113,8 +113,12 @@ impl FleetKeeper {
             claims.forget(&|host| forgotten.contains(host));
         }
         for host in &forgotten {
-            // It stays if we still have to restart it, or to undo steps on other systems.
-            let may_go = self.roster().get(host).is_some_and(RosterEntry::has_nothing_open);
+            // It stays if we still have to restart it, or to undo steps on other systems. Its debts have gone
+            // with its record, which may have moved to another name.
+            let may_go = self
+                .roster()
+                .get(host)
+                .is_some_and(|entry| entry.has_nothing_open() || entry.may_owe_steps());
             if may_go {
                 self.provisioned_elsewhere(host);
             }

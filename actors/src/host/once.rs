@@ -3,21 +3,25 @@
 //! The server's record says which of them are done or owed. Records can be lost, forged or replayed, so what our
 //! journal has as done always counts. If neither knows a step, it is for a server that has never been in service.
 
+use std::time::Duration;
+
 use quartermaster_kit::provider::{Members, Value};
 use quartermaster_proto::choria::Identity;
 use quartermaster_providers::internal::continue_run;
 use quartermaster_providers::steps::{
-    EntryState, Ledger, LedgerRecord, StepContext, StepSpec, StepTemplate, StepsOutcome,
+    EntryState, Ledger, LedgerRecord, StepContext, StepSpec, StepsOutcome, StopCheck,
 };
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
-use super::CycleContext;
 use super::cycle::Cycle;
-use super::progress::STEP;
+use super::progress::{OWED, STEP};
 use super::provider_steps::{IS_NEW, UNDO_TRIES};
+use super::{CycleContext, Resume};
 use crate::journal::AttemptRecord;
-use crate::model::AttemptResult;
+use crate::model::{AttemptResult, Step};
 use crate::rollout::OnceSteps;
+
+const WRITE_AGAIN_AFTER: Duration = Duration::from_secs(1);
 
 impl CycleContext {
     /// Puts into the record what this ledger of an unfinished provisioning knows. The record lacks it if it is
@@ -48,24 +52,41 @@ impl CycleContext {
     }
 
     /// Tells the other instances of a step that is done, or is about to be undone.
-    pub(super) async fn share_step(&self, host: &Identity, record: &LedgerRecord) {
+    pub(super) async fn share_step(&self, host: &Identity, record: &LedgerRecord, stops: &StopCheck) {
         let records = &self.rollout.records;
         match record {
             LedgerRecord::Ok { step, outputs, .. } if records.runs_once(step) => {
                 records.change_once_steps(host, |once| once.finish(step, outputs.as_ref()));
+                // After a failure, it is written in the background.
+                let _ = records.write_record(host).await;
             }
             LedgerRecord::UndoSent { step, .. } if records.runs_once(step) => {
                 records.change_once_steps(host, |once| once.undo(step));
+                // No instance may still take it for done when it is gone.
+                while records.write_record(host).await.is_err() && !stops() {
+                    sleep(WRITE_AGAIN_AFTER).await;
+                }
             }
-            _ => return,
+            _ => {}
         }
-
-        // After a failure, it is written in the background.
-        let _ = records.write_record(host).await;
     }
 }
 
 impl Cycle {
+    /// Brings record and ledger together before the cycle continues or undoes an earlier one.
+    pub(super) async fn resume_once_steps(&self, resume: &Resume) {
+        let records = &self.context.rollout.records;
+        if !records.has_once_steps() || *resume == (Resume::Restart { sent: true }) {
+            return;
+        }
+
+        // A record that has not been read yet is not missing. Each attempt waits for some seconds.
+        while records.wait_until_read().await.is_err() && !self.stop.is_cancelled() {}
+        if *resume != Resume::Undo {
+            self.context.note_ledger(&self.identity, &self.steps.ledger());
+        }
+    }
+
     /// Notes the debts of a new server, and drops those that the journal knows to be paid.
     pub(super) fn plan_once_steps(&self, roots: &Members) {
         let context = &self.context;
@@ -74,15 +95,17 @@ impl Cycle {
             return;
         }
 
-        let history = context.journal.history(&self.identity);
-        records.change_once_steps(&self.identity, |once| {
-            let since = once.owed_since.0;
-            for step in once.owed().clone() {
-                if history.iter().any(|attempt| has_done(attempt, &step, since)) {
-                    once.finish(&step, None);
-                }
-            }
+        let mut history = context.journal.history(&self.identity);
+        // Earlier attempts were for a machine that has been forgotten, or for steps that were undone.
+        let since = records.once_steps_since(&self.identity);
+        history.retain(|attempt| {
+            since.is_some_and(|since| attempt.began_ms.saturating_add_unsigned(attempt.took_ms) >= since.0)
+        });
 
+        records.change_once_steps(&self.identity, |once| {
+            for step in records.once_names().filter(|step| has_done(&history, step)) {
+                once.finish(step, None);
+            }
             if is_new(Some(roots)) {
                 context.owe(once, &context.settings.steps.before);
                 context.owe(once, &context.settings.steps.after);
@@ -90,7 +113,7 @@ impl Cycle {
         });
     }
 
-    /// Runs the steps that are due. A called server is out of service, so it doesn't wait for an owed step that
+    /// Runs the steps that are due. A server that has been in service doesn't wait for an owed step that
     /// fails: that and the later ones stay owed. Returns `None` if a newer cycle has replaced this one.
     pub(super) async fn run_due_steps(
         &self,
@@ -104,38 +127,37 @@ impl Cycle {
         }
 
         let once = records.once_steps(&self.identity).unwrap_or_default();
-        let earlier = once.outputs();
-        let due = self.skipping_once_steps(specs, |step| !once.is_due(step, is_new(Some(&roots))));
-        let outcome = continue_run(context, &due, roots.clone(), &earlier, UNDO_TRIES).await?;
+        let is_new = is_new(Some(&roots));
+        let mut is_postponing = false;
 
-        match &outcome {
-            StepsOutcome::AllDone => records.change_once_steps(&self.identity, |once| {
-                for spec in specs {
-                    once.waive(&spec.name);
-                }
-            }),
-            StepsOutcome::Failed { step, error, .. } if records.runs_once(step) && self.is_in_renewal() => {
-                tracing::warn!(host = %self.identity, "step {step} failed, and stays owed: {error}");
-                self.progress.note_owed(step, error, Instant::now().into_std());
-                let others = self.skipping_once_steps(specs, |_| true);
-                return continue_run(context, &others, roots, &earlier, UNDO_TRIES).await;
-            }
-            StepsOutcome::Failed { .. } | StepsOutcome::Stopped => {}
-        }
-        Some(outcome)
-    }
-
-    /// Later steps may refer to a skipped one, so it stays in the list until the ledger knows it.
-    fn skipping_once_steps(&self, specs: &[StepSpec], is_skipped: impl Fn(&str) -> bool) -> Vec<StepSpec> {
-        let mut kept = Vec::new();
         for spec in specs {
-            if !self.context.rollout.records.runs_once(&spec.name) || !is_skipped(&spec.name) {
-                kept.push(spec.clone());
-            } else if self.steps.look(|ledger| ledger.entry(&spec.name).is_none()) {
-                kept.push(StepSpec { when: Some(StepTemplate::Literal(false.into())), ..spec.clone() });
+            let runs_once = records.runs_once(&spec.name);
+            if runs_once && (is_postponing || !once.is_due(&spec.name, is_new)) {
+                continue;
+            }
+
+            // Only steps of the first provisioning see the outputs of skipped ones.
+            let outputs =
+                |step: &str| if is_new || runs_once { once.outputs(step) } else { Some(Value::Null) };
+            let skipped =
+                records.once_names().filter_map(|step| Some((step.to_owned(), outputs(step)?))).collect();
+            match continue_run(context, std::slice::from_ref(spec), roots.clone(), &skipped, UNDO_TRIES)
+                .await?
+            {
+                StepsOutcome::AllDone => {
+                    records.change_once_steps(&self.identity, |once| once.waive(&spec.name));
+                }
+                StepsOutcome::Failed { step, error, .. }
+                    if runs_once && (!is_new || self.is_in_renewal()) =>
+                {
+                    tracing::warn!(host = %self.identity, "step {step} failed, and stays owed: {error}");
+                    self.progress.note_owed(&step, &error, Instant::now().into_std());
+                    is_postponing = true;
+                }
+                ended => return Some(ended),
             }
         }
-        kept
+        Some(StepsOutcome::AllDone)
     }
 
     /// After an undo the server starts over, also with the steps that have no undo of their own.
@@ -154,10 +176,21 @@ fn is_new(roots: Option<&Members>) -> bool {
     roots.and_then(|roots| roots.get(IS_NEW)) == Some(&Value::from(true))
 }
 
-/// Whether the attempt has finished this step without an error, after a debt arose at `since_ms`.
-fn has_done(attempt: &AttemptRecord, step: &str, since_ms: i64) -> bool {
-    let is_finished = matches!(attempt.ending, AttemptResult::Provisioned | AttemptResult::Serving);
-    let has_ended_since = attempt.began_ms.saturating_add_unsigned(attempt.took_ms) >= since_ms;
-    let mut runs = attempt.steps.iter().filter(|run| run.step.strip_prefix(STEP) == Some(step));
-    is_finished && has_ended_since && runs.any(|run| run.error.is_none())
+/// Whether one of these attempts, oldest first, has got past the step, and no undo may have followed.
+fn has_done(history: &[AttemptRecord], step: &str) -> bool {
+    let has = |attempt: &AttemptRecord, name: &str| attempt.steps.iter().any(|run| run.step == name);
+    let mut since_undo = history
+        .iter()
+        .rev()
+        .take_while(|attempt| !has(attempt, Step::Undo.name()) && attempt.ending != AttemptResult::Lost);
+
+    since_undo.any(|attempt| {
+        let mut sent: Vec<_> = attempt.steps.iter().filter_map(|run| run.step.strip_prefix(STEP)).collect();
+        let is_finished = matches!(attempt.ending, AttemptResult::Provisioned | AttemptResult::Serving);
+        // Otherwise it may have ended at the last of them.
+        if !is_finished {
+            sent.pop();
+        }
+        sent.contains(&step) && !has(attempt, &format!("{OWED}{step}"))
+    })
 }

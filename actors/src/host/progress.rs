@@ -22,6 +22,8 @@ const MAX_PROVIDER_STEPS: usize = 160;
 /// Prefixes of the names of provider steps and of their undo.
 pub(super) const STEP: &str = "steps.";
 const UNDO: &str = "undo.";
+/// The prefix of a step with `once` that the cycle has left owed.
+pub(super) const OWED: &str = "owed.";
 
 /// Progress of a step of the cycle, of a provider step, or of its undo.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -149,12 +151,11 @@ impl CycleProgress {
         }
     }
 
-    /// Notes the error of a provider step whose failure doesn't end the cycle. Its outcome may be unknown.
+    /// Notes that the cycle goes on without this step.
     pub(super) fn note_owed(&self, step: &str, error: &str, now: Instant) {
-        let name = format!("{STEP}{step}");
-        if let Some(known) = self.lock().provider_steps.iter_mut().find(|known| known.name == name) {
-            known.end(Some(error), now);
-        }
+        let mut owed = StepProgress::new(format!("{OWED}{step}").into(), now);
+        owed.end(Some(error), now);
+        self.lock().provider_steps.push(owed);
     }
 
     /// Stores how the helper has run, the site's program that decides what the server gets.

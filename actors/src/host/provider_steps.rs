@@ -83,11 +83,20 @@ impl Cycle {
         &mut self,
         resume: Option<Resume>,
     ) -> Result<Option<Resume>, CycleStop> {
-        if resume.is_some() {
-            self.context.note_ledger(&self.identity, &self.steps.ledger());
+        if let Some(resume) = &resume {
+            self.resume_once_steps(resume).await;
         }
         if resume.is_none() || !self.owes_steps() || !self.is_in_renewal() {
             return Ok(resume);
+        }
+
+        // This try can still look up an unknown outcome, and clean up after a failure.
+        match self.run_steps(Step::After).await {
+            Ok(())
+            | Err(CycleStop::Failed(
+                CycleError::ProviderStep { .. } | CycleError::ProviderStepUnknown { .. },
+            )) => {}
+            Err(stop) => return Err(stop),
         }
 
         if !self.keep_steps().await {
@@ -239,12 +248,14 @@ impl Cycle {
 
         let context = Arc::new(self.context.clone());
         let identity = self.identity.clone();
+        let stops = self.stops(direction);
         let write: WriteRecord = Arc::new(move |record| {
             let context = Arc::clone(&context);
+            let stops = Arc::clone(&stops);
             let identity = identity.clone();
             Box::pin(async move {
                 context.journal.commit_step(&identity, &record).await;
-                context.share_step(&identity, &record).await;
+                context.share_step(&identity, &record, &stops).await;
             })
         });
 

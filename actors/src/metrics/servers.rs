@@ -86,7 +86,7 @@ impl Recorder {
     /// The helper requested the shutdown of a server, and the server agreed.
     pub fn shutdown_requested(&self, host: &str, message: &str) {
         self.metrics.servers.shutdown_requests.inc();
-        log_event!(self, warn, host, message; "Shutting down {host} at the helper's request: {message}");
+        log_event!(self, warn, host, message; "Shutting down {host}: {message}");
     }
 
     /// A cycle has ended. `retry_in` is the delay before the next attempt; `None` if there won't be one.
@@ -125,7 +125,7 @@ impl Recorder {
             CycleOutcome::Interrupted => log_event!(self, info, host; "Interrupted {host} between two steps"),
             CycleOutcome::Deferred { message } => {
                 metrics.provision_errors.inc();
-                log_event!(self, warn, host, message; "The helper deferred {host}: {message}";
+                log_event!(self, warn, host, message; "Deferred {host}: {message}";
                     cause = "deferred", retry_in);
             }
             // The machine is not allowed to have this name, for example until an operator accepts it.

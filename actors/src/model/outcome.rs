@@ -206,7 +206,7 @@ pub enum CycleError {
     /// `reason` begins with who has failed: the helper or the rules.
     #[error("{reason}")]
     Helper { reason: String, retry: RetryRule },
-    #[error("the helper returned an empty configuration")]
+    #[error("the reply has an empty configuration")]
     EmptyConfiguration,
     #[error("could not issue its server token: {0}")]
     ServerToken(String),

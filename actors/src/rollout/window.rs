@@ -23,9 +23,9 @@ section! {
         /// The days on which it opens, such as `sat` or `mon-fri`. Default: every day.
         days: Vec<WindowDays> = Vec::new(), example "[mon-thu, sun]";
         /// When it opens and closes. If the second time is the earlier one, it closes on the next day.
-        hours: WindowHours = WindowHours::default();
+        hours: WindowHours = WindowHours::default(), example "09:00-17:00";
         /// The IANA time zone of days and hours, such as `Europe/Berlin`.
-        time_zone: WindowZone = WindowZone::default();
+        time_zone: WindowZone = WindowZone::default(), example "Europe/Berlin";
     }
 }
 

@@ -174,7 +174,7 @@ impl StepContext {
                 return Some(StepsOutcome::Stopped);
             }
 
-            let outputs = self.log.look(Ledger::outputs).into_iter().chain(earlier.clone());
+            let outputs = earlier.clone().into_iter().chain(self.log.look(Ledger::outputs));
             scope.steps = outputs.map(|(step, outputs)| (step, PartialValue::Known(outputs))).collect();
             let started = match entry {
                 // It was sent before an interruption, so its outcome has to be found out first.

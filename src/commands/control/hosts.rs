@@ -49,6 +49,7 @@ pub(super) fn list(replies: &InstanceReplies) -> String {
     rows.dedup_by_key(|(host, _)| &host.identity);
 
     let terminal = Terminal::of_stdout();
+    let has_rules = pages.iter().any(|report| report.has_rules);
     let is_terminal = terminal.is_some();
     for (host, instance) in &rows {
         table.add_row([
@@ -56,7 +57,7 @@ pub(super) fn list(replies: &InstanceReplies) -> String {
             coloured(host.state),
             Cell::new(span(host.in_state_ms)),
             Cell::new(host.retry_in_ms.map(span).unwrap_or_default()),
-            Cell::new(host.step.as_deref().unwrap_or_default()),
+            Cell::new(shown_cause(host.step.as_deref().unwrap_or_default(), has_rules)),
             Cell::new(host.credential.as_ref().map(expiry).unwrap_or_default()),
             Cell::new(last_failure(host, is_terminal).unwrap_or_default()),
             Cell::new(instance),

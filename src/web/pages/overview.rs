@@ -5,7 +5,7 @@
 use maud::Markup;
 use maud::html;
 use quartermaster_actors::fleet::{CANNOT_CONFIRM, RetriedHosts, SlowestStep};
-use quartermaster_actors::internal::FleetOverview;
+use quartermaster_actors::internal::{FleetOverview, shown_cause};
 use quartermaster_actors::model::{HostState, RolloutView};
 use quartermaster_kit::time::WallClock;
 use quartermaster_runtime::page::{Text, clock, count, grouped, in_url, short_span, span};
@@ -280,15 +280,15 @@ fn longest(state: HostState, overview: &FleetOverview) -> Markup {
             html! { "; longest " (span(oldest.waited_ms / 1000)) ": " (host_link(oldest.identity.as_str())) }
         }
         (HostState::Provisioning, _, Some(slowest)) => {
-            html! { "; " (slowest_step(slowest)) ": " (host_link(slowest.identity.as_str())) }
+            html! { "; " (slowest_step(slowest, overview.has_rules)) ": " (host_link(slowest.identity.as_str())) }
         }
         _ => Markup::default(),
     }
 }
 
-pub(in crate::web) fn slowest_step(slowest: &SlowestStep) -> Markup {
+pub(in crate::web) fn slowest_step(slowest: &SlowestStep, has_rules: bool) -> Markup {
     html! {
-        "slowest " code { (Text(&slowest.step)) } " " (short_span(slowest.took_ms))
+        "slowest " code { (Text(shown_cause(&slowest.step, has_rules))) } " " (short_span(slowest.took_ms))
         @if slowest.tries > 1 { " (try " (slowest.tries) ")" }
     }
 }

@@ -71,7 +71,8 @@ fn rules_are_the_helper_only_for_programs() {
 async fn is_sealed(puts_back: bool, line: &str, own_sentence: &str) {
     let mut site = Site::of(Layout { mode: "shared", puts_back, ..PLAIN });
     let _fleet = site.serve(1).await;
-    let mut writes = site.client().tap(CREDENTIALS);
+    let client = site.client();
+    let mut writes = client.tap(CREDENTIALS);
     site.set_helper_line(line);
 
     // The second call is stored together with the record of the first.

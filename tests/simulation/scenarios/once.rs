@@ -180,3 +180,19 @@ fn undone_step_is_run_again() {
         assert_eq!(done(&site), [true, true]);
     });
 }
+
+#[test]
+fn debt_keeps_no_reinstalled_server_out_of_service() {
+    simulate(async {
+        let mut site = cluster();
+        let fleet = serving_with_debt(&mut site).await;
+        site.lose_disk(0);
+        site.start(0).await;
+
+        fleet.servers.switch(WEB1, Power::Reset);
+
+        fleet.serves_after(LATER, 2).await;
+        site.counts(0, "serving", 1).await;
+        shows_debt(&site, 0).await;
+    });
+}

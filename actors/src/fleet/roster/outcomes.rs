@@ -236,12 +236,13 @@ impl Roster {
         random: f64,
     ) -> Option<Duration> {
         let now = failure.at;
+        // One that has come back would be restarted again and again.
+        let is_urgent = self.calls.has(identity) && failure.reason() != FailureReason::CameBack;
         let entry = self.hosts.get_mut(identity)?;
         entry.fail(failure);
 
         let failing_for = now.duration_since(entry.history.failing_since.unwrap_or(now));
-        let policy =
-            if self.calls.has(identity) { self.settings.retry.for_called() } else { self.settings.retry };
+        let policy = if is_urgent { self.settings.retry.for_called() } else { self.settings.retry };
         let retry_in = policy.delay(entry.history.failures, failing_for, random);
         if let Some(delay) = retry_in {
             self.set_retrying(identity, began, delay, now);

@@ -17,7 +17,7 @@ use crate::rollout::state::RolloutState;
 use crate::rollout::state::away::Away;
 use crate::rollout::state::decision::CallObstacle;
 use crate::rollout::state::failure::{NOT_SEEN, RecordFailureKind};
-use crate::rollout::state::record::{RecordPhase, ServerRecord};
+use crate::rollout::state::record::{LossInsight, RecordPhase, ServerRecord};
 use crate::rollout::time::{UnixMillis, UnixSeconds};
 
 /// What the record of a server says. Times are Unix milliseconds.
@@ -112,10 +112,16 @@ impl Records {
         self.read().records.get(host).is_some_and(ServerRecord::is_in_renewal)
     }
 
-    /// The time since the call of such a server.
+    /// The time since the call of such a server, unless it was lost after its restart.
     pub fn called_for(&self, host: &Identity) -> Option<Duration> {
         let state = self.read();
         let record = state.records.get(host).filter(|record| record.is_in_renewal())?;
+        let last = record.before_cycle();
+        let was_restarted = !last.is_called() && last.insight() != Some(LossInsight::NotRestarted);
+        if was_restarted && last.phase() == RecordPhase::Lost {
+            return None;
+        }
+
         let called_at = record.change.as_ref().map_or(record.since, |change| change.started);
         Some(self.now_ms().since(called_at))
     }
@@ -226,9 +232,12 @@ impl Records {
         }
 
         if let Some(step) = self.owed_step(state, host) {
-            return Some(format!(
-                "step {step} is not done; to try it now, run `quartermaster reprovision {host} --why owed`"
-            ));
+            let remedy = if self.sees_servers() {
+                format!("to try it now, run `quartermaster reprovision {host} --why owed`")
+            } else {
+                format!("do it by hand, and run `quartermaster forget {host} --why done`")
+            };
+            return Some(format!("step {step} is not done; {remedy}"));
         }
 
         let note = match (record.phase(), record.failure_kind) {

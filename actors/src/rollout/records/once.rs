@@ -22,6 +22,20 @@ impl Records {
         self.read().records.get(host)?.once.as_deref().cloned()
     }
 
+    pub fn once_names(&self) -> impl Iterator<Item = &str> {
+        self.settings.once_steps.iter().map(String::as_str)
+    }
+
+    /// Since when the server has owed its steps or, if that is unknown, when its previous change began.
+    pub fn once_steps_since(&self, host: &Identity) -> Option<UnixMillis> {
+        let state = self.read();
+        let record = state.records.get(host)?;
+        match &record.once {
+            Some(once) => Some(once.owed_since),
+            None => Some(record.before_cycle().change.as_ref()?.started),
+        }
+    }
+
     /// Does nothing for a server without a record.
     pub fn change_once_steps(&self, host: &Identity, change: impl FnOnce(&mut OnceSteps)) {
         let state = &mut *self.change();

@@ -72,7 +72,7 @@ pub enum CallObstacle<'a> {
     )]
     CaEndsFirst,
     #[error(
-        "its last renewal did not extend its credentials; correct the helper, then run `quartermaster reprovision NAME --why REASON`"
+        "its last renewal did not extend its credentials; correct its validity, then run `quartermaster reprovision NAME --why REASON`"
     )]
     NotExtended,
     /// With what its rehearsal has found.

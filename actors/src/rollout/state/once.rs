@@ -68,9 +68,13 @@ impl OnceSteps {
         }
     }
 
-    pub fn outputs(&self) -> Members {
-        let read = |json: &str| Value::from_json(json, &Limits::PROVIDER).ok();
-        self.outputs.iter().filter_map(|(step, json)| Some((step.clone(), read(json)?))).collect()
+    /// `None` if the step is done and its outputs were not kept. A step that reads them then fails, instead of taking
+    /// them for null.
+    pub fn outputs(&self, step: &str) -> Option<Value> {
+        if !self.done.contains(step) {
+            return Some(Value::Null);
+        }
+        Value::from_json(self.outputs.get(step)?, &Limits::PROVIDER).ok()
     }
 
     /// Drops the outputs of a server in service, unless an owed step may need them.

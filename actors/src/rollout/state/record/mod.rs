@@ -395,6 +395,12 @@ impl ServerRecord {
     /// Learns of a record that another instance wrote just before this cycle's own. If the cycle changes
     /// nothing, that one counts.
     pub fn follows(&mut self, other: Self) {
+        if let Some((own, theirs)) = self.once.as_mut().zip(other.once.as_ref())
+            && own.version < theirs.version
+        {
+            own.clone_from(theirs);
+        }
+
         let is_between = self
             .away
             .before()

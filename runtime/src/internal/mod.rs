@@ -1,6 +1,8 @@
 //! What our packages share only with each other. Any release may change or remove it.
 
-pub use crate::adapter::ReleasedForm;
+mod adapter;
+
+pub use self::adapter::ReleasedForm;
 pub use crate::child::directory::{AccountDirectory, GroupEntry, LookupError, UserEntry};
 pub use crate::cli::columns::{fitted, wrap};
 use crate::config::yaml::{self, YamlDocument, YamlError};
