@@ -67,3 +67,12 @@ fn put_back_and_failed_step_are_kept() {
     assert!(of("web2").contains("put back without being renewed"), "{hosts}");
     assert!(of("web3").contains("step last failed"), "{hosts}");
 }
+
+#[test]
+fn sealed_cause_and_debt_open() {
+    let hosts = &answer("next", "renewal", "hosts", "web3.example.net")["hosts"];
+
+    assert!(hosts[0]["note"].as_str().unwrap().ends_with("not now"), "{hosts}");
+    assert_eq!(hosts[1]["failure"]["detail"], "step each failed: unavailable: not now");
+    assert_eq!(hosts[2]["failure"]["detail"], "step last is not done");
+}

@@ -91,8 +91,7 @@ impl FleetKeeper {
             known.hosts += hosts.len();
             return;
         }
-        let note = records.record(&example.identity).and_then(|record| record.note);
-        let advice = Advice::about(FailureReason::Step, note.unwrap_or_default(), &example.identity);
+        let advice = example.failure.map(|failure| failure.advice).unwrap_or_default();
         problems.push(Problem {
             hosts: hosts.len(),
             since_ms: example.in_state_ms,

@@ -14,7 +14,7 @@ use quartermaster_providers::steps::{Ledger, LedgerRecord};
 
 use super::recorded::shown_state;
 use super::{
-    BindingView, CANNOT_CONFIRM, Departure, FailureView, FleetKeeper, ForgetOutcome, OldestWaiting,
+    Advice, BindingView, CANNOT_CONFIRM, Departure, FailureView, FleetKeeper, ForgetOutcome, OldestWaiting,
     RetriedHosts, Roster, RosterEntry, ServerState, SlowestStep, now,
 };
 use crate::admission::NameBinding;
@@ -23,6 +23,7 @@ use crate::host::StopCycle;
 use crate::journal::{AttemptRecord, Clocks, LastCommand};
 use crate::model::HostState;
 use crate::model::failure::{decider, selected_cause};
+use crate::model::reason::FailureReason;
 
 impl FleetKeeper {
     fn view(&self, identity: &Identity, entry: &RosterEntry, now: Instant) -> HostView {
@@ -50,6 +51,16 @@ impl FleetKeeper {
             last_seen_ms = last_seen_ms.min(age_ms(record.seen, wall_ms));
         }
 
+        let failure = entry.last_failure().map(|failure| FailureView {
+            cause: failure.cause.to_string(),
+            error: failure.error.clone(),
+            advice: failure.advice(identity),
+            ago_ms: since(failure.at),
+            helper: failure.helper.clone(),
+        });
+        let owed_step = record.as_ref().and_then(|record| record.owed_step.clone());
+        let debt = || Some(self.debt(identity, &owed_step?, in_state_ms));
+
         HostView {
             identity: identity.clone(),
             state,
@@ -75,14 +86,21 @@ impl FleetKeeper {
             last_seen_ms,
             credential: record.and_then(|record| record.credential),
             machine: self.binding_view(identity, entry),
-            failure: entry.last_failure().map(|failure| FailureView {
-                cause: failure.cause.to_string(),
-                error: failure.error.clone(),
-                advice: failure.advice(identity),
-                ago_ms: since(failure.at),
-                helper: failure.helper.clone(),
-            }),
+            failure: failure.or_else(debt),
         }
+    }
+
+    /// The failure of a server in service that still owes this step.
+    fn debt(&self, host: &Identity, step: &str, ago_ms: u64) -> FailureView {
+        let error = format!("step {step} is not done");
+        let remedy = if self.rollout().sees_servers() {
+            format!("repair the step, then: quartermaster reprovision {host} --why owed")
+        } else {
+            format!("do it by hand, then: quartermaster forget {host} --why done")
+        };
+
+        let advice = Advice { remedy, ..Advice::about(FailureReason::Step, error.clone(), host) };
+        FailureView { cause: advice.reason.clone(), error, advice, ago_ms, helper: None }
     }
 
     /// The host key that owns the name, and that of a pending machine. `None` if the site doesn't tie names

@@ -27,6 +27,8 @@ pub struct RecordView {
     pub since: i64,
     pub seen: i64,
     pub note: Option<String>,
+    /// A step with `once` that it owes although it is in service.
+    pub owed_step: Option<String>,
     pub credential: Option<CredentialView>,
 }
 
@@ -186,6 +188,7 @@ impl Records {
             state: record.phase().state(),
             since: record.since.0,
             seen: record.seen.0,
+            owed_step: self.owed_step(&state, host).cloned(),
             note: self.state_note(&state, host, record),
             credential,
         })
@@ -229,15 +232,6 @@ impl Records {
     fn state_note(&self, state: &RolloutState, host: &Identity, record: &ServerRecord) -> Option<String> {
         if record.phase() == RecordPhase::Serving && state.census.silent.contains(host) {
             return Some("it did not answer when it was last asked".to_owned());
-        }
-
-        if let Some(step) = self.owed_step(state, host) {
-            let remedy = if self.sees_servers() {
-                format!("to try it now, run `quartermaster reprovision {host} --why owed`")
-            } else {
-                format!("do it by hand, and run `quartermaster forget {host} --why done`")
-            };
-            return Some(format!("step {step} is not done; {remedy}"));
         }
 
         let note = match (record.phase(), record.failure_kind) {
