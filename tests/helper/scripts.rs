@@ -25,7 +25,7 @@ read -r count _ <"$HOME/calls"
 count=$((count + 1))
 echo $count >"$HOME/calls"
 if [ $count = "$FAIL_AT" ]; then echo "$name $*" >"$HOME/failed"; echo "out of order" >&2; exit 1; fi
-case $name in system* | choria) exit ;; hostname | uname) echo web1; exit ;; esac
+case $name in system*) exit ;; choria) echo --config=FILE; exit ;; hostname | uname) echo web1; exit ;; esac
 PATH=$REAL_PATH exec "$name" "$@"
 "#;
 const PROGRAMS: &str = "cat choria dirname hostname jq ln ls mkdir mv openssl readlink rm rmdir sha256sum \

@@ -270,7 +270,10 @@ fn client_script(site: &Site, operator: &SiteOperator) -> String {
 set -e
 export MCOLLECTIVE_CERTNAME={}
 
-if choria --help "$@" 2>&1 </dev/null | grep -q -e '--config='; then
+if ! help=$(choria --help "$@" 2>&1 </dev/null); then
+  printf '%s\n' "$help" >&2
+  exit 1
+elif [ "${{help#*--config=}}" != "$help" ]; then
   option=--config
 elif [ "$1" = broker ]; then
   option=--choria-config
