@@ -11,6 +11,7 @@ use quartermaster_proto::choria::token::{ProvisioningClaims, TokenError};
 use quartermaster_proto::helper::{HelperInput, HelperReply};
 use quartermaster_providers::provider::CallOutcome;
 use quartermaster_providers::steps::Boxed;
+use quartermaster_runtime::clock::rfc3339;
 use quartermaster_runtime::text::chain;
 use secrecy::SecretString;
 
@@ -192,7 +193,9 @@ pub struct TokenRefusal {
 impl From<VaultError> for TokenRefusal {
     fn from(error: VaultError) -> Self {
         let (reason, message) = match error {
-            VaultError::Verify(why @ TokenError::Expired { .. }) => (FailureReason::ExpiredJwt, chain(&why)),
+            VaultError::Verify(TokenError::Expired { at, now }) => {
+                (FailureReason::ExpiredJwt, format!("expired {}, and now is {}", rfc3339(at), rfc3339(now)))
+            }
             VaultError::Verify(why) => (FailureReason::InvalidJwt, chain(&why)),
             other => (FailureReason::InvalidJwt, chain(&other)),
         };

@@ -54,7 +54,7 @@ const ROWS: &[Row] = &[
     ("jwt_alg_none", Refused("token", "signed with `none`, but the configured key requires")),
     ("jwt_hs256", Refused("token", "signed with `HS256`, but the configured key requires")),
     ("jwt_rs256", Refused("token", "signed with `RS256`, but the configured key requires")),
-    ("jwt_expired", Refused("token", "token is expired")),
+    ("jwt_expired", Refused("token", "token was refused: expired 20")),
     ("jwt_not_yet_valid", Refused("token", "token is not yet valid")),
     ("jwt_wrong_purpose", Refused("token", "token purpose is `choria_server`")),
     ("jwt_other_key", Refused("token", "signature does not match")),
