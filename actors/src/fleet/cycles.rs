@@ -30,7 +30,7 @@ use crate::model::{CycleError, CycleOutcome};
 const MISSED_PINGS: u32 = 3;
 
 impl FleetKeeper {
-    /// Starts the cycle that the roster has let in with this `turn`.
+    /// Starts the cycle that the roster has chosen.
     pub(super) fn start_cycle(&mut self, turn: CycleTurn, ctx: &mut Context<Self>) {
         let CycleTurn { identity, cycle, attempt, decision, commitment, waited } = turn;
         let context = self.settings.cycles.clone();

@@ -1,7 +1,9 @@
 //! Lets the overviews of several instances be merged by the names of their servers.
 //!
-//! An instance counts each server once: by its roster, or else by the records. Where it says more than records
-//! that all share, it lists the server. Of several rows for one name only the best counts, as in `hosts`.
+//! An instance counts each server once: by its roster, or else by the records. It lists those that need attention,
+//! and those whose state differs from the shared records.
+//!
+//! Of several rows for one name only the best counts, as in `hosts`.
 
 use std::collections::HashMap;
 

@@ -62,7 +62,7 @@ impl CycleContext {
             }
             LedgerRecord::UndoSent { step, .. } if records.runs_once(step) => {
                 records.change_once_steps(host, |once| once.undo(step));
-                // No instance may still take it for done when it is gone.
+                // Store this before the undo, or another instance could skip a step that is no longer in effect.
                 while records.write_record(host).await.is_err() && !stops() {
                     sleep(WRITE_AGAIN_AFTER).await;
                 }
@@ -73,7 +73,7 @@ impl CycleContext {
 }
 
 impl Cycle {
-    /// Brings record and ledger together before the cycle continues or undoes an earlier one.
+    /// Before an earlier cycle is continued or undone: waits for the shared records, and adds what our ledger knows.
     pub(super) async fn resume_once_steps(&self, resume: &Resume) {
         let records = &self.context.rollout.records;
         if !records.has_once_steps() || *resume == (Resume::Restart { sent: true }) {
@@ -187,7 +187,7 @@ fn has_done(history: &[AttemptRecord], step: &str) -> bool {
     since_undo.any(|attempt| {
         let mut sent: Vec<_> = attempt.steps.iter().filter_map(|run| run.step.strip_prefix(STEP)).collect();
         let is_finished = matches!(attempt.ending, AttemptResult::Provisioned | AttemptResult::Serving);
-        // Otherwise it may have ended at the last of them.
+        // The last step of an unfinished attempt may have failed.
         if !is_finished {
             sent.pop();
         }

@@ -64,7 +64,7 @@ struct ProgressData {
     provider_steps: Vec<StepProgress>,
     helper: Option<HelperRecord>,
     details: Option<ServerDetails>,
-    /// The latest failure about which the cycle knows more than its error can hold: as the error has it, and in full.
+    /// The latest failure that was noted: the parts that its `CycleError` has, to recognise it by, and all its parts.
     failure: Option<(Failure, Failure)>,
     /// How the cycle would have ended if it had not put its server back.
     put_back: Option<CycleOutcome>,

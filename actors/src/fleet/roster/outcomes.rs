@@ -236,7 +236,7 @@ impl Roster {
         random: f64,
     ) -> Option<Duration> {
         let now = failure.at;
-        // One that has come back would be restarted again and again.
+        // Short waits would put a server that comes back from each restart into a restart loop.
         let is_urgent = self.calls.has(identity) && failure.reason() != FailureReason::CameBack;
         let entry = self.hosts.get_mut(identity)?;
         entry.fail(failure);

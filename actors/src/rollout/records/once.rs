@@ -74,7 +74,7 @@ pub(super) fn steps_version(record: &ServerRecord) -> Option<UnixMillis> {
 /// Gives our steps to another instance's record if they are newer. That instance has written at the same time as
 /// we, or is of an earlier release, which drops them. Returns them if they should be stored again now.
 pub(super) fn keep_later_steps(own: &ServerRecord, other: &mut ServerRecord) -> Option<Box<OnceSteps>> {
-    // Without any, a new server may have been forgotten in between, and start over.
+    // A new server whose record has no steps may have been forgotten, and must then run them all again.
     let is_same_server = other.once.is_some() || (own.has_served() && other.has_served());
     if other.version < own.version || steps_version(other) >= steps_version(own) || !is_same_server {
         return None;
