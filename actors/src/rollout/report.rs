@@ -278,6 +278,7 @@ impl Rollout {
             ));
         }
 
+        warnings.extend(unreadable_debts(&state).filter(|_| self.records.has_once_steps()));
         warnings.extend(self.credential_warnings(&state, &view.credentials));
         warnings
     }
@@ -441,4 +442,17 @@ fn count_expiry(view: &mut CredentialsView, expires: UnixSeconds, now: UnixSecon
     {
         *count += 1;
     }
+}
+
+fn unreadable_debts(state: &RolloutState) -> Option<String> {
+    let is_unreadable =
+        |host: &&Identity| state.records.get(host).is_some_and(ServerRecord::has_unreadable_debt);
+    let mut hosts = state.records.owing().iter().filter(is_unreadable);
+    let name = hosts.next()?;
+
+    let servers = counted(hosts.count() + 1, "server", "servers");
+    Some(format!(
+        "{name} owes a step that is sealed with another key ({servers} in all): give all instances that \
+         `facts_key_file`, or do the step yourself and run `quartermaster forget {name} --why done`"
+    ))
 }

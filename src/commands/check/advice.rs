@@ -15,6 +15,7 @@ use crate::config::settings::Config;
 pub(super) fn warn(config: &Config, rules: Option<&Rules>, faults: &mut Faults) {
     protection(config, faults);
     way_back(config, rules, faults);
+    shared_steps(config, faults);
     if config.renewal.enabled {
         steps_at_renewal(config, faults);
     }
@@ -95,6 +96,17 @@ fn way_back(config: &Config, rules: Option<&Rules>, faults: &mut Faults) {
             "renewal.window",
             "it has no effect, because requests don't wait for it",
             "set `renewal.enabled`",
+        );
+    }
+}
+
+fn shared_steps(config: &Config, faults: &mut Faults) {
+    if config.staging.shared && config.facts_secrets.is_empty() && config.steps.all().any(|step| step.once) {
+        let what = "it is not set, so another instance can repeat a step with `once`, and can't run one that is owed";
+        faults.warning(
+            "facts_key_file",
+            what,
+            "give all instances the same file, see docs/diff.md#stored-facts",
         );
     }
 }

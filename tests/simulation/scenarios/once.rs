@@ -196,3 +196,30 @@ fn debt_keeps_no_reinstalled_server_out_of_service() {
         shows_debt(&site, 0).await;
     });
 }
+
+#[test]
+fn debt_under_another_key_is_reported_and_outlives_a_renewal() {
+    simulate(async {
+        let mut site = cluster();
+        site.files.write("own.key", "the first made-up secret");
+        site.files.settings["facts_key_file"] = json!(site.files.path("own.key"));
+        let _fleet = serving_with_debt(&mut site).await;
+        site.lose_disk(0);
+        set_broken(&site.files, false);
+
+        site.files.write("own.key", "the second made-up secret");
+        site.start(0).await;
+        sleep(2 * SOON).await;
+        renew(&site).await;
+        site.warns(SOON, 0, "owes a step that is sealed with another key").await;
+        assert_eq!(site.status(0).await["verdict"]["is_good"], false);
+        assert_eq!(done(&site), [true, false]);
+
+        site.files.write("own.key", "the first made-up secret");
+        site.restart(0).await;
+        shows_debt(&site, 0).await;
+        sleep(2 * SOON).await;
+        renew(&site).await;
+        assert_eq!(done(&site), [true, true]);
+    });
+}

@@ -8,7 +8,8 @@ use crate::snapshot::SnapshotKeys;
 
 /// Binds the seal to the server's name, and to the provisioning that has given it its credentials.
 fn label(host: &Identity, record: &ServerRecord) -> String {
-    format!("record of {host}, provisioned at {}", record.credential.issued.0)
+    let provisioned = record.sealed_debt.unwrap_or(record.credential.issued);
+    format!("record of {host}, provisioned at {}", provisioned.0)
 }
 
 impl Records {
@@ -22,11 +23,14 @@ impl Records {
             return record;
         }
 
-        // A seal that we couldn't open may have debts, which matter more than a message.
-        let keeps_other_seal = record.sealed.is_some() && record.once.is_none();
+        // A seal that we couldn't open may have steps, which matter more than a message.
+        let keeps_other_seal =
+            record.has_unreadable_debt() || (record.sealed.is_some() && record.once.is_none());
+        let debt = record.owes_steps().then_some(record.credential.issued);
         if let Some(part) = record.take_private()
             && !keeps_other_seal
         {
+            record.sealed_debt = debt;
             record.sealed = self.keys().and_then(|keys| keys.seal_part(&label(host, &record), &part));
         }
         record

@@ -26,6 +26,14 @@ struct ForeignTexts {
 }
 
 impl ServerRecord {
+    pub fn owes_steps(&self) -> bool {
+        self.once.as_ref().is_some_and(|once| !once.owed().is_empty())
+    }
+
+    pub const fn has_unreadable_debt(&self) -> bool {
+        self.sealed.is_some() && self.sealed_debt.is_some()
+    }
+
     /// Leaves what anybody may read. `None` if that is all.
     pub fn take_private(&mut self) -> Option<PrivatePart> {
         self.away = self.away.as_stored();
@@ -41,6 +49,11 @@ impl ServerRecord {
     pub fn restore_private(&mut self, part: PrivatePart) {
         self.sealed = None;
         self.once = part.once;
+
+        // Only the debts still hold if an instance without the key has provisioned the server since.
+        if self.sealed_debt.take().is_some_and(|issued| issued != self.credential.issued) {
+            return;
+        }
         self.restore_texts(part.texts);
         if let Away::Reconfigured { call: Some(call) } = &mut self.away {
             call.restore_texts(part.texts_of_call);

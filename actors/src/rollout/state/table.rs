@@ -308,7 +308,7 @@ impl RecordTable {
         }
 
         let in_service = new.filter(|new| new.is_configured() && new.has_served() && !new.is_in_renewal());
-        if in_service.and_then(|new| new.once.as_ref()).is_some_and(|once| !once.owed().is_empty()) {
+        if in_service.is_some_and(|new| new.owes_steps() || new.has_unreadable_debt()) {
             self.owing.insert(host.clone());
         } else {
             self.owing.remove(host);

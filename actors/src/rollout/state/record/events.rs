@@ -174,6 +174,11 @@ impl ServerRecord {
             return None;
         }
 
+        // Our own knowledge of the debts replaces what we can't read.
+        if next.owes_steps() {
+            next.sealed_debt = None;
+        }
+
         let is_in_service = matches!(next.phase(), RecordPhase::Serving | RecordPhase::Absent);
         next.served_before = self.has_served() && !is_in_service;
         next.lost = next.phase() == RecordPhase::Lost;
@@ -236,7 +241,7 @@ impl ServerRecord {
             snapshot,
             request: None,
             refusal: None,
-            sealed: None,
+            sealed: self.sealed.clone().filter(|_| self.has_unreadable_debt()),
             put_back: None,
             seen: now,
             away,
@@ -276,7 +281,7 @@ impl ServerRecord {
             snapshot,
             request: self.request.or(before.request),
             refusal: None,
-            sealed: None,
+            sealed: self.sealed.clone().filter(|_| self.has_unreadable_debt()),
             put_back,
             seen: now,
             away,

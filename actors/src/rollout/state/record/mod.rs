@@ -237,6 +237,10 @@ pub struct ServerRecord {
     /// Its private part, as it is stored. In memory, this only stays if it can't be opened.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sealed: Option<String>,
+    /// Set if the seal has an owed step: the time of the provisioning to which it is bound. Whoever can't open
+    /// the seal reports and keeps it. Anybody could have written this, so it starts no step.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sealed_debt: Option<UnixSeconds>,
 }
 
 impl ServerRecord {
