@@ -9,8 +9,10 @@ use quartermaster_proto::choria::Identity;
 use quartermaster_proto::helper::HelperReply;
 use quartermaster_runtime::config::Faults;
 
+pub use crate::admission::settings::AdmissionSettings;
 use crate::election::ElectionHandle;
 pub use crate::fleet::handle::FleetQueries;
+pub use crate::fleet::roster::{RetryPolicy, RosterSettings};
 pub use crate::fleet::view::{FailureGroup, FleetOverview, HostPage, HostQuery, HostView};
 pub use crate::host::ports::{ClaimEnd, ClaimedHost};
 pub use crate::host::provider_steps::step_of_server;
@@ -24,14 +26,18 @@ pub use crate::model::failure::{decider, shown_cause};
 pub use crate::model::reason::FailureReason;
 pub use crate::model::rehearsal::detail_for;
 pub use crate::model::states::{STATE_GROUPS, state_group};
+use crate::rehearsal::Rehearser;
 pub use crate::rehearsal::programs::SitePrograms;
-use crate::rehearsal::{RehearsalSite, Rehearser};
+pub use crate::rehearsal::site::RehearsalSite;
 pub use crate::rollout::settings::{RenewalSettings, StagingSettings};
 pub use crate::rollout::wiring::RolloutSettings;
 use crate::rollout::{Decider, RehearsalPort, Rollout, UnixMillis};
 pub use crate::rules::table::fuzz_inventory;
 use crate::rules::{Rules, RulesSite};
 use crate::vault::KnownNetwork;
+pub use crate::vault::certificates::{CertificateSettings, LocalCa, VaultPki};
+pub use crate::vault::examine::{examine_keys, examine_name};
+pub use crate::vault::settings::VaultSettings;
 
 /// `brokers` are those where the site listens for servers in provisioning mode, and `link` is connected to them.
 pub fn rehearser(

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use quartermaster_actors::control::{ControlHandle, LeadingUntil, RunState};
 use quartermaster_actors::discovery::{Discoverer, DiscoverySettings, EventArrived, SeenPort};
-use quartermaster_actors::fleet::{FleetHandle, FleetKeeper, FleetSettings, FleetSnapshot, SharedRoster};
+use quartermaster_actors::fleet::{FleetHandle, FleetKeeper, FleetSettings, FleetSnapshot};
 use quartermaster_actors::helper::{HelperHandle, HelperParts, HelperRunner};
 use quartermaster_actors::host::{CycleContext, ReplyCheck};
 use quartermaster_actors::internal::{RolloutSettings, SitePrograms};
@@ -119,7 +119,7 @@ pub(super) fn build(
 
     let metrics = MetricsHandle::new();
     let metrics_keeper = MetricsKeeper::owned(&metrics, &recorder);
-    let (vault, vault_keeper) = VaultKeeper::owned(settings::vault(config), VaultEnvironment::system());
+    let (vault, vault_keeper) = settings::vault(config).supervised(VaultEnvironment::system());
     let discovery_slot = Slot::new("discovery", MAX_ASKS);
     let link = build_link(config, network, options.network, &vault, &recorder, &discovery_slot);
 
@@ -241,7 +241,7 @@ pub(super) fn build(
         cycles,
         threads: HOST_THREADS,
         host_ping_every: options.heartbeats.hosts_every,
-        roster: SharedRoster::restored(settings::roster(config), restored, &rollout, unix_ms()),
+        roster: settings::roster(config).restore(restored, &rollout, unix_ms()),
         publish: Arc::new(publish),
     };
     let fleet_keeper =

@@ -10,7 +10,7 @@ use std::time::Duration;
 use quartermaster_actors::internal::{BrokerClient, client_of};
 use quartermaster_actors::link::{ConnectHints, Hint, Inbox, LinkHandle, LinkSettings, LinkState};
 use quartermaster_actors::metrics::Recorder;
-use quartermaster_actors::vault::{PkiReview, VaultEnvironment, VaultError, VaultHandle, VaultKeeper};
+use quartermaster_actors::vault::{PkiReview, VaultEnvironment, VaultError, VaultHandle};
 use quartermaster_kit::time::rounded;
 use quartermaster_runtime::supervise::{
     Overseer, OverseerHandle, OverseerSettings, RestartPolicy, Slot, SupervisedChild,
@@ -66,7 +66,7 @@ pub(crate) fn connect_check(config: &Config) -> Result<(ConnectReport, LoginFind
             help: String::new(),
         })?;
 
-        let vault = VaultKeeper::start_alone(settings::vault(config), VaultEnvironment::system());
+        let vault = settings::vault(config).start_alone(VaultEnvironment::system());
         let discovery = Slot::new("discovery", 1);
         let network = &NetworkAccess::real();
         let link = build_link(config, network, NetworkTimeouts::default(), &vault, &recorder, &discovery);
@@ -92,7 +92,7 @@ pub(crate) fn connect_check(config: &Config) -> Result<(ConnectReport, LoginFind
 /// Asks the external Vault server that signs certificates about its token, role and CA. It needs no broker.
 pub(crate) fn pki_check(config: &Config) -> Result<PkiReview, VaultError> {
     actix_rt::System::new().block_on(async {
-        VaultKeeper::start_alone(settings::vault(config), VaultEnvironment::system()).review_pki().await
+        settings::vault(config).start_alone(VaultEnvironment::system()).review_pki().await
     })
 }
 
@@ -230,7 +230,7 @@ impl ControlClient {
         };
         link_settings.connect_timeout = link_settings.connect_timeout.min(timeout);
 
-        let vault = VaultKeeper::start_alone(vault_settings, VaultEnvironment::system());
+        let vault = vault_settings.start_alone(VaultEnvironment::system());
         let parts = network.link_parts(Arc::new(vault), Arc::new(|_| ()));
         let link = LinkHandle::new(link_settings, parts);
         let child = link.child(RestartPolicy::standard());

@@ -4,12 +4,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 use quartermaster_actors::host::{CycleSettings, SiteSteps};
-use quartermaster_actors::internal::{self, SitePrograms};
+use quartermaster_actors::internal::{self, RehearsalSite, SitePrograms};
 use quartermaster_actors::link::{LinkHandle, Servers};
-use quartermaster_actors::rehearsal::{BindingLookup, RehearsalSite, Rehearser};
+use quartermaster_actors::rehearsal::{BindingLookup, Rehearser};
 use quartermaster_actors::rules::Rules;
 use quartermaster_actors::snapshot::SnapshotKeys;
-use quartermaster_actors::vault::{VaultEnvironment, VaultHandle, VaultKeeper};
+use quartermaster_actors::vault::{VaultEnvironment, VaultHandle};
 
 use super::network::NetworkAccess;
 use super::settings;
@@ -75,7 +75,7 @@ pub fn candidate_rehearser(
     }
 
     let cycle = Arc::new(settings::cycle(config, SiteSteps::default(), reserved_names));
-    let vault = VaultKeeper::start_alone(settings::vault(config), VaultEnvironment::system());
+    let vault = settings::vault(config).start_alone(VaultEnvironment::system());
     let brokers = BrokerAccess { network: &NetworkAccess::real(), link: None };
     rehearser(config, brokers, cycle, decider, Some(bindings), vault, state_dir)
 }

@@ -12,7 +12,7 @@ use quartermaster_actors::link::{BucketSpec, EventSubscription, GovernorSpec, Li
 use quartermaster_actors::metrics::Recorder;
 use quartermaster_actors::model::OwnCredential;
 use quartermaster_actors::rollout::{InstancePort, SharedStore};
-use quartermaster_actors::vault::{LoginFile, PkiWatch, VaultEnvironment, VaultHandle, VaultKeeper};
+use quartermaster_actors::vault::{LoginFile, PkiWatch, VaultEnvironment, VaultHandle};
 use quartermaster_runtime::supervise::{RestartPolicy, SupervisedChild};
 use quartermaster_runtime::text::chain;
 
@@ -32,8 +32,7 @@ pub(super) fn fleet_links(
 ) -> Vec<LinkHandle> {
     let Some(fleet) = &config.fleet else { return Vec::new() };
 
-    let (vault, keeper) =
-        VaultKeeper::owned(settings::fleet_vault(config, fleet), VaultEnvironment::system());
+    let (vault, keeper) = settings::fleet_vault(config, fleet).supervised(VaultEnvironment::system());
     children.push(Box::new(keeper));
     let parts = network.link_parts(Arc::new(vault), service::log_changes("fleet"));
 
@@ -94,11 +93,11 @@ impl InstancePort for Instance {
 
 /// The files with the tokens and certificates of all logins.
 pub(super) fn logins(config: &Config) -> Vec<LoginFile> {
-    let mut files = LoginFile::all(&settings::vault(config));
+    let mut files = settings::vault(config).login_files();
     let fleet = config.fleet.as_ref().and_then(|fleet| fleet.token_file.clone());
     files.extend(fleet.map(|path| LoginFile::token("fleet.token_file", path)));
     if config.control.has_login() {
-        files.extend(LoginFile::all(&settings::control_vault(config)));
+        files.extend(settings::control_vault(config).login_files());
     }
     files
 }
@@ -140,5 +139,5 @@ pub(super) fn admissions(
     let clock = Arc::new(quartermaster_runtime::clock::now);
     let bucket = shared
         .map(|shared| AdmissionBucket::new(shared.link.clone(), shared.bucket.clone(), &settings.secret));
-    Some(Arc::new(Admissions::new(settings, bucket, journal.clone(), recorder.clone(), clock)))
+    Some(Arc::new(settings.open(bucket, journal.clone(), recorder.clone(), clock)))
 }

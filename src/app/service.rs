@@ -11,7 +11,7 @@ use quartermaster_actors::discovery::StartDiscovery;
 use quartermaster_actors::link::{LinkHandle, LinkObserver};
 use quartermaster_actors::model::LinkEvent;
 use quartermaster_actors::service::{OPEN_TO_ALL, ServiceHandle, ServiceSettings};
-use quartermaster_actors::vault::{VaultEnvironment, VaultKeeper};
+use quartermaster_actors::vault::VaultEnvironment;
 use quartermaster_proto::choria::event::EventKind;
 use quartermaster_proto::choria::subject;
 use quartermaster_runtime::clock::rfc3339;
@@ -92,7 +92,7 @@ pub(super) fn link(
         return daemon.clone();
     }
 
-    let (vault, keeper) = VaultKeeper::owned(settings::control_vault(config), VaultEnvironment::system());
+    let (vault, keeper) = settings::control_vault(config).supervised(VaultEnvironment::system());
     let parts = network.link_parts(Arc::new(vault), log_changes("control"));
     let link = LinkHandle::new(settings::control_link(config), parts);
 

@@ -12,17 +12,14 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quartermaster_actors::fleet::RosterSettings;
 use quartermaster_actors::helper::{HelperSettings, allowed_environment};
 use quartermaster_actors::host::{CycleSettings, SiteSteps};
-use quartermaster_actors::internal::{self, reply_check};
+use quartermaster_actors::internal::{self, RosterSettings, VaultSettings, reply_check};
 use quartermaster_actors::link::{
     ConnectHints, Hint, Inbox, LinkSettings, ReservedNames, ServerAddress, Servers,
 };
 use quartermaster_actors::rules::{Rules, RulesSite};
-use quartermaster_actors::vault::{
-    KnownNetwork, PROVISIONER_USER, Security, TlsMode, VaultSettings, own_certificate,
-};
+use quartermaster_actors::vault::{KnownNetwork, PROVISIONER_USER, Security, TlsMode, own_certificate};
 use quartermaster_proto::choria::Generation;
 use quartermaster_proto::choria::csr::CsrPolicy;
 use quartermaster_proto::helper::OwnBrokers;
@@ -61,7 +58,7 @@ pub(crate) fn network(config: &Config) -> Arc<KnownNetwork> {
     let collectives = fleet.map(|fleet| fleet.collectives.clone()).unwrap_or_default();
     let lists_brokers = matches!(config.broker.servers, Servers::List(_));
     let token = fleet.and_then(|fleet| fleet.token_file.as_ref());
-    let network = KnownNetwork::new(&vault(config)).with(lists_brokers, collectives, token);
+    let network = vault(config).network().with(lists_brokers, collectives, token);
 
     let brokers = own_brokers(config, &network);
     let callers = fleet.map(|fleet| fleet.callers.clone()).unwrap_or_default();

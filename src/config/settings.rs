@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use quartermaster_actors::admission::AdmissionSettings;
-use quartermaster_actors::fleet::RosterSettings;
 use quartermaster_actors::helper::HelperSettings;
 use quartermaster_actors::host::CycleSettings;
-use quartermaster_actors::internal::{RenewalSettings, StagingSettings};
+use quartermaster_actors::internal::{
+    AdmissionSettings, RenewalSettings, RosterSettings, StagingSettings, VaultSettings,
+};
 use quartermaster_actors::rollout::DuplicatePolicy;
-use quartermaster_actors::vault::{Security, VaultSettings};
+use quartermaster_actors::vault::Security;
 use quartermaster_providers::internal::{ProviderSettings, StepsConfig};
 use quartermaster_providers::provider::AllowedPrograms;
 use quartermaster_runtime::config::SettingType as _;

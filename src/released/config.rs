@@ -85,13 +85,13 @@ pub struct Config {
 
 internal_released_form! {
     Config for living::Config;
-    same: rules, helper, workers, roster, cycle, lifecycle_component, helper_runs, helper_protocol, operators,
-        fleet, duplicates, admission, vault, cert_deny_list, csr_names, allow_reserved_names,
+    same: rules, helper, workers, cycle, lifecycle_component, helper_runs, helper_protocol, operators,
+        fleet, duplicates, cert_deny_list, csr_names, allow_reserved_names,
         broker_provisioning_password, choria_cfg, choria_insecure, leader_election, control,
         allowed_providers, logfile, loglevel, site, monitor_port, listen, listen_tls, web, state_dir,
         facts_key_file, strict, broker_port, rego_policy, yaml_file, choria_file, choria, identity, broker,
         security, certname, facts_secrets;
-    converted: staging, renewal, providers, steps;
+    converted: roster, admission, vault, staging, renewal, providers, steps;
     carrier: cluster;
 }
 internal_released_section!(Config);

@@ -12,8 +12,11 @@ const RULE: &str =
     "living code uses no released form: import the living one from its file, or from `internal`";
 
 /// Callers can reach these fields of types that have not had to grow.
-const FROZEN_FIELDS: [&str; 2] =
-    ["pub reason: crate::model::FailureReason,", "pub reason: Option<crate::model::FailureReason>,"];
+const FROZEN_FIELDS: [&str; 3] = [
+    "pub settings: crate::admission::AdmissionSettings,",
+    "pub reason: crate::model::FailureReason,",
+    "pub reason: Option<crate::model::FailureReason>,",
+];
 
 /// The library and the modules down to this file.
 fn module_of(file: &str) -> Option<Vec<String>> {

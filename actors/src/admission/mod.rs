@@ -14,7 +14,7 @@ mod ephemeral;
 mod host_keys;
 mod orders;
 mod removal;
-mod settings;
+pub(crate) mod settings;
 mod store;
 mod succession;
 #[cfg(test)]
@@ -23,11 +23,12 @@ mod verdict;
 
 pub use orders::{Acceptance, InvitationView, ListedInvitation, OrderError, new_invitation};
 pub use removal::{RemovalOrder, RemovedMachine};
-pub use settings::{AdmissionSettings, EVIDENCE_WITHIN, EvidenceRequirement, NewNames};
+pub use settings::{EVIDENCE_WITHIN, EvidenceRequirement, NewNames};
 pub use store::AdmissionBucket;
 pub use verdict::{Applicant, Labels, NameBinding, NameInvitation, PendingReason};
 
 pub use crate::mirror::BucketError;
+pub use crate::released::admission::AdmissionSettings;
 
 use std::collections::HashMap;
 
@@ -35,6 +36,7 @@ use parking_lot::Mutex;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::evidence::{InvitationDigest, MachineKey, MachineMark};
 use quartermaster_runtime::clock::Clock;
+use quartermaster_runtime::internal::ReleasedForm;
 
 use self::entry::{AdmissionValue, InvitationEntry, NameEntry, Removal, as_invitation};
 use self::removal::host_key;
@@ -92,7 +94,8 @@ struct Grant {
 
 /// The bindings and invitations of a site.
 pub struct Admissions {
-    pub settings: AdmissionSettings,
+    pub settings: crate::admission::AdmissionSettings,
+    loaded: settings::AdmissionSettings,
     store: AdmissionStore,
     /// Held while a cycle counts its use of an invitation. Without it, all but one of the concurrent writes
     /// would have to be repeated.
@@ -110,17 +113,32 @@ fn invitation_key(digest: &InvitationDigest) -> String {
     format!("{INVITATION}{}", digest.as_str())
 }
 
-impl Admissions {
-    /// Continues with what the journal has. The owner has to run `Self::run`.
-    pub fn new(
-        settings: AdmissionSettings,
+impl settings::AdmissionSettings {
+    /// Continues with what the journal has. The owner has to run `Admissions::run`.
+    pub fn open(
+        self,
         bucket: Option<AdmissionBucket>,
         journal: JournalHandle,
         recorder: Recorder,
         clock: Clock,
-    ) -> Self {
+    ) -> Admissions {
         let store = AdmissionStore::new(bucket, journal, recorder, clock);
-        Self { settings, store, counting: tokio::sync::Mutex::default(), away: Mutex::default() }
+        Admissions {
+            settings: ReleasedForm::of(&self),
+            loaded: self,
+            store,
+            counting: tokio::sync::Mutex::default(),
+            away: Mutex::default(),
+        }
+    }
+}
+
+impl Admissions {
+    /// Callers can change the public field, which lacks newer keys.
+    pub(crate) fn settings(&self) -> settings::AdmissionSettings {
+        let mut settings = self.loaded.clone();
+        self.settings.apply_to(&mut settings);
+        settings
     }
 
     /// Keeps the bucket that instances share and the local journal equal, and never ends. If `is_watched` is
@@ -193,7 +211,7 @@ impl Admissions {
         binding.is_called = self.is_called(applicant, &entry) && !is_ephemeral;
 
         let terms = shown.map(|invitation| &invitation.terms);
-        let admitted = applicant.judge(&self.settings, &binding, terms, now)?;
+        let admitted = applicant.judge(&self.settings(), &binding, terms, now)?;
         if admitted != AdmittedAs::Owner && self.store.len() >= MAX_ENTRIES {
             return Err(PendingReason::Full.into());
         }

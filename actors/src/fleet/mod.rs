@@ -17,7 +17,7 @@ mod problems;
 mod queries;
 mod reconcile;
 mod recorded;
-mod roster;
+pub(crate) mod roster;
 mod sightings;
 #[cfg(test)]
 mod tests;
@@ -25,7 +25,7 @@ pub(crate) mod view;
 
 pub use handle::FleetHandle;
 pub(crate) use roster::{AfterCycle, CycleTurn, RosterEntry, RosterEvent, SightingOutcome};
-pub use roster::{Departure, RetryPolicy, Roster, RosterSettings, ServerState, Sighting, Standing};
+pub use roster::{Departure, Roster, ServerState, Sighting, Standing};
 pub use view::{
     Advice, BindingView, CANNOT_CONFIRM, FailureView, ForgetOutcome, OldestWaiting, Problem, RetriedHosts,
     SlowestStep,
@@ -57,6 +57,7 @@ pub use crate::journal::Clocks;
 #[doc(hidden)]
 pub use crate::model::{Counts, HostState};
 pub use crate::released::fleet::{FailureGroup, FleetOverview, HostPage, HostQuery, HostView};
+pub use crate::released::roster::{RetryPolicy, RosterSettings};
 
 /// Mailbox capacity. Senders count the sightings that don't fit; the next discovery finds those servers
 /// again.
@@ -106,16 +107,11 @@ pub struct FleetSnapshot {
 #[derive(Debug, Clone)]
 pub struct SharedRoster(Arc<Mutex<Roster>>);
 
-impl SharedRoster {
-    /// Creates an empty roster.
-    pub fn new(settings: RosterSettings) -> Self {
-        Self(Arc::new(Mutex::new(Roster::new(settings))))
-    }
-
+impl roster::RosterSettings {
     /// Creates a roster from the contents of the journal, and completes the records from the rows of earlier
     /// releases.
-    pub fn restored(settings: RosterSettings, found: RestoredState, records: &Rollout, wall_ms: i64) -> Self {
-        let mut roster = Roster::new(settings);
+    pub fn restore(self, found: RestoredState, records: &Rollout, wall_ms: i64) -> SharedRoster {
+        let mut roster = Roster::empty(self);
         let clocks = Clocks { now: now(), wall_ms };
         roster.count_cycles_from(found.next_cycle);
 
@@ -129,6 +125,13 @@ impl SharedRoster {
             roster.restore_only_steps(host, ledger, clocks.now);
         }
 
+        SharedRoster::of(roster)
+    }
+}
+
+impl SharedRoster {
+    /// Shares it with the keepers.
+    pub(crate) fn of(roster: Roster) -> Self {
         Self(Arc::new(Mutex::new(roster)))
     }
 

@@ -68,7 +68,7 @@ impl Cycle {
         let bound = admissions.binding(&self.identity).key;
         self.ask_for_keys().await;
 
-        let deadline = Instant::now() + admissions.settings.evidence_within;
+        let deadline = Instant::now() + admissions.settings().evidence_within;
         let replies = ConflictFlag::collecting();
         let mut others = BTreeMap::new();
         loop {

@@ -24,11 +24,12 @@ use tokio::sync::{Mutex, OnceCell};
 
 use super::programs::SitePrograms;
 use super::route::{Routes, brokers_of};
-use super::{Finding, RehearsalSite, Rehearser};
+use super::{Finding, Rehearser};
 use crate::admission::Applicant;
 use crate::helper::HelperHandle;
 use crate::host::{HelperWish, ReplyRecipient, ServerSoftware, update_request};
 use crate::model::{CycleError, PartChange, Rehearsal, RehearsalReason as Reason};
+use crate::rehearsal::site::RehearsalSite;
 use crate::rollout::RehearsalCase;
 use crate::rules::{PinnedRules, RulesError};
 use crate::snapshot::{SentParts, ServerSnapshot, Signer, short_digest};

@@ -7,8 +7,8 @@ use quartermaster_proto::choria::token::parse_provisioning;
 use quartermaster_runtime::text::chain;
 use secrecy::ExposeSecret as _;
 
-use super::RehearsalSite;
 use crate::model::{InstanceKeys, KeySet};
+use crate::rehearsal::site::RehearsalSite;
 use crate::snapshot::{ServerSnapshot, Signer, root_fingerprints, signer_fingerprint, token_fingerprint};
 use crate::vault::VaultError;
 

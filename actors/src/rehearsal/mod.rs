@@ -8,6 +8,9 @@ mod batch;
 mod keys;
 pub(crate) mod programs;
 mod route;
+pub(crate) mod site;
+
+pub use crate::released::admission::RehearsalSite;
 
 use std::sync::Arc;
 
@@ -19,14 +22,11 @@ use quartermaster_proto::choria::token::ProvisioningClaims;
 use self::batch::RehearsalBatch;
 use self::programs::SitePrograms;
 use self::route::Routes;
-use crate::admission::{AdmissionSettings, NameBinding};
-use crate::host::CycleSettings;
+use crate::admission::NameBinding;
 use crate::link::{LinkHandle, Servers, SrvResolver};
 use crate::model::{InstanceKeys, KeySet, Rehearsal, RehearsalReason};
 use crate::rollout::{Decider, RehearsalCase, RehearsalPort};
-use crate::rules::Rules;
 use crate::snapshot::{RouteNote, ServerSnapshot, SnapshotKeys};
-use crate::vault::{KnownNetwork, VaultHandle};
 
 /// Maximum number of servers that are rehearsed at once, and so of look-ups over HTTP.
 const AT_ONCE: usize = 8;
@@ -37,32 +37,16 @@ type Finding = (RehearsalReason, String);
 /// Returns which machine may have a server's name.
 pub type BindingLookup = Box<dyn Fn(&Identity) -> NameBinding + Send + Sync>;
 
-/// The settings, rules and keys with which real cycles decide. Rehearsals use the same.
-pub struct RehearsalSite {
-    pub cycle: Arc<CycleSettings>,
-    /// They decide what a server gets. `None` if the site's helper program does.
-    pub rules: Option<Arc<Rules>>,
-    /// What decides whether a machine gets the name that it claims. `None` if the site doesn't check that.
-    pub admission: Option<(AdmissionSettings, BindingLookup)>,
-    pub network: Arc<KnownNetwork>,
-    /// Signs the tokens and certificates of servers.
-    pub vault: VaultHandle,
-    /// They encrypt the snapshots.
-    pub keys: SnapshotKeys,
-    /// It has a login for running servers. Otherwise no server is called, and only the decision is rehearsed.
-    pub calls_back: bool,
-}
-
 /// Runs rehearsals for other parts, which know it as a `RehearsalPort`.
 pub struct Rehearser {
-    site: RehearsalSite,
+    site: site::RehearsalSite,
     programs: SitePrograms,
     routes: Routes,
 }
 
 impl Rehearser {
     pub(crate) fn with_resolver(
-        site: RehearsalSite,
+        site: site::RehearsalSite,
         programs: SitePrograms,
         brokers: Servers,
         resolver: Arc<dyn SrvResolver>,

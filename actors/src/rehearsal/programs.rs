@@ -9,9 +9,10 @@ use quartermaster_proto::internal::throwaway_ed25519;
 use quartermaster_providers::provider::ProviderHandle;
 use quartermaster_runtime::text::chain;
 
-use super::{Finding, RehearsalSite};
+use super::Finding;
 use crate::helper::HelperHandle;
 use crate::model::RehearsalReason as Reason;
+use crate::rehearsal::site::RehearsalSite;
 use crate::vault::throwaway::throwaway_request;
 
 #[derive(Default)]

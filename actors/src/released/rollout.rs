@@ -13,9 +13,7 @@ use crate::control::ControlHandle;
 use crate::discovery::SeenPort;
 use crate::internal as living;
 use crate::journal::JournalHandle;
-use crate::link::{Servers, SystemResolver};
 use crate::metrics::Recorder;
-use crate::rehearsal::{RehearsalSite, Rehearser};
 use crate::rollout::settings::PercentRange;
 use crate::rollout::{
     DuplicatePolicy, InstancePort, Percent, RehearsalPort, Rollout, RunningServers, SharedStore,
@@ -155,12 +153,5 @@ impl Rollout {
     /// Like [`Self::new`], but every call is rehearsed first.
     pub fn rehearsed(settings: RolloutSettings, rehearser: Arc<dyn RehearsalPort>) -> Arc<Self> {
         living::RolloutSettings { rehearser: Some(rehearser), ..settings.into() }.open()
-    }
-}
-
-impl Rehearser {
-    /// `brokers` are those where the site listens for servers in provisioning mode.
-    pub fn new(site: RehearsalSite, brokers: Servers, resolver: SystemResolver) -> Self {
-        Self::with_resolver(site, living::SitePrograms::default(), brokers, Arc::new(resolver), None)
     }
 }

@@ -26,8 +26,9 @@ use quartermaster_runtime::text::causes;
 
 use super::certificates::{self, CA_CERTIFICATE, CA_KEY, LocalCa, SignerLimits};
 use super::files::{NatsCredentials, belongs, parse_key, parse_token, parse_verify_key};
-use super::{ClientTls, KnownNetwork, Security, TlsMode, VaultError, VaultSettings, files, tls};
+use super::{ClientTls, Security, TlsMode, VaultError, files, tls};
 use crate::model::{RENEW_LOGIN, expiry_remedy};
+use crate::vault::settings::VaultSettings;
 
 /// The severity of a problem.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -50,13 +51,10 @@ pub struct VaultFault {
 
 /// Checks every key, token and certificate in the settings. Doesn't need the actor. `now` is used to find
 /// expired tokens and certificates. The problems are in the order of the settings.
-pub fn examine(settings: &VaultSettings, now: WallClock) -> Vec<VaultFault> {
-    examine_with(settings, VaultSeverity::Refuse, now)
-}
-
-/// Like [`examine`]. `foreign_signer` is the severity of a signer whose tokens the brokers of choria.cfg
+///
+/// `foreign_signer` is the severity of a signer whose tokens the brokers of choria.cfg
 /// refuse, which does no harm if servers are sent to another network.
-pub fn examine_with(
+pub fn examine_keys(
     settings: &VaultSettings,
     foreign_signer: VaultSeverity,
     now: WallClock,
@@ -91,7 +89,7 @@ pub fn examine_with(
     faults.found
 }
 
-/// Like [`examine`], for the token of `fleet`, a second login with which we confirm that configured servers
+/// Like `examine_keys`, for the token of `fleet`, a second login with which we confirm that configured servers
 /// have come up. `shared`: a cluster also uses it for JetStream.
 pub fn examine_fleet(token_file: &Path, seed_file: &Path, shared: bool, now: WallClock) -> Vec<VaultFault> {
     let mut faults = VaultFaults { found: Vec::new(), now };
@@ -119,7 +117,7 @@ pub fn examine_fleet(token_file: &Path, seed_file: &Path, shared: bool, now: Wal
     faults.found
 }
 
-/// What the first certificate in this file says. `None` if it can't be read, which [`examine`] reports.
+/// What the first certificate in this file says. `None` if it can't be read, which `examine_keys` reports.
 pub fn own_certificate(path: &Path) -> Option<CertificateFacts> {
     CertificateFacts::first(&files::try_read(path)?)
 }
@@ -374,8 +372,7 @@ impl VaultFaults {
 
     /// Checks that the broker will accept the tokens that are signed for servers.
     fn check_signer_is_trusted(&mut self, settings: &VaultSettings, severity: VaultSeverity) {
-        let NetworkTrust::Issuer { public_key: Some(issuer) } = KnownNetwork::new(settings).current().trust
-        else {
+        let NetworkTrust::Issuer { public_key: Some(issuer) } = settings.network().current().trust else {
             return;
         };
         let Some(key_file) = settings.jwt_signing_key.as_deref() else { return };
@@ -471,15 +468,15 @@ fn try_read_key(path: &Path) -> Option<SigningKey> {
 
 fn local_limits(settings: &VaultSettings, authority: &Authority, now: i64) -> SignerLimits {
     // A file without certificates is reported under its own key.
-    let trusted = KnownNetwork::new(settings).trusted_ca().filter(|pem| !blocks(pem, CERTIFICATE).is_empty());
+    let trusted = settings.network().trusted_ca().filter(|pem| !blocks(pem, CERTIFICATE).is_empty());
     SignerLimits::of_local(&authority.chain(), &trusted.unwrap_or_else(|| authority.anchor()), now)
 }
 
-/// Why the local CA can't sign for this server. [`examine`] reports what concerns all servers.
+/// Why the local CA can't sign for this server. `examine_keys` reports what concerns all servers.
 pub fn examine_name(settings: &VaultSettings, name: &Identity, now: WallClock) -> Option<String> {
     let ca = settings.certificates.as_ref()?.ca.as_ref()?;
     let chain = files::try_read(&ca.certificate)?;
-    let roots = KnownNetwork::new(settings).trusted_ca()?;
+    let roots = settings.network().trusted_ca()?;
 
     SignerLimits::of_local(&chain, &roots, now.seconds()).name_refusal(name)
 }

@@ -7,8 +7,9 @@ use quartermaster_proto::choria::certificate;
 
 use super::certificates::CA_CERTIFICATE;
 use super::examine::{TRUSTED_CA, tls_keys};
-use super::{ClientTls, Security, VaultSettings, files};
+use super::{ClientTls, Security, files};
 use crate::model::{OwnCredential, VAULT_CA};
+use crate::vault::settings::VaultSettings;
 
 #[derive(Debug, Clone, Copy)]
 enum LoginKind {
@@ -28,31 +29,37 @@ pub struct LoginFile {
     kind: LoginKind,
 }
 
+impl VaultSettings {
+    pub fn login_files(&self) -> Vec<LoginFile> {
+        let ClientTls { certificate, ca, .. } = self.client_tls();
+        let [certificate_key, _, ca_key] = tls_keys(self);
+
+        let mut all = Vec::new();
+        if let Security::Choria { token_file, .. } = &self.security {
+            all.push(LoginFile::token("plugin.security.choria.token_file", token_file.clone()));
+        }
+        if let Some(path) = certificate {
+            all.push(LoginFile { key: certificate_key, path, kind: LoginKind::Chain });
+        }
+        if let Some(path) = ca {
+            all.push(LoginFile { key: ca_key, path, kind: LoginKind::Authorities });
+        }
+        if let Some(certificates) = &self.certificates
+            && let Some(signer) = &certificates.ca
+        {
+            all.push(LoginFile {
+                key: CA_CERTIFICATE,
+                path: signer.certificate.clone(),
+                kind: LoginKind::Chain,
+            });
+        }
+        all
+    }
+}
+
 impl LoginFile {
     pub const fn token(key: &'static str, path: PathBuf) -> Self {
         Self { key, path, kind: LoginKind::Token }
-    }
-
-    pub fn all(settings: &VaultSettings) -> Vec<Self> {
-        let ClientTls { certificate, ca, .. } = settings.client_tls();
-        let [certificate_key, _, ca_key] = tls_keys(settings);
-
-        let mut all = Vec::new();
-        if let Security::Choria { token_file, .. } = &settings.security {
-            all.push(Self::token("plugin.security.choria.token_file", token_file.clone()));
-        }
-        if let Some(path) = certificate {
-            all.push(Self { key: certificate_key, path, kind: LoginKind::Chain });
-        }
-        if let Some(path) = ca {
-            all.push(Self { key: ca_key, path, kind: LoginKind::Authorities });
-        }
-        if let Some(certificates) = &settings.certificates
-            && let Some(signer) = &certificates.ca
-        {
-            all.push(Self { key: CA_CERTIFICATE, path: signer.certificate.clone(), kind: LoginKind::Chain });
-        }
-        all
     }
 
     /// `None` if it never expires, or can't be read. The login that uses it reports the latter.

@@ -5,19 +5,19 @@
 //! [`VaultKeeper`] is the actor that receives requests and limits their number. The work, mostly signing,
 //! runs on the threads of `workers.rs`, so that no actor waits for a signature or a disk. Files are
 //! checked on each use and read again if they have changed: a renewed certificate, key or token needs no
-//! restart. [`examine()`] finds all problems with the files in advance, for `quartermaster check` and at
+//! restart. `examine_keys` finds all problems with the files in advance, for `quartermaster check` and at
 //! startup.
 //!
 //! Nothing here reveals a secret: no `Debug` output and no error contains key material, tokens or passwords.
 
-mod certificates;
+pub(crate) mod certificates;
 mod error;
-mod examine;
+pub(crate) mod examine;
 mod expiry;
 mod files;
 mod network;
 mod presented;
-mod settings;
+pub(crate) mod settings;
 mod store;
 pub(crate) mod throwaway;
 mod tls;
@@ -28,9 +28,7 @@ mod workers;
 mod tests;
 
 pub(crate) use self::certificates::{CA_CERTIFICATE, TrialCertificate};
-pub use self::certificates::{
-    CertificateSettings, IssuedCertificate, LocalCa, PkiReview, PkiWatch, VaultPki,
-};
+pub use self::certificates::{IssuedCertificate, PkiReview, PkiWatch};
 pub use self::expiry::LoginFile;
 pub(crate) use self::expiry::signing_ends;
 pub(crate) use self::files::{Stamp, is_closed_to_others};
@@ -39,11 +37,11 @@ pub use self::presented::PresentedCertificate;
 pub(crate) use self::verifier::BrokerRefusal;
 pub use self::verifier::LegacyNames;
 pub use error::VaultError;
-pub use examine::{
-    VaultFault, VaultSeverity, examine, examine_fleet, examine_name, examine_with, own_certificate,
-};
-pub use settings::{
-    ClientTls, NoRandomness, PROVISIONER_USER, Security, TlsMode, VaultEnvironment, VaultSettings,
+pub use examine::{VaultFault, VaultSeverity, examine_fleet, own_certificate};
+pub use settings::{ClientTls, NoRandomness, PROVISIONER_USER, Security, TlsMode, VaultEnvironment};
+
+pub use crate::released::vault::{
+    CertificateSettings, LocalCa, VaultPki, VaultSettings, examine, examine_name, examine_with,
 };
 
 use std::cell::Cell;
@@ -130,7 +128,7 @@ pub struct VaultHandle {
 }
 
 impl VaultHandle {
-    fn new(settings: &VaultSettings) -> Self {
+    fn new(settings: &settings::VaultSettings) -> Self {
         let slot = Slot::new(settings.position, settings.queue.get());
         Self {
             slot,
@@ -344,9 +342,31 @@ pub struct VaultKeeper {
     _notice: Option<ExitNotice>,
 }
 
+impl settings::VaultSettings {
+    /// A supervised vault. It restarts without limit: the first time at once, then with backoff.
+    pub fn supervised(self, environment: VaultEnvironment) -> (VaultHandle, ChildSpec<VaultKeeper>) {
+        let handle = VaultHandle::new(&self);
+        let owned = ChildSpec::new(handle.slot.clone(), RestartPolicy::standard().at_once(), move |notice| {
+            VaultKeeper::new(self.clone(), environment.clone(), Some(notice))
+        });
+        (handle, owned)
+    }
+
+    /// Starts a vault without a supervisor on the current arbiter.
+    pub fn start_alone(self, environment: VaultEnvironment) -> VaultHandle {
+        let handle = VaultHandle::new(&self);
+        handle.slot.set(VaultKeeper::new(self, environment, None).start());
+        handle
+    }
+}
+
 impl VaultKeeper {
     /// Creates the actor and its threads. `notice` tells its supervisor when it ends.
-    fn new(settings: VaultSettings, environment: VaultEnvironment, notice: Option<ExitNotice>) -> Self {
+    fn new(
+        settings: settings::VaultSettings,
+        environment: VaultEnvironment,
+        notice: Option<ExitNotice>,
+    ) -> Self {
         let threads = settings.threads.get();
         let queue = settings.queue.get();
         let store = Arc::new(Store::new(settings, environment));
@@ -356,22 +376,6 @@ impl VaultKeeper {
         let progress = Rc::new(Cell::new(Instant::now()));
         let permits = Arc::new(Semaphore::new(queue.min(Semaphore::MAX_PERMITS)));
         Self { workers, permits, queue, progress, _notice: notice }
-    }
-
-    /// A supervised vault. It restarts without limit: the first time at once, then with backoff.
-    pub fn owned(settings: VaultSettings, environment: VaultEnvironment) -> (VaultHandle, ChildSpec<Self>) {
-        let handle = VaultHandle::new(&settings);
-        let owned = ChildSpec::new(handle.slot.clone(), RestartPolicy::standard().at_once(), move |notice| {
-            Self::new(settings.clone(), environment.clone(), Some(notice))
-        });
-        (handle, owned)
-    }
-
-    /// Starts a vault without a supervisor on the current arbiter.
-    pub fn start_alone(settings: VaultSettings, environment: VaultEnvironment) -> VaultHandle {
-        let handle = VaultHandle::new(&settings);
-        handle.slot.set(Self::new(settings, environment, None).start());
-        handle
     }
 
     fn liveness(&self) -> Liveness {

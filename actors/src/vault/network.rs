@@ -12,9 +12,10 @@ use quartermaster_proto::helper::{HelperReply, NetworkTrust, OwnBrokers, ServerN
 use quartermaster_proto::internal::call_back_obstacle;
 use quartermaster_runtime::clock;
 
+use super::Security;
 use super::files::{self, WatchedFile};
-use super::{Security, VaultSettings};
 use crate::digest::short_digest;
+use crate::vault::settings::VaultSettings;
 
 const BROKERS: &str = "plugin.choria.middleware_hosts";
 /// The caller ID that `init` and the documentation give the login `fleet` in a network with tokens.
@@ -47,9 +48,9 @@ enum TrustSource {
     Token(WatchedFile<Option<[u8; 32]>>),
 }
 
-impl KnownNetwork {
-    pub fn new(settings: &VaultSettings) -> Self {
-        let source = match &settings.security {
+impl VaultSettings {
+    pub fn network(&self) -> KnownNetwork {
+        let source = match &self.security {
             Security::Insecure => TrustSource::Unknown,
             Security::File { ca, .. } => TrustSource::Ca(WatchedFile::new("CA", ca)),
             Security::Choria { token_file, .. } => {
@@ -57,14 +58,16 @@ impl KnownNetwork {
             }
         };
 
-        Self {
+        KnownNetwork {
             source,
-            verify_key: settings.jwt_verify_cert.clone(),
-            certname: settings.certname.clone(),
-            ..Self::default()
+            verify_key: self.jwt_verify_cert.clone(),
+            certname: self.certname.clone(),
+            ..KnownNetwork::default()
         }
     }
+}
 
+impl KnownNetwork {
     /// Adds whether choria.cfg names its brokers, and the collectives and the token of the login `fleet`.
     #[must_use]
     pub fn with(self, lists_brokers: bool, collectives: Vec<String>, fleet_token: Option<&PathBuf>) -> Self {

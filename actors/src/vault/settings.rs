@@ -14,7 +14,8 @@ use quartermaster_runtime::section;
 use secrecy::SecretString;
 use zeroize::Zeroizing;
 
-use super::{CertificateSettings, LegacyNames};
+use super::LegacyNames;
+use crate::vault::certificates::CertificateSettings;
 
 /// The files for TLS. Each is optional.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

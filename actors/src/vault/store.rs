@@ -25,7 +25,8 @@ use secrecy::{ExposeSecret as _, SecretString};
 use super::certificates::Certifier;
 use super::files::{NatsCredentials, Token, WatchedFile, belongs, parse_verify_key};
 use super::settings::PROVISIONER_USER;
-use super::{Login, SealedKey, Security, TlsMode, VaultEnvironment, VaultError, VaultSettings, tls};
+use super::{Login, SealedKey, Security, TlsMode, VaultEnvironment, VaultError, tls};
+use crate::vault::settings::VaultSettings;
 
 /// What requests are signed with.
 enum Signer {

@@ -10,7 +10,8 @@ use tempfile::TempDir;
 
 use super::files::{parse_key, parse_token};
 use super::store::Store;
-use super::{ClientTls, Login, SealedKey, Security, TlsMode, VaultEnvironment, VaultSettings, files, tls};
+use super::{ClientTls, Login, SealedKey, Security, TlsMode, VaultEnvironment, files, tls};
+use crate::vault::settings::VaultSettings;
 
 /// 64 hexadecimal digits, so that it is a valid seed and easy to find.
 const CANARY: &str = "c0ffee00c0ffee00c0ffee00c0ffee00c0ffee00c0ffee00c0ffee00c0ffee00";

@@ -14,7 +14,8 @@ use rustls::sign::CertifiedKey;
 use rustls::{ClientConfig, SignatureScheme};
 
 use super::verifier::{BrokerTrust, BrokerVerifier};
-use super::{TlsMode, VaultError, VaultSettings, files};
+use super::{TlsMode, VaultError, files};
+use crate::vault::settings::VaultSettings;
 
 /// Builds a configuration for TLS 1.2 or newer. Uses the client certificate if there is one.
 pub(super) fn client_config(settings: &VaultSettings) -> Result<Arc<ClientConfig>, VaultError> {

@@ -6,40 +6,39 @@
 //! defined in [`quartermaster_kit::provider`].
 
 mod call;
-mod compat;
-mod confine;
+pub(crate) mod compat;
+pub(crate) mod confine;
 mod connection;
-mod environment;
+pub(crate) mod environment;
 mod events;
 mod pool;
 pub(crate) mod probe;
 mod process;
 pub(crate) mod program;
-mod restart;
+pub(crate) mod restart;
 mod session;
 pub(crate) mod settings;
-mod timeouts;
+pub(crate) mod timeouts;
 
 #[cfg(test)]
 mod tests;
 
 pub use call::ProgressSink;
 pub use call::{CallError, CallOutcome, JsonAction, ProviderCall, ProviderReply, ProviderRequest};
-pub use confine::{MemorySize, ProviderConfine};
-pub use environment::{Inherit, ProviderEnv, check_variables};
+pub use confine::MemorySize;
+pub use environment::{Inherit, check_variables};
 pub use events::{CallEnded, Load, LogLine, ProviderEvent, ProviderSink, TraceLine, TraceSink};
 pub use events::{ProcessId, ProviderSnapshot};
 pub use probe::Probed;
 pub use program::{ProgramDigest, Trust, TrustError, digest, has_schema_digest, schema_digest};
-pub use restart::Restart;
 pub use session::{absolute_path, absolute_paths};
 pub use settings::{
-    AllowedPrograms, DEFAULT_MAX_FRAME, HELPER_PROVIDER, HELPER_WINDOW, PinMode, PingMode, ProviderCompat,
-    ProviderSource, SchemaProbe, StartMode, StrayStdout,
+    AllowedPrograms, DEFAULT_MAX_FRAME, HELPER_PROVIDER, HELPER_WINDOW, PinMode, PingMode, ProviderSource,
+    SchemaProbe, StartMode, StrayStdout,
 };
-pub use timeouts::Timeouts;
 
 pub use crate::released::provider::{ProviderSettings, command, probe, probe_by_describe};
+pub use crate::released::sections::{ProviderCompat, ProviderConfine, ProviderEnv, Restart, Timeouts};
 
 use std::fmt;
 use std::path::Path;

@@ -2,4 +2,5 @@
 //! their old paths. Living code doesn't use them.
 
 pub(crate) mod provider;
+pub(crate) mod sections;
 pub(crate) mod steps;

@@ -55,9 +55,10 @@ pub struct ProviderSettings {
 
 internal_released_form! {
     ProviderSettings for living::ProviderSettings;
-    same: source, config, sha256, pin, timeouts, max_in_flight, instances, cwd, env, restart, compat, wrapper,
-        strict_outputs, start, idle_stop, install_hint, max_frame_bytes, confine, name, arguments, user,
-        allowed, folder, at_once, queue, environment, run, probed;
+    same: source, config, sha256, pin, max_in_flight, instances, cwd, wrapper, strict_outputs, start,
+        idle_stop, install_hint, max_frame_bytes, name, arguments, user, allowed, folder, at_once, queue,
+        environment, run, probed;
+    converted: timeouts, env, restart, compat, confine;
 }
 internal_released_section!(ProviderSettings);
 

@@ -25,6 +25,21 @@ pub trait ReleasedForm {
     }
 }
 
+impl<T: ReleasedForm<Living: Default>> ReleasedForm for Option<T> {
+    type Living = Option<T::Living>;
+
+    fn of(living: &Self::Living) -> Self {
+        living.as_ref().map(T::of)
+    }
+
+    fn apply_to(&self, living: &mut Self::Living) {
+        match self {
+            Some(form) => form.apply_to(living.get_or_insert_default()),
+            None => *living = None,
+        }
+    }
+}
+
 impl<T: ReleasedForm<Living: Default>> ReleasedForm for BTreeMap<String, T> {
     type Living = BTreeMap<String, T::Living>;
 

@@ -1,7 +1,6 @@
 //! What begins a revision, and what doesn't.
 
-use quartermaster_actors::vault::{CertificateSettings, LocalCa};
-
+use quartermaster_actors::internal::{CertificateSettings, LocalCa};
 use quartermaster_testkit::samples;
 
 use super::*;

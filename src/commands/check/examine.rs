@@ -11,6 +11,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use quartermaster_actors::internal::examine_keys;
 use quartermaster_actors::journal::StateDirError;
 use quartermaster_actors::vault::Security;
 use quartermaster_actors::{journal, vault};
@@ -107,7 +108,7 @@ fn secrets(config: &Config, faults: &mut Faults) {
         vault::VaultSeverity::Warn
     };
 
-    let mut found = vault::examine_with(&settings::vault(config), foreign_signer, clock::now());
+    let mut found = examine_keys(&settings::vault(config), foreign_signer, clock::now());
 
     if let Some(file) = &config.operators
         && let Err(what) =
@@ -122,7 +123,7 @@ fn secrets(config: &Config, faults: &mut Faults) {
 
     if config.control.has_login() {
         let own = settings::plain_vault(&config.control, &config.identity);
-        found.extend(vault::examine(&own, clock::now()));
+        found.extend(examine_keys(&own, vault::VaultSeverity::Refuse, clock::now()));
     }
     if let Some(FleetConfig { token_file: Some(token), seed_file: Some(seed), .. }) = &config.fleet {
         found.extend(vault::examine_fleet(token, seed, config.staging.shared, clock::now()));

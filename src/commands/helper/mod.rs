@@ -18,8 +18,9 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use quartermaster_actors::helper::{HelperSettings, execute};
+use quartermaster_actors::internal::examine_name;
 use quartermaster_actors::rules::{Rules, RulesDecision};
-use quartermaster_actors::vault::{Security, examine_name};
+use quartermaster_actors::vault::Security;
 use quartermaster_kit::provider::Value;
 use quartermaster_kit::time::rounded;
 use quartermaster_proto::choria::identity::Identity;

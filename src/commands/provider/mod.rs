@@ -16,8 +16,8 @@ use std::path::Path;
 
 use clap::Subcommand;
 use quartermaster_kit::provider::{Limits, Members, Value};
-use quartermaster_providers::internal::ProviderSettings;
-use quartermaster_providers::provider::{CallError, Inherit, ProviderEnv};
+use quartermaster_providers::internal::{ProviderEnv, ProviderSettings};
+use quartermaster_providers::provider::{CallError, Inherit};
 use quartermaster_runtime::child::printable;
 use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::exit::Exit;

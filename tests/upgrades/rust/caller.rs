@@ -4,18 +4,21 @@ use std::collections::BTreeSet;
 use std::net::TcpListener;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use quartermaster::app::{App, RunOptions, run};
 use quartermaster::config::{Config, Faults, ListenAddress, load, yaml};
 use quartermaster::exit::Exit;
 use quartermaster::machine::system_context;
 use quartermaster::operate::compat::states::HostsRequest;
+use quartermaster_actors::admission::{AdmissionSettings, Admissions};
 use quartermaster_actors::control::{ControlHandle, RunState};
 use quartermaster_actors::discovery::{SeenHost, SeenPort as _};
 use quartermaster_actors::fleet::{
     Advice, BindingView, FailureGroup, FleetOverview, HostPage, HostQuery, HostState, HostView,
+    RosterSettings, SharedRoster,
 };
-use quartermaster_actors::journal::JournalHandle;
+use quartermaster_actors::journal::{JournalHandle, RestoredState};
 use quartermaster_actors::link::{Servers, SystemResolver};
 use quartermaster_actors::metrics::Recorder;
 use quartermaster_actors::model::{FailureReason, RehearsalReason};
@@ -24,7 +27,10 @@ use quartermaster_actors::rollout::{
     RehearsalCase, RehearsalPort as _, RenewalSettings, Rollout, RolloutSettings, StagingSettings,
 };
 use quartermaster_actors::snapshot::SnapshotKeys;
-use quartermaster_actors::vault::{KnownNetwork, VaultEnvironment, VaultKeeper, VaultSettings};
+use quartermaster_actors::vault::{
+    CertificateSettings, KnownNetwork, LocalCa, LoginFile, VaultEnvironment, VaultKeeper, VaultPki,
+    VaultSettings, examine, examine_name,
+};
 use quartermaster_proto::choria::{Generation, Identity};
 use quartermaster_providers::builtin::Builtin;
 use quartermaster_providers::provider::{
@@ -202,6 +208,12 @@ async fn rollout_is_made_with_and_without_a_rehearser() {
     for rollout in [Rollout::new(settings()), Rollout::rehearsed(settings(), Arc::new(rehearser))] {
         assert_eq!(rollout.digest(), "01d0");
         assert!(rollout.outlook.summary().renews);
+
+        let roster = RosterSettings { queue: 77, ..RosterSettings::default() };
+        assert!(
+            format!("{:?}", SharedRoster::restored(roster, RestoredState::default(), &rollout, 0))
+                .contains("queue: 77")
+        );
     }
 }
 
@@ -219,4 +231,51 @@ fn reasons_are_read_from_messages() {
     let advice = Advice::new(reason, error, &web1());
     assert_eq!((&*advice.reason, &*advice.detail), ("refused", "disk full (jwt failed after 2 attempts)"));
     assert!(reason.remedy("web1").ends_with("quartermaster host web1"));
+}
+
+#[actix::test]
+async fn vault_settings_reach_every_function() {
+    let ca = LocalCa { certificate: "/missing/ca.pem".into(), key: "/missing/ca.key".into() };
+    let certificates = CertificateSettings { ca: Some(ca), ..CertificateSettings::default() };
+    let settings = VaultSettings { certificates: Some(certificates), ..VaultSettings::new("p1") };
+    let now = quartermaster_runtime::clock::now();
+
+    assert!(format!("{:?}", examine(&settings, now)).contains("/missing/ca.pem"));
+    assert_eq!(examine_name(&settings, &web1(), now), None);
+    assert_eq!((LoginFile::all(&settings).len(), settings.client_tls().ca), (1, None));
+    assert_eq!(VaultPki { path: "pki".to_owned(), ..VaultPki::default() }.show()["path"], "pki");
+
+    let (unstarted, _child) = VaultKeeper::owned(settings, VaultEnvironment::system());
+    assert!(unstarted.verify_provisioning("x").await.is_err());
+}
+
+#[test]
+fn nested_sections_are_changed_and_used() {
+    let (mut config, ..) = site();
+    config.roster.retry.give_up_after = Some(Duration::ZERO);
+    config.admission = Some(AdmissionSettings { max_pending: 7, ..AdmissionSettings::default() });
+    let provider = config.providers.get_mut("run").unwrap();
+    provider.restart.limit = 9;
+    provider.confine.uid = Some(8);
+    provider.timeouts.ping = Duration::from_secs(6);
+    provider.env.pass.push("ZONE".to_owned());
+    assert!(provider.env.apply([("ZONE".into(), "a".into())]).contains(&("ZONE".into(), "a".into())));
+    assert!(!provider.compat.value_rules().is_legacy);
+
+    let shown = config.redacted();
+    let run = &shown["providers"]["run"];
+    assert_eq!(
+        [&run["restart"]["limit"], &run["confine"]["uid"], &shown["admission"]["max_pending"]],
+        [9, 8, 7]
+    );
+    assert_eq!(run["timeouts"]["ping"], "6s");
+    assert_eq!(config.roster.retry.delay(1, Duration::ZERO, 0.5), None);
+    assert!(format!("{:?}", SharedRoster::new(config.roster)).contains("give_up_after: Some(0ns)"));
+
+    let (journal, recorder) = (JournalHandle::in_memory(), Recorder::new("test").unwrap());
+    let clock = Arc::new(quartermaster_runtime::clock::now);
+    assert_eq!(
+        Admissions::new(config.admission.unwrap(), None, journal, recorder, clock).settings.max_pending,
+        7
+    );
 }

@@ -118,7 +118,7 @@ pub struct Roster {
 }
 
 impl Roster {
-    pub fn new(settings: RosterSettings) -> Self {
+    pub(crate) fn empty(settings: RosterSettings) -> Self {
         Self {
             settings,
             calls: OpenCalls::default(),

@@ -33,7 +33,8 @@ pub use self::review::PkiReview;
 use self::trial::TrialRefusal;
 pub use self::watch::PkiWatch;
 use super::files::WatchedFile;
-use super::{KnownNetwork, VaultEnvironment, VaultError, VaultSettings};
+use super::{KnownNetwork, VaultEnvironment, VaultError};
+use crate::vault::settings::VaultSettings;
 
 pub(crate) const CA_CERTIFICATE: &str = "certificates.ca.certificate";
 pub(super) const CA_KEY: &str = "certificates.ca.key";
@@ -148,7 +149,7 @@ impl Certifier {
             chain: WatchedFile::new(CA_CERTIFICATE, &ca.certificate),
             key: WatchedFile::new(CA_KEY, &ca.key),
         });
-        let network = Arc::new(KnownNetwork::new(vault));
+        let network = Arc::new(vault.network());
 
         Some(Self {
             settings,

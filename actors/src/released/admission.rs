@@ -1,0 +1,73 @@
+//! The section `admission`, and the parts that are made from it.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quartermaster_runtime::clock::Clock;
+use quartermaster_runtime::internal::ReleasedForm as _;
+use quartermaster_runtime::{internal_released_form, internal_released_section};
+use secrecy::SecretString;
+
+use crate::admission::{AdmissionBucket, Admissions, EvidenceRequirement, NewNames};
+use crate::host::CycleSettings;
+use crate::internal as living;
+use crate::journal::JournalHandle;
+use crate::link::{Servers, SystemResolver};
+use crate::metrics::Recorder;
+use crate::rehearsal::{BindingLookup, Rehearser};
+use crate::rules::Rules;
+use crate::snapshot::SnapshotKeys;
+use crate::vault::{KnownNetwork, VaultHandle};
+
+/// The section `admission`.
+#[derive(Debug, Clone)]
+pub struct AdmissionSettings {
+    pub new: NewNames,
+    pub machine_keys: EvidenceRequirement,
+    pub evidence_within: Duration,
+    pub max_pending: usize,
+    pub key_file: Option<PathBuf>,
+    pub secret: SecretString,
+}
+
+internal_released_form! {
+    AdmissionSettings for living::AdmissionSettings;
+    same: new, machine_keys, evidence_within, max_pending, key_file, secret;
+}
+internal_released_section!(AdmissionSettings);
+
+impl Admissions {
+    /// Continues with what the journal has.
+    #[expect(clippy::needless_pass_by_value, reason = "the signature is released")]
+    pub fn new(
+        settings: AdmissionSettings,
+        bucket: Option<AdmissionBucket>,
+        journal: JournalHandle,
+        recorder: Recorder,
+        clock: Clock,
+    ) -> Self {
+        settings.living().open(bucket, journal, recorder, clock)
+    }
+}
+
+/// The settings, rules and keys with which real cycles decide. Rehearsals use the same.
+pub struct RehearsalSite {
+    pub cycle: Arc<CycleSettings>,
+    pub rules: Option<Arc<Rules>>,
+    pub admission: Option<(AdmissionSettings, BindingLookup)>,
+    pub network: Arc<KnownNetwork>,
+    pub vault: VaultHandle,
+    pub keys: SnapshotKeys,
+    pub calls_back: bool,
+}
+
+impl Rehearser {
+    /// `brokers` are those where the site listens for servers in provisioning mode.
+    pub fn new(site: RehearsalSite, brokers: Servers, resolver: SystemResolver) -> Self {
+        let RehearsalSite { cycle, rules, admission, network, vault, keys, calls_back } = site;
+        let admission = admission.map(|(settings, bindings)| (settings.living(), bindings));
+        let site = living::RehearsalSite { cycle, rules, admission, network, vault, keys, calls_back };
+        Self::with_resolver(site, living::SitePrograms::default(), brokers, Arc::new(resolver), None)
+    }
+}
