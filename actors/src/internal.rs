@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::helper::HelperReply;
+use quartermaster_proto::internal::PolicyCaller;
 use quartermaster_runtime::config::Faults;
 
 pub use crate::admission::settings::AdmissionSettings;
@@ -121,13 +122,18 @@ pub fn call_back_obstacle(network: &KnownNetwork, reply: &HelperReply) -> Option
     network.call_back_obstacle(reply)
 }
 
-/// The same for each rule that gives such a reply to all of its servers.
-pub fn call_back_obstacles(rules: &Rules) -> Vec<String> {
-    rules.call_back_obstacles()
+/// The title of each rule that configures servers, and what is known of its reply without a server.
+pub fn known_replies(rules: &Rules) -> Vec<(String, HelperReply)> {
+    rules.known_replies()
 }
 
 /// Whether rules decide what servers get, and not a helper.
 pub fn has_rules(rollout: &Rollout) -> bool {
     let decider = rollout.outlook.rehearser_for_records().map(RehearsalPort::decider);
     matches!(decider, Some(Decider::Rules | Decider::RulesOverHttp))
+}
+
+/// The logins with which the instances call servers back.
+pub fn fleet_logins(network: &KnownNetwork) -> Vec<PolicyCaller> {
+    network.logins()
 }

@@ -34,7 +34,8 @@ mod slow {
     pub mod manual;
     pub mod mesh;
     pub mod networks;
-    pub mod put_back;
+    pub mod policies;
+    mod put_back;
     pub mod rehearsal;
     pub mod removal;
     pub mod renewal;

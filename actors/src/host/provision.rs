@@ -22,7 +22,7 @@ use quartermaster_proto::choria::csr::CheckedCsr;
 use quartermaster_proto::choria::evidence::{AdmissionFacts, FreshKey, MachineKey, MachineMark};
 use quartermaster_proto::choria::sign;
 use quartermaster_proto::choria::token::ProvisioningClaims;
-use quartermaster_proto::helper::{HelperInput, HelperReply, VerifiedMachine, denies_call_back};
+use quartermaster_proto::helper::{HelperInput, HelperReply, VerifiedMachine};
 use secrecy::{ExposeSecret as _, SecretString};
 use tracing::{Instrument as _, info_span};
 use zeroize::Zeroizing;
@@ -411,12 +411,12 @@ impl Cycle {
     /// expected its policy to refuse the call, because it has obeyed.
     fn is_safe_after_last_call(&self) -> bool {
         let rollout = &self.context.rollout;
-        let caller = self.context.settings.replies.network.caller();
+        let caller = self.context.settings.replies.network.login();
         let has_refuted_it = || {
             rollout
                 .outlook
                 .last_policy(&self.identity)
-                .is_some_and(|policy| denies_call_back(&policy, Some(&caller)))
+                .is_some_and(|policy| policy.allows(&caller) == Some(false))
         };
 
         rollout.records.is_failure_foreseen(&self.identity) && !has_refuted_it()

@@ -4,6 +4,7 @@
 //! All snapshots are kept in memory, so their total size is limited.
 
 use quartermaster_proto::helper::{HelperInput, HelperReply};
+use quartermaster_proto::internal::CallAuthority;
 
 use super::cycle::Cycle;
 use crate::rollout::ServerCredential;
@@ -49,8 +50,7 @@ impl Cycle {
         snapshot.sent.set_signer(token.and_then(Signer::of_token));
         // Whether its certificate is from us, and not from the helper.
         snapshot.is_certified = self.server.is_certified;
-        // The action policy that says who may send it back into provisioning mode.
-        snapshot.policy = reply.call_back_policy().map(str::to_owned);
+        snapshot.set_authority(CallAuthority::of(reply));
         snapshot.reply = self.reply_to_keep(credential);
         // Note whether its provisioning.jwt leads to our brokers. That only matters if we can reach running
         // servers, and so send this one back into provisioning mode.

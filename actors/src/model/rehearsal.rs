@@ -107,6 +107,9 @@ rehearsal_reasons! {
     /// that login has changed, give Quartermaster one with the earlier name. If another instance still
     /// has that name, it can [introduce the new one](../actors/src/claim/README.md#logins-with-different-names).
     ///
+    /// A server with `rpcauthprovider = aaasvc` reads the login's token instead. Make that again, with
+    /// `--agents choria_provision.reprovision`, as [for a switch](switching.md#3-let-it-see-running-servers).
+    ///
     /// Otherwise, correct `choria_provision.policy` in the rules or the helper, and on the server. Then
     /// run `quartermaster reprovision NAME --force --why corrected`.
     CallerDenied = "caller_denied",
@@ -201,6 +204,7 @@ impl RehearsalReason {
             }
             Self::CallerDenied => {
                 "give this instance the login that the policy names, or add it to `fleet.callers` as in docs/site.md#clusters; \
+                 with `aaasvc`, make that login with `--agents choria_provision.reprovision`; \
                  or correct the policy on the server, then: quartermaster reprovision {host} --force --why corrected"
             }
             Self::CallRefused => {

@@ -16,7 +16,8 @@ use quartermaster_kit::text::escape_bounded;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::evidence::EvidenceError;
 use quartermaster_proto::choria::token::ProvisioningClaims;
-use quartermaster_proto::helper::{HelperInput, HelperReply, VerifiedMachine, denies_call_back};
+use quartermaster_proto::helper::{HelperInput, HelperReply, VerifiedMachine};
+use quartermaster_proto::internal::PolicyCaller;
 use quartermaster_runtime::clock;
 use quartermaster_runtime::text::chain;
 use secrecy::ExposeSecret as _;
@@ -49,7 +50,7 @@ pub(super) struct RehearsalBatch<'a> {
     /// One version of the rules for the whole batch. `None` with a helper.
     rules: Option<PinnedRules<'a>>,
     /// The ID under which servers see our requests.
-    caller: String,
+    caller: PolicyCaller,
     /// The result of verifying each provisioning.jwt, by its digest.
     claims: Mutex<HashMap<u64, Result<Arc<ProvisioningClaims>, Finding>>>,
     token_signer: OnceCell<Result<Option<Signer>, Finding>>,
@@ -90,7 +91,7 @@ impl<'a> RehearsalBatch<'a> {
             is_before_call,
             provider_failure: programs.check_providers(is_before_call).await,
             rules,
-            caller: site.network.caller(),
+            caller: site.network.login(),
             claims: Mutex::default(),
             token_signer: OnceCell::new(),
             certificate: OnceCell::new(),
@@ -198,12 +199,8 @@ impl<'a> RehearsalBatch<'a> {
             return Some((Reason::OtherToken, detail.to_owned()));
         }
 
-        let policy = server.snapshot.as_ref()?.policy.as_ref()?;
-        if denies_call_back(policy, Some(&self.caller)) {
-            let detail = format!("would refuse its call: its policy does not allow {}", self.caller);
-            return Some((Reason::CallerDenied, detail));
-        }
-        None
+        let refusal = server.snapshot.as_ref()?.authority().refusal(&self.caller)?;
+        Some((Reason::CallerDenied, format!("would refuse its call: {refusal}")))
     }
 
     fn check_name(&self, server: &RehearsedServer<'_>) -> Option<Finding> {

@@ -108,7 +108,7 @@ impl RehearsalPort for Rehearser {
             };
 
             let network = &self.site.network;
-            format!("{readings} {} {:?}", network.caller(), network.current().trust)
+            format!("{readings} {:?} {:?}", network.login(), network.current().trust)
         })
     }
 

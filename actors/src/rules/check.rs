@@ -10,7 +10,7 @@
 use quartermaster_kit::provider::{Field, Segment, Type, Value};
 use quartermaster_kit::text::escape_bounded;
 use quartermaster_proto::choria::Identity;
-use quartermaster_proto::helper::reply_of_outputs;
+use quartermaster_proto::helper::{HelperReply, reply_of_outputs};
 use quartermaster_providers::steps::{PartialValue, Scope, StepTemplate};
 use quartermaster_runtime::config::Faults;
 use quartermaster_runtime::config::setting::join;
@@ -74,21 +74,22 @@ impl RuleSet {
         }
     }
 
-    /// The rules whose servers could not be called back, as far as that is the same for every server, and why.
-    pub(super) fn call_back_obstacles(&self, site: &RulesSite) -> Vec<String> {
+    /// The title and the reply of each rule that configures servers. What depends on the server is taken to be right.
+    pub(super) fn known_replies(&self, site: &RulesSite) -> Vec<(String, HelperReply)> {
         let scope = self.unknown_scope(&mut Faults::default());
-        let known = |template: &StepTemplate| Some(known_parts(&template.evaluate(&scope).ok()?));
+        let known =
+            |template: &StepTemplate| Some(known_parts(&with_open_policies(template.evaluate(&scope).ok()?)));
 
-        let obstacle = |rule: &Rule| {
-            let written = merge(known(&rule.shared)?, known(&rule.own)?);
+        let reply = |rule: &Rule| {
+            let defaults = Value::object([("action_policies", site.default_policies())]);
+            let written = merge(merge(defaults, known(&rule.shared)?), known(&rule.own)?);
             let mut reply = reply_of_outputs(&tidy(&written)).ok()?;
-            // A setting that depends on the server is taken to be right.
             if let Some(collective) = site.network.current().collectives.first() {
                 reply.configuration.entry("collectives".to_owned()).or_insert_with(|| collective.clone());
             }
-            Some(format!("{}: {}", rule.title, site.network.call_back_obstacle(&reply)?))
+            Some((rule.title.clone(), reply))
         };
-        self.rules.iter().filter(|rule| rule.may_configure(&scope)).filter_map(obstacle).collect()
+        self.rules.iter().filter(|rule| rule.may_configure(&scope)).filter_map(reply).collect()
     }
 
     /// Builds a scope that has the types of all names, but no values. `lookup.key` is checked on the way,
@@ -300,6 +301,18 @@ fn uses_facts(template: &StepTemplate) -> bool {
         [Segment::Key(root)] => root == "server",
         _ => false,
     })
+}
+
+/// Lets each policy allow everything whose text is only known later.
+fn with_open_policies(mut reply: PartialValue) -> PartialValue {
+    if let PartialValue::Object(members) = &mut reply
+        && let Some(PartialValue::Object(policies)) = members.get_mut("action_policies")
+    {
+        for policy in policies.values_mut().filter(|policy| policy.known().is_none()) {
+            *policy = PartialValue::Known("policy default allow".into());
+        }
+    }
+    reply
 }
 
 /// What is only known later becomes null.

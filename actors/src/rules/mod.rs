@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use parking_lot::RwLock;
 use quartermaster_kit::provider::Members;
-use quartermaster_proto::helper::{HelperInput, HelperReplyError};
+use quartermaster_proto::helper::{HelperInput, HelperReply, HelperReplyError};
 use quartermaster_providers::steps::StepTemplate;
 use quartermaster_runtime::config::Faults;
 use quartermaster_runtime::internal::spawn_blocking;
@@ -185,8 +185,9 @@ impl Rules {
         current.reload_error.clone().or_else(|| current.set.lookup.as_ref()?.warning())
     }
 
-    pub(crate) fn call_back_obstacles(&self) -> Vec<String> {
-        self.in_use().call_back_obstacles(&self.site)
+    /// What is known of the reply of each rule without a server.
+    pub(crate) fn known_replies(&self) -> Vec<(String, HelperReply)> {
+        self.in_use().known_replies(&self.site)
     }
 
     /// Why the rules in use are not those in the files.

@@ -74,7 +74,7 @@ impl RulesSite {
 
     /// Allows our instances, and nobody else, to send the server back into provisioning mode, where it waits
     /// for a new configuration. That is how its credentials are renewed.
-    fn default_policies(&self) -> Value {
+    pub(super) fn default_policies(&self) -> Value {
         let callers = self.network.callers().join(" ");
         let policy = format!("policy default deny\nallow\t{callers}\treprovision\t*\t*\n");
         Value::object([("choria_provision.policy", policy.into())])

@@ -14,6 +14,7 @@ mod sent;
 use quartermaster_kit::json;
 use quartermaster_proto::choria::token::parse_provisioning;
 use quartermaster_proto::helper::HelperInput;
+use quartermaster_proto::internal::CallAuthority;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroize as _;
 
@@ -43,7 +44,10 @@ pub struct ServerSnapshot {
     /// Its certificate came from us, and not from the helper.
     pub(crate) is_certified: bool,
     /// The policy that decides who may send it back into provisioning mode, if that policy came from us.
-    pub(crate) policy: Option<String>,
+    policy: Option<String>,
+    /// It takes a caller's rights from the caller's token instead.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    trusts_tokens: bool,
     /// Only with `renewal.put_back`, and if we have signed its credentials.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) reply: Option<KeptReply>,
@@ -70,6 +74,19 @@ impl ServerSnapshot {
             jwt: claims.and_then(|claims| claims.helper_json().ok()),
             ..self.input.clone()
         })
+    }
+
+    pub(crate) fn authority(&self) -> CallAuthority {
+        match &self.policy {
+            Some(policy) => CallAuthority::Policy(policy.clone()),
+            None if self.trusts_tokens => CallAuthority::Token,
+            None => CallAuthority::Unknown,
+        }
+    }
+
+    pub(crate) fn set_authority(&mut self, authority: CallAuthority) {
+        self.trusts_tokens = authority == CallAuthority::Token;
+        self.policy = if let CallAuthority::Policy(policy) = authority { Some(policy) } else { None };
     }
 
     pub(crate) const fn has_facts(&self) -> bool {

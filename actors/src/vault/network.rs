@@ -7,9 +7,11 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use quartermaster_proto::choria::token::{VerifyKey, issuer_of_client};
 use quartermaster_proto::helper::{HelperReply, NetworkTrust, OwnBrokers, ServerNetwork};
-use quartermaster_proto::internal::call_back_obstacle;
+use quartermaster_proto::internal::{PolicyCaller, call_back_obstacle};
 use quartermaster_runtime::clock;
 
 use super::Security;
@@ -29,7 +31,7 @@ pub struct KnownNetwork {
     verify_key: Option<String>,
     /// The name in our own certificate.
     certname: String,
-    fleet_token: Option<WatchedFile<String>>,
+    fleet_token: Option<WatchedFile<PolicyCaller>>,
     /// `fleet.callers`.
     listed_callers: Vec<String>,
     /// Whether choria.cfg lists its brokers, as opposed to finding them by SRV records.
@@ -95,7 +97,13 @@ impl KnownNetwork {
 
     /// Why no instance, or not every one, could call a server with this reply back.
     pub(crate) fn call_back_obstacle(&self, reply: &HelperReply) -> Option<String> {
-        call_back_obstacle(reply, &self.current(), &self.callers())
+        call_back_obstacle(reply, &self.current(), &self.logins())
+    }
+
+    /// Those of all instances, our own first.
+    pub(crate) fn logins(&self) -> Vec<PolicyCaller> {
+        let others = self.listed_callers.iter().map(|id| PolicyCaller::named(id));
+        std::iter::once(self.login()).chain(others).collect()
     }
 
     /// Changes with the brokers of our own login.
@@ -174,17 +182,33 @@ impl KnownNetwork {
     /// The caller ID with which this instance calls servers back. It is in the token of `fleet`. If there is
     /// none, or it can't be read, the usual ID for this kind of network is assumed.
     pub fn caller(&self) -> String {
-        let parse =
-            |text: &str, path: &Path| files::parse_token("")(text, path).map(|token| token.claims.callerid);
+        self.login().id.unwrap_or_default()
+    }
+
+    /// What servers know of our login `fleet` when they decide about a call.
+    pub(crate) fn login(&self) -> PolicyCaller {
+        let parse = |text: &str, path: &Path| {
+            let claims = files::parse_token("")(text, path)?.claims;
+            Ok(PolicyCaller { id: Some(claims.callerid), agents: (!has_rego(text)).then_some(claims.agents) })
+        };
         if let Some(file) = &self.fleet_token
-            && let Ok(caller) = file.get(clock::now(), parse)
+            && let Ok(login) = file.get(clock::now(), parse)
         {
-            return String::clone(&caller);
+            return PolicyCaller::clone(&login);
         }
 
         match self.source {
-            TrustSource::Token(_) => FLEET_CALLER.to_owned(),
-            TrustSource::Unknown | TrustSource::Ca(_) => format!("choria={}", self.certname),
+            TrustSource::Token(_) => PolicyCaller::named(FLEET_CALLER),
+            TrustSource::Unknown | TrustSource::Ca(_) => {
+                PolicyCaller::named(&format!("choria={}", self.certname))
+            }
         }
     }
+}
+
+/// Whether a client's token has its rights as a Rego policy.
+fn has_rego(token: &str) -> bool {
+    let payload = token.split('.').nth(1).and_then(|part| URL_SAFE_NO_PAD.decode(part).ok());
+    let claims = payload.and_then(|json| serde_json::from_slice::<serde_json::Value>(&json).ok());
+    claims.is_some_and(|claims| claims.get("opa_policy").is_some_and(|policy| policy != ""))
 }

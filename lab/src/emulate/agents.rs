@@ -17,6 +17,8 @@ use quartermaster_proto::choria::evidence::FreshKey;
 use quartermaster_proto::choria::pem::decrypt_private_key;
 use quartermaster_proto::choria::rpc::RpcRequest;
 use quartermaster_proto::choria::token::{VerifyKey, parse_server, verify_server};
+use quartermaster_proto::helper::HelperReply;
+use quartermaster_proto::internal::{CallAuthority, PolicyCaller};
 use quartermaster_runtime::text::causes;
 use rand::RngExt as _;
 use serde::Deserialize;
@@ -157,6 +159,12 @@ fn provision(
         return Err(Refusal::Silent);
     }
     let is_serving = server.memory.serving.is_some();
+    if is_serving && action == "reprovision" && !allows_call(server, &request.caller) {
+        return Err(Refusal::failed("You are not authorized to call this agent or action"));
+    }
+    if is_serving && action == "reprovision" && server.has(action, &ServerFault::IgnoresArguments) {
+        return Ok(reprovision(server, now));
+    }
     if is_serving && action != "reprovision" {
         return Err(Refusal::failed(format!("Emulated servers support {action} only in provisioning mode")));
     }
@@ -187,6 +195,26 @@ fn provision(
         "reprovision" => Ok(reprovision(server, now)),
         _ => Ok(shutdown(server)),
     }
+}
+
+/// Whatever its reply leaves open is taken to allow the call.
+fn allows_call(server: &EmulatedServer, caller: &str) -> bool {
+    let edited = server.fault("reprovision", |fault| match fault {
+        ServerFault::EditedPolicy { allows } => Some(*allows),
+        _ => None,
+    });
+
+    let files = HelperReply {
+        configuration: server.disk.config.clone().unwrap_or_default(),
+        action_policies: server.disk.policies.clone(),
+        ..HelperReply::default()
+    };
+    edited.or_else(|| CallAuthority::of(&files).allows(&PolicyCaller::named(caller))).unwrap_or(true)
+}
+
+/// Whether a request could have any effect.
+pub(super) fn has_readable_arguments(call: &RpcRequest) -> bool {
+    Arguments::decode(&call.data).is_ok()
 }
 
 /// The outputs of actions that only return a message.
@@ -340,11 +368,14 @@ pub(super) fn configure(server: &mut EmulatedServer, arguments: &Arguments, now:
             return Err(Refusal::failed(format!("Could not save {what}: invalid policy file name {name}")));
         }
     }
-    for (name, policy) in &arguments.action_policies {
-        if let Some(policy) = policy.as_ref().filter(|policy| !policy.is_empty()) {
-            server.disk.policies.insert(name.clone(), policy.clone());
-        }
+    if !arguments.action_policies.is_empty() {
+        let policies = arguments
+            .action_policies
+            .iter()
+            .filter_map(|(name, policy)| Some((name.clone(), policy.clone()?)));
+        server.disk.policies = policies.filter(|(_, policy)| !policy.is_empty()).collect();
     }
+
     // Only a server that fell back to provisioning mode may be configured again; other repetitions count as
     // duplicates.
     server.note(FleetEvent::Configured(server.record.configures > server.record.returns()));

@@ -27,6 +27,10 @@ pub(super) enum ServerFault {
     TwoReplies,
     LoseReply(u32),
     WrongToken,
+    EditedPolicy {
+        allows: bool,
+    },
+    IgnoresArguments,
     Malformed(Malformation),
     Lock(Duration),
     /// Seconds; negative: behind.
@@ -99,6 +103,24 @@ pub const FAULTS: &[FaultKind] = &[
         "executes the request but loses the reply, this many times",
     ),
     kind("wrong_token", true, Argument::None(ServerFault::WrongToken), "has another provisioning token"),
+    kind(
+        "denies_calls",
+        false,
+        Argument::None(ServerFault::EditedPolicy { allows: false }),
+        "refuses `reprovision`, whatever policy it was sent",
+    ),
+    kind(
+        "allows_calls",
+        false,
+        Argument::None(ServerFault::EditedPolicy { allows: true }),
+        "allows `reprovision`, whatever policy it was sent",
+    ),
+    kind(
+        "ignores_arguments",
+        false,
+        Argument::None(ServerFault::IgnoresArguments),
+        "obeys any `reprovision`, like early Choria",
+    ),
     kind(
         "malformed",
         true,

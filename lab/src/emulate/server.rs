@@ -242,7 +242,7 @@ impl EmulatedServer {
         let complaints = self.record.complaints;
         let is_call_back = call.action == "reprovision" && self.record.phase == ServerPhase::Provisioned;
         let result = agents::call(self, request, &call, now);
-        if is_call_back {
+        if is_call_back && (result.is_ok() || agents::has_readable_arguments(&call)) {
             self.call_backs.push(ReceivedCallBack {
                 by: request.sender.clone(),
                 sent_ms: request.time.nanos() / 1_000_000,
@@ -308,6 +308,8 @@ impl EmulatedServer {
                 }
                 ServerFault::Vanish(_)
                 | ServerFault::WrongToken
+                | ServerFault::EditedPolicy { .. }
+                | ServerFault::IgnoresArguments
                 | ServerFault::Lock(_)
                 | ServerFault::ClockOff(_)
                 | ServerFault::AbortConfigure(_)

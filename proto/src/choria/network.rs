@@ -141,7 +141,7 @@ impl ClientRole {
         // An empty `tcs` makes `renew_client_token` add the signature that allows issuing tokens.
         let claims = ClientClaims {
             callerid: format!("choria={name}"),
-            agents: Vec::new(),
+            agents: matches!(self, Self::Fleet).then(|| CALL_BACK_ACTION.to_owned()).into_iter().collect(),
             ou: DEFAULT_OU.to_owned(),
             permissions: self.permissions(),
             pub_subjects: Vec::new(),
@@ -156,6 +156,9 @@ impl ClientRole {
         renew_client_token(claims, issuer, terms)
     }
 }
+
+/// What a token needs among its `agents` to call servers with `aaasvc` back.
+pub(crate) const CALL_BACK_ACTION: &str = "choria_provision.reprovision";
 
 /// A new token for the same client, key and permissions.
 pub fn renew_client_token(

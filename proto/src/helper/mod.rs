@@ -3,7 +3,7 @@
 
 pub(crate) mod input;
 pub(crate) mod needs;
-mod policy;
+pub(crate) mod policy;
 mod reply;
 
 pub use input::{ATTRS, FactsError, Features, HelperInput, PROVISION, VerifiedMachine, schema_problems};

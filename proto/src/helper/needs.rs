@@ -17,7 +17,8 @@ use quartermaster_kit::text::escape_bounded;
 pub use self::certificates::judge_certificate;
 pub use self::destination::OwnBrokers;
 use self::destination::host_and_port;
-use super::{HelperReply, denies_call_back};
+use super::HelperReply;
+use super::policy::{CallAuthority, PolicyCaller};
 use crate::choria::agents::CsrReply;
 use crate::choria::chain::{ServerTokenOrder, token_collectives};
 use crate::choria::identity::Identity;
@@ -137,17 +138,15 @@ pub fn judge_reply_given(
 pub fn call_back_obstacle(
     reply: &HelperReply,
     network: &ServerNetwork,
-    callers: &[String],
+    callers: &[PolicyCaller],
 ) -> Option<String> {
     if let Some(problem) = out_of_reach(reply, network) {
         return Some(problem);
     }
 
-    let policy = reply.call_back_policy()?;
-    let denied = callers.iter().find(|caller| denies_call_back(policy, Some(caller)))?;
-    Some(format!(
-        "the server cannot be renewed, because its `choria_provision.policy` does not allow `reprovision` for {denied}"
-    ))
+    let authority = CallAuthority::of(reply);
+    let refusal = callers.iter().find_map(|caller| authority.refusal(caller))?;
+    Some(format!("the server cannot be renewed, because {refusal}"))
 }
 
 /// The collectives in a reply, and those of them that its token allows.

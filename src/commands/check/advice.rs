@@ -1,20 +1,27 @@
 //! What a site lacks so that its servers are confirmed, renewed and compared, with the lines to add. Nothing here
 //! keeps an instance from starting. docs/switching.md goes through the same in order.
 
-use quartermaster_actors::internal::call_back_obstacles;
+use std::collections::BTreeSet;
+
+use quartermaster_actors::internal::{call_back_obstacle, known_replies};
 use quartermaster_actors::rules::Rules;
 use quartermaster_actors::vault::Security;
 use quartermaster_kit::provider::Segment;
+use quartermaster_proto::internal::policy_findings;
 use quartermaster_providers::internal::StepConfig;
 use quartermaster_providers::steps::StepTemplate;
 use quartermaster_runtime::config::Faults;
 
+use crate::app::settings;
 use crate::config::settings::Config;
 
 /// Warns of settings that don't protect servers as the site may expect.
 pub(super) fn warn(config: &Config, rules: Option<&Rules>, faults: &mut Faults) {
     protection(config, faults);
-    way_back(config, rules, faults);
+    if let Some(rules) = rules {
+        replies(config, rules, faults);
+    }
+    way_back(config, faults);
     shared_steps(config, faults);
     if config.renewal.enabled {
         steps_at_renewal(config, faults);
@@ -68,16 +75,25 @@ fn protection(config: &Config, faults: &mut Faults) {
     }
 }
 
-/// Warns of what would keep a server from being renewed, or from being put back.
-fn way_back(config: &Config, rules: Option<&Rules>, faults: &mut Faults) {
-    for obstacle in rules.filter(|_| config.renewal.enabled).map(call_back_obstacles).unwrap_or_default() {
-        faults.warning(
-            "rules",
-            obstacle,
-            "correct the rule; until then, no running server is called back for it",
-        );
-    }
+/// Warns of policies that don't do what they seem to, and of replies after which a server can't be renewed.
+fn replies(config: &Config, rules: &Rules, faults: &mut Faults) {
+    let network = settings::network(config);
+    let mut reported = BTreeSet::new();
 
+    for (rule, reply) in known_replies(rules) {
+        if let Some(obstacle) = call_back_obstacle(&network, &reply).filter(|_| config.renewal.enabled) {
+            let help = "correct the rule; until then, no running server is called back for it";
+            faults.warning("rules", format!("{rule}: {obstacle}"), help);
+        }
+        for finding in policy_findings(&reply).into_iter().filter(|finding| reported.insert(finding.clone()))
+        {
+            faults.warning("rules", format!("{rule}: {finding}"), "see docs/helpers.md#policies");
+        }
+    }
+}
+
+/// Warns of what would keep a server from being put back.
+fn way_back(config: &Config, faults: &mut Faults) {
     let renewal = &config.renewal;
     let signs = config.cycle.features.ed25519 || config.vault.certificates.is_some();
     let can_put_back = config.fleet.is_some() && signs;

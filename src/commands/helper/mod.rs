@@ -18,13 +18,14 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use quartermaster_actors::helper::{HelperSettings, execute};
-use quartermaster_actors::internal::examine_name;
+use quartermaster_actors::internal::{examine_name, fleet_logins};
 use quartermaster_actors::rules::{Rules, RulesDecision};
 use quartermaster_actors::vault::Security;
 use quartermaster_kit::provider::Value;
 use quartermaster_kit::time::rounded;
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::helper::{HelperReply, NetworkTrust, PROVISION, reply_of_outputs, schema_problems};
+use quartermaster_proto::internal::{PolicyCaller, policy_findings};
 use quartermaster_providers::provider::{
     CallOutcome, JsonAction, ProviderCall, ProviderEvent, ProviderHandle, ProviderReply, ProviderRequest,
 };
@@ -269,11 +270,15 @@ fn judge(
     // policy must allow that to the names of this login, which are only known with a choria.cfg. A deferred
     // server gets no policy yet, and without `fleet` or a known network there is nothing to judge.
     let knows_callers = config.fleet.is_some() && config.choria_file != Path::new(NO_FILE);
-    let callers = if knows_callers { network.callers() } else { Vec::new() };
+    let callers = if knows_callers { fleet_logins(&network) } else { vec![PolicyCaller::default()] };
     let checks_policy = config.fleet.is_some() || site.network.trust != NetworkTrust::Unknown;
     if checks_policy && outcome.decision != HelperDecision::Defer {
         outcome.warnings.extend(outcome::missing_policy(reply, &callers));
     }
+    if outcome.decision == HelperDecision::Configure {
+        outcome.warnings.extend(policy_findings(reply));
+    }
+
     let is_judged = knows_callers && config.renewal.enabled && outcome.decision == HelperDecision::Configure;
     if is_judged && quartermaster_actors::internal::call_back_obstacle(&network, reply).is_some() {
         let warning =

@@ -7,6 +7,8 @@
 //! With `features.pki` servers log in with a certificate, and with `features.ed25519` with a token that the
 //! daemon signs.
 
+use std::collections::BTreeSet;
+
 use quartermaster_actors::host::{
     Features, HelperWish, OwnParts, ServerSoftware, configure_request, restart_request, update_request,
 };
@@ -15,8 +17,9 @@ use quartermaster_proto::choria::agents::{ConfigureInput, CsrReply, ShutdownInpu
 use quartermaster_proto::choria::chain::{MIN_VALIDITY, ServerTokenOrder};
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::helper::{
-    HelperReply, ReplyTarget, ServerCertainties, ServerNetwork, denies_call_back, judge_reply_given,
+    HelperReply, ReplyTarget, ServerCertainties, ServerNetwork, judge_reply_given,
 };
+use quartermaster_proto::internal::{CallAuthority, PolicyCaller};
 use quartermaster_runtime::suggest::{hint, near};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -187,26 +190,31 @@ pub fn outcome(reply: &HelperReply, server: &ServerInput, site: &ReplyContext<'_
     outcome
 }
 
-/// Warns if the server could not be renewed. For that, the daemon sends it `reprovision` under one of the
-/// names in `callers`, which the server's action policy must allow. If no name is known, it only warns of a
-/// policy that refuses everybody.
-pub(crate) fn missing_policy(reply: &HelperReply, callers: &[String]) -> Option<String> {
-    let policy = ["choria_provision.policy", "default.policy"]
-        .iter()
-        .find_map(|name| reply.action_policies.get(*name));
-    let is_needed = !reply.configuration.is_empty() && reply.uses_action_policies();
-
-    let refuses = |caller| policy.is_none_or(|policy| denies_call_back(policy, caller));
-    let denied: Vec<_> = callers.iter().map(String::as_str).filter(|caller| refuses(Some(*caller))).collect();
-    let is_missing = if callers.is_empty() { refuses(None) } else { !denied.is_empty() };
-
-    if !is_needed || !is_missing {
+/// Warns if the server would refuse the call of one of these logins, or if its own files decide that.
+pub(crate) fn missing_policy(reply: &HelperReply, logins: &[PolicyCaller]) -> Option<String> {
+    if reply.configuration.is_empty() {
         return None;
     }
 
-    let whom = if denied.is_empty() { String::new() } else { format!(" for {}", denied.join(" and ")) };
+    let authority = CallAuthority::of(reply);
+    if authority == CallAuthority::Token {
+        let refusal = logins.iter().find_map(|login| authority.refusal(login))?;
+        return Some(format!("the server cannot be renewed, because {refusal}"));
+    }
+
+    let has_own_files = reply.action_policies.is_empty() && reply.uses_action_policies();
+    let denied: Vec<_> =
+        logins.iter().filter(|login| has_own_files || authority.allows(login) == Some(false)).collect();
+    if denied.is_empty() {
+        return None;
+    }
+
+    let names =
+        Vec::from_iter(denied.iter().filter_map(|login| login.id.as_deref()).collect::<BTreeSet<_>>());
+    let whom = if names.is_empty() { String::new() } else { format!(" for {}", names.join(" and ")) };
+    let unless = if has_own_files { " unless its own policies allow that" } else { "" };
     Some(format!(
-        "`action_policies` has no `choria_provision.policy` that allows `reprovision`{whom}, with tabs between its fields, so the server cannot be renewed; see docs/renewal.md"
+        "`action_policies` has no `choria_provision.policy` that allows `reprovision`{whom}, with tabs between its fields, so the server cannot be renewed{unless}; see docs/renewal.md"
     ))
 }
 

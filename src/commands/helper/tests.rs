@@ -350,7 +350,11 @@ fn a_policy_that_prevents_renewal_is_found() {
         let reply = json!({"configuration": {"rpcauthorization": authorization}, "action_policies": {"choria_provision.policy": policy}});
         let reply = decode_reply(reply.to_string().as_bytes()).unwrap();
         assert_eq!(
-            super::outcome::missing_policy(&reply, &["choria=qm".to_owned()]).is_some(),
+            super::outcome::missing_policy(
+                &reply,
+                &[quartermaster_proto::internal::PolicyCaller::named("choria=qm")]
+            )
+            .is_some(),
             is_missing,
             "{policy}"
         );

@@ -19,6 +19,7 @@ lab candidate DIR NAME                    take part in the provisioners' electio
 lab connect FILE [--disable-tls] TRIES    connect with the client configuration FILE, print the broker's name or the error
 lab read yaml|regexp                      say how the Choria Provisioner reads each input of the JSON list on stdin
 lab read inserted                         the same for settings, subjects and policies, as servers and brokers read them
+lab read calls                            say for each set of files whether a server allows a call
 lab expire DIR FILE TIME                  let a token or ca.pem of the network expire after TIME
 lab read seed|chain                       generate CAs from each seed of the JSON list on stdin, or verify each chain
 lab certify DIR INPUT TIME                add a certificate that lasts TIME to the reply on stdin; INPUT is the helper's input
@@ -50,6 +51,8 @@ func run(args []string) error {
 		return connectOnce(args[0], args[1] == "--disable-tls", args[len(args)-1])
 	case command == "read" && args[0] == "inserted":
 		return answerEach(readInserted)
+	case command == "read" && args[0] == "calls":
+		return answerEach(allowsCall)
 	case command == "read" && args[0] == "yaml":
 		return answerEach(readYAML)
 	case command == "read" && args[0] == "regexp":

@@ -1,5 +1,6 @@
 //! Drills for running servers whose call would fail. Each must keep serving, and be renewed after the remedy.
 
+use quartermaster_lab::emulate::FaultPlan;
 use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
@@ -162,10 +163,10 @@ pub async fn caller_denied(scene: &mut Scene) {
     scene.restart("").await;
     scene.recovers(&machine, 2).await;
 
-    // An emulated server obeys every caller, like one whose policy has been corrected.
     scene.write("fleet.jwt", &renamed);
     scene.restart("").await;
     let remedy = is_spared(scene, &machine, "caller_denied").await;
+    machine.fleet.alter(|settings| settings.faults = FaultPlan::parse("allows_calls=all").unwrap());
     scene.run(&remedy.command("reprovision")).await;
     scene.recovers(&machine, 3).await;
 }

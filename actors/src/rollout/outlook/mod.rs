@@ -15,6 +15,7 @@ use futures::FutureExt as _;
 use futures::future::{BoxFuture, RemoteHandle, join_all};
 use parking_lot::Mutex;
 use quartermaster_proto::choria::Identity;
+use quartermaster_proto::internal::CallAuthority;
 use quartermaster_runtime::internal::{cores, spawn, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -393,9 +394,9 @@ impl Outlook {
     }
 
     /// The policy for calls that a server was last sent.
-    pub(crate) fn last_policy(&self, host: &Identity) -> Option<String> {
+    pub(crate) fn last_policy(&self, host: &Identity) -> Option<CallAuthority> {
         let sealed = self.records.read().records.get(host)?.before_cycle().snapshot.clone()?;
-        self.settings.rehearser.as_ref()?.keys().open(host, &sealed)?.policy.clone()
+        Some(self.settings.rehearser.as_ref()?.keys().open(host, &sealed)?.authority())
     }
 
     /// Takes the reply out of a server's snapshot, so that it can't be put back with it.

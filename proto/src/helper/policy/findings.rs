@@ -1,0 +1,93 @@
+//! Finds what Choria reads otherwise than the author of a policy must have meant it.
+
+use quartermaster_kit::text::escape_bounded;
+use regex::Regex;
+
+use super::file::{PolicyLine, PolicyRule, pattern_of};
+use super::{CALL_BACK_POLICY, ENABLE_DEFAULT};
+use crate::helper::HelperReply;
+
+const MAX_FINDINGS: usize = 5;
+/// In characters.
+const MAX_NAME: usize = 80;
+
+/// They quote no line, because a policy may be secret.
+pub fn policy_findings(reply: &HelperReply) -> Vec<String> {
+    if reply.action_policies.is_empty() || !reply.uses_action_policies() {
+        return Vec::new();
+    }
+
+    let mut findings = Vec::new();
+    let mut admits_operator = false;
+    for (file, policy) in &reply.action_policies {
+        if *file == reply.default_policy_file() && !reply.enables(ENABLE_DEFAULT) {
+            let file = escape_bounded(file, MAX_NAME);
+            findings.push(format!("Choria ignores `{file}`: set `{ENABLE_DEFAULT}` to true"));
+            continue;
+        }
+
+        let mut allows_by_default = reply.allows_unconfigured() && !policy.is_empty();
+        let mut allows_by_rule = false;
+        for (number, text) in (1..).zip(policy.lines()) {
+            let line = PolicyLine::parse(text);
+            match &line {
+                PolicyLine::Default(word) => allows_by_default = *word == "allow",
+                PolicyLine::Rule(rule) => allows_by_rule |= rule.allows && !rule.is_broken(),
+                _ => {}
+            }
+            if let Some(mistake) = mistake(&line, text).filter(|_| findings.len() < MAX_FINDINGS) {
+                findings.push(format!("line {number} of `{}` {mistake}", escape_bounded(file, MAX_NAME)));
+            }
+        }
+        admits_operator |= file != CALL_BACK_POLICY && (allows_by_default || allows_by_rule);
+    }
+
+    if !admits_operator {
+        let finding = "the policies admit no operator, and replace all that the server has: send one for your operators too, or none";
+        findings.push(finding.to_owned());
+    }
+    findings
+}
+
+fn mistake(line: &PolicyLine<'_>, text: &str) -> Option<&'static str> {
+    match line {
+        PolicyLine::Comment | PolicyLine::Default("allow" | "deny") => None,
+        PolicyLine::Invalid if text.trim_start().starts_with('#') => None,
+        PolicyLine::Default(_) => Some("counts as `policy default deny`: write `allow` or `deny`"),
+        PolicyLine::Invalid => {
+            Some("is skipped by Choria: write five fields with tabs between them, and don't indent")
+        }
+        PolicyLine::Compound => {
+            Some("is skipped by Choria, which knows no `and`, `or`, `not`, `!` or brackets")
+        }
+        PolicyLine::TooLong => Some("is too long for Choria, which then refuses: split it"),
+        PolicyLine::Rule(rule) => mistake_in_rule(rule, text),
+    }
+}
+
+fn mistake_in_rule(rule: &PolicyRule<'_>, text: &str) -> Option<&'static str> {
+    let is_action = |word: &str| word.chars().all(|c| c.is_alphanumeric() || matches!(c, '_' | '-'));
+    let is_caller = |word: &str| match pattern_of(word) {
+        Some(pattern) => Regex::new(pattern).is_ok(),
+        None => word.contains('=') && !word.starts_with('/') && !word.contains([',', '*']),
+    };
+
+    if rule.is_broken() {
+        Some("refuses all whom it names: its fourth field must be facts or `*`, and its fifth classes or `*`")
+    } else if text.split('\t').filter(|field| !field.is_empty()).count() > 5 || has_text_after_classes(rule) {
+        Some("has a space, a comment or a field at its end, which Choria reads as classes: remove it")
+    } else if rule.callers != "*" && !rule.callers.split_whitespace().all(is_caller) {
+        Some(
+            "has a caller that matches nobody: write `*` alone, or `choria=NAME` and `/PATTERN/` with spaces between them. Choria deletes the file `groups`",
+        )
+    } else if rule.actions != "*" && !rule.actions.split(' ').all(is_action) {
+        Some("has an action that matches nothing: write `*` alone, or names with spaces between them")
+    } else {
+        None
+    }
+}
+
+fn has_text_after_classes(rule: &PolicyRule<'_>) -> bool {
+    let is_stray = |word: &str| word.is_empty() || word.starts_with(['#', '*']) || word.contains('\t');
+    rule.classes != "*" && rule.classes.split(' ').any(is_stray)
+}
